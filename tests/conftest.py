@@ -22,6 +22,8 @@ sys.modules["triton"] = None  # type: ignore[assignment]  # torch.func imports t
 
 import_ray_for_loopback()  # before any test module imports it
 
+pytest.register_assert_rewrite("tests.support")
+
 _DRAW = Figure.to_html
 
 settings.register_profile("p2pftl", deadline=None, derandomize=True)

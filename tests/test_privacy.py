@@ -16,8 +16,8 @@ import pytest
 
 from p2pftl.core import events
 from p2pftl.core.utils.rng import make_generator
-from tests.data import ct_file
-from tests.runs import STORM, Ran, Watched, here, run_in_new_process, write_scenario
+from tests.support.data import ct_file
+from tests.support.runs import STORM, Ran, Watched, here, run_in_new_process, write_scenario
 
 PATIENTS, SLICES = 14, 1
 ALPHABET = "ABCDEFGHJKLMNPQRSTUVWXYZ"

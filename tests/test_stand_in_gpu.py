@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from tests.stand_in_gpu import use_stand_in_gpu
+from tests.support.stand_in_gpu import use_stand_in_gpu
 
 
 @pytest.fixture(autouse=True)

@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 from p2pftl import __version__
 from p2pftl.cli.main import app
 from p2pftl.core import codes
-from tests.stand_in_gpu import NAME, use_stand_in_gpu
+from tests.support.stand_in_gpu import NAME, use_stand_in_gpu
 
 
 def run_doctor() -> tuple[int, dict[str, str], str]:

@@ -8,7 +8,7 @@ from typer.testing import CliRunner
 
 from p2pftl.cli.main import app
 from p2pftl.core.utils.log_file import LOG_FILE
-from tests.runs import ROOT, here
+from tests.support.runs import ROOT, here
 
 SCENARIO = ROOT / "examples" / "own_source.yaml"
 

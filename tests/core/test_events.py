@@ -12,7 +12,7 @@ import pytest
 from p2pftl.core import events
 from p2pftl.core.events import EVENT_TYPES, Event, Merged, RunPlanned, Scored, pack_event
 from p2pftl.policies.pace import Synchronous
-from tests.toys import play, storm
+from tests.support.toys import play, storm
 
 EXAMPLES: dict[Any, Any] = {
     float: 1.5,

@@ -28,7 +28,7 @@ from p2pftl.reporting.results.event_log import EventRecorder, compute_event_dige
 from p2pftl.reporting.results.summary import RunSummary
 from p2pftl.scenario.load import load_scenario
 from tests.experiments.comparison.analysis.test_table import make_record
-from tests.reporting.report.staged import staged
+from tests.support.reporting.staged import staged
 
 DISTANCE = Metric("hd95", "boundary distance", higher_is_better=False, is_share=False)
 SEGMENTATION = MetricSet((DISTANCE, Metric("dice", "Dice"), Metric("volume_error")))

@@ -13,7 +13,7 @@ from p2pftl.data.bags import Bags, Pooling, group_rows
 from p2pftl.data.cohort import Catalogue
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.images import Images
-from tests.data.hospital import draw_slice, make_slice, save
+from tests.support.data.hospital import draw_slice, make_slice, save
 
 TOP = Pooling(0.05, negative=0)
 

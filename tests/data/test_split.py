@@ -18,7 +18,7 @@ from p2pftl.data.holdout.shards import split_into_shards
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.images import Images
 from p2pftl.data.split import ByScanner, Dirichlet, Iid, OneClass, Quantity, majority_label
-from tests.data.wording import has_parts
+from tests.support.data.wording import has_parts
 
 DATA = Path(os.environ.get("P2PFTL_DATA", Path(__file__).parents[3] / "shared" / "data"))
 TWINS = ["ct-01", "ct-02", "ct-03", "ct-04"]

@@ -16,8 +16,8 @@ from p2pftl.data.sources.images import Images
 from p2pftl.scanner.synthetic.anatomy.outlines import STRUCTURES
 from p2pftl.scanner.synthetic.sources.slices import SyntheticSlices
 from p2pftl.scanner.synthetic.sources.volumes import SyntheticVolumes
-from tests.data.ct_file import elements, write
-from tests.scanner.synthetic.in_process import render_volumes_here
+from tests.support.data.ct_file import elements, write
+from tests.support.scanner.in_process import render_volumes_here
 
 TABLE = "file,opacity,dose,note\n0,1,2.5,x\n1,0,,y\n2,,-1e3,z\n"
 

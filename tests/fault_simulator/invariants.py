@@ -17,8 +17,8 @@ from p2pftl.topology.incidents import CutLink, Partition
 from p2pftl.twin.transport.messages import DISHONEST_CODES
 from tests.fault_simulator.scenario import FaultScenario
 from tests.fault_simulator.violation import InvariantViolation
-from tests.history import check_history
-from tests.toys import Outcome
+from tests.support.history import check_history
+from tests.support.toys import Outcome
 
 
 def check_events(outcome: Outcome, scenario: FaultScenario) -> None:

@@ -46,8 +46,8 @@ from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from p2pftl.twin.settings import CloudSettings, ProtocolSettings
 from tests.fault_simulator.secure_sums import BatchSums
 from tests.fault_simulator.task import GoalTask, UnequalTask
-from tests.policies.own_policies import OneWay
-from tests.toys import Toy
+from tests.support.policies.own_policies import OneWay
+from tests.support.toys import Toy
 
 FIRST_SECURE_SEED = 1_000_000
 """From this seed on, every scenario has a secure sum."""

@@ -30,7 +30,7 @@ from tests.fault_simulator.secure_sums import SumLog
 from tests.fault_simulator.swarm import SimulatedProcesses
 from tests.fault_simulator.trees import TreeLog
 from tests.fault_simulator.violation import InvariantViolation
-from tests.toys import Outcome, Toy
+from tests.support.toys import Outcome, Toy
 
 SHOWN_EVENTS = 20
 

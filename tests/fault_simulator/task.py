@@ -17,7 +17,7 @@ from p2pftl.learning.interfaces import (
     OptimizerState,
     TrainingDiverged,
 )
-from tests.toys import Pull
+from tests.support.toys import Pull
 
 
 @dataclass(frozen=True)

@@ -40,7 +40,7 @@ from tests.fault_simulator.scenario import draw_scenario
 from tests.fault_simulator.simulate import MemoryStore
 from tests.fault_simulator.task import GoalTask
 from tests.fuzzing.mutations import choose, damage_message, draw_lie, mutate_bytes
-from tests.toys import Toy, make_outcome
+from tests.support.toys import Toy, make_outcome
 
 Mode = Literal["damaged", "mutated", "forged"]
 """damaged: bytes change on the link; mutated: before the attacker signs; forged: well-formed."""

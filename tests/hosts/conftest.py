@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.hosts.namespaces import Network
+from tests.support.hosts.namespaces import Network
 
 
 @pytest.fixture

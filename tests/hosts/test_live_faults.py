@@ -12,8 +12,15 @@ from pathlib import Path
 import pytest
 
 from p2pftl.core import codes, events
-from tests.hosts.hospitals import DEADLINE, Hospital, add_three, federate, launch, wait_until
-from tests.hosts.namespaces import Network
+from tests.support.hosts.hospitals import (
+    DEADLINE,
+    Hospital,
+    add_three,
+    federate,
+    launch,
+    wait_until,
+)
+from tests.support.hosts.namespaces import Network
 
 pytestmark = pytest.mark.live
 

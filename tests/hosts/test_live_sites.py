@@ -12,7 +12,7 @@ import pytest
 
 from p2pftl.core import codes, events
 from p2pftl.reporting.results.event_log import EVENTS_FILE, read_events
-from tests.hosts.hospitals import (
+from tests.support.hosts.hospitals import (
     COLUMNS,
     PORT,
     SCENARIO,
@@ -22,8 +22,8 @@ from tests.hosts.hospitals import (
     launch,
     wait_until,
 )
-from tests.hosts.namespaces import ROOT, Network
-from tests.runs import write_scenario
+from tests.support.hosts.namespaces import ROOT, Network
+from tests.support.runs import write_scenario
 
 pytestmark = pytest.mark.live
 

@@ -23,8 +23,8 @@ from p2pftl.twin.security.encryption import MessageCipher
 from p2pftl.twin.security.key_files import KeyFolder
 from p2pftl.twin.transport.messages import Message
 from tests import test_privacy as canaries
-from tests.hosts.hospitals import PORT, Hospital, add_three, federate, wait_until
-from tests.hosts.namespaces import ROOT, Network
+from tests.support.hosts.hospitals import PORT, Hospital, add_three, federate, wait_until
+from tests.support.hosts.namespaces import ROOT, Network
 
 pytestmark = pytest.mark.live
 
@@ -172,7 +172,7 @@ def test_large_message_transfer_resumes_after_connection_resets(net: Network, ro
     (south.folder / "outbox" / str(message)).write_bytes(content)
     for site in path:
         site.host.limit_uplink(30e6)
-        command = ["python", "-m", "tests.hosts.carrier", site.fingerprint, LARGE]
+        command = ["python", "-m", "tests.support.hosts.carrier", site.fingerprint, LARGE]
         site.host.start(command, log=site.log)
 
     def measure_part(inbox: Path) -> int:

@@ -11,7 +11,7 @@ import psutil
 import pytest
 
 from p2pftl.simulation.processes import is_process_alive
-from tests.hosts.namespaces import Host, Network
+from tests.support.hosts.namespaces import Host, Network
 
 pytestmark = pytest.mark.live
 

@@ -13,8 +13,8 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from tests.hosts.namespaces import Host, Network
-from tests.runs import ROOT, Ran, here, write_scenario
+from tests.support.hosts.namespaces import Host, Network
+from tests.support.runs import ROOT, Ran, here, write_scenario
 
 pytestmark = pytest.mark.live
 

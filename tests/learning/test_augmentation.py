@@ -13,8 +13,8 @@ from p2pftl.learning.config import ModelSpec, TrainingConfig
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full
-from tests.learning.blobs import blobs
-from tests.learning.classifiers import fit_model
+from tests.support.learning.blobs import blobs
+from tests.support.learning.classifiers import fit_model
 
 prepare_torch()
 IMAGES = make_generator(1, "images").random((64, 1, 16, 16), np.float32)

@@ -27,7 +27,7 @@ from p2pftl.learning.lda.projection import Projection
 from p2pftl.learning.privacy.settings import Privacy
 from p2pftl.learning.transfer import Head, Phase
 from p2pftl.policies.knowledge.lda import LdaHead, LdaLearner, PrivateLdaLearner
-from tests.learning.classifiers import build_classifier, flatten_module
+from tests.support.learning.classifiers import build_classifier, flatten_module
 
 SLICES, SIDE = 20, 4
 DATA = CurrentData()

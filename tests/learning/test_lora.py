@@ -16,9 +16,9 @@ from p2pftl.learning.config import CustomModelSpec, ModelSpec, TrainingConfig
 from p2pftl.learning.lora import Lora
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.model_file import merge_lora
-from tests import hub
-from tests.learning.blobs import blobs
-from tests.learning.classifiers import fit_model
+from tests.support import hub
+from tests.support.learning.blobs import blobs
+from tests.support.learning.classifiers import fit_model
 
 # importorskip would cost every process of the suite seconds
 pytestmark = pytest.mark.skipif(not find_spec("peft"), reason="needs the extra `pretrained`")

@@ -16,8 +16,8 @@ from p2pftl.learning.metrics import (
 )
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.torch_setup import prepare_torch
-from tests.learning.blobs import blobs
-from tests.learning.classifiers import score_model
+from tests.support.learning.blobs import blobs
+from tests.support.learning.classifiers import score_model
 
 prepare_torch()
 

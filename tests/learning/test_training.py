@@ -20,9 +20,9 @@ from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.training_loop import TrainingResult
 from p2pftl.learning.transfer import Full, Phase, TrainingPlan, Transfer
-from tests.learning.blobs import blobs
-from tests.learning.classifiers import fit_model, score_model
-from tests.learning.unfreezing import BodyOnly, GradualUnfreezing
+from tests.support.learning.blobs import blobs
+from tests.support.learning.classifiers import fit_model, score_model
+from tests.support.learning.unfreezing import BodyOnly, GradualUnfreezing
 
 prepare_torch()
 COHORT = blobs(20)

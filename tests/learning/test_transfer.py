@@ -21,9 +21,9 @@ from p2pftl.learning.transfer import (
     Head,
     Transfer,
 )
-from tests.learning.blobs import blobs
-from tests.learning.classifiers import fit_model
-from tests.learning.unfreezing import BodyOnly, FrozenStatistics, GradualUnfreezing
+from tests.support.learning.blobs import blobs
+from tests.support.learning.classifiers import fit_model
+from tests.support.learning.unfreezing import BodyOnly, FrozenStatistics, GradualUnfreezing
 
 prepare_torch()
 COHORT = blobs(20)

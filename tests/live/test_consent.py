@@ -22,7 +22,14 @@ from p2pftl.live.membership.cards import MemberList
 from p2pftl.live.membership.federation_file import read_federation, write_federation
 from p2pftl.live.membership.records import Signed, format_fingerprint
 from p2pftl.live.membership.site import open_site
-from tests.live.nodes import SCENARIO, federate, init_sites, p2pftl, read_error, read_fingerprint
+from tests.support.live.nodes import (
+    SCENARIO,
+    federate,
+    init_sites,
+    p2pftl,
+    read_error,
+    read_fingerprint,
+)
 
 CODE = """\
 import os, pathlib

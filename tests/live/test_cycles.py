@@ -11,7 +11,7 @@ from p2pftl.core import codes
 from p2pftl.live.membership.site import open_site
 from p2pftl.live.network.status import TwinStatus
 from p2pftl.live.node.cycles import find_goal
-from tests.live.nodes import federate, init_sites, p2pftl, read_error
+from tests.support.live.nodes import federate, init_sites, p2pftl, read_error
 
 
 @pytest.mark.parametrize(

@@ -24,8 +24,8 @@ from p2pftl.topology.topologies import Complete
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from p2pftl.twin.settings import CloudSettings
 from p2pftl.twin.transport.messages import DISHONEST_CODES
-from tests.live.nodes import LiveToy, Sites, wait_until
-from tests.toys import Large, Pull, Toy, play, toy
+from tests.support.live.nodes import LiveToy, Sites, wait_until
+from tests.support.toys import Large, Pull, Toy, play, toy
 
 CLOCKS = {"ct-01": 86_400.0, "ct-02": 90_000.0, "ct-03": 0.0}  # 0, +1 h and -24 h
 KINDS: dict[str, dict[str, Any]] = {

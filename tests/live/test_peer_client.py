@@ -14,7 +14,7 @@ import pytest
 from p2pftl.live.network.peer_client import PeerClient
 from p2pftl.live.network.spool import Spool
 from p2pftl.live.network.transport_state import TransportState
-from tests.live.nodes import MESSAGE_BYTES, Sites, make_id, wait_until
+from tests.support.live.nodes import MESSAGE_BYTES, Sites, make_id, wait_until
 
 CONTENT = os.urandom(MESSAGE_BYTES)
 

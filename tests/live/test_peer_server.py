@@ -24,7 +24,7 @@ from p2pftl.live.network.remote import Remote, RequestFailed
 from p2pftl.live.network.spool import MAX_FILES_PER_PAIR, QUOTA_MESSAGES
 from p2pftl.live.network.status import MAX_SWAP_BYTES, SiteStatus
 from p2pftl.live.network.transport_state import FEDERATION_HEADER, MAX_PIECE_BYTES, TransportState
-from tests.live.nodes import FINGERPRINT, MESSAGE_BYTES, Sites, make_id, wait_until
+from tests.support.live.nodes import FINGERPRINT, MESSAGE_BYTES, Sites, make_id, wait_until
 
 MEMBERS = ("a", "b", "c")
 

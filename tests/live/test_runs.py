@@ -16,8 +16,8 @@ import yaml
 from p2pftl.core import codes, events
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.reporting.results.event_log import read_events
-from tests.data.ct_volume import make_volume, write_nifti
-from tests.live.nodes import (
+from tests.support.data.ct_volume import make_volume, write_nifti
+from tests.support.live.nodes import (
     SCENARIO,
     federate,
     find_free_port,
@@ -27,7 +27,7 @@ from tests.live.nodes import (
     read_fingerprint,
     write_pictures,
 )
-from tests.runs import keep_fast
+from tests.support.runs import keep_fast
 
 KINDS: dict[str, dict[str, Any]] = {
     "plain": {},

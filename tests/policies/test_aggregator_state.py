@@ -18,7 +18,7 @@ from p2pftl.topology.incidents import Crash
 from p2pftl.twin.checkpoint import TwinState
 from p2pftl.twin.interfaces import Aggregator, SharedModel, WeightedUpdate
 from p2pftl.twin.twin import Twin
-from tests.toys import Heavy, Pull, play, toy
+from tests.support.toys import Heavy, Pull, play, toy
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from p2pftl.policies.server.fedavg import FedAvg
 from p2pftl.policies.server.robust import RobustCloud
 from p2pftl.twin.cloud_interfaces import Upload
 from p2pftl.twin.interfaces import Aggregator, SharedModel, WeightedUpdate
-from tests.toys import LAYOUT
+from tests.support.toys import LAYOUT
 
 SYMMETRIC = ("median", "trimmed_mean", "krum", "geometric_median", "nnm")
 NAMES = SYMMETRIC

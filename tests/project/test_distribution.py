@@ -25,8 +25,8 @@ from PIL import Image
 
 import p2pftl
 from p2pftl.scenario.schema import build_json_schema
-from tests.hub import require_hub_model
-from tests.scenario.starters.alternatives import FROM_SCRATCH, take_alternative
+from tests.support.hub import require_hub_model
+from tests.support.scenario.alternatives import FROM_SCRATCH, take_alternative
 
 ROOT = Path(__file__).parents[2]
 

@@ -30,7 +30,7 @@ from p2pftl.core.events import EVENT_TYPES, Event
 from p2pftl.core.plugins import registry
 from p2pftl.live.membership.site import create_site
 from p2pftl.scenario.load import load_scenario
-from tests.live.nodes import SCENARIO, write_pictures
+from tests.support.live.nodes import SCENARIO, write_pictures
 
 ROOT = Path(__file__).parents[2]
 PAGES = (

@@ -24,8 +24,8 @@ from studies.lidc import output, tables
 from studies.lidc.annotations import open_database
 from studies.lidc.pixels import extract_images
 from studies.lidc.series import choose_series, list_series
-from tests.data.hospital import draw_slice, make_slice, save
-from tests.project.lidc_series import (
+from tests.support.data.hospital import draw_slice, make_slice, save
+from tests.support.project.lidc_series import (
     LUNG_HU,
     NODULE_HU,
     make_series,
@@ -41,7 +41,7 @@ THREE = [make_series(patient) for patient in range(3)]
 STOPPED = """
 import os, signal, sys
 from studies.lidc import __main__ as command, output
-from tests.project.lidc_series import make_series, write_series
+from tests.support.project.lidc_series import make_series, write_series
 
 def download(series, folder):
     write_series(series, folder)

@@ -16,7 +16,7 @@ from p2pftl.scanner.simulator.device import SimulatedScanner
 from p2pftl.scanner.simulator.section import convert_device_faults
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
-from tests.hub import require_hub_model
+from tests.support.hub import require_hub_model
 
 ROOT = Path(__file__).parents[2]
 SCENARIOS = sorted((ROOT / "scenarios").rglob("*.yaml"))

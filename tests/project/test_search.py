@@ -12,7 +12,7 @@ import yaml
 
 import p2pftl
 from p2pftl.experiments.comparison.tuning import average_validation_scores
-from tests.runs import ROOT, write_scenario
+from tests.support.runs import ROOT, write_scenario
 
 SCRIPT = ROOT / "examples" / "optuna_search.py"
 SCENARIO = {

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.runs import ROOT, here
+from tests.support.runs import ROOT, here
 
 SCRIPT = ROOT / "examples" / "slurm.sh"
 SCENARIO = ROOT / "examples" / "own_source.yaml"

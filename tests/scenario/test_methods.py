@@ -21,7 +21,7 @@ from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.methods import METHODS, describe_overridden_method, identify_method
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_method, dump_scenario
-from tests.hub import require_hub_model
+from tests.support.hub import require_hub_model
 
 SCENARIOS = Path(__file__).parents[2] / "scenarios"
 BASE = {

@@ -40,7 +40,7 @@ from p2pftl.topology.device_incidents import HuDrift
 from p2pftl.topology.graph import CLOUD, Topology
 from p2pftl.topology.incidents import DeviceFault
 from p2pftl.topology.topologies import Complete, Ring
-from tests.runs import Ran, here, write_scenario
+from tests.support.runs import Ran, here, write_scenario
 
 CALM: dict[str, Any] = {
     "name": "calm",

@@ -15,9 +15,9 @@ from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.pretraining import pin_scenario
 from p2pftl.scenario.serialize import dump_scenario
-from tests import hub
-from tests.live.nodes import write_pictures
-from tests.runs import run_in_new_process, write_scenario
+from tests.support import hub
+from tests.support.live.nodes import write_pictures
+from tests.support.runs import run_in_new_process, write_scenario
 
 COMMIT = "c0ffee" + "0" * 34
 BASE = {"seed": 1, "rounds": 1, "topology": {"use": "ring", "twins": 2}}

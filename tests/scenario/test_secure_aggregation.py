@@ -15,7 +15,7 @@ from p2pftl.experiments.runner.exchange_check import ExchangeCheck
 from p2pftl.policies.server.fedavg import FedAvg
 from p2pftl.scenario.checks import find_conflicts
 from p2pftl.scenario.load import load_scenario
-from tests.runs import finished, here, write_scenario
+from tests.support.runs import finished, here, write_scenario
 
 SECURE: dict[str, Any] = {
     "name": "secure",

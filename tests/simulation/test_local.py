@@ -17,9 +17,9 @@ from p2pftl.simulation.event_queue import Envelope
 from p2pftl.simulation.interfaces import MessageDelivered, ParticipantAdvanced
 from p2pftl.simulation.local import LocalExecutor
 from p2pftl.topology.graph import CLOUD
-from tests.policies.own_policies import OneWay, SampleWeighted
-from tests.runs import keep_fast
-from tests.toys import Heavy, play, storm, toy
+from tests.support.policies.own_policies import OneWay, SampleWeighted
+from tests.support.runs import keep_fast
+from tests.support.toys import Heavy, play, storm, toy
 
 RUNS: dict[str, dict[str, Any]] = {
     "synchronous": {"pace": Synchronous(4.0)},
@@ -66,7 +66,7 @@ def test_different_seeds_give_different_simulation_results(tmp_path: Path) -> No
 
 
 def test_reused_local_executor_gives_same_result(tmp_path: Path) -> None:
-    from tests.toys import conduct
+    from tests.support.toys import conduct
 
     executor, run = LocalExecutor(), storm(pace=Synchronous(4.0))
     assert (

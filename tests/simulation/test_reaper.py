@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from p2pftl.simulation import processes
-from tests.runs import COMMAND, STORM, Watched, strays, write_scenario
+from tests.support.runs import COMMAND, STORM, Watched, strays, write_scenario
 
 PATIENCE = 10.0  # seconds from the kill until nothing is left
 QUICK = 2.5  # seconds, where nothing but a few small processes is to be ended

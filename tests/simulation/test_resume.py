@@ -22,9 +22,9 @@ from p2pftl.simulation.scheduler import Scheduler
 from p2pftl.simulation.worker import Worker
 from p2pftl.twin.plain_exchange import PlainExchange
 from p2pftl.twin.twin import Twin
-from tests.policies.own_policies import OneWay
-from tests.runs import keep_fast
-from tests.toys import Outcome, Toy, Validated, make_outcome, play, storm, toy
+from tests.support.policies.own_policies import OneWay
+from tests.support.runs import keep_fast
+from tests.support.toys import Outcome, Toy, Validated, make_outcome, play, storm, toy
 from tests.twin.test_scanner_link import UPGRADED, felt, ward
 
 POLICIES: Mapping[str, Mapping[str, Any]] = {

@@ -34,10 +34,10 @@ from p2pftl.topology.incidents import Crash, Leave, Outage, Partition
 from p2pftl.topology.links import Link
 from p2pftl.topology.topologies import Complete, Ring, Star
 from p2pftl.topology.topologies import Epidemic as EpidemicGraph
-from tests.history import check_history
-from tests.policies.own_policies import OneWay
-from tests.runs import keep_fast
-from tests.toys import Toy, conduct, play, storm, toy
+from tests.support.history import check_history
+from tests.support.policies.own_policies import OneWay
+from tests.support.runs import keep_fast
+from tests.support.toys import Toy, conduct, play, storm, toy
 
 PACES = pytest.mark.parametrize(
     "pace", [Synchronous(4.0), Asynchronous()], ids=["synchronous", "asynchronous"]

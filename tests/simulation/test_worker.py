@@ -20,7 +20,7 @@ from p2pftl.policies.pace import Asynchronous, Synchronous
 from p2pftl.policies.partners import NoPartners
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.worker import Worker
-from tests.toys import toy
+from tests.support.toys import toy
 
 
 @pytest.mark.parametrize("pace", [Synchronous(3.0), Asynchronous()], ids=str)

@@ -16,7 +16,7 @@ from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.local import LocalExecutor
 from p2pftl.simulation.scheduler import Scheduler
 from p2pftl.twin.twin import Twin
-from tests.toys import Judged, Pull, Toy, Validated, storm, toy
+from tests.support.toys import Judged, Pull, Toy, Validated, storm, toy
 
 
 def run_all(run: Toy, folder: Path) -> tuple[dict[str, Twin], RunState]:

@@ -30,9 +30,9 @@ from p2pftl.twin.interfaces import DecodedPayload
 from p2pftl.twin.settings import CloudSettings
 from p2pftl.twin.transport.messages import DISHONEST_CODES, MessageHeader, hash_payload
 from p2pftl.twin.transport.value_checks import check_variances, clip_variances
-from tests.cases import cross
 from tests.fuzzing.fuzz import NORM_LAYOUT, NormTask
-from tests.toys import Outcome, Toy, play, storm, toy
+from tests.support.cases import cross
+from tests.support.toys import Outcome, Toy, play, storm, toy
 
 ATTACKER, HONEST = "ct-04", ("ct-01", "ct-02", "ct-03")
 WITH_CLOUD = CloudSettings(1, 5.0, 2.0)

@@ -30,8 +30,8 @@ from p2pftl.twin.checkpoint import CloudState
 from p2pftl.twin.cloud import Cloud
 from p2pftl.twin.cloud_interfaces import Coordinator, CoordinatorMemory, Upload
 from p2pftl.twin.settings import CloudSettings
-from tests.history import check_history
-from tests.toys import Pull, Toy, conduct, play, toy
+from tests.support.history import check_history
+from tests.support.toys import Pull, Toy, conduct, play, toy
 
 SIZE = 6
 FLAT = ParameterLayout(("a", "b"), ((4,), (2,)), ("weight", "statistic"), (0, 1))

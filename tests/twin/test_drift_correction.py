@@ -23,7 +23,7 @@ from p2pftl.topology.topologies import Complete, Ring
 from p2pftl.twin.drift_correction import Drift, Trained
 from p2pftl.twin.settings import CloudSettings
 from p2pftl.twin.twin import Twin
-from tests.toys import LAYOUT, Pull, Toy, play, toy
+from tests.support.toys import LAYOUT, Pull, Toy, play, toy
 
 TRAINING_CONFIG = TrainingConfig(lr=0.03, drift_correction=0.5)
 EXCHANGES: dict[str, dict[str, Any]] = {

@@ -12,7 +12,7 @@ from p2pftl.core import events
 from p2pftl.policies.pace import Asynchronous
 from p2pftl.policies.partners import NoPartners
 from p2pftl.twin.settings import CloudSettings
-from tests.toys import Pull, play, toy
+from tests.support.toys import Pull, play, toy
 
 CLOUD_ALONE = {"cloud": CloudSettings(1, 20.0, 10.0), "partners": NoPartners()}
 

@@ -26,8 +26,8 @@ from p2pftl.twin import io
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from p2pftl.twin.settings import CloudSettings
 from tests.policies.attacks.test_attacker import add_attacks
-from tests.policies.own_policies import OneWay
-from tests.toys import Outcome, Toy, play, toy
+from tests.support.policies.own_policies import OneWay
+from tests.support.toys import Outcome, Toy, play, toy
 
 ROUNDS, DEADLINE, LATENCY = 3, 5.0, 0.01
 VACANT = "ct-05"

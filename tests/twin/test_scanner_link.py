@@ -36,9 +36,9 @@ from p2pftl.twin.interfaces import DeviceStatus, EdgeEnd
 from p2pftl.twin.scanner_link import SimulatedScannerLink
 from p2pftl.twin.settings import CloudSettings
 from p2pftl.twin.transport.messages import MESSAGE_PREFIX, MessageHeader
-from tests.cases import cross
-from tests.history import check_history
-from tests.toys import Grey, Judged, Outcome, Pull, Toy, Ward, play, toy
+from tests.support.cases import cross
+from tests.support.history import check_history
+from tests.support.toys import Grey, Judged, Outcome, Pull, Toy, Ward, play, toy
 
 FOUR = Ring(twins=4).build(1)
 BROKEN = {

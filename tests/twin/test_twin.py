@@ -40,10 +40,10 @@ from p2pftl.topology.incidents import CutLink, Join, Outage, Partition, SlowLink
 from p2pftl.topology.links import Link
 from p2pftl.twin.settings import CloudSettings
 from p2pftl.twin.transport.messages import MESSAGE_PREFIX
-from tests.cases import cross
-from tests.history import check_history
-from tests.policies.own_policies import OneWay
-from tests.toys import (
+from tests.support.cases import cross
+from tests.support.history import check_history
+from tests.support.policies.own_policies import OneWay
+from tests.support.toys import (
     LAYOUT,
     Outcome,
     Poison,

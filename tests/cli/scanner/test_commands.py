@@ -16,8 +16,8 @@ from p2pftl.scanner.monitor.external_phantoms import check_phantom_files
 from p2pftl.scanner.simulator.fleet import parse_incident
 from p2pftl.scanner.state.text_view import DEVICE_LOG_SUFFIX
 from tests.cli.test_main import plain
-from tests.data.ct_file import SECRET
-from tests.scanner.ct_headers import a_series
+from tests.support.data.ct_file import SECRET
+from tests.support.scanner.ct_headers import a_series
 
 ROOT = Path(__file__).parents[3]
 STEP = "hu_step twin=ct-02 at=24 hu=9"

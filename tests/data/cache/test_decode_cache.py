@@ -25,7 +25,7 @@ from p2pftl.data.cache.workers import map_in_processes
 from p2pftl.data.dicom.decoders import HeaderDecoder
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.images import Images
-from tests.data.hospital import draw_slice, make_enhanced, make_slice, save, write_studies
+from tests.support.data.hospital import draw_slice, make_enhanced, make_slice, save, write_studies
 
 
 @pytest.fixture

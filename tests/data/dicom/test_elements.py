@@ -9,7 +9,15 @@ from pydicom.dataset import Dataset, FileMetaDataset
 
 from p2pftl.core.errors import DataError
 from p2pftl.data.dicom.dicom_file import HEADER_CAP, read_elements
-from tests.data.ct_file import BIG_ENDIAN, DEFLATED, EXPLICIT, IMPLICIT, elements, text, write
+from tests.support.data.ct_file import (
+    BIG_ENDIAN,
+    DEFLATED,
+    EXPLICIT,
+    IMPLICIT,
+    elements,
+    text,
+    write,
+)
 
 
 @pytest.mark.parametrize("syntax", [EXPLICIT, IMPLICIT, BIG_ENDIAN, DEFLATED])

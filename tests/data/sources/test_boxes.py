@@ -17,7 +17,7 @@ from p2pftl.data.cohort import Sample, Shard
 from p2pftl.data.sources.boxes import CocoBoxes, DicomBoxes
 from p2pftl.scanner.synthetic.anatomy.patient import SyntheticPatient
 from p2pftl.scanner.synthetic.sources.boxes import MIN_FINDING_MM2, SyntheticBoxes, View
-from tests.data.ct_file import SECRET, elements, encode
+from tests.support.data.ct_file import SECRET, elements, encode
 
 SMALL = SyntheticBoxes(patients=4, slices=2, size=64)
 ILL = Sample("", 0, 1, "p0001")

@@ -12,7 +12,7 @@ from PIL import Image
 from p2pftl.data.cohort import DataSource
 from p2pftl.data.sources.boxes import CocoBoxes, DicomBoxes
 from p2pftl.data.sources.dicom import Dicom
-from tests.data.hospital import write_studies
+from tests.support.data.hospital import write_studies
 
 
 def checksum(source: DataSource) -> str:

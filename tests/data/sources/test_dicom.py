@@ -25,7 +25,7 @@ from p2pftl.data.dicom.voc_files import find_boxed_slices
 from p2pftl.data.files import resize_to_square
 from p2pftl.data.findings import Reason
 from p2pftl.data.sources.dicom import Dicom
-from tests.data.ct_file import (  # fmt: skip
+from tests.support.data.ct_file import (  # fmt: skip
     BIG_ENDIAN,
     DEFLATED,
     EXPLICIT,
@@ -39,7 +39,7 @@ from tests.data.ct_file import (  # fmt: skip
     us,
     write,
 )
-from tests.data.wording import list_counts
+from tests.support.data.wording import list_counts
 
 REAL = (
     Path(os.environ.get("P2PFTL_DATA", Path(__file__).parents[4] / "shared" / "data")) / "dicom_ct"

@@ -23,11 +23,11 @@ from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
-from tests.data.ct_file import SECRET
-from tests.data.hospital import draw_slice, make_enhanced, make_slice, save, write_studies
 from tests.data.sources.test_dicom import catch_dicom_error
-from tests.data.wording import has_parts, list_counts
-from tests.runs import here, write_scenario
+from tests.support.data.ct_file import SECRET
+from tests.support.data.hospital import draw_slice, make_enhanced, make_slice, save, write_studies
+from tests.support.data.wording import has_parts, list_counts
+from tests.support.runs import here, write_scenario
 
 HU = draw_slice(0)
 

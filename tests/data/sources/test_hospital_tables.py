@@ -13,7 +13,7 @@ from p2pftl.data.class_names import unify_spellings
 from p2pftl.data.manifest import read_manifest
 from p2pftl.data.sources.images import Images
 from tests.data.sources.test_images import catch_image_error, folder, levels, table
-from tests.data.wording import has_parts, list_counts
+from tests.support.data.wording import has_parts, list_counts
 
 
 @pytest.mark.parametrize(

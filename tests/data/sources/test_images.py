@@ -18,7 +18,7 @@ from p2pftl.data.files import natural_sort_key
 from p2pftl.data.manifest import read_manifest
 from p2pftl.data.sources.image_file import PictureDecoder
 from p2pftl.data.sources.images import Images
-from tests.data.wording import has_parts, list_counts
+from tests.support.data.wording import has_parts, list_counts
 
 DATA = Path(os.environ.get("P2PFTL_DATA", Path(__file__).parents[4] / "shared" / "data"))
 

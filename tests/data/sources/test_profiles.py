@@ -13,8 +13,8 @@ from p2pftl.cli.main import app
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.images import Images
 from p2pftl.data.sources.profiles import DataProfile, count_patients, measure_histograms
-from tests.data.hospital import draw_slice, make_slice, save
-from tests.live.nodes import write_pictures
+from tests.support.data.hospital import draw_slice, make_slice, save
+from tests.support.live.nodes import write_pictures
 
 
 @pytest.fixture(scope="module")

@@ -17,7 +17,7 @@ from p2pftl.data.sources.volumes import Volumes
 from p2pftl.data.split import BySite
 from p2pftl.data.volumes import grid
 from p2pftl.data.volumes.cohort import VolumeCohort
-from tests.data.ct_volume import (
+from tests.support.data.ct_volume import (
     PIXEL_MM,
     SECRET,
     SLICE_MM,

@@ -18,7 +18,7 @@ from p2pftl.data.sources.volumes import Volumes
 from p2pftl.data.volumes import case_reader
 from p2pftl.data.volumes.accounts import VoxelOutcome
 from p2pftl.learning.tasks.segmentation.metrics import compute_segmentation_metrics
-from tests.data.volumes.drawn_case import (
+from tests.support.data.drawn_case import (
     Contour,
     Layout,
     outline,

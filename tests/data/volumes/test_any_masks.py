@@ -18,8 +18,8 @@ from p2pftl.data.volumes.case_reader import CaseDecoder, find_case_files
 from p2pftl.data.volumes.cases import list_cases
 from p2pftl.data.volumes.volume_finder import VolumeFinder
 from p2pftl.learning.tasks.segmentation.metrics import compute_segmentation_metrics
-from tests.data.volumes import drawn_case
-from tests.data.volumes.drawn_case import Layout
+from tests.support.data import drawn_case
+from tests.support.data.drawn_case import Layout
 
 FORMATS = ("label map", "files", "RTSTRUCT", "SEG")
 BACKGROUND, STEP = -100, 50  # HU; structure k has BACKGROUND + k STEP

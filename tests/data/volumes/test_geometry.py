@@ -11,7 +11,7 @@ from p2pftl.core.errors import DataError
 from p2pftl.data.volumes.geometry import Geometry
 from p2pftl.data.volumes.grid import choose_grid, resample_image, resample_labels, restore_labels
 from p2pftl.data.volumes.volume_reader import VolumeFiles, read_volume
-from tests.data.volumes.scans import (
+from tests.support.data.scans import (
     BALL_HU,
     BALL_ML,
     CENTRE,

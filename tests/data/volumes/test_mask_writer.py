@@ -14,9 +14,9 @@ from pydicom import dcmread
 
 from p2pftl.data.volumes.mask_writer import write_masks
 from p2pftl.data.volumes.volume_reader import VolumeFiles, read_volume
-from tests.data.ct_volume import SECRET
-from tests.data.volumes.drawn_case import write_slices
-from tests.data.volumes.scans import (
+from tests.support.data.ct_volume import SECRET
+from tests.support.data.drawn_case import write_slices
+from tests.support.data.scans import (
     BALL_HU,
     BALL_ML,
     CENTRE,

@@ -11,7 +11,7 @@ import pytest
 
 from p2pftl.core.errors import DataError
 from p2pftl.data.sources.volumes import Volumes
-from tests.data.ct_volume import PIXEL_MM, SECRET, SLICE_MM, make_volume, write_nifti
+from tests.support.data.ct_volume import PIXEL_MM, SECRET, SLICE_MM, make_volume, write_nifti
 
 HU, MASK = make_volume()
 PET = (HU + 200) * 20

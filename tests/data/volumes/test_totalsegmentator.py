@@ -17,7 +17,7 @@ from p2pftl.data.split import ByScanner, BySite
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.starters.template import write_starter
-from tests.data.ct_volume import PIXEL_MM, SLICE_MM, make_volume
+from tests.support.data.ct_volume import PIXEL_MM, SLICE_MM, make_volume
 
 COLUMNS = "image_id;age;gender;institute;study_type;split;manufacturer;scanner_model;kvp;pathology"
 # institute, split, manufacturer, scanner_model

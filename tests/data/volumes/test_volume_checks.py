@@ -12,8 +12,8 @@ import pytest
 from p2pftl.core.errors import DataError
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
 from p2pftl.data.volumes.volume_reader import read_volume
-from tests.data.ct_volume import write_nifti
-from tests.data.volumes.scans import BALL_HU, BALL_ML, find_volume, scan_nifti
+from tests.support.data.ct_volume import write_nifti
+from tests.support.data.scans import BALL_HU, BALL_ML, find_volume, scan_nifti
 
 NOISE = np.random.default_rng(0).normal(0, 10, (4, 16, 16))
 CT = np.pad(NOISE + 40, 3, constant_values=-1000)

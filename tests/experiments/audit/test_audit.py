@@ -15,8 +15,8 @@ from p2pftl.cli.main import app
 from p2pftl.core.intervals import compute_auroc
 from p2pftl.experiments.audit import statistics
 from p2pftl.learning.privacy.dp_sgd import NoiseSource
-from tests.private_data import write_private_scenario
-from tests.runs import here
+from tests.support.private_data import write_private_scenario
+from tests.support.runs import here
 
 OVERFITTED: dict[str, Any] = {
     "data": {"use": "by_heart:Noise", "patients": 120, "test": 0.05, "validation": 0.5},

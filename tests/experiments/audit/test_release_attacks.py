@@ -13,8 +13,8 @@ from p2pftl.experiments.audit import release_attacks
 from p2pftl.learning.lda import private_statistics
 from p2pftl.learning.lda.projection import Projection
 from tests.experiments.audit.test_audit import audit
-from tests.private_data import write_private_scenario
-from tests.runs import here
+from tests.support.private_data import write_private_scenario
+from tests.support.runs import here
 
 WIDTH = 256  # the pixels, which the linear network takes as its embedding
 LDA: dict[str, Any] = {

@@ -28,7 +28,7 @@ from p2pftl.scenario.plan import Plan, compile_plan
 from tests.cli.test_main import plain
 from tests.experiments.comparison.test_run_matrix import TINY
 from tests.experiments.runner.end_to_end.test_two_stage import base
-from tests.runs import write_scenario
+from tests.support.runs import write_scenario
 
 QUICK = """
 name: quick

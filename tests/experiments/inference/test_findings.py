@@ -22,7 +22,7 @@ from p2pftl.experiments.inference.cases import BoxPage, write_run_cases
 from p2pftl.experiments.inference.prediction import predict_files
 from p2pftl.experiments.inference.trained_model import TrainedModel, load_model
 from p2pftl.live.pacs.answers import compose
-from tests.data.nodules import PIXEL_MM, PLANTED, save_series, scan_spheres, write_annotated
+from tests.support.data.nodules import PIXEL_MM, PLANTED, save_series, scan_spheres, write_annotated
 
 MEASURES = ("x mm", "y mm", "z mm", "diameter mm")
 

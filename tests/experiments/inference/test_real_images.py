@@ -13,8 +13,8 @@ from p2pftl.experiments.inference.prediction import predict_files
 from p2pftl.experiments.inference.series import UNFAMILIAR
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.experiments.runner.restored_plan import restore_plan
-from tests.hub import require_hub_model
-from tests.runs import write_scenario
+from tests.support.hub import require_hub_model
+from tests.support.runs import write_scenario
 
 BACKBONE = "timm/resnet18.a1_in1k"
 

@@ -16,7 +16,7 @@ from p2pftl.experiments.inference.saliency import GradCam
 from p2pftl.learning.config import ModelSpec
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.flat_module import CPU_FP32
-from tests.hub import SIDE, pin_folder, save_timm_model, save_transformers_model
+from tests.support.hub import SIDE, pin_folder, save_timm_model, save_transformers_model
 
 HALF = SIDE // 2
 

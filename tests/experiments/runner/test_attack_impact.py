@@ -23,8 +23,8 @@ from p2pftl.policies.robust import CoordinateMedian, TrimmedMean
 from p2pftl.reporting.report.terminal.live import LiveDisplay
 from p2pftl.reporting.results.run_state import RunState
 from p2pftl.twin.security.update_filter import OPPOSED, OUTLYING
-from tests.policies.attacks.protocol_attacks import FalseRound
-from tests.runs import here
+from tests.support.policies.protocol_attacks import FalseRound
+from tests.support.runs import here
 
 SCENARIO = Path(__file__).parents[3] / "scenarios" / "attack.yaml"
 ATTACKERS = ["ct-01", "ct-02", "ct-03"]

@@ -26,8 +26,8 @@ from p2pftl.simulation.scheduler import Scheduler
 from p2pftl.topology.incidents import Crash, Join, Leave, Outage
 from p2pftl.topology.links import Link
 from p2pftl.twin.settings import CloudSettings
-from tests.runs import STORM, finished, here, keep_fast, write_scenario
-from tests.toys import Outcome, Toy, Validated, make_outcome, play, toy
+from tests.support.runs import STORM, finished, here, keep_fast, write_scenario
+from tests.support.toys import Outcome, Toy, Validated, make_outcome, play, toy
 
 STOP = StopSection("accuracy", patience=4, min_delta=0.001)
 ROUNDS = 60

@@ -18,8 +18,8 @@ from p2pftl.topology.device_incidents import HuDrift
 from p2pftl.topology.incidents import Incident, SlowScanner
 from p2pftl.topology.links import Link
 from p2pftl.topology.topologies import Star
-from tests.runs import STORM, here, write_scenario
-from tests.toys import Toy, conduct, storm, toy
+from tests.support.runs import STORM, here, write_scenario
+from tests.support.toys import Toy, conduct, storm, toy
 
 BROKEN = ("E412", "header key closes has an impossible value")
 LATE = ("E409", "no round left to merge it in")

@@ -19,8 +19,8 @@ from typer.testing import CliRunner
 
 from p2pftl.cli.main import app
 from p2pftl.experiments.runner.run_folder import RunFolder
-from tests.data import ct_file
-from tests.runs import here, run_in_new_process, write_scenario
+from tests.support.data import ct_file
+from tests.support.runs import here, run_in_new_process, write_scenario
 
 Case = Callable[[Path], dict[str, Any]]
 BASE: dict[str, Any] = {

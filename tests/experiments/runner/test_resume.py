@@ -28,7 +28,7 @@ from p2pftl.simulation.checkpoint_store import (
 )
 from p2pftl.simulation.local import LocalExecutor
 from p2pftl.simulation.participant_state import SchedulerState
-from tests.runs import (
+from tests.support.runs import (
     COMMAND,
     STORM,
     Ran,

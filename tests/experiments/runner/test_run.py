@@ -20,8 +20,8 @@ from p2pftl.core import events as facts
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.reporting.results import event_log
 from p2pftl.scenario.load import load_scenario
-from tests.data import ct_file
-from tests.runs import STORM, Ran, finished, here, keep_fast, write_scenario
+from tests.support.data import ct_file
+from tests.support.runs import STORM, Ran, finished, here, keep_fast, write_scenario
 
 KEYS = {
     "name",

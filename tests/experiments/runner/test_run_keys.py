@@ -18,7 +18,7 @@ from p2pftl.twin.security.key_files import (
 )
 from p2pftl.twin.security.keys import KeyStore
 from p2pftl.twin.security.section import SecuritySection
-from tests.runs import here, write_scenario
+from tests.support.runs import here, write_scenario
 
 NAMES = ("ct-01", "ct-02")
 

@@ -21,7 +21,7 @@ from p2pftl.experiments.runner.signals import InterruptHandler
 from p2pftl.reporting.report.pages import run_report
 from p2pftl.reporting.results import event_log
 from p2pftl.simulation import processes
-from tests.runs import STORM, Watched, strays, write_scenario
+from tests.support.runs import STORM, Watched, strays, write_scenario
 
 LONG: dict[str, Any] = {
     **STORM,

@@ -13,7 +13,7 @@ from p2pftl.experiments.runner.run import run_scenario
 from p2pftl.reporting.report.terminal.console_log import QuietDisplay
 from p2pftl.reporting.results.event_log import EVENTS_FILE, read_events
 from p2pftl.scenario.load import load_scenario
-from tests.runs import ROOT, here
+from tests.support.runs import ROOT, here
 
 EXAMPLE = ROOT / "examples" / "tensorboard_sink.yaml"
 SHORT = ("--set", "rounds=2", "--set", "training.epochs=1", "--quiet")

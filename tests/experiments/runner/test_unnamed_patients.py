@@ -13,7 +13,7 @@ from PIL import Image
 from typer.testing import CliRunner
 
 from p2pftl.cli.main import app
-from tests.runs import here
+from tests.support.runs import here
 
 COUNTED_PATIENTS = re.compile(r"\d (test )?patients?\b|per patient|each patient,|data patients")
 

@@ -19,7 +19,7 @@ from typer.testing import CliRunner
 import p2pftl
 from p2pftl.cli.main import app
 from p2pftl.experiments.trackers.tracker import read_tracked_run
-from tests.runs import ROOT, Ran, Watched, here, write_scenario
+from tests.support.runs import ROOT, Ran, Watched, here, write_scenario
 
 Curves = dict[str, list[tuple[int, float]]]
 PATIENT = "DOE_JANE"

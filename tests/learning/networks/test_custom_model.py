@@ -20,9 +20,9 @@ from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.tasks.model_info import check_embeddings
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full, Head, Transfer
-from tests.learning.blobs import blobs
-from tests.learning.classifiers import fit_model, score_model
-from tests.learning.unfreezing import BodyOnly
+from tests.support.learning.blobs import blobs
+from tests.support.learning.classifiers import fit_model, score_model
+from tests.support.learning.unfreezing import BodyOnly
 
 prepare_torch()
 SIZE = 32

@@ -15,7 +15,7 @@ from p2pftl.learning.networks.deep_supervision import (
     choose_outputs,
     compute_mean_loss,
 )
-from tests.learning.classifiers import build_task_network
+from tests.support.learning.classifiers import build_task_network
 
 ANSWER = torch.zeros(2, 3, 8, 8)
 

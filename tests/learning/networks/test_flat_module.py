@@ -13,7 +13,7 @@ from torch.nn.utils import parametrizations
 from p2pftl.core.errors import ScenarioError
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.networks.structure import iterate_tensors
-from tests.learning.classifiers import flatten_module
+from tests.support.learning.classifiers import flatten_module
 
 STEPS, LR = 3, 0.05
 

@@ -12,7 +12,7 @@ from p2pftl.core.errors import ScenarioError
 from p2pftl.learning.config import CustomModelSpec
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.structure import iterate_tensors
-from tests.learning.classifiers import build_task_network
+from tests.support.learning.classifiers import build_task_network
 
 PATCHES, ANSWER = torch.rand(2, 1, 16, 32, 32), torch.zeros(2, 3, 16, 32, 32)
 MONAI: dict[str, dict[str, Any]] = {

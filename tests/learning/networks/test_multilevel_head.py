@@ -15,8 +15,8 @@ from p2pftl.learning.distillation.losses import compute_embeddings
 from p2pftl.learning.networks.backbones import BACKBONES
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.torch_setup import prepare_torch
-from tests.learning.blobs import blobs
-from tests.learning.classifiers import uncached
+from tests.support.learning.blobs import blobs
+from tests.support.learning.classifiers import uncached
 
 prepare_torch()
 COHORT = blobs(20)

@@ -17,7 +17,7 @@ from p2pftl.learning.networks.precision import (
     resolve_compute,
 )
 from p2pftl.learning.torch_setup import prepare_torch
-from tests.learning.blobs import blobs
+from tests.support.learning.blobs import blobs
 
 prepare_torch()
 FAST = Compute("bf16", "cpu")

@@ -18,8 +18,8 @@ from p2pftl.learning.tasks.interfaces import DataShape
 from p2pftl.learning.tasks.multilabel.policy import Multilabel
 from p2pftl.learning.tasks.regression.policy import Regression
 from p2pftl.learning.transfer import Full, Head, Transfer
-from tests.learning.blobs import blobs
-from tests.learning.classifiers import fit_model
+from tests.support.learning.blobs import blobs
+from tests.support.learning.classifiers import fit_model
 
 ENDINGS: dict[str, Any] = {
     "none": lambda net, x: net.head(x),

@@ -21,9 +21,9 @@ from p2pftl.learning.tasks.network_objective import NetworkObjective
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.training_loop import TrainingResult
 from p2pftl.learning.transfer import Full, Head, Transfer
-from tests.learning.blobs import blobs
-from tests.learning.classifiers import fit_model, make_objective, uncached
-from tests.learning.unfreezing import FrozenStatistics
+from tests.support.learning.blobs import blobs
+from tests.support.learning.classifiers import fit_model, make_objective, uncached
+from tests.support.learning.unfreezing import FrozenStatistics
 
 prepare_torch()
 MODEL, COHORT, KEY = build_model(ModelSpec(), 2, 1), blobs(12, 16), (1, "ct-01", 0)

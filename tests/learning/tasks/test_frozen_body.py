@@ -15,8 +15,8 @@ from p2pftl.learning.tasks.interfaces import DataShape, TwinSetup
 from p2pftl.learning.tasks.network_learner import NetworkLearner, list_learner_fields
 from p2pftl.learning.tasks.regression.policy import Regression
 from p2pftl.learning.transfer import Head
-from tests.learning.blobs import blobs
-from tests.learning.classifiers import flatten_module
+from tests.support.learning.blobs import blobs
+from tests.support.learning.classifiers import flatten_module
 
 NOW = CurrentData()
 

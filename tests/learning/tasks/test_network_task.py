@@ -21,7 +21,7 @@ from p2pftl.learning.tasks.network_objective import NetworkObjective, move_tenso
 from p2pftl.learning.tasks.network_task import NetworkTask
 from p2pftl.learning.tasks.segmentation.patches import PatchTargets
 from p2pftl.learning.transfer import Full
-from tests.learning.classifiers import uncached
+from tests.support.learning.classifiers import uncached
 
 
 @dataclass(frozen=True)

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.live.nodes import init_sites
+from tests.support.live.nodes import init_sites
 
 
 @pytest.fixture(scope="package")

@@ -17,8 +17,8 @@ from p2pftl.live.network.status import Scores, SiteStatus, TwinStatus
 from p2pftl.policies.codecs import Dense
 from p2pftl.twin.interfaces import DeviceStatus
 from p2pftl.twin.transport.messages import ROUND_KINDS, MessageHeader
-from tests.live.consent.steps import agree, forge, make, read_consent
-from tests.live.nodes import SCENARIO, federate, read_error
+from tests.support.live.consent_steps import agree, forge, make, read_consent
+from tests.support.live.nodes import SCENARIO, federate, read_error
 
 TWO = {"classes": ["a", "b"]}
 

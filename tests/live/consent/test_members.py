@@ -8,8 +8,8 @@ from p2pftl.core import codes
 from p2pftl.live.membership.consent import list_consents
 from p2pftl.live.membership.federation_file import read_federation
 from p2pftl.live.membership.site import open_site
-from tests.live.consent.steps import agree, make, read_consent
-from tests.live.nodes import p2pftl, read_error, read_fingerprint
+from tests.support.live.consent_steps import agree, make, read_consent
+from tests.support.live.nodes import p2pftl, read_error, read_fingerprint
 
 FOUR_TWINS = {"use": "complete", "twins": 4}
 

@@ -16,9 +16,9 @@ from safetensors.numpy import save_file
 from p2pftl.core import codes
 from p2pftl.learning.networks.pretrained.hub import CONFIG, WEIGHTS
 from p2pftl.live.membership.published import KNOWN_MODELS
-from tests import hub
-from tests.live.consent.steps import agree, forge, make, read_consent
-from tests.live.nodes import approve, read_error
+from tests.support import hub
+from tests.support.live.consent_steps import agree, forge, make, read_consent
+from tests.support.live.nodes import approve, read_error
 
 FAMOUS, COMMIT = "timm/resnet18.a1_in1k", "1" * 40
 

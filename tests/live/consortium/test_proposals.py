@@ -26,10 +26,10 @@ from p2pftl.live.network.peer_server import PeerServer
 from p2pftl.live.network.proposal_exchange import exchange_proposal
 from p2pftl.live.network.remote import Remote, RequestFailed
 from p2pftl.live.organiser import load_without_data, propose_experiment
-from tests.live.consent.steps import agree, make
 from tests.live.consent.test_members import add_site, list_members, update
 from tests.live.consortium.test_renewal import renew, replace_card
-from tests.live.nodes import SCENARIO, Sites, approve, p2pftl, read_error, read_fingerprint
+from tests.support.live.consent_steps import agree, make
+from tests.support.live.nodes import SCENARIO, Sites, approve, p2pftl, read_error, read_fingerprint
 
 CODE = """
 from dataclasses import dataclass

@@ -14,9 +14,9 @@ from p2pftl.core import codes
 from p2pftl.live.membership.consent import list_consents
 from p2pftl.live.membership.site import open_site
 from p2pftl.live.privacy.budget import describe_budget
-from tests.live.consent.steps import agree, make
-from tests.live.nodes import p2pftl, read_error, read_fingerprint
 from tests.live.privacy.test_limits import PRIVATE, edit, init, join, run
+from tests.support.live.consent_steps import agree, make
+from tests.support.live.nodes import p2pftl, read_error, read_fingerprint
 
 
 def renew(desk: Path, site: str) -> str:

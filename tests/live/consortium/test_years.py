@@ -15,8 +15,15 @@ import pytest
 from p2pftl.core import codes
 from tests.live.consortium.test_proposals import CODE, answer, get_store, propose
 from tests.live.consortium.test_renewal import renew, replace_card
-from tests.live.nodes import SCENARIO, federate, init_sites, p2pftl, read_error, read_fingerprint
 from tests.live.privacy.test_limits import ALONE, PRIVATE, init
+from tests.support.live.nodes import (
+    SCENARIO,
+    federate,
+    init_sites,
+    p2pftl,
+    read_error,
+    read_fingerprint,
+)
 
 SITES = "north", "south", "west"
 PATIENCE = 300.0

@@ -25,8 +25,8 @@ from p2pftl.data.sources.volumes import Volumes
 from p2pftl.live.pacs.intake.deidentify import TABLE_EDITION
 from p2pftl.live.pacs.intake.structure_names import clean_name
 from p2pftl.live.pacs.settings import ScannerRule
-from tests.data.hospital import make_enhanced
-from tests.live.pacs.studies import (
+from tests.support.data.hospital import make_enhanced
+from tests.support.live.pacs_studies import (
     ANSWERS,
     CALLER,
     PATIENT,

@@ -19,7 +19,7 @@ from p2pftl.live.membership.site import open_site
 from p2pftl.scanner.monitor.ingest import DicomIngest
 from p2pftl.scanner.qa.lifecycle import compute_device_quality, is_quarantined
 from p2pftl.scanner.state.text_view import load_twin_log
-from tests.live.nodes import find_free_port, p2pftl
+from tests.support.live.nodes import find_free_port, p2pftl
 
 NOW = datetime(2025, 3, 1, 9, tzinfo=UTC)
 

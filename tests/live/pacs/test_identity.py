@@ -26,7 +26,9 @@ from p2pftl.live.privacy.ledger_file import open_transaction
 from p2pftl.live.privacy.patients import recognise_patients
 from p2pftl.live.received import list_received, locate_received
 from p2pftl.live.site_plan import load_site_scenario
-from tests.live.pacs.studies import (
+from tests.live.pacs.test_labels import write_table
+from tests.live.pacs.test_withdrawal import withdraw
+from tests.support.live.pacs_studies import (
     ANSWERS,
     KEY,
     PATIENT,
@@ -37,8 +39,6 @@ from tests.live.pacs.studies import (
     make_series,
     open_bench,
 )
-from tests.live.pacs.test_labels import write_table
-from tests.live.pacs.test_withdrawal import withdraw
 
 SITE = {"name": "a", "via": ["b"], "pacs": {"callers": ["PACS"]}}
 SITE |= {"twins": {TWIN: {"scanner": {"station": "SYNTH"}}}}  # type: ignore[dict-item]

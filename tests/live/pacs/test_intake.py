@@ -23,7 +23,7 @@ from p2pftl.live.pacs.intake.outcomes import MAX_LINES
 from p2pftl.live.pacs.settings import ScannerRule
 from p2pftl.scanner.monitor.receive import Association
 from p2pftl.scanner.state.text_view import load_twin_log
-from tests.live.pacs.studies import (
+from tests.support.live.pacs_studies import (
     ANSWERS,
     PATIENT,
     SOURCE,

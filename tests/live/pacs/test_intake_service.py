@@ -25,8 +25,8 @@ from p2pftl.live.pacs.intake import filing, worker
 from p2pftl.live.pacs.intake.service import Intake, check_intake
 from p2pftl.live.pacs.settings import DicomTls, PacsSettings, QaSettings
 from p2pftl.live.pacs.store import StudyStore
-from tests.live.nodes import find_free_port
-from tests.live.pacs.studies import (
+from tests.support.live.nodes import find_free_port
+from tests.support.live.pacs_studies import (
     CALLER,
     KEY,
     PATIENT,

@@ -11,7 +11,7 @@ import pytest
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.live.pacs.overview import read_overview
 from p2pftl.live.pacs.training_data import list_series, locate_source, select_series
-from tests.live.pacs.studies import (
+from tests.support.live.pacs_studies import (
     PATIENT,
     SOURCE,
     TWIN,

@@ -24,7 +24,15 @@ from p2pftl.live.membership.site import create_site
 from p2pftl.live.pacs.model_files import locate_model, require_card
 from p2pftl.live.pacs.models import KEPT_MODELS, get_serving, is_kept, pin_model, roll_back_model
 from tests.experiments.inference.conftest import train
-from tests.live.pacs.answering import TWIN, Desk, Trained, desk, make_slow, take_for_proven, trained
+from tests.support.live.answering import (
+    TWIN,
+    Desk,
+    Trained,
+    desk,
+    make_slow,
+    take_for_proven,
+    trained,
+)
 
 __all__ = ["desk", "trained"]
 

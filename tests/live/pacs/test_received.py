@@ -13,7 +13,7 @@ from pydicom.dataset import Dataset
 from p2pftl.live.membership.site import create_site
 from p2pftl.live.received import list_received, locate_received
 from p2pftl.live.site_plan import load_site_scenario
-from tests.live.pacs.studies import TWIN, make_series, open_bench
+from tests.support.live.pacs_studies import TWIN, make_series, open_bench
 
 pytestmark = pytest.mark.slow
 

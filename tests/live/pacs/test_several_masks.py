@@ -14,8 +14,8 @@ from p2pftl.core.errors import DataError
 from p2pftl.data.dicom.elements import silence_pydicom
 from p2pftl.data.sources.volumes import Volumes
 from p2pftl.live.pacs.training_data import list_series, locate_source, select_series
-from tests.data.ct_volume import make_volume, write_rtstruct, write_seg
-from tests.live.pacs.studies import TWIN, encode, make_series, open_bench
+from tests.support.data.ct_volume import make_volume, write_rtstruct, write_seg
+from tests.support.live.pacs_studies import TWIN, encode, make_series, open_bench
 
 STRUCTURES = {"liver": "(?i)liver", "tumour": "GTV.*"}
 

@@ -14,7 +14,8 @@ from p2pftl.data.sources.volumes import Volumes
 from p2pftl.live.membership.site import create_site
 from p2pftl.live.pacs.intake.withdrawal import Withdrawal, withdraw_patient
 from p2pftl.live.pacs.store import StudyStore
-from tests.live.pacs.studies import (
+from tests.live.pacs.test_labels import write_table
+from tests.support.live.pacs_studies import (
     ANSWERS,
     PATIENT,
     encode,
@@ -23,7 +24,6 @@ from tests.live.pacs.studies import (
     make_series,
     open_bench,
 )
-from tests.live.pacs.test_labels import write_table
 
 
 def withdraw(store: StudyStore, patient: str = PATIENT, issuer: str = "") -> Withdrawal:

@@ -22,7 +22,7 @@ from p2pftl.live.site_run import run_site
 from p2pftl.reporting.report.terminal.live import choose_display
 from p2pftl.reporting.results.event_log import EVENTS_FILE, read_events
 from p2pftl.twin.security.encryption import MessageCipher
-from tests.live.nodes import (
+from tests.support.live.nodes import (
     federate,
     find_free_port,
     p2pftl,

@@ -24,7 +24,7 @@ from p2pftl.live.site_plan import read_site_data
 from p2pftl.policies.exchanges.gossip_lda import Records
 from p2pftl.policies.knowledge.lda import LdaHead
 from p2pftl.reporting.results.event_log import read_events
-from tests.live.nodes import (
+from tests.support.live.nodes import (
     SCENARIO,
     federate,
     find_free_port,

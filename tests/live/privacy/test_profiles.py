@@ -24,8 +24,8 @@ from p2pftl.live.network.status import TwinStatus
 from p2pftl.live.privacy.patients import group_files
 from p2pftl.live.privacy.shared_profile import protect_profile, release_profile, share_profile
 from p2pftl.live.site_plan import read_site_data
-from tests.live.consent.steps import agree, make, read_consent
-from tests.live.nodes import Sites, init_sites, write_pictures
+from tests.support.live.consent_steps import agree, make, read_consent
+from tests.support.live.nodes import Sites, init_sites, write_pictures
 
 NO_PIXELS = np.zeros((0, BINS))
 

@@ -27,7 +27,7 @@ from p2pftl.live.pacs.training_data import LabelledSeries, select_series
 from p2pftl.live.privacy.twin_ledger import Release, TrainingPatients, TwinLedger
 from p2pftl.live.received import list_received, locate_received
 from p2pftl.live.site_plan import load_site_scenario
-from tests.live.pacs.studies import TWIN, make_series, open_bench
+from tests.support.live.pacs_studies import TWIN, make_series, open_bench
 
 AXES = 32
 SENSITIVITY = 1 + 1e-9

@@ -25,9 +25,9 @@ from p2pftl.policies.pace import Synchronous
 from p2pftl.policies.robust import TrimmedMean
 from p2pftl.topology.topologies import Complete
 from p2pftl.twin.settings import CloudSettings
-from tests.policies.attacks.protocol_attacks import Impersonation, Silence
 from tests.simulation.test_resume import play_with_restarts
-from tests.toys import Pull, Toy, Wire, conduct, play, storm, toy
+from tests.support.policies.protocol_attacks import Impersonation, Silence
+from tests.support.toys import Pull, Toy, Wire, conduct, play, storm, toy
 
 ATTACKER, HONEST = "ct-01", ("ct-02", "ct-03", "ct-04")
 

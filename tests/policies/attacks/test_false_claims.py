@@ -22,8 +22,8 @@ from p2pftl.twin.security.update_filter import OPPOSED, TOO_MANY_SAMPLES
 from p2pftl.twin.settings import CloudSettings
 from p2pftl.twin.transport.messages import MessageHeader
 from tests.policies.attacks.test_attacker import ATTACKER, HONEST, make_run
-from tests.policies.own_policies import SampleWeighted
-from tests.toys import Outcome, Pull, play, toy
+from tests.support.policies.own_policies import SampleWeighted
+from tests.support.toys import Outcome, Pull, play, toy
 from tests.twin.security.test_update_filter import ALL, LAYOUT, OWN
 
 

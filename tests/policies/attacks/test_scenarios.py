@@ -18,8 +18,8 @@ from p2pftl.reporting.results.history import build_history
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.robustness import describe_robustness
-from tests.policies.attacks import protocol_attacks
-from tests.runs import ROOT, Ran, finished, here
+from tests.support.policies import protocol_attacks
+from tests.support.runs import ROOT, Ran, finished, here
 
 SCENARIO = ROOT / "scenarios" / "attack.yaml"
 SMALL = [

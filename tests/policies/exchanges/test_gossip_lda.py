@@ -35,9 +35,9 @@ from p2pftl.twin import io
 from p2pftl.twin.security.keys import KeyRing, KeyStore
 from p2pftl.twin.twin import Twin
 from p2pftl.twin.twin_parts import AttackHooks
-from tests.runs import keep_fast
 from tests.simulation.test_resume import play_with_restarts
-from tests.toys import Outcome, Toy, play, toy
+from tests.support.runs import keep_fast
+from tests.support.toys import Outcome, Toy, play, toy
 
 WIDTH, CLASSES = 24, 3
 CENTRES = 0.35 * make_generator(1, "centres").normal(size=(CLASSES, WIDTH))

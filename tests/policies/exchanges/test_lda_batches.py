@@ -41,7 +41,7 @@ from tests.policies.exchanges.test_gossip_lda import (
     get_last,
 )
 from tests.simulation.test_resume import play_with_restarts
-from tests.toys import Outcome, Toy, Wire, conduct, play, toy
+from tests.support.toys import Outcome, Toy, Wire, conduct, play, toy
 
 PRIVACY = Privacy(epsilon=3)
 PROJECTION = Projection(np.zeros(WIDTH), np.eye(WIDTH))

@@ -28,8 +28,8 @@ from p2pftl.twin.cloud_interfaces import Upload
 from p2pftl.twin.messaging import RoundState, draft_message_header
 from p2pftl.twin.settings import CloudSettings
 from p2pftl.twin.twin import Twin
-from tests.history import check_history
-from tests.toys import Outcome, Pull, Toy, play, toy
+from tests.support.history import check_history
+from tests.support.toys import Outcome, Pull, Toy, play, toy
 
 LAYOUT = ParameterLayout(
     ("body.weight", "norm.running_var", "head.weight", "lda.counts"),

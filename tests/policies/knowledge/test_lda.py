@@ -29,8 +29,8 @@ from p2pftl.learning.tasks.model_info import check_embeddings
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full, Head
 from p2pftl.policies.knowledge.lda import LdaHead, LdaLearner
-from tests.learning.blobs import blobs
-from tests.learning.classifiers import build_classifier, uncached
+from tests.support.learning.blobs import blobs
+from tests.support.learning.classifiers import build_classifier, uncached
 
 prepare_torch()
 SPEC = ModelSpec()

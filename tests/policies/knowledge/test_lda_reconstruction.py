@@ -23,7 +23,7 @@ from p2pftl.learning.lda.projection import MAX_AXES, Projection
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import add_network
-from tests.runs import write_scenario
+from tests.support.runs import write_scenario
 
 pytestmark = pytest.mark.slow
 pytest.importorskip("timm")

@@ -25,8 +25,8 @@ from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full, Head, Phase
 from p2pftl.policies.knowledge.distil import Distil
 from p2pftl.policies.knowledge.mutual import Mutual
-from tests.learning.blobs import blobs
-from tests.learning.classifiers import build_student
+from tests.support.learning.blobs import blobs
+from tests.support.learning.classifiers import build_student
 
 prepare_torch()
 COHORT = blobs(24)

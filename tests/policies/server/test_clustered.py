@@ -19,8 +19,8 @@ from p2pftl.topology.incidents import Crash
 from p2pftl.topology.topologies import Ring
 from p2pftl.twin.cloud_interfaces import Coordinator
 from p2pftl.twin.settings import CloudSettings
-from tests.policies.server.opposed import Opposed, coordinated, group, rounds
-from tests.toys import play, toy
+from tests.support.policies.opposed import Opposed, coordinated, group, rounds
+from tests.support.toys import play, toy
 
 NAMES = tuple(f"ct-{k}" for k in range(1, 9))
 PLANTED = tuple(tuple(name for name in NAMES if group(name) == which) for which in (1, 0))
@@ -168,7 +168,7 @@ def test_clustered_fl_late_joiner_gets_matching_cluster() -> None:
 def test_clustered_fl_applies_only_weight_delta_of_stale_twin() -> None:
     """What it began with, older than the cluster's model, must not pull the cluster back."""
     from p2pftl.twin.cloud_interfaces import Upload
-    from tests.policies.server.opposed import LINE
+    from tests.support.policies.opposed import LINE
 
     def flat(value: float) -> Upload:
         return Upload(np.full(LINE.size, value, np.float32), ((0, LINE.size),), 10)

@@ -18,7 +18,7 @@ from p2pftl.policies.server.clustered import ClusteredFL
 from p2pftl.policies.server.fedavg import FedAvg
 from p2pftl.scanner.synthetic.sources.thorax import SyntheticCT
 from p2pftl.twin.cloud_interfaces import Coordinator, CoordinatorMemory, Upload
-from tests.learning.classifiers import fit_model, score_model
+from tests.support.learning.classifiers import fit_model, score_model
 
 NAMES = tuple(f"ct-{k}" for k in range(1, 7))
 PLANTED = (("ct-1", "ct-3", "ct-5"), ("ct-2", "ct-4", "ct-6"))

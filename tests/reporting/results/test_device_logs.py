@@ -19,7 +19,7 @@ from p2pftl.reporting.results.scanners.device_logs import DeviceLogWriter
 from p2pftl.scanner.simulator.device import SimulatedScanner
 from p2pftl.scanner.simulator.faults import ScheduledFault
 from p2pftl.scanner.state.text_view import DEVICE_LOG_SUFFIX, load_twin_log, verify_device_log
-from tests.reporting.report.devices import DAY_S, HISTORY, entry_of, rules, simulate_events
+from tests.support.reporting.devices import DAY_S, HISTORY, entry_of, rules, simulate_events
 
 
 @pytest.fixture(scope="module")

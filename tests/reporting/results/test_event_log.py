@@ -13,7 +13,7 @@ import pytest
 from p2pftl.core import events
 from p2pftl.core.errors import CheckpointError
 from p2pftl.reporting.results.event_log import EventRecorder, compute_event_digest, read_events
-from tests.reporting.report.staged import staged
+from tests.support.reporting.staged import staged
 
 
 def write_events(path, stream, clock=None):
@@ -74,7 +74,7 @@ def test_aborted_resume_leaves_event_log_unchanged(tmp_path):
 def test_event_log_keeps_all_written_events_after_sigkill(tmp_path):
     code = (
         "import os, sys; sys.path.insert(0, sys.argv[2])\nfrom pathlib import Path; from"
-        " tests.reporting.report.staged import staged;"
+        " tests.support.reporting.staged import staged;"
         " from p2pftl.reporting.results.event_log import EventRecorder\nsink"
         " = EventRecorder(Path(sys.argv[1]))\nfor event in staged()[:100]:"
         " sink(event)\nos.kill(os.getpid(), 9)\n"

@@ -6,7 +6,7 @@ import pytest
 
 from p2pftl.core import events
 from p2pftl.learning.config import CLASSIFICATION_METRICS
-from tests.reporting.report.staged import MESSAGE, staged
+from tests.support.reporting.staged import MESSAGE, staged
 
 
 class Told:

@@ -17,7 +17,7 @@ from p2pftl.reporting.results.formatting import (
     format_wall_time,
 )
 from p2pftl.reporting.results.run_state import RunState
-from tests.reporting.report.staged import MESSAGE, staged
+from tests.support.reporting.staged import MESSAGE, staged
 
 
 def folded(stream):

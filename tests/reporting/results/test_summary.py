@@ -17,8 +17,8 @@ from p2pftl.reporting.results.summary import (
     serialize_summary,
     write_summary,
 )
-from tests.reporting.report.devices import watched
-from tests.reporting.report.staged import MESSAGE, staged
+from tests.support.reporting.devices import watched
+from tests.support.reporting.staged import MESSAGE, staged
 
 
 def summed(**options):

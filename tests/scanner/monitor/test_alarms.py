@@ -34,9 +34,9 @@ from p2pftl.scanner.state.log import DeviceLog
 from p2pftl.scanner.state.text_view import load_twin_log
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY
 from tests.cli.scanner.test_commands import run_twin_command
-from tests.data.ct_file import SECRET
-from tests.data.wording import has_parts
 from tests.scanner.monitor.test_phantoms import QUICK, at, phantom, took
+from tests.support.data.ct_file import SECRET
+from tests.support.data.wording import has_parts
 
 WATER = {"sd": 5.0, "unif": 0.3, "air": -1000.0, "ring": 0.2, "mtf50": 0.5, "nps_f": 0.35}
 WAIT_S = 30.0

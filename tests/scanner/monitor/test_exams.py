@@ -16,8 +16,8 @@ from p2pftl.scanner.state.text_view import (
     format_protocol_doses,
     load_twin_log,
 )
-from tests.data.ct_file import SECRET, text
-from tests.scanner.ct_headers import (
+from tests.support.data.ct_file import SECRET, text
+from tests.support.scanner.ct_headers import (
     KVP,
     NOW,
     SERIAL,

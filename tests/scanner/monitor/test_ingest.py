@@ -15,8 +15,8 @@ from p2pftl.scanner.monitor.ingest import DicomIngest
 from p2pftl.scanner.monitor.ingest_store import STORE_FILE
 from p2pftl.scanner.state.log import append_log_entries, load_device_log
 from p2pftl.scanner.state.text_view import DEVICE_LOG_SUFFIX
-from tests.data.ct_file import SECRET, text
-from tests.scanner.ct_headers import (  # fmt: skip
+from tests.support.data.ct_file import SECRET, text
+from tests.support.scanner.ct_headers import (  # fmt: skip
     CTDI,
     CURRENT,
     DATE,

@@ -31,10 +31,10 @@ from p2pftl.scanner.state.text_view import DEVICE_LOG_SUFFIX, format_device_hist
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY
 from p2pftl.scanner.synthetic.dicom_write import DicomStudy, create_ct_slice
 from p2pftl.scanner.synthetic.hardware_condition import HardwareCondition
-from tests.data.ct_file import SECRET, text
-from tests.data.hospital import make_enhanced, save
-from tests.data.wording import has_parts
-from tests.scanner.ct_headers import a_series, drop, image
+from tests.support.data.ct_file import SECRET, text
+from tests.support.data.hospital import make_enhanced, save
+from tests.support.data.wording import has_parts
+from tests.support.scanner.ct_headers import a_series, drop, image
 
 FIRST = date(2024, 2, 1)
 # coarse and fast: what is measured in a phantom is tested elsewhere

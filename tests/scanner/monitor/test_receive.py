@@ -19,10 +19,10 @@ from p2pftl.core.utils.connections import MAX_WAITING_CONNECTIONS
 from p2pftl.live.pacs.intake.service import check_writable
 from p2pftl.scanner.monitor import receive
 from p2pftl.scanner.monitor.receive import VERIFICATION, Association, DicomReceiver, Refusal
-from tests.data.ct_file import PIXELS, SECRET, encode, text, uid
-from tests.floods import count_open, flood, wait_briefly
-from tests.live.pacs.studies import send as send_objects
-from tests.scanner.ct_headers import event, image, report
+from tests.support.data.ct_file import PIXELS, SECRET, encode, text, uid
+from tests.support.floods import count_open, flood, wait_briefly
+from tests.support.live.pacs_studies import send as send_objects
+from tests.support.scanner.ct_headers import event, image, report
 
 pynetdicom = pytest.importorskip("pynetdicom", reason="the extra pacs is not installed")
 

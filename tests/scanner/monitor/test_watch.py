@@ -21,8 +21,8 @@ from p2pftl.scanner.monitor.watch import (
 )
 from p2pftl.scanner.state.log import load_device_log
 from p2pftl.scanner.state.text_view import DEVICE_LOG_SUFFIX
-from tests.data.ct_file import SECRET, encode
-from tests.scanner.ct_headers import drop, event, image, report, save
+from tests.support.data.ct_file import SECRET, encode
+from tests.support.scanner.ct_headers import drop, event, image, report, save
 
 NOW = 1_709_300_000.0
 ROOT = Path(__file__).parents[3]
@@ -382,8 +382,8 @@ def test_watcher_counts_each_file_once_after_sigkill_and_restart(
 DROPPING = """
 import os, sys, time
 from pathlib import Path
-from tests.scanner.ct_headers import drop, image
-from tests.data.ct_file import SECRET, encode, text, text
+from tests.support.scanner.ct_headers import drop, image
+from tests.support.data.ct_file import SECRET, encode, text, text
 folder = Path(sys.argv[1])
 MR = {0x00080060: ("CS", text("MR"))}
 KV = {0x00180060: ("DS", text(SECRET))}

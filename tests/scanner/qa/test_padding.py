@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 from p2pftl.scanner.monitor.external_phantoms import check_phantom_files
-from tests.data.ct_file import PIXELS, text, us
-from tests.scanner.ct_headers import drop, image
-from tests.scanner.drawn_phantoms import Drawing
+from tests.support.data.ct_file import PIXELS, text, us
+from tests.support.scanner.ct_headers import drop, image
+from tests.support.scanner.drawn_phantoms import Drawing
 
 UNMARKED = [(value, False) for value in (-3024, -2048, -2000, -1500, -1024, -1000, -100, 0)]
 PADDINGS = [*UNMARKED, (-3024, True), (-1024, True), (3000, True)]

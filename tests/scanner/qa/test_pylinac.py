@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from p2pftl.scanner.monitor.external_phantoms import check_phantom_files
-from tests.scanner.drawn_phantoms import Drawing
+from tests.support.scanner.drawn_phantoms import Drawing
 
 PYTHON = os.environ.get("P2PFTL_PYLINAC", "")
 pytestmark = [

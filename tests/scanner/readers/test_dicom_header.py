@@ -12,8 +12,18 @@ from pydicom.dataset import Dataset
 
 from p2pftl.scanner.monitor.watch import watch_folder
 from p2pftl.scanner.readers import headers
-from tests.data.ct_file import DEFLATED, IMPLICIT, SECRET, encode, text, uid
-from tests.scanner.ct_headers import CURRENT, SPEED, drop, event, image, report, save, states, take
+from tests.support.data.ct_file import DEFLATED, IMPLICIT, SECRET, encode, text, uid
+from tests.support.scanner.ct_headers import (
+    CURRENT,
+    SPEED,
+    drop,
+    event,
+    image,
+    report,
+    save,
+    states,
+    take,
+)
 
 IMAGE_TYPE, SOP_CLASS = 0x00080008, 0x00080016
 

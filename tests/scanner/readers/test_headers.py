@@ -17,9 +17,17 @@ from p2pftl.scanner.readers.headers import (
     read_frames,
 )
 from p2pftl.scanner.synthetic.dicom_write import VENDOR_PROFILES, DicomStudy, write_slice
-from tests.data.ct_file import BIG_ENDIAN, DEFLATED, EXPLICIT, IMPLICIT, SECRET, encode, text
-from tests.data.wording import has_parts
-from tests.scanner.ct_headers import (
+from tests.support.data.ct_file import (
+    BIG_ENDIAN,
+    DEFLATED,
+    EXPLICIT,
+    IMPLICIT,
+    SECRET,
+    encode,
+    text,
+)
+from tests.support.data.wording import has_parts
+from tests.support.scanner.ct_headers import (
     CTDI,
     CURRENT,
     DATE,

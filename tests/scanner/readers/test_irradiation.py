@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from p2pftl.scanner.monitor.ingest import DicomIngest
-from tests.data.ct_file import text, uid
-from tests.scanner.ct_headers import (  # fmt: skip
+from tests.support.data.ct_file import text, uid
+from tests.support.scanner.ct_headers import (  # fmt: skip
     CURRENT,
     DATE,
     EVENT,

@@ -11,9 +11,9 @@ from p2pftl.data.dicom.dicom_file import open_dicom_file, read_dicom_header
 from p2pftl.scanner.readers.header_text import Salt
 from p2pftl.scanner.readers.headers import NO_SITE_RULE
 from p2pftl.scanner.readers.rdsr import DoseReport, parse_dose_report
-from tests.data.ct_file import SECRET, encode, text, uid
-from tests.data.wording import has_parts
-from tests.scanner.ct_headers import (
+from tests.support.data.ct_file import SECRET, encode, text, uid
+from tests.support.data.wording import has_parts
+from tests.support.scanner.ct_headers import (
     container,
     event,
     mode_item,

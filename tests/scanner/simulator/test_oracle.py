@@ -9,7 +9,7 @@ from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.scanner.synthetic import acquisition
 from p2pftl.scanner.synthetic.acquisition import Geometry, generate_noise, noise_sigma
 from p2pftl.scanner.synthetic.hardware_condition import ring_peak
-from tests.scanner import projection
+from tests.support.scanner import projection
 
 GEOMETRY = Geometry(views=500)
 KERNELS = ("soft", "standard", "bone")

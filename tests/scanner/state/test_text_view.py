@@ -10,7 +10,7 @@ from p2pftl.scanner.simulator.faults import ScheduledFault
 from p2pftl.scanner.state import text_view
 from p2pftl.scanner.state.log import DeviceLog, append_log_entries
 from p2pftl.scanner.state.schema import PRIVATE_PATHS, STATE_SCHEMA
-from tests.data.wording import has_parts
+from tests.support.data.wording import has_parts
 
 SECRET = "0123456789abcdef"
 

@@ -23,7 +23,7 @@ from p2pftl.scanner.synthetic.acquisition import simulate_acquisition
 from p2pftl.scanner.synthetic.hardware_condition import HardwareCondition
 from p2pftl.scanner.synthetic.reacquisition import AcquiredStudy, reacquire_patient
 from p2pftl.scanner.synthetic.study_stream import Arrivals, StudyArchive
-from tests.toys import Grey
+from tests.support.toys import Grey
 
 SIDE, PIXEL_MM = 64, 4.0
 USUAL = AcquisitionSettings()

@@ -16,9 +16,15 @@ from p2pftl.core.errors import DataError, UsageError
 from p2pftl.scenario.load import load_scenario, load_with_variants
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.starters.template import write_starter
-from tests.data.ct_volume import SECRET, make_volume, write_nifti, write_rtstruct, write_series
-from tests.hub import require_hub_model
-from tests.scenario.starters.alternatives import FINE_TUNING, FROM_SCRATCH, take_alternative
+from tests.support.data.ct_volume import (
+    SECRET,
+    make_volume,
+    write_nifti,
+    write_rtstruct,
+    write_series,
+)
+from tests.support.hub import require_hub_model
+from tests.support.scenario.alternatives import FINE_TUNING, FROM_SCRATCH, take_alternative
 
 DATA = Path("NAME: $1 #größe")
 CLASSES = ("clear", "spot")

@@ -28,9 +28,9 @@ from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.ray.environment import LOOPBACK_ONLY, set_environment
 from p2pftl.simulation.ray.executor import RayExecutor
 from p2pftl.topology.topologies import Ring
-from tests.private_data import write_private_scenario
-from tests.runs import STORM, Ran, Watched, here, run_in_new_process, write_scenario
-from tests.toys import Toy, conduct, play, toy
+from tests.support.private_data import write_private_scenario
+from tests.support.runs import STORM, Ran, Watched, here, run_in_new_process, write_scenario
+from tests.support.toys import Toy, conduct, play, toy
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
 

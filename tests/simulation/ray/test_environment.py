@@ -10,7 +10,7 @@ import pytest
 from p2pftl.core.errors import UsageError
 from p2pftl.simulation.processes import remove_folder
 from p2pftl.simulation.ray.environment import create_private_folder, provide_ray_token
-from tests.runs import STORM, run_in_new_process, write_scenario
+from tests.support.runs import STORM, run_in_new_process, write_scenario
 
 
 @pytest.mark.parametrize("name", ["Jürgen", "a" * 30])

@@ -42,9 +42,20 @@ from p2pftl.topology.links import Link
 from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.topology.topologies import Ring
 from p2pftl.twin.settings import ProtocolSettings
-from tests.dashboard import BROWSER, open_actor, open_actors_page, read_login
-from tests.runs import keep_fast
-from tests.toys import Large, Leaky, Mortal, Pull, Toy, conduct, make_outcome, play, storm, toy
+from tests.support.dashboard import BROWSER, open_actor, open_actors_page, read_login
+from tests.support.runs import keep_fast
+from tests.support.toys import (
+    Large,
+    Leaky,
+    Mortal,
+    Pull,
+    Toy,
+    conduct,
+    make_outcome,
+    play,
+    storm,
+    toy,
+)
 
 pytestmark = pytest.mark.ray
 FOUR = Ring(twins=4).build(1)

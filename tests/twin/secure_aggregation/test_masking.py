@@ -29,7 +29,7 @@ from p2pftl.twin.secure_aggregation.wire import Outcome, RollCall, Status, Wire
 from p2pftl.twin.security.keys import KeyStore
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from p2pftl.twin.twin import Twin
-from tests.toys import Toy, toy
+from tests.support.toys import Toy, toy
 
 NAMES = tuple(f"ct-0{number}" for number in range(1, 6))
 KEYS = KeyStore.generate(NAMES)

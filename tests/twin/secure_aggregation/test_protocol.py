@@ -22,7 +22,7 @@ from p2pftl.twin.secure_aggregation.masking import Roster
 from p2pftl.twin.secure_aggregation.wire import FEW_SITES, SILENT
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from p2pftl.twin.settings import CloudSettings
-from tests.toys import Large, Outcome, Pull, Toy, Wire, conduct, play, toy
+from tests.support.toys import Large, Outcome, Pull, Toy, Wire, conduct, play, toy
 
 METHODS: dict[str, dict[str, Any]] = {
     "tree": {"exchange": SpanningTree()},

@@ -12,7 +12,7 @@ from p2pftl.twin.security.keys import KeyRing, KeyStore
 from p2pftl.twin.security.signing import MessageSigner
 from p2pftl.twin.transport.messages import Message
 from p2pftl.twin.transport.round_proofs import RoundProof, pack_proofs
-from tests.twin.mail import PART, header
+from tests.support.twin.mail import PART, header
 
 TWINS = frozenset({"ct-01", "ct-02", "ct-03"})
 KEYS = KeyStore.generate([*TWINS, "cloud"])

@@ -20,7 +20,7 @@ from p2pftl.twin.transport.mailbox import (
     ReceivedUpdate,
     keep_latest_updates,
 )
-from tests.twin.mail import PART, header, mailbox, message
+from tests.support.twin.mail import PART, header, mailbox, message
 
 POISON = PART.copy()
 POISON[0] = math.nan

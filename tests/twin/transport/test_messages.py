@@ -32,8 +32,17 @@ from p2pftl.twin.transport.messages import (
     read_message_header,
 )
 from p2pftl.twin.transport.value_checks import check_magnitudes
-from tests.toys import LAYOUT, Toy, toy
-from tests.twin.mail import EXPECTED, PART, WHOLE, altered, header, mailbox, message, wrapped
+from tests.support.toys import LAYOUT, Toy, toy
+from tests.support.twin.mail import (
+    EXPECTED,
+    PART,
+    WHOLE,
+    altered,
+    header,
+    mailbox,
+    message,
+    wrapped,
+)
 
 HEAD, PAYLOAD = message()
 SIZE = PAYLOAD.nbytes

@@ -39,7 +39,7 @@ from p2pftl.reporting.results.summary import RunSummary
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.schema import Scenario
 from tests.reporting.report.pages.test_run_report import sound
-from tests.reporting.report.staged import staged
+from tests.support.reporting.staged import staged
 
 TABLED = (*CLASSIFICATION_METRICS.keys, "worst_accuracy")
 SEEDS = range(1, 9)

@@ -13,7 +13,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
 from p2pftl.scenario.load import load_scenario
 from tests.experiments.runner.end_to_end.test_gpu import BASE, CASES, SGD, predict, write_new_image
-from tests.runs import Ran, here, write_scenario
+from tests.support.runs import Ran, here, write_scenario
 
 CUSTOM_TASK = """
 from dataclasses import dataclass

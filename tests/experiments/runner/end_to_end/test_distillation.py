@@ -25,11 +25,11 @@ from p2pftl.policies.knowledge.mutual import Mutual
 from p2pftl.policies.partners import AllNeighbours, DisjointPairs, NoPartners
 from p2pftl.topology.incidents import Crash
 from p2pftl.topology.topologies import Complete
-from tests.history import check_history
-from tests.learning.blobs import blobs
-from tests.learning.classifiers import build_classifier, build_student, fit_model
-from tests.runs import keep_fast
-from tests.toys import Toy, play, toy
+from tests.support.history import check_history
+from tests.support.learning.blobs import blobs
+from tests.support.learning.classifiers import build_classifier, build_student, fit_model
+from tests.support.runs import keep_fast
+from tests.support.toys import Toy, play, toy
 
 prepare_torch()
 MODEL, MATE = (build_model(ModelSpec(), 2, 1) for _ in range(2))

@@ -10,7 +10,7 @@ import pytest
 from p2pftl.data.cohort import Shard
 from p2pftl.experiments.comparison.analysis.run_results import collect_run_result
 from p2pftl.reporting.results.finished_run import load_run
-from tests.runs import Ran, here, write_scenario
+from tests.support.runs import Ran, here, write_scenario
 
 SKEWED: dict[str, Any] = {
     "seed": 3,

@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 from p2pftl.cli.main import app
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
-from tests.runs import here, write_scenario
+from tests.support.runs import here, write_scenario
 
 SCENARIO = {
     "name": "lungs",

@@ -26,10 +26,10 @@ from p2pftl.scenario.load import load_scenario
 from p2pftl.topology.incidents import Crash
 from p2pftl.topology.topologies import Complete
 from tests.experiments.runner.end_to_end.test_distillation import MODEL, NAMES, Teach
-from tests.history import check_history
-from tests.learning import unfreezing
-from tests.runs import Ran, finished, here, write_scenario
-from tests.toys import Toy, play, toy
+from tests.support.history import check_history
+from tests.support.learning import unfreezing
+from tests.support.runs import Ran, finished, here, write_scenario
+from tests.support.toys import Toy, play, toy
 
 prepare_torch()
 

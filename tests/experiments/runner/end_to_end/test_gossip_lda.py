@@ -14,8 +14,8 @@ from p2pftl.core import codes, events
 from p2pftl.core.errors import ScenarioError
 from p2pftl.reporting.results.own_prior import summarize_own_prior
 from p2pftl.scenario.load import load_scenario
-from tests.live.nodes import write_pictures
-from tests.runs import Ran, here, write_scenario
+from tests.support.live.nodes import write_pictures
+from tests.support.runs import Ran, here, write_scenario
 
 SCENARIO: dict[str, Any] = {
     "name": "lda",

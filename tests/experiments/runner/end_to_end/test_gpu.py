@@ -20,10 +20,10 @@ from p2pftl.core import codes
 from p2pftl.learning.config import Compute
 from p2pftl.learning.networks.precision import choose_precision
 from p2pftl.simulation.worker import convert_error
-from tests.hub import save_timm_model
-from tests.learning.tasks.encoder.shapes import stripes
-from tests.runs import Ran, here, keep_fast, write_scenario
-from tests.stand_in_gpu import use_gpu, use_stand_in_gpu
+from tests.support.hub import save_timm_model
+from tests.support.learning.shapes import stripes
+from tests.support.runs import Ran, here, keep_fast, write_scenario
+from tests.support.stand_in_gpu import use_gpu, use_stand_in_gpu
 
 NETWORK = """
 from torch import nn

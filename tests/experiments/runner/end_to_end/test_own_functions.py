@@ -12,7 +12,7 @@ import pytest
 from typer.testing import CliRunner
 
 from p2pftl.cli.main import app
-from tests.runs import ROOT, write_scenario
+from tests.support.runs import ROOT, write_scenario
 
 CODE = """
 import torch

@@ -21,9 +21,9 @@ from p2pftl.policies.aggregators import KeepOwn
 from p2pftl.policies.knowledge.mutual import Mutual
 from p2pftl.policies.partners import AllNeighbours, DisjointPairs
 from p2pftl.topology.topologies import Complete
-from tests.learning.classifiers import build_classifier, score_model
 from tests.policies.server.test_clustered_synthetic import NAMES, PLANTED, cohorts, model, start
-from tests.toys import play, toy
+from tests.support.learning.classifiers import build_classifier, score_model
+from tests.support.toys import play, toy
 
 __all__ = ["cohorts", "model", "start"]  # fixtures
 

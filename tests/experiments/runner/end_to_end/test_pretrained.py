@@ -21,9 +21,9 @@ from p2pftl.experiments.inference.export import export_model
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.learning.networks.model_file import encode_card, read_model_file
 from p2pftl.live.live_scenario import load_values
-from tests import hub
-from tests.live import nodes
-from tests.runs import Ran, here, keep_fast, write_scenario
+from tests.support import hub
+from tests.support.live import nodes
+from tests.support.runs import Ran, here, keep_fast, write_scenario
 
 SLICES = {"use": "synthetic_slices", "patients": 10, "slices": 8, "size": 32}
 WINDOWS = {"use": "./tiny", "windows": ["lung", "soft_tissue", "bone"]}

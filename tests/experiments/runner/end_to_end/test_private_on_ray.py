@@ -10,8 +10,8 @@ from typer.testing import CliRunner
 
 from p2pftl.cli.main import app
 from p2pftl.core.events import PrivacySpent
-from tests.private_data import write_private_scenario
-from tests.runs import Watched, finished, here
+from tests.support.private_data import write_private_scenario
+from tests.support.runs import Watched, finished, here
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
 ROUNDS, STEPS = 60, 2

@@ -19,9 +19,9 @@ from p2pftl.learning.privacy.accounting import compute_epsilon
 from p2pftl.learning.tasks.classification.task import ClassificationLearner
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
-from tests.learning import unfreezing
-from tests.private_data import write_private_scenario
-from tests.runs import ROOT, Ran, here, write_scenario
+from tests.support.learning import unfreezing
+from tests.support.private_data import write_private_scenario
+from tests.support.runs import ROOT, Ran, here, write_scenario
 
 
 def run(tmp_path: Path, **changes: Any) -> Ran:

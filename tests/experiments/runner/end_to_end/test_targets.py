@@ -11,7 +11,7 @@ from safetensors import safe_open
 from typer.testing import CliRunner
 
 from p2pftl.cli.main import app
-from tests.runs import write_scenario
+from tests.support.runs import write_scenario
 
 BASE: dict[str, Any] = {
     "name": "values",

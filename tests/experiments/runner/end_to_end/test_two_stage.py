@@ -27,7 +27,7 @@ from p2pftl.scenario.plan import Plan, add_network, compile_plan
 from p2pftl.scenario.serialize import dump_scenario
 from tests.cli.test_main import plain
 from tests.project.test_docs import rows, section
-from tests.runs import Ran, Watched, finished, here, write_scenario
+from tests.support.runs import Ran, Watched, finished, here, write_scenario
 
 
 def archive(path: Path, name: str, train: int = 24, test: int = 8, classes: int = 2) -> Path:

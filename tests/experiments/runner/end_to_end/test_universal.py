@@ -29,9 +29,9 @@ from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.event_queue import Envelope
 from p2pftl.simulation.scheduler import Scheduler
 from p2pftl.twin.secure_aggregation.model_mean import ModelSummand
-from tests.hub import save_timm_model, save_transformers_model
-from tests.learning.tasks.encoder.shapes import stripes
-from tests.toys import Wire
+from tests.support.hub import save_timm_model, save_transformers_model
+from tests.support.learning.shapes import stripes
+from tests.support.toys import Wire
 
 NAMES = ("four", "three", "two")
 MASKED = {"task": "masked_images", "method": "fedavg"}

@@ -18,8 +18,8 @@ from p2pftl.experiments.inference.prediction import predict_files
 from p2pftl.experiments.inference.scoring import score_model
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.experiments.runner.restored_plan import restore_plan
-from tests.data.hospital import make_enhanced, make_slice, save
-from tests.hub import require_hub_model
+from tests.support.data.hospital import make_enhanced, make_slice, save
+from tests.support.hub import require_hub_model
 
 STUDIES, SIZE = 36, 16
 SHAPES = {"finding": (0.15, -0.25, 300), "cyst": (-0.2, 0.3, -140)}

@@ -16,8 +16,8 @@ from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.tasks.classification.task import ClassificationLearner
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full, Head, Transfer
-from tests.learning.blobs import blobs
-from tests.learning.classifiers import build_classifier
+from tests.support.learning.blobs import blobs
+from tests.support.learning.classifiers import build_classifier
 
 prepare_torch()
 TRAINING_CONFIG = TrainingConfig(lr=0.02, batch=8)

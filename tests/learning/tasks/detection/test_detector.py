@@ -22,8 +22,8 @@ from p2pftl.learning.tasks.detection.crops import draw_crops
 from p2pftl.learning.tasks.detection.policy import Detection
 from p2pftl.learning.tasks.interfaces import DataShape, TwinSetup
 from p2pftl.learning.transfer import Full
-from tests.hub import save_timm_model
-from tests.learning.tasks.detection.squares import squares
+from tests.support.hub import save_timm_model
+from tests.support.learning.squares import squares
 
 TASK = Detection(anchors=(12, 20), aspect_ratios=(1,), stride=4, crop=64, channels=16, hidden=32)
 CLASSES = ("nothing", "bright", "dark")

@@ -12,7 +12,7 @@ from p2pftl.experiments.inference.chance import judge_boxes
 from p2pftl.learning.tasks.box_metrics import compute_detection_metrics
 from p2pftl.learning.tasks.thresholds import ThresholdRule
 from p2pftl.reporting.results.evaluation.detections import ScoredDetections, summarize_detections
-from tests.learning.tasks.detection.squares import squares
+from tests.support.learning.squares import squares
 
 SMALL, LARGE, ELSEWHERE = (0, 0, 10, 10), (20, 20, 40, 40), (50, 50, 60, 60)
 

@@ -17,7 +17,7 @@ from p2pftl.learning.tasks.segmentation.policy import Segmentation
 from p2pftl.learning.transfer import Full
 from p2pftl.policies.knowledge.distil import Distil
 from p2pftl.policies.knowledge.mutual import Mutual
-from tests.learning.tasks.segmentation.spheres import STRUCTURES, make_spheres
+from tests.support.learning.spheres import STRUCTURES, make_spheres
 
 TRAINING_CONFIG = TrainingConfig(optimizer="adam", lr=0.01, batch=4, steps=40)
 TEST = make_spheres(4, seed=9)

@@ -15,7 +15,7 @@ from p2pftl.learning.tasks.segmentation.metrics import (
     compute_segmentation_metrics,
     match_lesions,
 )
-from tests.learning.tasks.segmentation.spheres import make_spheres
+from tests.support.learning.spheres import make_spheres
 
 
 def block(*corner: int) -> np.ndarray:

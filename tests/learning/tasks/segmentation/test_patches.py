@@ -7,7 +7,7 @@ from torch import Tensor
 
 from p2pftl.learning.tasks.segmentation.patches import cut_input, draw_patches
 from p2pftl.learning.tasks.segmentation.sliding_window import segment_volumes
-from tests.learning.tasks.segmentation.spheres import make_spheres
+from tests.support.learning.spheres import make_spheres
 
 ROWS = np.array([2, 0])
 

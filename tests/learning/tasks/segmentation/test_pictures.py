@@ -7,7 +7,7 @@ import numpy as np
 from PIL import Image
 
 from p2pftl.learning.tasks.segmentation.pictures import draw_patients
-from tests.learning.tasks.segmentation.spheres import make_spheres
+from tests.support.learning.spheres import make_spheres
 
 
 def test_segmentation_preview_draws_volumes_of_different_sizes(tmp_path: Path) -> None:

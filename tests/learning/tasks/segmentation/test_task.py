@@ -24,8 +24,8 @@ from p2pftl.learning.transfer import (
     Head,
     Transfer,
 )
-from tests.learning.tasks.segmentation.spheres import STRUCTURES, make_spheres
-from tests.learning.unfreezing import BodyOnly, GradualUnfreezing
+from tests.support.learning.spheres import STRUCTURES, make_spheres
+from tests.support.learning.unfreezing import BodyOnly, GradualUnfreezing
 
 FAST = TrainingConfig(optimizer="adam", lr=0.01, batch=4, steps=2, reset_optimizer=False, flip=True)
 COHORTS = {"train": make_spheres(6), "validation": make_spheres(0), "test": make_spheres(3, seed=1)}

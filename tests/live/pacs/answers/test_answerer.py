@@ -28,9 +28,9 @@ from p2pftl.live.pacs.answers.answerer import RELOAD_S, Answerer
 from p2pftl.live.pacs.answers.series_list import RESEARCH, SeriesName, name_answer
 from p2pftl.live.pacs.model_files import locate_model, require_card
 from p2pftl.live.pacs.store import ScannerStatus
-from tests.data.ct_volume import SECRET, make_volume
-from tests.data.hospital import make_enhanced, save
-from tests.live.pacs.answering import (
+from tests.support.data.ct_volume import SECRET, make_volume
+from tests.support.data.hospital import make_enhanced, save
+from tests.support.live.answering import (
     SEGMENTATION,
     TWIN,
     VOLUME,

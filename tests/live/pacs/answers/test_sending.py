@@ -34,9 +34,9 @@ from p2pftl.live.pacs.answers.link import VERIFICATION, PacsLink
 from p2pftl.live.pacs.answers.outbox import LONGEST_PAUSE_S, REFUSED_PAUSE_S, Outbox
 from p2pftl.live.pacs.answers.service import AnswerService, check_destination
 from p2pftl.live.pacs.settings import AnswerSettings, DicomTls, PacsSettings
-from tests.data.ct_volume import SECRET, make_volume, write_series
-from tests.live.nodes import PATIENCE, find_free_port
-from tests.live.pacs.answering import SEGMENTATION, TWIN, Desk, Trained, write_images
+from tests.support.data.ct_volume import SECRET, make_volume, write_series
+from tests.support.live.answering import SEGMENTATION, TWIN, Desk, Trained, write_images
+from tests.support.live.nodes import PATIENCE, find_free_port
 
 DAY_S = 86_400
 ABORT = -1

@@ -8,18 +8,16 @@ from pathlib import Path
 
 import pytest
 
-from tests.hosts.namespaces import ROOT
 from tests.hosts.test_live_traffic import TAP
-from tests.live.pacs.nodes.sites import Tap
+from tests.support.hosts.namespaces import ROOT
+from tests.support.live.pacs_sites import Tap
 
 
 @pytest.fixture
 def tap(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Tap]:
     """Watch the processes that start from now on; a test that fails shows the nodes' logs."""
     (folder := tmp_path / "tap").mkdir()
-    install = (
-        f"import tests.live.pacs.nodes.tap\ntests.live.pacs.nodes.tap.install({str(folder)!r})\n"
-    )
+    install = f"import tests.support.live.tap\ntests.support.live.tap.install({str(folder)!r})\n"
     (folder / "sitecustomize.py").write_text(TAP + install)
     monkeypatch.setenv("PYTHONPATH", f"{folder}{os.pathsep}{ROOT}")
     yield Tap(folder)

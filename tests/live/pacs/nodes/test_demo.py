@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.hosts.namespaces import ROOT
+from tests.support.hosts.namespaces import ROOT
 
 
 @pytest.mark.slow

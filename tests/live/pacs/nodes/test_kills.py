@@ -18,7 +18,7 @@ from examples.hospital.network import is_listening, send_once, send_until_stored
 from examples.hospital.pacs import TITLE, BuiltInPacs
 from examples.hospital.sites import federate
 from p2pftl.live.membership.site import open_site
-from tests.live.pacs.nodes.sites import (
+from tests.support.live.pacs_sites import (
     ALONE,
     HELD_OUT,
     Tap,
@@ -28,7 +28,7 @@ from tests.live.pacs.nodes.sites import (
     hash_images,
     scan_patients,
 )
-from tests.live.pacs.nodes.tap import ARMED_FILE, KILL_FILE, LEARN
+from tests.support.live.tap import ARMED_FILE, KILL_FILE, LEARN
 
 STUDIES, KILLS, STUDIES_PER_LIFE = 200, 20, 8
 RECEIVE = "p2pftl.live.pacs.intake.reception:Reception.store"

@@ -16,11 +16,11 @@ from examples.hospital.network import send_until_stored
 from examples.hospital.pacs import OrthancPacs
 from examples.hospital.scanners import SimulatedCt
 from examples.hospital.sites import federate
-from tests.data.ct_volume import PIXEL_MM, SLICE_MM, make_volume
-from tests.data.nodules import PLANTED, scan_spheres, write_annotated
-from tests.data.nodules import SLICE_MM as NODULE_SLICE_MM
 from tests.experiments.inference.test_findings import read_regions
-from tests.live.pacs.nodes.sites import (
+from tests.support.data.ct_volume import PIXEL_MM, SLICE_MM, make_volume
+from tests.support.data.nodules import PLANTED, scan_spheres, write_annotated
+from tests.support.data.nodules import SLICE_MM as NODULE_SLICE_MM
+from tests.support.live.pacs_sites import (
     ALONE,
     HELD_OUT,
     Tap,
@@ -30,7 +30,7 @@ from tests.live.pacs.nodes.sites import (
     hash_images,
     scan_patients,
 )
-from tests.live.pacs.studies import encode, make_mask, make_series
+from tests.support.live.pacs_studies import encode, make_mask, make_series
 
 pytestmark = [pytest.mark.live, pytest.mark.usefixtures("only_loopback")]
 

@@ -15,8 +15,8 @@ from examples.hospital.network import is_listening, send_until_stored, wait_unti
 from examples.hospital.pacs import OrthancPacs
 from examples.hospital.scanners import SimulatedCt, Study
 from examples.hospital.sites import P2PFTL, federate
-from tests.live.pacs.nodes.sites import ALONE, HELD_OUT, WatchedSite
-from tests.live.pacs.studies import list_files
+from tests.support.live.pacs_sites import ALONE, HELD_OUT, WatchedSite
+from tests.support.live.pacs_studies import list_files
 
 pytestmark = [pytest.mark.live, pytest.mark.usefixtures("only_loopback")]
 

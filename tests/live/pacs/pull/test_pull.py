@@ -31,8 +31,8 @@ from p2pftl.live.pacs.pull.puller import Puller
 from p2pftl.live.pacs.settings import ArchiveSettings, PacsSettings, ScannerRule
 from p2pftl.live.pacs.store import ScannerStatus, StudyStore
 from p2pftl.live.pacs.training_data import select_series
-from tests.live.pacs.pull.archives import FakeArchive, serve_dimse, serve_web
-from tests.live.pacs.studies import (
+from tests.support.live.archives import FakeArchive, serve_dimse, serve_web
+from tests.support.live.pacs_studies import (
     ANSWERS,
     CALLER,
     KEY,

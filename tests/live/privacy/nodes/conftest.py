@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from examples.hospital import sites as hospital
-from tests.hosts.namespaces import ROOT
-from tests.live.privacy.nodes import watched
-from tests.live.privacy.nodes.sites import PrivateSite
+from tests.support.hosts.namespaces import ROOT
+from tests.support.live import watched
+from tests.support.live.privacy_sites import PrivateSite
 
 
 @pytest.fixture

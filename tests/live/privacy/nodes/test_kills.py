@@ -14,15 +14,15 @@ import pytest
 from p2pftl.core import events
 from p2pftl.core.params import weighted_sum
 from p2pftl.core.utils.atomic_write import write_atomically
-from tests.live.privacy.nodes.releases import check_releases
-from tests.live.privacy.nodes.sites import (
+from tests.support.live.privacy_sites import (
     PrivateSite,
     federate_privately,
     get_shared_heads,
     label_and_learn,
     wait_for_rest,
 )
-from tests.live.privacy.nodes.watched import KILL_FILE, MOMENTS
+from tests.support.live.releases import check_releases
+from tests.support.live.watched import KILL_FILE, MOMENTS
 
 KILLS, PATIENTS_PER_BATCH = 20, 15
 LONGEST_DELAY_S = 0.4  # about the rest of the sum, and the round after it

@@ -10,15 +10,15 @@ from examples.hospital.sites import run_command
 from p2pftl.core import events
 from p2pftl.experiments.runner.model_card import STAYS_AT_SITE
 from p2pftl.live.pacs.model_files import locate_model, require_card
-from tests.live.pacs.nodes.sites import hash_images
-from tests.live.privacy.nodes.releases import check_releases
-from tests.live.privacy.nodes.sites import (
+from tests.support.live.pacs_sites import hash_images
+from tests.support.live.privacy_sites import (
     PrivateSite,
     federate_privately,
     get_shared_heads,
     label_and_learn,
     wait_for_rest,
 )
+from tests.support.live.releases import check_releases
 
 PATIENTS = 40  # so that ten of them train, and both classes validate
 

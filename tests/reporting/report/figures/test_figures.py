@@ -23,11 +23,11 @@ from p2pftl.reporting.report.figures.pairs import MatrixChart, NetworkChart
 from p2pftl.reporting.report.pages import run_report
 from p2pftl.reporting.report.pages.twins import tabulate_data
 from p2pftl.reporting.results.finished_run import load_run
-from tests.reporting.report.department import write_department
-from tests.reporting.report.devices import watched
 from tests.reporting.report.pages.test_run_report import recorded
-from tests.reporting.report.staged import save, staged
 from tests.scanner.monitor.test_phantoms import at
+from tests.support.reporting.department import write_department
+from tests.support.reporting.devices import watched
+from tests.support.reporting.staged import save, staged
 
 LABELS = ("true class", "predicted class", "share")
 # how the name of a drawing on a page begins -> the name of its figure

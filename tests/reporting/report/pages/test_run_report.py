@@ -22,7 +22,7 @@ from p2pftl.reporting.results.history import (
     build_history,
 )
 from p2pftl.reporting.results.summary import RunSummary, write_summary
-from tests.reporting.report.staged import MESSAGE, png, save, staged
+from tests.support.reporting.staged import MESSAGE, png, save, staged
 
 VOID = {"meta", "img"}
 DRAWN = {"g", "path", "rect", "use", "image"}

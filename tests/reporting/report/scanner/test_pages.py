@@ -24,12 +24,12 @@ from p2pftl.reporting.report.scanner.watch_pages import PageUpdater, write_watch
 from p2pftl.reporting.results.scanners.record import ScannerRecord
 from p2pftl.scanner.state.text_view import load_twin_log
 from tests.cli.scanner.test_commands import run_twin_command
-from tests.data.ct_file import SECRET
-from tests.data.wording import has_parts
-from tests.reporting.report.department import write_department
-from tests.scanner import ct_headers
 from tests.scanner.monitor.test_alarms import make_log, scan
 from tests.scanner.monitor.test_phantoms import at, phantom
+from tests.support.data.ct_file import SECRET
+from tests.support.data.wording import has_parts
+from tests.support.reporting.department import write_department
+from tests.support.scanner import ct_headers
 
 BROWSERS = ("chromium", "chromium-browser", "google-chrome")
 NOTE = "<script>alert(1)</script>"

@@ -4,7 +4,7 @@ import io
 import re
 
 from p2pftl.reporting.report.terminal.console_log import PlainDisplay, QuietDisplay
-from tests.reporting.report.staged import staged
+from tests.support.reporting.staged import staged
 
 
 def read_console(view, stream, **options):

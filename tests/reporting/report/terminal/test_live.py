@@ -8,7 +8,7 @@ from rich.console import Console
 
 from p2pftl.reporting.report.terminal.console_log import PlainDisplay, QuietDisplay
 from p2pftl.reporting.report.terminal.live import LiveDisplay, choose_display
-from tests.reporting.report.staged import staged
+from tests.support.reporting.staged import staged
 
 
 def terminal(width=120, height=40, **options):

@@ -25,7 +25,7 @@ from p2pftl.scanner.synthetic.anatomy import render
 from p2pftl.scanner.synthetic.sources import phantom_cache, thorax
 from p2pftl.scanner.synthetic.sources.thorax import TASK_CLASSES, SyntheticCT
 from p2pftl.scanner.synthetic.study_stream import Arrivals, StudyArchive
-from tests.scanner.synthetic.in_process import render_volumes_here
+from tests.support.scanner.in_process import render_volumes_here
 
 SCANNERS = {
     "ct-02": AcquisitionSettings("GE", "soft", slice_mm=3),

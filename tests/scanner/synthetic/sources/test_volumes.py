@@ -15,7 +15,7 @@ from p2pftl.data.split import Iid
 from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.scanner.synthetic.anatomy.outlines import STRUCTURES
 from p2pftl.scanner.synthetic.sources.volumes import SyntheticVolumes, VolumeCase
-from tests.scanner.synthetic.in_process import render_volumes_here
+from tests.support.scanner.in_process import render_volumes_here
 
 SMALL = SyntheticVolumes(patients=9, slices=12, size=32)
 SCANNERS = {

@@ -16,7 +16,7 @@ from p2pftl.twin.cloud_interfaces import (
     CoordinatorReply,
     Upload,
 )
-from tests.toys import Pull, Toy
+from tests.support.toys import Pull, Toy
 
 WIDTH = 8
 LINE = ParameterLayout(

@@ -28,7 +28,7 @@ from p2pftl.reporting.results import event_log
 from p2pftl.simulation import processes
 
 E = TypeVar("E", bound=Event)
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 COMMAND = [sys.executable, str(ROOT / "cli.py")]
 
 STORM: dict[str, Any] = {

@@ -12,7 +12,7 @@ from scipy.spatial.transform import Rotation
 
 from p2pftl.data.volumes.volume_finder import VolumeFinder
 from p2pftl.data.volumes.volume_reader import VolumeFiles
-from tests.data.hospital import make_slice, save
+from tests.support.data.hospital import make_slice, save
 
 CENTRE, RADIUS = np.array([9.0, -7.0, 5.0]), 14.0  # mm to the left, back and head
 BALL_ML = 4 / 3 * np.pi * RADIUS**3 / 1000

@@ -12,7 +12,7 @@ from p2pftl.scanner.qa.lifecycle import compute_device_quality
 from p2pftl.scanner.simulator.config import SimulationConfig
 from p2pftl.scanner.simulator.device import SimulatedScanner
 from p2pftl.scanner.simulator.faults import ScheduledFault
-from tests.reporting.report.staged import Staged
+from tests.support.reporting.staged import Staged
 
 HISTORY, DAY_S = 25, 2.0
 PARTS = ("calibration", "noise", "uniformity", "tube", "data_freshness")

@@ -18,7 +18,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from tests.live.pacs.nodes.tap import Wrappers, hash_image
+from tests.support.live.tap import Wrappers, hash_image
 
 SEEN_FOLDER, KILL_FILE = "seen", "kill.json"
 SUM = "p2pftl.twin.secure_aggregation"

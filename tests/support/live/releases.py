@@ -14,8 +14,8 @@ from p2pftl.live.membership.site import open_site
 from p2pftl.live.privacy.patients import sign
 from p2pftl.twin.secure_aggregation.masking import Roster, Words, decode_total
 from p2pftl.twin.secure_aggregation.wire import Wire
-from tests.live.nodes import read_header
-from tests.live.privacy.nodes.sites import PrivateSite
+from tests.support.live.nodes import read_header
+from tests.support.live.privacy_sites import PrivateSite
 
 
 @dataclass(frozen=True, eq=False)

@@ -21,9 +21,9 @@ from p2pftl.core import events
 from p2pftl.live.membership.site import SITE_FILE
 from p2pftl.live.node.view import VIEW_FILE, NetworkView
 from p2pftl.reporting.results.event_log import EVENTS_FILE, read_events
-from tests.live.nodes import write_pictures
-from tests.live.pacs.nodes.sites import WatchedSite, get_labels
-from tests.live.privacy.nodes.watched import SEEN_FOLDER
+from tests.support.live.nodes import write_pictures
+from tests.support.live.pacs_sites import WatchedSite, get_labels
+from tests.support.live.watched import SEEN_FOLDER
 
 E = TypeVar("E", bound=events.Event)
 

@@ -20,7 +20,7 @@ from examples.hospital.scanners import SimulatedCt, Study
 from examples.hospital.sites import HospitalSite
 from p2pftl.live.membership.site import open_site
 from p2pftl.live.pacs.overview import StudyCounts
-from tests.live.pacs.nodes.tap import hash_image
+from tests.support.live.tap import hash_image
 
 ALONE = "topology.twins=1"
 # The site's random key splits the patients. So many are held out that both classes always are.

@@ -1,6 +1,6 @@
 """Logs of a made-up department with three scanners, for tests and the picture in the docs.
 
-`python -m tests.reporting.report.department DIR` writes them; `p2pftl twin page DIR` shows them.
+`python -m tests.support.reporting.department DIR` writes them; `p2pftl twin page DIR` shows them.
 """
 
 from __future__ import annotations

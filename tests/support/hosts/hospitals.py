@@ -20,8 +20,8 @@ from PIL import Image
 from p2pftl.core import events
 from p2pftl.reporting.results.event_log import EVENTS_FILE, read_events
 from p2pftl.twin.transport.messages import DISHONEST_CODES
-from tests.hosts.namespaces import Arguments, Network
-from tests.runs import write_scenario
+from tests.support.hosts.namespaces import Arguments, Network
+from tests.support.runs import write_scenario
 
 PORT = 8443
 PATIENCE = 300.0  # s, for whatever has no limit of its own; the machine may be busy

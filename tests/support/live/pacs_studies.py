@@ -25,7 +25,7 @@ from p2pftl.live.pacs.settings import AnswerSettings, PacsSettings, ScannerRule
 from p2pftl.live.pacs.store import StudyStore
 from p2pftl.scanner.monitor.receive import Association
 from p2pftl.scanner.synthetic.dicom_write import DicomStudy, create_ct_slice, make_uid
-from tests.data.ct_volume import PIXEL_MM, SLICE_MM, make_volume, write_rtstruct, write_seg
+from tests.support.data.ct_volume import PIXEL_MM, SLICE_MM, make_volume, write_rtstruct, write_seg
 
 pynetdicom = pytest.importorskip("pynetdicom", reason="the extra pacs is not installed")
 pytest.importorskip("dicomanonymizer", reason="the extra pacs is not installed")

@@ -8,7 +8,7 @@ from p2pftl.core import events
 from p2pftl.policies.aggregators import WeightedMean
 from p2pftl.policies.mixing import Metropolis
 from p2pftl.topology.graph import CLOUD
-from tests.toys import Outcome, Toy
+from tests.support.toys import Outcome, Toy
 
 
 def check_history(outcome: Outcome, run: Toy, *, saved_every: int = 1) -> None:

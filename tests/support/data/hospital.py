@@ -10,7 +10,7 @@ import numpy as np
 from pydicom.dataset import Dataset, FileMetaDataset
 from pydicom.uid import CTImageStorage, EnhancedCTImageStorage, ExplicitVRLittleEndian
 
-from tests.data.ct_file import SECRET
+from tests.support.data.ct_file import SECRET
 
 
 def draw_slice(seed: int, shape: tuple[int, int] = (16, 16)) -> np.ndarray:

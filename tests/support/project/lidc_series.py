@@ -15,7 +15,7 @@ from PIL import Image, ImageDraw
 
 from studies.lidc.annotations import Reading, Scan, group_readings
 from studies.lidc.series import Series
-from tests.data.hospital import make_slice, save
+from tests.support.data.hospital import make_slice, save
 
 LUNG_HU, NODULE_HU = -800, 50
 

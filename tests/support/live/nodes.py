@@ -38,7 +38,7 @@ from p2pftl.live.node.node import Node
 from p2pftl.topology.graph import CLOUD
 from p2pftl.twin.security.key_files import KeyFolder
 from p2pftl.twin.transport.messages import MESSAGE_PREFIX
-from tests.toys import LARGE, Toy
+from tests.support.toys import LARGE, Toy
 
 FINGERPRINT = bytes(range(32))
 MESSAGE_BYTES = 1 << 20

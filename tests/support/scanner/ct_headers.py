@@ -17,7 +17,7 @@ from p2pftl.scanner.monitor.ingest import DicomIngest, IngestResult
 from p2pftl.scanner.state.device_state import DeviceState
 from p2pftl.scanner.state.log import load_device_log
 from p2pftl.scanner.state.text_view import DEVICE_LOG_SUFFIX
-from tests.data.ct_file import SECRET, Element, elements, encode, text, uid
+from tests.support.data.ct_file import SECRET, Element, elements, encode, text, uid
 
 KVP, CURRENT, TIME, EXPOSURE = 0x00180060, 0x00181151, 0x00181150, 0x00181152
 SERIAL, STATION, MODEL, SOFTWARE, KERNEL = (

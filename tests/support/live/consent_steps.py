@@ -14,7 +14,7 @@ from typer.testing import Result
 from p2pftl.live.membership.federation_file import read_federation, write_federation
 from p2pftl.live.membership.records import Signed, format_fingerprint
 from p2pftl.live.membership.site import open_site
-from tests.live.nodes import federate, p2pftl
+from tests.support.live.nodes import federate, p2pftl
 
 
 def make(desk: Path, **changes: Any) -> str:

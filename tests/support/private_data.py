@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from tests.runs import write_scenario
+from tests.support.runs import write_scenario
 
 CODE = """
 from dataclasses import dataclass

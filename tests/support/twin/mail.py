@@ -25,7 +25,7 @@ from p2pftl.twin.transport.messages import (
     header_to_dict,
     pack_message_header,
 )
-from tests.toys import LAYOUT
+from tests.support.toys import LAYOUT
 
 WHOLE = ((0, LAYOUT.size),)
 PART = np.linspace(-1, 1, LAYOUT.size, dtype=np.float32)

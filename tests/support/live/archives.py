@@ -16,7 +16,7 @@ from pydicom.dataset import Dataset
 from pydicom.uid import CTImageStorage, ExplicitVRLittleEndian
 
 from p2pftl.live.pacs.pull.dimse import FIND, MOVE
-from tests.live.pacs.studies import CALLER, encode, pynetdicom
+from tests.support.live.pacs_studies import CALLER, encode, pynetdicom
 
 _RETURNED = {
     "STUDY": ("StudyInstanceUID", "AccessionNumber", "PatientID"),

@@ -1,0 +1,1 @@
+"""Helpers that tests share. Test modules never import each other."""
