@@ -18,6 +18,7 @@ from p2pftl import __version__
 from p2pftl.cli.errors import ErrorHandlingGroup
 from p2pftl.cli.main import app
 from p2pftl.core.errors import ScenarioError, UsageError
+from tests.support.cli.output import plain
 
 GOOD = (
     "rounds: 5\nseed: 7\ntopology: {use: ring, twins: 8}\ndata: {use: synthetic_ct}\nvariants:"
@@ -40,10 +41,6 @@ def run_command(*arguments: object) -> tuple[int, str, str]:
     """Exit code, stdout and stderr without boxes and line ends."""
     result = CliRunner().invoke(app, [str(argument) for argument in arguments])
     return result.exit_code, plain(result.stdout), plain(result.stderr)
-
-
-def plain(text: str) -> str:
-    return " ".join(re.sub(r"\x1b\[[0-9;]*m|[│╭╮╰╯─]", " ", text).split())
 
 
 def run_in_new_process(*arguments: object, **options: object) -> subprocess.CompletedProcess[str]:

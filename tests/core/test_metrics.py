@@ -27,7 +27,7 @@ from p2pftl.reporting.report.terminal.live import LiveDisplay
 from p2pftl.reporting.results.event_log import EventRecorder, compute_event_digest
 from p2pftl.reporting.results.summary import RunSummary
 from p2pftl.scenario.load import load_scenario
-from tests.experiments.comparison.analysis.test_table import make_record
+from tests.support.experiments.comparison_results import make_record
 from tests.support.reporting.staged import staged
 
 DISTANCE = Metric("hd95", "boundary distance", higher_is_better=False, is_share=False)

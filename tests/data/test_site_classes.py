@@ -19,8 +19,8 @@ from p2pftl.data.sources.labelled_volumes import LabelledVolumes
 from p2pftl.data.sources.npz import Npz
 from p2pftl.data.sources.volumes import Volumes
 from p2pftl.scanner.synthetic.sources.thorax import SyntheticCT
-from tests.data.sources.test_images import folder
 from tests.support.data.ct_volume import make_volume, write_nifti, write_series
+from tests.support.data.image_folders import folder
 
 CLASSES = ("well", "ill")
 

@@ -24,8 +24,8 @@ from p2pftl.data.sources.labelled_volumes import LabelledVolumes
 from p2pftl.data.sources.npz import Npz
 from p2pftl.data.sources.volumes import Volumes
 from p2pftl.data.split import Iid
-from tests.data.sources.test_images import levels
 from tests.support.data.ct_volume import make_volume, write_nifti, write_series
+from tests.support.data.image_folders import levels
 
 KEY, CLASSES = b"secret", ("a", "b")
 

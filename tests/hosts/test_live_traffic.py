@@ -22,25 +22,13 @@ from p2pftl.live.network.spool import MessageId
 from p2pftl.twin.security.encryption import MessageCipher
 from p2pftl.twin.security.key_files import KeyFolder
 from p2pftl.twin.transport.messages import Message
-from tests import test_privacy as canaries
+from tests.support import canaries
 from tests.support.hosts.hospitals import PORT, Hospital, add_three, federate, wait_until
 from tests.support.hosts.namespaces import ROOT, Network
+from tests.support.hosts.traffic_tap import TAP
 
 pytestmark = pytest.mark.live
 
-# As sitecustomize.py, it copies all that a process gives to TLS into a file for each connection.
-TAP = """
-import os, ssl
-
-def write(self, data, write=ssl.SSLObject.write):
-    count = write(self, data)
-    name = vars(self).setdefault("tap", os.urandom(8).hex())
-    with open(os.path.join(os.path.dirname(__file__), name + ".tls"), "ab") as file:
-        file.write(data[:count])
-    return count
-
-ssl.SSLObject.write = write
-"""
 BLOCK = 32  # any 64 bytes in a row hold a whole aligned block
 LARGE = 45_000_000
 

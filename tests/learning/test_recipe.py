@@ -29,8 +29,8 @@ from p2pftl.learning.transfer import Full, Phase, TrainingPlan
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.serialize import dump_scenario
-from tests.scenario.conftest import text
 from tests.support.learning.classifiers import flatten_module
+from tests.support.scenario.scenario_text import text
 
 IMAGES = torch.randn(6, 2, 4, 4, generator=torch.Generator().manual_seed(0))
 TARGETS = torch.randn(6, 2, generator=torch.Generator().manual_seed(1))

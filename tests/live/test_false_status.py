@@ -26,9 +26,9 @@ from p2pftl.live.node.node import Node
 from p2pftl.live.node.presence import Presence
 from p2pftl.live.node.remote_events import RemoteEventFeed
 from p2pftl.policies.pace import Synchronous
-from tests.live.test_node import make_toy
-from tests.live.test_peer_server import ask
 from tests.support.live.nodes import FINGERPRINT, LiveToy, Sites, wait_until
+from tests.support.live.peer_requests import ask
+from tests.support.live.toy_runs import make_toy
 
 PATIENCE = 3
 TWINS = {"north": ["n"], "south": ["s"], "east": ["e"], "west": ["w1", "w2"]}

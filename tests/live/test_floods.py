@@ -20,9 +20,9 @@ from p2pftl.live.membership.certificates import make_tls_context
 from p2pftl.live.network import listener
 from p2pftl.live.network.listener import MAX_CONNECTIONS_PER_SITE
 from p2pftl.live.node.view import serve_metrics
-from tests.live.test_peer_server import ask, make_head
 from tests.support.floods import BRIEF_SECONDS, count_open, flood, wait_briefly
 from tests.support.live.nodes import Sites
+from tests.support.live.peer_requests import ask, make_head
 
 FLOOD = MAX_WAITING_CONNECTIONS + 100
 TLS_BEGINNING = b"\x16\x03\x01\x02\x00\x01"

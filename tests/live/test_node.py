@@ -19,13 +19,12 @@ from p2pftl.live.node.host import HostDied
 from p2pftl.policies.exchanges.tree import SpanningTree
 from p2pftl.policies.pace import Asynchronous, Synchronous
 from p2pftl.policies.partners import NoPartners
-from p2pftl.topology.links import Link
-from p2pftl.topology.topologies import Complete
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from p2pftl.twin.settings import CloudSettings
 from p2pftl.twin.transport.messages import DISHONEST_CODES
 from tests.support.live.nodes import LiveToy, Sites, wait_until
-from tests.support.toys import Large, Pull, Toy, play, toy
+from tests.support.live.toy_runs import make_toy
+from tests.support.toys import Large, Pull, Toy, play
 
 CLOCKS = {"ct-01": 86_400.0, "ct-02": 90_000.0, "ct-03": 0.0}  # 0, +1 h and -24 h
 KINDS: dict[str, dict[str, Any]] = {
@@ -66,11 +65,6 @@ class Stuck(Pull):
         if self.name == "ct-03":
             self.release.wait()
         return super().train_locally(*arguments)
-
-
-def make_toy(**options: Any) -> Toy:
-    defaults = {"rounds": 6, "rate": 0.2, "link": Link(latency=2.0)}
-    return toy(Complete(twins=3).build(1), **(defaults | options))
 
 
 def simulate(run: Toy, folder: Path) -> dict[str, str]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import io
 import json
 import ssl
 from contextlib import suppress
@@ -23,8 +22,9 @@ from p2pftl.live.network.listener import MAX_CONNECTIONS_PER_SITE
 from p2pftl.live.network.remote import Remote, RequestFailed
 from p2pftl.live.network.spool import MAX_FILES_PER_PAIR, QUOTA_MESSAGES
 from p2pftl.live.network.status import MAX_SWAP_BYTES, SiteStatus
-from p2pftl.live.network.transport_state import FEDERATION_HEADER, MAX_PIECE_BYTES, TransportState
+from p2pftl.live.network.transport_state import MAX_PIECE_BYTES, TransportState
 from tests.support.live.nodes import FINGERPRINT, MESSAGE_BYTES, Sites, make_id, wait_until
+from tests.support.live.peer_requests import ask, make_head
 
 MEMBERS = ("a", "b", "c")
 
@@ -33,14 +33,6 @@ MEMBERS = ("a", "b", "c")
 def sites(tmp_path: Path) -> Sites:
     """a listens and relays for b; c listens; the stranger is in no list."""
     return Sites.create(tmp_path, [*MEMBERS, "stranger"], via={"b": "a"})
-
-
-async def ask(remote: Remote, method: str, path: str, body: bytes = b"", **options: Any) -> Any:
-    """Return the body of a reply, or the HTTP status of a refusal (0: no connection)."""
-    try:
-        return await remote.call(method, path, 20, 1 << 24, data=io.BytesIO(body), **options)
-    except RequestFailed as error:
-        return error.status
 
 
 async def put(remote: Remote, message: object, body: bytes, size: int = 0, offset: int = 0) -> Any:
@@ -247,16 +239,6 @@ def test_restored_site_continues_with_higher_status_version(sites: Sites) -> Non
     a.take_swap(restored.make_swap(1))
     assert restored.earlier.version == (1, 5)
     assert a.get_status("b").version == (2, 1)
-
-
-def make_head(transport: TransportState, line: str, *headers: str) -> bytes:
-    lines = [
-        f"{line} HTTP/1.1",
-        "Host: a",
-        f"{FEDERATION_HEADER}: {transport.federation}",
-        *headers,
-    ]
-    return "\r\n".join([*lines, "", ""]).encode()
 
 
 ODD_TEXTS = [

@@ -28,9 +28,9 @@ from p2pftl.live.node.host import Arrival, Host
 from p2pftl.live.node.node import Node
 from p2pftl.twin.endpoint import Endpoint
 from p2pftl.twin.transport.messages import DISHONEST_CODES
-from tests.live.test_node import make_toy
-from tests.live.test_peer_client import run_client
 from tests.support.live.nodes import LiveToy, Sites, make_id, wait_until
+from tests.support.live.peer_client import run_client
+from tests.support.live.toy_runs import make_toy
 
 EMPTY_SWAP = b'{"statuses": {}, "members_version": 1}'
 

@@ -27,6 +27,7 @@ from tests.support.live.nodes import (
     read_fingerprint,
     write_pictures,
 )
+from tests.support.live.site_runs import init_one_site, run_one_site
 from tests.support.runs import keep_fast
 
 KINDS: dict[str, dict[str, Any]] = {
@@ -178,34 +179,6 @@ def test_run_command_rejects_mixing_live_and_simulation_options(
     arguments: str, tmp_path: Path
 ) -> None:
     assert read_error(p2pftl(tmp_path, "run", *arguments.split())).startswith(codes.INVALID_OPTIONS)
-
-
-def run_one_site(folder: Path, *options: str, **changes: Any) -> Any:
-    """Federate north alone unless that was done, and run its node."""
-    if changes:
-        options = (
-            *options,
-            "--accept",
-            read_fingerprint(federate(folder, sites="north", **changes)),
-        )
-    return p2pftl(
-        folder, "run", "lung.federation", "--site=north/site", "--executor=local", *options
-    )
-
-
-def init_one_site(folder: Path) -> None:
-    url = f"--url=https://127.0.0.1:{find_free_port()}"
-    result = p2pftl(
-        folder / "north",
-        "site",
-        "init",
-        "north",
-        url,
-        "--twin=ct-01=a",
-        "--twin=ct-02=b",
-        "--allow-non-private",
-    )
-    assert result.exit_code == 0, result.output
 
 
 @pytest.mark.slow

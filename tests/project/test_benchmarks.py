@@ -32,8 +32,8 @@ from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
-from tests.project.test_docs import blocks
 from tests.support.hub import require_hub_model
+from tests.support.project.markdown import blocks
 
 ROOT = Path(__file__).parents[2]
 LIBRARIES = {"measure", "nets", "precisions", "results", "watch", "workload"}

@@ -24,11 +24,11 @@ from p2pftl.core import codes
 from p2pftl.experiments.runner.model_card import STAYS_AT_SITE
 from p2pftl.live.membership.site import open_site
 from p2pftl.live.pacs.model_files import locate_model, require_card
-from tests.project.test_docs import blocks, commands
 from tests.support.hub import require_hub_model
 from tests.support.live.archives import FakeArchive, serve_dimse
 from tests.support.live.nodes import find_free_port, p2pftl, read_fingerprint, write_pictures
 from tests.support.live.pacs_studies import make_series
+from tests.support.project.markdown import blocks, commands
 
 pytestmark = pytest.mark.slow
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -75,3 +76,9 @@ def test_package_dir_lists_public_api_without_importing_it() -> None:
     )
     listed = subprocess.check_output([sys.executable, "-c", program], text=True).split()
     assert set(listed) == {*api.__all__, "__version__"}
+
+
+def test_test_modules_do_not_import_each_other() -> None:
+    pattern = re.compile(r"^\s*(from|import) tests\b.*\b(test_\w+|conftest)\b", re.MULTILINE)
+    files = Path(__file__).parents[1].rglob("*.py")
+    assert not [file for file in files if pattern.search(file.read_text())]

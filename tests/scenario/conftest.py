@@ -2,32 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from p2pftl.core.errors import P2pftlError
 from p2pftl.scenario.load import load_scenario
-
-BASE = {
-    "name": "small",
-    "seed": "7",
-    "rounds": "5",
-    "topology": "{use: ring, twins: 8}",
-    "data": "{use: synthetic_ct, split: {use: dirichlet, alpha: 0.3}}",
-}
-
-Write = Callable[..., Path]
-Refusal = Callable[..., P2pftlError]
-
-
-def text(**changes: str | None) -> str:
-    """The base scenario with top-level keys replaced, added or (None) left out, one per line in
-    this order.
-    """
-    entries = {**BASE, **changes}
-    return "".join(f"{key}: {value}\n" for key, value in entries.items() if value is not None)
+from tests.support.scenario.scenario_text import Refusal, Write, text
 
 
 @pytest.fixture

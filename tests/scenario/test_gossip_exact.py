@@ -18,9 +18,9 @@ from p2pftl.scenario.methods import list_unequal_settings
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.serialize import dump_method
 from p2pftl.twin.twin import Twin
-from tests.scenario.test_methods import write
 from tests.support.learning import unfreezing
 from tests.support.runs import here
+from tests.support.scenario.scenario_files import write
 
 TREE = {"exchange": "tree"}
 CORRECTED = {"training": {"drift_correction": 0.5}}

@@ -12,8 +12,8 @@ from p2pftl.core.errors import P2pftlError, ScenarioError
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.scanner.qa.protocol import PhantomProtocol
 from p2pftl.scenario.load import load_scenario
-from tests.scenario.conftest import Refusal, Write, text
 from tests.support.learning import unfreezing
+from tests.support.scenario.scenario_text import Refusal, Write, text
 
 EVERYBODY_LEAVES = (
     "[" + ", ".join(f"{{kind: leave, twin: ct-0{i}, at: {i}}}" for i in range(1, 9)) + "]"

@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import yaml
 from typer.testing import CliRunner
 
 import p2pftl
@@ -22,20 +21,9 @@ from p2pftl.scenario.methods import METHODS, describe_overridden_method, identif
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_method, dump_scenario
 from tests.support.hub import require_hub_model
+from tests.support.scenario.scenario_files import write
 
 SCENARIOS = Path(__file__).parents[2] / "scenarios"
-BASE = {
-    "seed": 1,
-    "rounds": 2,
-    "topology": {"use": "complete", "twins": 4},
-    "data": {"use": "synthetic_ct", "patients": 24, "slices": 1},
-}
-
-
-def write(folder: Path, **keys: Any) -> Path:
-    file = folder / "s.yaml"
-    file.write_text(yaml.safe_dump(BASE | keys, sort_keys=False))
-    return file
 
 
 def name_policies(scenario: Scenario) -> tuple[str, str | None]:

@@ -20,7 +20,7 @@ from p2pftl.scenario.parsing.yaml_text import parse_yaml
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.schema import build_json_schema
 from p2pftl.scenario.serialize import dump_scenario
-from tests.scenario.conftest import Refusal, Write, text
+from tests.support.scenario.scenario_text import Refusal, Write, text
 
 NETWORK = """
 from torch import nn

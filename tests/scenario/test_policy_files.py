@@ -16,7 +16,7 @@ from p2pftl.scenario.load import load_scenario, load_source_task
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_scenario
-from tests.scenario.conftest import Refusal, Write
+from tests.support.scenario.scenario_text import Refusal, Write
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 

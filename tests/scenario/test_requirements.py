@@ -10,7 +10,7 @@ import pytest
 
 from p2pftl.core import codes
 from p2pftl.scenario.load import load_scenario
-from tests.scenario.conftest import Refusal, Write
+from tests.support.scenario.scenario_text import Refusal, Write
 
 POLICIES = """
 from dataclasses import dataclass

@@ -18,8 +18,8 @@ from p2pftl.scenario.parsing.yaml_text import parse_yaml
 from p2pftl.scenario.schema import build_json_schema
 from p2pftl.scenario.serialize import dump_scenario
 from p2pftl.scenario.starters.template import write_starter
-from tests.scenario.conftest import Write, text
-from tests.scenario.test_serialize import RICH
+from tests.support.scenario.rich_scenario import RICH
+from tests.support.scenario.scenario_text import Write, text
 
 SHIPPED = sorted((Path(__file__).parents[2] / "scenarios").glob("*.yaml"))
 

@@ -10,7 +10,7 @@ from p2pftl.core.errors import ScenarioError
 from p2pftl.reporting.results.formatting import format_test_sets
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
-from tests.scenario.conftest import Write
+from tests.support.scenario.scenario_text import Write
 
 
 def test_primary_metric_covers_pooled_per_site_and_held_out_test_sets(write: Write) -> None:

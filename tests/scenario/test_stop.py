@@ -8,7 +8,7 @@ from p2pftl.core.errors import DataError
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.sections import StopSection
-from tests.scenario.conftest import Refusal, Write
+from tests.support.scenario.scenario_text import Refusal, Write
 
 
 def test_early_stopping_config_parses_metric_and_patience(write: Write) -> None:

@@ -10,7 +10,7 @@ from p2pftl.experiments.runner.run_pass import create_planned_event
 from p2pftl.learning.tasks.segmentation.policy import Segmentation
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
-from tests.scenario.conftest import Refusal, Write
+from tests.support.scenario.scenario_text import Refusal, Write
 
 VOLUMES = {"data": "{use: synthetic_volumes, patients: 40}"}
 SEGMENTATION = {**VOLUMES, "task": "segmentation"}

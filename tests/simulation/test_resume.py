@@ -7,60 +7,27 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
 
-from p2pftl.core.events import Event
 from p2pftl.core.params import Vector
 from p2pftl.policies.aggregators import PushSum
 from p2pftl.policies.exchanges.tree import SpanningTree
 from p2pftl.policies.pace import Asynchronous, Synchronous
-from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointHistory, CheckpointStore
-from p2pftl.simulation.held_events import incident_events
-from p2pftl.simulation.local import LocalExecutor
-from p2pftl.simulation.scheduler import Scheduler
+from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.worker import Worker
 from p2pftl.twin.plain_exchange import PlainExchange
 from p2pftl.twin.twin import Twin
 from tests.support.policies.own_policies import OneWay
 from tests.support.runs import keep_fast
-from tests.support.toys import Outcome, Toy, Validated, make_outcome, play, storm, toy
-from tests.twin.test_scanner_link import UPGRADED, felt, ward
+from tests.support.simulation.restarts import play_with_restarts
+from tests.support.toys import Toy, Validated, play, storm, toy
+from tests.support.twin.scanner_runs import UPGRADED, felt, ward
 
 POLICIES: Mapping[str, Mapping[str, Any]] = {
     "synchronous": {"pace": Synchronous(4.0), "task": Validated},
     "asynchronous": {"pace": Asynchronous(), "task": Validated},
     "push-sum": {"pace": Asynchronous(), "aggregator": PushSum(), "partners": OneWay(2)},
 }
-
-
-def play_with_restarts(run: Toy, folder: Path, steps: int, shuffle: int | None = None) -> Outcome:
-    """Run a toy, and start it anew from a checkpoint after every `steps` reports."""
-    events: list[Event] = []
-    history = CheckpointHistory(folder / "checkpoints")
-    scripted = incident_events(run.simulated_network.timeline())
-    while True:
-        draw = None if shuffle is None else np.random.default_rng(shuffle + len(events))
-        executor = LocalExecutor(shuffle=draw)
-        checkpoint = history.load_newest()
-        names = [name for name in run.names if checkpoint is None or name in checkpoint.files]
-        first = executor.start(run, [names], CheckpointStore(folder / "revival"), checkpoint)
-        asked = iter(range(steps))
-        scheduler = Scheduler(
-            run.simulated_network,
-            executor,
-            first,
-            scripted,
-            pause_requested=lambda asked=asked: next(asked, None) is None,  # type: ignore[misc]
-            saved=checkpoint.scheduler if checkpoint else None,
-        )
-        events += scheduler
-        if not scheduler.paused:
-            break
-        target = history.create_folder()
-        files = executor.save_checkpoint(target)
-        history.commit(Checkpoint(target, files, scheduler.save_state()))
-    return make_outcome(events, scheduler)
 
 
 @pytest.mark.parametrize("steps", keep_fast([3, 17, 50], 17))

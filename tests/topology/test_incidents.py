@@ -24,7 +24,7 @@ from p2pftl.topology.incidents import (
 )
 from p2pftl.topology.timeline import check_incidents
 from p2pftl.topology.topologies import Epidemic, Ring
-from tests.topology.test_device_incidents import CLASSES
+from tests.support.topology.device_incidents import CLASSES
 
 RING = Ring(6).build(0)
 A, B, C, D, E, F = RING.names

@@ -12,8 +12,8 @@ from p2pftl.topology.graph import CLOUD
 from p2pftl.twin import io
 from p2pftl.twin import twin as twin_module
 from p2pftl.twin.twin import RoundPhase, Twin
-from tests.policies.exchanges.test_gossip_lda import make_sites
-from tests.twin.test_io import MODES, Driver, make_run
+from tests.support.policies.lda_sites import make_sites
+from tests.support.twin.driver import MODES, Driver, make_run
 
 
 def test_twin_state_machine_makes_exactly_the_documented_transitions(

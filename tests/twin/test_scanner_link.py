@@ -30,7 +30,7 @@ from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.local import LocalExecutor
 from p2pftl.simulation.scheduler import Scheduler
 from p2pftl.topology.incidents import Crash
-from p2pftl.topology.topologies import Complete, Ring
+from p2pftl.topology.topologies import Complete
 from p2pftl.twin.checkpoint import LinkState
 from p2pftl.twin.interfaces import DeviceStatus, EdgeEnd
 from p2pftl.twin.scanner_link import SimulatedScannerLink
@@ -38,30 +38,12 @@ from p2pftl.twin.settings import CloudSettings
 from p2pftl.twin.transport.messages import MESSAGE_PREFIX, MessageHeader
 from tests.support.cases import cross
 from tests.support.history import check_history
-from tests.support.toys import Grey, Judged, Outcome, Pull, Toy, Ward, play, toy
+from tests.support.toys import Grey, Outcome, Pull, Ward, play, toy
+from tests.support.twin.scanner_runs import BROKEN, FOUR, UPGRADED, felt, ward
 
-FOUR = Ring(twins=4).build(1)
-BROKEN = {
-    "ct-02": (ScheduledFault("hu_step", 26.5, params={"hu": 8.0}),)
-}  # seen on day 27, virtual 2 s; repaired, verified and back by 6 s
-UPGRADED = {"ct-02": (ScheduledFault("software_upgrade", 27, params={"kernel": "bone"}),)}
 PACES = pytest.mark.parametrize(
     "pace", [Synchronous(5.0), Asynchronous()], ids=["synchronous", "asynchronous"]
 )
-
-
-def ward(**more: Any) -> Ward:
-    return Ward(**{"arrivals": Arrivals(rate=10_000)} | more)
-
-
-def felt(rounds: int = 20, *, device_link: Ward | None = None, **more: Any) -> Toy:
-    chosen = {
-        "mixing": Similarity(),
-        "device_link": device_link or ward(troubles=BROKEN),
-        "task": Judged,
-        "rate": 0.2,
-    }
-    return toy(FOUR, rounds=rounds, **chosen | more)
 
 
 @pytest.fixture(scope="module")

@@ -8,24 +8,17 @@ from pathlib import Path
 
 import pytest
 from pydicom import dcmread
-from typer.testing import CliRunner
 
-from p2pftl.cli.main import app
 from p2pftl.core.errors import P2pftlError
 from p2pftl.scanner.monitor.external_phantoms import check_phantom_files
 from p2pftl.scanner.simulator.fleet import parse_incident
 from p2pftl.scanner.state.text_view import DEVICE_LOG_SUFFIX
-from tests.cli.test_main import plain
+from tests.support.cli.twin_commands import run_twin_command
 from tests.support.data.ct_file import SECRET
 from tests.support.scanner.ct_headers import a_series
 
 ROOT = Path(__file__).parents[3]
 STEP = "hu_step twin=ct-02 at=24 hu=9"
-
-
-def run_twin_command(*arguments: object) -> tuple[int, str, str]:
-    result = CliRunner().invoke(app, ["twin", *map(str, arguments)])
-    return result.exit_code, result.stdout, plain(result.stderr)
 
 
 @pytest.fixture(scope="module")

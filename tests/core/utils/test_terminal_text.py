@@ -23,7 +23,7 @@ from p2pftl.reporting.report.terminal.console import TerminalConsole
 from p2pftl.reporting.report.terminal.console_log import PlainDisplay, QuietDisplay
 from p2pftl.reporting.report.terminal.live import LiveDisplay
 from p2pftl.reporting.report.terminal.plan_view import print_plan
-from tests.reporting.report.pages.test_run_report import recorded, write_report
+from tests.support.reporting.run_reports import recorded, write_report
 from tests.support.reporting.staged import CLASSES, staged
 
 EVIL = "\x1b]0;OWNED\x07\x1b[2J\x9b31m\u202e"

@@ -18,6 +18,7 @@ from p2pftl.data.sources.boxes import CocoBoxes, DicomBoxes
 from p2pftl.scanner.synthetic.anatomy.patient import SyntheticPatient
 from p2pftl.scanner.synthetic.sources.boxes import MIN_FINDING_MM2, SyntheticBoxes, View
 from tests.support.data.ct_file import SECRET, elements, encode
+from tests.support.data.voc import VOC
 
 SMALL = SyntheticBoxes(patients=4, slices=2, size=64)
 ILL = Sample("", 0, 1, "p0001")
@@ -217,12 +218,6 @@ def test_coco_source_suggests_closest_name_for_unknown_category(tmp_path: Path) 
 def test_coco_source_rejects_box_outside_image(tmp_path: Path) -> None:
     source = coco(tmp_path, annotations=[{"image_id": 7, "category_id": 5, "bbox": [50, 0, 5, 5]}])
     catch_boxes_error(lambda: source.read(source.list_samples({}, 0).samples), "E333")
-
-
-VOC = (
-    "<annotation><object><name>A</name><bndbox><xmin>{}</xmin><ymin>5</ymin>"
-    "<xmax>16</xmax><ymax>12</ymax></bndbox></object></annotation>"
-)
 
 
 def test_pascal_voc_boxes_are_rescaled_with_resized_slice(tmp_path: Path) -> None:

@@ -39,6 +39,7 @@ from tests.support.data.ct_file import (  # fmt: skip
     us,
     write,
 )
+from tests.support.data.dicom_errors import catch_dicom_error
 from tests.support.data.wording import list_counts
 
 REAL = (
@@ -57,24 +58,6 @@ def read(path: Path) -> tuple[SliceHeader, np.ndarray, list[Reason]]:
 
 def read_header(path: Path) -> SliceHeader:
     return read(path)[0]
-
-
-def catch_dicom_error(
-    what: Callable[[], object], code: str, capfd: pytest.CaptureFixture[str] | None = None
-) -> DataError:
-    """`what` must end in DataError `code` that neither shows nor carries anything from the file."""
-    began = time.process_time()
-    with pytest.raises(DataError) as caught:
-        what()
-    error = caught.value
-    assert error.code == code, str(error)
-    assert error.__context__ is None
-    assert error.__cause__ is None
-    shown = f"{error}{error!r}{error.args}" + ("".join(capfd.readouterr()) if capfd else "")
-    assert SECRET not in shown
-    assert error.where
-    assert time.process_time() - began < 2
-    return error
 
 
 def folder(root: Path, count: int = 4, **changes: Element) -> Path:

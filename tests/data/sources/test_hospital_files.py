@@ -15,7 +15,6 @@ from pydicom import dcmread, uid
 from pydicom.dataset import Dataset
 
 from p2pftl.core.errors import ScenarioError
-from p2pftl.data.cohort import Catalogue
 from p2pftl.data.dicom.pixels import read_stream_size
 from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.sources.boxes import DicomBoxes
@@ -23,20 +22,19 @@ from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
-from tests.data.sources.test_dicom import catch_dicom_error
 from tests.support.data.ct_file import SECRET
+from tests.support.data.dicom_errors import catch_dicom_error
+from tests.support.data.dicom_folders import (
+    HU,
+    count_patients,
+    lay_patient,
+    list_folder,
+    make_scenario,
+    write_table,
+)
 from tests.support.data.hospital import draw_slice, make_enhanced, make_slice, save, write_studies
 from tests.support.data.wording import has_parts, list_counts
 from tests.support.runs import here, write_scenario
-
-HU = draw_slice(0)
-
-
-def list_folder(root: Path, **keys: Any) -> Catalogue:
-    label = None if "manifest" in keys else "kernel"
-    catalogue = Dicom(str(root), size=16, label=label, **keys).list_samples({}, 0)
-    assert SECRET not in str(catalogue.notes)
-    return catalogue
 
 
 def read_beside_others(root: Path, data: Dataset, **keys: Any) -> tuple[np.ndarray, str]:
@@ -45,15 +43,6 @@ def read_beside_others(root: Path, data: Dataset, **keys: Any) -> tuple[np.ndarr
     catalogue = list_folder(root, **keys)
     own = [sample for sample in catalogue.samples if sample.file == str(path)]
     return Dicom(str(root), size=16).read(own).pixels[0], "\n".join(catalogue.notes)
-
-
-def write_table(folder: Path, text: str) -> str:
-    (folder / "labels.csv").write_text(text)
-    return str(folder / "labels.csv")
-
-
-def count_patients(catalogue: Catalogue) -> int:
-    return len({sample.patient for sample in catalogue.samples})
 
 
 # --- what lies in the folder
@@ -211,15 +200,6 @@ def test_unspecified_dicom_rescale_type_requires_assume_hu_option(tmp_path: Path
 
 
 # --- geometry
-
-
-def lay_patient(hu: np.ndarray, turns: int, mirror: bool) -> tuple[np.ndarray, dict[str, Any]]:
-    """Return how a scanner stores the slice, with the geometry that follows from that."""
-    y, x = np.indices(hu.shape) * 2.0
-    hu, x, y = (np.rot90(plane[:, :: -1 if mirror else 1], turns) for plane in (hu, x, y))
-    place = np.stack([x, y, 0 * x], axis=-1)
-    cosines = [*(place[0, 1] - place[0, 0]) / 2, *(place[1, 0] - place[0, 0]) / 2]
-    return hu, {"ImageOrientationPatient": cosines, "ImagePositionPatient": list(place[0, 0])}
 
 
 @pytest.mark.parametrize("mirror", [False, True])
@@ -454,16 +434,6 @@ def test_series_filter_selects_matching_dicom_series(
 
 
 # --- the notes reach the user
-
-
-def make_scenario(root: Path, **data: Any) -> dict[str, Any]:
-    return {
-        "seed": 1,
-        "rounds": 1,
-        "topology": {"use": "line", "twins": 2},
-        "data": {"use": "dicom", "path": str(root), "size": 16, "label": "kernel", **data},
-        "training": {"steps": 1, "batch": 2},
-    }
 
 
 def test_data_warnings_appear_in_terminal_summary_and_report(tmp_path: Path) -> None:

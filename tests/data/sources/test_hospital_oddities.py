@@ -26,19 +26,19 @@ from p2pftl.experiments.runner.checkpoints import check_same_data
 from p2pftl.experiments.runner.run_pass import create_planned_event
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
-from tests.data.sources.test_dicom import catch_dicom_error
-from tests.data.sources.test_hospital_files import (
+from tests.support.data.ct_file import SECRET
+from tests.support.data.ct_volume import make_volume, write_nifti
+from tests.support.data.dicom_errors import catch_dicom_error
+from tests.support.data.dicom_folders import (
     HU,
     count_patients,
     list_folder,
     make_scenario,
     write_table,
 )
-from tests.data.sources.test_images import folder, levels
-from tests.support.data.ct_file import SECRET
-from tests.support.data.ct_volume import make_volume, write_nifti
 from tests.support.data.drawn_case import write_contours
 from tests.support.data.hospital import draw_slice, make_slice, save, write_studies
+from tests.support.data.image_folders import folder, levels
 from tests.support.data.wording import list_counts
 from tests.support.runs import here, write_scenario
 

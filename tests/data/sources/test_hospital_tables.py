@@ -12,7 +12,7 @@ from PIL import Image
 from p2pftl.data.class_names import unify_spellings
 from p2pftl.data.manifest import read_manifest
 from p2pftl.data.sources.images import Images
-from tests.data.sources.test_images import catch_image_error, folder, levels, table
+from tests.support.data.image_folders import catch_image_error, folder, levels, table
 from tests.support.data.wording import has_parts, list_counts
 
 

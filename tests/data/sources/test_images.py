@@ -18,6 +18,7 @@ from p2pftl.data.files import natural_sort_key
 from p2pftl.data.manifest import read_manifest
 from p2pftl.data.sources.image_file import PictureDecoder
 from p2pftl.data.sources.images import Images
+from tests.support.data.image_folders import catch_image_error, folder, levels, table
 from tests.support.data.wording import has_parts, list_counts
 
 DATA = Path(os.environ.get("P2PFTL_DATA", Path(__file__).parents[4] / "shared" / "data"))
@@ -31,29 +32,6 @@ def needs(name: str) -> pytest.MarkDecorator:
     return pytest.mark.skipif(
         not (DATA / name).is_dir(), reason=f"the real images ($P2PFTL_DATA/{name}) are not here"
     )
-
-
-def levels(seed: int, side: int = 24) -> np.ndarray:
-    return make_generator(seed, "picture").integers(0, 256, (side, side), dtype=np.uint8)
-
-
-def folder(root: Path, count: int = 6, classes: tuple[str, ...] = ("a", "b")) -> Path:
-    for c, name in enumerate(classes):
-        (root / name).mkdir(parents=True)
-        for i in range(count):
-            Image.fromarray(levels(100 * c + i)).save(root / name / f"case ({i + 1}).png")
-    return root
-
-
-def catch_image_error(what: Callable[[], object], code: str) -> DataError:
-    with pytest.raises(DataError) as caught:
-        what()
-    error = caught.value
-    assert error.code == code, str(error)
-    assert error.__context__ is None
-    assert error.where
-    assert "SECRET" not in str(error)
-    return error
 
 
 # --- what is read
@@ -169,12 +147,6 @@ def test_image_source_reads_scanner_and_class_from_nested_folders(tmp_path: Path
 
 # --- manifests
 # --------------------------------------------------------------------------------------------------
-
-
-def table(root: Path, text: str | bytes) -> str:
-    path = root / "table.csv"
-    path.write_bytes(text if isinstance(text, bytes) else text.encode())
-    return str(path)
 
 
 def test_image_manifest_provides_label_patient_split_and_scanner(tmp_path: Path) -> None:

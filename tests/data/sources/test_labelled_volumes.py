@@ -15,8 +15,8 @@ from p2pftl.core.errors import DataError, ScenarioError
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
-from tests.data.sources.test_volumes import HU, MASK, SPACING
 from tests.support.data.ct_volume import SECRET, write_nifti, write_rtstruct, write_series
+from tests.support.data.example_volume import HU, MASK, SPACING
 from tests.support.runs import here, write_scenario
 
 

@@ -17,7 +17,7 @@ import pytest
 from p2pftl.core.errors import DataError, ScenarioError
 from p2pftl.core.utils.optional import list_missing_packages
 from p2pftl.data.sources.medmnist import MedMnist
-from tests.data.sources.test_npz import REAL, catch_archive_error
+from tests.support.data.archives import REAL, catch_archive_error
 
 pytestmark = pytest.mark.skipif(
     bool(list_missing_packages("medmnist")), reason="needs the extra `medmnist`"

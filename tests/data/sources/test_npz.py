@@ -1,7 +1,6 @@
 from __future__ import annotations
 
 import io
-import os
 import zipfile
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -15,12 +14,7 @@ import pytest
 from p2pftl.core.errors import DataError
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.sources.npz import Npz
-
-REAL = (
-    Path(os.environ.get("P2PFTL_DATA", Path(__file__).parents[4] / "shared" / "data"))
-    / "pneumoniamnist"
-    / "pneumoniamnist.npz"
-)
+from tests.support.data.archives import REAL, catch_archive_error
 
 
 def sound(channels: int = 0) -> dict[str, np.ndarray]:
@@ -36,15 +30,6 @@ def archive(path: Path, arrays: Mapping[str, Any], **changes: Any) -> str:
     kept = {name: value for name, value in {**arrays, **changes}.items() if value is not None}
     np.savez_compressed(path, **kept)
     return str(path)
-
-
-def catch_archive_error(what: Callable[[], object], code: str) -> DataError:
-    with pytest.raises(DataError) as caught:
-        what()
-    assert caught.value.code == code, str(caught.value)
-    assert caught.value.__context__ is None
-    assert caught.value.where
-    return caught.value
 
 
 def test_npz_source_keeps_predefined_splits_and_treats_each_image_as_patient(

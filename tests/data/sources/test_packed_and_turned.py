@@ -15,9 +15,9 @@ from p2pftl.core.errors import DataError
 from p2pftl.data.boxes import BoxCohort
 from p2pftl.data.sources.boxes import CocoBoxes, DicomBoxes
 from p2pftl.data.sources.images import Images
-from tests.data.sources.test_boxes import VOC
-from tests.data.sources.test_images import folder
 from tests.support.data.hospital import draw_slice, make_enhanced, make_slice, save
+from tests.support.data.image_folders import folder
+from tests.support.data.voc import VOC
 from tests.support.data.wording import list_counts
 
 

@@ -18,20 +18,16 @@ from p2pftl.data.split import BySite
 from p2pftl.data.volumes import grid
 from p2pftl.data.volumes.cohort import VolumeCohort
 from tests.support.data.ct_volume import (
-    PIXEL_MM,
     SECRET,
-    SLICE_MM,
-    make_volume,
     write_nifti,
     write_rtstruct,
     write_seg,
     write_series,
 )
+from tests.support.data.example_volume import HU, MASK, SPACING
 
-SPACING = (SLICE_MM, PIXEL_MM, PIXEL_MM)
 NAMES = {"liver": "(?i)liver.*", "tumour": "GTV.*"}
 NUMBERS = {"liver": "1", "tumour": "2"}
-HU, MASK = make_volume()
 
 
 def read(folder: Path, structures: dict[str, str] = NAMES, **keys: Any) -> VolumeCohort:

@@ -12,7 +12,7 @@ import pytest
 import p2pftl
 from p2pftl.core.events import RoundDone
 from p2pftl.reporting.report.terminal.console_log import QuietDisplay
-from tests.experiments.api.conftest import SMALL, Net, make_sites, train
+from tests.support.experiments.api import SMALL, Net, make_sites, train
 
 
 def compare(**arguments: Any) -> p2pftl.Comparison:

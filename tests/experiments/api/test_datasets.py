@@ -22,7 +22,7 @@ from p2pftl.core.utils.logs import show_notices
 from p2pftl.experiments.api.datasets import copy_datasets
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
-from tests.experiments.api.conftest import Net, draw, make_sites, train
+from tests.support.experiments.api import Net, draw, make_sites, train
 
 IMAGES, LABELS = draw(0)
 BYTES = (IMAGES[:, 0] * 255).round().byte().numpy()

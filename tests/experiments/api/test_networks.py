@@ -18,7 +18,7 @@ import p2pftl
 from p2pftl.core.errors import P2pftlError
 from p2pftl.experiments.api.networks import describe_network
 from p2pftl.learning.given_network import BUILDERS
-from tests.experiments.api.conftest import Net, draw, make_sites, train
+from tests.support.experiments.api import Net, draw, make_sites, train
 
 IMAGES = draw(5)[0]
 

@@ -9,12 +9,12 @@ from typing import Any
 import numpy as np
 import pytest
 from scipy.stats import norm
-from typer.testing import CliRunner, Result
+from typer.testing import Result
 
-from p2pftl.cli.main import app
 from p2pftl.core.intervals import compute_auroc
 from p2pftl.experiments.audit import statistics
 from p2pftl.learning.privacy.dp_sgd import NoiseSource
+from tests.support.experiments.audit import audit
 from tests.support.private_data import write_private_scenario
 from tests.support.runs import here
 
@@ -23,10 +23,6 @@ OVERFITTED: dict[str, Any] = {
     "training": {"optimizer": "adam", "lr": 0.02, "batch": 64, "epochs": 4},
     "checkpoint": {"seconds": None},
 }
-
-
-def audit(run: Path, *options: str) -> Result:
-    return CliRunner().invoke(app, ["audit", str(run), *options])
 
 
 def run_and_audit(tmp_path: Path, shadows: int, **changes: Any) -> tuple[Result, dict[str, Any]]:

@@ -12,7 +12,7 @@ import pytest
 from p2pftl.experiments.audit import release_attacks
 from p2pftl.learning.lda import private_statistics
 from p2pftl.learning.lda.projection import Projection
-from tests.experiments.audit.test_audit import audit
+from tests.support.experiments.lda_audit import audit_lda
 from tests.support.private_data import write_private_scenario
 from tests.support.runs import here
 
@@ -34,12 +34,6 @@ def run_lda(folder: Path, epsilon: float | None = None, unit: str = "patient", *
         (file := folder / "public.safetensors").write_bytes(projection.to_bytes())
         more["privacy"] = {"epsilon": epsilon, "unit": unit, "public": str(file)}
     return here(write_private_scenario(folder / "in", **LDA | more), out=folder / "run").folder
-
-
-def audit_lda(run: Path) -> tuple[int, str, dict[str, Any]]:
-    result = audit(run, "--shadows", "0")
-    assert result.exit_code in (0, 3), result.stderr or result.exception
-    return result.exit_code, result.stdout, json.loads((run / "audit.json").read_text())
 
 
 def get_smallest_difference(found: dict[str, Any]) -> int:

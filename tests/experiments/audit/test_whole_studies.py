@@ -15,8 +15,8 @@ from p2pftl.experiments.audit.senders import read_senders
 from p2pftl.experiments.runner.restored_plan import restore_plan
 from p2pftl.learning.privacy.settings import group_privacy_units
 from p2pftl.learning.tasks.learner import Learner
-from tests.experiments.audit.test_release_attacks import audit_lda
-from tests.experiments.runner.end_to_end.test_whole_studies import train, write_archive
+from tests.support.experiments.lda_audit import audit_lda
+from tests.support.experiments.whole_studies import train, write_archive
 
 pytestmark = pytest.mark.slow
 

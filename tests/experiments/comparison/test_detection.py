@@ -32,8 +32,8 @@ from p2pftl.learning.config import CLASSIFICATION_METRICS
 from p2pftl.learning.tasks.detection.policy import DETECTION_METRICS
 from p2pftl.reporting.results.summary import RunSummary
 from p2pftl.scenario.plan import compile_plan
-from tests.experiments.comparison.analysis.test_table import make_record
-from tests.experiments.runner.end_to_end.test_detection import SCENARIO
+from tests.support.experiments.comparison_results import make_record
+from tests.support.experiments.detection_scenario import SCENARIO
 
 TABLED = (*DETECTION_METRICS.keys, "worst_map_50")
 LEVELS = {"gossip": 0.6, "single": 0.5, "local": 0.3, "pooled": 0.7}

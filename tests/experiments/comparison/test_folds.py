@@ -18,8 +18,8 @@ from p2pftl.core.intervals import average_sites, estimate_auroc
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.experiments.comparison.analysis.folds import join_folds
 from p2pftl.experiments.comparison.analysis.table import estimate_runs
-from tests.experiments.comparison.analysis.test_predictions import cell
-from tests.policies.exchanges.test_lda_choice import SITES, describe_scenario, write_sites
+from tests.support.experiments.compared_predictions import cell
+from tests.support.policies.head_choice import SITES, describe_scenario, write_sites
 
 
 @pytest.mark.parametrize("folds", [2, "sites"])

@@ -25,9 +25,9 @@ from p2pftl.experiments.comparison.run_matrix import RunSpec
 from p2pftl.experiments.runner.signals import InterruptHandler
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import Plan, compile_plan
-from tests.cli.test_main import plain
-from tests.experiments.comparison.test_run_matrix import TINY
-from tests.experiments.runner.end_to_end.test_two_stage import base
+from tests.support.cli.output import plain
+from tests.support.experiments.comparison_scenario import TINY
+from tests.support.experiments.two_stage import base
 from tests.support.runs import write_scenario
 
 QUICK = """

@@ -19,19 +19,8 @@ from p2pftl.experiments.comparison.run_matrix import (
     select_variants,
 )
 from p2pftl.scenario.load import load_scenario
+from tests.support.experiments.comparison_scenario import TINY
 
-TINY = """
-name: tiny
-seed: 4
-rounds: 3
-topology: {use: complete, twins: 3}
-data: {use: synthetic_ct, patients: 40, slices: 1}
-local_baseline: true
-variants:
-  fedavg: {partners: none, cloud: {use: fedavg, every: 1}}
-  more: {rounds: 5}
-seeds: [1, 2]
-"""
 MANY = ",".join(map(str, range(1, 42)))
 
 

@@ -28,7 +28,7 @@ from p2pftl.experiments.runner.signals import InterruptHandler
 from p2pftl.learning.config import ModelSpec
 from p2pftl.learning.networks.build import build_model
 from p2pftl.scenario.plan import compile_plan
-from tests.experiments.runner.end_to_end.test_two_stage import base, pair
+from tests.support.experiments.two_stage import base, pair
 from tests.support.runs import write_scenario
 
 VARIANTS = {

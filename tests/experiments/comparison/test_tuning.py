@@ -19,7 +19,7 @@ from p2pftl.experiments.comparison.tuning import (
     make_trials,
 )
 from p2pftl.scenario.load import load_scenario
-from tests.experiments.comparison.test_run_matrix import TINY
+from tests.support.experiments.comparison_scenario import TINY
 
 TUNE = """
 tune:

@@ -22,7 +22,7 @@ from p2pftl.experiments.runner.finalize import RunOutcome
 from p2pftl.policies.aggregators import WeightedMean
 from p2pftl.reporting.report.terminal.console_log import QuietDisplay
 from p2pftl.scenario.notebook_code import write_module
-from tests.experiments.inference.conftest import describe_pictures, train
+from tests.support.experiments.trained_models import describe_pictures, train
 from tests.support.runs import here
 
 ROOT = Path(__file__).parents[3]

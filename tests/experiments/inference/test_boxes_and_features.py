@@ -20,9 +20,9 @@ from p2pftl.experiments.inference.findings import BOX_COLUMNS
 from p2pftl.experiments.inference.prediction import predict_files
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.learning.networks.model_file import CARD_KEY, read_model_file
-from tests.data.sources.test_hospital_files import lay_patient
-from tests.experiments.inference.conftest import describe_pictures, train
+from tests.support.data.dicom_folders import lay_patient
 from tests.support.data.hospital import make_slice, save, write_studies
+from tests.support.experiments.trained_models import describe_pictures, train
 
 EDGES = list(BOX_COLUMNS[2:])
 

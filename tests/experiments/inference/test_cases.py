@@ -27,8 +27,8 @@ from p2pftl.learning.tasks.out_of_distribution import (
     fit_reference,
     measure_distances,
 )
-from tests.experiments.inference.conftest import describe_pictures, list_test_files, train
 from tests.support.data.hospital import write_studies
+from tests.support.experiments.trained_models import describe_pictures, list_test_files, train
 
 ALONE = {"topology.twins": 1, "training.own_prior": False}  # so that it has enough patients
 

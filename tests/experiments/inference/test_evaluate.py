@@ -16,10 +16,10 @@ from typer.testing import CliRunner, Result
 import p2pftl
 from p2pftl.cli.main import app
 from p2pftl.core.intervals import estimate_by_jackknife
-from tests.experiments.inference.conftest import describe_pictures, list_test_files, train
-from tests.experiments.inference.test_run_answers import describe_task
 from tests.support.data.ct_volume import make_volume, write_nifti
 from tests.support.data.hospital import draw_slice, make_slice, save
+from tests.support.experiments.task_scenarios import describe_task
+from tests.support.experiments.trained_models import describe_pictures, list_test_files, train
 from tests.support.runs import keep_fast
 
 ALONE = {"use": "line", "twins": 1}

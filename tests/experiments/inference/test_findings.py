@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import replace
 from io import BytesIO
 from pathlib import Path
@@ -11,8 +10,6 @@ import highdicom
 import numpy as np
 import pytest
 import torch
-from pydicom.dataset import Dataset
-from pydicom.sr.codedict import codes
 
 import p2pftl
 from p2pftl.data.boxes import find_bounding_slices, project_boxes
@@ -23,6 +20,7 @@ from p2pftl.experiments.inference.prediction import predict_files
 from p2pftl.experiments.inference.trained_model import TrainedModel, load_model
 from p2pftl.live.pacs.answers import compose
 from tests.support.data.nodules import PIXEL_MM, PLANTED, save_series, scan_spheres, write_annotated
+from tests.support.experiments.report_regions import read_regions
 
 MEASURES = ("x mm", "y mm", "z mm", "diameter mm")
 
@@ -42,18 +40,6 @@ def model(detector: p2pftl.Run) -> TrainedModel:
     model = replace(model, card={**model.card, "input": images})
     vars(model)["network"] = find_bright_spots
     return model
-
-
-def read_regions(report: Dataset, series: Sequence[Dataset]) -> np.ndarray:
-    """Return centre and diameter of each region of an SR as highdicom reads them, lowest first."""
-    images, found = {data.SOPInstanceUID: data for data in series}, []
-    content = highdicom.sr.ComprehensiveSR.from_dataset(report).content
-    for group in content.get_planar_roi_measurement_groups():
-        image = images[group.roi.ContentSequence[0].referenced_sop_instance_uid]
-        corners = highdicom.spatial.ImageToReferenceTransformer.for_image(image)(group.roi.value)
-        (diameter,) = group.get_measurements(codes.SCT.Diameter)
-        found.append((*corners[:4].mean(0), diameter.value))
-    return np.array(sorted(found, key=lambda one: one[2]))
 
 
 @pytest.mark.parametrize("on_side", [False, True])

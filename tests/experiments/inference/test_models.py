@@ -24,10 +24,10 @@ from p2pftl.core.errors import P2pftlError
 from p2pftl.experiments.inference.prediction import predict_files
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.scenario.load import load_scenario
-from tests.data.sources.test_hospital_files import lay_patient
-from tests.experiments.inference.conftest import describe_pictures, list_test_files, train
 from tests.support.data.ct_volume import PIXEL_MM, SLICE_MM, make_volume, write_nifti, write_series
+from tests.support.data.dicom_folders import lay_patient
 from tests.support.data.hospital import make_slice, save, write_studies
+from tests.support.experiments.trained_models import describe_pictures, list_test_files, train
 
 ROOT = Path(__file__).parents[3]
 

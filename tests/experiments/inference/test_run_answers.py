@@ -23,11 +23,10 @@ from p2pftl.learning.tasks.interfaces import DataShape
 from p2pftl.learning.tasks.probes import measure_difference, select_answers
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
-from tests.experiments.inference.conftest import (
-    SMALL_DETECTOR,
+from tests.support.experiments.task_scenarios import describe_task
+from tests.support.experiments.trained_models import (
     describe_pictures,
     train,
-    write_coco,
 )
 
 pytestmark = pytest.mark.filterwarnings(
@@ -154,34 +153,6 @@ def test_detector_output_check_detects_changed_boxes_despite_zero_padding(count:
 
 
 # ------------------------------------------------------------------ exported files and test scores
-
-
-def describe_task(task: str, pictures: Path, folder: Path) -> dict[str, Any]:
-    """Return the data and the other keys of a small run."""
-    domains = {
-        "ct-01": {"use": "synthetic_ct", "patients": 12},
-        "ct-02": describe_pictures(pictures),
-    }
-    encoder = {"data": {"use": "domains", "size": 32, "domains": domains}, "task": task}
-    if task == "detection":
-        training = {"optimizer": "adam", "lr": 0.003, "batch": 2, "steps": 40}
-        return {
-            "data": write_coco(folder),
-            "task": SMALL_DETECTOR | {"stages": 3, "stride": 4},
-            "training": training,
-        }
-    return {
-        "classification": {"data": describe_pictures(pictures)},
-        "regression": {"data": describe_pictures(pictures, targets=["mm"]), "task": task},
-        "multilabel": {"data": describe_pictures(pictures, targets=["odd", "late"]), "task": task},
-        "segmentation": {
-            "data": {"use": "synthetic_volumes", "patients": 8, "size": 32, "slices": 16},
-            "task": {"use": task, "patch": [32, 32]},
-            "training": {"optimizer": "adam", "steps": 25},
-        },
-        "universal": encoder | {"transfer": "fedper"},
-        "masked_images": encoder,
-    }[task]
 
 
 def load_export(file: Path) -> Callable[[Tensor], Any]:

@@ -1,21 +1,5 @@
 from __future__ import annotations
 
-import shutil
-from pathlib import Path
+from tests.support.live.unfederated_sites import desk, template
 
-import pytest
-
-from tests.support.live.nodes import init_sites
-
-
-@pytest.fixture(scope="package")
-def template(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    folder = tmp_path_factory.mktemp("sites")
-    init_sites(folder)
-    return folder
-
-
-@pytest.fixture
-def desk(template: Path, tmp_path: Path) -> Path:
-    """The sites north, south and west, without a federation; the data stay in the template."""
-    return shutil.copytree(template, tmp_path / "desk")
+__all__ = ["desk", "template"]  # fixtures

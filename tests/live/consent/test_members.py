@@ -5,33 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 
 from p2pftl.core import codes
-from p2pftl.live.membership.consent import list_consents
 from p2pftl.live.membership.federation_file import read_federation
-from p2pftl.live.membership.site import open_site
 from tests.support.live.consent_steps import agree, make, read_consent
-from tests.support.live.nodes import p2pftl, read_error, read_fingerprint
+from tests.support.live.members import add_site, list_members, update
+from tests.support.live.nodes import p2pftl, read_error
 
 FOUR_TWINS = {"use": "complete", "twins": 4}
-
-
-def add_site(desk: Path, name: str, twin: str, folder: str) -> str:
-    """Make a site, let the organiser add its card, and return the card's fingerprint."""
-    (desk / folder).mkdir()
-    made = p2pftl(desk / folder, "site", "init", name, f"--twin={twin}=../west/ct", "--via=north")
-    settings = (desk / "west/site/site.yaml").read_text().partition("\nlimits:")[2]
-    file = desk / folder / "site/site.yaml"
-    file.write_text(f"{file.read_text().partition('limits:')[0]}limits:{settings}")
-    update(desk, f"--add={folder}/{name}.card")
-    return read_fingerprint(made, "card")
-
-
-def update(desk: Path, change: str) -> None:
-    result = p2pftl(desk, "federate", "--update=lung.federation", change, "--site=north/site")
-    assert result.exit_code == 0, result.output
-
-
-def list_members(desk: Path, site: str) -> set[str]:
-    return {*list_consents(open_site(desk / site / "site"))[-1].load_members().cards}
 
 
 def test_accepting_federation_does_not_trust_members_added_after_creation(desk: Path) -> None:

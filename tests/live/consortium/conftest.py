@@ -1,3 +1,3 @@
-from tests.live.consent.conftest import desk, template
+from tests.support.live.unfederated_sites import desk, template
 
 __all__ = ["desk", "template"]

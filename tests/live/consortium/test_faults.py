@@ -20,9 +20,9 @@ from p2pftl.live.membership.site import open_site
 from p2pftl.live.network.remote import Remote, RequestFailed
 from p2pftl.live.network.status import StatusBoard
 from p2pftl.reporting.report.terminal.live import choose_display
-from tests.live.test_runs import init_one_site, run_one_site
 from tests.support.live.consent_steps import agree, make
 from tests.support.live.nodes import FINGERPRINT, Sites, read_error, write_pictures
+from tests.support.live.site_runs import init_one_site, run_one_site
 
 
 @pytest.fixture

@@ -10,40 +10,24 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
-import yaml
-from typer.testing import Result
 
 from p2pftl.core import codes
-from p2pftl.live.membership.consent import ConsentStore, find_current_file, list_consents
+from p2pftl.live.membership.consent import find_current_file
 from p2pftl.live.membership.federation_file import Terms, read_federation
 from p2pftl.live.membership.proposals import ProposalStore
 from p2pftl.live.membership.records import format_fingerprint
-from p2pftl.live.membership.site import Site, open_site
+from p2pftl.live.membership.site import open_site
 from p2pftl.live.network.peer_server import PeerServer
 from p2pftl.live.network.proposal_exchange import exchange_proposal
 from p2pftl.live.network.remote import Remote, RequestFailed
 from p2pftl.live.organiser import load_without_data, propose_experiment
-from tests.live.consent.test_members import add_site, list_members, update
-from tests.live.consortium.test_renewal import renew, replace_card
 from tests.support.live.consent_steps import agree, make
-from tests.support.live.nodes import SCENARIO, Sites, approve, p2pftl, read_error, read_fingerprint
-
-CODE = """
-from dataclasses import dataclass
-from pathlib import Path
-
-from p2pftl.policies.robust import CoordinateMedian
-
-Path({mark!r}).touch()
-
-
-@dataclass(frozen=True)
-class Rule(CoordinateMedian):
-    pass
-"""
+from tests.support.live.members import add_site, list_members, update
+from tests.support.live.nodes import Sites, approve, p2pftl, read_error
+from tests.support.live.proposals import CODE, answer, get_present, get_site, get_store, propose
+from tests.support.live.renewal import renew, replace_card
 
 
 @pytest.fixture
@@ -53,34 +37,11 @@ def joined(desk: Path) -> Path:
     return desk
 
 
-def get_site(desk: Path, name: str) -> Site:
-    return open_site(desk / name / "site")
-
-
-def get_present(desk: Path, name: str) -> ConsentStore:
-    return list_consents(get_site(desk, name))[-1]
-
-
-def get_store(desk: Path, name: str) -> ProposalStore:
-    return ProposalStore(desk / name / "site", get_present(desk, name).terms)
-
-
-def propose(desk: Path, **changes: Any) -> str:
-    """Write next.federation as the organiser north, and return its fingerprint."""
-    (desk / "next.yaml").write_text(yaml.safe_dump(SCENARIO | {"name": "next"} | changes))
-    options = "--after=lung.federation", "--site=north/site", "--force"
-    return read_fingerprint(p2pftl(desk, "federate", "next.yaml", *options))
-
-
 def carry(desk: Path) -> None:
     """Put north's proposal on south's disk, past the checks of the network."""
     shutil.copytree(
         desk / "north/site/proposals", desk / "south/site/proposals", dirs_exist_ok=True
     )
-
-
-def answer(desk: Path, *options: str, site: str = "south") -> Result:
-    return p2pftl(desk, "site", "approve", f"--site={site}/site", *options)
 
 
 def find_running(desk: Path) -> Terms:

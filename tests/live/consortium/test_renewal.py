@@ -14,21 +14,10 @@ from p2pftl.core import codes
 from p2pftl.live.membership.consent import list_consents
 from p2pftl.live.membership.site import open_site
 from p2pftl.live.privacy.budget import describe_budget
-from tests.live.privacy.test_limits import PRIVATE, edit, init, join, run
 from tests.support.live.consent_steps import agree, make
 from tests.support.live.nodes import p2pftl, read_error, read_fingerprint
-
-
-def renew(desk: Path, site: str) -> str:
-    """Renew a site's keys, and return the fingerprint of its new card."""
-    return read_fingerprint(p2pftl(desk / site, "site", "renew"), "card")
-
-
-def replace_card(desk: Path, site: str) -> str:
-    options = "--update=lung.federation", f"--add={site}/{site}.card", "--site=north/site"
-    result = p2pftl(desk, "federate", *options)
-    assert result.exit_code == 0, result.output
-    return result.output
+from tests.support.live.renewal import renew, replace_card
+from tests.support.live.single_site import PRIVATE, edit, init, join, run
 
 
 @pytest.mark.slow

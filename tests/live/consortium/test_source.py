@@ -22,9 +22,6 @@ from p2pftl.live.membership.site import open_site
 from p2pftl.live.membership.source_model import EPSILON_CAVEAT, OMITTED_KEY, list_omitted_tensors
 from p2pftl.live.site_plan import build_site_federation, load_site_scenario
 from p2pftl.scenario.plan import add_network
-from tests.live.consortium.test_proposals import answer, get_store, propose
-from tests.live.consortium.test_years import SITES, stay, wait_for, wait_for_status
-from tests.live.privacy.test_limits import ALONE
 from tests.support import hub
 from tests.support.live.consent_steps import agree, forge, make, read_consent
 from tests.support.live.nodes import (
@@ -38,6 +35,9 @@ from tests.support.live.nodes import (
     read_fingerprint,
     write_pictures,
 )
+from tests.support.live.proposals import answer, get_store, propose
+from tests.support.live.running_sites import SITES, stay, wait_for, wait_for_status
+from tests.support.live.single_site import ALONE
 from tests.support.runs import here
 
 SECOND: dict[str, Any] = {"name": "next", "source": {"scenario": "first.yaml"}, "transfer": "head"}

@@ -3,19 +3,12 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
-import time
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from p2pftl.core import codes
-from tests.live.consortium.test_proposals import CODE, answer, get_store, propose
-from tests.live.consortium.test_renewal import renew, replace_card
-from tests.live.privacy.test_limits import ALONE, PRIVATE, init
 from tests.support.live.nodes import (
     SCENARIO,
     federate,
@@ -24,38 +17,10 @@ from tests.support.live.nodes import (
     read_error,
     read_fingerprint,
 )
-
-SITES = "north", "south", "west"
-PATIENCE = 300.0
-
-
-@contextmanager
-def stay(desk: Path, site: str, fingerprint: str) -> Iterator[subprocess.Popen[bytes]]:
-    options = "--stay", "--executor=local", "--accept", fingerprint
-    command = [sys.executable, "-m", "p2pftl", "run", "../lung.federation", *options]
-    with (
-        (desk / f"{site}.log").open("a") as log,
-        subprocess.Popen(command, cwd=desk / site, stdout=log, stderr=log) as node,
-    ):
-        try:
-            yield node
-        finally:
-            node.kill()
-
-
-def wait_for(desk: Path, holds: Callable[[], object]) -> None:
-    until = time.monotonic() + PATIENCE
-    while not holds():
-        assert time.monotonic() < until, [log.read_text()[-1500:] for log in desk.glob("*.log")]
-        time.sleep(0.2)
-
-
-def wait_for_status(desk: Path, site: str, *parts: str) -> None:
-    def is_shown() -> bool:
-        output = p2pftl(desk / site, "site", "status").output
-        return all(part in output for part in parts)
-
-    wait_for(desk, is_shown)
+from tests.support.live.proposals import CODE, answer, get_store, propose
+from tests.support.live.renewal import renew, replace_card
+from tests.support.live.running_sites import PATIENCE, SITES, stay, wait_for, wait_for_status
+from tests.support.live.single_site import ALONE, PRIVATE, init
 
 
 @pytest.mark.slow

@@ -15,8 +15,8 @@ from p2pftl.experiments.inference import chance
 from p2pftl.experiments.inference.prediction import predict_files
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.live.pacs.models import get_serving, pin_model, roll_back_model
-from tests.live.pacs.answers.test_answerer import answer_all
 from tests.support.live.answering import TWIN, Desk, Trained, desk, trained, write_images
+from tests.support.live.pacs_results import answer_all
 
 __all__ = ["desk", "trained"]
 

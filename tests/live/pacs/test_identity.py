@@ -16,8 +16,6 @@ from typer.testing import CliRunner
 from p2pftl.cli.main import app
 from p2pftl.data.sources.volumes import Volumes
 from p2pftl.live.membership.site import create_site
-from p2pftl.live.pacs.answers.answerer import Answerer
-from p2pftl.live.pacs.answers.compose import Answer
 from p2pftl.live.pacs.answers.link import PacsLink
 from p2pftl.live.pacs.answers.outbox import Outbox
 from p2pftl.live.pacs.settings import PacsSettings
@@ -26,8 +24,7 @@ from p2pftl.live.privacy.ledger_file import open_transaction
 from p2pftl.live.privacy.patients import recognise_patients
 from p2pftl.live.received import list_received, locate_received
 from p2pftl.live.site_plan import load_site_scenario
-from tests.live.pacs.test_labels import write_table
-from tests.live.pacs.test_withdrawal import withdraw
+from tests.support.live.label_tables import write_table
 from tests.support.live.pacs_studies import (
     ANSWERS,
     KEY,
@@ -39,6 +36,8 @@ from tests.support.live.pacs_studies import (
     make_series,
     open_bench,
 )
+from tests.support.live.received_results import answer
+from tests.support.live.withdrawal import withdraw
 
 SITE = {"name": "a", "via": ["b"], "pacs": {"callers": ["PACS"]}}
 SITE |= {"twins": {TWIN: {"scanner": {"station": "SYNTH"}}}}  # type: ignore[dict-item]
@@ -64,23 +63,6 @@ def receive_namesakes(bench: Bench, *issuers: str) -> None:
 
 def list_patients(bench: Bench) -> list[str]:
     return [row[0] for row in bench.store.query("SELECT patient FROM series ORDER BY rowid")]
-
-
-def answer(bench: Bench, meanwhile: Any = lambda: None) -> list[Any]:
-    """Answer each series with one of its originals, and return all unsent answers."""
-
-    def run(call: Any) -> Any:
-        if not (folder := getattr(call.args[0], "folder", None)):
-            return None  # the model is loaded
-        made = Answer(min(folder.iterdir()).read_bytes(), None, 9001)
-        meanwhile()
-        return made
-
-    bench.store.query("REPLACE INTO serving VALUES (?, 'model', 0)", TWIN)
-    answerer = Answerer(bench.store, run, lambda *_: None, threading.Event())
-    while answerer.work(0):
-        pass
-    return [*map(dcmread, list_files(bench.store.outgoing))]
 
 
 def test_withdrawal_of_ambiguous_patient_id_requires_issuer(tmp_path: Path) -> None:

@@ -2,34 +2,24 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.live.pacs.overview import read_overview
 from p2pftl.live.pacs.training_data import list_series, locate_source, select_series
+from tests.support.live.label_tables import write_table
 from tests.support.live.pacs_studies import (
     PATIENT,
     SOURCE,
     TWIN,
-    Bench,
     list_files,
     make_series,
     open_bench,
 )
 
 TABLE = f"PatientID,label\n{PATIENT},lung-Nodule\nB,healthy\n"
-
-
-def write_table(bench: Bench, path: Path, text: str) -> dict[str, Any]:
-    """Write the table, let it settle, and return the labels in the index."""
-    path.write_text(text)
-    bench.work(later=0)
-    bench.work(later=10)
-    return {key: json.loads(cells) for key, cells in bench.store.query("SELECT * FROM labels")}
 
 
 def test_stored_labels_follow_changes_to_label_csv(tmp_path: Path) -> None:

@@ -23,7 +23,7 @@ from p2pftl.learning.networks.model_file import encode_card, hash_tensors, name_
 from p2pftl.live.membership.site import create_site
 from p2pftl.live.pacs.model_files import locate_model, require_card
 from p2pftl.live.pacs.models import KEPT_MODELS, get_serving, is_kept, pin_model, roll_back_model
-from tests.experiments.inference.conftest import train
+from tests.support.experiments.trained_models import train
 from tests.support.live.answering import (
     TWIN,
     Desk,

@@ -20,9 +20,9 @@ from p2pftl.scanner.state.device_state import DeviceState, ValueRecord
 from p2pftl.scanner.state.text_view import load_twin_log
 from p2pftl.twin.interfaces import DeviceStatus
 from p2pftl.twin.transport.messages import read_message_header
-from tests.scanner.monitor.test_phantoms import at, phantom
 from tests.support.live.pacs_studies import ANSWERS, TWIN, list_files, make_series, open_bench
 from tests.support.scanner.ct_headers import event, report
+from tests.support.scanner.phantom_files import at, phantom
 from tests.support.twin.mail import EXPECTED, message
 
 WHOLE = [("complete", 6)]

@@ -3,18 +3,25 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from p2pftl.data.cohort import Catalogue, Shard
-from p2pftl.live.pacs.site_link import SiteLink, Studies
+from p2pftl.live.pacs.site_link import SiteLink
 from p2pftl.live.pacs.store import ScannerStatus, StudyStore
-from p2pftl.live.pacs.training_data import LabelledSeries, select_series
+from p2pftl.live.pacs.training_data import select_series
+from tests.support.live.site_link import (
+    KEY,
+    NEW_STUDIES,
+    TWIN,
+    add_series,
+    read_keys,
+    run_cycle,
+    set_label,
+)
 
-TWIN, KEY, NEW_STUDIES = "ct-01", b"k" * 32, 3
 QUARANTINED = ScannerStatus("quarantined", 0.0, "fail", "drift", quarantines=((10.0, None),))
 RETURNED = ScannerStatus("active", 1.0, "pass", quarantines=((10.0, 20.0),))
 
@@ -29,33 +36,6 @@ def store(tmp_path: Path) -> Iterator[StudyStore]:
 def link(tmp_path: Path) -> Iterator[SiteLink]:
     with closing(StudyStore(tmp_path, KEY)) as own:
         yield SiteLink(TWIN, own, read_keys, NEW_STUDIES, by_mask=False)
-
-
-def read_keys(series: Sequence[LabelledSeries]) -> Studies:
-    catalogue = Catalogue((), ("a", "b"), synthetic=False, unit="HU")
-    return Studies(catalogue, Shard((), (), ()), cohorts={"train": {one.key for one in series}})
-
-
-def add_series(
-    store: StudyStore, *numbers: int, state: str = "complete", twin: str = TWIN, label: str = "a"
-) -> None:
-    """Add series N of study sN and patient pN, acquired at N s."""
-    for n in numbers:
-        row = str(n), f"s{n}", f"p{n}", twin, n, n, state
-        store.query("INSERT INTO series VALUES (?, ?, ?, ?, 1, ?, ?, ?, '')", *row)
-        if label:
-            set_label(store, f"s{n}", label)
-
-
-def set_label(store: StudyStore, key: str, label: str) -> None:
-    store.query("REPLACE INTO labels VALUES (?, ?)", key, json.dumps({"label": label}))
-
-
-def run_cycle(link: SiteLink) -> set[str]:
-    link.look()
-    link.load()
-    link.begin_round(begins_cycle=True)
-    return set(link.current_data().cohorts.get("train", ()))
 
 
 def test_twin_selects_only_own_complete_labelled_unquarantined_series(store: StudyStore) -> None:

@@ -14,9 +14,9 @@ from p2pftl.cli.main import app
 from p2pftl.live.membership.site import create_site
 from p2pftl.live.pacs.intake.withdrawal import withdraw_patient
 from p2pftl.live.pacs.store import ScannerStatus
-from tests.live.pacs.test_identity import answer
 from tests.support.live import pacs_studies as studies
 from tests.support.live.pacs_studies import ANSWERS, PATIENT, TWIN, Bench, make_series, open_bench
+from tests.support.live.received_results import answer
 
 NUMBER = "ACC0815"
 SLICES = make_series(AccessionNumber=NUMBER, SeriesNumber=2)

@@ -10,9 +10,9 @@ from pydicom.dataset import Dataset
 
 from p2pftl.live.pacs.training_data import select_series
 from p2pftl.scanner.monitor.receive import Association
-from tests.live.pacs.test_identity import answer
 from tests.support.data.hospital import make_enhanced
 from tests.support.live.pacs_studies import ANSWERS, TWIN, Bench, encode, make_series, open_bench
+from tests.support.live.received_results import answer
 
 WHOLE = [("complete", 6)]
 

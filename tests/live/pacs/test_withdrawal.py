@@ -12,9 +12,8 @@ from p2pftl.cli.main import app
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.volumes import Volumes
 from p2pftl.live.membership.site import create_site
-from p2pftl.live.pacs.intake.withdrawal import Withdrawal, withdraw_patient
-from p2pftl.live.pacs.store import StudyStore
-from tests.live.pacs.test_labels import write_table
+from p2pftl.live.pacs.intake.withdrawal import Withdrawal
+from tests.support.live.label_tables import write_table
 from tests.support.live.pacs_studies import (
     ANSWERS,
     PATIENT,
@@ -24,10 +23,7 @@ from tests.support.live.pacs_studies import (
     make_series,
     open_bench,
 )
-
-
-def withdraw(store: StudyStore, patient: str = PATIENT, issuer: str = "") -> Withdrawal:
-    return withdraw_patient(store, store.pseudonymize_patient(patient, issuer))
+from tests.support.live.withdrawal import withdraw
 
 
 def test_withdrawal_deletes_all_data_of_patient_and_keeps_other_patients(tmp_path: Path) -> None:

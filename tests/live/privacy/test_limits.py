@@ -11,8 +11,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-import yaml
-from typer.testing import Result
 
 from p2pftl.core import codes, events
 from p2pftl.core.errors import UsageError
@@ -26,45 +24,12 @@ from p2pftl.policies.knowledge.lda import LdaHead
 from p2pftl.reporting.results.event_log import read_events
 from tests.support.live.nodes import (
     SCENARIO,
-    federate,
-    find_free_port,
     p2pftl,
     read_error,
-    read_fingerprint,
-    write_pictures,
 )
+from tests.support.live.single_site import PRIVATE, edit, init, join, run
 
-ALONE = {"use": "complete", "twins": 1}
-PRIVATE = {"privacy": {"epsilon": 6}, "transfer": "head"}
 BLOCKS = {"data": SCENARIO["data"] | {"block": 1}}
-
-
-def init(folder: Path, *options: str, count: int = 6) -> None:
-    write_pictures(folder / "north/ct", 1, learnable=True, count=count)
-    url = f"--url=https://127.0.0.1:{find_free_port()}"
-    result = p2pftl(folder / "north", "site", "init", "north", url, "--twin=ct-01=ct", *options)
-    assert result.exit_code == 0, result.output
-
-
-def edit(folder: Path, **keys: Any) -> None:
-    file = folder / "north/site/site.yaml"
-    file.write_text(yaml.safe_dump(yaml.safe_load(file.read_text()) | keys))
-
-
-def join(folder: Path, *command: str, **changes: Any) -> Result:
-    """Make a federation, and give a command its file; by default `site check`."""
-    fingerprint = read_fingerprint(federate(folder, sites="north", topology=ALONE, **changes))
-    options = "lung.federation", "--site=north/site", "--accept", fingerprint
-    return p2pftl(folder, *(command or ("site", "check")), *options)
-
-
-def run(folder: Path, **changes: Any) -> Path:
-    """Run a new federation, and return its folder."""
-    before = {*folder.glob("north/site/lung-*")}
-    result = join(folder, "run", "--executor=local", **changes)
-    assert result.exit_code == 0, result.output
-    (made,) = {*folder.glob("north/site/lung-*")} - before
-    return made
 
 
 def list_events(folder: Path, kind: type[events.Event]) -> list[Any]:

@@ -15,9 +15,9 @@ from p2pftl.core.utils.state_codec import unpack_state
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.experiments.runner.model_card import STAYS_AT_SITE
 from p2pftl.live.node.host import Host
-from tests.live.privacy.test_federations import LDA, list_events, make_sites, run_federation
-from tests.policies.exchanges.test_lda_choice import describe_scenario, write_sites
+from tests.support.live.federations import LDA, list_events, make_sites, run_federation
 from tests.support.live.nodes import p2pftl
+from tests.support.policies.head_choice import describe_scenario, write_sites
 
 
 def read_evaluation(folder: Path) -> dict[str, Any]:

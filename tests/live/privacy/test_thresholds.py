@@ -19,8 +19,7 @@ from p2pftl.live.privacy.budget import make_ledger_opener
 from p2pftl.live.received import ReceivingFactory
 from p2pftl.live.site_plan import plan_site, read_site_data
 from p2pftl.twin.security.key_files import KeyFolder
-from tests.live.pacs.test_site_link import KEY, TWIN, add_series, read_keys, run_cycle
-from tests.live.privacy.test_federations import (
+from tests.support.live.federations import (
     list_events,
     list_last_merges,
     make_private,
@@ -28,6 +27,7 @@ from tests.live.privacy.test_federations import (
     run_federation,
 )
 from tests.support.live.nodes import federate, p2pftl, read_error, read_fingerprint, write_pictures
+from tests.support.live.site_link import KEY, TWIN, add_series, read_keys, run_cycle
 
 SCANNER = f"--scanner={TWIN}=CT1", "--caller=PACS", "--url=https://127.0.0.1:1"
 

@@ -9,8 +9,8 @@ from safetensors.numpy import save_file
 from p2pftl.core import codes
 from p2pftl.learning.config import ModelSpec
 from p2pftl.learning.networks.build import build_model
-from tests.live.privacy.test_limits import edit, init, join
 from tests.support.live.nodes import approve, read_error
+from tests.support.live.single_site import edit, init, join
 
 
 @pytest.mark.slow

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any
 
@@ -12,9 +11,8 @@ import pytest
 from p2pftl.core import events
 from p2pftl.core.errors import P2pftlError
 from p2pftl.data.cohort import Cohort
-from p2pftl.policies.attacks.attacker import Attacker
 from p2pftl.policies.attacks.data_poisoning import Backdoor, LabelFlip
-from p2pftl.policies.attacks.interfaces import Attack, AttackerView, ScriptedAttack, list_attackers
+from p2pftl.policies.attacks.interfaces import Attack, AttackerView, ScriptedAttack
 from p2pftl.policies.attacks.model_poisoning import (
     GaussianNoise,
     InnerProduct,
@@ -23,34 +21,16 @@ from p2pftl.policies.attacks.model_poisoning import (
 )
 from p2pftl.policies.pace import Synchronous
 from p2pftl.policies.robust import TrimmedMean
-from p2pftl.topology.topologies import Complete
 from p2pftl.twin.settings import CloudSettings
-from tests.simulation.test_resume import play_with_restarts
+from tests.support.policies.attacked_runs import (
+    ATTACKER,
+    HONEST,
+    add_attacks,
+    make_run,
+)
 from tests.support.policies.protocol_attacks import Impersonation, Silence
-from tests.support.toys import Pull, Toy, Wire, conduct, play, storm, toy
-
-ATTACKER, HONEST = "ct-01", ("ct-02", "ct-03", "ct-04")
-
-
-@dataclass(frozen=True)
-class AttackedToy(Toy):
-    attacks: tuple[ScriptedAttack, ...] = ()
-
-    def __call__(self, name: str) -> Any:
-        twin: Any = super().__call__(name)
-        if name in list_attackers(self.attacks):
-            twin.attack_hooks = Attacker(twin, self.attacks, train=range(10), classes=2)
-        return twin
-
-
-def add_attacks(run: Toy, *attacks: ScriptedAttack) -> AttackedToy:
-    return AttackedToy(*(getattr(run, item.name) for item in fields(run)), attacks)
-
-
-def make_run(attack: Attack, *times: float, **settings: Any) -> AttackedToy:
-    settings = {"rounds": 1, "pace": Synchronous(4.0)} | settings
-    run = toy(Complete(twins=4).build(1), **settings)
-    return add_attacks(run, ScriptedAttack(attack, (ATTACKER,), *times))
+from tests.support.simulation.restarts import play_with_restarts
+from tests.support.toys import Pull, Toy, Wire, conduct, play, storm
 
 
 def overhear(run: Toy, folder: Path, receiver: str) -> list[np.ndarray]:

@@ -21,10 +21,10 @@ from p2pftl.twin.merging import filter_uploads
 from p2pftl.twin.security.update_filter import OPPOSED, TOO_MANY_SAMPLES
 from p2pftl.twin.settings import CloudSettings
 from p2pftl.twin.transport.messages import MessageHeader
-from tests.policies.attacks.test_attacker import ATTACKER, HONEST, make_run
+from tests.support.policies.attacked_runs import ATTACKER, HONEST, make_run
 from tests.support.policies.own_policies import SampleWeighted
 from tests.support.toys import Outcome, Pull, play, toy
-from tests.twin.security.test_update_filter import ALL, LAYOUT, OWN
+from tests.support.twin.filtered_model import ALL, LAYOUT, OWN
 
 
 @dataclass(frozen=True)

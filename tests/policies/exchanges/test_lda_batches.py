@@ -30,7 +30,7 @@ from p2pftl.twin.secure_aggregation.wire import SILENT
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from p2pftl.twin.transport.messages import read_message_header
 from p2pftl.twin.twin import Twin
-from tests.policies.exchanges.test_gossip_lda import (
+from tests.support.policies.lda_sites import (
     CLASSES,
     LAYOUT,
     WIDTH,
@@ -40,7 +40,7 @@ from tests.policies.exchanges.test_gossip_lda import (
     get_head,
     get_last,
 )
-from tests.simulation.test_resume import play_with_restarts
+from tests.support.simulation.restarts import play_with_restarts
 from tests.support.toys import Outcome, Toy, Wire, conduct, play, toy
 
 PRIVACY = Privacy(epsilon=3)

@@ -31,18 +31,11 @@ from p2pftl.learning.transfer import Full, Head
 from p2pftl.policies.knowledge.lda import LdaHead, LdaLearner
 from tests.support.learning.blobs import blobs
 from tests.support.learning.classifiers import build_classifier, uncached
+from tests.support.policies.lda_model import COHORTS, MODEL, SPEC, START, number
 
 prepare_torch()
-SPEC = ModelSpec()
-MODEL = build_model(SPEC, 3, 1)
-START = MODEL.to_vector()
 
 
-def number(cohort: Cohort) -> Cohort:
-    return replace(cohort, patients=np.arange(len(cohort)) // 2)
-
-
-COHORTS = {"train": number(blobs(24)), "validation": blobs(0), "test": blobs(40, seed=9)}
 TRAINING_CONFIG = TrainingConfig(lr=0.05, batch=8, epochs=2)
 
 

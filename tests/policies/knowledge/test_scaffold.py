@@ -10,10 +10,10 @@ from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.distillation.extension import extend_layout
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.policies.knowledge.scaffold import Scaffold, ScaffoldLearner, sum_step_lengths
-from tests.policies.knowledge.test_lda import COHORTS, MODEL, SPEC, START
 from tests.support.learning.blobs import blobs
 from tests.support.learning.classifiers import build_classifier
 from tests.support.learning.unfreezing import FrozenStatistics
+from tests.support.policies.lda_model import COHORTS, MODEL, SPEC, START
 
 SIZE, NOW = len(START), CurrentData()
 

@@ -13,7 +13,7 @@ from p2pftl.core import events
 from p2pftl.reporting.results.event_log import read_events
 from p2pftl.reporting.results.history import build_history
 from p2pftl.scanner.state.text_view import DEVICE_LOG_SUFFIX, load_twin_log
-from tests.reporting.report.pages.test_run_report import sound
+from tests.support.reporting.run_reports import sound
 from tests.support.runs import STORM, Ran, here, write_scenario
 
 

@@ -28,31 +28,16 @@ from p2pftl.scanner.monitor.watch import watch_folder
 from p2pftl.scanner.qa import lifecycle
 from p2pftl.scanner.qa import update as qa_update
 from p2pftl.scanner.qa.lifecycle import LifecycleTransition
-from p2pftl.scanner.qa.limits import QaProtocol
-from p2pftl.scanner.qa.protocol_charts import PhantomScan, record_phantom_scan
 from p2pftl.scanner.state.log import DeviceLog
 from p2pftl.scanner.state.text_view import load_twin_log
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY
-from tests.cli.scanner.test_commands import run_twin_command
-from tests.scanner.monitor.test_phantoms import QUICK, at, phantom, took
+from tests.support.cli.twin_commands import run_twin_command
 from tests.support.data.ct_file import SECRET
 from tests.support.data.wording import has_parts
+from tests.support.scanner.device_logs import make_log, scan
+from tests.support.scanner.phantom_files import QUICK, at, phantom, took
 
-WATER = {"sd": 5.0, "unif": 0.3, "air": -1000.0, "ring": 0.2, "mtf50": 0.5, "nps_f": 0.35}
 WAIT_S = 30.0
-
-
-def scan(log: DeviceLog, day: float, mean: float = 0.0, kvp: float = 120.0) -> None:
-    protocol = QaProtocol(kvp, "STANDARD", "standard", 5.0, diameter_cm=20)
-    record_phantom_scan(log, PhantomScan(protocol, at(day), 1, {**WATER, "mean": mean}), QUICK, ())
-
-
-def make_log(*means: float, name: str = "ge-1") -> DeviceLog:
-    """A real scanner with one phantom a day from 1 February 2024 on."""
-    log = DeviceLog.create(name, at(0), source="header")
-    for day, mean in enumerate(means):
-        scan(log, day, mean)
-    return log
 
 
 def dispatch(out: Path, *logs: DeviceLog, **receivers: Any) -> list[str]:

@@ -16,7 +16,7 @@ from p2pftl.scanner.monitor.phantom_reading import OTHER, UNIFORM, analyse_phant
 from p2pftl.scanner.qa.phantom_ranges import ACR_MODULE_1, CTP404
 from p2pftl.scanner.qa.water_phantom import measure_water_phantom
 from p2pftl.scanner.state.text_view import load_twin_log
-from tests.cli.scanner.test_commands import run_twin_command
+from tests.support.cli.twin_commands import run_twin_command
 from tests.support.data.wording import has_parts
 from tests.support.scanner.drawn_phantoms import ACR_INSERTS, BONE_INSERTS, CTP404_INSERTS, Drawing
 

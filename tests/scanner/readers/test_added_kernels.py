@@ -12,9 +12,9 @@ from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
 from p2pftl.scanner.state.text_view import load_twin_log
-from tests.cli.scanner.test_commands import run_twin_command
-from tests.scanner.monitor.test_phantoms import phantom
+from tests.support.cli.twin_commands import run_twin_command
 from tests.support.data.hospital import draw_slice, make_slice, save
+from tests.support.scanner.phantom_files import phantom
 
 
 def test_user_defined_ct_kernel_is_used_for_labels_and_series_selection(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from p2pftl.core.errors import P2pftlError, ScenarioError
 from p2pftl.scenario.load import load_scenario, load_with_variants
-from tests.scenario.conftest import Refusal, Write
+from tests.support.scenario.scenario_text import Refusal, Write
 
 VARIANTS = (
     "{alone: {partners: {use: none}, cloud: null}, often: {cloud: {use: fedavg, every: 1}}, slow:"

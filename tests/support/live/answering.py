@@ -23,8 +23,8 @@ from p2pftl.live.pacs.model_files import hash_model, require_card
 from p2pftl.live.pacs.models import Scores, offer_model
 from p2pftl.live.pacs.store import StudyStore
 from p2pftl.scenario.load import load_scenario
-from tests.experiments.inference.conftest import train
 from tests.support.data.ct_volume import PIXEL_MM, SLICE_MM, make_volume, write_nifti, write_series
+from tests.support.experiments.trained_models import train
 
 TWIN = "ct-01"
 

@@ -5,10 +5,9 @@ from __future__ import annotations
 import itertools
 from typing import Any
 
-import numpy as np
 import pytest
 
-from p2pftl.core.params import ParameterLayout, Vector, gather_ranges
+from p2pftl.core.params import Vector, gather_ranges
 from p2pftl.twin.security.update_filter import (
     INVERTED,
     OPPOSED,
@@ -16,22 +15,7 @@ from p2pftl.twin.security.update_filter import (
     TOO_LARGE,
     filter_models,
 )
-
-LAYOUT = ParameterLayout(
-    names=("conv", "gain", "variance", "head", "counts"),
-    shapes=((200,), (8,), (8,), (100,), (4,)),
-    kinds=("weight", "norm", "statistic", "weight", "sum"),
-    groups=(0, 0, 0, 1, 1),
-)
-ALL = ((0, LAYOUT.size),)
-
-
-def draw(seed: int, scale: float = 1.0) -> Vector:
-    return np.random.default_rng(seed).normal(0, scale, LAYOUT.size).astype(np.float32)
-
-
-INITIAL = draw(0)
-OWN, *HONEST = (INITIAL + draw(seed, 0.2) for seed in range(1, 6))
+from tests.support.twin.filtered_model import ALL, HONEST, INITIAL, LAYOUT, OWN, draw
 
 
 def update_filter(*models: Vector, **options: Any) -> list[str]:

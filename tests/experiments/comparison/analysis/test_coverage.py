@@ -12,7 +12,7 @@ from p2pftl.experiments.comparison.analysis.run_results import RunResult
 from p2pftl.experiments.comparison.analysis.table import ComparisonResults
 from p2pftl.experiments.comparison.run_matrix import Variant
 from p2pftl.reporting.results.evaluation.partial_scores import PartialScores
-from tests.experiments.comparison.analysis.test_predictions import judged
+from tests.support.experiments.compared_predictions import judged
 
 pytestmark = pytest.mark.slow
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
@@ -19,7 +18,6 @@ from p2pftl.core.events.learning import MAX_PREDICTION_BYTES
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.experiments.comparison.analysis.predictions import (
     PREDICTION_METRICS,
-    RunPredictions,
     join_predictions,
 )
 from p2pftl.experiments.comparison.analysis.run_results import (
@@ -37,64 +35,14 @@ from p2pftl.learning.metrics import compute_classification_metrics, encode_predi
 from p2pftl.reporting.results.summary import RunSummary
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
-from tests.experiments.comparison.analysis.test_table import make_record
+from tests.support.experiments.compared_predictions import (
+    cell,
+    joined,
+    make_predictions_event,
+)
+from tests.support.experiments.comparison_results import make_record
 
 RNG = make_generator(21, "answers")
-
-
-def make_predictions_event(
-    chances: Sequence[Sequence[float]], twin: str = "a"
-) -> fact.PredictionsRecorded:
-    """Of a model with these probabilities."""
-    return fact.PredictionsRecorded(
-        t=1.0, twin=twin, round=0, **encode_predictions(torch.log(torch.tensor(chances)))
-    )
-
-
-def joined(
-    chances: Sequence[Sequence[float]], patients: Sequence[int], truth: Sequence[int]
-) -> RunPredictions:
-    classes = len(chances[0])
-    one = make_predictions_event(chances)
-    confusion = np.zeros((classes, classes), int)
-    np.add.at(confusion, (truth, list(one.classes)), 1)
-    found = join_predictions(
-        {
-            "test_patients": list(patients),
-            "test_labels": list(truth),
-            "test_sites": [0] * len(truth),
-        },
-        classes,
-        {"a": one},
-        {"a": confusion.tolist()},
-    )
-    assert found is not None
-    return found
-
-
-def judged(right: np.ndarray, patients: np.ndarray) -> RunPredictions:
-    """One twin, two classes in turn by patient; right [K]: whether each is taken for what it is."""
-    truth = patients % 2
-    return joined(
-        (0.1 + 0.8 * np.eye(2)[np.where(right, truth, 1 - truth)]).tolist(), patients, truth
-    )
-
-
-def cell(seed: int, right: np.ndarray, patients: np.ndarray, variant: str = "base") -> RunResult:
-    single = judged(right, patients)
-    return RunResult(
-        variant,
-        seed,
-        {"accuracy": right.mean(), "auroc": 0.5},
-        {},
-        (),
-        (),
-        True,
-        "done",
-        len(right),
-        CLASSIFICATION_METRICS,
-        single,
-    )
 
 
 # ------------------------------------------------------------------ answers and measures

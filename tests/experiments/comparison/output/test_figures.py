@@ -7,9 +7,9 @@ from p2pftl.cli.main import app
 from p2pftl.experiments.comparison.compare import COMPARISON_FILE
 from p2pftl.experiments.comparison.output.figures import CHARTS_FILE, list_comparison_figures
 from p2pftl.experiments.comparison.output.result_files import HTML_FILE, write_result_files
-from tests.experiments.comparison.analysis.test_table import ABOUT, results, scenario
-from tests.experiments.comparison.output.test_grids import AXES, swept
-from tests.reporting.report.figures.test_figures import (
+from tests.support.experiments.comparison_results import ABOUT, results, scenario
+from tests.support.experiments.sweep_results import AXES, swept
+from tests.support.reporting.figure_checks import (
     assert_every_chart_is_a_figure,
     assert_readable,
     read_rows,

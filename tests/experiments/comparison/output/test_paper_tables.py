@@ -14,7 +14,7 @@ from p2pftl.experiments.comparison.output.result_files import (
     format_summary_csv,
 )
 from p2pftl.experiments.comparison.run_matrix import Variant
-from tests.experiments.comparison.analysis.test_table import make_run_result
+from tests.support.experiments.comparison_results import make_run_result
 
 ODD = "[a_b]|50% & $x^2 #1"
 

@@ -17,7 +17,7 @@ from p2pftl.learning.config import FeatureCache, ModelSpec
 from p2pftl.learning.feature_cache import CachedFeatures
 from p2pftl.learning.networks.build import build_model
 from p2pftl.scenario.starters.template import write_starter
-from tests.experiments.runner.end_to_end import test_whole_studies as studies
+from tests.support.experiments import whole_studies as studies
 
 COVARIATES = {"sex": {"categories": ["F", "M"]}, "age": {"range": [20, 90]}}
 MODEL = {"backbone": "compact", "embedding": "all", "crop": 0.5, "covariates": COVARIATES}

@@ -12,7 +12,7 @@ from safetensors.numpy import load
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
 from p2pftl.scenario.load import load_scenario
-from tests.experiments.runner.end_to_end.test_gpu import BASE, CASES, SGD, predict, write_new_image
+from tests.support.experiments.task_cases import BASE, CASES, SGD, predict, write_new_image
 from tests.support.runs import Ran, here, write_scenario
 
 CUSTOM_TASK = """

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -10,13 +9,9 @@ import numpy as np
 import pytest
 
 from p2pftl.core import events
-from p2pftl.learning.config import FeatureCache, ModelSpec, TrainingConfig
 from p2pftl.learning.distillation.interfaces import DistillationPolicy, Student
 from p2pftl.learning.distillation.losses import train_with_distillation
-from p2pftl.learning.feature_cache import CachedFeatures
 from p2pftl.learning.interfaces import Teacher
-from p2pftl.learning.networks.build import build_model
-from p2pftl.learning.tasks.classification.task import ClassificationLearner
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full, Head, Transfer
 from p2pftl.policies.aggregators import KeepOwn, WeightedMean
@@ -25,46 +20,13 @@ from p2pftl.policies.knowledge.mutual import Mutual
 from p2pftl.policies.partners import AllNeighbours, DisjointPairs, NoPartners
 from p2pftl.topology.incidents import Crash
 from p2pftl.topology.topologies import Complete
+from tests.support.experiments.distillation import MATE, MODEL, NAMES, START, Teach
 from tests.support.history import check_history
-from tests.support.learning.blobs import blobs
-from tests.support.learning.classifiers import build_classifier, build_student, fit_model
+from tests.support.learning.classifiers import build_student, fit_model
 from tests.support.runs import keep_fast
 from tests.support.toys import Toy, play, toy
 
 prepare_torch()
-MODEL, MATE = (build_model(ModelSpec(), 2, 1) for _ in range(2))
-START = MODEL.to_vector()
-FEATURES = CachedFeatures(MODEL, FeatureCache())
-NAMES = ("ct-01", "ct-02", "ct-03", "ct-04")
-
-
-@dataclass(frozen=True)
-class Teach:
-    """Makes the tasks of a run: shards of 16 blobs."""
-
-    knowledge: DistillationPolicy | None
-    transfer: Transfer = Full()  # noqa: RUF009
-
-    def __call__(self, name: str, seed: int, rate: float) -> ClassificationLearner:
-        cohorts = {
-            "train": blobs(16, seed=int(name[-1])),
-            "validation": blobs(0),
-            "test": blobs(20, seed=99),
-        }
-        training_config = TrainingConfig(lr=0.02, batch=8)
-        return build_classifier(
-            name,
-            MODEL,
-            START,
-            cohorts,
-            training_config,
-            self.transfer,
-            seed,
-            2,
-            FEATURES,
-            self.knowledge,
-            MATE,
-        )
 
 
 def make_distilling_run(

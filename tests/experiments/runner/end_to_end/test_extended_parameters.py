@@ -25,7 +25,7 @@ from p2pftl.policies.partners import AllNeighbours, NoPartners
 from p2pftl.scenario.load import load_scenario
 from p2pftl.topology.incidents import Crash
 from p2pftl.topology.topologies import Complete
-from tests.experiments.runner.end_to_end.test_distillation import MODEL, NAMES, Teach
+from tests.support.experiments.distillation import MODEL, NAMES, Teach
 from tests.support.history import check_history
 from tests.support.learning import unfreezing
 from tests.support.runs import Ran, finished, here, write_scenario

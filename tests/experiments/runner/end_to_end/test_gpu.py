@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 from typing import Any
 
-import nibabel
 import numpy as np
 import pytest
 import torch
-from PIL import Image
-from pydicom.data import get_testdata_file
 from safetensors.numpy import load
 from typer.testing import CliRunner
 
@@ -20,6 +16,14 @@ from p2pftl.core import codes
 from p2pftl.learning.config import Compute
 from p2pftl.learning.networks.precision import choose_precision
 from p2pftl.simulation.worker import convert_error
+from tests.support.experiments.task_cases import (
+    ADAM,
+    BASE,
+    CASES,
+    OWN,
+    predict,
+    write_new_image,
+)
 from tests.support.hub import save_timm_model
 from tests.support.learning.shapes import stripes
 from tests.support.runs import Ran, here, keep_fast, write_scenario
@@ -34,71 +38,6 @@ def build(classes=2):
         nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Dropout(0.2), nn.Linear(4, classes),
     )
 """
-PICTURES = {"use": "npz", "path": "a.npz", "size": 32}
-DOMAINS = {
-    "use": "domains",
-    "size": 32,
-    "test": 0.3,
-    "domains": {"ct-01": PICTURES, "ct-02": PICTURES | {"path": "b.npz"}},
-}
-SLICES = {"use": "synthetic_slices", "patients": 10, "slices": 8, "size": 32}
-VOLUMES = SLICES | {"use": "synthetic_volumes"}
-SGD = {"lr": 0.01, "batch": 4, "steps": 2}
-ADAM = SGD | {"optimizer": "adam", "lr": 0.001, "reset_optimizer": False}
-BASE = {
-    "name": "device",
-    "seed": 1,
-    "rounds": 2,
-    "topology": {"use": "complete", "twins": 2},
-    "data": PICTURES,
-    "training": SGD,
-}
-OWN = {"model": {"use": "network.py:build"}}
-PRIVATE = {"privacy": {"epsilon": 8}}
-MULTILABEL = {"task": "multilabel", "data": SLICES | {"contoured": 0.6}}
-SEGMENTATION = {"task": {"use": "segmentation", "patch": [32, 32]}, "data": VOLUMES}
-CASES: dict[str, dict[str, Any]] = {
-    "full": {},
-    "head": {"transfer": "head"},
-    "head-of-all-depths": {"transfer": "head", "model": {"embedding": "all"}},
-    "centre-crop": {"model": {"crop": 0.5}},
-    "head-uncached": {"transfer": "head", "feature_cache": {"memory": 0}},
-    "pretrained-head": {"model": "./tiny", "transfer": "head"},
-    "pretrained-lora": {"model": "./tiny", "transfer": "lora", "training": ADAM},
-    "pretrained-windows": MULTILABEL
-    | {"model": {"use": "./tiny", "windows": ["lung", "brain", "bone"]}, "transfer": "last_blocks"},
-    "fedprox": {"transfer": "fedprox"},
-    "mobilenet": {"model": "mobilenet_v3_small", "transfer": "fedbn"},
-    "adam": {"training": ADAM},
-    "balanced": {"training": SGD | {"loss": "balanced", "flip": True}},
-    "own-prior": {"training": SGD | {"loss": "balanced", "own_prior": True}},
-    "own-network": OWN,
-    "own-network-head": OWN | {"transfer": "head"},
-    "dp-sgd": PRIVATE,
-    "dp-sgd-head": PRIVATE | {"transfer": "head"},
-    "dp-sgd-own-network": PRIVATE | OWN,
-    **{name: {"knowledge": name} for name in ("mutual", "distil", "scaffold")},
-    "lda": {"knowledge": "lda", "transfer": "head"},
-    "gossip_lda": {"method": "gossip_lda"},
-    "gossip_exact": {"method": "gossip_exact"},
-    "multilabel": MULTILABEL,
-    "multilabel-head": MULTILABEL | {"transfer": "head"},
-    "multilabel-dp-sgd": MULTILABEL | PRIVATE,
-    "regression": {"task": "regression", "data": SLICES | {"targets": ["affected_lung"]}},
-    "segmentation": SEGMENTATION | {"training": ADAM},
-    "segmentation-3d": SEGMENTATION
-    | {"task": {"use": "segmentation", "dimensions": 3, "patch": [8, 32, 32]}},
-    "segmentation-mutual": SEGMENTATION | {"knowledge": "mutual"},
-    "segmentation-dp-sgd": SEGMENTATION | PRIVATE,
-    "detection": {
-        "task": {"use": "detection", "channels": 8, "hidden": 16},
-        "data": {"use": "synthetic_boxes", "patients": 10, "slices": 1, "size": 64},
-        "evaluate": {"threshold": 0.01},
-    },
-    "masked_images": {"task": "masked_images", "data": DOMAINS},
-    "universal": {"task": "universal", "data": DOMAINS, "method": "universal"},
-    "pretrained-levels": {"model": {"use": "./tiny", "levels": 3}, "method": "universal"},
-}
 
 
 @pytest.fixture
@@ -118,30 +57,6 @@ def run_on(device: str, folder: Path, changes: dict[str, Any]) -> Ran:
     assert ran.code == 0, ran.out + ran.err
     assert ran.summary["twins"]["ct-01"]["compute_device"] == device
     return ran
-
-
-def predict(ran: Ran, images: Path, *options: str) -> list[float]:
-    """Return all numbers of the table that `p2pftl predict` writes."""
-    model, table = ran.folder / "models" / "ct-01.safetensors", ran.folder / "table.csv"
-    result = CliRunner().invoke(
-        app, ["predict", str(model), str(images), "--out", str(table), *options]
-    )
-    assert result.exit_code == 0, result.output
-    cells = re.split(r"[,\n]", table.read_text())
-    return [float(cell) for cell in cells if re.fullmatch(r"-?\d+(\.\d+)?(e-?\d+)?", cell)]
-
-
-def write_new_image(folder: Path, data: dict[str, Any]) -> Path:
-    """Return a file of the kind that a model of these data takes."""
-    if data["use"] in ("synthetic_slices", "synthetic_boxes"):
-        return Path(get_testdata_file("CT_small.dcm"))
-    pixels = stripes(8, 2, size=32, seed=9).pixels
-    if data["use"] == "synthetic_volumes":
-        volume = nibabel.Nifti1Image(pixels.T.astype(np.int16) * 5 - 1000, np.diag([9, 9, 9, 1]))
-        nibabel.save(volume, folder / "new.nii.gz")
-        return folder / "new.nii.gz"
-    Image.fromarray(pixels[0]).save(folder / "new.png")
-    return folder / "new.png"
 
 
 @pytest.mark.parametrize("case", keep_fast(CASES, "own-network"))

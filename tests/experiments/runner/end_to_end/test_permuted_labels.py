@@ -21,8 +21,8 @@ from p2pftl.policies.aggregators import KeepOwn
 from p2pftl.policies.knowledge.mutual import Mutual
 from p2pftl.policies.partners import AllNeighbours, DisjointPairs
 from p2pftl.topology.topologies import Complete
-from tests.policies.server.test_clustered_synthetic import NAMES, PLANTED, cohorts, model, start
 from tests.support.learning.classifiers import build_classifier, score_model
+from tests.support.policies.planted_clusters import NAMES, PLANTED, cohorts, model, start
 from tests.support.toys import play, toy
 
 __all__ = ["cohorts", "model", "start"]  # fixtures

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import errno
 import logging
-import operator
 import os
 import shutil
 import subprocess
-import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +22,7 @@ from p2pftl.core.errors import CheckpointError, UsageError
 from p2pftl.data.dicom.elements import silence_pydicom
 from p2pftl.experiments.inference.prediction import predict_files
 from p2pftl.experiments.inference.trained_model import load_model
-from p2pftl.live.pacs.answers.answerer import RELOAD_S, Answerer
+from p2pftl.live.pacs.answers.answerer import RELOAD_S
 from p2pftl.live.pacs.answers.series_list import RESEARCH, SeriesName, name_answer
 from p2pftl.live.pacs.model_files import locate_model, require_card
 from p2pftl.live.pacs.store import ScannerStatus
@@ -40,6 +38,7 @@ from tests.support.live.answering import (
     train_model,
     write_images,
 )
+from tests.support.live.pacs_results import answer_all, make_answerer, read_values, walk
 
 Models = Callable[[str], Trained]
 KINDS = ("classifier", "regression", "multilabel", "volume", "segmentation")
@@ -57,37 +56,6 @@ BAD_HEADER = {
     "FrameOfReferenceUID": "",
     "PositionReferenceIndicator": None,
 }
-
-
-def make_answerer(desk: Desk, run: Any = operator.call) -> Answerer:
-    return Answerer(desk.store, run, desk.say, threading.Event())
-
-
-def answer_all(desk: Desk, run: Any = operator.call) -> list[Path]:
-    """Return the files of all queued answers."""
-    answerer = make_answerer(desk, run)
-    while answerer.work(100.0):
-        pass
-    rows = desk.store.query("SELECT uid FROM answers WHERE state = 'queued' ORDER BY rowid")
-    return [desk.store.outgoing / f"{row[0]}.dcm" for row in rows]
-
-
-def walk(item: Dataset) -> Iterator[Dataset]:
-    for child in item.get("ContentSequence", ()):
-        yield child
-        yield from walk(child)
-
-
-def read_values(report: Dataset) -> dict[str, Any]:
-    """Return the numbers and codes of a report by name."""
-    values = {}
-    for item in walk(report):
-        name = item.ConceptNameCodeSequence[0].CodeMeaning
-        if item.ValueType == "NUM":
-            values[name] = float(item.MeasuredValueSequence[0].NumericValue)
-        elif item.ValueType == "CODE":
-            values[name] = item.ConceptCodeSequence[0].CodeMeaning
-    return values
 
 
 def read_remarks(answer: Dataset) -> str:

@@ -12,11 +12,11 @@ import pytest
 import torch
 
 from p2pftl.scenario.load import load_scenario
-from tests.experiments.inference.conftest import train
-from tests.live.pacs.answers.test_answerer import answer_all, read_values
 from tests.support.data.ct_volume import write_series
+from tests.support.experiments.trained_models import train
 from tests.support.live.answering import TWIN, Desk, Trained
 from tests.support.live.nodes import p2pftl
+from tests.support.live.pacs_results import answer_all, read_values
 
 # Sorting the three is a rotation, so that applying it in the wrong direction shows too.
 HU = {"water": 0, "calcium": 160, "fat": -120}

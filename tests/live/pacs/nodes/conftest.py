@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.hosts.test_live_traffic import TAP
 from tests.support.hosts.namespaces import ROOT
+from tests.support.hosts.traffic_tap import TAP
 from tests.support.live.pacs_sites import Tap
 
 

@@ -15,8 +15,8 @@ from examples.hospital.network import send_once, send_until_stored
 from examples.hospital.pacs import TITLE, BuiltInPacs
 from examples.hospital.scanners import Study
 from examples.hospital.sites import federate, run_command
+from tests.support.canaries import TEXTS, canary, digits, everything, leaks
 from tests.support.live.pacs_sites import HELD_OUT, Tap, WatchedSite, get_labels, scan_patients
-from tests.test_privacy import TEXTS, canary, digits, everything, leaks
 
 STUDIES = 40
 # StationName, model and serial number name the scanner, whose twin must know them.

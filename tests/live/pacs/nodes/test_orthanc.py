@@ -16,10 +16,10 @@ from examples.hospital.network import send_until_stored
 from examples.hospital.pacs import OrthancPacs
 from examples.hospital.scanners import SimulatedCt
 from examples.hospital.sites import federate
-from tests.experiments.inference.test_findings import read_regions
 from tests.support.data.ct_volume import PIXEL_MM, SLICE_MM, make_volume
 from tests.support.data.nodules import PLANTED, scan_spheres, write_annotated
 from tests.support.data.nodules import SLICE_MM as NODULE_SLICE_MM
+from tests.support.experiments.report_regions import read_regions
 from tests.support.live.pacs_sites import (
     ALONE,
     HELD_OUT,

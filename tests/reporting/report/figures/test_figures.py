@@ -1,15 +1,12 @@
 """The figures of a run as files for a paper."""
 
 import csv
-import html
 import re
 from dataclasses import replace
-from itertools import combinations
 from xml.etree import ElementTree
 
 import matplotlib
 import pytest
-from matplotlib.text import Text
 from PIL import Image
 from typer.testing import CliRunner
 
@@ -23,23 +20,18 @@ from p2pftl.reporting.report.figures.pairs import MatrixChart, NetworkChart
 from p2pftl.reporting.report.pages import run_report
 from p2pftl.reporting.report.pages.twins import tabulate_data
 from p2pftl.reporting.results.finished_run import load_run
-from tests.reporting.report.pages.test_run_report import recorded
-from tests.scanner.monitor.test_phantoms import at
 from tests.support.reporting.department import write_department
 from tests.support.reporting.devices import watched
+from tests.support.reporting.figure_checks import (
+    assert_every_chart_is_a_figure,
+    assert_readable,
+    read_rows,
+)
+from tests.support.reporting.run_reports import recorded
 from tests.support.reporting.staged import save, staged
+from tests.support.scanner.phantom_files import at
 
 LABELS = ("true class", "predicted class", "share")
-# how the name of a drawing on a page begins -> the name of its figure
-OTHER_NAMES = {
-    "test accuracy of each twin": "accuracy_by_twin",
-    "Test accuracy: seeds": "accuracy_by_variant",
-    "Mean test accuracy against bytes": "accuracy_by_bytes",
-    "topology": "topology",
-    "timeline": "timeline",
-    "bytes sent": "traffic",
-    "label balance": "labels",
-}
 
 
 @pytest.fixture(scope="module")
@@ -52,30 +44,9 @@ def figures(run):
     return list_figures(run)
 
 
-def read_rows(figure, folder):
-    return list(csv.DictReader(figure.save(folder / "x.csv").read_text("utf-8").splitlines()))
-
-
 def read_texts(figure, folder):
     root = ElementTree.parse(figure.save(folder / "x.svg"))
     return [text.text.strip() for text in root.iterfind(".//{*}text")]
-
-
-def assert_readable(figure):
-    """Every text lies within the picture, and covers no other."""
-    drawing = figure.draw()
-    drawing.draw_without_rendering()
-    texts = [text for text in drawing.findobj(Text) if text.get_visible() and text.get_text()]
-    for axes in drawing.axes:  # ticks beyond the limits exist, but are not drawn
-        for axis, limits in ((axes.xaxis, axes.get_xlim()), (axes.yaxis, axes.get_ylim())):
-            for tick in axis.majorTicks:
-                if not axes.axison or not min(limits) <= tick.get_loc() <= max(limits):
-                    texts = [text for text in texts if text not in (tick.label1, tick.label2)]
-    boxes = [(text.get_text(), text.get_window_extent().padded(-0.5)) for text in texts]
-    for text, box in boxes:
-        assert drawing.bbox.count_contains(box.corners()) == 4, (figure.title, text)
-    for (text, box), (other, other_box) in combinations(boxes, 2):
-        assert not box.overlaps(other_box), (figure.title, text, other)
 
 
 @pytest.mark.parametrize("metric", ["accuracy", "f1"])
@@ -109,19 +80,6 @@ def test_figure_csv_tables_match_run_results(run, figures, tmp_path):
         assert sum(map(float, list(row.values())[1:])) == pytest.approx(1)
     periods = {tuple(row.values())[:4] for row in read_rows(figures["timeline"], tmp_path)}
     assert {("ct-03", "switched off", "70", "105"), ("ct-05", "process dead", "84", "92")} < periods
-
-
-def assert_every_chart_is_a_figure(page, figures, twin=""):
-    """Each drawing of a page has a figure of the same title, or is one of OTHER_NAMES."""
-    labels = {html.unescape(label) for label in re.findall(r'<svg[^>]* aria-label="([^"]*)', page)}
-    assert len(labels) >= 1
-    assert page.count('role="img"') == page.count('"img" aria-label='), "a drawing has no name"
-    titles = {figure.title.removeprefix(f"{twin}: ") for figure in figures.values()}
-    titles |= {re.sub(r" \(\d+ kV.*", "", title) for title in titles}  # the protocol
-    for label in labels:
-        names = [name for start, name in OTHER_NAMES.items() if label.startswith(start)]
-        is_known = names and names[0].format(twin) in figures
-        assert is_known or {label, label.removesuffix(", s")} & titles, f"no figure of {label!r}"
 
 
 def test_every_run_report_chart_is_exportable_as_figure(run, figures):

@@ -2,8 +2,6 @@
 
 import re
 from dataclasses import replace
-from html.parser import HTMLParser
-from xml.etree import ElementTree
 
 import pytest
 
@@ -22,58 +20,8 @@ from p2pftl.reporting.results.history import (
     build_history,
 )
 from p2pftl.reporting.results.summary import RunSummary, write_summary
+from tests.support.reporting.run_reports import recorded, write_report
 from tests.support.reporting.staged import MESSAGE, png, save, staged
-
-VOID = {"meta", "img"}
-DRAWN = {"g", "path", "rect", "use", "image"}
-
-
-class Balanced(HTMLParser):
-    """Fails on a tag that is closed without having been opened, or the other way round."""
-
-    def __init__(self):
-        super().__init__()
-        self.open = []
-
-    def handle_starttag(self, tag, attrs):
-        if tag not in VOID:
-            self.open.append(tag)
-
-    def handle_startendtag(self, tag, attrs):
-        assert tag in VOID | DRAWN, f"<{tag}/> would stay open"
-
-    def handle_endtag(self, tag):
-        assert self.open.pop() == tag
-
-
-def sound(text):
-    """A page that is well-formed, whose drawings are XML without broken numbers, and that asks for
-    nothing.
-    """
-    parser = Balanced()
-    parser.feed(text)
-    assert parser.open == []
-    for drawing in re.findall(r"<svg.*?</svg>", text, flags=re.S):
-        ElementTree.fromstring(drawing.replace("xlink:", ""))
-        assert not re.search(r"\b(nan|inf)\b", re.sub("base64,[^>]*|<text.*?</text>", "", drawing))
-    assert "http://" not in text
-    assert "https://" not in text
-    assert "<script" not in text
-    assert "@import" not in text
-    assert not re.search(r"url\((?!#)", text)
-    assert "Content-Security-Policy" in text
-    return text
-
-
-def write_report(run):
-    return sound(run_report.write_run_report(run).read_text(encoding="utf-8"))
-
-
-def recorded(run, stream):
-    with event_log.EventRecorder(run / "events.msgpack") as sink:
-        for event in stream:
-            sink(event)
-    return run
 
 
 @pytest.mark.parametrize(

@@ -26,10 +26,10 @@ from p2pftl.reporting.results.run_state import RunState
 from p2pftl.reporting.results.scanners.device_history import DeviceHistory, QuarantineWindow
 from p2pftl.reporting.results.scanners.device_logs import DeviceLogWriter
 from p2pftl.scanner.state.text_view import load_twin_log
-from tests.reporting.report.pages.test_run_report import sound
-from tests.reporting.report.terminal.test_live import screen, terminal
 from tests.support.reporting.devices import DAY_S, HISTORY, watched
+from tests.support.reporting.run_reports import sound
 from tests.support.reporting.staged import png, staged
+from tests.support.reporting.terminal import screen, terminal
 
 
 @pytest.fixture(scope="module")

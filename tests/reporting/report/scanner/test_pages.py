@@ -23,13 +23,13 @@ from p2pftl.reporting.report.scanner import watch_pages
 from p2pftl.reporting.report.scanner.watch_pages import PageUpdater, write_watch_pages
 from p2pftl.reporting.results.scanners.record import ScannerRecord
 from p2pftl.scanner.state.text_view import load_twin_log
-from tests.cli.scanner.test_commands import run_twin_command
-from tests.scanner.monitor.test_alarms import make_log, scan
-from tests.scanner.monitor.test_phantoms import at, phantom
+from tests.support.cli.twin_commands import run_twin_command
 from tests.support.data.ct_file import SECRET
 from tests.support.data.wording import has_parts
 from tests.support.reporting.department import write_department
 from tests.support.scanner import ct_headers
+from tests.support.scanner.device_logs import make_log, scan
+from tests.support.scanner.phantom_files import at, phantom
 
 BROWSERS = ("chromium", "chromium-browser", "google-chrome")
 NOTE = "<script>alert(1)</script>"

@@ -9,24 +9,7 @@ from rich.console import Console
 from p2pftl.reporting.report.terminal.console_log import PlainDisplay, QuietDisplay
 from p2pftl.reporting.report.terminal.live import LiveDisplay, choose_display
 from tests.support.reporting.staged import staged
-
-
-def terminal(width=120, height=40, **options):
-    return Console(
-        file=io.StringIO(),
-        width=width,
-        height=height,
-        force_terminal=True,
-        legacy_windows=False,
-        **options,
-    )
-
-
-def screen(live, width, height):
-    """The lines of one screen, as a terminal of that size would hold them."""
-    console = terminal(width, height, color_system=None)
-    console.print(live.draw(width, height))
-    return console.file.getvalue().rstrip("\n").split("\n")
+from tests.support.reporting.terminal import screen, terminal
 
 
 def fed(until=None, **options):

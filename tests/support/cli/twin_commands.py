@@ -1,0 +1,13 @@
+"""Run the `p2pftl twin` commands."""
+
+from __future__ import annotations
+
+from typer.testing import CliRunner
+
+from p2pftl.cli.main import app
+from tests.support.cli.output import plain
+
+
+def run_twin_command(*arguments: object) -> tuple[int, str, str]:
+    result = CliRunner().invoke(app, ["twin", *map(str, arguments)])
+    return result.exit_code, result.stdout, plain(result.stderr)

@@ -1,0 +1,13 @@
+"""Run the privacy audit."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from typer.testing import CliRunner, Result
+
+from p2pftl.cli.main import app
+
+
+def audit(run: Path, *options: str) -> Result:
+    return CliRunner().invoke(app, ["audit", str(run), *options])

@@ -1,0 +1,74 @@
+"""Build comparisons that have test predictions."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+import torch
+
+from p2pftl.core import events as fact
+from p2pftl.experiments.comparison.analysis.predictions import (
+    RunPredictions,
+    join_predictions,
+)
+from p2pftl.experiments.comparison.analysis.run_results import (
+    RunResult,
+)
+from p2pftl.learning.config import CLASSIFICATION_METRICS
+from p2pftl.learning.metrics import encode_predictions
+
+
+def make_predictions_event(
+    chances: Sequence[Sequence[float]], twin: str = "a"
+) -> fact.PredictionsRecorded:
+    """Of a model with these probabilities."""
+    return fact.PredictionsRecorded(
+        t=1.0, twin=twin, round=0, **encode_predictions(torch.log(torch.tensor(chances)))
+    )
+
+
+def joined(
+    chances: Sequence[Sequence[float]], patients: Sequence[int], truth: Sequence[int]
+) -> RunPredictions:
+    classes = len(chances[0])
+    one = make_predictions_event(chances)
+    confusion = np.zeros((classes, classes), int)
+    np.add.at(confusion, (truth, list(one.classes)), 1)
+    found = join_predictions(
+        {
+            "test_patients": list(patients),
+            "test_labels": list(truth),
+            "test_sites": [0] * len(truth),
+        },
+        classes,
+        {"a": one},
+        {"a": confusion.tolist()},
+    )
+    assert found is not None
+    return found
+
+
+def judged(right: np.ndarray, patients: np.ndarray) -> RunPredictions:
+    """One twin, two classes in turn by patient; right [K]: whether each is taken for what it is."""
+    truth = patients % 2
+    return joined(
+        (0.1 + 0.8 * np.eye(2)[np.where(right, truth, 1 - truth)]).tolist(), patients, truth
+    )
+
+
+def cell(seed: int, right: np.ndarray, patients: np.ndarray, variant: str = "base") -> RunResult:
+    single = judged(right, patients)
+    return RunResult(
+        variant,
+        seed,
+        {"accuracy": right.mean(), "auroc": 0.5},
+        {},
+        (),
+        (),
+        True,
+        "done",
+        len(right),
+        CLASSIFICATION_METRICS,
+        single,
+    )

@@ -1,0 +1,103 @@
+"""Create and run small live federations."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from p2pftl.core import events
+from p2pftl.live.admission import admit
+from p2pftl.live.membership.site import open_site
+from p2pftl.live.network.status import SiteStatus, StatusBoard
+from p2pftl.live.site_run import run_site
+from p2pftl.reporting.report.terminal.live import choose_display
+from p2pftl.reporting.results.event_log import EVENTS_FILE, read_events
+from p2pftl.twin.security.encryption import MessageCipher
+from tests.support.live.nodes import (
+    federate,
+    find_free_port,
+    p2pftl,
+    read_fingerprint,
+    read_header,
+    write_pictures,
+)
+
+SITES = ("north", "south", "west")
+LDA = {"method": "gossip_lda", "training": {}}
+
+
+@dataclass
+class Traffic:
+    """The headers and the signed statuses that have left any site."""
+
+    headers: list[dict[str, Any]] = field(default_factory=list)
+    statuses: list[SiteStatus] = field(default_factory=list)
+
+
+@contextmanager
+def watch_traffic() -> Iterator[Traffic]:
+    traffic, encrypt, make_swap = Traffic(), MessageCipher.encrypt, StatusBoard.make_swap
+
+    def watch_message(cipher: MessageCipher, message: Any, receiver: str) -> Any:
+        traffic.headers.append(read_header(message.head))
+        return encrypt(cipher, message, receiver)
+
+    def watch_status(board: StatusBoard, version: int) -> Any:
+        swap, members = make_swap(board, version), board.members
+        signed, key = swap.statuses[board.site].status, members.cards[board.site].key
+        traffic.statuses.append(signed.open(SiteStatus, key, members.fingerprint))
+        return swap
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(MessageCipher, "encrypt", watch_message)
+        patch.setattr(StatusBoard, "make_swap", watch_status)
+        yield traffic
+
+
+def make_sites(desk: Path, *options: str, north: Sequence[str] = ()) -> None:
+    """Make three sites with 30 patients each, and public pictures; `north` has more options."""
+    write_pictures(desk / "public", 0, learnable=True, count=100)
+    for number, name in enumerate(SITES, 1):
+        write_pictures(desk / name / "ct", number, learnable=True, count=15)
+        own = [f"--url=https://127.0.0.1:{find_free_port()}", *(north if number == 1 else ())]
+        own += f"--twin=ct-0{number}=ct", "--files-per-patient=1", "--share-scores"
+        result = p2pftl(desk / name, "site", "init", name, *own, *options)
+        assert result.exit_code == 0, result.output
+
+
+def make_private(desk: Path) -> dict[str, Any]:
+    return LDA | {"privacy": {"epsilon": 3, "public": str(desk / "public")}}
+
+
+def run_federation(desk: Path, **changes: Any) -> Traffic:
+    """Make a federation, and run each site's node to its end, in a thread of its own."""
+    made = federate(desk, **changes)
+    assert ("training patients" in made.output) == ("privacy" in changes)  # how many are needed
+    fingerprint = read_fingerprint(made)
+    shutil.rmtree(desk / "public")  # so the sites have only the file
+
+    def run_node(name: str) -> None:
+        site = open_site(desk / name / "site")
+        admission = admit(site, desk / "lung.federation", lambda rows: fingerprint)
+        outcome = run_site(admission, "local", view=choose_display(quiet=True))
+        assert not outcome.degraded, outcome.lines
+
+    with watch_traffic() as traffic, ThreadPoolExecutor(len(SITES)) as pool:
+        [*pool.map(run_node, SITES)]
+    return traffic
+
+
+def list_events(desk: Path, kind: type[events.Event]) -> list[Any]:
+    files = sorted(desk.glob(f"*/site/lung-*/{EVENTS_FILE}"))
+    return [event for file in files for _, event in read_events(file) if isinstance(event, kind)]
+
+
+def list_last_merges(desk: Path) -> list[events.RecordsMerged]:
+    return [*{event.twin: event for event in list_events(desk, events.RecordsMerged)}.values()]

@@ -1,0 +1,47 @@
+"""Compute and read the results that a node sends to a PACS."""
+
+from __future__ import annotations
+
+import operator
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from pydicom.dataset import Dataset
+
+from p2pftl.live.pacs.answers.answerer import Answerer
+from tests.support.live.answering import (
+    Desk,
+)
+
+
+def make_answerer(desk: Desk, run: Any = operator.call) -> Answerer:
+    return Answerer(desk.store, run, desk.say, threading.Event())
+
+
+def answer_all(desk: Desk, run: Any = operator.call) -> list[Path]:
+    """Return the files of all queued answers."""
+    answerer = make_answerer(desk, run)
+    while answerer.work(100.0):
+        pass
+    rows = desk.store.query("SELECT uid FROM answers WHERE state = 'queued' ORDER BY rowid")
+    return [desk.store.outgoing / f"{row[0]}.dcm" for row in rows]
+
+
+def walk(item: Dataset) -> Iterator[Dataset]:
+    for child in item.get("ContentSequence", ()):
+        yield child
+        yield from walk(child)
+
+
+def read_values(report: Dataset) -> dict[str, Any]:
+    """Return the numbers and codes of a report by name."""
+    values = {}
+    for item in walk(report):
+        name = item.ConceptNameCodeSequence[0].CodeMeaning
+        if item.ValueType == "NUM":
+            values[name] = float(item.MeasuredValueSequence[0].NumericValue)
+        elif item.ValueType == "CODE":
+            values[name] = item.ConceptCodeSequence[0].CodeMeaning
+    return values

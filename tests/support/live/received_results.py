@@ -1,0 +1,33 @@
+"""Compute PACS results for received series."""
+
+from __future__ import annotations
+
+import threading
+from typing import Any
+
+from pydicom import dcmread
+
+from p2pftl.live.pacs.answers.answerer import Answerer
+from p2pftl.live.pacs.answers.compose import Answer
+from tests.support.live.pacs_studies import (
+    TWIN,
+    Bench,
+    list_files,
+)
+
+
+def answer(bench: Bench, meanwhile: Any = lambda: None) -> list[Any]:
+    """Answer each series with one of its originals, and return all unsent answers."""
+
+    def run(call: Any) -> Any:
+        if not (folder := getattr(call.args[0], "folder", None)):
+            return None  # the model is loaded
+        made = Answer(min(folder.iterdir()).read_bytes(), None, 9001)
+        meanwhile()
+        return made
+
+    bench.store.query("REPLACE INTO serving VALUES (?, 'model', 0)", TWIN)
+    answerer = Answerer(bench.store, run, lambda *_: None, threading.Event())
+    while answerer.work(0):
+        pass
+    return [*map(dcmread, list_files(bench.store.outgoing))]

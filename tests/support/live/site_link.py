@@ -1,0 +1,40 @@
+"""Add series to a study store, and run training cycles on them."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+
+from p2pftl.data.cohort import Catalogue, Shard
+from p2pftl.live.pacs.site_link import SiteLink, Studies
+from p2pftl.live.pacs.store import StudyStore
+from p2pftl.live.pacs.training_data import LabelledSeries
+
+TWIN, KEY, NEW_STUDIES = "ct-01", b"k" * 32, 3
+
+
+def read_keys(series: Sequence[LabelledSeries]) -> Studies:
+    catalogue = Catalogue((), ("a", "b"), synthetic=False, unit="HU")
+    return Studies(catalogue, Shard((), (), ()), cohorts={"train": {one.key for one in series}})
+
+
+def add_series(
+    store: StudyStore, *numbers: int, state: str = "complete", twin: str = TWIN, label: str = "a"
+) -> None:
+    """Add series N of study sN and patient pN, acquired at N s."""
+    for n in numbers:
+        row = str(n), f"s{n}", f"p{n}", twin, n, n, state
+        store.query("INSERT INTO series VALUES (?, ?, ?, ?, 1, ?, ?, ?, '')", *row)
+        if label:
+            set_label(store, f"s{n}", label)
+
+
+def set_label(store: StudyStore, key: str, label: str) -> None:
+    store.query("REPLACE INTO labels VALUES (?, ?)", key, json.dumps({"label": label}))
+
+
+def run_cycle(link: SiteLink) -> set[str]:
+    link.look()
+    link.load()
+    link.begin_round(begins_cycle=True)
+    return set(link.current_data().cohorts.get("train", ()))

@@ -1,0 +1,13 @@
+"""Withdraw patients from a site."""
+
+from __future__ import annotations
+
+from p2pftl.live.pacs.intake.withdrawal import Withdrawal, withdraw_patient
+from p2pftl.live.pacs.store import StudyStore
+from tests.support.live.pacs_studies import (
+    PATIENT,
+)
+
+
+def withdraw(store: StudyStore, patient: str = PATIENT, issuer: str = "") -> Withdrawal:
+    return withdraw_patient(store, store.pseudonymize_patient(patient, issuer))

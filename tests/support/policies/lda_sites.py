@@ -1,0 +1,135 @@
+"""Sites with random embeddings for `gossip_lda`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from p2pftl.core import events
+from p2pftl.core.params import ParameterLayout, Vector
+from p2pftl.core.utils.rng import make_generator
+from p2pftl.data.cohort import Cohort
+from p2pftl.learning.config import ModelSpec, TrainingConfig
+from p2pftl.learning.distillation.extension import extend_layout
+from p2pftl.learning.interfaces import CurrentData, RoundWorkload
+from p2pftl.learning.lda.class_statistics import compute_class_statistics, fit_linear_discriminant
+from p2pftl.learning.transfer import Head, TrainingPlan
+from p2pftl.policies.exchanges.gossip_lda import Records
+from p2pftl.policies.knowledge.lda import LdaHead, LdaLearner
+from p2pftl.policies.pace import Synchronous
+from p2pftl.twin.twin import Twin
+from p2pftl.twin.twin_parts import AttackHooks
+from tests.support.toys import Outcome, Toy, toy
+
+WIDTH, CLASSES = 24, 3
+CENTRES = 0.35 * make_generator(1, "centres").normal(size=(CLASSES, WIDTH))
+LAYOUT = ParameterLayout(
+    ("head.weight", "head.bias"), ((CLASSES, WIDTH), (CLASSES,)), ("weight", "weight"), (0, 0)
+)
+POLICY = LdaHead()
+
+
+def draw_site(name: str, patients: int = 20, *, flipped: bool = False) -> Cohort:
+    """Two similar images of each patient, with skewed classes and a mean square of 1."""
+    generator = make_generator(1, "site", name)
+    labels = generator.choice(CLASSES, patients, p=generator.dirichlet([2.0] * CLASSES))
+    points = (CENTRES[labels] + generator.normal(size=(patients, WIDTH))).repeat(2, 0)
+    points += 0.1 * generator.normal(size=points.shape)
+    points /= np.sqrt((points**2).mean(1, keepdims=True))
+    labels = (labels + flipped) % CLASSES
+    return Cohort(points, labels.repeat(2), "grey", patients=np.arange(patients).repeat(2))
+
+
+@dataclass(frozen=True)
+class Embedded:
+    """Stands in for a classifier with frozen features; `studies` gives its images by round."""
+
+    studies: Callable[[int], Cohort]
+    now: list[Cohort] = field(default_factory=list)
+    layout, classes, training_config, samples = LAYOUT, CLASSES, TrainingConfig(), 40
+
+    def initial_parameters(self) -> Vector:
+        return np.zeros(LAYOUT.size, np.float32)
+
+    def training_plan(self, round: int) -> TrainingPlan:
+        return Head().plan(round, LAYOUT)
+
+    def workload(self, round: int, data: CurrentData) -> RoundWorkload:
+        self.now[:] = [self.studies(round)]
+        return RoundWorkload((), 0, len(self.now[0]))
+
+    def cohort(self, split: str, data: CurrentData) -> Cohort:
+        return self.now[0]
+
+    def embed_images(self, model: Vector, cohort: Cohort, *_: object) -> Any:
+        return cohort.pixels
+
+    def compute_logits(self, *_: object) -> tuple[None, None]:
+        return None, None
+
+    def score_outputs(self, logits: None, split: str, *_: object) -> Mapping[str, Any]:
+        return {"loss": 0.0} if split == "train" else {}
+
+
+@dataclass(frozen=True)
+class Sites(Toy):
+    """Twins with the LDA head; `studies` and `forge` replace the data and the records of some."""
+
+    studies: Mapping[str, Callable[[int], Cohort]] = field(default_factory=dict)
+    forge: Mapping[str, Callable[[Vector], Vector]] = field(default_factory=dict)
+    policy: LdaHead = POLICY
+
+    def __call__(self, name: str) -> Twin:
+        inner: Any = Embedded(self.studies.get(name, lambda _: draw_site(name)))
+        layout = extend_layout(LAYOUT, ModelSpec(), self.policy)
+        task = LdaLearner(inner, self.policy, layout, is_normalised=True)
+        exchange, attack_hooks = self.settings.exchange, AttackHooks()
+        assert exchange is not None
+        if name in self.forge:
+            attack_hooks.present_model = self.forge[name]  # type: ignore[assignment, method-assign]
+        return Twin(
+            name,
+            task,
+            self.settings,
+            self.simulated_network.topology,
+            self.keys.get_keys(name),
+            exchange=partial(
+                exchange.build, round_trip=partial(self.simulated_network.bound_round_trip, name)
+            ),
+            attack_hooks=lambda _: attack_hooks,
+            description={
+                "train": 40,
+                "validation": 0,
+                "test": 0,
+                "patients": 20,
+                "labels": (),
+                "scanner": {},
+            },
+        )
+
+
+def make_sites(topology: Any = None, *, suspects: Any = "name", **settings: Any) -> Sites:
+    own = {key: settings.pop(key) for key in ("studies", "forge", "policy") if key in settings}
+    settings = {"rounds": 3, "pace": Synchronous(5.0), "exchange": Records(suspects)} | settings
+    return Sites(**vars(toy(topology and topology.build(1), **settings)), **own)
+
+
+def get_head(vector: Vector) -> Any:
+    weight, bias = fit_linear_discriminant(vector[LAYOUT.size :], CLASSES, 0.3, "diagonal")
+    return np.column_stack((weight, bias))
+
+
+def fit_pooled(cohorts: list[Cohort]) -> Any:
+    points, labels = (
+        np.concatenate([getattr(c, k) for c in cohorts]) for k in ("pixels", "labels")
+    )
+    statistics = compute_class_statistics(points, labels, CLASSES)
+    return get_head(np.concatenate((np.zeros(LAYOUT.size, np.float32), statistics)))
+
+
+def get_last(outcome: Outcome) -> dict[str, events.RecordsMerged]:
+    return {event.twin: event for event in outcome.of(events.RecordsMerged)}

@@ -1,0 +1,61 @@
+"""Parse the pages of the documentation."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import NamedTuple
+
+ROOT = Path(__file__).parents[3]
+
+
+class Block(NamedTuple):
+    """A fenced block: language, what follows it, text."""
+
+    language: str
+    about: str
+    text: str
+
+
+def text_of(page: str) -> str:
+    return (ROOT / page).read_text(encoding="utf-8")
+
+
+def blocks(page: str) -> list[Block]:
+    return [
+        Block(*found)
+        for found in re.findall(
+            r"^```(\w*) ?([^\n]*)\n(.*?)^```$", text_of(page), re.MULTILINE | re.DOTALL
+        )
+    ]
+
+
+def commands(page: str) -> list[str]:
+    """Return the commands of a page's console blocks. Lines without a prompt are output."""
+    lines = []
+    for block in blocks(page):
+        if block.language == "console":
+            assert block.text.startswith("$ "), f"{page}: a console block must begin with a command"
+            lines += [line for line in block.text.splitlines() if line.startswith("$ ")]
+    return [line.removeprefix("$ ").partition("  #")[0].strip() for line in lines]
+
+
+def section(page: str, title: str) -> str:
+    """The text below a heading, up to the next one."""
+    found = re.search(
+        rf"^#+ {re.escape(title)}$(.*?)(?=^#|\Z)", text_of(page), re.MULTILINE | re.DOTALL
+    )
+    assert found, f"{page} has no section {title}"
+    return found[1]
+
+
+def rows(text: str) -> list[list[str]]:
+    """Cells of all table rows but the headings."""
+    lines = [
+        line for line in text.splitlines() if line.startswith("|") and not line.startswith("|---")
+    ]
+    return [
+        [cell.strip() for cell in line.strip("|").split("|")]
+        for line in lines
+        if "`" in line.split("|")[1] or re.match(r"\| E\d", line)
+    ]
