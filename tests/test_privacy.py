@@ -20,7 +20,14 @@ from tests.support.canaries import (
     hospital,
     leaks,
 )
-from tests.support.runs import STORM, Ran, Watched, here, run_in_new_process, write_scenario
+from tests.support.runs import (
+    FAULTY_SCENARIO,
+    CliResult,
+    Watched,
+    run_in_new_process,
+    run_locally,
+    write_scenario,
+)
 
 # a name that the user chose: it does come out, which shows that the search would find a leak
 TWIN = "NAMEDBYAUSER"
@@ -45,7 +52,7 @@ def scenario(folder: Path, studies: Path, table: Path, **changes: Any) -> Path:
         "seed": 2,
         "rounds": 2,
         "topology": {"use": "complete", "names": [TWIN, "ct-02"]},
-        "training": STORM["training"],
+        "training": FAULTY_SCENARIO["training"],
         "incidents": [
             {"kind": "crash", "twin": TWIN, "at": 0.3, "revive_after": 0.2},
             {"kind": "hu_step", "twin": "ct-02", "day": 1, "hu": 9},
@@ -98,7 +105,7 @@ def test_local_run_outputs_contain_no_patient_identifiers(
     ward: tuple[Path, Path, list[str]], tmp_path: Path
 ) -> None:
     studies, table, words = ward
-    ran = here(scenario(tmp_path, studies, table), "-vv", out=tmp_path / "out")
+    ran = run_locally(scenario(tmp_path, studies, table), "-vv", out=tmp_path / "out")
     assert ran.code == 0, ran.err
     assert f"twin={TWIN}" in ran.err
     assert f"twin={TWIN}" in (ran.folder / "p2pftl.log").read_text()
@@ -116,7 +123,9 @@ def test_run_log_records_exception_type_without_patient_identifiers(
 
     monkeypatch.setattr("p2pftl.experiments.runner.run_pass.describe_models", fail)
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    ran = here(scenario(tmp_path, studies, table), "-vv", "--no-report", out=tmp_path / "out")
+    ran = run_locally(
+        scenario(tmp_path, studies, table), "-vv", "--no-report", out=tmp_path / "out"
+    )
     assert ran.code == 1
     assert "builtins.ValueError" in (ran.folder / "p2pftl.log").read_text()
     assert leaks(everything(tmp_path) | {"terminal": (ran.out + ran.err).encode()}, words) == []
@@ -145,7 +154,7 @@ def test_corrupt_dicom_error_contains_no_patient_identifiers(
 @pytest.fixture(scope="module")
 def killed(
     ward: tuple[Path, Path, list[str]], tmp_path_factory: pytest.TempPathFactory
-) -> tuple[Ran, dict[str, bytes]]:
+) -> tuple[CliResult, dict[str, bytes]]:
     """A run on Ray in which one actor is killed for real, and what lay in Ray's folder and the
     saved states meanwhile.
     """
@@ -162,7 +171,7 @@ def killed(
         assert run.living() == []
     assert list(temporary.iterdir()) == []
     temporary.rmdir()
-    return Ran(code, run.said, "", folder / "out"), meanwhile
+    return CliResult(code, run.said, "", folder / "out"), meanwhile
 
 
 def _is_actor(pid: int) -> bool:
@@ -175,7 +184,7 @@ def _is_actor(pid: int) -> bool:
 @pytest.mark.slow
 @pytest.mark.ray
 def test_ray_run_with_killed_actor_leaks_no_patient_identifiers(
-    ward: tuple[Path, Path, list[str]], killed: tuple[Ran, dict[str, bytes]]
+    ward: tuple[Path, Path, list[str]], killed: tuple[CliResult, dict[str, bytes]]
 ) -> None:
     ran, meanwhile = killed
     assert any(name.endswith("raylet.out") for name in meanwhile)
@@ -186,7 +195,7 @@ def test_ray_run_with_killed_actor_leaks_no_patient_identifiers(
 @pytest.mark.slow
 @pytest.mark.ray
 def test_killed_ray_actor_is_restarted_and_run_is_marked_degraded(
-    killed: tuple[Ran, dict[str, bytes]],
+    killed: tuple[CliResult, dict[str, bytes]],
 ) -> None:
     ran, _ = killed
     assert ran.code == 3, ran.out

@@ -8,7 +8,7 @@ from typer.testing import CliRunner
 
 from p2pftl.cli.main import app
 from p2pftl.core.utils.log_file import LOG_FILE
-from tests.support.runs import ROOT, here
+from tests.support.runs import ROOT, run_locally
 
 SCENARIO = ROOT / "examples" / "own_source.yaml"
 
@@ -25,7 +25,7 @@ def test_verbose_option_works_before_or_after_subcommand(before, after, lines):
 def test_run_log_is_continued_by_resume_and_replaced_by_force(tmp_path):
     def run(rounds, *options):
         settings = "--set", f"rounds={rounds}", "--set", "local_baseline=false"
-        ran = here(SCENARIO, *settings, "--no-report", "-q", *options, out=tmp_path)
+        ran = run_locally(SCENARIO, *settings, "--no-report", "-q", *options, out=tmp_path)
         log = (tmp_path / LOG_FILE).read_text()
         assert ran.digest in log
         assert "DEBUG" not in log + ran.err

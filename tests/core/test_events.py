@@ -12,7 +12,7 @@ import pytest
 from p2pftl.core import events
 from p2pftl.core.events import EVENT_TYPES, Event, Merged, RunPlanned, Scored, pack_event
 from p2pftl.policies.pace import Synchronous
-from tests.support.toys import play, storm
+from tests.support.toys import make_faulty_run, simulate
 
 EXAMPLES: dict[Any, Any] = {
     float: 1.5,
@@ -58,7 +58,7 @@ def test_every_event_type_round_trips_through_msgpack(kind: type[Event]) -> None
 
 
 def test_events_of_full_run_round_trip_through_msgpack(tmp_path: Path) -> None:
-    for event in play(storm(pace=Synchronous(4.0)), tmp_path).events:
+    for event in simulate(make_faulty_run(pace=Synchronous(4.0)), tmp_path).events:
         assert unpack_event(pack_event(event)) == event
 
 

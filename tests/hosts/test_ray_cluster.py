@@ -14,7 +14,7 @@ import pytest
 from PIL import Image
 
 from tests.support.hosts.namespaces import Host, Network
-from tests.support.runs import ROOT, Ran, here, write_scenario
+from tests.support.runs import ROOT, CliResult, run_locally, write_scenario
 
 pytestmark = pytest.mark.live
 
@@ -49,12 +49,12 @@ class Cluster:
         code = host.start(["bash", "-ec", script], log=log, hide=hide, cwd=cwd).wait(240)
         return code, log.read_text()
 
-    def run(self, name: str, out: str, options: str = "") -> Ran:
+    def run(self, name: str, out: str, options: str = "") -> CliResult:
         """Run the scenario as the page says, on the host `name`, and with `out` for --out."""
         (command,) = find_commands("on any of them")
         command = re.sub(r"--out \S+", f"--out {out} {options}", command)
         code, text = self.shell(self.net.hosts[name], command, self.shared)
-        return Ran(code, text, "", self.shared / out.removeprefix("/shared/"))
+        return CliResult(code, text, "", self.shared / out.removeprefix("/shared/"))
 
     def locate_twins(self) -> set[str]:
         """Return the addresses of the hosts that had an actor of a twin in the last run."""
@@ -96,7 +96,7 @@ def local_digest(tmp_path_factory: pytest.TempPathFactory) -> str:
     folder = tmp_path_factory.mktemp("local")
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("P2PFTL_CACHE", str(folder / "cache"))
-        return here(write_scenario(folder, SCENARIO), out=folder / "run").digest
+        return run_locally(write_scenario(folder, SCENARIO), out=folder / "run").digest
 
 
 @pytest.mark.parametrize("driver", ["head", "worker"])

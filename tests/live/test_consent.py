@@ -51,87 +51,112 @@ def template(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture
-def desk(template: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def federated_sites(template: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Three sites and their federation; the data stay in the template."""
     monkeypatch.setenv("RAN", str(tmp_path / "ran"))
-    return shutil.copytree(template, tmp_path / "desk")
+    return shutil.copytree(template, tmp_path / "federated_sites")
 
 
-def get_fingerprint(desk: Path) -> str:
-    return format_fingerprint(read_federation(desk / "lung.federation").terms.fingerprint)
-
-
-def check(desk: Path, fingerprint: str = "", site: str = "north") -> Result:
-    accept = fingerprint or get_fingerprint(desk)
-    return p2pftl(
-        desk, "site", "check", "lung.federation", f"--site={site}/site", "--accept", accept
+def get_fingerprint(federated_sites: Path) -> str:
+    return format_fingerprint(
+        read_federation(federated_sites / "lung.federation").terms.fingerprint
     )
 
 
-def set_limits(desk: Path, **limits: Any) -> None:
-    file = desk / "north/site/site.yaml"
+def check(federated_sites: Path, fingerprint: str = "", site: str = "north") -> Result:
+    accept = fingerprint or get_fingerprint(federated_sites)
+    return p2pftl(
+        federated_sites,
+        "site",
+        "check",
+        "lung.federation",
+        f"--site={site}/site",
+        "--accept",
+        accept,
+    )
+
+
+def set_limits(federated_sites: Path, **limits: Any) -> None:
+    file = federated_sites / "north/site/site.yaml"
     settings = yaml.safe_load(file.read_text())
     file.write_text(yaml.safe_dump(settings | {"limits": settings["limits"] | limits}))
 
 
-def alter(desk: Path, entry: str, change: Callable[[bytes], bytes]) -> None:
+def alter(federated_sites: Path, entry: str, change: Callable[[bytes], bytes]) -> None:
     """Change one entry of the federation file, as somebody without the organiser's key can."""
-    with zipfile.ZipFile(desk / "lung.federation") as archive:
+    with zipfile.ZipFile(federated_sites / "lung.federation") as archive:
         entries = {name: archive.read(name) for name in archive.namelist()}
     entries[entry] = change(entries.get(entry, b""))
-    with zipfile.ZipFile(desk / "lung.federation", "w") as archive:
+    with zipfile.ZipFile(federated_sites / "lung.federation", "w") as archive:
         for name, content in entries.items():
             archive.writestr(name, content)
 
 
 def sign_again(
-    desk: Path, changes: dict[str, Any], code: str = "", entry: str = "code/mine.py"
+    federated_sites: Path, changes: dict[str, Any], code: str = "", entry: str = "code/mine.py"
 ) -> None:
     """Change the scenario as a dishonest organiser can, without loading it."""
-    file = read_federation(desk / "lung.federation")
+    file = read_federation(federated_sites / "lung.federation")
     files = {"scenario.yaml": yaml.safe_dump(file.scenario.value | changes).encode()}
     files |= {entry: code.encode()} if code else {}
     hashes = {name: hashlib.sha256(content).hexdigest() for name, content in files.items()}
     terms = file.terms.model_copy(update={"files": hashes})
-    key = open_site(desk / "north/site").keys.signing
+    key = open_site(federated_sites / "north/site").keys.signing
     members = Signed.sign(
         MemberList.model_validate_json(file.members.content), key, terms.fingerprint
     )
     write_federation(file.path, terms, files, members)
 
 
-def test_site_private_keys_are_owner_only_and_absent_from_shared_files(desk: Path) -> None:
-    site = open_site(desk / "north/site")
-    public = (desk / "north/north.card").read_bytes() + (desk / "lung.federation").read_bytes()
+def test_site_private_keys_are_owner_only_and_absent_from_shared_files(
+    federated_sites: Path,
+) -> None:
+    site = open_site(federated_sites / "north/site")
+    public = (federated_sites / "north/north.card").read_bytes() + (
+        federated_sites / "lung.federation"
+    ).read_bytes()
     secrets = [*site.folder.rglob("*.key"), site.identity_file]
     assert not any(file.read_bytes().splitlines()[1] in public for file in secrets)
-    assert str(desk.parent.parent).encode() not in public  # nor a path of the organiser
+    assert str(federated_sites.parent.parent).encode() not in public  # nor a path of the organiser
     assert {stat.S_IMODE(file.stat().st_mode) for file in secrets} == {0o600}
     assert stat.S_IMODE(site.folder.stat().st_mode) == 0o700
 
 
-def test_consent_asks_for_federation_fingerprint_once_without_displaying_it(desk: Path) -> None:
+def test_consent_asks_for_federation_fingerprint_once_without_displaying_it(
+    federated_sites: Path,
+) -> None:
     fingerprint, command = (
-        get_fingerprint(desk),
+        get_fingerprint(federated_sites),
         ("site", "service", "lung.federation", "--site=west/site"),
     )
-    asked = p2pftl(desk, *command)
+    asked = p2pftl(federated_sites, *command)
     assert read_error(asked).startswith(codes.NO_CONSENT)
     assert fingerprint not in asked.output
     assert all(word in asked.output for word in ("north", "south", "ct-01, ct-02", "no scores"))
-    assert read_error(p2pftl(desk, *command, "--accept", "0" * 32)).startswith(codes.NO_CONSENT)
-    assert not (desk / "west/site/consents").exists()
-    assert p2pftl(desk, *command, "--accept", fingerprint.upper().replace("-", " ")).exit_code == 0
-    unit = p2pftl(desk, *command).stdout
-    assert f"run {desk}/lung.federation --site {desk}/west/site --stay\n" in unit
+    assert read_error(p2pftl(federated_sites, *command, "--accept", "0" * 32)).startswith(
+        codes.NO_CONSENT
+    )
+    assert not (federated_sites / "west/site/consents").exists()
+    assert (
+        p2pftl(
+            federated_sites, *command, "--accept", fingerprint.upper().replace("-", " ")
+        ).exit_code
+        == 0
+    )
+    unit = p2pftl(federated_sites, *command).stdout
+    assert (
+        f"run {federated_sites}/lung.federation --site {federated_sites}/west/site --stay\n" in unit
+    )
     assert "ProtectSystem=strict" in unit
     assert "LimitNOFILE=524288" in unit
 
 
-def test_site_check_passes_at_relay_and_fails_when_relay_is_unreachable(desk: Path) -> None:
-    result = check(desk)
+def test_site_check_passes_at_relay_and_fails_when_relay_is_unreachable(
+    federated_sites: Path,
+) -> None:
+    result = check(federated_sites)
     assert result.exit_code == 0, result.output
-    assert read_error(check(desk, site="south")).startswith(codes.SITE_CHECK_FAILED)
+    assert read_error(check(federated_sites, site="south")).startswith(codes.SITE_CHECK_FAILED)
 
 
 @pytest.mark.parametrize(
@@ -147,32 +172,43 @@ def test_site_check_passes_at_relay_and_fails_when_relay_is_unreachable(desk: Pa
     ids=["swapped classes", "terms", "truncated", "members", "added code", "path"],
 )
 def test_tampered_federation_file_is_rejected(
-    desk: Path, entry: str, change: Callable[[bytes], bytes]
+    federated_sites: Path, entry: str, change: Callable[[bytes], bytes]
 ) -> None:
-    fingerprint = get_fingerprint(desk)
-    alter(desk, entry, change)
-    assert read_error(check(desk, fingerprint)).startswith(codes.INVALID_FEDERATION)
+    fingerprint = get_fingerprint(federated_sites)
+    alter(federated_sites, entry, change)
+    assert read_error(check(federated_sites, fingerprint)).startswith(codes.INVALID_FEDERATION)
 
 
 @pytest.mark.slow
-def test_corrupt_federation_file_never_causes_traceback(desk: Path) -> None:
-    content, fingerprint = (desk / "lung.federation").read_bytes(), get_fingerprint(desk)
+def test_corrupt_federation_file_never_causes_traceback(federated_sites: Path) -> None:
+    content, fingerprint = (
+        (federated_sites / "lung.federation").read_bytes(),
+        get_fingerprint(federated_sites),
+    )
     for at in [*range(0, 60, 3), *range(len(content) - 200, len(content), 3)]:
-        (desk / "lung.federation").write_bytes(content[:at] + b"\xff" + content[at + 1 :])
+        (federated_sites / "lung.federation").write_bytes(
+            content[:at] + b"\xff" + content[at + 1 :]
+        )
         result = p2pftl(
-            desk, "site", "service", "lung.federation", "--site=west/site", "--accept", fingerprint
+            federated_sites,
+            "site",
+            "service",
+            "lung.federation",
+            "--site=west/site",
+            "--accept",
+            fingerprint,
         )
         assert result.exit_code in (0, 2), result.output
 
 
-def test_federation_code_runs_only_after_allowlisting_and_consent(desk: Path) -> None:
-    code, ran = f"{CODE}# {desk}\n", desk.parent / "ran"
-    sign_again(desk, {"mixing": {"use": "mine:Mine"}}, code)
-    assert read_error(check(desk)).startswith(codes.SITE_LIMIT)
-    set_limits(desk, code=[hashlib.sha256(code.encode()).hexdigest()])
-    assert read_error(check(desk, "0" * 32)).startswith(codes.NO_CONSENT)
+def test_federation_code_runs_only_after_allowlisting_and_consent(federated_sites: Path) -> None:
+    code, ran = f"{CODE}# {federated_sites}\n", federated_sites.parent / "ran"
+    sign_again(federated_sites, {"mixing": {"use": "mine:Mine"}}, code)
+    assert read_error(check(federated_sites)).startswith(codes.SITE_LIMIT)
+    set_limits(federated_sites, code=[hashlib.sha256(code.encode()).hexdigest()])
+    assert read_error(check(federated_sites, "0" * 32)).startswith(codes.NO_CONSENT)
     assert not ran.exists()
-    assert check(desk).exit_code == 0
+    assert check(federated_sites).exit_code == 0
     assert ran.exists()
 
 
@@ -197,10 +233,10 @@ def test_federation_code_runs_only_after_allowlisting_and_consent(desk: Path) ->
     ],
 )
 def test_site_rejects_unsafe_or_undisclosed_settings_signed_by_organiser(
-    desk: Path, changes: dict[str, Any], code: str
+    federated_sites: Path, changes: dict[str, Any], code: str
 ) -> None:
-    sign_again(desk, changes)
-    assert read_error(check(desk)).startswith(code)
+    sign_again(federated_sites, changes)
+    assert read_error(check(federated_sites)).startswith(code)
 
 
 @pytest.mark.parametrize(
@@ -215,11 +251,13 @@ def test_site_rejects_unsafe_or_undisclosed_settings_signed_by_organiser(
     ],
 )
 def test_federation_cannot_override_site_privacy_limits(
-    desk: Path, limits: dict[str, Any], privacy: Any
+    federated_sites: Path, limits: dict[str, Any], privacy: Any
 ) -> None:
-    sign_again(desk, {"privacy": privacy and {"delta": 1e-5, "unit": "patient"} | privacy})
-    set_limits(desk, **limits)
-    assert read_error(check(desk)).startswith(codes.SITE_LIMIT)
+    sign_again(
+        federated_sites, {"privacy": privacy and {"delta": 1e-5, "unit": "patient"} | privacy}
+    )
+    set_limits(federated_sites, **limits)
+    assert read_error(check(federated_sites)).startswith(codes.SITE_LIMIT)
 
 
 @pytest.mark.parametrize(
@@ -240,108 +278,137 @@ def test_federation_cannot_override_site_privacy_limits(
     ],
 )
 def test_federate_command_rejects_settings_unsupported_in_live_mode(
-    desk: Path, changes: dict[str, Any], code: str
+    federated_sites: Path, changes: dict[str, Any], code: str
 ) -> None:
-    assert read_error(federate(desk, **changes)).startswith(code)
+    assert read_error(federate(federated_sites, **changes)).startswith(code)
 
 
-def test_approved_code_file_cannot_shadow_installed_module(desk: Path) -> None:
-    set_limits(desk, code=[hashlib.sha256(b"# harmless").hexdigest()])
+def test_approved_code_file_cannot_shadow_installed_module(federated_sites: Path) -> None:
+    set_limits(federated_sites, code=[hashlib.sha256(b"# harmless").hexdigest()])
     sign_again(
-        desk, {"model": "torchvision.models:resnet18"}, "# harmless", "code/torchvision.models.py"
+        federated_sites,
+        {"model": "torchvision.models:resnet18"},
+        "# harmless",
+        "code/torchvision.models.py",
     )
-    assert read_error(check(desk, "0")).startswith(codes.INVALID_FEDERATION)
+    assert read_error(check(federated_sites, "0")).startswith(codes.INVALID_FEDERATION)
 
 
-def test_site_rejects_data_manifest_supplied_by_organiser(desk: Path) -> None:
-    data = read_federation(desk / "lung.federation").scenario.value["data"]
-    sign_again(desk, {"data": data | {"manifest": "files/m.csv"}}, "file,label", "files/m.csv")
-    assert read_error(check(desk)).startswith(codes.INVALID_FEDERATION)
+def test_site_rejects_data_manifest_supplied_by_organiser(federated_sites: Path) -> None:
+    data = read_federation(federated_sites / "lung.federation").scenario.value["data"]
+    sign_again(
+        federated_sites, {"data": data | {"manifest": "files/m.csv"}}, "file,label", "files/m.csv"
+    )
+    assert read_error(check(federated_sites)).startswith(codes.INVALID_FEDERATION)
 
 
-def test_run_folder_of_different_federation_is_not_resumed(desk: Path) -> None:
-    folder = desk / "north/site" / f"lung-{get_fingerprint(desk).replace('-', '')[:8]}"
+def test_run_folder_of_different_federation_is_not_resumed(federated_sites: Path) -> None:
+    folder = (
+        federated_sites
+        / "north/site"
+        / f"lung-{get_fingerprint(federated_sites).replace('-', '')[:8]}"
+    )
     folder.mkdir()
     (folder / "fingerprint").write_text("0" * 64)
-    assert read_error(check(desk)).startswith(codes.INVALID_FEDERATION)
+    assert read_error(check(federated_sites)).startswith(codes.INVALID_FEDERATION)
 
 
-def test_site_requiring_secure_aggregation_rejects_group_size_of_two(desk: Path) -> None:
-    set_limits(desk, require_secure_aggregation=True)
-    assert federate(desk, method="gossip_exact", secure_aggregation={"k": 2}).exit_code == 0
-    assert read_error(check(desk)).startswith(codes.SITE_LIMIT)
-    assert federate(desk, method="gossip_exact", secure_aggregation={}).exit_code == 0
-    assert check(desk).exit_code == 0
+def test_site_requiring_secure_aggregation_rejects_group_size_of_two(federated_sites: Path) -> None:
+    set_limits(federated_sites, require_secure_aggregation=True)
+    assert (
+        federate(federated_sites, method="gossip_exact", secure_aggregation={"k": 2}).exit_code == 0
+    )
+    assert read_error(check(federated_sites)).startswith(codes.SITE_LIMIT)
+    assert federate(federated_sites, method="gossip_exact", secure_aggregation={}).exit_code == 0
+    assert check(federated_sites).exit_code == 0
 
 
-def test_secure_aggregation_group_size_counts_sites_not_twins(desk: Path) -> None:
+def test_secure_aggregation_group_size_counts_sites_not_twins(federated_sites: Path) -> None:
     options = ("--twin=ct-02=ct", "--twin=ct-03=ct", "--via=north", "--site=both")
-    assert p2pftl(desk / "south", "site", "init", "south", *options).exit_code == 0
-    result = federate(desk, method="gossip_exact", secure_aggregation={}, sites="north south")
+    assert p2pftl(federated_sites / "south", "site", "init", "south", *options).exit_code == 0
+    result = federate(
+        federated_sites, method="gossip_exact", secure_aggregation={}, sites="north south"
+    )
     assert read_error(result).startswith(codes.INVALID_SECURE_GROUP)
 
 
-def test_federate_command_does_not_require_data_path(desk: Path) -> None:
-    result = federate(desk, data={"use": "dicom", "classes": ["a", "b"], "size": 16})
+def test_federate_command_does_not_require_data_path(federated_sites: Path) -> None:
+    result = federate(federated_sites, data={"use": "dicom", "classes": ["a", "b"], "size": 16})
     assert result.exit_code == 0, result.output
     assert "ignored" not in result.output
-    assert read_federation(desk / "lung.federation").scenario.value["data"]["path"] is None
+    assert (
+        read_federation(federated_sites / "lung.federation").scenario.value["data"]["path"] is None
+    )
 
 
-def test_federate_command_rejects_missing_duplicate_or_invalid_site_identities(desk: Path) -> None:
+def test_federate_command_rejects_missing_duplicate_or_invalid_site_identities(
+    federated_sites: Path,
+) -> None:
     for sites in ("south west", "north south south"):
-        assert read_error(federate(desk, sites=sites)).startswith(codes.INVALID_FEDERATION)
-    card = json.loads((desk / "west/west.card").read_text())
-    (desk / "west/west.card").write_text(json.dumps(card | {"certificate": card["key"]}))
-    assert read_error(federate(desk)).startswith(codes.INVALID_FEDERATION)
+        assert read_error(federate(federated_sites, sites=sites)).startswith(
+            codes.INVALID_FEDERATION
+        )
+    card = json.loads((federated_sites / "west/west.card").read_text())
+    (federated_sites / "west/west.card").write_text(json.dumps(card | {"certificate": card["key"]}))
+    assert read_error(federate(federated_sites)).startswith(codes.INVALID_FEDERATION)
 
 
-def test_new_federation_member_requires_site_operator_confirmation(desk: Path) -> None:
-    fingerprint = read_fingerprint(federate(desk, sites="north south"))
+def test_new_federation_member_requires_site_operator_confirmation(federated_sites: Path) -> None:
+    fingerprint = read_fingerprint(federate(federated_sites, sites="north south"))
     join = ("site", "service", "lung.federation", "--accept", fingerprint)
-    assert p2pftl(desk, *join, "--site=south/site").exit_code == 0
-    assert read_error(p2pftl(desk, *join, "--site=west/site")).startswith(codes.NOT_A_MEMBER)
+    assert p2pftl(federated_sites, *join, "--site=south/site").exit_code == 0
+    assert read_error(p2pftl(federated_sites, *join, "--site=west/site")).startswith(
+        codes.NOT_A_MEMBER
+    )
     add = ("federate", "--update=lung.federation", "--add=west/west.card")
-    assert read_error(p2pftl(desk, *add, "--site=south/site")).startswith(codes.NOT_A_MEMBER)
-    assert p2pftl(desk, *add, "--site=north/site").exit_code == 0
+    assert read_error(p2pftl(federated_sites, *add, "--site=south/site")).startswith(
+        codes.NOT_A_MEMBER
+    )
+    assert p2pftl(federated_sites, *add, "--site=north/site").exit_code == 0
 
     def list_members() -> list[str]:
-        site = open_site(desk / "south/site")
-        return [*admission.admit(site, desk / "lung.federation", lambda rows: "").members.cards]
+        site = open_site(federated_sites / "south/site")
+        return [
+            *admission.admit(
+                site, federated_sites / "lung.federation", lambda rows: ""
+            ).members.cards
+        ]
 
     assert list_members() == ["north", "south"]
     confirm = ("site", "confirm", "west", "--site=south/site", "--accept")
-    assert read_error(p2pftl(desk, *confirm, fingerprint)).startswith(codes.NO_CONSENT)
-    card = read_fingerprint(p2pftl(desk / "west", "site", "card"), "card")
-    assert p2pftl(desk, *confirm, card).exit_code == 0
+    assert read_error(p2pftl(federated_sites, *confirm, fingerprint)).startswith(codes.NO_CONSENT)
+    card = read_fingerprint(p2pftl(federated_sites / "west", "site", "card"), "card")
+    assert p2pftl(federated_sites, *confirm, card).exit_code == 0
     assert list_members() == ["north", "south", "west"]
     for change in ("--remove=west", "--add=west/west.card"):  # its confirmation does not last
-        assert p2pftl(desk, *add[:2], change, "--site=north/site").exit_code == 0
+        assert p2pftl(federated_sites, *add[:2], change, "--site=north/site").exit_code == 0
         assert list_members() == ["north", "south"]
     remove = ("federate", "--update=lung.federation", "--remove=south", "--site=north/site")
-    assert p2pftl(desk, *remove).exit_code == 0
-    assert read_error(p2pftl(desk, *join, "--site=south/site")).startswith(codes.NOT_A_MEMBER)
+    assert p2pftl(federated_sites, *remove).exit_code == 0
+    assert read_error(p2pftl(federated_sites, *join, "--site=south/site")).startswith(
+        codes.NOT_A_MEMBER
+    )
 
 
 @pytest.mark.slow
 def test_run_reports_error_when_federation_expires_before_first_round(
-    desk: Path, monkeypatch: pytest.MonkeyPatch
+    federated_sites: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("p2pftl.live.site_run.get_today", lambda: date(9999, 1, 1))
     command = ("run", "lung.federation", "--site=west/site", "--executor=local")
     for _ in range(2):
-        result = p2pftl(desk, *command, "--accept", get_fingerprint(desk))
+        result = p2pftl(federated_sites, *command, "--accept", get_fingerprint(federated_sites))
         assert read_error(result).startswith(codes.FEDERATION_ENDED)
 
 
 def test_expired_or_version_mismatched_federation_is_rejected(
-    desk: Path, monkeypatch: pytest.MonkeyPatch
+    federated_sites: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    fingerprint = get_fingerprint(desk)
+    fingerprint = get_fingerprint(federated_sites)
     monkeypatch.setattr(admission, "get_today", lambda: date(9999, 1, 1))
-    assert read_error(check(desk)).startswith(codes.FEDERATION_ENDED)
+    assert read_error(check(federated_sites)).startswith(codes.FEDERATION_ENDED)
     monkeypatch.setattr("p2pftl.live.membership.federation_file.RELEASE", "99.0")
-    assert read_error(check(desk, fingerprint)).startswith(codes.OTHER_FEDERATION)
+    assert read_error(check(federated_sites, fingerprint)).startswith(codes.OTHER_FEDERATION)
 
 
 @pytest.mark.parametrize(
@@ -361,13 +428,13 @@ def test_expired_or_version_mismatched_federation_is_rejected(
     ],
 )
 def test_site_init_rejects_invalid_options_without_creating_files(
-    desk: Path, options: str, code: str
+    federated_sites: Path, options: str, code: str
 ) -> None:
-    before = {*desk.rglob("*")}
-    result = p2pftl(desk / "north", "site", "init", "--site=new", *options.split())
+    before = {*federated_sites.rglob("*")}
+    result = p2pftl(federated_sites / "north", "site", "init", "--site=new", *options.split())
     assert read_error(result).startswith(code)
-    assert {*desk.rglob("*")} == before
+    assert {*federated_sites.rglob("*")} == before
 
 
-def test_consent_screen_warns_of_image_reconstruction(desk: Path) -> None:
-    assert "reconstructed" in check(desk, "0000").output
+def test_consent_screen_warns_of_image_reconstruction(federated_sites: Path) -> None:
+    assert "reconstructed" in check(federated_sites, "0000").output

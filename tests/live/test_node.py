@@ -24,7 +24,7 @@ from p2pftl.twin.settings import CloudSettings
 from p2pftl.twin.transport.messages import DISHONEST_CODES
 from tests.support.live.nodes import LiveToy, Sites, wait_until
 from tests.support.live.toy_runs import make_toy
-from tests.support.toys import Large, Pull, Toy, play
+from tests.support.toys import Large, Pull, Toy, simulate
 
 CLOCKS = {"ct-01": 86_400.0, "ct-02": 90_000.0, "ct-03": 0.0}  # 0, +1 h and -24 h
 KINDS: dict[str, dict[str, Any]] = {
@@ -67,9 +67,9 @@ class Stuck(Pull):
         return super().train_locally(*arguments)
 
 
-def simulate(run: Toy, folder: Path) -> dict[str, str]:
+def simulate_models(run: Toy, folder: Path) -> dict[str, str]:
     return {
-        event.twin: event.model for event in play(run, folder / "simulated").of(events.TwinDone)
+        event.twin: event.model for event in simulate(run, folder / "simulated").of(events.TwinDone)
     }
 
 
@@ -80,7 +80,7 @@ def test_live_nodes_with_clock_skew_produce_same_models_as_simulation(
 ) -> None:
     run = make_toy(**KINDS[kind])
     live = LiveToy(run, Sites.create(tmp_path, run.names), CLOCKS)
-    assert live.play() == simulate(run, tmp_path)
+    assert live.play() == simulate_models(run, tmp_path)
     assert not live.of(events.MessageRefused)
     assert len(live.of(events.SecureSumCompleted)) == 18 * ("secure" in kind)
     assert len(live.of(events.CloudMerged)) == {"cloud": 3, "secure cloud": 6}.get(kind, 0)
@@ -90,7 +90,7 @@ def test_outbound_only_sites_exchange_models_through_relay(tmp_path: Path) -> No
     run = make_toy(task=Large, pace=Synchronous(deadline=4.0))
     sites = Sites.create(tmp_path, run.names, via={"ct-02": "ct-01", "ct-03": "ct-01"})
     live = LiveToy(run, sites)
-    assert live.play() == simulate(make_toy(task=Large), tmp_path)
+    assert live.play() == simulate_models(make_toy(task=Large), tmp_path)
     record = (tmp_path / "ct-02/sent/messages-ct-02.jsonl").read_text().splitlines()
     sent = {(line["receiver"], line["round"]) for line in map(json.loads, record)}
     assert sent == {(name, round) for name in ("ct-01", "ct-03") for round in range(1, 7)}
@@ -110,7 +110,7 @@ def test_slow_or_uneven_training_does_not_change_final_models(
 ) -> None:
     run = make_toy(**options)
     live = LiveToy(run, Sites.create(tmp_path, run.names), CLOCKS)
-    assert live.play() == simulate(
+    assert live.play() == simulate_models(
         make_toy(**options | {"task": Pull, "pace": Synchronous()}), tmp_path
     )
     assert not live.of(events.MessageRefused)

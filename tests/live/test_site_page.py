@@ -78,7 +78,7 @@ def read_twin(store: StudyStore) -> TwinOverview:
 
 
 @dataclass
-class Desk:
+class SiteWithPage:
     """A site with its page, a second connection to its store, and a clock that tests move."""
 
     site: Site
@@ -105,14 +105,16 @@ def list_verdicts(page: str) -> list[str]:
 
 
 @pytest.fixture
-def desk(tmp_path: Path) -> Iterator[Desk]:
-    desk = Desk(make_site(tmp_path / "site"))
-    with closing(desk.store), closing(desk.page):
-        yield desk
+def site_with_page(tmp_path: Path) -> Iterator[SiteWithPage]:
+    site_with_page = SiteWithPage(make_site(tmp_path / "site"))
+    with closing(site_with_page.store), closing(site_with_page.page):
+        yield site_with_page
 
 
-def test_site_dashboard_counts_each_study_once_by_most_advanced_series(desk: Desk) -> None:
-    store = desk.store
+def test_site_dashboard_counts_each_study_once_by_most_advanced_series(
+    site_with_page: SiteWithPage,
+) -> None:
+    store = site_with_page.store
     store.set_scanner("ct-01", STOPPED)
     with store.transaction():
         for part in ("train", "validation", "test"):
@@ -132,19 +134,23 @@ def test_site_dashboard_counts_each_study_once_by_most_advanced_series(desk: Des
     assert counts.received == 12
 
 
-def test_site_dashboard_counts_studies_excluded_by_scanner_quarantine(desk: Desk) -> None:
+def test_site_dashboard_counts_studies_excluded_by_scanner_quarantine(
+    site_with_page: SiteWithPage,
+) -> None:
     status, expected = ScannerStatus(quarantines=((10, 20), (30, None))), 0
-    desk.store.set_scanner("ct-01", status)
+    site_with_page.store.set_scanner("ct-01", status)
     for t in (9, 10, 19, 20, 30, 2e9):
-        add_series(desk.store, f"{t}", acquired=t)
+        add_series(site_with_page.store, f"{t}", acquired=t)
         expected += status.was_quarantined(t)
-        assert read_twin(desk.store).studies.kept_out == expected
+        assert read_twin(site_with_page.store).studies.kept_out == expected
 
 
-def test_site_dashboard_counts_unmatched_labels_and_pending_predictions(desk: Desk) -> None:
+def test_site_dashboard_counts_unmatched_labels_and_pending_predictions(
+    site_with_page: SiteWithPage,
+) -> None:
     store, patients = (
-        desk.store,
-        [desk.store.pseudonymize_patient("p", one) for one in ("", "A", "B")],
+        site_with_page.store,
+        [site_with_page.store.pseudonymize_patient("p", one) for one in ("", "A", "B")],
     )
     for key, state in zip(
         "abcde", ("complete", "doubtful", "monitoring", "complete", "complete"), strict=True
@@ -157,16 +163,18 @@ def test_site_dashboard_counts_unmatched_labels_and_pending_predictions(desk: De
         store.query("INSERT INTO labels VALUES (?, '{}')", key)
     for outcome in ("broken", "unreadable", "no_decoder", "scout"):
         store.count_outcome(outcome, 1000)
-    figures = dict(re.findall(r"<dt>(.*?)</dt>\s*<dd[^>]*>([\d,]+)", desk.show()))
+    figures = dict(re.findall(r"<dt>(.*?)</dt>\s*<dd[^>]*>([\d,]+)", site_with_page.show()))
     assert figures["Labels without a study"] == "3"
     assert figures["Series that await an answer"] == "2"
     assert figures["Unreadable files"] == "3,000"
 
 
-def test_site_dashboard_chart_shows_scores_of_new_and_deployed_models(desk: Desk) -> None:
+def test_site_dashboard_chart_shows_scores_of_new_and_deployed_models(
+    site_with_page: SiteWithPage,
+) -> None:
     for t, score, present in ((1, 0.7, None), (2, 0.6, 0.75), (3, 0.9, 0.8)):
-        add_model(desk.store, t, score, present)
-    figure = build_model_figure("ct-01", read_twin(desk.store))
+        add_model(site_with_page.store, t, score, present)
+    figure = build_model_figure("ct-01", read_twin(site_with_page.store))
     assert figure is not None
     assert [(row[0], row[2]) for row in figure.to_table().rows] == [
         *(("new model", score) for score in (0.7, 0.6, 0.9)),
@@ -175,87 +183,95 @@ def test_site_dashboard_chart_shows_scores_of_new_and_deployed_models(desk: Desk
     ]
 
 
-def test_site_dashboard_lists_pinned_model_regardless_of_age(desk: Desk) -> None:
-    with desk.store.transaction():
+def test_site_dashboard_lists_pinned_model_regardless_of_age(site_with_page: SiteWithPage) -> None:
+    with site_with_page.store.transaction():
         for t in range(MAX_MODELS + 5):
-            add_model(desk.store, t, 0.5, 0.5)
-        desk.store.query("INSERT INTO serving (twin, hash, is_pinned) VALUES ('ct-01', '0', 1)")
-    newest, *_, oldest = build_model_table(read_twin(desk.store)).iterate_cells()
+            add_model(site_with_page.store, t, 0.5, 0.5)
+        site_with_page.store.query(
+            "INSERT INTO serving (twin, hash, is_pinned) VALUES ('ct-01', '0', 1)"
+        )
+    newest, *_, oldest = build_model_table(read_twin(site_with_page.store)).iterate_cells()
     assert newest[0].text == f"{MAX_MODELS + 4}"
     assert (oldest[0].text, oldest[1].text) == ("0", "answers, pinned")
 
 
-def test_site_dashboard_health_reflects_scanner_peer_and_pacs_problems(desk: Desk) -> None:
-    assert list_verdicts(desk.show()) == ["none"]
-    add_series(desk.store, "2.25.777")
-    assert list_verdicts(desk.show()) == ["warn"]  # no phantom
-    desk.store.set_scanner("ct-01", HEALTHY)
-    add_answer(desk.store, "2.25.778", "queued", age=1)
-    add_answer(desk.store, "2.25.779", "refused", age=2 * 86_400)
-    page = desk.show()
+def test_site_dashboard_health_reflects_scanner_peer_and_pacs_problems(
+    site_with_page: SiteWithPage,
+) -> None:
+    assert list_verdicts(site_with_page.show()) == ["none"]
+    add_series(site_with_page.store, "2.25.777")
+    assert list_verdicts(site_with_page.show()) == ["warn"]  # no phantom
+    site_with_page.store.set_scanner("ct-01", HEALTHY)
+    add_answer(site_with_page.store, "2.25.778", "queued", age=1)
+    add_answer(site_with_page.store, "2.25.779", "refused", age=2 * 86_400)
+    page = site_with_page.show()
     assert list_verdicts(page) == ["good"]
     assert "2.25.77" not in page
-    assert desk.page.path.stat().st_mode & 0o777 == 0o600
-    assert list_verdicts(desk.show(make_view(present=False))) == ["warn"]
-    assert list_verdicts(desk.show(make_view(state="disk full"))) == ["bad"]
-    assert list_verdicts(desk.show(after=0, is_last=True)) == ["bad"]
-    desk.store.set_scanner("ct-01", STOPPED)
-    add_answer(desk.store, "a", "failed", age=1)
-    add_answer(desk.store, "b", "queued", age=3600)
-    page = desk.show()
+    assert site_with_page.page.path.stat().st_mode & 0o777 == 0o600
+    assert list_verdicts(site_with_page.show(make_view(present=False))) == ["warn"]
+    assert list_verdicts(site_with_page.show(make_view(state="disk full"))) == ["bad"]
+    assert list_verdicts(site_with_page.show(after=0, is_last=True)) == ["bad"]
+    site_with_page.store.set_scanner("ct-01", STOPPED)
+    add_answer(site_with_page.store, "a", "failed", age=1)
+    add_answer(site_with_page.store, "b", "queued", age=3600)
+    page = site_with_page.show()
     assert list_verdicts(page) == ["bad", "bad", "warn"]
-    assert f"p2pftl twin service {desk.store.scanners} ct-01" in page
+    assert f"p2pftl twin service {site_with_page.store.scanners} ct-01" in page
 
 
-def test_site_dashboard_refreshes_on_change_or_after_maximum_interval(desk: Desk) -> None:
-    assert desk.show()
-    assert not desk.show(make_view(age=2.0))
-    assert desk.show(after=MAX_PAUSE_S)
-    desk.store.count_outcome("broken", 4321)
-    assert not desk.show(after=1)
-    assert "4,321" in desk.show()
-    assert "&lt;b&gt;" in desk.show(log=[(0.0, "<b>", "warn")])
+def test_site_dashboard_refreshes_on_change_or_after_maximum_interval(
+    site_with_page: SiteWithPage,
+) -> None:
+    assert site_with_page.show()
+    assert not site_with_page.show(make_view(age=2.0))
+    assert site_with_page.show(after=MAX_PAUSE_S)
+    site_with_page.store.count_outcome("broken", 4321)
+    assert not site_with_page.show(after=1)
+    assert "4,321" in site_with_page.show()
+    assert "&lt;b&gt;" in site_with_page.show(log=[(0.0, "<b>", "warn")])
 
 
 def test_site_dashboard_redraws_chart_only_when_data_changes(
-    desk: Desk, monkeypatch: pytest.MonkeyPatch
+    site_with_page: SiteWithPage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     drawn: list[Figure] = []
     monkeypatch.setattr(Figure, "to_html", lambda figure: drawn.append(figure) or "")
     for t, charts in ((1, 0), (2, 1), (3, 2)):
-        add_model(desk.store, t, 0.5, 0.5)
-        assert desk.show()
-        assert desk.show(after=MAX_PAUSE_S)
+        add_model(site_with_page.store, t, 0.5, 0.5)
+        assert site_with_page.show()
+        assert site_with_page.show(after=MAX_PAUSE_S)
         assert len(drawn) == charts
 
 
 def test_site_dashboard_update_is_retried_after_disk_full_error(
-    desk: Desk, monkeypatch: pytest.MonkeyPatch
+    site_with_page: SiteWithPage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(*arguments: object, **options: object) -> None:
         raise OSError(errno.ENOSPC, "full")
 
     with monkeypatch.context() as patch:
         patch.setattr(site_page, "write_atomically", fail)
-        assert not desk.show()
-    assert desk.show()
+        assert not site_with_page.show()
+    assert site_with_page.show()
 
 
-def test_scanner_dashboard_shows_new_device_log_entries(desk: Desk) -> None:
+def test_scanner_dashboard_shows_new_device_log_entries(site_with_page: SiteWithPage) -> None:
     log = DeviceLog.create("ct-01", time.time(), source="header")
     logs = {"ct-01": log, "removed-from-the-site": log}
-    (link,) = re.findall(r'href="(pacs/[^"]+)"', desk.show(scanners=logs))
-    assert "too warm" not in (desk.site.folder / link).read_text()
+    (link,) = re.findall(r'href="(pacs/[^"]+)"', site_with_page.show(scanners=logs))
+    assert "too warm" not in (site_with_page.site.folder / link).read_text()
     log.record("lifecycle", time.time(), "log", {"to": "quarantined", "reason": "too warm"})
-    desk.show(scanners=logs)
-    assert "too warm" in (desk.site.folder / link).read_text()
+    site_with_page.show(scanners=logs)
+    assert "too warm" in (site_with_page.site.folder / link).read_text()
 
 
-def test_site_status_summarises_study_and_prediction_counts(desk: Desk, tmp_path: Path) -> None:
-    add_series(desk.store, "a")
-    add_answer(desk.store, "a", "sent", age=0)
-    desk.store.count_outcome("broken", 3)
-    studies, refused, *counts, answers = format_overview(desk.site)
+def test_site_status_summarises_study_and_prediction_counts(
+    site_with_page: SiteWithPage, tmp_path: Path
+) -> None:
+    add_series(site_with_page.store, "a")
+    add_answer(site_with_page.store, "a", "sent", age=0)
+    site_with_page.store.count_outcome("broken", 3)
+    studies, refused, *counts, answers = format_overview(site_with_page.site)
     assert [line.split()[-1] for line in counts] == ["0", "3", "0"]
     assert refused.startswith("3 not kept: damaged")
     assert studies.endswith("1 received, 1 waiting for a label")

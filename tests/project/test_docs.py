@@ -118,7 +118,7 @@ def pictures(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture
-def desk(tmp_path: Path, pictures: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def docs_folder(tmp_path: Path, pictures: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A folder with the repository's scenarios, topologies and examples, to work in."""
     for name in ("scenarios", "topologies", "examples"):
         (tmp_path / name).symlink_to(ROOT / name)
@@ -136,11 +136,11 @@ def carry_out(command: str) -> None:
     assert result.exit_code == 0, f"{command}: exit code {result.exit_code}\n{result.output}"
 
 
-def run_tutorial(desk: Path) -> None:
+def run_tutorial(docs_folder: Path) -> None:
     """Leave what the first tutorial leaves, from a network that needs no download."""
-    write_pictures(desk / "pictures", 1, learnable=True, count=20)
-    write_pictures(desk / "new", 2, learnable=True, count=1)
-    (desk / "lungs.yaml").write_text(yaml.safe_dump(SCENARIO))
+    write_pictures(docs_folder / "pictures", 1, learnable=True, count=20)
+    write_pictures(docs_folder / "new", 2, learnable=True, count=1)
+    (docs_folder / "lungs.yaml").write_text(yaml.safe_dump(SCENARIO))
     carry_out("p2pftl run lungs.yaml --set data.path=pictures --executor local --out runs/first")
 
 
@@ -152,9 +152,11 @@ def run_tutorial(desk: Path) -> None:
         if page.startswith("docs/") and page not in RUN_ELSEWHERE
     ],
 )
-def test_documented_commands_and_python_snippets_run(page: str, desk: Path, examples: None) -> None:
+def test_documented_commands_and_python_snippets_run(
+    page: str, docs_folder: Path, examples: None
+) -> None:
     if page in ("docs/how-to/predict.md", "docs/how-to/external-validation.md"):
-        run_tutorial(desk)
+        run_tutorial(docs_folder)
     for command in commands(page):
         carry_out(command)
     for block in blocks(page):
@@ -176,13 +178,16 @@ def test_all_documented_commands_are_covered_by_tests() -> None:
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_documented_yaml_blocks_are_valid_configs(page: str, desk: Path, examples: None) -> None:
+def test_documented_yaml_blocks_are_valid_configs(
+    page: str, docs_folder: Path, examples: None
+) -> None:
     for block in blocks(page):
         if block.language != "yaml":
             continue
         if block.about == "site":
             create_site(
-                desk / "site", {"name": "north", "via": ["west"]} | yaml.safe_load(block.text)
+                docs_folder / "site",
+                {"name": "north", "via": ["west"]} | yaml.safe_load(block.text),
             )
             continue
         written = yaml.safe_load(block.text)
@@ -192,8 +197,8 @@ def test_documented_yaml_blocks_are_valid_configs(page: str, desk: Path, example
         whole = {"rounds", "topology", "data"} <= written.keys()
         if block.about == "with=examples":
             for source in (ROOT / "examples").glob("*.py"):
-                shutil.copy(source, desk)
-        file = desk / "block.yaml"
+                shutil.copy(source, docs_folder)
+        file = docs_folder / "block.yaml"
         file.write_text(block.text if whole else "".join(_without(BASE, written)) + block.text)
         load_scenario(file)
 
@@ -277,7 +282,7 @@ def test_example_plugin_is_included_in_docs(name: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", EXAMPLES)
-def test_example_scenario_runs_successfully(name: str, desk: Path) -> None:
+def test_example_scenario_runs_successfully(name: str, docs_folder: Path) -> None:
     carry_out(f"p2pftl run examples/{name}.yaml")
 
 
@@ -295,23 +300,23 @@ def test_round_robin_example_selects_every_neighbour_equally_often(examples: Non
 
 @pytest.mark.slow
 def test_custom_metric_example_appears_in_summary_report_and_comparison(
-    desk: Path, examples: None, monkeypatch: pytest.MonkeyPatch
+    docs_folder: Path, examples: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # the runs of a comparison are processes of their own
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join(sys.path[:2]))
     words = "compare examples/own_metric.yaml --bounds --seeds 1 --out pair --quiet"
     result = CliRunner().invoke(app, [*words.split(), "--set", "rounds=2"])
     assert result.exit_code == 0, result.output
-    run = desk / "pair" / "gossip" / "seed-1"
+    run = docs_folder / "pair" / "gossip" / "seed-1"
     document = json.loads((run / "summary.json").read_text())
     assert 0 <= document["mean"]["SensitivityAt"] <= 1
     title = "ensitivity at 80 % specificity"
     assert not (run / "report.html").exists()
     assert CliRunner().invoke(app, ["report", str(run)]).exit_code == 0
     assert f">s{title}</th>" in (run / "report.html").read_text()
-    page = (desk / "pair" / "compare.html").read_text()
+    page = (docs_folder / "pair" / "compare.html").read_text()
     assert f"<h3>S{title}</h3>" in page
-    assert f"Test s{title} by round" in (desk / "pair" / "charts.json").read_text()
+    assert f"Test s{title} by round" in (docs_folder / "pair" / "charts.json").read_text()
 
 
 def test_extension_guide_lists_every_plugin_interface() -> None:
@@ -357,7 +362,9 @@ def test_run_folder_docs_list_every_event_type_and_field() -> None:
     }
 
 
-def test_run_folder_docs_list_every_summary_key_and_output_file(desk: Path, examples: None) -> None:
+def test_run_folder_docs_list_every_summary_key_and_output_file(
+    docs_folder: Path, examples: None
+) -> None:
     settings = [
         "rounds=1",
         "local_baseline=true",
@@ -375,7 +382,7 @@ def test_run_folder_docs_list_every_summary_key_and_output_file(desk: Path, exam
         *(word for text in settings for word in ("--set", text)),
     ]
     assert CliRunner().invoke(app, words).exit_code == 0
-    document = json.loads((desk / "run" / "summary.json").read_text())
+    document = json.loads((docs_folder / "run" / "summary.json").read_text())
     top = {
         row[0].strip("`") for row in rows(section("docs/reference/run-folder.md", "summary.json"))
     }
@@ -398,7 +405,9 @@ def test_run_folder_docs_list_every_summary_key_and_output_file(desk: Path, exam
         assert {
             row[0].strip("`") for row in rows(section("docs/reference/run-folder.md", title))
         } == part.keys(), title
-    written = {f"{path.name}/" if path.is_dir() else path.name for path in (desk / "run").iterdir()}
+    written = {
+        f"{path.name}/" if path.is_dir() else path.name for path in (docs_folder / "run").iterdir()
+    }
     listed = {
         row[0].strip("`") for row in rows(section("docs/reference/run-folder.md", "The run folder"))
     }

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.runs import ROOT, here
+from tests.support.runs import ROOT, run_locally
 
 SCRIPT = ROOT / "examples" / "slurm.sh"
 SCENARIO = ROOT / "examples" / "own_source.yaml"
@@ -137,7 +137,7 @@ def test_requeued_slurm_job_on_ray_matches_uninterrupted_run(
         assert (tmp_path / "requeued").read_text() == "requeue 7\n"
     assert "continuing after round" in job.stdout
     assert ("On worker node" in job.stdout) == (nodes == 2)
-    assert summary["digest"] == here(SCENARIO, out=tmp_path / "undisturbed").digest
+    assert summary["digest"] == run_locally(SCENARIO, out=tmp_path / "undisturbed").digest
 
 
 ALARM = """

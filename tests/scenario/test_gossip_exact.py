@@ -19,7 +19,7 @@ from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.serialize import dump_method
 from p2pftl.twin.twin import Twin
 from tests.support.learning import unfreezing
-from tests.support.runs import here
+from tests.support.runs import run_locally
 from tests.support.scenario.scenario_files import write
 
 TREE = {"exchange": "tree"}
@@ -83,11 +83,11 @@ def test_federated_lda_head_matches_centralised_head_after_twin_outage(
     tmp_path: Path, synthetic_cache: Path
 ) -> None:
     keys: dict[str, Any] = {"transfer": "head", "knowledge": "lda", "rounds": 1}
-    pooled = here(write(tmp_path, method="pooled", **keys), out=tmp_path / "pooled")
+    pooled = run_locally(write(tmp_path, method="pooled", **keys), out=tmp_path / "pooled")
     outage = {"kind": "outage", "twin": "ct-02", "at": 0, "until": 3}
     keys |= {"rounds": 12, "fine_tune": 1, "incidents": [outage]}
     keys["pace"] = {"use": "synchronous", "deadline": 2}
-    ran = here(write(tmp_path, method="gossip_exact", **keys), out=tmp_path / "tree")
+    ran = run_locally(write(tmp_path, method="gossip_exact", **keys), out=tmp_path / "tree")
     expected = load(pooled.models["pool.safetensors"])
     for number in range(1, 5):
         model = load(ran.models[f"ct-0{number}.safetensors"])

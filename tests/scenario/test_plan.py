@@ -40,7 +40,7 @@ from p2pftl.topology.device_incidents import HuDrift
 from p2pftl.topology.graph import CLOUD, Topology
 from p2pftl.topology.incidents import DeviceFault
 from p2pftl.topology.topologies import Complete, Ring
-from tests.support.runs import Ran, here, write_scenario
+from tests.support.runs import CliResult, run_locally, write_scenario
 
 CALM: dict[str, Any] = {
     "name": "calm",
@@ -127,7 +127,7 @@ def test_plan_predicts_messages_bytes_and_time_of_fault_free_run(
 ) -> None:
     file = write_scenario(tmp_path, base, **PREDICTED[case])
     predicted = compile_plan(load_scenario(file, [])).facts()["predicted"]
-    ran = here(file, out=tmp_path / "out")
+    ran = run_locally(file, out=tmp_path / "out")
     assert ran.code == 0
     found = ran.summary
     assert found["messages"]["lost"] == 0
@@ -544,7 +544,7 @@ def test_image_previews_are_opt_in_for_real_data(
 # that come and go
 
 
-def losses(ran: Ran, twin: str) -> dict[float, float]:
+def losses(ran: CliResult, twin: str) -> dict[float, float]:
     return {event.t: event.loss for event in ran.of(events.TrainingFinished, twin)}
 
 
@@ -563,9 +563,11 @@ def test_scanner_fault_changes_training_loss_only_after_onset_on_affected_twin(
         "device": {"history": 0},
         "arrivals": {"rate": 360_000, "start": 0.5},
     }
-    calm = here(write_scenario(tmp_path, base, **changes), out=tmp_path / "calm")
+    calm = run_locally(write_scenario(tmp_path, base, **changes), out=tmp_path / "calm")
     changed = [{**incident, "twin": "ct-01", "at": 0.3}]
-    odd = here(write_scenario(tmp_path, base, **changes, incidents=changed), out=tmp_path / "odd")
+    odd = run_locally(
+        write_scenario(tmp_path, base, **changes, incidents=changed), out=tmp_path / "odd"
+    )
     before, after = losses(calm, "ct-01"), losses(odd, "ct-01")
     starts = {event.round: event.t for event in calm.of(events.TrainingStarted, "ct-01")}
     rounds = {event.t: event.round for event in calm.of(events.TrainingFinished, "ct-01")}
@@ -588,9 +590,11 @@ def test_scanner_fault_does_not_affect_training_without_new_studies(
         "rounds": 3,
         "device": {"day_s": 0.05, "quarantine": False},
     }
-    plain = here(write_scenario(tmp_path, base, partners="none", rounds=3), out=tmp_path / "plain")
+    plain = run_locally(
+        write_scenario(tmp_path, base, partners="none", rounds=3), out=tmp_path / "plain"
+    )
     step = [{"kind": "hu_step", "twin": "ct-01", "at": 0.01, "hu": 300.0}]
-    struck = here(
+    struck = run_locally(
         write_scenario(tmp_path, base, **changes, incidents=step), out=tmp_path / "struck"
     )
     assert losses(plain, "ct-01") == losses(struck, "ct-01")
@@ -606,7 +610,9 @@ def test_twin_is_inactive_before_joining_and_after_leaving(
         {"kind": "join", "twin": "ct-02", "at": 0.5},
         {"kind": "leave", "twin": "ct-03", "at": 0.7},
     ]
-    ran = here(write_scenario(tmp_path, base, rounds=6, incidents=incidents), out=tmp_path / "out")
+    ran = run_locally(
+        write_scenario(tmp_path, base, rounds=6, incidents=incidents), out=tmp_path / "out"
+    )
     assert ran.code == 0
     acts = (
         events.TrainingStarted,
@@ -645,7 +651,9 @@ def test_network_partition_blocks_messages_until_healed(
         }
     ]
     changes = {"rounds": 10, "pace": {"use": "synchronous", "deadline": 0.5}}
-    ran = here(write_scenario(tmp_path, base, **changes, incidents=incidents), out=tmp_path / "out")
+    ran = run_locally(
+        write_scenario(tmp_path, base, **changes, incidents=incidents), out=tmp_path / "out"
+    )
     assert ran.code == 0
     side = {"ct-01": 0, "ct-02": 0, "ct-03": 1, "ct-04": 1}
     crossing = [event for event in ran.of(events.MessageSent) if side[event.twin] != side[event.to]]

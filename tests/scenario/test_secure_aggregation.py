@@ -15,7 +15,7 @@ from p2pftl.experiments.runner.exchange_check import ExchangeCheck
 from p2pftl.policies.server.fedavg import FedAvg
 from p2pftl.scenario.checks import find_conflicts
 from p2pftl.scenario.load import load_scenario
-from tests.support.runs import finished, here, write_scenario
+from tests.support.runs import finished, run_locally, write_scenario
 
 SECURE: dict[str, Any] = {
     "name": "secure",
@@ -95,7 +95,7 @@ def test_secure_aggregation_run_counts_sums_and_matches_predicted_traffic(
     file = write_scenario(
         tmp_path, SECURE, method=method, transfer="full" if "lda" not in method else "head"
     )
-    ran = here(file, out=tmp_path / "run")
+    ran = run_locally(file, out=tmp_path / "run")
     assert ran.summary["secure_aggregation"] == {
         "completed": 4 if method == "gossip_lda" else 8,
         "mean_members": 4,
@@ -114,7 +114,7 @@ def test_secure_aggregation_gives_same_digest_on_ray_and_locally(tmp_path: Path)
     crash = [{"kind": "crash", "twin": "ct-02", "at": 0.7, "revive_after": 0.3}]
     topology = {"use": "complete", "twins": 5}
     file = write_scenario(tmp_path, SECURE, rounds=4, topology=topology, incidents=crash)
-    local = here(file, out=tmp_path / "local")
+    local = run_locally(file, out=tmp_path / "local")
     assert local.summary["secure_aggregation"]["completed"]
     with TemporaryDirectory() as temporary:
         assert (

@@ -34,7 +34,7 @@ from p2pftl.topology.incidents import Crash
 from p2pftl.twin.checkpoint import TwinState
 from p2pftl.twin.twin import Twin
 from tests.support.runs import keep_fast
-from tests.support.toys import Frozen, Heavy, list_aggregator_cases, play, toy
+from tests.support.toys import Frozen, Heavy, list_aggregator_cases, simulate, toy
 
 
 def state() -> TwinState:
@@ -266,8 +266,8 @@ def test_twin_crash_without_message_loss_leaves_final_models_identical(
         "codec": find_policy("codec", codec)(),
     }
     policies = {"pace": Synchronous(60.0), "rate": 0.3, "task": Heavy, "rounds": 8, **chosen}
-    calm = play(toy(**policies), tmp_path)
-    crashed = play(
+    calm = simulate(toy(**policies), tmp_path)
+    crashed = simulate(
         toy(**policies, incidents=[Crash("ct-03", 1.7, 0.3), Crash("ct-06", 1.8, 0.1)]), tmp_path
     )
     assert {event.twin for event in crashed.of(facts.Revived)} == {"ct-03", "ct-06"}
@@ -278,7 +278,7 @@ def test_twin_crash_without_message_loss_leaves_final_models_identical(
 def test_checkpoint_omits_frozen_backbone_and_still_restores_full_model(tmp_path: Path) -> None:
     """LARGE has 40,000 elements below a head of 10,000."""
     run = toy(rounds=4, rate=0.3, task=Frozen, partners=NoPartners())
-    outcome = play(run, tmp_path)
+    outcome = simulate(run, tmp_path)
     twin = run("ct-01")
     assert isinstance(twin, Twin)
     saved = CheckpointStore(tmp_path).load("ct-01")
@@ -311,5 +311,5 @@ def test_crashed_twin_repeats_rounds_since_last_checkpoint(every: int, tmp_path:
 
 
 def test_checkpoint_store_leaves_no_temporary_files(tmp_path: Path) -> None:
-    play(toy(rounds=3), tmp_path)
+    simulate(toy(rounds=3), tmp_path)
     assert sorted(os.listdir(tmp_path)) == [f"ct-0{k}.state" for k in range(1, 9)]

@@ -19,7 +19,7 @@ from p2pftl.simulation.local import LocalExecutor
 from p2pftl.topology.graph import CLOUD
 from tests.support.policies.own_policies import OneWay, SampleWeighted
 from tests.support.runs import keep_fast
-from tests.support.toys import Heavy, play, storm, toy
+from tests.support.toys import Heavy, make_faulty_run, simulate, toy
 
 RUNS: dict[str, dict[str, Any]] = {
     "synchronous": {"pace": Synchronous(4.0)},
@@ -56,19 +56,19 @@ RUNS: dict[str, dict[str, Any]] = {
 def test_local_executor_results_are_independent_of_execution_order(
     policies: dict[str, Any], seeds: range, tmp_path: Path
 ) -> None:
-    run = storm(**policies)
-    digest = play(run, tmp_path).digest
-    assert {play(run, tmp_path, shuffle=seed).digest for seed in seeds} == {digest}
+    run = make_faulty_run(**policies)
+    digest = simulate(run, tmp_path).digest
+    assert {simulate(run, tmp_path, shuffle=seed).digest for seed in seeds} == {digest}
 
 
 def test_different_seeds_give_different_simulation_results(tmp_path: Path) -> None:
-    assert len({play(toy(seed=seed, rounds=2), tmp_path).digest for seed in range(3)}) == 3
+    assert len({simulate(toy(seed=seed, rounds=2), tmp_path).digest for seed in range(3)}) == 3
 
 
 def test_reused_local_executor_gives_same_result(tmp_path: Path) -> None:
     from tests.support.toys import conduct
 
-    executor, run = LocalExecutor(), storm(pace=Synchronous(4.0))
+    executor, run = LocalExecutor(), make_faulty_run(pace=Synchronous(4.0))
     assert (
         conduct(run, executor, tmp_path / "a").digest
         == conduct(run, executor, tmp_path / "b").digest
@@ -108,7 +108,7 @@ def test_messages_to_killed_twin_are_reported_as_lost(tmp_path: Path) -> None:
 
 
 def test_executor_raises_key_error_for_cloud_model_parameters(tmp_path: Path) -> None:
-    executor, run = LocalExecutor(), storm()
+    executor, run = LocalExecutor(), make_faulty_run()
     executor.start(run, [run.names], CheckpointStore(tmp_path))
     with pytest.raises(KeyError):
         executor.vector(CLOUD)

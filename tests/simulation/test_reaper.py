@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from p2pftl.simulation import processes
-from tests.support.runs import COMMAND, STORM, Watched, strays, write_scenario
+from tests.support.runs import COMMAND, FAULTY_SCENARIO, Watched, strays, write_scenario
 
 PATIENCE = 10.0  # seconds from the kill until nothing is left
 QUICK = 2.5  # seconds, where nothing but a few small processes is to be ended
@@ -82,8 +82,8 @@ def test_reaper_does_not_clean_up_after_normal_exit(tmp_path: Path) -> None:
 def test_killing_compare_command_terminates_child_runs(
     tmp_path: Path, synthetic_cache: Path
 ) -> None:
-    data = {**STORM["data"], "cache": str(synthetic_cache)}
-    file = write_scenario(tmp_path, STORM, rounds=400, data=data)
+    data = {**FAULTY_SCENARIO["data"], "cache": str(synthetic_cache)}
+    file = write_scenario(tmp_path, FAULTY_SCENARIO, rounds=400, data=data)
     command = [
         *COMMAND,
         "compare",
@@ -123,9 +123,9 @@ def test_killed_run_leaves_no_processes_or_temporary_files(
         "rounds": 400,
         "incidents": [],
         "cloud": None,
-        "data": {**STORM["data"], "cache": str(synthetic_cache)},
+        "data": {**FAULTY_SCENARIO["data"], "cache": str(synthetic_cache)},
     }
-    file = write_scenario(tmp_path, STORM, **changes)
+    file = write_scenario(tmp_path, FAULTY_SCENARIO, **changes)
     with Watched(file, *arguments, out=tmp_path / "out", temporary=short) as run:
         run.until(moment)
         time.sleep(0.5)

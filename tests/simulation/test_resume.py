@@ -19,9 +19,9 @@ from p2pftl.twin.plain_exchange import PlainExchange
 from p2pftl.twin.twin import Twin
 from tests.support.policies.own_policies import OneWay
 from tests.support.runs import keep_fast
-from tests.support.simulation.restarts import play_with_restarts
-from tests.support.toys import Toy, Validated, play, storm, toy
-from tests.support.twin.scanner_runs import UPGRADED, felt, ward
+from tests.support.simulation.restarts import simulate_with_restarts
+from tests.support.toys import Toy, Validated, make_faulty_run, simulate, toy
+from tests.support.twin.scanner_runs import UPGRADED, make_scanner_run, ward
 
 POLICIES: Mapping[str, Mapping[str, Any]] = {
     "synchronous": {"pace": Synchronous(4.0), "task": Validated},
@@ -36,9 +36,9 @@ POLICIES: Mapping[str, Mapping[str, Any]] = {
 def test_repeatedly_resumed_run_matches_uninterrupted_run(
     policy: str, steps: int, tmp_path: Path
 ) -> None:
-    run = storm(**POLICIES[policy])
-    undisturbed = play(run, tmp_path / "undisturbed")
-    restarted = play_with_restarts(run, tmp_path, steps, shuffle=steps)
+    run = make_faulty_run(**POLICIES[policy])
+    undisturbed = simulate(run, tmp_path / "undisturbed")
+    restarted = simulate_with_restarts(run, tmp_path, steps, shuffle=steps)
     assert restarted.events == undisturbed.events
     assert restarted.digest == undisturbed.digest
     assert restarted.degraded == undisturbed.degraded
@@ -46,7 +46,9 @@ def test_repeatedly_resumed_run_matches_uninterrupted_run(
 
 def test_tree_aggregation_resumes_mid_round_with_identical_result(tmp_path: Path) -> None:
     run = toy(rounds=2, rate=0.2, pace=Synchronous(4.0), exchange=SpanningTree())
-    assert play_with_restarts(run, tmp_path, 7).digest == play(run, tmp_path / "whole").digest
+    assert (
+        simulate_with_restarts(run, tmp_path, 7).digest == simulate(run, tmp_path / "whole").digest
+    )
 
 
 @dataclass(frozen=True)
@@ -76,7 +78,9 @@ def test_custom_exchange_policy_state_survives_resume(
 ) -> None:
     monkeypatch.setattr(Toy, "build_exchange", lambda _, twin: DelayingExchange(twin))
     run = toy(rounds=3, rate=0.2)
-    assert play_with_restarts(run, tmp_path, 5).digest == play(run, tmp_path / "whole").digest
+    assert (
+        simulate_with_restarts(run, tmp_path, 5).digest == simulate(run, tmp_path / "whole").digest
+    )
 
 
 def test_worker_restores_one_twin_without_state_classes_of_other_twins(
@@ -98,11 +102,12 @@ def test_worker_restores_one_twin_without_state_classes_of_other_twins(
 @pytest.mark.parametrize(
     "run",
     [
-        felt(),
+        make_scanner_run(),
         pytest.param(
-            felt(device_link=ward(arrivals=None, troubles=UPGRADED)), marks=pytest.mark.slow
+            make_scanner_run(device_link=ward(arrivals=None, troubles=UPGRADED)),
+            marks=pytest.mark.slow,
         ),
-        pytest.param(felt(pace=Asynchronous()), marks=pytest.mark.slow),
+        pytest.param(make_scanner_run(pace=Asynchronous()), marks=pytest.mark.slow),
     ],
     ids=["repaired", "upgraded", "asynchronous"],
 )
@@ -110,7 +115,7 @@ def test_worker_restores_one_twin_without_state_classes_of_other_twins(
 def test_resumed_run_with_scanners_and_study_arrivals_matches_uninterrupted_run(
     run: Toy, tmp_path: Path
 ) -> None:
-    undisturbed = play(run, tmp_path / "undisturbed")
-    restarted = play_with_restarts(run, tmp_path, 41)
+    undisturbed = simulate(run, tmp_path / "undisturbed")
+    restarted = simulate_with_restarts(run, tmp_path, 41)
     assert restarted.events == undisturbed.events
     assert restarted.digest == undisturbed.digest

@@ -37,7 +37,7 @@ from p2pftl.topology.topologies import Epidemic as EpidemicGraph
 from tests.support.history import check_history
 from tests.support.policies.own_policies import OneWay
 from tests.support.runs import keep_fast
-from tests.support.toys import Toy, conduct, play, storm, toy
+from tests.support.toys import Toy, conduct, make_faulty_run, simulate, toy
 
 PACES = pytest.mark.parametrize(
     "pace", [Synchronous(4.0), Asynchronous()], ids=["synchronous", "asynchronous"]
@@ -109,7 +109,10 @@ class Frail(LocalExecutor):
 def test_scheduler_never_advances_receiver_past_undelivered_message(
     pace: Any, shuffle: int | None, tmp_path: Path
 ) -> None:
-    for run in (storm(pace=pace), storm(pace=pace, aggregator=PushSum(), partners=OneWay(2))):
+    for run in (
+        make_faulty_run(pace=pace),
+        make_faulty_run(pace=pace, aggregator=PushSum(), partners=OneWay(2)),
+    ):
         conduct(
             run,
             Watched(shuffle=None if shuffle is None else np.random.default_rng(shuffle)),
@@ -150,7 +153,9 @@ def test_scheduler_needs_minimal_steps_for_non_communicating_twins(tmp_path: Pat
 
 @pytest.mark.parametrize("latency", [0.0, 1e-9, 0.05, 300.0])
 def test_simulation_finishes_with_zero_tiny_or_huge_latency(latency: float, tmp_path: Path) -> None:
-    outcome = play(toy(rounds=3, link=Link(latency=latency), pace=Synchronous(1000.0)), tmp_path)
+    outcome = simulate(
+        toy(rounds=3, link=Link(latency=latency), pace=Synchronous(1000.0)), tmp_path
+    )
     assert len(outcome.of(facts.TwinDone)) == 8
     assert outcome.events[-1].t == pytest.approx(3 * (0.5 + latency), rel=0.01)
 
@@ -179,7 +184,7 @@ def test_scheduler_deadlock_error_names_blocked_twins() -> None:
 
 @PACES
 def test_scheduler_emits_events_sorted_by_time_and_twin(pace: Any, tmp_path: Path) -> None:
-    events = play(storm(pace=pace), tmp_path, shuffle=3).events
+    events = simulate(make_faulty_run(pace=pace), tmp_path, shuffle=3).events
     assert [(event.t, event.twin) for event in events] == sorted(
         (event.t, event.twin) for event in events
     )
@@ -211,8 +216,8 @@ def test_interrupted_run_emits_prefix_of_full_event_stream(
                 raise KeyboardInterrupt
             return super().wait_for_reports()
 
-    run, told = storm(pace=pace), list[Event]()
-    whole = play(run, tmp_path).events
+    run, told = make_faulty_run(pace=pace), list[Event]()
+    whole = simulate(run, tmp_path).events
     executor = Interrupted()
     scheduler = Scheduler(
         run.simulated_network,
@@ -235,7 +240,7 @@ def test_scheduler_emits_incident_start_and_end_only_within_run(tmp_path: Path) 
         Leave("ct-04", 2.0),
         Outage("ct-01", 900.0, 901.0),
     ]
-    outcome = play(toy(rounds=5, incidents=incidents, pace=Synchronous(2.0)), tmp_path)
+    outcome = simulate(toy(rounds=5, incidents=incidents, pace=Synchronous(2.0)), tmp_path)
     began = [(event.kind, event.t, event.twin) for event in outcome.of(facts.IncidentBegan)]
     assert began == [("outage", 1.0, "ct-02"), ("partition", 1.5, "ct-03"), ("leave", 2.0, "ct-04")]
     assert [(event.kind, event.t) for event in outcome.of(facts.IncidentEnded)] == [("outage", 2.0)]
@@ -269,7 +274,7 @@ def test_scripted_crash_does_not_degrade_run_and_all_twins_finish(
         pace=pace,
         incidents=[Crash("ct-03", 2.2, 1.5), Crash("ct-03", 4.4, 0.5), Crash("ct-07", 2.2, 3.0)],
     )
-    outcome = play(run, tmp_path)
+    outcome = simulate(run, tmp_path)
     check_history(outcome, run)
     assert not outcome.degraded
     revived = [
@@ -295,7 +300,7 @@ def test_pre_crash_messages_are_rejected_after_sender_restarts(
         link=link,
         incidents=[Crash("ct-02", 6.1, 0.2)],
     )
-    outcome = play(run, tmp_path)
+    outcome = simulate(run, tmp_path)
     old = [event for event in outcome.of(facts.MessageRefused) if event.code == "E408"]
     assert old
     assert {event.sender for event in old} == {"ct-02"}
@@ -303,7 +308,7 @@ def test_pre_crash_messages_are_rejected_after_sender_restarts(
 
 
 def test_crash_scheduled_after_twin_finishes_is_ignored(tmp_path: Path) -> None:
-    outcome = play(toy(rounds=2, incidents=[Crash("ct-03", 500.0)]), tmp_path)
+    outcome = simulate(toy(rounds=2, incidents=[Crash("ct-03", 500.0)]), tmp_path)
     assert not outcome.of(facts.Crashed)
 
 
@@ -370,7 +375,7 @@ def test_scheduler_drops_dead_twin_without_checkpoint(tmp_path: Path) -> None:
 def test_run_finishes_after_crash_of_one_twin_all_twins_or_cloud(
     deaths: dict[str, Sequence[int]], tmp_path: Path
 ) -> None:
-    run = storm(pace=Synchronous(4.0), partners=RandomNeighbours(1))
+    run = make_faulty_run(pace=Synchronous(4.0), partners=RandomNeighbours(1))
     outcome = conduct(run, Frail(deaths), tmp_path)
     assert len(outcome.of(facts.TwinDone)) == 8
     assert outcome.degraded
@@ -458,7 +463,7 @@ def test_scheduler_backpressure_bounds_event_buffer_without_changing_events(
     assert bounded == free
     assert few < 4 * 40
     assert many > 2 * few
-    assert told(storm(pace=pace), 10)[0] == told(storm(pace=pace), 10**6)[0]
+    assert told(make_faulty_run(pace=pace), 10)[0] == told(make_faulty_run(pace=pace), 10**6)[0]
 
 
 @PACES

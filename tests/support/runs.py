@@ -31,7 +31,7 @@ E = TypeVar("E", bound=Event)
 ROOT = Path(__file__).parents[2]
 COMMAND = [sys.executable, str(ROOT / "cli.py")]
 
-STORM: dict[str, Any] = {
+FAULTY_SCENARIO: dict[str, Any] = {
     "name": "storm",
     "seed": 3,
     "rounds": 3,
@@ -55,7 +55,7 @@ def keep_fast(cases: Iterable[Any], *fast: Any) -> list[Any]:
     return [case if case in fast else pytest.param(case, marks=pytest.mark.slow) for case in cases]
 
 
-def write_scenario(folder: Path, base: dict[str, Any] = STORM, **changes: Any) -> Path:
+def write_scenario(folder: Path, base: dict[str, Any] = FAULTY_SCENARIO, **changes: Any) -> Path:
     """Write `base` with top-level keys replaced (None: left out) as a scenario in `folder`."""
     content = {key: value for key, value in {**base, **changes}.items() if value is not None}
     folder.mkdir(parents=True, exist_ok=True)
@@ -65,7 +65,7 @@ def write_scenario(folder: Path, base: dict[str, Any] = STORM, **changes: Any) -
 
 
 @dataclass(frozen=True)
-class Ran:
+class CliResult:
     """The exit code, output and folder of a run; if it was watched, its processes' commands."""
 
     code: int
@@ -116,14 +116,14 @@ class Ran:
         ]
 
 
-def here(*arguments: object, out: Path) -> Ran:
+def run_locally(*arguments: object, out: Path) -> CliResult:
     """`p2pftl run` in this process, all twins in it too."""
     result = CliRunner().invoke(
         app, ["run", *map(str, arguments), "--executor", "local", "--out", str(out)]
     )
     if result.exception is not None and not isinstance(result.exception, SystemExit):
         raise result.exception
-    return Ran(result.exit_code, result.stdout, result.stderr, out)
+    return CliResult(result.exit_code, result.stdout, result.stderr, out)
 
 
 def run_in_new_process(
@@ -258,7 +258,7 @@ class Watched:
             self.process.stdout.close()
 
 
-def finished(*arguments: object, out: Path, temporary: Path, **environment: str) -> Ran:
+def finished(*arguments: object, out: Path, temporary: Path, **environment: str) -> CliResult:
     """A watched run to its end, which must leave no process and no file of ours outside its
     folder.
     """
@@ -266,7 +266,7 @@ def finished(*arguments: object, out: Path, temporary: Path, **environment: str)
         code = run.ended(300)
         assert run.living() == []
         assert strays(temporary) == []
-        return Ran(code, run.said, "", out, list(run.commands.values()))
+        return CliResult(code, run.said, "", out, list(run.commands.values()))
 
 
 def strays(temporary: Path) -> Sequence[str]:

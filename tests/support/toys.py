@@ -403,7 +403,7 @@ def toy(
     return Toy(settings, simulated_network, rate, dict(speeds or {}), task, device_link)
 
 
-def storm(**policies: Any) -> Toy:
+def make_faulty_run(**policies: Any) -> Toy:
     """Everything that can be scripted, in one run of eight twins and a cloud."""
     incidents = (
         Outage("ct-02", 1.2, 3.4),
@@ -462,7 +462,7 @@ class QuickStore(CheckpointStore):
         super().save(name, state)
 
 
-def play(run: Toy, folder: Path, *, shuffle: int | None = None) -> Outcome:
+def simulate(run: Toy, folder: Path, *, shuffle: int | None = None) -> Outcome:
     """Run a toy to its end in this process.
 
     `shuffle`: seed of the order in which answers and deliveries come.

@@ -16,7 +16,7 @@ from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.local import LocalExecutor
 from p2pftl.simulation.scheduler import Scheduler
 from p2pftl.twin.twin import Twin
-from tests.support.toys import Judged, Pull, Toy, Validated, storm, toy
+from tests.support.toys import Judged, Pull, Toy, Validated, make_faulty_run, toy
 
 
 def run_all(run: Toy, folder: Path) -> tuple[dict[str, Twin], RunState]:
@@ -33,7 +33,7 @@ def run_all(run: Toy, folder: Path) -> tuple[dict[str, Twin], RunState]:
 def test_best_model_matches_logged_best_score_even_after_crash(
     pace: Synchronous | Asynchronous, tmp_path: Path
 ) -> None:
-    run = storm(task=Validated, pace=pace)
+    run = make_faulty_run(task=Validated, pace=pace)
     twins, state = run_all(run, tmp_path)
     assert twins["ct-03"].incarnation == 2
     earlier = 0

@@ -32,7 +32,7 @@ from p2pftl.twin.transport.messages import DISHONEST_CODES, MessageHeader, hash_
 from p2pftl.twin.transport.value_checks import check_variances, clip_variances
 from tests.fuzzing.fuzz import NORM_LAYOUT, NormTask
 from tests.support.cases import cross
-from tests.support.toys import Outcome, Toy, play, storm, toy
+from tests.support.toys import Outcome, Toy, make_faulty_run, simulate, toy
 
 ATTACKER, HONEST = "ct-04", ("ct-01", "ct-02", "ct-03")
 WITH_CLOUD = CloudSettings(1, 5.0, 2.0)
@@ -41,7 +41,7 @@ PlayWithAttacker = Callable[..., Outcome]
 
 
 @pytest.fixture
-def play_with_attacker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> PlayWithAttacker:
+def simulate_with_attacker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> PlayWithAttacker:
     """Plays a toy in which `forge` returns the false fields of each header, or "values"."""
     send = Endpoint.send
 
@@ -54,7 +54,7 @@ def play_with_attacker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> PlayW
             return send(self, header, payload, *more[:1], forged=replace(header, **changes))
 
         monkeypatch.setattr(Endpoint, "send", send_forge)
-        return play(run, tmp_path)
+        return simulate(run, tmp_path)
 
     return act
 
@@ -95,10 +95,10 @@ def list_accusations(outcome: Outcome) -> set[tuple[str, str]]:
     ],
 )
 def test_forged_message_is_rejected_and_attributed_to_real_sender(
-    play_with_attacker: PlayWithAttacker, kind: str, changes: dict[str, Any], code: str
+    simulate_with_attacker: PlayWithAttacker, kind: str, changes: dict[str, Any], code: str
 ) -> None:
     attacker = CLOUD if kind == "answer" else ATTACKER
-    outcome = play_with_attacker(
+    outcome = simulate_with_attacker(
         four(cloud=WITH_CLOUD),
         lambda header: dict(changes) if header.kind == kind else {},
         attacker,
@@ -112,20 +112,20 @@ def test_forged_message_is_rejected_and_attributed_to_real_sender(
 
 @pytest.mark.parametrize(("name", "shown"), [("ct-01", "ct-01"), ("\x1b[2J", "no participant")])
 def test_impersonation_rejection_names_signer_and_claimed_sender(
-    play_with_attacker: PlayWithAttacker, name: str, shown: str
+    simulate_with_attacker: PlayWithAttacker, name: str, shown: str
 ) -> None:
-    outcome = play_with_attacker(four(rounds=1), lambda header: {"sender": name})
+    outcome = simulate_with_attacker(four(rounds=1), lambda header: {"sender": name})
     reasons = {one.reason for one in outcome.of(events.MessageRefused)}
     assert reasons == {f"ct-04 signed it, but used the name of {shown}"}
 
 
 @pytest.mark.parametrize("cloud", [None, WITH_CLOUD])
 def test_forged_timestamps_are_treated_as_clock_skew_and_leave_models_unchanged(
-    play_with_attacker: PlayWithAttacker, cloud: Any
+    simulate_with_attacker: PlayWithAttacker, cloud: Any
 ) -> None:
     run = four(cloud=cloud)
-    honest = play_with_attacker(run, lambda header: {})
-    outcome = play_with_attacker(
+    honest = simulate_with_attacker(run, lambda header: {})
+    outcome = simulate_with_attacker(
         run, lambda header: {"sent_at": header.sent_at + 1e9, "closes": header.closes + 1e9}
     )
     assert not outcome.of(events.MessageRefused)
@@ -160,10 +160,10 @@ def test_update_from_non_neighbour_is_rejected() -> None:
 @pytest.mark.parametrize("cloud", [None, WITH_CLOUD])
 @pytest.mark.parametrize("claim", [lambda r: 5, lambda r: 5 if r == 2 else r, lambda r: r + 2])
 def test_single_attacker_cannot_make_honest_twins_skip_rounds(
-    play_with_attacker: PlayWithAttacker, topology: Any, cloud: Any, claim: Callable[[int], int]
+    simulate_with_attacker: PlayWithAttacker, topology: Any, cloud: Any, claim: Callable[[int], int]
 ) -> None:
     run = toy(topology.build(1), rounds=6, cloud=cloud, speeds={ATTACKER: 8.0, "ct-01": 0.3})
-    outcome = play_with_attacker(
+    outcome = simulate_with_attacker(
         run, lambda header: {"round": claim(header.round), "last_merged": -1}
     )
     assert all(list_trainings(outcome, name) == list(range(6)) for name in HONEST)
@@ -176,11 +176,11 @@ def test_single_attacker_cannot_make_honest_twins_skip_rounds(
     attackers={"two": 2, "three": 3},
 )
 def test_round_skipping_attack_needs_more_attackers_than_required_witnesses(
-    play_with_attacker: PlayWithAttacker, topology: Any, cloud: Any, attackers: int
+    simulate_with_attacker: PlayWithAttacker, topology: Any, cloud: Any, attackers: int
 ) -> None:
     def list_honest_trainings(witnesses: int, claim: int) -> list[list[int]]:
         run = toy(topology.build(1), rounds=6, cloud=cloud, pace=Synchronous(witnesses=witnesses))
-        outcome = play_with_attacker(
+        outcome = simulate_with_attacker(
             run, lambda _: {"round": claim}, *run.settings.everyone[-attackers:]
         )
         return [list_trainings(outcome, name) for name in HONEST]
@@ -192,18 +192,18 @@ def test_round_skipping_attack_needs_more_attackers_than_required_witnesses(
 
 
 def test_conflicting_updates_from_one_sender_for_same_round_are_all_discarded(
-    play_with_attacker: PlayWithAttacker,
+    simulate_with_attacker: PlayWithAttacker,
 ) -> None:
-    outcome = play_with_attacker(four(), lambda header: {"round": 2})
+    outcome = simulate_with_attacker(four(), lambda header: {"round": 2})
     assert list_accusations(outcome) == {(ATTACKER, "E418")}
     assert not any(ATTACKER in merged.weights for merged in outcome.of(events.Merged))
 
 
 def test_upload_claiming_last_round_does_not_lock_honest_twins_out_of_cloud(
-    play_with_attacker: PlayWithAttacker,
+    simulate_with_attacker: PlayWithAttacker,
 ) -> None:
     run = four(rounds=6, cloud=CloudSettings(1, 5.0, 0.1), speeds={ATTACKER: 8.0})
-    outcome = play_with_attacker(
+    outcome = simulate_with_attacker(
         run, lambda header: {"round": 5} if header.kind == "upload" else {}
     )
     assert sum("ct-01" in merged.twins for merged in outcome.of(events.CloudMerged)) >= 4
@@ -211,10 +211,10 @@ def test_upload_claiming_last_round_does_not_lock_honest_twins_out_of_cloud(
 
 @pytest.mark.parametrize("aggregator", [PushSum()])
 def test_merging_extreme_push_sum_mass_does_not_get_honest_twins_flagged(
-    play_with_attacker: PlayWithAttacker, aggregator: Any
+    simulate_with_attacker: PlayWithAttacker, aggregator: Any
 ) -> None:
     run = toy(Ring(twins=4).build(1), rounds=12, aggregator=aggregator)
-    assert not list_accusations(play_with_attacker(run, lambda header: {"mass": 1e12}))
+    assert not list_accusations(simulate_with_attacker(run, lambda header: {"mass": 1e12}))
 
 
 @pytest.mark.parametrize(
@@ -235,13 +235,16 @@ def test_lagging_honest_twins_catch_up_after_outage_or_partition(
 ) -> None:
     options: dict[str, Any] = {"incidents": [incident], "speeds": speeds, "link": Link(timeout=0)}
     run = toy(Ring(twins=6).build(1), rounds=16, pace=Synchronous(witnesses=witnesses), **options)
-    outcome = play(run, tmp_path)
+    outcome = simulate(run, tmp_path)
     assert {name for name in run.names if len(list_trainings(outcome, name)) < 16} == behind
     assert all(len(one.weights) == 2 for one in outcome.of(events.Merged) if one.round == 15)
 
 
 def test_message_encryption_does_not_change_run_result(tmp_path: Path) -> None:
-    assert play(storm(encrypt=True), tmp_path / "a").digest == play(storm(), tmp_path / "b").digest
+    assert (
+        simulate(make_faulty_run(encrypt=True), tmp_path / "a").digest
+        == simulate(make_faulty_run(), tmp_path / "b").digest
+    )
 
 
 def test_negative_batchnorm_variances_are_detected_and_clipped_in_partial_model() -> None:
@@ -254,9 +257,9 @@ def test_negative_batchnorm_variances_are_detected_and_clipped_in_partial_model(
 
 
 def test_twin_clips_negative_batchnorm_variances_received_from_cloud(
-    play_with_attacker: PlayWithAttacker,
+    simulate_with_attacker: PlayWithAttacker,
 ) -> None:
-    outcome = play_with_attacker(four(cloud=WITH_CLOUD), lambda header: {"values": -1.0}, CLOUD)
+    outcome = simulate_with_attacker(four(cloud=WITH_CLOUD), lambda header: {"values": -1.0}, CLOUD)
     assert outcome.vectors["ct-01"][11:16].tolist() == [-1, 0, 0, 0, -1]
 
 
@@ -269,7 +272,7 @@ def test_non_finite_scores_are_reported_as_none_and_run_continues(
             return {"loss": loss, "accuracy": np.inf}
 
     run = replace(four(cloud=WITH_CLOUD), task=Overflows)
-    outcome = play(run, tmp_path)
+    outcome = simulate(run, tmp_path)
     assert list_trainings(outcome, "ct-01") == [0, 1, 2]
     assert {value for one in outcome.of(events.Scored) for value in one.metrics.values()} == {None}
 
@@ -279,7 +282,7 @@ def test_run_continues_when_server_side_training_diverges(tmp_path: Path) -> Non
         def aggregate(self, *arguments: Any, **options: Any) -> Any:
             raise TrainingDiverged("E340", "its training diverged")
 
-    outcome = play(replace(four(cloud=WITH_CLOUD), coordinator=Diverges()), tmp_path)
+    outcome = simulate(replace(four(cloud=WITH_CLOUD), coordinator=Diverges()), tmp_path)
     assert [one.twin for one in outcome.of(events.TrainingRejected)] == [CLOUD] * 3
     assert list_trainings(outcome, "ct-01") == [0, 1, 2]
 

@@ -31,7 +31,7 @@ from p2pftl.twin.cloud import Cloud
 from p2pftl.twin.cloud_interfaces import Coordinator, CoordinatorMemory, Upload
 from p2pftl.twin.settings import CloudSettings
 from tests.support.history import check_history
-from tests.support.toys import Pull, Toy, conduct, play, toy
+from tests.support.toys import Pull, Toy, conduct, simulate, toy
 
 SIZE = 6
 FLAT = ParameterLayout(("a", "b"), ((4,), (2,)), ("weight", "statistic"), (0, 1))
@@ -184,7 +184,7 @@ def test_fedavg_run_matches_weighted_mean_of_locally_trained_models(
         models = dict.fromkeys(
             tasks, (samples @ trained.astype(np.float64) / samples.sum()).astype(np.float32)
         )
-    outcome = play(run, tmp_path)
+    outcome = simulate(run, tmp_path)
     assert all((outcome.vectors[name] == models[name]).all() for name in tasks)
     assert [(event.twins, event.samples) for event in outcome.of(events.CloudMerged)] == [
         (run.settings.everyone, 100)
@@ -198,14 +198,14 @@ def test_fedavg_run_matches_weighted_mean_of_locally_trained_models(
 def test_fedavg_with_single_twin_equals_local_training(tmp_path: Path) -> None:
     one = Ring(twins=1).build(1)
     with_cloud, alone = (
-        play(toy(one, rate=0.3, cloud=cloud), tmp_path).vectors
+        simulate(toy(one, rate=0.3, cloud=cloud), tmp_path).vectors
         for cloud in (CloudSettings(1, 9.0, 3.0), None)
     )
     assert (with_cloud["ct-01"] == alone["ct-01"]).all()
 
 
 def test_twins_upload_to_cloud_at_configured_interval(tmp_path: Path) -> None:
-    outcome = play(cloudy(every=3, rounds=10), tmp_path)
+    outcome = simulate(cloudy(every=3, rounds=10), tmp_path)
     assert {event.round for event in outcome.of(events.MessageSent) if event.to == CLOUD} == {
         2,
         5,
@@ -215,7 +215,7 @@ def test_twins_upload_to_cloud_at_configured_interval(tmp_path: Path) -> None:
 
 
 def test_twins_gossip_in_rounds_between_cloud_aggregations(tmp_path: Path) -> None:
-    outcome = play(cloudy(every=2, rounds=6, partners=AllNeighbours(), rate=0.1), tmp_path)
+    outcome = simulate(cloudy(every=2, rounds=6, partners=AllNeighbours(), rate=0.1), tmp_path)
     weights = [
         sorted(event.weights) for event in outcome.of(events.Merged) if event.twin == "ct-01"
     ]
@@ -227,7 +227,7 @@ def test_cloud_aggregates_at_deadline_and_straggler_still_gets_global_model(
 ) -> None:
     """Everybody but ct-04 comes in time; ct-04 gets what the others have merged."""
     run = cloudy(rounds=2, wait=100.0, deadline=3.0, speeds={"ct-04": 0.05})
-    outcome = play(run, tmp_path)
+    outcome = simulate(run, tmp_path)
     merges = [event.twins for event in outcome.of(events.CloudMerged)]
     assert merges == [("ct-01", "ct-02", "ct-03")] * 2
     assert not outcome.of(events.CloudMissed)
@@ -236,14 +236,14 @@ def test_cloud_aggregates_at_deadline_and_straggler_still_gets_global_model(
 
 def test_twin_returning_after_last_aggregation_gets_final_global_model(tmp_path: Path) -> None:
     run = cloudy(rounds=8, rate=0.3, wait=4.0, deadline=1.0, incidents=[Outage("ct-04", 2.0, 30.0)])
-    outcome = play(run, tmp_path)
+    outcome = simulate(run, tmp_path)
     assert outcome.of(events.CloudMerged)[-1].twins == ("ct-01", "ct-02", "ct-03")
     assert len({vector.tobytes() for vector in outcome.vectors.values()}) == 1
 
 
 def test_twin_times_out_waiting_for_cloud_and_rejects_late_reply(tmp_path: Path) -> None:
     run = cloudy(rounds=2, wait=1.0, deadline=50.0, speeds={"ct-04": 0.1})
-    outcome = play(run, tmp_path)
+    outcome = simulate(run, tmp_path)
     late = [event for event in outcome.of(events.MessageRefused) if event.sender == CLOUD]
     assert {event.code for event in late} == {"E409"}
     missed = [
@@ -270,7 +270,7 @@ def test_cloud_reply_and_peer_update_exactly_at_deadline_are_both_accepted(
         pace=Synchronous(1.0),
         speeds=speeds,
     )
-    outcome = play(run, tmp_path)
+    outcome = simulate(run, tmp_path)
     received = [
         (event.sender, event.t) for event in outcome.of(events.MessageReceived) if event.twin == "b"
     ]
@@ -281,20 +281,20 @@ def test_cloud_reply_and_peer_update_exactly_at_deadline_are_both_accepted(
 
 def test_global_model_is_evaluated_in_same_rounds_as_twin_models(tmp_path: Path) -> None:
     run = cloudy(rounds=5, rate=0.3, evaluate=2)
-    outcome = play(run, tmp_path)
+    outcome = simulate(run, tmp_path)
     scores = {event.round: event.metrics["accuracy"] for event in outcome.of(events.Scored)}
     own = {event.round: event.figures.get("accuracy") for event in outcome.of(events.CloudMerged)}
     assert own == {0: None, 1: scores[1], 2: None, 3: scores[3], 4: scores[4]}
 
 
 def test_final_global_model_is_evaluated_before_local_fine_tuning(tmp_path: Path) -> None:
-    outcome = play(cloudy(rounds=5, rate=0.3, evaluate=5, fine_tune=2), tmp_path)
+    outcome = simulate(cloudy(rounds=5, rate=0.3, evaluate=5, fine_tune=2), tmp_path)
     scored = [event.round for event in outcome.of(events.CloudMerged) if event.figures]
     assert scored == [2]
 
 
 def test_cloud_aggregation_includes_every_twin_despite_packet_loss(tmp_path: Path) -> None:
-    outcome = play(cloudy(rounds=12, wait=60.0, deadline=30.0, link=Link(loss=0.2)), tmp_path)
+    outcome = simulate(cloudy(rounds=12, wait=60.0, deadline=30.0, link=Link(loss=0.2)), tmp_path)
     merges = outcome.of(events.CloudMerged)
     assert [event.twins for event in merges] == [("ct-01", "ct-02", "ct-03", "ct-04")] * 12
     assert not outcome.of(events.CloudMissed)
@@ -304,7 +304,7 @@ def test_twin_rejoins_aggregation_after_cloud_link_is_restored(
     tmp_path: Path,
 ) -> None:
     incidents = [CutLink(("ct-02", CLOUD), 2.0, 5.0)]
-    outcome = play(cloudy(rounds=12, wait=2.0, deadline=1.0, incidents=incidents), tmp_path)
+    outcome = simulate(cloudy(rounds=12, wait=2.0, deadline=1.0, incidents=incidents), tmp_path)
     merges = [event.twins for event in outcome.of(events.CloudMerged)]
     assert ("ct-01", "ct-03", "ct-04") in merges
     assert merges[-3:] == [("ct-01", "ct-02", "ct-03", "ct-04")] * 3
@@ -325,7 +325,7 @@ def test_twins_keep_training_during_cloud_outage_and_reconnect_afterwards(
         deadline=1.0,
         incidents=[Outage(CLOUD, 2.0, 6.0)],
     )
-    outcome = play(run, tmp_path)
+    outcome = simulate(run, tmp_path)
     check_history(outcome, run)
     assert len(outcome.of(events.RoundDone)) == 4 * 20
     merged = [event.t for event in outcome.of(events.CloudMerged)]
@@ -341,7 +341,7 @@ def test_twin_skips_to_current_cloud_round_after_outage(tmp_path: Path) -> None:
     its peers to the end.
     """
     run = cloudy(rounds=20, wait=4.0, deadline=1.0, incidents=[Outage("ct-04", 2.0, 6.0)])
-    outcome = play(run, tmp_path)
+    outcome = simulate(run, tmp_path)
     check_history(outcome, run)
     done = {
         name: [event.round for event in outcome.of(events.RoundDone) if event.twin == name]
@@ -363,7 +363,7 @@ def test_asynchronous_twin_skips_no_rounds_after_outage(tmp_path: Path) -> None:
         pace=Asynchronous(),
         incidents=[Outage("ct-04", 2.0, 6.0)],
     )
-    outcome = play(run, tmp_path)
+    outcome = simulate(run, tmp_path)
     assert len(outcome.of(events.RoundDone)) == 4 * 8
 
 
@@ -376,7 +376,7 @@ def test_fast_twin_does_not_make_other_cloud_clients_skip_rounds(tmp_path: Path)
         incidents=[Outage(CLOUD, 2.0, 2.6)],
         speeds={"ct-04": 2.0},
     )
-    outcome = play(run, tmp_path)
+    outcome = simulate(run, tmp_path)
     for name in ("ct-01", "ct-02", "ct-03"):
         assert [
             event.round for event in outcome.of(events.RoundDone) if event.twin == name
@@ -385,7 +385,7 @@ def test_fast_twin_does_not_make_other_cloud_clients_skip_rounds(tmp_path: Path)
 
 def test_permanent_cloud_outage_gives_same_models_and_time_as_pure_gossip(tmp_path: Path) -> None:
     """The twins learn at once that their uploads are lost, so nobody waits."""
-    gone, never = (play(toy(rounds=6, rate=0.1, **more), tmp_path) for more in (
+    gone, never = (simulate(toy(rounds=6, rate=0.1, **more), tmp_path) for more in (
         {"cloud": CloudSettings(1, 20.0, 10.0), "incidents": [Outage(CLOUD, 0.0, None)]}, {}
     ))  # fmt: skip
     assert all((gone.vectors[name] == never.vectors[name]).all() for name in never.vectors)
@@ -397,7 +397,7 @@ def test_crashed_cloud_restarts_and_resumes_aggregation(
     tmp_path: Path,
 ) -> None:
     run = cloudy(rounds=12, incidents=[Crash(CLOUD, 2.3, 1.0)], wait=2.0)
-    outcome = play(run, tmp_path)
+    outcome = simulate(run, tmp_path)
     check_history(outcome, run)
     assert [(event.twin, event.scripted) for event in outcome.of(events.Crashed)] == [(CLOUD, True)]
     assert [(event.twin, event.incarnation) for event in outcome.of(events.Revived)] == [(CLOUD, 2)]

@@ -23,7 +23,7 @@ from p2pftl.topology.topologies import Complete, Ring
 from p2pftl.twin.drift_correction import Drift, Trained
 from p2pftl.twin.settings import CloudSettings
 from p2pftl.twin.twin import Twin
-from tests.support.toys import LAYOUT, Pull, Toy, play, toy
+from tests.support.toys import LAYOUT, Pull, Toy, simulate, toy
 
 TRAINING_CONFIG = TrainingConfig(lr=0.03, drift_correction=0.5)
 EXCHANGES: dict[str, dict[str, Any]] = {
@@ -61,7 +61,7 @@ def measure_error(run: Toy, folder: Path, names: tuple[str, ...] = ()) -> float:
     """Return the distance of the twins' last models from the minimum of their summed losses."""
     names = names or run.settings.everyone
     bottoms, steepnesses = zip(*(Bowl(name).describe_loss() for name in names), strict=True)
-    vectors, best = play(run, folder).vectors, np.average(bottoms, 0, steepnesses)
+    vectors, best = simulate(run, folder).vectors, np.average(bottoms, 0, steepnesses)
     return float(np.mean([np.abs(vectors[name] - best).mean() for name in names]))
 
 
@@ -126,5 +126,5 @@ def test_drift_correction_state_survives_checkpoint_restore() -> None:
 
 def test_run_raises_when_task_ignores_drift_correction(tmp_path: Path) -> None:
     with pytest.raises(P2pftlError) as raised:
-        play(toy(corrected=TRAINING_CONFIG, task=Pull), tmp_path)
+        simulate(toy(corrected=TRAINING_CONFIG, task=Pull), tmp_path)
     assert raised.value.code == codes.CONFLICTING_SETTINGS

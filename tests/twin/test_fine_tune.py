@@ -12,7 +12,7 @@ from p2pftl.core import events
 from p2pftl.policies.pace import Asynchronous
 from p2pftl.policies.partners import NoPartners
 from p2pftl.twin.settings import CloudSettings
-from tests.support.toys import Pull, play, toy
+from tests.support.toys import Pull, simulate, toy
 
 CLOUD_ALONE = {"cloud": CloudSettings(1, 20.0, 10.0), "partners": NoPartners()}
 
@@ -21,8 +21,8 @@ CLOUD_ALONE = {"cloud": CloudSettings(1, 20.0, 10.0), "partners": NoPartners()}
 def test_fine_tune_rounds_train_last_merged_model_without_communication(
     way: dict[str, Any], tmp_path: Path
 ) -> None:
-    merged = play(toy(rounds=3, rate=0.3, **way), tmp_path / "merged")
-    tuned = play(toy(rounds=5, rate=0.3, fine_tune=2, **way), tmp_path / "tuned")
+    merged = simulate(toy(rounds=3, rate=0.3, **way), tmp_path / "merged")
+    tuned = simulate(toy(rounds=5, rate=0.3, fine_tune=2, **way), tmp_path / "tuned")
     assert len(tuned.of(events.MessageSent)) == len(merged.of(events.MessageSent))
     assert {event.round for event in tuned.of(events.MessageSent)} == {0, 1, 2}
     assert max(event.round for event in tuned.of(events.Scored)) == 4

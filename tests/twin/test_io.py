@@ -18,7 +18,7 @@ from p2pftl.policies.pace import Asynchronous
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from tests.support.policies.attacked_runs import add_attacks
 from tests.support.policies.own_policies import OneWay
-from tests.support.toys import Outcome, play
+from tests.support.toys import Outcome, simulate
 from tests.support.twin.driver import DEADLINE, LATENCY, MODES, ROUNDS, Driver, make_run
 
 VACANT = "ct-05"
@@ -37,7 +37,7 @@ def assert_all_finish(outcome: Outcome) -> None:
 @cache
 def simulate_models(mode: str) -> dict[str, bytes]:
     with TemporaryDirectory() as folder:
-        return list_models(play(make_run(mode), Path(folder)))
+        return list_models(simulate(make_run(mode), Path(folder)))
 
 
 def assert_as_simulated(mode: str, **conditions: Any) -> None:
@@ -124,7 +124,7 @@ def test_minimum_round_duration_delays_rounds_without_changing_models(
     mode: str, tmp_path: Path
 ) -> None:
     run = make_run(mode, round_seconds=30.0)
-    driven, simulated = Driver(run).play(), play(run, tmp_path)
+    driven, simulated = Driver(run).play(), simulate(run, tmp_path)
     assert {one.t for one in simulated.of(events.TrainingStarted)} == {0.0, 30.0, 60.0}
     assert {one.t for one in driven.of(events.TrainingFinished)} == {1.0, 31.0, 61.0}
     for outcome in (driven, simulated):

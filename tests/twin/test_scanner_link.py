@@ -38,8 +38,8 @@ from p2pftl.twin.settings import CloudSettings
 from p2pftl.twin.transport.messages import MESSAGE_PREFIX, MessageHeader
 from tests.support.cases import cross
 from tests.support.history import check_history
-from tests.support.toys import Grey, Outcome, Pull, Ward, play, toy
-from tests.support.twin.scanner_runs import BROKEN, FOUR, UPGRADED, felt, ward
+from tests.support.toys import Grey, Outcome, Pull, Ward, simulate, toy
+from tests.support.twin.scanner_runs import BROKEN, FOUR, UPGRADED, make_scanner_run, ward
 
 PACES = pytest.mark.parametrize(
     "pace", [Synchronous(5.0), Asynchronous()], ids=["synchronous", "asynchronous"]
@@ -48,7 +48,7 @@ PACES = pytest.mark.parametrize(
 
 @pytest.fixture(scope="module")
 def outcome(tmp_path_factory: pytest.TempPathFactory) -> Outcome:
-    return play(felt(), tmp_path_factory.mktemp("felt"))
+    return simulate(make_scanner_run(), tmp_path_factory.mktemp("scanners"))
 
 
 def select_events(outcome: Outcome, kind: type, twin: str = "ct-02") -> list[Any]:
@@ -90,7 +90,7 @@ class Counting(Pull):
 
 
 def test_twin_evaluation_sees_newly_arrived_studies(tmp_path: Path) -> None:
-    outcome = play(felt(3, task=Counting), tmp_path)
+    outcome = simulate(make_scanner_run(3, task=Counting), tmp_path)
     *_, last = (event for event in select_events(outcome, facts.Scored) if event.split == "test")
     assert last.metrics["accuracy"] == select_events(outcome, facts.StudiesArrived)[-1].held / 8
 
@@ -180,8 +180,10 @@ def test_update_of_quarantined_twin_is_neither_merged_nor_waited_for(
         assert event.missing == ()
     sent = {event.round: event.bytes for event in select_events(outcome, facts.MessageSent)}
     assert all((sent[round] < min(sent[0], sent[1])) == (round in withheld) for round in sent)
-    healthy = play(felt(device_link=ward(arrivals=None)), tmp_path)
-    same_work = play(felt(device_link=ward(arrivals=None, troubles=BROKEN)), tmp_path)
+    healthy = simulate(make_scanner_run(device_link=ward(arrivals=None)), tmp_path)
+    same_work = simulate(
+        make_scanner_run(device_link=ward(arrivals=None, troubles=BROKEN)), tmp_path
+    )
     assert same_work.events[-1].t == pytest.approx(healthy.events[-1].t, abs=0.1)
     assert {event.reason.split(":")[0] for event in outcome.of(facts.UpdateWithheld)} == {
         "quarantined",
@@ -191,7 +193,9 @@ def test_update_of_quarantined_twin_is_neither_merged_nor_waited_for(
 
 
 def test_quarantined_twin_keeps_training_its_local_model(tmp_path: Path) -> None:
-    outcome = play(felt(14, device_link=ward(arrivals=None, troubles=BROKEN)), tmp_path)
+    outcome = simulate(
+        make_scanner_run(14, device_link=ward(arrivals=None, troubles=BROKEN)), tmp_path
+    )
     losses = {event.round: event.loss for event in select_events(outcome, facts.TrainingFinished)}
     rest = sorted(rounds_of(select_events(outcome, facts.UpdateWithheld)))
     assert all(losses[late] < losses[early] for early, late in pairwise(rest)), (
@@ -202,8 +206,8 @@ def test_quarantined_twin_keeps_training_its_local_model(tmp_path: Path) -> None
 @PACES
 @pytest.mark.slow_after_first
 def test_quarantined_twin_does_not_upload_to_cloud(pace: Any, tmp_path: Path) -> None:
-    run = felt(cloud=CloudSettings(every=1, wait=1.0, deadline=0.5), pace=pace)
-    outcome = play(run, tmp_path)
+    run = make_scanner_run(cloud=CloudSettings(every=1, wait=1.0, deadline=0.5), pace=pace)
+    outcome = simulate(run, tmp_path)
     check_history(outcome, run)
     withheld = rounds_of(select_events(outcome, facts.UpdateWithheld))
     uploads = rounds_of(
@@ -231,8 +235,8 @@ def test_quarantined_twin_does_not_upload_to_cloud(pace: Any, tmp_path: Path) ->
 def test_run_with_quarantine_is_valid_and_deterministic_across_gossip_settings(
     mixing: Any, pace: Any, tmp_path: Path
 ) -> None:
-    run = felt(14, mixing=mixing, pace=pace)
-    outcome = play(run, tmp_path)
+    run = make_scanner_run(14, mixing=mixing, pace=pace)
+    outcome = simulate(run, tmp_path)
     check_history(outcome, run)
     assert not outcome.degraded
     withheld = rounds_of(select_events(outcome, facts.UpdateWithheld))
@@ -241,7 +245,7 @@ def test_run_with_quarantine_is_valid_and_deterministic_across_gossip_settings(
         for event in select_events(outcome, facts.Merged)
         if event.round in withheld and event.weights
     ]
-    assert play(run, tmp_path, shuffle=5).digest == outcome.digest
+    assert simulate(run, tmp_path, shuffle=5).digest == outcome.digest
 
 
 @pytest.mark.slow
@@ -249,8 +253,8 @@ def test_without_quarantine_only_similarity_mixing_excludes_faulty_scanner(
     tmp_path: Path,
 ) -> None:
     for mixing, merged in ((Similarity(), False), (Metropolis(), True)):
-        outcome = play(
-            felt(
+        outcome = simulate(
+            make_scanner_run(
                 12,
                 device_link=ward(troubles=BROKEN, quarantine=False),
                 mixing=mixing,
@@ -304,7 +308,7 @@ def test_quality_weighted_mixing_is_symmetric_and_preserves_model_mean(
         speeds=speeds,
         pace=Synchronous(1.0),
     )
-    outcome = play(run, tmp_path)
+    outcome = simulate(run, tmp_path)
     check_history(outcome, run)
     assert {event.quality for event in select_events(outcome, facts.DeviceChanged, "ct-03")} == {
         1.0,
@@ -417,7 +421,7 @@ def test_undetected_hu_drift_shifts_training_images() -> None:
 
 
 def test_software_upgrade_passing_qa_withholds_no_studies_or_updates(tmp_path: Path) -> None:
-    outcome = play(felt(device_link=Ward(troubles=UPGRADED)), tmp_path)
+    outcome = simulate(make_scanner_run(device_link=Ward(troubles=UPGRADED)), tmp_path)
     assert select_events(outcome, facts.DeviceChanged)[-1].lifecycle == "baseline"
     assert not outcome.of(facts.StudiesWithdrawn)
     assert not outcome.of(facts.UpdateWithheld)
@@ -487,7 +491,7 @@ def test_scanner_restore_rejects_checkpoint_of_different_configuration() -> None
 @pytest.mark.slow_after_first
 def test_twin_crash_does_not_change_scanner_history(pace: Any, tmp_path: Path) -> None:
     calm, struck = (
-        play(felt(16, pace=pace, incidents=crashes), tmp_path)
+        simulate(make_scanner_run(16, pace=pace, incidents=crashes), tmp_path)
         for crashes in ((), [Crash("ct-02", 2.7, 0.6)])
     )
     assert struck.of(facts.Revived)
@@ -514,7 +518,7 @@ def test_twin_crash_does_not_change_scanner_history(pace: Any, tmp_path: Path) -
 
 
 def test_eager_and_deferred_training_use_same_studies() -> None:
-    run = felt(4, device_link=ward(troubles=BROKEN, day_s=0.2), pace=Synchronous(0.5))
+    run = make_scanner_run(4, device_link=ward(troubles=BROKEN, day_s=0.2), pace=Synchronous(0.5))
     steps: list[list[bytes]] = []
     for early in (False, True):
         member = run.simulate("ct-02")
@@ -543,7 +547,7 @@ def test_twin_without_training_samples_skips_training_but_still_gossips(
     tmp_path: Path,
 ) -> None:
     run = toy(FOUR, rounds=4, task=Idle)
-    outcome = play(run, tmp_path)
+    outcome = simulate(run, tmp_path)
     assert not outcome.of(facts.TrainingStarted)
     assert not outcome.of(facts.TrainingFinished)
     assert len(outcome.of(facts.TwinDone)) == 4
@@ -552,7 +556,7 @@ def test_twin_without_training_samples_skips_training_but_still_gossips(
 
 def test_scanner_link_without_scanner_or_studies_does_not_change_run(tmp_path: Path) -> None:
     with_, without = (
-        play(toy(FOUR, rounds=6, rate=0.3, device_link=device_link), tmp_path)
+        simulate(toy(FOUR, rounds=6, rate=0.3, device_link=device_link), tmp_path)
         for device_link in (partial(SimulatedScannerLink), None)
     )
     assert with_.digest == without.digest
@@ -592,7 +596,10 @@ class Wiretap(LocalExecutor):
 
 
 def test_messages_expose_only_four_scanner_status_fields(tmp_path: Path) -> None:
-    run, swarm = felt(12, device_link=ward(troubles=BROKEN, scanners=SCANNERS)), Wiretap()
+    run, swarm = (
+        make_scanner_run(12, device_link=ward(troubles=BROKEN, scanners=SCANNERS)),
+        Wiretap(),
+    )
     events = list(
         Scheduler(
             run.simulated_network, swarm, swarm.start(run, [run.names], CheckpointStore(tmp_path))

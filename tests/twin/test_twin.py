@@ -49,8 +49,8 @@ from tests.support.toys import (
     Poison,
     Pull,
     Toy,
-    play,
-    storm,
+    make_faulty_run,
+    simulate,
     toy,
 )
 
@@ -87,7 +87,7 @@ def start(run: Toy) -> Matrix:
 
 
 def end(run: Toy, folder: Path) -> Matrix:
-    return stacked(play(run, folder).vectors)
+    return stacked(simulate(run, folder).vectors)
 
 
 def disagreement(models: Matrix) -> float:
@@ -100,7 +100,7 @@ def dwindle(run: Toy) -> tuple[Matrix, float, Outcome]:
     Return its last models, how far their mean is from the first one, and what happened.
     """
     with tempfile.TemporaryDirectory() as folder:
-        outcome = play(run, Path(folder))
+        outcome = simulate(run, Path(folder))
     models = stacked(outcome.vectors)
     return models, float(np.abs(models.mean(axis=0) - start(run).mean(axis=0)).max()), outcome
 
@@ -145,8 +145,8 @@ def test_unequal_twin_speeds_change_duration_but_not_synchronous_gossip_result(
     topology = topologies.Grid(rows=2, columns=3).build(1)
     speeds = {name: 0.3 + k for k, name in enumerate(topology.names)}
     even, uneven = (
-        play(toy(topology), tmp_path),
-        play(toy(topology, speeds=speeds, link=Link(jitter=3.0, latency=0.0)), tmp_path),
+        simulate(toy(topology), tmp_path),
+        simulate(toy(topology, speeds=speeds, link=Link(jitter=3.0, latency=0.0)), tmp_path),
     )
     assert stacked(even.vectors).tobytes() == stacked(uneven.vectors).tobytes()
     assert even.events[-1].t < uneven.events[-1].t
@@ -191,19 +191,19 @@ def test_fp16_codec_shifts_model_mean_by_at_most_rounding_error(tmp_path: Path) 
 def test_run_with_combined_faults_is_valid_and_deterministic_for_every_codec(
     codec: str, pace: Any, tmp_path: Path
 ) -> None:
-    run = storm(pace=pace, codec=find_policy("codec", codec)())
-    outcome = play(run, tmp_path)
+    run = make_faulty_run(pace=pace, codec=find_policy("codec", codec)())
+    outcome = simulate(run, tmp_path)
     check_history(outcome, run)
     assert len(outcome.of(facts.TwinDone)) == 8
     assert not [
         event for event in outcome.of(facts.MessageRefused) if event.code in ("E414", "E415")
     ]
-    assert play(run, tmp_path, shuffle=3).digest == outcome.digest
+    assert simulate(run, tmp_path, shuffle=3).digest == outcome.digest
 
 
 def test_twins_without_gossip_partners_send_and_merge_nothing(tmp_path: Path) -> None:
     run = toy(partners=NoPartners())
-    outcome = play(run, tmp_path)
+    outcome = simulate(run, tmp_path)
     assert stacked(outcome.vectors).tobytes() == start(run).tobytes()
     assert not outcome.of(facts.MessageSent)
     assert len(outcome.of(facts.RoundDone)) == 8 * 5
@@ -358,7 +358,7 @@ def test_merged_weights_stay_within_range_of_initial_models(
 def test_twin_skips_to_current_round_of_peers_after_outage(tmp_path: Path) -> None:
     """It does not wait out its own deadline in each round that the others have closed."""
     run = toy(rounds=30, incidents=[Outage("ct-03", 2.6, 9.0)], pace=Synchronous(1.0))
-    outcome = play(run, tmp_path)
+    outcome = simulate(run, tmp_path)
     ends = [event.t for event in outcome.of(facts.TwinDone)]
     assert max(ends) - min(ends) < 0.1
     rounds = [event.round for event in outcome.of(facts.RoundDone) if event.twin == "ct-03"]
@@ -535,7 +535,7 @@ def test_gossip_policy_combinations_finish_and_keep_equal_models_equal(
         task=Same,
         **chosen,
     )
-    outcome = play(run, tmp_path)
+    outcome = simulate(run, tmp_path)
     check_history(outcome, run)
     assert len(outcome.of(facts.TwinDone)) == 6
     models = stacked(outcome.vectors)
@@ -555,8 +555,8 @@ def Same(name: str, seed: int, rate: float) -> Any:  # noqa: N802 (a task)
 def test_run_with_combined_faults_finishes_with_consistent_event_history(
     pace: Any, tmp_path: Path
 ) -> None:
-    run = storm(pace=pace)
-    outcome = play(run, tmp_path)
+    run = make_faulty_run(pace=pace)
+    outcome = simulate(run, tmp_path)
     check_history(outcome, run)
     assert not outcome.degraded
     assert len(outcome.of(facts.TwinDone)) == 8
@@ -573,7 +573,7 @@ def test_network_partition_blocks_gossip_and_twins_reach_consensus_after_healing
     ring, left = topologies.Ring(twins=4).build(1), ("ct-01", "ct-02")
     cut = Partition((left,), 0.0, 6.0)
     during = toy(ring, rounds=4, incidents=[Partition((left,), 0.0, None)], pace=pace)
-    outcome = play(during, tmp_path)
+    outcome = simulate(during, tmp_path)
     assert not [
         event
         for event in outcome.of(facts.MessageReceived)
@@ -583,7 +583,7 @@ def test_network_partition_blocks_gossip_and_twins_reach_consensus_after_healing
     for half, first in ((halves[:2], start(during)[:2]), (halves[2:], start(during)[2:])):
         assert disagreement(half) < 0.3 * disagreement(first), "each part goes on"
     healed = toy(ring, rounds=24, incidents=[cut], pace=pace, link=Link(timeout=2))
-    outcome = play(healed, tmp_path)
+    outcome = simulate(healed, tmp_path)
     check_history(outcome, healed)
     assert disagreement(stacked(outcome.vectors)) < 1e-3 * disagreement(halves)
     assert {event.lost for event in outcome.of(facts.MessageSent)} == {"", "partition"}
@@ -595,7 +595,7 @@ def test_nan_updates_are_rejected_by_neighbours_and_run_continues(
     aggregator: str, pace: Any, tmp_path: Path
 ) -> None:
     run = toy(rounds=6, task=Poison, pace=pace, aggregator=find_policy("aggregator", aggregator)())
-    outcome = play(run, tmp_path)
+    outcome = simulate(run, tmp_path)
     poisoned = outcome.of(facts.MessageRefused)
     assert {(event.twin, event.sender) for event in poisoned if event.code == "E415"} == {
         ("ct-02", "ct-01"),
@@ -610,7 +610,7 @@ def test_nan_updates_are_rejected_by_neighbours_and_run_continues(
 
 def test_duplicate_messages_are_rejected_without_changing_models(tmp_path: Path) -> None:
     single, doubled = (
-        play(toy(rounds=5, link=Link(duplication=share)), tmp_path) for share in (0.0, 0.99)
+        simulate(toy(rounds=5, link=Link(duplication=share)), tmp_path) for share in (0.0, 0.99)
     )
     copies = sum(event.copies == 2 for event in doubled.of(facts.MessageSent))
     refused = doubled.of(facts.MessageRefused)
@@ -622,7 +622,9 @@ def test_duplicate_messages_are_rejected_without_changing_models(tmp_path: Path)
 def test_partitioned_twin_matches_local_only_training(tmp_path: Path) -> None:
     run = toy(rounds=5, rate=0.2, incidents=[Partition((("ct-03",),), 0.0, None)])
     alone = toy(rounds=5, rate=0.2, partners=NoPartners())
-    assert (play(run, tmp_path).vectors["ct-03"] == play(alone, tmp_path).vectors["ct-03"]).all()
+    assert (
+        simulate(run, tmp_path).vectors["ct-03"] == simulate(alone, tmp_path).vectors["ct-03"]
+    ).all()
 
 
 # ---------------------------------------------------------------------- nobody's luck depends on
@@ -632,7 +634,7 @@ def test_partitioned_twin_matches_local_only_training(tmp_path: Path) -> None:
 def losses(run: Toy, folder: Path) -> dict[tuple[str, str, int], bool]:
     return {
         (event.twin, event.to, event.round): event.lost == "loss"
-        for event in play(run, folder).of(facts.MessageSent)
+        for event in simulate(run, folder).of(facts.MessageSent)
     }
 
 
@@ -656,7 +658,7 @@ def test_adding_twin_or_cloud_does_not_change_random_loss_of_other_messages(tmp_
 
 def test_adding_twin_does_not_change_local_training_of_other_twins(tmp_path: Path) -> None:
     few, many = (
-        play(
+        simulate(
             toy(topologies.Star(twins=n).build(1), rate=0.3, partners=NoPartners()), tmp_path
         ).vectors
         for n in (5, 6)

@@ -34,7 +34,7 @@ from tests.support.data.dicom_folders import (
 )
 from tests.support.data.hospital import draw_slice, make_enhanced, make_slice, save, write_studies
 from tests.support.data.wording import has_parts, list_counts
-from tests.support.runs import here, write_scenario
+from tests.support.runs import run_locally, write_scenario
 
 
 def read_beside_others(root: Path, data: Dataset, **keys: Any) -> tuple[np.ndarray, str]:
@@ -441,7 +441,7 @@ def test_data_warnings_appear_in_terminal_summary_and_report(tmp_path: Path) -> 
     save(make_slice(HU * 0, 1, number=2), root / os.fsdecode(b"blank\xff"))
     (root / "3").rename(root / os.fsdecode(b"M\xfcller"))
     scenario = make_scenario(root, series={"kernel": ["soft", "bone"], "thickness": "<=5"})
-    ran = here(write_scenario(tmp_path, scenario), out=tmp_path / "run")
+    ran = run_locally(write_scenario(tmp_path, scenario), out=tmp_path / "run")
     note = "1 of 9 slices left out: every pixel has the same value"
     assert f"note E332 {note}" in ran.out
     assert json.loads((tmp_path / "run/summary.json").read_text())["data_notes"] == [f"E332 {note}"]

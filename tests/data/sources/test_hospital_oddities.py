@@ -40,7 +40,7 @@ from tests.support.data.drawn_case import write_contours
 from tests.support.data.hospital import draw_slice, make_slice, save, write_studies
 from tests.support.data.image_folders import folder, levels
 from tests.support.data.wording import list_counts
-from tests.support.runs import here, write_scenario
+from tests.support.runs import run_locally, write_scenario
 
 # --- patients
 
@@ -92,7 +92,7 @@ def test_resume_accepts_moved_data_but_rejects_changed_data(tmp_path: Path) -> N
         return create_planned_event(compile_plan(scenario))
 
     root = write_studies(tmp_path / "d", 8)
-    run = here(write_scenario(tmp_path, make_scenario(root)), out=tmp_path / "run").folder
+    run = run_locally(write_scenario(tmp_path, make_scenario(root)), out=tmp_path / "run").folder
     root = root.rename(tmp_path / "moved")
     check_same_data(run, plan(root))
     save(make_slice(draw_slice(301), 3, PatientID="z"), root / "3" / "1.dcm")  # another split

@@ -17,7 +17,7 @@ from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from tests.support.data.ct_volume import SECRET, write_nifti, write_rtstruct, write_series
 from tests.support.data.example_volume import HU, MASK, SPACING
-from tests.support.runs import here, write_scenario
+from tests.support.runs import run_locally, write_scenario
 
 
 def make_source(folder: Path, table: str, **keys: Any) -> LabelledVolumes:
@@ -182,7 +182,9 @@ def test_federated_training_on_3d_volumes_reaches_target_score(
     changes: dict[str, Any], metric: str, scenario: dict[str, Any], tmp_path: Path
 ) -> None:
     data = scenario["data"] | ({"targets": ["cube"]} if "task" in changes else {})
-    ran = here(write_scenario(tmp_path, scenario, data=data, **changes), out=tmp_path / "run")
+    ran = run_locally(
+        write_scenario(tmp_path, scenario, data=data, **changes), out=tmp_path / "run"
+    )
     assert ran.code == 0, ran.err
     assert ran.summary["mean"][metric] > 0.8
 

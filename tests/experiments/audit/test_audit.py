@@ -16,7 +16,7 @@ from p2pftl.experiments.audit import statistics
 from p2pftl.learning.privacy.dp_sgd import NoiseSource
 from tests.support.experiments.audit import audit
 from tests.support.private_data import write_private_scenario
-from tests.support.runs import here
+from tests.support.runs import run_locally
 
 OVERFITTED: dict[str, Any] = {
     "data": {"use": "by_heart:Noise", "patients": 120, "test": 0.05, "validation": 0.5},
@@ -26,7 +26,7 @@ OVERFITTED: dict[str, Any] = {
 
 
 def run_and_audit(tmp_path: Path, shadows: int, **changes: Any) -> tuple[Result, dict[str, Any]]:
-    ran = here(
+    ran = run_locally(
         write_private_scenario(tmp_path / "in", **OVERFITTED | changes), out=tmp_path / "run"
     )
     result = audit(ran.folder, "--shadows", str(shadows))
@@ -77,7 +77,7 @@ def test_audit_command_rejects_invalid_options_and_unauditable_runs(tmp_path: Pa
     few = {"use": "by_heart:Noise", "patients": 6, "test": 0.3}
     for code, changes in (("E630", {"models": "none"}), ("E631", {"data": few})):
         scenario = write_private_scenario(tmp_path / "in", rounds=1, privacy=None, **changes)
-        result = audit(here(scenario, out=tmp_path / code).folder)
+        result = audit(run_locally(scenario, out=tmp_path / code).folder)
         assert (result.exit_code, result.stderr[:4]) == (2, code)
 
 

@@ -14,7 +14,7 @@ from p2pftl.learning.lda import private_statistics
 from p2pftl.learning.lda.projection import Projection
 from tests.support.experiments.lda_audit import audit_lda
 from tests.support.private_data import write_private_scenario
-from tests.support.runs import here
+from tests.support.runs import run_locally
 
 WIDTH = 256  # the pixels, which the linear network takes as its embedding
 LDA: dict[str, Any] = {
@@ -33,7 +33,9 @@ def run_lda(folder: Path, epsilon: float | None = None, unit: str = "patient", *
         projection = Projection(np.zeros(WIDTH), np.eye(WIDTH, 128))
         (file := folder / "public.safetensors").write_bytes(projection.to_bytes())
         more["privacy"] = {"epsilon": epsilon, "unit": unit, "public": str(file)}
-    return here(write_private_scenario(folder / "in", **LDA | more), out=folder / "run").folder
+    return run_locally(
+        write_private_scenario(folder / "in", **LDA | more), out=folder / "run"
+    ).folder
 
 
 def get_smallest_difference(found: dict[str, Any]) -> int:

@@ -23,7 +23,7 @@ from p2pftl.policies.aggregators import WeightedMean
 from p2pftl.reporting.report.terminal.console_log import QuietDisplay
 from p2pftl.scenario.notebook_code import write_module
 from tests.support.experiments.trained_models import describe_pictures, train
-from tests.support.runs import here
+from tests.support.runs import run_locally
 
 ROOT = Path(__file__).parents[3]
 WIDTH = 3
@@ -63,7 +63,7 @@ def test_python_api_run_matches_cli_run_and_its_curves_match_summary(
     run = train(tmp_path / "a", describe_pictures(pictures), classes=classes, **settings)
     assert (torch.get_num_threads(), torch.get_deterministic_debug_mode()) == (2, 0)
     assert (
-        here(run.path / "scenario.yaml", out=tmp_path / "b").summary["digest"]
+        run_locally(run.path / "scenario.yaml", out=tmp_path / "b").summary["digest"]
         == run.summary["digest"]
     )
     last = run.curves.query("split == 'test' and metric == 'loss' and round == 2")

@@ -24,7 +24,7 @@ from p2pftl.reporting.report.terminal.live import LiveDisplay
 from p2pftl.reporting.results.run_state import RunState
 from p2pftl.twin.security.update_filter import OPPOSED, OUTLYING
 from tests.support.policies.protocol_attacks import FalseRound
-from tests.support.runs import here
+from tests.support.runs import run_locally
 
 SCENARIO = Path(__file__).parents[3] / "scenarios" / "attack.yaml"
 ATTACKERS = ["ct-01", "ct-02", "ct-03"]
@@ -192,7 +192,7 @@ def test_attack_without_update_filter_destroys_accuracy_and_degrades_run(tmp_pat
     assert summary["mean"]["accuracy"] < 0.35
     assert summary["status"] == "degraded"
     assert "of ct-01, ct-02, ct-03" in summary["reasons"][0]
-    again = here("--resume", tmp_path / "run", out=tmp_path / "run")
+    again = run_locally("--resume", tmp_path / "run", out=tmp_path / "run")
     assert again.code == 3
     assert summary["reasons"][0] in again.out
 
@@ -206,7 +206,7 @@ def test_chance_level_accuracy_warns_and_degrades_only_longer_runs(
     settings += ["topology={use: complete, twins: 2}", "aggregator=weighted_mean"]
     settings += ["data.images=400", "data.validation=0.4", "evaluate.every=10"]
     words = [word for setting in settings for word in ("--set", setting)]
-    ran = here(SCENARIO, *words, out=tmp_path / "run")
+    ran = run_locally(SCENARIO, *words, out=tmp_path / "run")
     assert (ran.code, len(ran.summary["reasons"])) == (code, code > 0)
     assert "no better than chance" in ran.out
     assert "no better than chance" in ran.page

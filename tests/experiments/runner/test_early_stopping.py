@@ -26,8 +26,8 @@ from p2pftl.simulation.scheduler import Scheduler
 from p2pftl.topology.incidents import Crash, Join, Leave, Outage
 from p2pftl.topology.links import Link
 from p2pftl.twin.settings import CloudSettings
-from tests.support.runs import STORM, finished, here, keep_fast, write_scenario
-from tests.support.toys import Outcome, Toy, Validated, make_outcome, play, toy
+from tests.support.runs import FAULTY_SCENARIO, finished, keep_fast, run_locally, write_scenario
+from tests.support.toys import Outcome, Toy, Validated, make_outcome, simulate, toy
 
 STOP = StopSection("accuracy", patience=4, min_delta=0.001)
 ROUNDS = 60
@@ -135,7 +135,7 @@ def test_early_stopped_run_equals_shorter_run_across_orderings_and_resumes(
     ends = {event.twin: event.rounds for event in stopped.of(TwinDone)}
     assert {name for name, rounds in ends.items() if rounds != early_end.rounds} == {"ct-05"}
 
-    shorter = play(make_toy(pace, early_end.rounds), tmp_path / "shorter")
+    shorter = simulate(make_toy(pace, early_end.rounds), tmp_path / "shorter")
     stopped.events.remove(early_end)
     assert stopped.events == shorter.events
     assert stopped.digest == shorter.digest
@@ -173,13 +173,13 @@ def test_early_stopped_run_reports_reason_and_can_be_resumed(
     scenario = write_scenario(
         tmp_path,
         rounds=12,
-        data={**STORM["data"], "cache": str(synthetic_cache)},
+        data={**FAULTY_SCENARIO["data"], "cache": str(synthetic_cache)},
         stop={"metric": "accuracy", "patience": 2, "min_delta": 1.0},
         cloud=None,
         incidents=None,
         local_baseline=None,
     )
-    stopped = here(scenario, out=tmp_path / "run")
+    stopped = run_locally(scenario, out=tmp_path / "run")
     (early_end,) = stopped.of(StoppedEarly)
     assert stopped.code == 0
     assert stopped.summary["status"] == "done"
@@ -193,8 +193,8 @@ def test_early_stopped_run_reports_reason_and_can_be_resumed(
         on_ray = finished(scenario, out=tmp_path / "ray", temporary=Path(short))
     assert (on_ray.digest, on_ray.models) == (stopped.digest, stopped.models)
 
-    assert "is done" in here(scenario, "--resume", out=tmp_path / "run").out
-    whole = here(scenario, "--set", "stop=null", out=tmp_path / "whole")
-    resumed = here(scenario, "--resume", "--set", "stop=null", out=tmp_path / "run")
+    assert "is done" in run_locally(scenario, "--resume", out=tmp_path / "run").out
+    whole = run_locally(scenario, "--set", "stop=null", out=tmp_path / "whole")
+    resumed = run_locally(scenario, "--resume", "--set", "stop=null", out=tmp_path / "run")
     assert resumed.summary["stopped_after"] is None
     assert (resumed.digest, resumed.models) == (whole.digest, whole.models)

@@ -18,8 +18,8 @@ from p2pftl.topology.device_incidents import HuDrift
 from p2pftl.topology.incidents import Incident, SlowScanner
 from p2pftl.topology.links import Link
 from p2pftl.topology.topologies import Star
-from tests.support.runs import STORM, here, write_scenario
-from tests.support.toys import Toy, conduct, storm, toy
+from tests.support.runs import FAULTY_SCENARIO, run_locally, write_scenario
+from tests.support.toys import Toy, conduct, make_faulty_run, toy
 
 BROKEN = ("E412", "header key closes has an impossible value")
 LATE = ("E409", "no round left to merge it in")
@@ -106,7 +106,7 @@ def test_async_exchange_check_tolerates_all_late_messages_only_in_last_round() -
 
 @pytest.mark.parametrize("pace", [Synchronous(), Asynchronous()])
 @pytest.mark.parametrize(
-    "run", [storm, partial(toy, Star(twins=6).build(1), link=Link(loss=0.3, timeout=0))]
+    "run", [make_faulty_run, partial(toy, Star(twins=6).build(1), link=Link(loss=0.3, timeout=0))]
 )
 def test_exchange_check_does_not_flag_scripted_network_faults(
     tmp_path: Path, run: Callable[..., Toy], pace: Any
@@ -122,11 +122,11 @@ def test_run_is_degraded_when_every_message_misses_deadline(
     tmp_path: Path, synthetic_cache: Path
 ) -> None:
     scenario = write_scenario(
-        tmp_path, STORM, data={**STORM["data"], "cache": str(synthetic_cache)},
+        tmp_path, FAULTY_SCENARIO, data={**FAULTY_SCENARIO["data"], "cache": str(synthetic_cache)},
         links={"latency": 500},
         rounds=2, cloud=None, incidents=None, local_baseline=None,
     )  # fmt: skip
-    ran = here(scenario, out=tmp_path / "out")
+    ran = run_locally(scenario, out=tmp_path / "out")
     assert ran.code == 3
     assert ran.summary["status"] == "degraded"
     (reason,) = ran.summary["reasons"]

@@ -20,7 +20,7 @@ from typer.testing import CliRunner
 from p2pftl.cli.main import app
 from p2pftl.experiments.runner.run_folder import RunFolder
 from tests.support.data import ct_file
-from tests.support.runs import here, run_in_new_process, write_scenario
+from tests.support.runs import run_in_new_process, run_locally, write_scenario
 
 Case = Callable[[Path], dict[str, Any]]
 BASE: dict[str, Any] = {
@@ -196,7 +196,7 @@ def test_invalid_scenario_exits_2_with_one_line_error_and_no_output_folder(
 ) -> None:
     file = write_scenario(tmp_path / "given", BASE, **make(tmp_path))
     started = time.monotonic()
-    ran = here(file, "--quiet", out=tmp_path / "out" / "deeper")
+    ran = run_locally(file, "--quiet", out=tmp_path / "out" / "deeper")
     assert ran.code == 2, (ran.out, ran.err)
     assert re.match(f"({code})", ran.err), ran.err
     assert ran.err.count("\n") == 1
@@ -216,7 +216,7 @@ def good(tmp_path: Path, synthetic_cache: Path) -> Path:
 
 
 def run_until_refused(file: Path, out: Path | str, *more: str) -> str:
-    ran = here(file, *more, out=Path(out))
+    ran = run_locally(file, *more, out=Path(out))
     assert ran.code == 2
     assert ran.err.count("\n") == 1
     return ran.err
@@ -253,10 +253,10 @@ def test_force_overwrites_previous_run_but_not_user_files(good: Path, tmp_path: 
     assert "holds models" in run_until_refused(good, mine, "--force")
     assert (mine / "models" / "precious.bin").exists()
     out = tmp_path / "out"
-    assert here(good, out=out).code == 0
+    assert run_locally(good, out=out).code == 0
     write_file(out / "notes.txt", b"keep me")
     write_file(out / "local_baseline" / "old.txt")
-    again = here(good, "--force", "--set", "seed=2", out=out)
+    again = run_locally(good, "--force", "--set", "seed=2", out=out)
     assert again.code == 0
     assert again.summary["seed"] == 2
     assert (out / "notes.txt").exists()
@@ -268,7 +268,7 @@ def test_output_folder_is_reusable_after_scenario_error(good: Path, tmp_path: Pa
     out.mkdir()
     assert "E304" in run_until_refused(good, out, "--set", "topology.twins=30")
     assert list(out.iterdir()) == []
-    assert here(good, out=out).code == 0
+    assert run_locally(good, out=out).code == 0
 
 
 def test_default_run_folders_are_unique_and_removed_on_discard(

@@ -30,17 +30,17 @@ from p2pftl.simulation.local import LocalExecutor
 from p2pftl.simulation.participant_state import SchedulerState
 from tests.support.runs import (
     COMMAND,
-    STORM,
-    Ran,
+    FAULTY_SCENARIO,
+    CliResult,
     Watched,
     finished,
-    here,
     run_in_new_process,
+    run_locally,
     write_scenario,
 )
 
 SHAPES: dict[str, Any] = {
-    **STORM,
+    **FAULTY_SCENARIO,
     "rounds": 12,
     "topology": {"use": "complete", "twins": 4},
     "links": {"latency": 0.1, "bandwidth": 2e6, "jitter": 0.02, "loss": 0.1, "duplication": 0.1},
@@ -59,17 +59,23 @@ SHAPES: dict[str, Any] = {
 
 @pytest.fixture(scope="module")
 def scenario(tmp_path_factory: pytest.TempPathFactory, synthetic_cache: Path) -> Path:
-    data = {**STORM["data"], "cache": str(synthetic_cache)}
+    data = {**FAULTY_SCENARIO["data"], "cache": str(synthetic_cache)}
     return write_scenario(tmp_path_factory.mktemp("resume"), SHAPES, data=data)
 
 
 @pytest.fixture(scope="module")
-def undisturbed(scenario: Path) -> Ran:
-    return here(scenario, out=scenario.parent / "undisturbed")
+def undisturbed(scenario: Path) -> CliResult:
+    return run_locally(scenario, out=scenario.parent / "undisturbed")
 
 
 def stop_at(
-    share: float, number: int, scenario: Path, executor: str, out: Path, short: Path, whole: Ran
+    share: float,
+    number: int,
+    scenario: Path,
+    executor: str,
+    out: Path,
+    short: Path,
+    whole: CliResult,
 ) -> None:
     """Run a scenario, and send a signal once `share` of all events is recorded."""
     size = share * (whole.folder / "events.msgpack").stat().st_size
@@ -111,7 +117,7 @@ def test_run_killed_at_random_point_resumes_to_identical_result(
     number: int,
     share: float,
     scenario: Path,
-    undisturbed: Ran,
+    undisturbed: CliResult,
     short: Path,
     tmp_path: Path,
 ) -> None:
@@ -123,7 +129,7 @@ def test_run_killed_at_random_point_resumes_to_identical_result(
     shutil.rmtree(short)
     short.mkdir()
     if first == then == "local":
-        resumed = here(scenario, "--resume", out=out)
+        resumed = run_locally(scenario, "--resume", out=out)
     else:
         resumed = finished(scenario, "--resume", "--executor", then, out=out, temporary=short)
     assert resumed.code == undisturbed.code, resumed.out
@@ -136,32 +142,34 @@ def test_run_killed_at_random_point_resumes_to_identical_result(
 
 
 @pytest.fixture(scope="module")
-def short_run(tmp_path_factory: pytest.TempPathFactory, synthetic_cache: Path) -> Ran:
+def short_run(tmp_path_factory: pytest.TempPathFactory, synthetic_cache: Path) -> CliResult:
     """Three rounds of three twins, done."""
     folder = tmp_path_factory.mktemp("short")
-    data = {**STORM["data"], "cache": str(synthetic_cache)}
+    data = {**FAULTY_SCENARIO["data"], "cache": str(synthetic_cache)}
     file = write_scenario(folder, data=data, cloud=None, incidents=None, local_baseline=None)
-    return here(file, out=folder / "run")
+    return run_locally(file, out=folder / "run")
 
 
-def copy_run(run: Ran, target: Path) -> Path:
+def copy_run(run: CliResult, target: Path) -> Path:
     shutil.copytree(run.folder, target)
     return target
 
 
-def test_extending_finished_run_matches_single_longer_run(short_run: Ran, tmp_path: Path) -> None:
+def test_extending_finished_run_matches_single_longer_run(
+    short_run: CliResult, tmp_path: Path
+) -> None:
     file = short_run.folder.parent / "storm.yaml"
-    whole = here(file, "--set", "rounds=5", out=tmp_path / "whole")
+    whole = run_locally(file, "--set", "rounds=5", out=tmp_path / "whole")
     copy = copy_run(short_run, tmp_path / "copy")
-    extended = here("--resume", copy, "--set", "rounds=5", out=copy)
+    extended = run_locally("--resume", copy, "--set", "rounds=5", out=copy)
     assert "continuing after round" in extended.out
     assert (extended.digest, extended.models) == (whole.digest, whole.models)
-    assert "is done" in here("--resume", copy, out=copy).out
+    assert "is done" in run_locally("--resume", copy, out=copy).out
 
 
 @pytest.mark.slow
 def test_ctrl_c_after_last_twin_finishes_still_completes_run(
-    short_run: Ran, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    short_run: CliResult, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     last = short_run.of(TwinDone)[-1].twin
     collect = DivergedRounds.__call__
@@ -172,14 +180,14 @@ def test_ctrl_c_after_last_twin_finishes_still_completes_run(
             signal.raise_signal(signal.SIGINT)
 
     monkeypatch.setattr(DivergedRounds, "__call__", interrupt_after_last_twin)
-    stopped = here(short_run.folder.parent / "storm.yaml", out=tmp_path / "run")
+    stopped = run_locally(short_run.folder.parent / "storm.yaml", out=tmp_path / "run")
     assert (stopped.summary["status"], stopped.digest) == ("done", short_run.digest)
     assert stopped.models == short_run.models
 
 
 @pytest.mark.slow
 def test_interrupted_local_baseline_resumes_to_identical_result(
-    short_run: Ran, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    short_run: CliResult, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     remove_links = Plan.without_exchange
 
@@ -190,18 +198,18 @@ def test_interrupted_local_baseline_resumes_to_identical_result(
     file, out = short_run.folder.parent / "storm.yaml", tmp_path / "run"
     with monkeypatch.context() as patch:
         patch.setattr(Plan, "without_exchange", interrupt)
-        stopped = here(file, "--set", "local_baseline=true", out=out)
+        stopped = run_locally(file, "--set", "local_baseline=true", out=out)
     assert "p2pftl run --resume" in stopped.out
     assert "local_baseline" not in stopped.summary  # no margin over half a run
-    whole = here(file, "--set", "local_baseline=true", out=tmp_path / "whole")
-    resumed = here("--resume", out, out=out)
+    whole = run_locally(file, "--set", "local_baseline=true", out=tmp_path / "whole")
+    resumed = run_locally("--resume", out, out=out)
     assert resumed.digest == whole.digest
     assert resumed.summary["local_baseline"] == whole.summary["local_baseline"]
 
 
 @pytest.mark.slow
 def test_run_stays_resumable_when_extension_is_interrupted_at_startup(
-    short_run: Ran, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    short_run: CliResult, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     copy = copy_run(short_run, tmp_path / "copy")
 
@@ -210,13 +218,13 @@ def test_run_stays_resumable_when_extension_is_interrupted_at_startup(
 
     with monkeypatch.context() as patch:
         patch.setattr(LocalExecutor, "start", interrupt)
-        here("--resume", copy, "--set", "rounds=5", out=copy)
-    assert "continuing after round" in here("--resume", copy, out=copy).out
+        run_locally("--resume", copy, "--set", "rounds=5", out=copy)
+    assert "continuing after round" in run_locally("--resume", copy, out=copy).out
 
 
 @pytest.mark.slow
 def test_async_run_resumed_after_first_twin_finished_can_be_extended(
-    short_run: Ran, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    short_run: CliResult, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     collect = DivergedRounds.__call__
 
@@ -230,25 +238,27 @@ def test_async_run_resumed_after_first_twin_finished_can_be_extended(
     out = tmp_path / "run"
     with monkeypatch.context() as patch:
         patch.setattr(DivergedRounds, "__call__", interrupt_after_first_twin)
-        stopped = here(short_run.folder.parent / "storm.yaml", *arguments, out=out)
+        stopped = run_locally(short_run.folder.parent / "storm.yaml", *arguments, out=out)
     assert stopped.summary["status"] == "interrupted"
-    assert here("--resume", out, out=out).summary["status"] == "done"
-    assert "continuing after" in here("--resume", out, "--set", "rounds=4", out=out).out
+    assert run_locally("--resume", out, out=out).summary["status"] == "done"
+    assert "continuing after" in run_locally("--resume", out, "--set", "rounds=4", out=out).out
 
 
 @pytest.mark.slow
-def test_resume_without_checkpoint_restarts_with_notice(short_run: Ran, tmp_path: Path) -> None:
+def test_resume_without_checkpoint_restarts_with_notice(
+    short_run: CliResult, tmp_path: Path
+) -> None:
     copy = copy_run(short_run, tmp_path / "copy")
     shutil.rmtree(copy / STATE_FOLDER)
-    assert "begins again" in here("--resume", copy, "--set", "rounds=4", out=copy).out
+    assert "begins again" in run_locally("--resume", copy, "--set", "rounds=4", out=copy).out
 
 
 @pytest.mark.slow
-def test_resume_starts_new_run_when_folder_is_missing(short_run: Ran, tmp_path: Path) -> None:
+def test_resume_starts_new_run_when_folder_is_missing(short_run: CliResult, tmp_path: Path) -> None:
     """So one job script serves all jobs of a run."""
     file = short_run.folder.parent / "storm.yaml"
-    assert here(file, "--resume", out=tmp_path / "run").digest == short_run.digest
-    assert "is done" in here(file, "--resume", out=tmp_path / "run").out
+    assert run_locally(file, "--resume", out=tmp_path / "run").digest == short_run.digest
+    assert "is done" in run_locally(file, "--resume", out=tmp_path / "run").out
 
 
 @pytest.mark.parametrize(
@@ -261,10 +271,10 @@ def test_resume_starts_new_run_when_folder_is_missing(short_run: Ran, tmp_path: 
     ],
 )
 def test_resume_rejects_changed_settings_and_leaves_files_untouched(
-    change: str, reason: str, short_run: Ran
+    change: str, reason: str, short_run: CliResult
 ) -> None:
     before = {path: path.stat().st_mtime_ns for path in short_run.folder.rglob("*")}
-    refused = here("--resume", short_run.folder, "--set", change, out=short_run.folder)
+    refused = run_locally("--resume", short_run.folder, "--set", change, out=short_run.folder)
     assert refused.code == 2
     assert "E503" in refused.err
     assert reason in refused.err
@@ -308,15 +318,15 @@ def test_corrupt_checkpoint_is_reported_and_previous_one_is_loaded(tmp_path: Pat
 
 @pytest.mark.slow
 def test_checkpoint_with_other_schema_version_is_rejected_and_preserved(
-    short_run: Ran, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    short_run: CliResult, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     copy = copy_run(short_run, tmp_path / "copy")
     with monkeypatch.context() as patch:
         patch.setattr(state_codec, "STATE_SCHEMA", state_codec.STATE_SCHEMA + 1)
-        refused = here("--resume", copy, "--set", "rounds=4", out=copy)
+        refused = run_locally("--resume", copy, "--set", "rounds=4", out=copy)
     assert refused.code == 2
     assert "E505" in refused.err
-    assert "continuing after round" in here("--resume", copy, out=copy).out
+    assert "continuing after round" in run_locally("--resume", copy, out=copy).out
 
 
 # ---------------------------------------------------------------------- no room, no time
@@ -324,14 +334,14 @@ def test_checkpoint_with_other_schema_version_is_rejected_and_preserved(
 
 @pytest.mark.slow
 def test_run_stopped_by_full_disk_resumes_to_identical_result(
-    short_run: Ran, tmp_path: Path
+    short_run: CliResult, tmp_path: Path
 ) -> None:
     """`ulimit -f` refuses to write more to a file, as a full disk or a quota does."""
     file, out = short_run.folder.parent / "storm.yaml", tmp_path / "run"
     # with small states, so that the events are the first file that is too large
     changes = ("rounds=40", "checkpoint.seconds=0", "transfer=head", "models=trained")
     rounds = [part for change in changes for part in ("--set", change)]
-    whole = here(file, *rounds, out=tmp_path / "whole")
+    whole = run_locally(file, *rounds, out=tmp_path / "whole")
     limit = (whole.folder / "events.msgpack").stat().st_size * 2 // 3
     largest = max(path.stat().st_size for path in (whole.folder / STATE_FOLDER).rglob("*"))
     kilobytes = max(limit, largest + 10_000) // 1024
@@ -347,13 +357,13 @@ def test_run_stopped_by_full_disk_resumes_to_identical_result(
     assert "E509" in ended.stderr
     assert f"p2pftl run --resume {out}" in ended.stderr
     assert len(list((out / "models").glob("*.safetensors"))) == 3
-    resumed = here("--resume", out, out=out)
+    resumed = run_locally("--resume", out, out=out)
     assert (resumed.digest, resumed.models) == (whole.digest, whole.models)
 
 
 @pytest.mark.slow
 def test_full_disk_at_final_event_keeps_models_and_allows_resume(
-    short_run: Ran, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    short_run: CliResult, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write = EventRecorder.__call__
 
@@ -364,16 +374,16 @@ def test_full_disk_at_final_event_keeps_models_and_allows_resume(
 
     with monkeypatch.context() as patch:
         patch.setattr(EventRecorder, "__call__", refuse_last_event)
-        ended = here(short_run.folder.parent / "storm.yaml", out=tmp_path / "run")
+        ended = run_locally(short_run.folder.parent / "storm.yaml", out=tmp_path / "run")
     assert (ended.code, ended.models) == (2, short_run.models)
     assert f"p2pftl run --resume {ended.folder}" in ended.err
-    resumed = here("--resume", ended.folder, out=ended.folder)
+    resumed = run_locally("--resume", ended.folder, out=ended.folder)
     assert (resumed.code, resumed.digest) == (0, short_run.digest)
 
 
 @pytest.mark.slow
 def test_time_limit_saves_checkpoint_and_exits_with_dedicated_code(
-    short_run: Ran, tmp_path: Path
+    short_run: CliResult, tmp_path: Path
 ) -> None:
     file, out = short_run.folder.parent / "storm.yaml", tmp_path / "run"
     ended = run_in_new_process(

@@ -21,7 +21,14 @@ from p2pftl.core.utils.rng import make_generator
 from p2pftl.reporting.results import event_log
 from p2pftl.scenario.load import load_scenario
 from tests.support.data import ct_file
-from tests.support.runs import STORM, Ran, finished, here, keep_fast, write_scenario
+from tests.support.runs import (
+    FAULTY_SCENARIO,
+    CliResult,
+    finished,
+    keep_fast,
+    run_locally,
+    write_scenario,
+)
 
 KEYS = {
     "name",
@@ -49,16 +56,19 @@ def place(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def storm(place: Path, synthetic_cache: Path) -> Path:
+def faulty_scenario(place: Path, synthetic_cache: Path) -> Path:
     """Three twins and a cloud.
 
     An outage, a crash, a late joiner; scanners, one quarantined, and new studies; the same without
     exchange.
     """
-    incidents = [*STORM["incidents"], {"kind": "hu_step", "twin": "ct-01", "day": 1, "hu": 9}]
+    incidents = [
+        *FAULTY_SCENARIO["incidents"],
+        {"kind": "hu_step", "twin": "ct-01", "day": 1, "hu": 9},
+    ]
     return write_scenario(
         place,
-        data={**STORM["data"], "cache": str(synthetic_cache)},
+        data={**FAULTY_SCENARIO["data"], "cache": str(synthetic_cache)},
         incidents=incidents,
         mixing="similarity",
         device={"day_s": 0.2},
@@ -67,8 +77,8 @@ def storm(place: Path, synthetic_cache: Path) -> Path:
 
 
 @pytest.fixture(scope="module")
-def first(place: Path, storm: Path) -> Ran:
-    return here(storm, out=place / "first")
+def first(place: Path, faulty_scenario: Path) -> CliResult:
+    return run_locally(faulty_scenario, out=place / "first")
 
 
 @pytest.fixture(scope="module")
@@ -87,7 +97,7 @@ def temporary(place: Path) -> Iterator[Path]:
 # ---------------------------------------------------------------------- one run, and the same again
 
 
-def test_run_writes_expected_files_and_prints_report_path(first: Ran) -> None:
+def test_run_writes_expected_files_and_prints_report_path(first: CliResult) -> None:
     assert (first.code, first.err) == (0, "")
     assert sorted(path.name for path in first.folder.iterdir()) == [
         "events.msgpack",
@@ -115,7 +125,7 @@ def test_run_writes_expected_files_and_prints_report_path(first: Ran) -> None:
     )
 
 
-def test_run_summary_contains_expected_fields(first: Ran) -> None:
+def test_run_summary_contains_expected_fields(first: CliResult) -> None:
     found = first.summary
     assert found.keys() >= KEYS
     assert (found["name"], found["seed"], found["executor"], found["rounds"]) == (
@@ -139,7 +149,7 @@ def test_run_summary_contains_expected_fields(first: Ran) -> None:
     assert found["bytes_sent"] == sum(event.bytes for event in first.of(facts.MessageSent))
 
 
-def test_event_log_hash_matches_printed_run_digest(first: Ran) -> None:
+def test_event_log_hash_matches_printed_run_digest(first: CliResult) -> None:
     events = first.events()
     assert event_log.compute_event_digest(events) == first.digest == first.summary["digest"]
     assert isinstance(events[0], facts.RunPlanned)
@@ -157,7 +167,7 @@ def test_event_log_hash_matches_printed_run_digest(first: Ran) -> None:
     assert [event.scripted for event in first.of(facts.Crashed)] == [True]
 
 
-def test_saved_models_match_hashes_in_event_log(first: Ran) -> None:
+def test_saved_models_match_hashes_in_event_log(first: CliResult) -> None:
     import hashlib
 
     vectors = {
@@ -175,15 +185,19 @@ def test_saved_models_match_hashes_in_event_log(first: Ran) -> None:
         assert hashlib.sha256(whole.tobytes()).hexdigest()[:16] == done[name]
 
 
-def test_scenario_saved_in_run_folder_equals_original(first: Ran, storm: Path) -> None:
-    assert load_scenario(first.folder / "scenario.yaml", []) == load_scenario(storm, [])
+def test_scenario_saved_in_run_folder_equals_original(
+    first: CliResult, faulty_scenario: Path
+) -> None:
+    assert load_scenario(first.folder / "scenario.yaml", []) == load_scenario(faulty_scenario, [])
 
 
 @pytest.mark.slow
 def test_repeated_run_gives_identical_digest_and_model_bytes(
-    first: Ran, storm: Path, place: Path
+    first: CliResult, faulty_scenario: Path, place: Path
 ) -> None:
-    again = here(storm, "--set", "local_baseline=false", "--quiet", out=place / "again")
+    again = run_locally(
+        faulty_scenario, "--set", "local_baseline=false", "--quiet", out=place / "again"
+    )
     assert again.code == 0
     assert again.out.splitlines()[-2] == f"digest {first.digest}"
     assert again.models == first.models
@@ -192,7 +206,7 @@ def test_repeated_run_gives_identical_digest_and_model_bytes(
 
 def test_different_seed_changes_digest_and_model_weights(tmp_path: Path) -> None:
     file = write_scenario(tmp_path, TINY, rounds=1, data=sources(tmp_path)["npz"])
-    one, other = (here(file, "--seed", seed, out=tmp_path / seed) for seed in ("3", "4"))
+    one, other = (run_locally(file, "--seed", seed, out=tmp_path / seed) for seed in ("3", "4"))
     assert one.digest != other.digest
     assert one.parameters != other.parameters
 
@@ -214,14 +228,14 @@ class Links(HTMLParser):
         ]
 
 
-def test_patient_sensitive_outputs_have_owner_only_permissions(first: Ran) -> None:
+def test_patient_sensitive_outputs_have_owner_only_permissions(first: CliResult) -> None:
     private = ["models", "previews", "twins", "local_baseline/models", "report.html"]
     assert {name: (first.folder / name).stat().st_mode & 0o077 for name in private} == (
         dict.fromkeys(private, 0)
     )
 
 
-def test_html_report_loads_no_external_resources(first: Ran) -> None:
+def test_html_report_loads_no_external_resources(first: CliResult) -> None:
     links = Links()
     links.feed(first.page)
     assert links.fetched
@@ -235,7 +249,7 @@ def test_html_report_loads_no_external_resources(first: Ran) -> None:
     assert "synthetic" in first.page
 
 
-def test_report_command_regenerates_identical_report(first: Ran) -> None:
+def test_report_command_regenerates_identical_report(first: CliResult) -> None:
     before = first.page
     (first.folder / "report.html").unlink()
     assert CliRunner().invoke(app, ["report", str(first.folder)]).exit_code == 0
@@ -246,14 +260,16 @@ def test_report_command_regenerates_identical_report(first: Ran) -> None:
 
 
 @pytest.fixture(scope="module")
-def on_ray(place: Path, storm: Path, temporary: Path) -> Ran:
+def on_ray(place: Path, faulty_scenario: Path, temporary: Path) -> CliResult:
     """One actor per twin."""
-    return finished(storm, out=place / "ray", temporary=temporary)
+    return finished(faulty_scenario, out=place / "ray", temporary=temporary)
 
 
 @pytest.mark.slow
 @pytest.mark.ray
-def test_ray_and_local_executors_give_identical_digest_and_models(first: Ran, on_ray: Ran) -> None:
+def test_ray_and_local_executors_give_identical_digest_and_models(
+    first: CliResult, on_ray: CliResult
+) -> None:
     assert on_ray.code == 0
     assert on_ray.digest == first.digest
     assert on_ray.models == first.models
@@ -264,7 +280,7 @@ def test_ray_and_local_executors_give_identical_digest_and_models(first: Ran, on
 
 @pytest.mark.slow
 @pytest.mark.ray
-def test_local_baseline_reuses_ray_actors(on_ray: Ran) -> None:
+def test_local_baseline_reuses_ray_actors(on_ray: CliResult) -> None:
     actors = [line for line in on_ray.commands if line.startswith("ray::WorkerActor")]
     started = [int(count) for count in re.findall(r"starting (\d+) actors?", on_ray.out)]
     assert len(started) == 2
@@ -274,16 +290,16 @@ def test_local_baseline_reuses_ray_actors(on_ray: Ran) -> None:
 
 @pytest.mark.slow
 @pytest.mark.ray
-def test_ray_dashboard_url_is_printed_with_login_hint(on_ray: Ran) -> None:
+def test_ray_dashboard_url_is_printed_with_login_hint(on_ray: CliResult) -> None:
     assert re.search(r"^dashboard http://127\.0\.0\.1:\d+ \(login token: .+\)$", on_ray.out, re.M)
 
 
 @pytest.mark.ray
 def test_multiple_twins_per_ray_actor_give_bit_identical_results(
-    first: Ran, storm: Path, place: Path, temporary: Path
+    first: CliResult, faulty_scenario: Path, place: Path, temporary: Path
 ) -> None:
     packed = finished(
-        storm,
+        faulty_scenario,
         "--workers",
         "2",
         "--set",
@@ -339,7 +355,7 @@ def test_run_completes_with_each_gossip_and_transfer_policy(
     family: str, tmp_path: Path, synthetic_cache: Path
 ) -> None:
     changes = FAMILIES[family]
-    ran = here(
+    ran = run_locally(
         write_scenario(
             tmp_path, TINY, **{**changes, "data": {**TINY["data"], "cache": str(synthetic_cache)}}
         ),
@@ -424,7 +440,7 @@ def test_file_data_sources_run_end_to_end_without_image_previews_by_default(
     kind: str, tmp_path: Path
 ) -> None:
     data = sources(tmp_path)[kind]
-    ran = here(write_scenario(tmp_path, TINY, data=data, rounds=2), out=tmp_path / "out")
+    ran = run_locally(write_scenario(tmp_path, TINY, data=data, rounds=2), out=tmp_path / "out")
     assert ran.code == 0, ran.out
     assert ran.summary["synthetic"] is False
     assert "synthetic" not in ran.out
@@ -438,7 +454,7 @@ def test_real_data_previews_are_written_only_when_enabled(
     previews: bool, shown: bool, tmp_path: Path
 ) -> None:
     data = {"use": "images", "path": str(image_folder(tmp_path / "pictures")), "size": 32}
-    ran = here(
+    ran = run_locally(
         write_scenario(tmp_path, TINY, data=data, rounds=1, previews=previews), out=tmp_path / "out"
     )
     assert ran.code == 0
@@ -450,7 +466,7 @@ def test_synthetic_data_previews_can_be_disabled(tmp_path: Path, synthetic_cache
     scenario = write_scenario(
         tmp_path, TINY, data={**TINY["data"], "cache": str(synthetic_cache)}, rounds=1
     )
-    ran = here(scenario, "--set", "previews=false", out=tmp_path / "out")
+    ran = run_locally(scenario, "--set", "previews=false", out=tmp_path / "out")
     assert ran.code == 0
     assert not (tmp_path / "out" / "previews").exists()
 
@@ -470,7 +486,7 @@ def test_run_completes_on_real_ct_slices_from_four_vendors(real_data: Path, tmp_
             "twins": dict(zip(names, ("GE", "PHILIPS", "SIEMENS", "TOSHIBA"), strict=True)),
         },
     }
-    ran = here(
+    ran = run_locally(
         write_scenario(
             tmp_path, TINY, data=data, rounds=1, topology={"use": "complete", "names": names}
         ),
@@ -487,7 +503,7 @@ def test_diverged_local_training_marks_run_as_degraded(
     tmp_path: Path, synthetic_cache: Path
 ) -> None:
     training = {"lr": 100.0, "steps": 12, "batch": 4}
-    ran = here(
+    ran = run_locally(
         write_scenario(
             tmp_path, TINY, training=training, data={**TINY["data"], "cache": str(synthetic_cache)}
         ),

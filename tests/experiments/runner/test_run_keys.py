@@ -18,7 +18,7 @@ from p2pftl.twin.security.key_files import (
 )
 from p2pftl.twin.security.keys import KeyStore
 from p2pftl.twin.security.section import SecuritySection
-from tests.support.runs import here, write_scenario
+from tests.support.runs import run_locally, write_scenario
 
 NAMES = ("ct-01", "ct-02")
 
@@ -87,7 +87,7 @@ def test_message_encryption_does_not_change_run_results(
     monkeypatch.setattr(
         MessageCipher, "encrypt", lambda *a: (receivers.append(a[2]), encrypt(*a))[1]
     )  # type: ignore[func-returns-value]
-    plain = here(file, out=tmp_path / "plain")
+    plain = run_locally(file, out=tmp_path / "plain")
     assert not receivers
-    encrypted = here(file, "--set", "security={encrypt: on}", out=tmp_path / "encrypted")
+    encrypted = run_locally(file, "--set", "security={encrypt: on}", out=tmp_path / "encrypted")
     assert (encrypted.code, encrypted.digest, len(receivers)) == (0, plain.digest, 4)

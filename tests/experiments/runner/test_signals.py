@@ -21,10 +21,10 @@ from p2pftl.experiments.runner.signals import InterruptHandler
 from p2pftl.reporting.report.pages import run_report
 from p2pftl.reporting.results import event_log
 from p2pftl.simulation import processes
-from tests.support.runs import STORM, Watched, strays, write_scenario
+from tests.support.runs import FAULTY_SCENARIO, Watched, strays, write_scenario
 
 LONG: dict[str, Any] = {
-    **STORM,
+    **FAULTY_SCENARIO,
     "rounds": 400,
     "topology": {"use": "complete", "twins": 2},
     "incidents": [],
@@ -42,7 +42,9 @@ def started(
     terminal: int | None = None,
     **changes: Any,
 ) -> Watched:
-    file = write_scenario(folder, LONG, data={**STORM["data"], "cache": str(cache)}, **changes)
+    file = write_scenario(
+        folder, LONG, data={**FAULTY_SCENARIO["data"], "cache": str(cache)}, **changes
+    )
     return Watched(file, *arguments, out=folder / "out", temporary=short, terminal=terminal)
 
 

@@ -13,7 +13,7 @@ from p2pftl.experiments.runner.run import run_scenario
 from p2pftl.reporting.report.terminal.console_log import QuietDisplay
 from p2pftl.reporting.results.event_log import EVENTS_FILE, read_events
 from p2pftl.scenario.load import load_scenario
-from tests.support.runs import ROOT, here
+from tests.support.runs import ROOT, run_locally
 
 EXAMPLE = ROOT / "examples" / "tensorboard_sink.yaml"
 SHORT = ("--set", "rounds=2", "--set", "training.epochs=1", "--quiet")
@@ -74,7 +74,7 @@ def test_failing_event_sink_is_closed_and_reported_without_stopping_run(tmp_path
         (tmp_path / file.name).write_text(file.read_text())
     (tmp_path / "fragile.py").write_text(FRAGILE)
     named = "sinks=['fragile:Fragile', {use: 'fragile:Fragile', events: 1000000}]"
-    ran = here(tmp_path / EXAMPLE.name, *SHORT, "--set", named, out=tmp_path / "out")
+    ran = run_locally(tmp_path / EXAMPLE.name, *SHORT, "--set", named, out=tmp_path / "out")
     assert ran.code == 0
     assert "KeyError at fragile.py:17\n" in ran.out
     assert ran.out.count("stopped") == 1
@@ -89,7 +89,7 @@ def test_example_tensorboard_sink_writes_readable_merge_weights(tmp_path: Path) 
         "tensorboard.backend.event_processing.event_accumulator",
         reason="tensorboard is not installed: pip install '.[tensorboard]'",
     )
-    ran = here(EXAMPLE, *SHORT, out=tmp_path / "out")
+    ran = run_locally(EXAMPLE, *SHORT, out=tmp_path / "out")
     assert "stopped" not in ran.out
     written = reader.EventAccumulator(str(ran.folder / "sinks" / "merge-weights")).Reload()
     curve = [(point.step, point.value) for point in written.Scalars("ct-01/from ct-04")]

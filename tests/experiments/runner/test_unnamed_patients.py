@@ -13,7 +13,7 @@ from PIL import Image
 from typer.testing import CliRunner
 
 from p2pftl.cli.main import app
-from tests.support.runs import here
+from tests.support.runs import run_locally
 
 COUNTED_PATIENTS = re.compile(r"\d (test )?patients?\b|per patient|each patient,|data patients")
 
@@ -49,7 +49,7 @@ def test_plan_names_block_or_image_as_privacy_unit_without_patient_ids(
 def test_run_without_patient_ids_warns_and_claims_privacy_per_file_block_only(
     tmp_path: Path,
 ) -> None:
-    ran = here(write_scenario(tmp_path, block=2), out=tmp_path / "run")
+    ran = run_locally(write_scenario(tmp_path, block=2), out=tmp_path / "run")
     summary = json.loads((tmp_path / "run" / "summary.json").read_text())
     assert [note[:4] for note in summary["data_notes"]] == ["E306"]
     assert summary["privacy"]["unit"] == "block"

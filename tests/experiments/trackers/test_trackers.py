@@ -19,7 +19,7 @@ from typer.testing import CliRunner
 import p2pftl
 from p2pftl.cli.main import app
 from p2pftl.experiments.trackers.tracker import read_tracked_run
-from tests.support.runs import ROOT, Ran, Watched, here, write_scenario
+from tests.support.runs import ROOT, CliResult, Watched, run_locally, write_scenario
 
 Curves = dict[str, list[tuple[int, float]]]
 PATIENT = "DOE_JANE"
@@ -36,7 +36,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:The ``noload`` loader")  # MLflo
 
 
 @pytest.fixture
-def desk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def scenario_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The working folder, with study.yaml; the environment asks for servers."""
     shutil.copy(ROOT / "examples" / "own_source.py", tmp_path / f"{PATIENT}.py")
     write_scenario(tmp_path, SCENARIO)
@@ -98,7 +98,7 @@ def read_wandb(run: Path) -> tuple[Curves, dict[str, str]]:
 READERS = {"tensorboard": read_tensorboard, "mlflow": read_mlflow, "wandb": read_wandb}
 
 
-def check_tracker(tracker: str, ran: Ran, rounds: int) -> None:
+def check_tracker(tracker: str, ran: CliResult, rounds: int) -> None:
     assert ran.code == 0
     assert "stopped" not in ran.out
     curves, settings = READERS[tracker](ran.folder)
@@ -130,17 +130,17 @@ def require(tracker: str) -> None:
 )
 @pytest.mark.slow
 def test_experiment_tracker_logs_each_value_once_across_resume_and_export(
-    desk: Path, tracker: str
+    scenario_folder: Path, tracker: str
 ) -> None:
     require(tracker)
-    run = desk / "run"
-    check_tracker(tracker, here("study.yaml", "--set", f"sinks=[{tracker}]", out=run), 2)
-    resumed = here("--resume", run, "--set", "rounds=3", out=run)
+    run = scenario_folder / "run"
+    check_tracker(tracker, run_locally("study.yaml", "--set", f"sinks=[{tracker}]", out=run), 2)
+    resumed = run_locally("--resume", run, "--set", "rounds=3", out=run)
     check_tracker(tracker, resumed, 3)
     assert export(run, "--to", tracker).exit_code == 0
     check_tracker(tracker, resumed, 3)
 
-    untracked = here("study.yaml", "--set", "rounds=3", out=desk / "untracked")
+    untracked = run_locally("study.yaml", "--set", "rounds=3", out=scenario_folder / "untracked")
     assert untracked.digest == resumed.digest
     assert f"to see them: {tracker} " in export(untracked.folder, "--to", tracker).output
     check_tracker(tracker, untracked, 3)
@@ -148,26 +148,40 @@ def test_experiment_tracker_logs_each_value_once_across_resume_and_export(
 
 
 @pytest.mark.slow
-def test_mlflow_uses_configured_uri_and_server_outage_does_not_fail_run(desk: Path) -> None:
+def test_mlflow_uses_configured_uri_and_server_outage_does_not_fail_run(
+    scenario_folder: Path,
+) -> None:
     require("mlflow")
     down = "http://me:secret@127.0.0.1:9"
-    ran = here("study.yaml", "--set", f"sinks=[{{use: mlflow, uri: '{down}'}}]", out=desk / "run")
+    ran = run_locally(
+        "study.yaml",
+        "--set",
+        f"sinks=[{{use: mlflow, uri: '{down}'}}]",
+        out=scenario_folder / "run",
+    )
     assert ran.code == 0
     assert "note MLflow stopped" in ran.out
     refused = export("run", "--to", "mlflow", "--uri", down)
     assert refused.exit_code == 2
     assert "E510" in refused.output
     assert "secret" not in ran.out + ran.err + refused.output
-    assert export("run", "--to", "mlflow", "--uri", f"sqlite:///{desk}/own.db").exit_code == 0
+    assert (
+        export("run", "--to", "mlflow", "--uri", f"sqlite:///{scenario_folder}/own.db").exit_code
+        == 0
+    )
     assert len(read_mlflow(ran.folder, "own.db")[0]["test/loss"]) == 2
-    assert not (desk / "mlflow.db").exists()
+    assert not (scenario_folder / "mlflow.db").exists()
 
 
 @pytest.mark.slow
-def test_sigterm_to_run_and_wandb_service_prints_no_traceback(desk: Path, short: Path) -> None:
+def test_sigterm_to_run_and_wandb_service_prints_no_traceback(
+    scenario_folder: Path, short: Path
+) -> None:
     require("wandb")
     words = ("--executor", "local", "--set", "sinks=[wandb]", "--set", "rounds=500")
-    with Watched(desk / "study.yaml", *words, out=desk / "run", temporary=short) as run:
+    with Watched(
+        scenario_folder / "study.yaml", *words, out=scenario_folder / "run", temporary=short
+    ) as run:
         run.until(r"round \d+/500")
         (service,) = (one for one in [*run.seen] if one.is_running() and one.name() == "wandb-core")
         service.terminate()
@@ -178,7 +192,7 @@ def test_sigterm_to_run_and_wandb_service_prints_no_traceback(desk: Path, short:
 
 @pytest.mark.parametrize("tracker", READERS)
 def test_missing_tracker_library_fails_early_with_install_hint(
-    desk: Path, tracker: str, monkeypatch: pytest.MonkeyPatch
+    scenario_folder: Path, tracker: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, tracker, None)
     scenario = ["study.yaml", "--set", f"sinks=[{tracker}]"]
@@ -190,7 +204,7 @@ def test_missing_tracker_library_fails_early_with_install_hint(
         result = CliRunner().invoke(app, words)
         assert result.exit_code == 2
         assert re.search(f"pip install .*{tracker}", result.output)
-    assert not (desk / "runs").exists()
+    assert not (scenario_folder / "runs").exists()
 
 
 @pytest.mark.parametrize(
@@ -198,12 +212,12 @@ def test_missing_tracker_library_fails_early_with_install_hint(
     [("", "E501"), ("--format torch", "E613"), ("--twin a", "E613"), ("--uri x", "E613")],
 )
 def test_tracker_export_rejects_non_run_folder_and_inapplicable_options(
-    desk: Path, options: str, code: str
+    scenario_folder: Path, options: str, code: str
 ) -> None:
     result = export(".", "--to", "tensorboard", *options.split())
     assert result.exit_code == 2
     assert code in result.output
-    assert not (desk / "sinks").exists()
+    assert not (scenario_folder / "sinks").exists()
 
 
 def test_settings_sent_to_trackers_exclude_paths_and_free_text(tmp_path: Path) -> None:

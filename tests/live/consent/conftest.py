@@ -1,5 +1,5 @@
 from __future__ import annotations
 
-from tests.support.live.unfederated_sites import desk, template
+from tests.support.live.unfederated_sites import sites_folder, template
 
-__all__ = ["desk", "template"]  # fixtures
+__all__ = ["sites_folder", "template"]  # fixtures

@@ -46,63 +46,65 @@ TWO = {"classes": ["a", "b"]}
     ],
 )
 def test_consent_screen_lists_data_and_labels_to_be_read(
-    desk: Path, task: str, data: dict[str, Any], words: list[str]
+    sites_folder: Path, task: str, data: dict[str, Any], words: list[str]
 ) -> None:
     section = {"use": task} | ({"anchors": [6, 12]} if task == "detection" else {})
-    make(desk, task=section, data=data, model={})
-    shown = read_consent(desk)["reads"]
+    make(sites_folder, task=section, data=data, model={})
+    shown = read_consent(sites_folder)["reads"]
     assert all(word in shown for word in words), shown
 
 
-def test_detector_anchors_are_required_and_shown_on_consent_screen(desk: Path) -> None:
+def test_detector_anchors_are_required_and_shown_on_consent_screen(sites_folder: Path) -> None:
     keys = {"data": {"use": "dicom_boxes"}, "model": {}}
-    assert read_error(federate(desk, task="detection", **keys)).startswith(codes.NOT_FOR_LIVE_MODE)
-    make(desk, task={"use": "detection", "anchors": [12, 24]}, **keys)
-    shown = " ".join(read_consent(desk).values())
+    assert read_error(federate(sites_folder, task="detection", **keys)).startswith(
+        codes.NOT_FOR_LIVE_MODE
+    )
+    make(sites_folder, task={"use": "detection", "anchors": [12, 24]}, **keys)
+    shown = " ".join(read_consent(sites_folder).values())
     assert all(text in shown for text in ("anchors [12, 24]", "stride 8", "crop 64"))
 
 
-def test_consent_screen_discloses_sharing_of_gram_matrices(desk: Path) -> None:
-    make(desk, task="universal", method="gossip_universal", transfer="shared_blocks")
-    shown = read_consent(desk)
+def test_consent_screen_discloses_sharing_of_gram_matrices(sites_folder: Path) -> None:
+    make(sites_folder, task="universal", method="gossip_universal", transfer="shared_blocks")
+    shown = read_consent(sites_folder)
     assert "Gram matrices" in shown["leaves"]
     assert "so can any member" in shown["risks"]
 
 
-def test_multilabel_federation_rejects_setting_both_classes_and_targets(desk: Path) -> None:
+def test_multilabel_federation_rejects_setting_both_classes_and_targets(sites_folder: Path) -> None:
     data = SCENARIO["data"] | {"targets": ["hiv"]}
-    refused = federate(desk, task="multilabel", data=data)
+    refused = federate(sites_folder, task="multilabel", data=data)
     assert read_error(refused).startswith(codes.CONFLICTING_SETTINGS)
-    make(desk, task="multilabel", data=data | {"classes": None})
-    forge(desk, {"data": data})
-    assert read_error(agree(desk, "north", "check")).startswith(codes.CONFLICTING_SETTINGS)
+    make(sites_folder, task="multilabel", data=data | {"classes": None})
+    forge(sites_folder, {"data": data})
+    assert read_error(agree(sites_folder, "north", "check")).startswith(codes.CONFLICTING_SETTINGS)
 
 
 @pytest.mark.parametrize(
     "keys", [{"targets": ["hiv"]}, {"test": 0.8}, {"folders": "scanner/class"}], ids=str
 )
 def test_site_rejects_data_settings_that_differ_from_consent_screen(
-    desk: Path, keys: dict[str, Any]
+    sites_folder: Path, keys: dict[str, Any]
 ) -> None:
-    make(desk, task="multilabel", data={"use": "images", "targets": ["fever"], "size": 16})
-    forge(desk, {"data": keys})
+    make(sites_folder, task="multilabel", data={"use": "images", "targets": ["fever"], "size": 16})
+    forge(sites_folder, {"data": keys})
     # Reading would give another error, as the site has no table.
-    assert read_error(agree(desk, "north", "check")).startswith(codes.INVALID_FEDERATION)
+    assert read_error(agree(sites_folder, "north", "check")).startswith(codes.INVALID_FEDERATION)
 
 
 @pytest.mark.parametrize("keys", [{"embedding": "all"}, {"backbone": "squeezenet1_1"}], ids=str)
 def test_site_rejects_model_that_differs_from_consent_screen(
-    desk: Path, keys: dict[str, Any]
+    sites_folder: Path, keys: dict[str, Any]
 ) -> None:
-    make(desk)
-    forge(desk, {"model": keys})
-    assert read_error(agree(desk, "north", "check")).startswith(codes.INVALID_FEDERATION)
+    make(sites_folder)
+    forge(sites_folder, {"model": keys})
+    assert read_error(agree(sites_folder, "north", "check")).startswith(codes.INVALID_FEDERATION)
 
 
-def test_class_names_cannot_inject_lines_into_consent_screen(desk: Path) -> None:
+def test_class_names_cannot_inject_lines_into_consent_screen(sites_folder: Path) -> None:
     names = ["a\nrisks  none", "b, c", '[bold]" \u200f' + "\u3164\u2800" * 150 + "privacy  on"]
-    make(desk, data=SCENARIO["data"] | {"classes": names})
-    rows = read_consent(desk)
+    make(sites_folder, data=SCENARIO["data"] | {"classes": names})
+    rows = read_consent(sites_folder)
     assert r'"a\nrisks none", "b, c", "[bold]\" \u200f\u3164\u2800' in rows["reads"]
     assert "".join(rows.values()).isascii()
     assert "none" not in rows["risks"]
@@ -114,11 +116,13 @@ def test_quote_text_keeps_non_ascii_letters_readable() -> None:
     ]  # fmt: skip
 
 
-def test_consent_screen_warns_of_malicious_members_only_if_backbone_is_shared(desk: Path) -> None:
-    make(desk)
-    assert "any member" in read_consent(desk)["risks"]
-    make(desk, method="gossip_lda", training={})
-    rows = read_consent(desk)
+def test_consent_screen_warns_of_malicious_members_only_if_backbone_is_shared(
+    sites_folder: Path,
+) -> None:
+    make(sites_folder)
+    assert "any member" in read_consent(sites_folder)["risks"]
+    make(sites_folder, method="gossip_lda", training={})
+    rows = read_consent(sites_folder)
     assert "any member" not in rows["risks"]
     assert "reconstructed" in rows["risks"]
     assert "records" in rows["leaves"]
@@ -129,10 +133,10 @@ def test_consent_screen_warns_of_malicious_members_only_if_backbone_is_shared(de
     [({"epsilon": 3}, False), ({"epsilon": 100}, True), ({"epsilon": 3, "delta": 0.5}, True)],
 )
 def test_consent_screen_warns_of_membership_inference_when_dp_is_weak(
-    desk: Path, privacy: dict[str, float], warns: bool
+    sites_folder: Path, privacy: dict[str, float], warns: bool
 ) -> None:
-    make(desk, privacy=privacy)
-    assert ("members can test" in read_consent(desk).get("risks", "")) == warns
+    make(sites_folder, privacy=privacy)
+    assert ("members can test" in read_consent(sites_folder).get("risks", "")) == warns
 
 
 def test_every_outgoing_field_has_description_for_consent_screen() -> None:
@@ -152,9 +156,11 @@ def test_every_outgoing_field_has_description_for_consent_screen() -> None:
 
 
 @pytest.mark.parametrize("method", ["gossip_exact", "fedavg"])
-def test_consent_screen_describes_secure_aggregation_messages(desk: Path, method: str) -> None:
-    make(desk, method=method, secure_aggregation={})
-    shown = read_consent(desk)["leaves"]
+def test_consent_screen_describes_secure_aggregation_messages(
+    sites_folder: Path, method: str
+) -> None:
+    make(sites_folder, method=method, secure_aggregation={})
+    shown = read_consent(sites_folder)["leaves"]
     assert "masked" in shown
     assert "whatever the code" not in shown
 
@@ -169,8 +175,8 @@ def test_consent_screen_describes_secure_aggregation_messages(desk: Path, method
     ids=str,
 )
 def test_site_rejects_subgroups_covariates_or_crop_missing_from_consent(
-    desk: Path, keys: dict[str, Any]
+    sites_folder: Path, keys: dict[str, Any]
 ) -> None:
-    make(desk)
-    forge(desk, keys)
-    assert read_error(agree(desk, "north", "check")).startswith(codes.INVALID_FEDERATION)
+    make(sites_folder)
+    forge(sites_folder, keys)
+    assert read_error(agree(sites_folder, "north", "check")).startswith(codes.INVALID_FEDERATION)

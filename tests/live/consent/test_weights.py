@@ -47,9 +47,9 @@ def hash_file(file: Path) -> str:
     return hashlib.sha256(file.read_bytes()).hexdigest()
 
 
-def read_refusal(desk: Path) -> tuple[str, set[str]]:
+def read_refusal(sites_folder: Path) -> tuple[str, set[str]]:
     """Return south's error, and the hashes that it asks for."""
-    error = read_error(agree(desk))
+    error = read_error(agree(sites_folder))
     assert error.startswith(codes.SITE_LIMIT)
     return error, {*re.findall("[0-9a-f]{64}", error)}
 
@@ -76,50 +76,54 @@ def save_pixel_copier(folder: Path, side: int = 16) -> None:
 
 @pytest.mark.usefixtures("cache")
 def test_malicious_model_named_resnet_needs_approval_and_shows_real_architecture(
-    desk: Path,
+    sites_folder: Path,
 ) -> None:
-    save_pixel_copier(desk / "copier")
+    save_pixel_copier(sites_folder / "copier")
     model = name_files(FAMOUS, "copier") | {"embedding": "last"}
-    told = make(desk, model=model, method="gossip_lda", training={})
-    weights, config = (hash_file(desk / "copier" / name) for name in (WEIGHTS, CONFIG))
-    assert read_refusal(desk)[1] == {weights, config} == {*re.findall("[0-9a-f]{64}", told)}
-    approve(desk / "south/site", weights)
-    assert read_refusal(desk)[1] == {config}
-    approve(desk / "south/site", weights, config)
-    rows = read_consent(desk)
+    told = make(sites_folder, model=model, method="gossip_lda", training={})
+    weights, config = (hash_file(sites_folder / "copier" / name) for name in (WEIGHTS, CONFIG))
+    assert read_refusal(sites_folder)[1] == {weights, config} == {*re.findall("[0-9a-f]{64}", told)}
+    approve(sites_folder / "south/site", weights)
+    assert read_refusal(sites_folder)[1] == {config}
+    approve(sites_folder / "south/site", weights, config)
+    rows = read_consent(sites_folder)
     assert all(word in rows["network"] for word in ("vit_tiny", "depth: 0", "embedding of 256"))
     assert rows["weights"].count("NOT known to be published") == 2
     assert "resnet" not in "".join(rows.values())
-    approve(desk / "south/site")  # an approval can be taken back after the consent
-    assert read_refusal(desk)[1] == {weights, config}
+    approve(sites_folder / "south/site")  # an approval can be taken back after the consent
+    assert read_refusal(sites_folder)[1] == {weights, config}
 
 
 def test_site_verifies_weights_and_config_against_local_hugging_face_cache(
-    desk: Path, cache: Path
+    sites_folder: Path, cache: Path
 ) -> None:
-    hub.save_timm_model(desk / "tiny")
-    make(desk, model=name_files("someone/tiny", "tiny") | {"levels": 2}, transfer="head")
-    assert "`hf download someone/tiny config.json model.safetensors`" in read_refusal(desk)[0]
-    download(cache, desk / "tiny")
-    rows = read_consent(desk)
+    hub.save_timm_model(sites_folder / "tiny")
+    make(sites_folder, model=name_files("someone/tiny", "tiny") | {"levels": 2}, transfer="head")
+    assert (
+        "`hf download someone/tiny config.json model.safetensors`" in read_refusal(sites_folder)[0]
+    )
+    download(cache, sites_folder / "tiny")
+    rows = read_consent(sites_folder)
     assert rows["weights"].count("as published in someone/tiny") == 2
     assert "levels 2" in rows["network"]
     shutil.rmtree(cache)  # as for a service, which has another home
-    assert agree(desk, "south").exit_code == 0
-    changed = json.loads((desk / "tiny" / CONFIG).read_text()) | {"global_pool": "max"}
+    assert agree(sites_folder, "south").exit_code == 0
+    changed = json.loads((sites_folder / "tiny" / CONFIG).read_text()) | {"global_pool": "max"}
     content = json.dumps(changed).encode()
-    download(cache, desk / "tiny")
-    forge(desk, {}, {f"files/{CONFIG}": content})
-    error, hashes = read_refusal(desk)
+    download(cache, sites_folder / "tiny")
+    forge(sites_folder, {}, {f"files/{CONFIG}": content})
+    error, hashes = read_refusal(sites_folder)
     assert hashes == {hashlib.sha256(content).hexdigest()}
     assert "hf download" not in error
 
 
-def test_weights_from_hugging_face_pull_request_need_site_approval(desk: Path, cache: Path) -> None:
-    hub.save_timm_model(desk / "tiny")
-    download(cache, desk / "tiny", "pr/7")
-    make(desk, model=name_files("someone/tiny", "tiny") | {"revision": COMMIT})
-    error, hashes = read_refusal(desk)
+def test_weights_from_hugging_face_pull_request_need_site_approval(
+    sites_folder: Path, cache: Path
+) -> None:
+    hub.save_timm_model(sites_folder / "tiny")
+    download(cache, sites_folder / "tiny", "pr/7")
+    make(sites_folder, model=name_files("someone/tiny", "tiny") | {"revision": COMMIT})
+    error, hashes = read_refusal(sites_folder)
     assert len(hashes) == 2
     assert COMMIT not in error
 
@@ -136,33 +140,37 @@ def test_weights_from_hugging_face_pull_request_need_site_approval(desk: Path, c
     ],
 )
 def test_bundled_file_needs_site_approval_under_any_config_key(
-    desk: Path, changes: dict[str, Any]
+    sites_folder: Path, changes: dict[str, Any]
 ) -> None:
-    make(desk)
-    forge(desk, changes, {"files/w.safetensors": b"chosen"})
-    error, hashes = read_refusal(desk)
+    make(sites_folder)
+    forge(sites_folder, changes, {"files/w.safetensors": b"chosen"})
+    error, hashes = read_refusal(sites_folder)
     assert hashes == {hashlib.sha256(b"chosen").hexdigest()}
     assert "curl" not in error
 
 
-def test_federation_with_unreferenced_bundled_file_is_rejected(desk: Path) -> None:
-    make(desk)
-    forge(desk, {}, {"files/preprocessor_config.json": b"{}"})
-    assert read_error(agree(desk)).startswith(codes.INVALID_FEDERATION)
+def test_federation_with_unreferenced_bundled_file_is_rejected(sites_folder: Path) -> None:
+    make(sites_folder)
+    forge(sites_folder, {}, {"files/preprocessor_config.json": b"{}"})
+    assert read_error(agree(sites_folder)).startswith(codes.INVALID_FEDERATION)
 
 
-def test_changed_arguments_of_approved_model_class_need_new_approval(desk: Path) -> None:
+def test_changed_arguments_of_approved_model_class_need_new_approval(sites_folder: Path) -> None:
     name = "torchvision.models:squeezenet1_1"
-    make(desk, model={"use": name, "dropout": 0.25}, data={"use": "npz", "classes": ["a", "b"]})
-    approve(desk / "south/site", name)
-    approve(desk / "south/site", name, *read_refusal(desk)[1])
-    assert '"dropout": 0.25' in read_consent(desk)["weights"]
-    forge(desk, {"model": {"dropout": 0}})
-    assert read_refusal(desk)[1]
+    make(
+        sites_folder,
+        model={"use": name, "dropout": 0.25},
+        data={"use": "npz", "classes": ["a", "b"]},
+    )
+    approve(sites_folder / "south/site", name)
+    approve(sites_folder / "south/site", name, *read_refusal(sites_folder)[1])
+    assert '"dropout": 0.25' in read_consent(sites_folder)["weights"]
+    forge(sites_folder, {"model": {"dropout": 0}})
+    assert read_refusal(sites_folder)[1]
 
 
 def test_site_verifies_torchvision_weights_against_local_download(
-    desk: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    sites_folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     import torch
     from torchvision.models import SqueezeNet1_1_Weights, squeezenet1_1
@@ -176,25 +184,25 @@ def test_site_verifies_torchvision_weights_against_local_download(
 
     store("genuine")
     model = {"backbone": "squeezenet1_1_linear", "weights": "DEFAULT"}
-    make(desk, model=model, data={"use": "npz", "classes": ["a", "b"]})
+    make(sites_folder, model=model, data={"use": "npz", "classes": ["a", "b"]})
     monkeypatch.setenv("TORCH_HOME", str(tmp_path / "empty"))
-    assert "get_weight('SqueezeNet1_1_Weights.IMAGENET1K_V1')" in read_refusal(desk)[0]
+    assert "get_weight('SqueezeNet1_1_Weights.IMAGENET1K_V1')" in read_refusal(sites_folder)[0]
     store("other")
-    assert read_refusal(desk)[1]
+    assert read_refusal(sites_folder)[1]
     monkeypatch.setenv("TORCH_HOME", str(tmp_path / "genuine"))
-    assert "as published in torchvision" in read_consent(desk)["weights"]
+    assert "as published in torchvision" in read_consent(sites_folder)["weights"]
 
 
 @pytest.mark.slow
 def test_site_verifies_well_known_model_without_downloading(
-    desk: Path, request: pytest.FixtureRequest
+    sites_folder: Path, request: pytest.FixtureRequest
 ) -> None:
     hub.require_hub_model(FAMOUS)
     head = {"use": "head", "standardise": False}  # feature statistics need named patients
-    assert "limits.code" not in make(desk, model={"use": FAMOUS, "size": 32}, transfer=head)
+    assert "limits.code" not in make(sites_folder, model={"use": FAMOUS, "size": 32}, transfer=head)
     request.getfixturevalue("cache")
-    assert read_consent(desk)["weights"].count(f"as published in {FAMOUS}") == 2
-    assert agree(desk, "north", "check").exit_code == 0
+    assert read_consent(sites_folder)["weights"].count(f"as published in {FAMOUS}") == 2
+    assert agree(sites_folder, "north", "check").exit_code == 0
 
 
 @pytest.mark.slow

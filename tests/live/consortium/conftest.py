@@ -1,3 +1,3 @@
-from tests.support.live.unfederated_sites import desk, template
+from tests.support.live.unfederated_sites import sites_folder, template
 
-__all__ = ["desk", "template"]
+__all__ = ["sites_folder", "template"]

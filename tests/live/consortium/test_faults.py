@@ -105,38 +105,38 @@ def guess_date(folder: Path) -> date:
 
 
 def test_standby_node_resumes_when_system_date_is_corrected(
-    desk: Path, monkeypatch: pytest.MonkeyPatch
+    sites_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    make(desk)
-    agree(desk)
-    admission = admit(open_site(desk / "south/site"), desk / "lung.federation", str)
+    make(sites_folder)
+    agree(sites_folder)
+    admission = admit(open_site(sites_folder / "south/site"), sites_folder / "lung.federation", str)
     years = [2000, 9999, 9999]
     monkeypatch.setattr("p2pftl.live.consortium.standby.get_today", lambda: date(years.pop(), 1, 1))
     assert not stand_by(admission, view=choose_display(True), time_limit=30).interrupted
     assert not years
 
 
-def test_new_consent_supersedes_consent_dated_in_future(desk: Path) -> None:
-    make(desk, name="lung")
-    agree(desk)
-    (file,) = desk.glob("south/site/consents/*.json")
+def test_new_consent_supersedes_consent_dated_in_future(sites_folder: Path) -> None:
+    make(sites_folder, name="lung")
+    agree(sites_folder)
+    (file,) = sites_folder.glob("south/site/consents/*.json")
     given_at = datetime(9999, 1, 1, tzinfo=UTC).isoformat()
     file.write_text(json.dumps(json.loads(file.read_text()) | {"given_at": given_at}))
-    make(desk, rounds=7)
-    agree(desk)
-    assert list_consents(open_site(desk / "south/site"))[-1].terms.outline.rounds == 7
+    make(sites_folder, rounds=7)
+    agree(sites_folder)
+    assert list_consents(open_site(sites_folder / "south/site"))[-1].terms.outline.rounds == 7
 
 
 def test_federation_expired_error_shows_system_date(
-    desk: Path, monkeypatch: pytest.MonkeyPatch
+    sites_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    make(desk)
+    make(sites_folder)
     with monkeypatch.context() as patch:
         patch.setattr("p2pftl.live.admission.get_today", lambda: date(9999, 1, 1))
-        error = read_error(agree(desk))
+        error = read_error(agree(sites_folder))
     assert error.startswith(codes.FEDERATION_ENDED)
     assert "9999-01-01" in error
-    assert agree(desk).exit_code == 0
+    assert agree(sites_folder).exit_code == 0
 
 
 def test_proxy_authentication_error_gives_hint_without_leaking_password(sites: Sites) -> None:

@@ -31,34 +31,41 @@ from tests.support.live.renewal import renew, replace_card
 
 
 @pytest.fixture
-def joined(desk: Path) -> Path:
-    make(desk)
-    assert agree(desk).exit_code == agree(desk, "north").exit_code == 0
-    return desk
+def joined(sites_folder: Path) -> Path:
+    make(sites_folder)
+    assert agree(sites_folder).exit_code == agree(sites_folder, "north").exit_code == 0
+    return sites_folder
 
 
-def carry(desk: Path) -> None:
+def carry(sites_folder: Path) -> None:
     """Put north's proposal on south's disk, past the checks of the network."""
     shutil.copytree(
-        desk / "north/site/proposals", desk / "south/site/proposals", dirs_exist_ok=True
+        sites_folder / "north/site/proposals",
+        sites_folder / "south/site/proposals",
+        dirs_exist_ok=True,
     )
 
 
-def find_running(desk: Path) -> Terms:
+def find_running(sites_folder: Path) -> Terms:
     """Return the terms that `p2pftl run lung.federation` runs at south."""
-    file = read_federation(desk / "lung.federation")
-    return find_current_file(get_site(desk, "south"), file).terms
+    file = read_federation(sites_folder / "lung.federation")
+    return find_current_file(get_site(sites_folder, "south"), file).terms
 
 
 @asynccontextmanager
-async def connect(desk: Path) -> AsyncIterator[Remote]:
+async def connect(sites_folder: Path) -> AsyncIterator[Remote]:
     """Let south dial north, each in the federation that it has agreed to last."""
-    north, members = get_site(desk, "north"), get_present(desk, "north").load_members()
+    north, members = (
+        get_site(sites_folder, "north"),
+        get_present(sites_folder, "north").load_members(),
+    )
     transport = Sites({"north": north}).make_transport("north", members)
-    server = PeerServer(replace(transport, proposals=get_store(desk, "north")))
+    server = PeerServer(replace(transport, proposals=get_store(sites_folder, "north")))
     await server.start(*north.config.bind_address)
-    fingerprint = get_present(desk, "south").terms.fingerprint
-    remote = Remote(north.make_card(), get_site(desk, "south").identity_file, fingerprint, None)
+    fingerprint = get_present(sites_folder, "south").terms.fingerprint
+    remote = Remote(
+        north.make_card(), get_site(sites_folder, "south").identity_file, fingerprint, None
+    )
     try:
         yield remote
     finally:
@@ -66,10 +73,10 @@ async def connect(desk: Path) -> AsyncIterator[Remote]:
         await server.stop()
 
 
-def exchange(desk: Path) -> None:
+def exchange(sites_folder: Path) -> None:
     async def dial() -> None:
-        async with connect(desk) as remote:
-            await exchange_proposal(get_store(desk, "south"), remote)
+        async with connect(sites_folder) as remote:
+            await exchange_proposal(get_store(sites_folder, "south"), remote)
 
     asyncio.run(dial())
 

@@ -49,53 +49,57 @@ def test_key_renewal_and_migration_preserve_spent_privacy_budget_and_data_split(
     check_that_nothing_is_forgotten()
 
 
-def test_key_renewal_replaces_all_public_keys_and_preserves_pseudonyms(desk: Path) -> None:
+def test_key_renewal_replaces_all_public_keys_and_preserves_pseudonyms(sites_folder: Path) -> None:
     def look() -> tuple[set[bytes], str]:
-        site = open_site(desk / "south/site")
+        site = open_site(sites_folder / "south/site")
         card, seat = site.make_card(), site.make_card().seats["ct-02"]
         with closing(site.open_store()) as store:
             pseudonym = store.pseudonymize_uid("1.2.3")
         return {card.certificate, card.key, seat.signing, seat.exchange}, pseudonym
 
     keys, pseudonym = look()
-    (desk / "south/site/keys/site/tls.pem").unlink()
-    (desk / "south/site/keys/ct-02.key").write_text("damaged")
+    (sites_folder / "south/site/keys/site/tls.pem").unlink()
+    (sites_folder / "south/site/keys/ct-02.key").write_text("damaged")
     for _ in range(11):  # the tenth key is newer than the ninth
-        renew(desk, "south")
+        renew(sites_folder, "south")
         new, same = look()
         assert (new & keys, same) == (set(), pseudonym)
         keys |= new
 
 
-def test_key_renewal_fails_without_site_secret_or_while_node_runs(desk: Path) -> None:
-    site = open_site(desk / "south/site")
+def test_key_renewal_fails_without_site_secret_or_while_node_runs(sites_folder: Path) -> None:
+    site = open_site(sites_folder / "south/site")
     card = site.make_card()
     with site.lock_keys():
-        assert read_error(p2pftl(desk / "south", "site", "renew")).startswith(codes.FOLDER_LOCKED)
+        assert read_error(p2pftl(sites_folder / "south", "site", "renew")).startswith(
+            codes.FOLDER_LOCKED
+        )
     site.secret_file.unlink()
-    assert read_error(p2pftl(desk / "south", "site", "renew")).startswith(codes.INVALID_KEY_FILE)
+    assert read_error(p2pftl(sites_folder / "south", "site", "renew")).startswith(
+        codes.INVALID_KEY_FILE
+    )
     assert site.make_card() == card
 
 
 @pytest.mark.parametrize("change", ["keys", "address"])
 def test_confirming_new_relay_keys_or_address_requires_federation_file(
-    desk: Path, change: str
+    sites_folder: Path, change: str
 ) -> None:
-    make(desk)
-    assert agree(desk).exit_code == agree(desk, "north").exit_code == 0
+    make(sites_folder)
+    assert agree(sites_folder).exit_code == agree(sites_folder, "north").exit_code == 0
     if change == "keys":
-        card = renew(desk, "north")
+        card = renew(sites_folder, "north")
     else:
-        file = desk / "north/site/site.yaml"
+        file = sites_folder / "north/site/site.yaml"
         file.write_text(yaml.safe_dump(yaml.safe_load(file.read_text()) | {"url": "https://new"}))
-        card = read_fingerprint(p2pftl(desk / "north", "site", "card"), "card")
-    assert "--federation" in replace_card(desk, "north")
+        card = read_fingerprint(p2pftl(sites_folder / "north", "site", "card"), "card")
+    assert "--federation" in replace_card(sites_folder, "north")
     confirm = "site", "confirm", "north", "--site=south/site", "--accept", card
-    error = read_error(p2pftl(desk, *confirm))
+    error = read_error(p2pftl(sites_folder, *confirm))
     assert error.startswith(codes.NO_CONSENT)
     assert "--federation" in error
-    assert p2pftl(desk, *confirm, "--federation=lung.federation").exit_code == 0
-    assert agree(desk, "north").exit_code == 0
+    assert p2pftl(sites_folder, *confirm, "--federation=lung.federation").exit_code == 0
+    assert agree(sites_folder, "north").exit_code == 0
     for site in ("north", "south"):
-        members = list_consents(open_site(desk / site / "site"))[-1].load_members()
+        members = list_consents(open_site(sites_folder / site / "site"))[-1].load_members()
         assert members.cards["north"].fingerprint == card

@@ -38,7 +38,7 @@ from tests.support.live.nodes import (
 from tests.support.live.proposals import answer, get_store, propose
 from tests.support.live.running_sites import SITES, stay, wait_for, wait_for_status
 from tests.support.live.single_site import ALONE
-from tests.support.runs import here
+from tests.support.runs import run_locally
 
 SECOND: dict[str, Any] = {"name": "next", "source": {"scenario": "first.yaml"}, "transfer": "head"}
 
@@ -46,47 +46,57 @@ SECOND: dict[str, Any] = {"name": "next", "source": {"scenario": "first.yaml"}, 
 @pytest.fixture(scope="module")
 def finished(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Three nodes have run lung, each with a head of its own, and then next, which is private."""
-    desk = tmp_path_factory.mktemp("stages")
-    init_sites(desk, "--files-per-patient=1")
-    shutil.rmtree(desk / "north/ct")
-    write_pictures(desk / "north/ct", 1, count=60)  # so that its card holds the means of features
-    first = read_fingerprint(federate(desk, method="gossip_exact", transfer="fedper"))
-    shutil.copy(desk / "lung.yaml", desk / "first.yaml")
+    finished_sites = tmp_path_factory.mktemp("stages")
+    init_sites(finished_sites, "--files-per-patient=1")
+    shutil.rmtree(finished_sites / "north/ct")
+    write_pictures(
+        finished_sites / "north/ct", 1, count=60
+    )  # so that its card holds the means of features
+    first = read_fingerprint(federate(finished_sites, method="gossip_exact", transfer="fedper"))
+    shutil.copy(finished_sites / "lung.yaml", finished_sites / "first.yaml")
     with ExitStack() as stack:
         for site in SITES:
-            stack.enter_context(stay(desk, site, first))
+            stack.enter_context(stay(finished_sites, site, first))
         for site in SITES:
-            wait_for_status(desk, site, "standing by")
-        second = propose(desk, **SECOND, seed=2, privacy={"epsilon": 3})
+            wait_for_status(finished_sites, site, "standing by")
+        second = propose(finished_sites, **SECOND, seed=2, privacy={"epsilon": 3})
         for site in SITES:
-            wait_for(desk, lambda site=site: get_store(desk, site).read_number() == 1)
-            result = answer(desk, "--accept", second, site=site)
+            wait_for(
+                finished_sites, lambda site=site: get_store(finished_sites, site).read_number() == 1
+            )
+            result = answer(finished_sites, "--accept", second, site=site)
             assert result.exit_code == 0, result.output
         for site in SITES:
-            wait_for_status(desk, site, second, "standing by")
-    return desk
+            wait_for_status(finished_sites, site, second, "standing by")
+    return finished_sites
 
 
 @pytest.fixture
-def desk(finished: Path, tmp_path: Path) -> Path:
+def finished_sites(finished: Path, tmp_path: Path) -> Path:
     """The sites after lung; lung.federation now starts from it, and nobody has agreed."""
     later = shutil.ignore_patterns("next*", "*.next", "sources", "*.source")
-    desk = shutil.copytree(finished, tmp_path / "desk", ignore=later)
-    make(desk, **SECOND)
-    return desk
+    finished_sites = shutil.copytree(finished, tmp_path / "finished_sites", ignore=later)
+    make(finished_sites, **SECOND)
+    return finished_sites
 
 
-def find_model(desk: Path, site: str, run: str = "lung") -> Path:
-    (file,) = desk.glob(f"{site}/site/{run}-*/models/*.safetensors")
+def find_model(finished_sites: Path, site: str, run: str = "lung") -> Path:
+    (file,) = finished_sites.glob(f"{site}/site/{run}-*/models/*.safetensors")
     return file
 
 
-def claim_weights(desk: Path, weights: bytes, **changes: Any) -> None:
+def claim_weights(finished_sites: Path, weights: bytes, **changes: Any) -> None:
     """Sign, as the organiser, that these are the model of lung."""
-    file, sha256 = read_federation(desk / "lung.federation"), hashlib.sha256(weights).hexdigest()
+    file, sha256 = (
+        read_federation(finished_sites / "lung.federation"),
+        hashlib.sha256(weights).hexdigest(),
+    )
     assert file.terms.source
     source = file.terms.source.model_copy(update={"sha256": sha256} | changes)
-    terms, key = file.terms.model_copy(update={"source": source}), open_site(desk / "north/site")
+    terms, key = (
+        file.terms.model_copy(update={"source": source}),
+        open_site(finished_sites / "north/site"),
+    )
     members = Signed.sign(file.list_members().listed, key.keys.signing, terms.fingerprint)
     with zipfile.ZipFile(file.path) as archive:
         files = {entry: archive.read(entry) for entry in terms.files}
@@ -108,103 +118,120 @@ def test_follow_up_experiment_starts_from_previously_trained_backbone(finished: 
 
 
 @pytest.mark.slow
-def test_warm_start_weights_exclude_head_and_feature_statistics(desk: Path) -> None:
-    card, model = read_model_file(find_model(desk, "north"))
+def test_warm_start_weights_exclude_head_and_feature_statistics(finished_sites: Path) -> None:
+    card, model = read_model_file(find_model(finished_sites, "north"))
     assert card["familiar"]
     backbone = save({name: model[name] for name in model.keys() - {*card[OMITTED_KEY]}})
-    assert [*read_federation(desk / "lung.federation").terms.files] == ["scenario.yaml"]
-    assert [file.read_bytes() for file in desk.glob("north/site/sources/*")] == [backbone]
-    make(desk, model={"backbone": "compact", "weights": str(find_model(desk, "north"))})
-    with zipfile.ZipFile(desk / "lung.federation") as archive:
+    assert [*read_federation(finished_sites / "lung.federation").terms.files] == ["scenario.yaml"]
+    assert [file.read_bytes() for file in finished_sites.glob("north/site/sources/*")] == [backbone]
+    make(
+        finished_sites,
+        model={"backbone": "compact", "weights": str(find_model(finished_sites, "north"))},
+    )
+    with zipfile.ZipFile(finished_sites / "lung.federation") as archive:
         assert archive.read("files/ct-01.safetensors") == backbone
 
 
 @pytest.mark.slow
 def test_folder_name_collision_cannot_disguise_source_model_as_dp_trained(
-    desk: Path, monkeypatch: pytest.MonkeyPatch
+    finished_sites: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # An organiser finds two salts with the same 32 bits of fingerprint in seconds.
-    folders = {"lung": find_model(desk, "south").parents[1].name, "next": "next"}
+    folders = {"lung": find_model(finished_sites, "south").parents[1].name, "next": "next"}
     monkeypatch.setattr(Terms, "folder_name", property(lambda terms: folders[terms.name]))
-    file, (weights,) = desk / "lung.federation", desk.glob("north/site/sources/*")
+    file, (weights,) = (
+        finished_sites / "lung.federation",
+        finished_sites.glob("north/site/sources/*"),
+    )
     second = file.read_bytes()
-    make(desk, transfer="head", privacy={"epsilon": 1})
-    assert "belongs to another federation" in read_error(agree(desk))
+    make(finished_sites, transfer="head", privacy={"epsilon": 1})
+    assert "belongs to another federation" in read_error(agree(finished_sites))
     private = read_federation(file).terms.fingerprint
     file.write_bytes(second)
-    claim_weights(desk, weights.read_bytes(), federation=private)
-    assert "has no model of lung" in read_error(agree(desk))
+    claim_weights(finished_sites, weights.read_bytes(), federation=private)
+    assert "has no model of lung" in read_error(agree(finished_sites))
 
 
 @pytest.mark.slow
-def test_classifier_head_is_stripped_from_detector_warm_start_weights(desk: Path) -> None:
-    ran = here(desk / "first.yaml", "--set", f"data.path={desk}/north/ct", out=desk / "run")
+def test_classifier_head_is_stripped_from_detector_warm_start_weights(finished_sites: Path) -> None:
+    ran = run_locally(
+        finished_sites / "first.yaml",
+        "--set",
+        f"data.path={finished_sites}/north/ct",
+        out=finished_sites / "run",
+    )
     model = {"backbone": "compact", "weights": str(ran.folder / "models/ct-01.safetensors")}
     data = {"use": "coco_boxes", "classes": ["nodule"], "size": 128}
     task = {"use": "detection", "anchors": [16]}
-    make(desk, model=model, data=data, task=task)
-    with zipfile.ZipFile(desk / "lung.federation") as archive:
+    make(finished_sites, model=model, data=data, task=task)
+    with zipfile.ZipFile(finished_sites / "lung.federation") as archive:
         sent = load(archive.read("files/ct-01.safetensors"))
     assert load_file(model["weights"]).keys() - sent.keys() == {"head.weight", "head.bias"}
 
     card, tensors = read_model_file(Path(model["weights"]))
     del card["head_tensors"]  # as version 0.2.0 wrote it
     save_file(tensors, model["weights"], encode_card(card, tensors))
-    refused = federate(desk, model=model, data=data, task=task)
+    refused = federate(finished_sites, model=model, data=data, task=task)
     assert read_error(refused).startswith(codes.PRIVACY_LEAK)
-    make(desk, model=model)  # a classifier has the same names for its head
-    with zipfile.ZipFile(desk / "lung.federation") as archive:
+    make(finished_sites, model=model)  # a classifier has the same names for its head
+    with zipfile.ZipFile(finished_sites / "lung.federation") as archive:
         assert load(archive.read("files/ct-01.safetensors")).keys() == sent.keys()
 
 
 @pytest.mark.slow
 def test_consent_screen_shows_source_model_privacy_and_new_recipients(
-    desk: Path, finished: Path
+    finished_sites: Path, finished: Path
 ) -> None:
-    (desk / "east").mkdir()
-    p2pftl(desk / "east", "site", "init", "east", "--twin=ct-03=../west/ct", "--via=north")
-    make(desk, **SECOND, sites="north south east", privacy={"epsilon": 3})
-    rows, first = read_consent(desk), read_federation(finished / "lung.federation").terms
+    (finished_sites / "east").mkdir()
+    p2pftl(
+        finished_sites / "east", "site", "init", "east", "--twin=ct-03=../west/ct", "--via=north"
+    )
+    make(finished_sites, **SECOND, sites="north south east", privacy={"epsilon": 3})
+    rows, first = read_consent(finished_sites), read_federation(finished / "lung.federation").terms
     assert first.fingerprint.hex()[:16] in rows["source"].replace("-", "").replace(" ", "")
     for part in ("equal to this site's own", "lung: no differential privacy", "reaches east"):
         assert part in rows["source"]
     assert "NOT cover what lung" in rows["privacy"]
-    assert "has no model of lung" in read_error(agree(desk, "east"))
+    assert "has no model of lung" in read_error(agree(finished_sites, "east"))
 
 
 @pytest.mark.slow
-def test_site_rejects_tampered_warm_start_weights(desk: Path) -> None:
-    card, model = read_model_file(file := find_model(desk, "north"))
+def test_site_rejects_tampered_warm_start_weights(finished_sites: Path) -> None:
+    card, model = read_model_file(file := find_model(finished_sites, "north"))
     model[min(model.keys() - {*card[OMITTED_KEY]})] += 1
-    forge(desk, {"model": {"weights": "files/w.safetensors"}}, {"files/w.safetensors": save(model)})
-    assert read_error(agree(desk)).startswith(codes.INVALID_FEDERATION)
+    forge(
+        finished_sites,
+        {"model": {"weights": "files/w.safetensors"}},
+        {"files/w.safetensors": save(model)},
+    )
+    assert read_error(agree(finished_sites)).startswith(codes.INVALID_FEDERATION)
     save_file(model, file, encode_card(card, model))
-    make(desk, **SECOND)
-    assert "other weights than lung has left here" in read_error(agree(desk))
-    shutil.copytree(desk / "north/site/sources", desk / "south/site/sources")
-    assert "other weights than lung has left here" in read_error(agree(desk))
+    make(finished_sites, **SECOND)
+    assert "other weights than lung has left here" in read_error(agree(finished_sites))
+    shutil.copytree(finished_sites / "north/site/sources", finished_sites / "south/site/sources")
+    assert "other weights than lung has left here" in read_error(agree(finished_sites))
 
 
 @pytest.mark.slow
-def test_warm_start_hash_check_cannot_confirm_guess_of_private_head(desk: Path) -> None:
-    claim_weights(desk, save(load_file(find_model(desk, "south"))))
-    assert "other weights than lung has left here" in read_error(agree(desk))
+def test_warm_start_hash_check_cannot_confirm_guess_of_private_head(finished_sites: Path) -> None:
+    claim_weights(finished_sites, save(load_file(find_model(finished_sites, "south"))))
+    assert "other weights than lung has left here" in read_error(agree(finished_sites))
 
 
 @pytest.mark.slow
-def test_site_without_source_model_accepts_copy_approved_by_hash(desk: Path) -> None:
-    assert agree(desk, "west").exit_code == 0
+def test_site_without_source_model_accepts_copy_approved_by_hash(finished_sites: Path) -> None:
+    assert agree(finished_sites, "west").exit_code == 0
     for site in ("south", "west"):
-        find_model(desk, site).unlink()
-    assert agree(desk, "west").exit_code == 0
-    (original,) = desk.glob("west/site/sources/*")
-    assert f"copy sources/{original.name}" in read_error(agree(desk))
-    copy = shutil.copytree(original.parent, desk / "south/site/sources") / original.name
-    assert "is not approved" in read_error(agree(desk))
-    approve(desk / "south/site", original.stem)
-    assert "NOT verified" in read_consent(desk)["source"]
+        find_model(finished_sites, site).unlink()
+    assert agree(finished_sites, "west").exit_code == 0
+    (original,) = finished_sites.glob("west/site/sources/*")
+    assert f"copy sources/{original.name}" in read_error(agree(finished_sites))
+    copy = shutil.copytree(original.parent, finished_sites / "south/site/sources") / original.name
+    assert "is not approved" in read_error(agree(finished_sites))
+    approve(finished_sites / "south/site", original.stem)
+    assert "NOT verified" in read_consent(finished_sites)["source"]
     save_file({name: part + 1 for name, part in load_file(original).items()}, copy)
-    assert "another hash" in read_error(agree(desk))
+    assert "another hash" in read_error(agree(finished_sites))
 
 
 @pytest.mark.slow
@@ -217,9 +244,9 @@ def test_site_without_source_model_accepts_copy_approved_by_hash(desk: Path) -> 
     ],
 )
 def test_federate_command_rejects_invalid_source_experiment(
-    desk: Path, changes: dict[str, Any], code: str
+    finished_sites: Path, changes: dict[str, Any], code: str
 ) -> None:
-    assert read_error(federate(desk, **SECOND | changes)).startswith(code)
+    assert read_error(federate(finished_sites, **SECOND | changes)).startswith(code)
 
 
 @pytest.mark.slow

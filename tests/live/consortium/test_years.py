@@ -25,42 +25,54 @@ from tests.support.live.single_site import ALONE, PRIVATE, init
 
 @pytest.mark.slow
 def test_three_sites_run_consecutive_experiments_with_key_renewal_between(tmp_path: Path) -> None:
-    desk = tmp_path
-    init_sites(desk, "--share-scores")
-    first = read_fingerprint(federate(desk))
+    sites_folder = tmp_path
+    init_sites(sites_folder, "--share-scores")
+    first = read_fingerprint(federate(sites_folder))
     with ExitStack() as stack:
-        nodes = {site: stack.enter_context(stay(desk, site, first)) for site in SITES}
+        nodes = {site: stack.enter_context(stay(sites_folder, site, first)) for site in SITES}
         for site in SITES:
-            wait_for_status(desk, site, "standing by")
-        split = (desk / "south/site/split.json").read_text()
+            wait_for_status(sites_folder, site, "standing by")
+        split = (sites_folder / "south/site/split.json").read_text()
 
-        assert read_error(p2pftl(desk / "south", "site", "renew")).startswith(codes.FOLDER_LOCKED)
+        assert read_error(p2pftl(sites_folder / "south", "site", "renew")).startswith(
+            codes.FOLDER_LOCKED
+        )
         nodes["south"].terminate()
         assert nodes["south"].wait(PATIENCE) == 143
-        card = renew(desk, "south")
-        replace_card(desk, "south")
-        nodes["south"] = stack.enter_context(stay(desk, "south", first))
-        wait_for_status(desk, "west", "site confirm south")
-        wait_for(desk, lambda: "site confirm south" in (desk / "west/site/p2pftl.log").read_text())
-        assert p2pftl(desk / "west", "site", "confirm", "south", "--accept", card).exit_code == 0
+        card = renew(sites_folder, "south")
+        replace_card(sites_folder, "south")
+        nodes["south"] = stack.enter_context(stay(sites_folder, "south", first))
+        wait_for_status(sites_folder, "west", "site confirm south")
+        wait_for(
+            sites_folder,
+            lambda: "site confirm south" in (sites_folder / "west/site/p2pftl.log").read_text(),
+        )
+        assert (
+            p2pftl(sites_folder / "west", "site", "confirm", "south", "--accept", card).exit_code
+            == 0
+        )
 
-        mark = desk / "imported"
-        (desk / "unwanted_rule.py").write_text(CODE.format(mark=str(mark)))
-        propose(desk, aggregator="unwanted_rule:Rule")
+        mark = sites_folder / "imported"
+        (sites_folder / "unwanted_rule.py").write_text(CODE.format(mark=str(mark)))
+        propose(sites_folder, aggregator="unwanted_rule:Rule")
         mark.unlink()
         for site in SITES:
-            wait_for_status(desk, site, "site approve")
-        second = propose(desk, rounds=3, method="gossip_exact", secure_aggregation={})
+            wait_for_status(sites_folder, site, "site approve")
+        second = propose(sites_folder, rounds=3, method="gossip_exact", secure_aggregation={})
         for site in SITES:  # the relay goes on before the others have the proposal
-            wait_for(desk, lambda site=site: get_store(desk, site).read_number() == 2)
-            assert answer(desk, "--accept", second, site=site).exit_code == 0
+            wait_for(
+                sites_folder, lambda site=site: get_store(sites_folder, site).read_number() == 2
+            )
+            assert answer(sites_folder, "--accept", second, site=site).exit_code == 0
         for site in SITES:
-            wait_for_status(desk, site, second, "standing by")
+            wait_for_status(sites_folder, site, second, "standing by")
         assert [node.poll() for node in nodes.values()] == [None] * 3
     assert not mark.exists()
-    assert (desk / "south/site/split.json").read_text() == split
+    assert (sites_folder / "south/site/split.json").read_text() == split
     for name, rounds in (("lung", 2), ("next", 3)):
-        summaries = [json.loads(f.read_text()) for f in desk.glob(f"*/site/{name}-*/summary.json")]
+        summaries = [
+            json.loads(f.read_text()) for f in sites_folder.glob(f"*/site/{name}-*/summary.json")
+        ]
         assert [summary["status"] for summary in summaries] == ["done"] * 3
         assert {twin["rounds"] for s in summaries for twin in s["twins"].values()} == {rounds}
 
@@ -69,15 +81,17 @@ def test_three_sites_run_consecutive_experiments_with_key_renewal_between(tmp_pa
 def test_site_runs_next_experiment_after_approving_one_over_privacy_budget(
     tmp_path: Path,
 ) -> None:
-    desk = tmp_path
-    init(desk, "--files-per-patient=1")
+    sites_folder = tmp_path
+    init(sites_folder, "--files-per-patient=1")
     slow = {"rounds": 50, "live": {"round_seconds": 60}}
-    first = read_fingerprint(federate(desk, sites="north", topology=ALONE, **PRIVATE, **slow))
-    with stay(desk, "north", first):
-        wait_for_status(desk, "north", "1/50")
-        greedy = propose(desk, topology=ALONE, transfer="head", privacy={"epsilon": 8})
-        assert answer(desk, "--accept", greedy, site="north").exit_code == 0
-        wait_for_status(desk, "north", greedy, codes.SITE_LIMIT, "standing by")
-        modest = propose(desk, topology=ALONE, transfer="head", privacy={"epsilon": 1})
-        assert answer(desk, "--accept", modest, site="north").exit_code == 0
-        wait_for_status(desk, "north", modest, f"{SCENARIO['rounds']}/2", "standing by")
+    first = read_fingerprint(
+        federate(sites_folder, sites="north", topology=ALONE, **PRIVATE, **slow)
+    )
+    with stay(sites_folder, "north", first):
+        wait_for_status(sites_folder, "north", "1/50")
+        greedy = propose(sites_folder, topology=ALONE, transfer="head", privacy={"epsilon": 8})
+        assert answer(sites_folder, "--accept", greedy, site="north").exit_code == 0
+        wait_for_status(sites_folder, "north", greedy, codes.SITE_LIMIT, "standing by")
+        modest = propose(sites_folder, topology=ALONE, transfer="head", privacy={"epsilon": 1})
+        assert answer(sites_folder, "--accept", modest, site="north").exit_code == 0
+        wait_for_status(sites_folder, "north", modest, f"{SCENARIO['rounds']}/2", "standing by")

@@ -15,10 +15,17 @@ from p2pftl.experiments.inference import chance
 from p2pftl.experiments.inference.prediction import predict_files
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.live.pacs.models import get_serving, pin_model, roll_back_model
-from tests.support.live.answering import TWIN, Desk, Trained, desk, trained, write_images
+from tests.support.live.answering import (
+    TWIN,
+    LoggedStore,
+    Trained,
+    logged_store,
+    trained,
+    write_images,
+)
 from tests.support.live.pacs_results import answer_all
 
-__all__ = ["desk", "trained"]
+__all__ = ["logged_store", "trained"]
 
 
 @pytest.mark.parametrize(
@@ -86,39 +93,44 @@ def perfect(trained: Callable[[str], Trained], tmp_path: Path) -> Trained:
 
 
 def test_operator_can_pin_unvalidated_model_but_not_chance_level_model(
-    desk: Desk, perfect: Trained, tmp_path: Path
+    logged_store: LoggedStore, perfect: Trained, tmp_path: Path
 ) -> None:
     always = perfect.change(tmp_path, threshold={"value": 0, "positive": 1, "rule": "fixed"})
-    assert not desk.offer(always)
-    assert not desk.offer(replace(always, samples=()))  # which does not undo the measurement
+    assert not logged_store.offer(always)
+    assert not logged_store.offer(
+        replace(always, samples=())
+    )  # which does not undo the measurement
     with pytest.raises(UsageError, match="not better than chance"):
-        pin_model(desk.store, TWIN, always.hash)
-    assert not desk.offer(replace(perfect, samples=perfect.samples[:24]))
-    assert ["site pin" in line for line in desk.lines] == [False, True]
-    assert pin_model(desk.store, TWIN, perfect.hash) == perfect.hash
+        pin_model(logged_store.store, TWIN, always.hash)
+    assert not logged_store.offer(replace(perfect, samples=perfect.samples[:24]))
+    assert ["site pin" in line for line in logged_store.lines] == [False, True]
+    assert pin_model(logged_store.store, TWIN, perfect.hash) == perfect.hash
 
 
 def test_model_is_reevaluated_for_deployment_with_more_validation_patients(
-    desk: Desk, perfect: Trained
+    logged_store: LoggedStore, perfect: Trained
 ) -> None:
-    assert not desk.offer(replace(perfect, samples=perfect.samples[:24]))
-    assert desk.offer(perfect)
+    assert not logged_store.offer(replace(perfect, samples=perfect.samples[:24]))
+    assert logged_store.offer(perfect)
 
 
 @pytest.mark.parametrize("is_offered_again", [True, False])
 def test_pinned_model_stops_serving_when_validation_shows_chance_level(
-    desk: Desk, perfect: Trained, tmp_path: Path, is_offered_again: bool
+    logged_store: LoggedStore, perfect: Trained, tmp_path: Path, is_offered_again: bool
 ) -> None:
     always = perfect.change(tmp_path, threshold={"value": 0, "positive": 1, "rule": "fixed"})
     for model in (always, perfect, always):  # so that it has also answered before
-        desk.offer(replace(model, samples=()))
-        pin_model(desk.store, TWIN, model.hash)
-    desk.receive("1", write_images(tmp_path / "s"))
-    assert len(answer_all(desk)) == 1
-    desk.offer(always if is_offered_again else perfect)
-    assert any("stops answering" in line for line in desk.lines)
-    assert get_serving(desk.store, TWIN) == ("" if is_offered_again else perfect.hash, False)
-    assert (desk.list_states(), [*desk.store.outgoing.iterdir()]) == (["void"], [])
-    assert roll_back_model(desk.store, TWIN) == perfect.hash
+        logged_store.offer(replace(model, samples=()))
+        pin_model(logged_store.store, TWIN, model.hash)
+    logged_store.receive("1", write_images(tmp_path / "s"))
+    assert len(answer_all(logged_store)) == 1
+    logged_store.offer(always if is_offered_again else perfect)
+    assert any("stops answering" in line for line in logged_store.lines)
+    assert get_serving(logged_store.store, TWIN) == (
+        "" if is_offered_again else perfect.hash,
+        False,
+    )
+    assert (logged_store.list_states(), [*logged_store.store.outgoing.iterdir()]) == (["void"], [])
+    assert roll_back_model(logged_store.store, TWIN) == perfect.hash
     with pytest.raises(UsageError, match="at chance"):
-        roll_back_model(desk.store, TWIN)
+        roll_back_model(logged_store.store, TWIN)

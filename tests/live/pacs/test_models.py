@@ -26,15 +26,15 @@ from p2pftl.live.pacs.models import KEPT_MODELS, get_serving, is_kept, pin_model
 from tests.support.experiments.trained_models import train
 from tests.support.live.answering import (
     TWIN,
-    Desk,
+    LoggedStore,
     Trained,
-    desk,
+    logged_store,
     make_slow,
     take_for_proven,
     trained,
 )
 
-__all__ = ["desk", "trained"]
+__all__ = ["logged_store", "trained"]
 
 Models = Callable[[str], Trained]
 
@@ -47,32 +47,35 @@ def with_threshold(model: Trained, folder: Path, value: float) -> Trained:
     return replace(changed, samples=negative[:18] + positive[:6])
 
 
-def get_scores(desk: Desk, model: Trained) -> tuple[Any, ...]:
+def get_scores(logged_store: LoggedStore, model: Trained) -> tuple[Any, ...]:
     sql = "SELECT score, present_score, is_promoted FROM models WHERE hash = ?"
-    return tuple(desk.store.query(sql, model.hash)[0])
+    return tuple(logged_store.store.query(sql, model.hash)[0])
 
 
 def test_new_model_is_deployed_only_if_no_worse_than_current_model(
-    desk: Desk, trained: Models, tmp_path: Path
+    logged_store: LoggedStore, trained: Models, tmp_path: Path
 ) -> None:
-    desk.run = take_for_proven
+    logged_store.run = take_for_proven
     always, never, hardly, nearly = (
         with_threshold(trained("classifier"), tmp_path, value) for value in (0, 1, 0.9999, 1e-4)
     )
-    assert [*map(desk.offer, (always, never, nearly, hardly))] == [True, True, False, True]
-    assert [get_scores(desk, model) for model in (always, never, nearly, hardly)] == [
+    assert [*map(logged_store.offer, (always, never, nearly, hardly))] == [True, True, False, True]
+    assert [get_scores(logged_store, model) for model in (always, never, nearly, hardly)] == [
         (0.25, None, True),
         (0.75, 0.25, True),
         (0.25, 0.75, False),
         (0.75, 0.75, True),
     ]
-    assert all(part in desk.lines[2] for part in ("0.25", "0.75", "4 validation patients"))
-    assert not desk.offer(hardly.change(tmp_path, caveats=["the same model"]))
-    assert (get_serving(desk.store, TWIN), len(desk.lines)) == ((hardly.hash, False), 4)
+    assert all(part in logged_store.lines[2] for part in ("0.25", "0.75", "4 validation patients"))
+    assert not logged_store.offer(hardly.change(tmp_path, caveats=["the same model"]))
+    assert (get_serving(logged_store.store, TWIN), len(logged_store.lines)) == (
+        (hardly.hash, False),
+        4,
+    )
 
 
 def test_deployment_score_matches_accuracy_of_thresholded_predictions(
-    desk: Desk, trained: Models, tmp_path: Path
+    logged_store: LoggedStore, trained: Models, tmp_path: Path
 ) -> None:
     model = trained("classifier")
     folders = sorted((model.file.parents[2] / "d").iterdir())
@@ -84,81 +87,81 @@ def test_deployment_score_matches_accuracy_of_thresholded_predictions(
     value = float(np.quantile(predict("p(clear)"), 0.3))
     model = model.change(tmp_path, threshold={"value": value, "positive": 0, "rule": "fixed"})
     right = [named == ("clear", "lesion")[k % 2] for k, named in enumerate(predict("prediction"))]
-    desk.serve(model)
-    assert get_scores(desk, model)[0] == pytest.approx(np.mean(right))
-    assert get_scores(desk, model)[0] != 0.5
+    logged_store.serve(model)
+    assert get_scores(logged_store, model)[0] == pytest.approx(np.mean(right))
+    assert get_scores(logged_store, model)[0] != 0.5
 
 
 @pytest.mark.slow
 def test_regression_model_with_lower_error_replaces_deployed_model(
-    desk: Desk, trained: Models, tmp_path: Path
+    logged_store: LoggedStore, trained: Models, tmp_path: Path
 ) -> None:
-    desk.run = take_for_proven
+    logged_store.run = take_for_proven
     far, near, farther = (
         trained("regression").change(tmp_path / str(mean), outputs={"mean": mean, "deviation": 0.0})
         for mean in (90.0, 100.0, 80.0)
     )
-    assert [*map(desk.offer, (far, near, farther))] == [True, True, False]
-    assert get_scores(desk, farther) == (23.5, 3.5, False)
+    assert [*map(logged_store.offer, (far, near, farther))] == [True, True, False]
+    assert get_scores(logged_store, farther) == (23.5, 3.5, False)
 
 
 @pytest.mark.parametrize(
     "case", ["no patients", "one class", "not a number", make_slow("no AUROC")]
 )
 def test_model_is_not_deployed_without_usable_validation_score(
-    desk: Desk, trained: Models, tmp_path: Path, case: str
+    logged_store: LoggedStore, trained: Models, tmp_path: Path, case: str
 ) -> None:
     model = trained("multilabel" if case == "no AUROC" else "classifier")
     samples = {"no patients": (), "not a number": model.samples}.get(case, model.samples[:2])
     for scale in (1e30, 2e30) if case == "not a number" else (0.9, 1.1):
         last = model.change(tmp_path, scale)
-        assert not desk.offer(replace(last, samples=samples))
-    assert (get_serving(desk.store, TWIN), len(desk.lines)) == (("", False), 1)
-    desk.offer(last)  # the same model, with more patients
-    assert (get_scores(desk, last)[0] is None) == (case == "not a number")
+        assert not logged_store.offer(replace(last, samples=samples))
+    assert (get_serving(logged_store.store, TWIN), len(logged_store.lines)) == (("", False), 1)
+    logged_store.offer(last)  # the same model, with more patients
+    assert (get_scores(logged_store, last)[0] is None) == (case == "not a number")
 
 
 @pytest.mark.parametrize("case", ["classes", "window", "damage"])
 def test_incompatible_or_corrupt_deployed_model_is_replaced(
-    desk: Desk, trained: Models, tmp_path: Path, case: str
+    logged_store: LoggedStore, trained: Models, tmp_path: Path, case: str
 ) -> None:
-    desk.run = take_for_proven
+    logged_store.run = take_for_proven
     old = with_threshold(trained("classifier"), tmp_path, 1)
     entries: dict[str, Any] = {
         "classes": {"classes": ["cat", "dog"]},
         "window": {"input": require_card(old.file)["input"] | {"window": [0, 99]}},
     }
-    desk.serve(old := old.change(tmp_path, **entries.get(case, {})))
+    logged_store.serve(old := old.change(tmp_path, **entries.get(case, {})))
     if case == "damage":
-        locate_model(desk.store.models, TWIN, old.hash).write_bytes(b"")
-    assert desk.offer(with_threshold(trained("classifier"), tmp_path, 0))
-    assert ("cannot be loaded" if case == "damage" else "other classes") in desk.lines[0]
+        locate_model(logged_store.store.models, TWIN, old.hash).write_bytes(b"")
+    assert logged_store.offer(with_threshold(trained("classifier"), tmp_path, 0))
+    assert ("cannot be loaded" if case == "damage" else "other classes") in logged_store.lines[0]
 
 
 def test_candidate_model_that_fails_evaluation_is_not_stored(
-    desk: Desk, trained: Models, tmp_path: Path
+    logged_store: LoggedStore, trained: Models, tmp_path: Path
 ) -> None:
-    desk.run = take_for_proven
+    logged_store.run = take_for_proven
     model, calls = trained("classifier"), []
 
     def die(job: Callable[[], Any]) -> None:
         calls.append(job)
         raise UsageError(codes.PROCESS_DIED, "died")
 
-    assert not desk.offer(model, die)
-    assert not desk.offer(model.change(tmp_path, answers=[[9.0, 9.0]]))
-    assert not desk.offer(replace(model, file=tmp_path / "missing"))
-    for line, code in zip(desk.lines, ("E610", "E502", "E501"), strict=True):
+    assert not logged_store.offer(model, die)
+    assert not logged_store.offer(model.change(tmp_path, answers=[[9.0, 9.0]]))
+    assert not logged_store.offer(replace(model, file=tmp_path / "missing"))
+    for line, code in zip(logged_store.lines, ("E610", "E502", "E501"), strict=True):
         assert code in line
-    assert (len(calls), [*desk.store.models.iterdir()]) == (3, [])
-    assert desk.offer(model)
+    assert (len(calls), [*logged_store.store.models.iterdir()]) == (3, [])
+    assert logged_store.offer(model)
 
 
 @pytest.mark.slow
 def test_deployed_model_loads_after_federation_folder_is_deleted(
-    desk: Desk, trained: Models, tmp_path: Path
+    logged_store: LoggedStore, trained: Models, tmp_path: Path
 ) -> None:
-    desk.run = take_for_proven
+    logged_store.run = take_for_proven
     code = (
         "from torch import nn\n"
         "def build(classes):\n"
@@ -181,28 +184,28 @@ def test_deployed_model_loads_after_federation_folder_is_deleted(
     card = require_card(file) | {"backbone": hash_tensors(frozen)}
     model = replace(base, file=federation / "models" / file.name)
     save_file(tensors, model.file, encode_card(card, tensors))
-    assert desk.offer(model), desk.lines
-    assert desk.offer(model, twin="ct-02")
-    copy = locate_model(desk.store.models, TWIN, model.hash)
+    assert logged_store.offer(model), logged_store.lines
+    assert logged_store.offer(model, twin="ct-02")
+    copy = locate_model(logged_store.store.models, TWIN, model.hash)
     shutil.rmtree(federation)
     assert load_model(copy).difference == pytest.approx(0, abs=1e-4)
-    assert [one.name for one in desk.store.models.rglob("backbone-*")] == [backbone]
+    assert [one.name for one in logged_store.store.models.rglob("backbone-*")] == [backbone]
 
 
 def test_model_cleanup_keeps_recent_pinned_and_rollback_models(
-    desk: Desk, trained: Models, tmp_path: Path
+    logged_store: LoggedStore, trained: Models, tmp_path: Path
 ) -> None:
-    desk.run = take_for_proven
+    logged_store.run = take_for_proven
     models = [with_threshold(trained("classifier"), tmp_path, 1 - k / 1e6) for k in range(7)]
-    assert [*map(desk.offer, models[:2])] == [True, True]
-    pin_model(desk.store, TWIN)
-    assert not any([*map(desk.offer, models[2:])])
-    assert get_scores(desk, models[-1]) == (0.75, 0.75, False)
-    kept = [k for k, model in enumerate(models) if is_kept(desk.store, TWIN, model.hash)]
+    assert [*map(logged_store.offer, models[:2])] == [True, True]
+    pin_model(logged_store.store, TWIN)
+    assert not any([*map(logged_store.offer, models[2:])])
+    assert get_scores(logged_store, models[-1]) == (0.75, 0.75, False)
+    kept = [k for k, model in enumerate(models) if is_kept(logged_store.store, TWIN, model.hash)]
     assert kept == [0, 1, *range(7 - KEPT_MODELS, 7)]
     with pytest.raises(UsageError, match=codes.INVALID_OPTIONS):
-        pin_model(desk.store, TWIN, models[2].hash)
-    assert roll_back_model(desk.store, TWIN) == models[0].hash
+        pin_model(logged_store.store, TWIN, models[2].hash)
+    assert roll_back_model(logged_store.store, TWIN) == models[0].hash
 
 
 @pytest.mark.slow
@@ -211,24 +214,26 @@ def test_site_commands_pin_unpin_and_roll_back_deployed_model(
 ) -> None:
     twins = {TWIN: {"scanner": {"station": "CT"}}}
     settings = {"name": "a", "via": ["b"], "twins": twins, "pacs": {"callers": ["PACS"]}}
-    desk = Desk(create_site(tmp_path / "site", settings).open_store, run=take_for_proven)
+    logged_store = LoggedStore(
+        create_site(tmp_path / "site", settings).open_store, run=take_for_proven
+    )
 
     def command(*words: str) -> tuple[int, str, bool]:
         result = CliRunner().invoke(app, ["site", *words, "--site", str(tmp_path / "site")])
-        desk.lines[:] = result.output.splitlines()
-        return result.exit_code, *get_serving(desk.store, TWIN)
+        logged_store.lines[:] = result.output.splitlines()
+        return result.exit_code, *get_serving(logged_store.store, TWIN)
 
     a, b, c, d = (with_threshold(trained("classifier"), tmp_path, 1 - k / 1e6) for k in range(4))
-    with closing(desk.store):
+    with closing(logged_store.store):
         assert [command("models")[0], command("pin")[0]] == [0, 2]
-        assert all([*map(desk.offer, (a, b, c))])
+        assert all([*map(logged_store.offer, (a, b, c))])
         assert command("rollback") == (0, b.hash, True)
         assert command("rollback", "--twin", TWIN) == (0, a.hash, True)
         assert command("rollback") == (2, a.hash, True)
         assert command("pin", c.hash[:8]) == (0, c.hash, True)
         assert command("pin", "nothing") == command("unpin", "--twin", "x") == (2, c.hash, True)
         command("models")
-        (line,) = (line for line in desk.lines if "pinned" in line)
+        (line,) = (line for line in logged_store.lines if "pinned" in line)
         assert c.hash in line
         assert command("unpin") == (0, c.hash, False)
-        assert desk.offer(d)
+        assert logged_store.offer(d)

@@ -29,8 +29,8 @@ from tests.support.live.nodes import (
 SECURE: dict[str, Any] = {"secure_aggregation": {}, "pace": {"use": "synchronous", "deadline": 30}}
 
 
-def describe_budgets(desk: Path) -> list[str]:
-    return [describe_budget(open_site(desk / name / "site")) for name in SITES]
+def describe_budgets(sites_folder: Path) -> list[str]:
+    return [describe_budget(open_site(sites_folder / name / "site")) for name in SITES]
 
 
 @pytest.mark.slow_after_first

@@ -94,13 +94,13 @@ def test_shared_data_profile_is_unchanged_until_patient_count_doubles(
     assert [*doubled.classes] == ["healthy", "ill"]
 
 
-def make_desk(desk: Path, limits: dict[str, Any], **changes: Any) -> None:
-    init_sites(desk, "--share-profile", "--files-per-patient=1")
-    for file in desk.glob("*/site/site.yaml"):
+def make_desk(sites_folder: Path, limits: dict[str, Any], **changes: Any) -> None:
+    init_sites(sites_folder, "--share-profile", "--files-per-patient=1")
+    for file in sites_folder.glob("*/site/site.yaml"):
         settings = yaml.safe_load(file.read_text())
         settings["limits"] |= {"min_patients": 5, **limits}
         file.write_text(yaml.safe_dump(settings))
-    make(desk, **changes)
+    make(sites_folder, **changes)
 
 
 @pytest.mark.parametrize(

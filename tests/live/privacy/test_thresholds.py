@@ -32,15 +32,17 @@ from tests.support.live.site_link import KEY, TWIN, add_series, read_keys, run_c
 SCANNER = f"--scanner={TWIN}=CT1", "--caller=PACS", "--url=https://127.0.0.1:1"
 
 
-def federate_for_scanner(desk: Path, new_studies: int, **changes: Any) -> Any:
+def federate_for_scanner(sites_folder: Path, new_studies: int, **changes: Any) -> Any:
     """Make a private federation for north, which has a scanner and the default limits."""
-    if not (desk / "north").exists():
-        write_pictures(desk / "public", 0, learnable=True, count=100)
-        (desk / "north").mkdir()
-        assert p2pftl(desk / "north", "site", "init", "north", *SCANNER).exit_code == 0
+    if not (sites_folder / "north").exists():
+        write_pictures(sites_folder / "public", 0, learnable=True, count=100)
+        (sites_folder / "north").mkdir()
+        assert p2pftl(sites_folder / "north", "site", "init", "north", *SCANNER).exit_code == 0
     data = {"use": "dicom", "classes": ["a", "b"], "size": 16}
     live = {"new_studies": new_studies}
-    return federate(desk, sites="north", data=data, live=live, **make_private(desk), **changes)
+    return federate(
+        sites_folder, sites="north", data=data, live=live, **make_private(sites_folder), **changes
+    )
 
 
 def test_organiser_cannot_set_release_threshold_above_site_setting(tmp_path: Path) -> None:

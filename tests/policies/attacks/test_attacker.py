@@ -29,8 +29,8 @@ from tests.support.policies.attacked_runs import (
     make_run,
 )
 from tests.support.policies.protocol_attacks import Impersonation, Silence
-from tests.support.simulation.restarts import play_with_restarts
-from tests.support.toys import Pull, Toy, Wire, conduct, play, storm
+from tests.support.simulation.restarts import simulate_with_restarts
+from tests.support.toys import Pull, Toy, Wire, conduct, make_faulty_run, simulate
 
 
 def overhear(run: Toy, folder: Path, receiver: str) -> list[np.ndarray]:
@@ -61,7 +61,7 @@ def test_little_is_enough_attack_uses_honest_models_of_current_round(
 
 def test_attacker_is_active_only_in_configured_time_window(tmp_path: Path) -> None:
     run = make_run(SignFlip(1e6), 0.1, 1.0, rounds=4, aggregator=TrimmedMean())
-    outcome = play(run, tmp_path / "first")
+    outcome = simulate(run, tmp_path / "first")
     starts = [event.t for event in outcome.of(events.TrainingStarted) if event.twin == ATTACKER]
     attacked = [abs(sent).max() > 1e3 for sent in overhear(run, tmp_path / "second", "ct-02")]
     assert attacked == [0.1 <= t < 1.0 for t in starts] == [False, True, False, False]
@@ -69,7 +69,7 @@ def test_attacker_is_active_only_in_configured_time_window(tmp_path: Path) -> No
 
 
 def test_silent_attacker_sends_nothing_and_is_reported_missing(tmp_path: Path) -> None:
-    outcome = play(make_run(Silence(), rounds=2), tmp_path)
+    outcome = simulate(make_run(Silence(), rounds=2), tmp_path)
     assert {event.twin for event in outcome.of(events.MessageSent)} == set(HONEST)
     assert {e.missing for e in outcome.of(events.Merged) if e.twin != ATTACKER} == {(ATTACKER,)}
 
@@ -88,18 +88,18 @@ def test_attack_returning_wrong_model_shape_raises(tmp_path: Path) -> None:
             return view.own[:1]
 
     with pytest.raises(P2pftlError, match=r"E160.*Short\.forge_model"):
-        play(make_run(Short()), tmp_path)
+        simulate(make_run(Short()), tmp_path)
 
 
 @pytest.mark.slow
 def test_attacked_run_resumed_from_checkpoints_matches_uninterrupted_run(tmp_path: Path) -> None:
     run = add_attacks(
-        storm(pace=Synchronous(4.0)),
+        make_faulty_run(pace=Synchronous(4.0)),
         ScriptedAttack(InnerProduct(), ("ct-03", "ct-08"), 1.0, 12.0),
         ScriptedAttack(GaussianNoise(), ("ct-08",), 4.0),
     )
-    undisturbed = play(run, tmp_path / "undisturbed")
-    assert play_with_restarts(run, tmp_path, 23, shuffle=1).digest == undisturbed.digest
+    undisturbed = simulate(run, tmp_path / "undisturbed")
+    assert simulate_with_restarts(run, tmp_path, 23, shuffle=1).digest == undisturbed.digest
     assert not undisturbed.degraded
 
 

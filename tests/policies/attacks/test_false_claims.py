@@ -23,7 +23,7 @@ from p2pftl.twin.settings import CloudSettings
 from p2pftl.twin.transport.messages import MessageHeader
 from tests.support.policies.attacked_runs import ATTACKER, HONEST, make_run
 from tests.support.policies.own_policies import SampleWeighted
-from tests.support.toys import Outcome, Pull, play, toy
+from tests.support.toys import Outcome, Pull, simulate, toy
 from tests.support.twin.filtered_model import ALL, LAYOUT, OWN
 
 
@@ -58,7 +58,7 @@ def test_inflated_sample_count_is_rejected_by_peers_and_server(
         run = make_run(
             Claim({"samples": samples}), update_filter=update_filter, max_samples=listed, **exchange
         )
-        return play(run, tmp_path / f"{samples}-{update_filter}")
+        return simulate(run, tmp_path / f"{samples}-{update_filter}")
 
     assert has_attacker_won(play_claim(10**9, update_filter=False))
     assert not has_attacker_won(play_claim(10**9, update_filter=True))
@@ -87,7 +87,7 @@ def test_push_sum_is_vulnerable_to_inflated_weight_claim(
     tmp_path: Path, claim: str, rule: object
 ) -> None:
     run = make_run(Claim({claim: 1e9}), aggregator=rule, update_filter=True)
-    assert has_attacker_won(play(run, tmp_path))
+    assert has_attacker_won(simulate(run, tmp_path))
 
 
 def test_early_attacker_upload_does_not_make_honest_majority_miss_deadline(tmp_path: Path) -> None:
@@ -95,12 +95,14 @@ def test_early_attacker_upload_does_not_make_honest_majority_miss_deadline(tmp_p
     run = make_run(
         Claim({}), cloud=cloud, partners=NoPartners(), speeds={ATTACKER: 99.0}, update_filter=True
     )
-    assert not has_attacker_won(play(run, tmp_path))
+    assert not has_attacker_won(simulate(run, tmp_path))
 
 
 def test_early_attacker_upload_displaces_stragglers_unless_server_is_robust(tmp_path: Path) -> None:
     cloud = CloudSettings(1, 9.0, 0.01)
     speeds = {ATTACKER: 99.0} | {name: 1.0 + index / 2 for index, name in enumerate(HONEST)}
     run = make_run(Claim({}), cloud=cloud, partners=NoPartners(), speeds=speeds, update_filter=True)
-    assert has_attacker_won(play(run, tmp_path / "mean"))
-    assert not has_attacker_won(play(replace(run, coordinator=RobustCloud()), tmp_path / "robust"))
+    assert has_attacker_won(simulate(run, tmp_path / "mean"))
+    assert not has_attacker_won(
+        simulate(replace(run, coordinator=RobustCloud()), tmp_path / "robust")
+    )

@@ -19,7 +19,7 @@ from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.robustness import describe_robustness
 from tests.support.policies import protocol_attacks
-from tests.support.runs import ROOT, Ran, finished, here
+from tests.support.runs import ROOT, CliResult, finished, run_locally
 
 SCENARIO = ROOT / "scenarios" / "attack.yaml"
 SMALL = [
@@ -35,8 +35,8 @@ def set_keys(*settings: str) -> list[str]:
     return [word for setting in settings for word in ("--set", setting)]
 
 
-def run(out: Path, *settings: str) -> Ran:
-    return here(SCENARIO, *set_keys(*settings), out=out)
+def run(out: Path, *settings: str) -> CliResult:
+    return run_locally(SCENARIO, *set_keys(*settings), out=out)
 
 
 def describe(*settings: str) -> Any:
@@ -197,7 +197,7 @@ def test_robust_aggregation_drops_custom_attack_and_skips_with_too_few_updates(
         'attacks=[{use: "own_attack:Scale", twins: [ct-01]},'
         ' {use: "protocol_attacks:Silence", twins: [ct-01, ct-02], at: 3}]'
     )
-    ran = here(tmp_path / SCENARIO.name, *set_keys(*SMALL, attacks), out=tmp_path / "run")
+    ran = run_locally(tmp_path / SCENARIO.name, *set_keys(*SMALL, attacks), out=tmp_path / "run")
     merges = [e.weights for e in ran.events() if e.twin == "ct-03" and hasattr(e, "weights")]
     assert merges[0] == pytest.approx({"ct-01": 0, "ct-02": 1 / 3, "ct-04": 1 / 3})
     assert merges[-1] == {"ct-04": 0.0}
@@ -231,4 +231,4 @@ def test_attacked_run_is_identical_on_ray_and_local_executor(
     temporary = tmp_path_factory.mktemp("r")
     on_ray = finished(SCENARIO, *settings, out=tmp_path / "ray", temporary=temporary)
     assert on_ray.summary["executor"] == "ray"
-    assert on_ray.digest == here(SCENARIO, *settings, out=tmp_path / "local").digest
+    assert on_ray.digest == run_locally(SCENARIO, *settings, out=tmp_path / "local").digest

@@ -36,8 +36,8 @@ from tests.support.policies.lda_sites import (
     make_sites,
 )
 from tests.support.runs import keep_fast
-from tests.support.simulation.restarts import play_with_restarts
-from tests.support.toys import Outcome, Toy, play
+from tests.support.simulation.restarts import simulate_with_restarts
+from tests.support.toys import Outcome, Toy, simulate
 
 
 def assert_pooled(outcome: Outcome, cohorts: list[Cohort], but: str = "") -> None:
@@ -74,7 +74,7 @@ GRAPHS = {
 @pytest.mark.slow_after_first
 def test_gossip_lda_matches_centralised_lda_after_one_round(graph: str, tmp_path: Path) -> None:
     run = make_sites(GRAPHS[graph], rounds=1)
-    assert_pooled(play(run, tmp_path), draw_all(run))
+    assert_pooled(simulate(run, tmp_path), draw_all(run))
 
 
 @pytest.mark.parametrize("graph", ["ring", "complete", "exponential"])
@@ -83,7 +83,7 @@ def test_gossip_lda_delivers_statistics_once_per_pair_of_twins(graph: str, tmp_p
     run = make_sites(GRAPHS[graph], rounds=4)
     cost = Records().predict_cost(run.simulated_network.topology.union_graph(), 4, 1000)
     twins = len(run.names)
-    assert count_records(play(run, tmp_path)) == cost.full_messages == twins * (twins - 1)
+    assert count_records(simulate(run, tmp_path)) == cost.full_messages == twins * (twins - 1)
 
 
 def test_gossip_lda_cost_estimate_adds_advice_above_100_twins() -> None:
@@ -112,35 +112,38 @@ def test_gossip_lda_matches_centralised_lda_despite_network_faults(
     seed: int, tmp_path: Path
 ) -> None:
     run = make_storm(seed)
-    outcome = play(run, tmp_path, shuffle=seed)
+    outcome = simulate(run, tmp_path, shuffle=seed)
     assert any(event.lost for event in outcome.of(events.MessageSent))
     assert_pooled(outcome, draw_all(run))
 
 
 def test_gossip_lda_run_with_restarts_matches_uninterrupted_run(tmp_path: Path) -> None:
     run = make_storm(2, rounds=6)
-    assert play_with_restarts(run, tmp_path / "a", 150).digest == play(run, tmp_path / "b").digest
+    assert (
+        simulate_with_restarts(run, tmp_path / "a", 150).digest
+        == simulate(run, tmp_path / "b").digest
+    )
 
 
 def test_gossip_lda_late_joiner_gets_statistics_from_finished_peers(
     tmp_path: Path,
 ) -> None:
     run = make_sites(incidents=[Join("ct-01", 500.0)], rounds=2)
-    last = get_last(play(run, tmp_path))
+    last = get_last(simulate(run, tmp_path))
     assert (last["ct-01"].used, last["ct-01"].missing) == (8, ())
     assert (last["ct-02"].used, last["ct-02"].missing) == (7, ("ct-01",))
 
 
 def test_gossip_lda_keeps_statistics_of_offline_twin(tmp_path: Path) -> None:
     run = make_sites(incidents=[Outage("ct-01", 3.0, 1000.0)], rounds=6, round_seconds=2.0)
-    assert_pooled(play(run, tmp_path), draw_all(run))
+    assert_pooled(simulate(run, tmp_path), draw_all(run))
 
 
 @pytest.mark.slow
 def test_gossip_lda_replaces_old_statistics_with_newer_version(tmp_path: Path) -> None:
     studies = {"ct-02": lambda round: draw_site("ct-02", 20 if round < 2 else 45)}
     run = make_sites(studies=studies, rounds=8)
-    outcome = play(run, tmp_path)
+    outcome = simulate(run, tmp_path)
     assert_pooled(outcome, [*draw_all(run, but="ct-02"), draw_site("ct-02", 45)])
     assert count_records(outcome) == 8 * 7 + 7
 
@@ -148,18 +151,18 @@ def test_gossip_lda_replaces_old_statistics_with_newer_version(tmp_path: Path) -
 def test_gossip_lda_update_in_last_round_reaches_farthest_twin(tmp_path: Path) -> None:
     studies = {"ct-01": lambda round: draw_site("ct-01", 20 + round)}
     run = make_sites(Line(twins=6), studies=studies, rounds=3)
-    assert_pooled(play(run, tmp_path), [*draw_all(run, but="ct-01"), draw_site("ct-01", 22)])
+    assert_pooled(simulate(run, tmp_path), [*draw_all(run, but="ct-01"), draw_site("ct-01", 22)])
 
 
 def test_gossip_lda_converges_in_one_round_despite_absent_member(tmp_path: Path) -> None:
     run = make_sites(incidents=[Join("ct-01", 500.0)], rounds=1)
-    assert_pooled(play(run, tmp_path), draw_all(run, but="ct-01"), but="ct-01")
+    assert_pooled(simulate(run, tmp_path), draw_all(run, but="ct-01"), but="ct-01")
 
 
 def test_gossip_lda_small_site_shares_nothing_but_receives_global_head(tmp_path: Path) -> None:
     studies = {"ct-02": lambda _: draw_site("ct-02", 9)}
     run = make_sites(studies=studies, policy=replace(POLICY, min_patients=10))
-    outcome = play(run, tmp_path)
+    outcome = simulate(run, tmp_path)
     published = [  # without the classes of one or two patients, who have two images each
         one.select(np.flatnonzero(np.bincount(one.labels)[one.labels] > 4).tolist())
         for one in draw_all(run, but="ct-02")
@@ -171,7 +174,7 @@ def test_gossip_lda_small_site_shares_nothing_but_receives_global_head(tmp_path:
 
 def test_lda_temperature_calibration_lowers_log_loss_on_unseen_patients(tmp_path: Path) -> None:
     studies = {f"ct-0{k}": partial(lambda k, _: draw_site(f"s{k}", 6), k) for k in range(1, 9)}
-    outcome = play(make_sites(studies=studies), tmp_path)
+    outcome = simulate(make_sites(studies=studies), tmp_path)
     new, temperature = draw_site("new", 2000), get_last(outcome)["ct-01"].temperature
     logits = np.column_stack((new.pixels, np.ones(len(new)))) @ get_head(outcome.vectors["ct-01"]).T
 
@@ -212,7 +215,7 @@ def test_gossip_lda_excludes_implausible_statistics_at_all_twins(
     forgery: str, tmp_path: Path
 ) -> None:
     run = make_sites(Ring(twins=5), forge={"ct-02": FORGERIES[forgery]}, max_samples={"ct-02": 100})
-    outcome = play(run, tmp_path)
+    outcome = simulate(run, tmp_path)
     assert_pooled(outcome, draw_all(run, but="ct-02"))
     assert all(event.excluded.keys() == {"ct-02"} for event in get_last(outcome).values())
 
@@ -229,7 +232,7 @@ def test_gossip_lda_flags_or_drops_twins_with_flipped_labels(
     }
     studies = {name: partial(lambda name, _: cohorts[name], name) for name in names}
     exchange = Records(suspects, head="shared")  # else an attacker chooses its own head
-    outcome = play(make_sites(Ring(twins=7), exchange=exchange, studies=studies), tmp_path)
+    outcome = simulate(make_sites(Ring(twins=7), exchange=exchange, studies=studies), tmp_path)
     assert {event.suspects for event in get_last(outcome).values()} == {attackers}
     if suspects == "drop":
         for name in attackers:  # it keeps its own record
@@ -261,7 +264,7 @@ class Equivocating(Records):
 
 def test_gossip_lda_excludes_twin_that_signs_conflicting_statistics(tmp_path: Path) -> None:
     run = make_sites(exchange=Equivocating())
-    outcome = play(run, tmp_path)
+    outcome = simulate(run, tmp_path)
     assert_pooled(outcome, draw_all(run, but="ct-01"))
     assert all(event.excluded == {"ct-01": EQUIVOCATION} for event in get_last(outcome).values())
 
@@ -285,7 +288,7 @@ class Hoarding(Records):
 @pytest.mark.slow
 def test_gossip_lda_converges_when_one_peer_refuses_to_forward(tmp_path: Path) -> None:
     run = make_sites(exchange=Hoarding(), rounds=12)
-    assert_pooled(play(run, tmp_path), draw_all(run))
+    assert_pooled(simulate(run, tmp_path), draw_all(run))
 
 
 # ---------------------------------------------------------------------- the store

@@ -40,8 +40,8 @@ from tests.support.policies.lda_sites import (
     get_head,
     get_last,
 )
-from tests.support.simulation.restarts import play_with_restarts
-from tests.support.toys import Outcome, Toy, Wire, conduct, play, toy
+from tests.support.simulation.restarts import simulate_with_restarts
+from tests.support.toys import Outcome, Toy, Wire, conduct, simulate, toy
 
 PRIVACY = Privacy(epsilon=3)
 PROJECTION = Projection(np.zeros(WIDTH), np.eye(WIDTH))
@@ -130,7 +130,7 @@ def count_releases(outcome: Outcome) -> dict[str, int]:
 
 def test_secure_aggregation_lda_logits_match_centralised_lda(tmp_path: Path) -> None:
     run = make_sites("secure", Ring(twins=7))
-    outcome, cohorts = play(run, tmp_path), [draw_site(name) for name in run.names]
+    outcome, cohorts = simulate(run, tmp_path), [draw_site(name) for name in run.names]
     images = np.column_stack((cohorts[0].pixels, np.ones(40)))
     for name, merged in get_last(outcome).items():
         head = merged.temperature * get_head(outcome.vectors[name])
@@ -143,7 +143,7 @@ def test_aggregated_dp_statistics_have_expected_noise_variance(
     kind: str, honest: int, tmp_path: Path
 ) -> None:
     run = make_sites(kind, Ring(twins=9))
-    outcome = play(run, tmp_path)
+    outcome = simulate(run, tmp_path)
     total, variance = get_total(outcome), PRIVACY.plan_release()[0] ** 2 * 9 / honest
     noise = total[:-1] - sum_exactly([draw_site(name) for name in run.names])
     assert total[-1] == pytest.approx(variance, rel=1e-5)
@@ -185,7 +185,7 @@ def test_lda_releases_statistics_of_each_new_patient_batch_once(kind: str, tmp_p
 
     policy = LdaHead(privacy=KINDS[kind][0])
     run = make_sites(kind, own={"studies": studies, "policy": policy}, rounds=6)
-    outcome = play(run, tmp_path)
+    outcome = simulate(run, tmp_path)
     if kind == "secure":
         head = get_last(outcome)["ct-02"].temperature * get_head(outcome.vectors["ct-02"])
         np.testing.assert_allclose(head, fit_pooled([studies(n, 5) for n in run.names]), atol=2e-4)
@@ -208,7 +208,7 @@ def test_crashed_twin_does_not_release_dp_statistics_twice(
 ) -> None:
     policy = LdaHead(privacy=replace(PRIVACY, randomness="system"))
     run = make_sites(kind, own={"policy": policy}, incidents=[Crash(twin, float(at), 2.0)])
-    outcome = play(run, tmp_path)
+    outcome = simulate(run, tmp_path)
     assert count_releases(outcome) == dict.fromkeys(run.names, 1)
     assert {(event.head, event.used) for event in get_last(outcome).values()} == {
         (get_last(outcome)["ct-02"].head, 4)
@@ -217,14 +217,14 @@ def test_crashed_twin_does_not_release_dp_statistics_twice(
 
 def test_aborted_secure_aggregation_completes_when_member_returns(tmp_path: Path) -> None:
     run = make_sites("both", rounds=6, incidents=[Crash("ct-04", 0.95, 12.0)])
-    outcome = play(run, tmp_path)
+    outcome = simulate(run, tmp_path)
     assert outcome.of(events.RecordsMerged)[0].used == 0
     assert {event.used for event in get_last(outcome).values()} == {4}
     assert count_releases(outcome) == dict.fromkeys(run.names, 1)
 
 
 def test_secure_aggregation_is_not_rerun_without_departed_member(tmp_path: Path) -> None:
-    outcome = play(make_sites("secure", incidents=[Leave("ct-04", 0.95)]), tmp_path)
+    outcome = simulate(make_sites("secure", incidents=[Leave("ct-04", 0.95)]), tmp_path)
     assert not outcome.of(events.SecureSumCompleted)
     assert {(e.reason, e.silent) for e in outcome.of(events.SecureSumAborted)} == {
         (SILENT, ("ct-04",))
@@ -237,7 +237,7 @@ def test_secure_aggregation_is_not_rerun_without_departed_member(tmp_path: Path)
 def test_secure_aggregation_includes_late_site_or_only_sends_it_result(
     joins_at: float, members: int, tmp_path: Path
 ) -> None:
-    outcome = play(make_sites("secure", incidents=[Join("ct-04", joins_at)]), tmp_path)
+    outcome = simulate(make_sites("secure", incidents=[Join("ct-04", joins_at)]), tmp_path)
     assert {name: event.used for name, event in get_last(outcome).items()} == dict.fromkeys(
         outcome.vectors, members
     )
@@ -245,7 +245,7 @@ def test_secure_aggregation_includes_late_site_or_only_sends_it_result(
 
 def test_secure_aggregation_does_not_run_with_three_twins_at_two_sites(tmp_path: Path) -> None:
     sites = {"ct-01": "north", "ct-02": "north"}
-    outcome = play(make_sites("secure", Star(twins=3), own={"sites": sites}), tmp_path)
+    outcome = simulate(make_sites("secure", Star(twins=3), own={"sites": sites}), tmp_path)
     assert not outcome.of(events.SecureSumCompleted)
     assert max(event.bytes for event in outcome.of(events.MessageSent)) < 1000
 
@@ -254,8 +254,8 @@ def test_secure_aggregation_does_not_run_with_three_twins_at_two_sites(tmp_path:
 @pytest.mark.slow_after_first
 def test_resumed_dp_or_secure_lda_run_matches_uninterrupted_run(kind: str, tmp_path: Path) -> None:
     run = make_sites(kind, incidents=[Crash("ct-04", 0.95, 2.0)])
-    resumed = play_with_restarts(run, tmp_path / "resumed", 12)
-    assert resumed.digest == play(run, tmp_path / "whole").digest
+    resumed = simulate_with_restarts(run, tmp_path / "resumed", 12)
+    assert resumed.digest == simulate(run, tmp_path / "whole").digest
 
 
 def test_local_only_twin_rejects_requests_for_statistics(

@@ -29,7 +29,7 @@ from p2pftl.twin.messaging import RoundState, draft_message_header
 from p2pftl.twin.settings import CloudSettings
 from p2pftl.twin.twin import Twin
 from tests.support.history import check_history
-from tests.support.toys import Outcome, Pull, Toy, play, toy
+from tests.support.toys import Outcome, Pull, Toy, simulate, toy
 
 LAYOUT = ParameterLayout(
     ("body.weight", "norm.running_var", "head.weight", "lda.counts"),
@@ -120,8 +120,8 @@ def test_tree_aggregation_matches_fedavg_with_predicted_message_count(
         policy.build(1), rounds=3, rate=0.3, task=Unequal, partners=NoPartners(),
         cloud=CloudSettings(1, 60.0, 30.0),
     )  # fmt: skip
-    outcome = play(run, tmp_path)
-    assert_one_model(outcome, run.names, play(served, tmp_path).vectors["ct-01"])
+    outcome = simulate(run, tmp_path)
+    assert_one_model(outcome, run.names, simulate(served, tmp_path).vectors["ct-01"])
     check_history(outcome, run)
     cost = SpanningTree().predict_cost(run.simulated_network.topology.graph(), 3, MODEL_BYTES)
     assert count_models(outcome) == cost.full_messages == 3 * 2 * (len(run.names) - 1)
@@ -130,7 +130,7 @@ def test_tree_aggregation_matches_fedavg_with_predicted_message_count(
 
 def test_tree_aggregation_completes_when_total_latency_exceeds_deadline(tmp_path: Path) -> None:
     run = make_run(topologies.Line(13), link=Link(latency=DEADLINE / 3))
-    outcome = play(run, tmp_path)
+    outcome = simulate(run, tmp_path)
     assert find_end(outcome, run.names) > 6 * DEADLINE
     assert_one_model(outcome, run.names, average_starts(run.names))
     assert count_models(outcome) == 2 * 12
@@ -142,7 +142,7 @@ def test_tree_aggregation_tolerates_lost_duplicated_and_reordered_messages(
 ) -> None:
     link = Link(jitter=0.5, loss=0.2, duplication=0.3, timeout=0.0)
     run = make_run(topologies.Grid(3, 3), link=link)
-    outcome = play(
+    outcome = simulate(
         replace(run, simulated_network=replace(run.simulated_network, seed=seed)), tmp_path
     )
     assert any(event.lost for event in outcome.of(events.MessageSent))
@@ -151,7 +151,7 @@ def test_tree_aggregation_tolerates_lost_duplicated_and_reordered_messages(
 
 def test_tree_aggregation_averages_each_connected_component_separately(tmp_path: Path) -> None:
     away = [Outage("ct-01", 0.0, 1000.0), Outage("ct-05", 0.0, 1000.0)]
-    outcome = play(make_run(incidents=away), tmp_path)
+    outcome = simulate(make_run(incidents=away), tmp_path)
     for part in (("ct-02", "ct-03", "ct-04"), ("ct-06", "ct-07", "ct-08")):
         assert_one_model(outcome, part, average_starts(part))
         assert find_end(outcome, part) < DEADLINE
@@ -159,17 +159,17 @@ def test_tree_aggregation_averages_each_connected_component_separately(tmp_path:
 
 def test_tree_aggregation_routes_through_non_contributing_twin(tmp_path: Path) -> None:
     run = make_run(topologies.Line(5), task=Listening)
-    assert_one_model(play(run, tmp_path), run.names, average_starts({*run.names} - {"ct-03"}))
+    assert_one_model(simulate(run, tmp_path), run.names, average_starts({*run.names} - {"ct-03"}))
 
 
 def test_tree_aggregation_excludes_and_replaces_diverged_model(tmp_path: Path) -> None:
     run = make_run(topologies.Line(5), task=Exploding)
-    assert_one_model(play(run, tmp_path), run.names, average_starts({*run.names} - {"ct-02"}))
+    assert_one_model(simulate(run, tmp_path), run.names, average_starts({*run.names} - {"ct-02"}))
 
 
 def test_tree_aggregation_finishes_when_partial_sum_of_child_is_rejected(tmp_path: Path) -> None:
     run = make_run(topologies.Line(5), max_samples={"ct-05": 1})
-    outcome, others = play(run, tmp_path), run.names[:4]
+    outcome, others = simulate(run, tmp_path), run.names[:4]
     assert_one_model(outcome, others, average_starts(others))
     assert find_end(outcome, others) < (tree.LAST_ATTEMPT + 2) * DEADLINE
 
@@ -189,9 +189,9 @@ def test_tree_aggregation_recovers_from_node_failure_after_one_timeout(
     wanted = {"root": 0, "relay": 2, "leaf": 4}[dead]
     name = next(name for name in run.names if depths[name] == wanted)
     others = {*run.names} - {name}
-    usual, found = find_end(play(run, tmp_path), others), Counter[int]()
+    usual, found = find_end(simulate(run, tmp_path), others), Counter[int]()
     for moment in moments:
-        outcome = play(make_run(incidents=[Leave(name, 0.52 + moment * usual / 24)]), tmp_path)
+        outcome = simulate(make_run(incidents=[Leave(name, 0.52 + moment * usual / 24)]), tmp_path)
         # The dead twin is in the mean or not, and nothing else is missing.
         size = 8 if np.allclose(outcome.vectors[min(others)], average_starts(run.names)) else 7
         assert_one_model(outcome, others, average_starts(run.names if size == 8 else others))
@@ -204,7 +204,7 @@ def test_tree_aggregation_recovers_from_node_failure_after_one_timeout(
 def test_tree_aggregation_counts_twin_restarted_mid_round_once(at: float, tmp_path: Path) -> None:
     slow = {"ct-08": 0.3}  # so that the sweep is still under way
     run = make_run(topologies.Grid(2, 4), incidents=[Crash("ct-02", at, 0.1)], speeds=slow)
-    assert_one_model(play(run, tmp_path), run.names, average_starts(run.names))
+    assert_one_model(simulate(run, tmp_path), run.names, average_starts(run.names))
 
 
 @pytest.mark.parametrize("back", [40.0, 40.3, 40.6, 40.9, 41.2])
@@ -216,7 +216,7 @@ def test_tree_aggregation_excludes_stale_model_of_returning_twin(
         topologies.Ring(4), rounds=10, round_seconds=5.0, incidents=[Outage("ct-02", 0.1, back)],
         link=Link(timeout=0.0),
     )  # fmt: skip
-    outcome = play(run, tmp_path)
+    outcome = simulate(run, tmp_path)
     assert_one_model(outcome, run.names, average_starts({*run.names} - {"ct-02"}))
     assert count_models(outcome) <= 2 * 2 * 8 + 2 * 3 * 2 + 1
 
@@ -225,7 +225,7 @@ def test_tree_aggregation_sends_final_model_to_twin_returning_after_last_round(
     tmp_path: Path,
 ) -> None:
     run = make_run(rounds=3, incidents=[Outage("ct-02", 0.1, 500.0)])
-    assert_one_model(play(run, tmp_path), run.names, average_starts({*run.names} - {"ct-02"}))
+    assert_one_model(simulate(run, tmp_path), run.names, average_starts({*run.names} - {"ct-02"}))
 
 
 def test_tree_aggregation_merges_both_sides_after_network_partition_heals(tmp_path: Path) -> None:
@@ -234,7 +234,7 @@ def test_tree_aggregation_merges_both_sides_after_network_partition_heals(tmp_pa
         topologies.Line(8), rounds=12, incidents=[Partition((left,), 0.0, 7.0)],
         link=Link(timeout=0.0),
     )  # fmt: skip
-    outcome = play(run, tmp_path)
+    outcome = simulate(run, tmp_path)
     assert len({vector.tobytes() for vector in outcome.vectors.values()}) == 1
     ends = average_starts(left), average_starts({*run.names} - {*left})
     share = np.median((outcome.vectors["ct-01"] - ends[1]) / (ends[0] - ends[1]))

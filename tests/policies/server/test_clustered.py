@@ -20,7 +20,7 @@ from p2pftl.topology.topologies import Ring
 from p2pftl.twin.cloud_interfaces import Coordinator
 from p2pftl.twin.settings import CloudSettings
 from tests.support.policies.opposed import Opposed, coordinated, group, rounds
-from tests.support.toys import play, toy
+from tests.support.toys import simulate, toy
 
 NAMES = tuple(f"ct-{k}" for k in range(1, 9))
 PLANTED = tuple(tuple(name for name in NAMES if group(name) == which) for which in (1, 0))
@@ -201,7 +201,7 @@ def test_clustered_fl_keeps_clusters_after_server_crash(
         cloud=CloudSettings(1, 5.0, 3.0),
         incidents=incidents,
     )
-    outcome = play(coordinated(run, ClusteredFL(after=3)), tmp_path)
+    outcome = simulate(coordinated(run, ClusteredFL(after=3)), tmp_path)
     models = outcome.vectors
     for half in PLANTED:
         assert {models[name].tobytes() for name in half} == {models[half[0]].tobytes()}

@@ -14,11 +14,11 @@ from p2pftl.reporting.results.event_log import read_events
 from p2pftl.reporting.results.history import build_history
 from p2pftl.scanner.state.text_view import DEVICE_LOG_SUFFIX, load_twin_log
 from tests.support.reporting.run_reports import sound
-from tests.support.runs import STORM, Ran, here, write_scenario
+from tests.support.runs import FAULTY_SCENARIO, CliResult, run_locally, write_scenario
 
 
 @pytest.fixture(scope="module")
-def device_run(tmp_path_factory: pytest.TempPathFactory, synthetic_cache: Path) -> Ran:
+def device_run(tmp_path_factory: pytest.TempPathFactory, synthetic_cache: Path) -> CliResult:
     """Three twins.
 
     Ct-01's CT numbers step by 9 HU, so its next phantom fails; ct-02's process is killed and comes
@@ -31,22 +31,22 @@ def device_run(tmp_path_factory: pytest.TempPathFactory, synthetic_cache: Path) 
     ]
     scenario = write_scenario(
         place,
-        data={**STORM["data"], "cache": str(synthetic_cache)},
+        data={**FAULTY_SCENARIO["data"], "cache": str(synthetic_cache)},
         incidents=incidents,
         rounds=8,
         device={"day_s": 10},
         arrivals={"rate": 360.0},
-        training={**STORM["training"], "seconds_per_sample": 0.5},
+        training={**FAULTY_SCENARIO["training"], "seconds_per_sample": 0.5},
         cloud=None,
         local_baseline=None,
         links=None,
         pace={"use": "synchronous"},
         models="trained",
     )
-    return here(scenario, out=place / "run")
+    return run_locally(scenario, out=place / "run")
 
 
-def test_device_logs_pass_verification_and_match_run_events(device_run: Ran) -> None:
+def test_device_logs_pass_verification_and_match_run_events(device_run: CliResult) -> None:
     assert device_run.code == 0
     for name in ("ct-01", "ct-02", "ct-03"):
         told = {
@@ -64,7 +64,9 @@ def test_device_logs_pass_verification_and_match_run_events(device_run: Ran) -> 
     )
 
 
-def test_scanner_quarantine_appears_in_console_html_page_and_device_log(device_run: Ran) -> None:
+def test_scanner_quarantine_appears_in_console_html_page_and_device_log(
+    device_run: CliResult,
+) -> None:
     assert re.search("! .*ct-01.*quarantined", device_run.out)
     assert "! ct-01 withholds" in device_run.out
     sound(device_run.page)
@@ -79,7 +81,7 @@ def test_scanner_quarantine_appears_in_console_html_page_and_device_log(device_r
 
 
 def test_scanner_page_lists_peers_that_merged_updates_from_quarantine_window(
-    device_run: Ran,
+    device_run: CliResult,
 ) -> None:
     history = build_history(read_events(device_run.folder / "events.msgpack"))
     (window,) = history.devices["ct-01"].quarantines.values()
@@ -97,7 +99,7 @@ def test_scanner_page_lists_peers_that_merged_updates_from_quarantine_window(
     )
 
 
-def test_report_command_regenerates_identical_scanner_pages(device_run: Ran) -> None:
+def test_report_command_regenerates_identical_scanner_pages(device_run: CliResult) -> None:
     before = {path.name: path.read_bytes() for path in (device_run.folder / "twins").iterdir()}
     for path in (device_run.folder / "twins").glob("*.html"):
         path.unlink()

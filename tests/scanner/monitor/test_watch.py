@@ -29,7 +29,7 @@ ROOT = Path(__file__).parents[3]
 unprivileged = pytest.mark.skipif(os.geteuid() == 0, reason="root may read everything")
 
 
-class Desk:
+class WatchedFolder:
     """A watched folder that is looked at by hand; every look is a second later."""
 
     def __init__(self, tmp_path: Path) -> None:
@@ -56,199 +56,215 @@ class Desk:
 
 
 @pytest.fixture
-def desk(tmp_path: Path) -> Desk:
-    return Desk(tmp_path)
+def watched_folder(tmp_path: Path) -> WatchedFolder:
+    return WatchedFolder(tmp_path)
 
 
-def test_watcher_ingests_file_once_unchanged_for_two_polls(desk: Desk) -> None:
-    drop(desk.folder, "a.dcm", image())
-    assert desk.look() == 0
-    assert desk.watch.waiting == 1
-    assert desk.look() == 1
-    assert desk.look(5) == 0
-    assert desk.found.images == 1
+def test_watcher_ingests_file_once_unchanged_for_two_polls(watched_folder: WatchedFolder) -> None:
+    drop(watched_folder.folder, "a.dcm", image())
+    assert watched_folder.look() == 0
+    assert watched_folder.watch.waiting == 1
+    assert watched_folder.look() == 1
+    assert watched_folder.look(5) == 0
+    assert watched_folder.found.images == 1
 
 
-def test_watcher_waits_until_file_stops_growing(desk: Desk) -> None:
+def test_watcher_waits_until_file_stops_growing(watched_folder: WatchedFolder) -> None:
     whole = encode(image())
     for share in range(1, 6):
-        (desk.folder / "a.dcm").write_bytes(whole[: len(whole) * share // 5])
-        assert desk.look() == 0
-    assert desk.look() == 1
-    assert desk.found.refused == {}
+        (watched_folder.folder / "a.dcm").write_bytes(whole[: len(whole) * share // 5])
+        assert watched_folder.look() == 0
+    assert watched_folder.look() == 1
+    assert watched_folder.found.refused == {}
 
 
 def test_watcher_rejects_truncated_file_and_ingests_it_once_complete(
-    desk: Desk,
+    watched_folder: WatchedFolder,
 ) -> None:
-    drop(desk.folder, "a.dcm", image(), -50)
-    desk.look(5)
-    assert desk.found.refused == {"E312": 1}
-    drop(desk.folder, "a.dcm", image())
-    desk.look(3)
-    assert (desk.found.images, desk.found.refused) == (1, {})
+    drop(watched_folder.folder, "a.dcm", image(), -50)
+    watched_folder.look(5)
+    assert watched_folder.found.refused == {"E312": 1}
+    drop(watched_folder.folder, "a.dcm", image())
+    watched_folder.look(3)
+    assert (watched_folder.found.images, watched_folder.found.refused) == (1, {})
 
 
 def test_watcher_ignores_temporary_files_hidden_files_and_symlinks(
-    desk: Desk, tmp_path: Path
+    watched_folder: WatchedFolder, tmp_path: Path
 ) -> None:
     for number, name in enumerate((".a.dcm", "b.dcm.part", "c.tmp", "d.filepart", ".hidden/e.dcm")):
-        drop(desk.folder, name, image(number))
+        drop(watched_folder.folder, name, image(number))
     outside = drop(tmp_path / "outside", "f.dcm", image(9))
-    (desk.folder / "link.dcm").symlink_to(outside)
-    (desk.folder / "linked").symlink_to(outside.parent)
-    (desk.folder / "loop").symlink_to(desk.folder)
-    os.mkfifo(desk.folder / "pipe.dcm")
-    assert desk.look(4) == 0
-    assert desk.found.set_aside == {"ignored": 9}
-    (desk.folder / "b.dcm.part").rename(desk.folder / "b.dcm")
-    assert desk.look(2) == 1
+    (watched_folder.folder / "link.dcm").symlink_to(outside)
+    (watched_folder.folder / "linked").symlink_to(outside.parent)
+    (watched_folder.folder / "loop").symlink_to(watched_folder.folder)
+    os.mkfifo(watched_folder.folder / "pipe.dcm")
+    assert watched_folder.look(4) == 0
+    assert watched_folder.found.set_aside == {"ignored": 9}
+    (watched_folder.folder / "b.dcm.part").rename(watched_folder.folder / "b.dcm")
+    assert watched_folder.look(2) == 1
 
 
-def test_watcher_tracks_created_and_deleted_subfolders(desk: Desk) -> None:
+def test_watcher_tracks_created_and_deleted_subfolders(watched_folder: WatchedFolder) -> None:
     for number in range(4):
-        drop(desk.folder / "a" / str(number), "x.dcm", image(number))
-        desk.look(4)
-    assert desk.found.images == 4
-    shutil.rmtree(desk.folder / "a")
-    desk.look(4)
-    drop(desk.folder / "a" / "7", "x.dcm", image(7))
-    desk.look(4)
-    assert desk.found.images == 5
+        drop(watched_folder.folder / "a" / str(number), "x.dcm", image(number))
+        watched_folder.look(4)
+    assert watched_folder.found.images == 4
+    shutil.rmtree(watched_folder.folder / "a")
+    watched_folder.look(4)
+    drop(watched_folder.folder / "a" / "7", "x.dcm", image(7))
+    watched_folder.look(4)
+    assert watched_folder.found.images == 5
 
 
-def test_watcher_ignores_renamed_file_and_counts_copy_as_duplicate(desk: Desk) -> None:
-    drop(desk.folder, "a.dcm", image())
-    drop(desk.folder, "broken.dcm", image(), 300)
-    desk.look(3)
-    (desk.folder / "a.dcm").rename(desk.folder / "b.dcm")
-    (desk.folder / "broken.dcm").rename(desk.folder / "broken too.dcm")
-    assert desk.look(4) == 0
-    shutil.copy(desk.folder / "b.dcm", desk.folder / "c.dcm")
-    assert desk.look(4) == 1
-    assert (desk.found.images, desk.found.again, desk.found.refused) == (1, 1, {"E311": 1})
+def test_watcher_ignores_renamed_file_and_counts_copy_as_duplicate(
+    watched_folder: WatchedFolder,
+) -> None:
+    drop(watched_folder.folder, "a.dcm", image())
+    drop(watched_folder.folder, "broken.dcm", image(), 300)
+    watched_folder.look(3)
+    (watched_folder.folder / "a.dcm").rename(watched_folder.folder / "b.dcm")
+    (watched_folder.folder / "broken.dcm").rename(watched_folder.folder / "broken too.dcm")
+    assert watched_folder.look(4) == 0
+    shutil.copy(watched_folder.folder / "b.dcm", watched_folder.folder / "c.dcm")
+    assert watched_folder.look(4) == 1
+    assert (
+        watched_folder.found.images,
+        watched_folder.found.again,
+        watched_folder.found.refused,
+    ) == (1, 1, {"E311": 1})
 
 
-def test_watcher_ingests_new_image_that_replaces_existing_file(desk: Desk) -> None:
+def test_watcher_ingests_new_image_that_replaces_existing_file(
+    watched_folder: WatchedFolder,
+) -> None:
     for number in range(5):
-        new = drop(desk.folder, "new.part", image(number))
-        new.replace(desk.folder / "a.dcm")
-        desk.look(3)
-    assert desk.found.images == 5
+        new = drop(watched_folder.folder, "new.part", image(number))
+        new.replace(watched_folder.folder / "a.dcm")
+        watched_folder.look(3)
+    assert watched_folder.found.images == 5
 
 
-def test_watcher_does_not_recount_touched_file(desk: Desk) -> None:
-    path = drop(desk.folder, "a.dcm", image())
-    desk.look(3)
+def test_watcher_does_not_recount_touched_file(watched_folder: WatchedFolder) -> None:
+    path = drop(watched_folder.folder, "a.dcm", image())
+    watched_folder.look(3)
     path.write_bytes(path.read_bytes())
     os.utime(path, (0, 0))
-    desk.look(4)
-    assert (desk.found.images, desk.found.again) == (1, 0)
+    watched_folder.look(4)
+    assert (watched_folder.found.images, watched_folder.found.again) == (1, 0)
 
 
-def test_watcher_full_rescan_finds_file_when_folder_mtime_is_unchanged(desk: Desk) -> None:
-    drop(desk.folder, "a.dcm", image(1))
-    desk.look(10)
-    about = desk.folder.stat()
-    drop(desk.folder, "b.dcm", image(2))
-    os.utime(desk.folder, ns=(about.st_atime_ns, about.st_mtime_ns))  # a disk with a coarse clock
-    assert desk.look(40) == 1
+def test_watcher_full_rescan_finds_file_when_folder_mtime_is_unchanged(
+    watched_folder: WatchedFolder,
+) -> None:
+    drop(watched_folder.folder, "a.dcm", image(1))
+    watched_folder.look(10)
+    about = watched_folder.folder.stat()
+    drop(watched_folder.folder, "b.dcm", image(2))
+    os.utime(
+        watched_folder.folder, ns=(about.st_atime_ns, about.st_mtime_ns)
+    )  # a disk with a coarse clock
+    assert watched_folder.look(40) == 1
 
 
 def test_watcher_does_not_rescan_unchanged_folders_on_every_poll(
-    desk: Desk, monkeypatch: pytest.MonkeyPatch
+    watched_folder: WatchedFolder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for number in range(20):
-        drop(desk.folder / str(number), "x.dcm", image(number))
-    desk.look(31)  # a sweep has just been
+        drop(watched_folder.folder / str(number), "x.dcm", image(number))
+    watched_folder.look(31)  # a sweep has just been
     listed = []
     real = os.scandir
     monkeypatch.setattr(os, "scandir", lambda path: (listed.append(path), real(path))[1])
-    desk.look(10)
+    watched_folder.look(10)
     assert listed == []
 
 
-def test_watcher_ingests_files_with_past_or_future_mtime(desk: Desk) -> None:
+def test_watcher_ingests_files_with_past_or_future_mtime(watched_folder: WatchedFolder) -> None:
     for number, year in enumerate((-30, -1, 1, 30)):
-        path = drop(desk.folder, f"{number}.dcm", image(number))
+        path = drop(watched_folder.folder, f"{number}.dcm", image(number))
         os.utime(path, (time.time() + year * 3e7,) * 2)
-    assert desk.look(2) == 4
+    assert watched_folder.look(2) == 4
 
 
-def test_watcher_resumes_after_restart_without_double_counting(desk: Desk) -> None:
+def test_watcher_resumes_after_restart_without_double_counting(
+    watched_folder: WatchedFolder,
+) -> None:
     for number in range(4):
-        drop(desk.folder, f"{number}.dcm", image(number))
-    drop(desk.folder, "broken.dcm", image(8), -1)
-    desk.look(3)
-    before = desk.found
-    desk.intake.__exit__(None, None, None)
-    desk.open()
-    desk.watch.poll(NOW, 0.0)
-    assert desk.look(4) == 0
-    assert desk.found == before
-    drop(desk.folder, "9.dcm", image(9))
-    desk.look(3)
-    assert desk.found.images == 5
+        drop(watched_folder.folder, f"{number}.dcm", image(number))
+    drop(watched_folder.folder, "broken.dcm", image(8), -1)
+    watched_folder.look(3)
+    before = watched_folder.found
+    watched_folder.intake.__exit__(None, None, None)
+    watched_folder.open()
+    watched_folder.watch.poll(NOW, 0.0)
+    assert watched_folder.look(4) == 0
+    assert watched_folder.found == before
+    drop(watched_folder.folder, "9.dcm", image(9))
+    watched_folder.look(3)
+    assert watched_folder.found.images == 5
 
 
 def test_watcher_ingests_all_files_when_backlog_exceeds_pending_limit(
-    desk: Desk, monkeypatch: pytest.MonkeyPatch
+    watched_folder: WatchedFolder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("p2pftl.scanner.monitor.watch.MAX_PENDING_FILES", 7)
     for number in range(30):
-        drop(desk.folder, f"{number:02}.dcm", image(number))
+        drop(watched_folder.folder, f"{number:02}.dcm", image(number))
     most = 0
     for _ in range(40):
-        desk.look()
-        most = max(most, desk.watch.waiting)
+        watched_folder.look()
+        most = max(most, watched_folder.watch.waiting)
     assert most == 7
-    assert desk.found.images == 30
+    assert watched_folder.found.images == 30
 
 
 @unprivileged
-def test_watcher_rejects_unreadable_file_and_ingests_it_once_readable(desk: Desk) -> None:
-    path = drop(desk.folder, "a.dcm", image())
+def test_watcher_rejects_unreadable_file_and_ingests_it_once_readable(
+    watched_folder: WatchedFolder,
+) -> None:
+    path = drop(watched_folder.folder, "a.dcm", image())
     path.chmod(0)
-    desk.look(4)
-    assert desk.found.refused == {"E307": 1}
+    watched_folder.look(4)
+    assert watched_folder.found.refused == {"E307": 1}
     path.chmod(0o600)
-    desk.look(4)
-    assert (desk.found.images, desk.found.refused) == (1, {})
+    watched_folder.look(4)
+    assert (watched_folder.found.images, watched_folder.found.refused) == (1, {})
 
 
 @unprivileged
-def test_watcher_counts_unreadable_folder_as_one_error(desk: Desk) -> None:
-    drop(desk.folder / "shut", "a.dcm", image())
-    (desk.folder / "shut").chmod(0)
-    desk.look(5)
-    assert desk.found.refused == {"E307": 1}
-    (desk.folder / "shut").chmod(0o700)
-    desk.look(4)
-    assert desk.found.images == 1
+def test_watcher_counts_unreadable_folder_as_one_error(watched_folder: WatchedFolder) -> None:
+    drop(watched_folder.folder / "shut", "a.dcm", image())
+    (watched_folder.folder / "shut").chmod(0)
+    watched_folder.look(5)
+    assert watched_folder.found.refused == {"E307": 1}
+    (watched_folder.folder / "shut").chmod(0o700)
+    watched_folder.look(4)
+    assert watched_folder.found.images == 1
 
 
 def test_watcher_records_io_error_as_rejected_file(
-    desk: Desk, monkeypatch: pytest.MonkeyPatch
+    watched_folder: WatchedFolder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    drop(desk.folder, "a.dcm", image())
+    drop(watched_folder.folder, "a.dcm", image())
 
     def failing(path: Path, *_: object) -> object:
         raise OSError(5, f"I/O error on {SECRET}", str(path))
 
     with monkeypatch.context() as patch:
         patch.setattr(Path, "open", failing)
-        desk.look(3)
-    assert desk.found.refused == {"E307": 1}
+        watched_folder.look(3)
+    assert watched_folder.found.refused == {"E307": 1}
 
 
-def test_watcher_survives_deletion_and_recreation_of_folder(desk: Desk) -> None:
-    drop(desk.folder, "a.dcm", image(1))
-    desk.look(3)
-    shutil.rmtree(desk.folder)
-    assert desk.look(3) == 0
-    drop(desk.folder, "b.dcm", image(2))
-    desk.look(3)
-    assert desk.found.images == 2
+def test_watcher_survives_deletion_and_recreation_of_folder(watched_folder: WatchedFolder) -> None:
+    drop(watched_folder.folder, "a.dcm", image(1))
+    watched_folder.look(3)
+    shutil.rmtree(watched_folder.folder)
+    assert watched_folder.look(3) == 0
+    drop(watched_folder.folder, "b.dcm", image(2))
+    watched_folder.look(3)
+    assert watched_folder.found.images == 2
 
 
 def test_watcher_rejects_invalid_input_folder_and_output_inside_input(tmp_path: Path) -> None:
@@ -415,32 +431,34 @@ for n in range(int(sys.argv[2])):
 def test_watcher_counts_concurrently_written_files_exactly_once(
     count: int, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    desk = Desk(tmp_path)
+    watched_folder = WatchedFolder(tmp_path)
     other = subprocess.Popen(
-        [sys.executable, "-c", DROPPING, str(desk.folder), str(count)], cwd=ROOT
+        [sys.executable, "-c", DROPPING, str(watched_folder.folder), str(count)], cwd=ROOT
     )
     meanwhile = 0
-    while (running := other.poll() is None) or desk.look() or desk.watch.waiting:
-        meanwhile += desk.look() if running else 0
+    while (
+        (running := other.poll() is None) or watched_folder.look() or watched_folder.watch.waiting
+    ):
+        meanwhile += watched_folder.look() if running else 0
         time.sleep(0.02)
     assert other.returncode == 0
     assert meanwhile > 0
-    found = desk.found
+    found = watched_folder.found
     each = count // 20
     assert found.refused == dict.fromkeys(("E310", "E311", "E312", "E319"), each)
     assert list(found.odd_values.values()) == [each]
     assert (found.images, found.again) == (15 * each, each)  # kind 5 is a copy of kind 6
     assert sum(found.twins.values()) == 15 * each
     assert len(found.twins) == 4
-    desk.intake.__exit__(None, None, None)
-    for path in desk.out.glob(f"*{DEVICE_LOG_SUFFIX}"):
+    watched_folder.intake.__exit__(None, None, None)
+    for path in watched_folder.out.glob(f"*{DEVICE_LOG_SUFFIX}"):
         assert (
             load_device_log(path).state.get("sync.images")
             == found.twins[path.name.removesuffix(DEVICE_LOG_SUFFIX)]
         )
     written = (
-        b"".join(path.read_bytes() for path in desk.out.iterdir())
+        b"".join(path.read_bytes() for path in watched_folder.out.iterdir())
         + "".join((*capfd.readouterr(), *found.format_lines())).encode()
     )
     assert SECRET.encode() not in written
-    assert str(desk.folder).encode() not in written
+    assert str(watched_folder.folder).encode() not in written

@@ -29,8 +29,15 @@ from p2pftl.simulation.ray.environment import LOOPBACK_ONLY, set_environment
 from p2pftl.simulation.ray.executor import RayExecutor
 from p2pftl.topology.topologies import Ring
 from tests.support.private_data import write_private_scenario
-from tests.support.runs import STORM, Ran, Watched, here, run_in_new_process, write_scenario
-from tests.support.toys import Toy, conduct, play, toy
+from tests.support.runs import (
+    FAULTY_SCENARIO,
+    CliResult,
+    Watched,
+    run_in_new_process,
+    run_locally,
+    write_scenario,
+)
+from tests.support.toys import Toy, conduct, simulate, toy
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
 
@@ -96,7 +103,7 @@ def test_multi_node_run_spreads_workers_evenly_and_matches_local_digest(
 ) -> None:
     run = toy(SIX, rounds=5, rate=0.2, pace=Asynchronous())
     outcome = conduct(run, executor, tmp_path / "ray", crews=PAIRS)
-    assert outcome.digest == play(run, tmp_path / "local").digest
+    assert outcome.digest == simulate(run, tmp_path / "local").digest
     assert not outcome.degraded
     assert sorted(Counter(where(executor, run).values()).values()) == [2, 2, 2]
     assert executor.cores == 6
@@ -143,11 +150,15 @@ def test_run_on_existing_ray_cluster_matches_local_digest(
 ) -> None:
     file = write_scenario(
         tmp_path,
-        {**STORM, "local_baseline": None, "data": {**STORM["data"], "cache": str(synthetic_cache)}},
+        {
+            **FAULTY_SCENARIO,
+            "local_baseline": None,
+            "data": {**FAULTY_SCENARIO["data"], "cache": str(synthetic_cache)},
+        },
     )
     ended = run_in_new_process("run", file, "--address", cluster.address, "--out", tmp_path / "out")
     assert ended.returncode == 0, ended.stderr
-    assert here(file, out=tmp_path / "local").digest in ended.stdout
+    assert run_locally(file, out=tmp_path / "local").digest in ended.stdout
 
 
 # Code of the scenario, so it runs in every actor: notes how each message looks when it arrives.
@@ -176,7 +187,7 @@ MessageCipher.open = note_message
 def test_cluster_messages_are_encrypted_by_default_without_changing_digest(
     cluster: Cluster, security: dict[str, str], is_encrypted: bool, tmp_path: Path
 ) -> None:
-    local = here(write_private_scenario(tmp_path / "plain"), out=tmp_path / "local")
+    local = run_locally(write_private_scenario(tmp_path / "plain"), out=tmp_path / "local")
     file, log = write_private_scenario(tmp_path, security=security), tmp_path / "messages.txt"
     with (tmp_path / "by_heart.py").open("a") as code:
         code.write(f"LOG = {str(log)!r}{WIRETAP}")
@@ -251,12 +262,12 @@ def test_run_command_exits_degraded_and_reports_reason_after_node_failure(
         "incidents": [],
         "cloud": None,
         "rounds": 30,
-        "data": {**STORM["data"], "cache": str(synthetic_cache)},
+        "data": {**FAULTY_SCENARIO["data"], "cache": str(synthetic_cache)},
     }
     temporary = tmp_path / "t"
     temporary.mkdir()
     with Watched(
-        write_scenario(tmp_path, STORM, **small),
+        write_scenario(tmp_path, FAULTY_SCENARIO, **small),
         "--address",
         cluster.address,
         out=tmp_path / "out",
@@ -265,7 +276,7 @@ def test_run_command_exits_degraded_and_reports_reason_after_node_failure(
         run.until("round 2/30")
         cluster.remove_node(large, allow_graceful=False)
         assert run.ended(200) == 3, run.said
-    ended = Ran(3, run.said, "", tmp_path / "out")
+    ended = CliResult(3, run.said, "", tmp_path / "out")
     assert "ct-01 died: its machine is gone" in ended.summary["reasons"]
     assert [twin["rounds"] for twin in ended.summary["twins"].values()] == [30, 30, 30]
     assert "its machine is gone" in ended.page

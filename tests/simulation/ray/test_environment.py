@@ -10,7 +10,7 @@ import pytest
 from p2pftl.core.errors import UsageError
 from p2pftl.simulation.processes import remove_folder
 from p2pftl.simulation.ray.environment import create_private_folder, provide_ray_token
-from tests.support.runs import STORM, run_in_new_process, write_scenario
+from tests.support.runs import FAULTY_SCENARIO, run_in_new_process, write_scenario
 
 
 @pytest.mark.parametrize("name", ["Jürgen", "a" * 30])
@@ -48,9 +48,15 @@ def test_ray_run_succeeds_without_home_and_with_non_ascii_tmpdir(
     tmp_path: Path, short: Path, synthetic_cache: Path
 ) -> None:
     (short / "flü").mkdir()
-    data = {**STORM["data"], "cache": str(synthetic_cache)}
+    data = {**FAULTY_SCENARIO["data"], "cache": str(synthetic_cache)}
     file = write_scenario(
-        tmp_path, STORM, rounds=1, local_baseline=None, incidents=[], cloud=None, data=data
+        tmp_path,
+        FAULTY_SCENARIO,
+        rounds=1,
+        local_baseline=None,
+        incidents=[],
+        cloud=None,
+        data=data,
     )
     ended = run_in_new_process(
         "run", file, "--out", tmp_path / "out", HOME="/proc/none", TMPDIR=str(short / "flü")

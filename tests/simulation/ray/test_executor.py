@@ -51,9 +51,9 @@ from tests.support.toys import (
     Pull,
     Toy,
     conduct,
+    make_faulty_run,
     make_outcome,
-    play,
-    storm,
+    simulate,
     toy,
 )
 
@@ -127,9 +127,9 @@ def test_ray_executor_gives_same_events_and_models_as_local_executor(
     processes: int,
     tmp_path: Path,
 ) -> None:
-    run = storm(pace=pace)
+    run = make_faulty_run(pace=pace)
     outcome = conduct(run, executor, tmp_path / "ray", crews=crews(run))
-    assert outcome.digest == play(run, tmp_path / "local").digest
+    assert outcome.digest == simulate(run, tmp_path / "local").digest
     assert not outcome.degraded
     assert len({executor.process(name) for name in run.names} - {os.getpid()}) == processes
 
@@ -180,7 +180,7 @@ def test_ray_executor_reuses_prewarmed_processes(executor: RayExecutor, tmp_path
     assert executor.run_with_torch(os.getpid) == before[0]
     assert (
         conduct(run, executor, tmp_path / "ray", crews=crews).digest
-        == play(run, tmp_path / "local").digest
+        == simulate(run, tmp_path / "local").digest
     )
     assert [executor.process(name) for name in run.names] == before
 
@@ -224,7 +224,7 @@ def test_ray_actor_holds_only_own_private_keys_and_encryption_preserves_results(
     held = [ready.scanner["keys"] for ready in outcome.of(events.TwinReady)]
     assert held == ["ct-01", "ct-02", "ct-03 ct-04", "ct-03 ct-04"]
     assert len(outcome.of(events.Revived)) == 1
-    assert outcome.of(events.TwinDone) == play(run, tmp_path / "local").of(events.TwinDone)
+    assert outcome.of(events.TwinDone) == simulate(run, tmp_path / "local").of(events.TwinDone)
 
 
 @pytest.mark.slow
@@ -240,7 +240,7 @@ def test_large_ray_messages_are_delivered_after_sender_crashes(
         link=Link(bandwidth=1e6),
     )
     outcome = conduct(run, executor, tmp_path / "ray", crews=apart(run))
-    assert outcome.digest == play(run, tmp_path / "local").digest
+    assert outcome.digest == simulate(run, tmp_path / "local").digest
     assert len(outcome.of(events.Revived)) == 1
     assert not outcome.degraded
 
@@ -374,7 +374,7 @@ def test_ray_actor_that_dies_once_at_startup_is_retried(
     outcome = conduct(again, executor, tmp_path / "ray", crews=crews)  # type: ignore[arg-type]
     assert (tmp_path / "first").exists()
     assert (tmp_path / "second").exists()
-    assert outcome.digest == play(run, tmp_path / "local").digest
+    assert outcome.digest == simulate(run, tmp_path / "local").digest
     assert not outcome.degraded
 
 

@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 
 from p2pftl.cli.main import app
 from tests.support.learning.shapes import stripes
-from tests.support.runs import Ran
+from tests.support.runs import CliResult
 
 PICTURES = {"use": "npz", "path": "a.npz", "size": 32}
 DOMAINS = {
@@ -83,7 +83,7 @@ CASES: dict[str, dict[str, Any]] = {
 }
 
 
-def predict(ran: Ran, images: Path, *options: str) -> list[float]:
+def predict(ran: CliResult, images: Path, *options: str) -> list[float]:
     """Return all numbers of the table that `p2pftl predict` writes."""
     model, table = ran.folder / "models" / "ct-01.safetensors", ran.folder / "table.csv"
     result = CliRunner().invoke(

@@ -128,7 +128,7 @@ def take_for_proven(job: Callable[[], Scores]) -> Scores:
 
 
 @dataclass
-class Desk:
+class LoggedStore:
     """A site's store, and the lines of its log."""
 
     open_store: Callable[[], StudyStore]
@@ -170,7 +170,7 @@ class Desk:
 
 
 @pytest.fixture
-def desk(tmp_path: Path) -> Iterator[Desk]:
-    made = Desk(lambda: StudyStore(tmp_path / "site", b"secret"))
+def logged_store(tmp_path: Path) -> Iterator[LoggedStore]:
+    made = LoggedStore(lambda: StudyStore(tmp_path / "site", b"secret"))
     with closing(made.store):
         yield made

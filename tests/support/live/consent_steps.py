@@ -17,23 +17,25 @@ from p2pftl.live.membership.site import open_site
 from tests.support.live.nodes import federate, p2pftl
 
 
-def make(desk: Path, **changes: Any) -> str:
+def make(sites_folder: Path, **changes: Any) -> str:
     """Write the federation, and return what the organiser is told."""
-    result = federate(desk, "--out=lung.federation", **changes)
+    result = federate(sites_folder, "--out=lung.federation", **changes)
     assert result.exit_code == 0, result.output
     return result.output
 
 
-def agree(desk: Path, site: str = "south", command: str = "service") -> Result:
+def agree(sites_folder: Path, site: str = "south", command: str = "service") -> Result:
     """Give the right fingerprint; `service` loads nothing, and `check` all."""
-    fingerprint = format_fingerprint(read_federation(desk / "lung.federation").terms.fingerprint)
+    fingerprint = format_fingerprint(
+        read_federation(sites_folder / "lung.federation").terms.fingerprint
+    )
     options = f"--site={site}/site", "--accept", fingerprint
-    return p2pftl(desk, "site", command, "lung.federation", *options)
+    return p2pftl(sites_folder, "site", command, "lung.federation", *options)
 
 
-def read_consent(desk: Path, site: str = "south") -> dict[str, str]:
+def read_consent(sites_folder: Path, site: str = "south") -> dict[str, str]:
     """Agree, and return the text on the screen by the titles at its left edge."""
-    result, rows, title = agree(desk, site), dict[str, str](), ""
+    result, rows, title = agree(sites_folder, site), dict[str, str](), ""
     assert result.exit_code == 0, result.output
     for line in result.stderr.splitlines():
         if not line.startswith(" "):
@@ -43,9 +45,9 @@ def read_consent(desk: Path, site: str = "south") -> dict[str, str]:
     return rows
 
 
-def forge(desk: Path, changes: Mapping[str, Any], added: Mapping[str, bytes] = {}) -> None:
+def forge(sites_folder: Path, changes: Mapping[str, Any], added: Mapping[str, bytes] = {}) -> None:
     """Change keys in sections of the scenario, add files, and sign that with the old outline."""
-    file = read_federation(desk / "lung.federation")
+    file = read_federation(sites_folder / "lung.federation")
     with zipfile.ZipFile(file.path) as archive:
         files = {entry: archive.read(entry) for entry in file.terms.files} | {**added}
     values = file.scenario.value
@@ -53,6 +55,6 @@ def forge(desk: Path, changes: Mapping[str, Any], added: Mapping[str, bytes] = {
     files["scenario.yaml"] = yaml.safe_dump(values).encode()
     hashes = {name: hashlib.sha256(content).hexdigest() for name, content in files.items()}
     terms = file.terms.model_copy(update={"files": hashes})
-    key = open_site(desk / "north/site").keys.signing
+    key = open_site(sites_folder / "north/site").keys.signing
     members = Signed.sign(file.list_members().listed, key, terms.fingerprint)
     write_federation(file.path, terms, files, members)

@@ -61,31 +61,31 @@ def watch_traffic() -> Iterator[Traffic]:
         yield traffic
 
 
-def make_sites(desk: Path, *options: str, north: Sequence[str] = ()) -> None:
+def make_sites(sites_folder: Path, *options: str, north: Sequence[str] = ()) -> None:
     """Make three sites with 30 patients each, and public pictures; `north` has more options."""
-    write_pictures(desk / "public", 0, learnable=True, count=100)
+    write_pictures(sites_folder / "public", 0, learnable=True, count=100)
     for number, name in enumerate(SITES, 1):
-        write_pictures(desk / name / "ct", number, learnable=True, count=15)
+        write_pictures(sites_folder / name / "ct", number, learnable=True, count=15)
         own = [f"--url=https://127.0.0.1:{find_free_port()}", *(north if number == 1 else ())]
         own += f"--twin=ct-0{number}=ct", "--files-per-patient=1", "--share-scores"
-        result = p2pftl(desk / name, "site", "init", name, *own, *options)
+        result = p2pftl(sites_folder / name, "site", "init", name, *own, *options)
         assert result.exit_code == 0, result.output
 
 
-def make_private(desk: Path) -> dict[str, Any]:
-    return LDA | {"privacy": {"epsilon": 3, "public": str(desk / "public")}}
+def make_private(sites_folder: Path) -> dict[str, Any]:
+    return LDA | {"privacy": {"epsilon": 3, "public": str(sites_folder / "public")}}
 
 
-def run_federation(desk: Path, **changes: Any) -> Traffic:
+def run_federation(sites_folder: Path, **changes: Any) -> Traffic:
     """Make a federation, and run each site's node to its end, in a thread of its own."""
-    made = federate(desk, **changes)
+    made = federate(sites_folder, **changes)
     assert ("training patients" in made.output) == ("privacy" in changes)  # how many are needed
     fingerprint = read_fingerprint(made)
-    shutil.rmtree(desk / "public")  # so the sites have only the file
+    shutil.rmtree(sites_folder / "public")  # so the sites have only the file
 
     def run_node(name: str) -> None:
-        site = open_site(desk / name / "site")
-        admission = admit(site, desk / "lung.federation", lambda rows: fingerprint)
+        site = open_site(sites_folder / name / "site")
+        admission = admit(site, sites_folder / "lung.federation", lambda rows: fingerprint)
         outcome = run_site(admission, "local", view=choose_display(quiet=True))
         assert not outcome.degraded, outcome.lines
 
@@ -94,10 +94,12 @@ def run_federation(desk: Path, **changes: Any) -> Traffic:
     return traffic
 
 
-def list_events(desk: Path, kind: type[events.Event]) -> list[Any]:
-    files = sorted(desk.glob(f"*/site/lung-*/{EVENTS_FILE}"))
+def list_events(sites_folder: Path, kind: type[events.Event]) -> list[Any]:
+    files = sorted(sites_folder.glob(f"*/site/lung-*/{EVENTS_FILE}"))
     return [event for file in files for _, event in read_events(file) if isinstance(event, kind)]
 
 
-def list_last_merges(desk: Path) -> list[events.RecordsMerged]:
-    return [*{event.twin: event for event in list_events(desk, events.RecordsMerged)}.values()]
+def list_last_merges(sites_folder: Path) -> list[events.RecordsMerged]:
+    return [
+        *{event.twin: event for event in list_events(sites_folder, events.RecordsMerged)}.values()
+    ]

@@ -12,21 +12,21 @@ from pydicom.dataset import Dataset
 
 from p2pftl.live.pacs.answers.answerer import Answerer
 from tests.support.live.answering import (
-    Desk,
+    LoggedStore,
 )
 
 
-def make_answerer(desk: Desk, run: Any = operator.call) -> Answerer:
-    return Answerer(desk.store, run, desk.say, threading.Event())
+def make_answerer(logged_store: LoggedStore, run: Any = operator.call) -> Answerer:
+    return Answerer(logged_store.store, run, logged_store.say, threading.Event())
 
 
-def answer_all(desk: Desk, run: Any = operator.call) -> list[Path]:
+def answer_all(logged_store: LoggedStore, run: Any = operator.call) -> list[Path]:
     """Return the files of all queued answers."""
-    answerer = make_answerer(desk, run)
+    answerer = make_answerer(logged_store, run)
     while answerer.work(100.0):
         pass
-    rows = desk.store.query("SELECT uid FROM answers WHERE state = 'queued' ORDER BY rowid")
-    return [desk.store.outgoing / f"{row[0]}.dcm" for row in rows]
+    rows = logged_store.store.query("SELECT uid FROM answers WHERE state = 'queued' ORDER BY rowid")
+    return [logged_store.store.outgoing / f"{row[0]}.dcm" for row in rows]
 
 
 def walk(item: Dataset) -> Iterator[Dataset]:

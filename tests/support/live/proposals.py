@@ -28,24 +28,24 @@ class Rule(CoordinateMedian):
 """
 
 
-def get_site(desk: Path, name: str) -> Site:
-    return open_site(desk / name / "site")
+def get_site(sites_folder: Path, name: str) -> Site:
+    return open_site(sites_folder / name / "site")
 
 
-def get_present(desk: Path, name: str) -> ConsentStore:
-    return list_consents(get_site(desk, name))[-1]
+def get_present(sites_folder: Path, name: str) -> ConsentStore:
+    return list_consents(get_site(sites_folder, name))[-1]
 
 
-def get_store(desk: Path, name: str) -> ProposalStore:
-    return ProposalStore(desk / name / "site", get_present(desk, name).terms)
+def get_store(sites_folder: Path, name: str) -> ProposalStore:
+    return ProposalStore(sites_folder / name / "site", get_present(sites_folder, name).terms)
 
 
-def propose(desk: Path, **changes: Any) -> str:
+def propose(sites_folder: Path, **changes: Any) -> str:
     """Write next.federation as the organiser north, and return its fingerprint."""
-    (desk / "next.yaml").write_text(yaml.safe_dump(SCENARIO | {"name": "next"} | changes))
+    (sites_folder / "next.yaml").write_text(yaml.safe_dump(SCENARIO | {"name": "next"} | changes))
     options = "--after=lung.federation", "--site=north/site", "--force"
-    return read_fingerprint(p2pftl(desk, "federate", "next.yaml", *options))
+    return read_fingerprint(p2pftl(sites_folder, "federate", "next.yaml", *options))
 
 
-def answer(desk: Path, *options: str, site: str = "south") -> Result:
-    return p2pftl(desk, "site", "approve", f"--site={site}/site", *options)
+def answer(sites_folder: Path, *options: str, site: str = "south") -> Result:
+    return p2pftl(sites_folder, "site", "approve", f"--site={site}/site", *options)

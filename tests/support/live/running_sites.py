@@ -18,12 +18,12 @@ PATIENCE = 300.0
 
 
 @contextmanager
-def stay(desk: Path, site: str, fingerprint: str) -> Iterator[subprocess.Popen[bytes]]:
+def stay(sites_folder: Path, site: str, fingerprint: str) -> Iterator[subprocess.Popen[bytes]]:
     options = "--stay", "--executor=local", "--accept", fingerprint
     command = [sys.executable, "-m", "p2pftl", "run", "../lung.federation", *options]
     with (
-        (desk / f"{site}.log").open("a") as log,
-        subprocess.Popen(command, cwd=desk / site, stdout=log, stderr=log) as node,
+        (sites_folder / f"{site}.log").open("a") as log,
+        subprocess.Popen(command, cwd=sites_folder / site, stdout=log, stderr=log) as node,
     ):
         try:
             yield node
@@ -31,16 +31,18 @@ def stay(desk: Path, site: str, fingerprint: str) -> Iterator[subprocess.Popen[b
             node.kill()
 
 
-def wait_for(desk: Path, holds: Callable[[], object]) -> None:
+def wait_for(sites_folder: Path, holds: Callable[[], object]) -> None:
     until = time.monotonic() + PATIENCE
     while not holds():
-        assert time.monotonic() < until, [log.read_text()[-1500:] for log in desk.glob("*.log")]
+        assert time.monotonic() < until, [
+            log.read_text()[-1500:] for log in sites_folder.glob("*.log")
+        ]
         time.sleep(0.2)
 
 
-def wait_for_status(desk: Path, site: str, *parts: str) -> None:
+def wait_for_status(sites_folder: Path, site: str, *parts: str) -> None:
     def is_shown() -> bool:
-        output = p2pftl(desk / site, "site", "status").output
+        output = p2pftl(sites_folder / site, "site", "status").output
         return all(part in output for part in parts)
 
-    wait_for(desk, is_shown)
+    wait_for(sites_folder, is_shown)

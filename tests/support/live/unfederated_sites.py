@@ -18,6 +18,6 @@ def template(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture
-def desk(template: Path, tmp_path: Path) -> Path:
+def sites_folder(template: Path, tmp_path: Path) -> Path:
     """The sites north, south and west, without a federation; the data stay in the template."""
-    return shutil.copytree(template, tmp_path / "desk")
+    return shutil.copytree(template, tmp_path / "sites_folder")

@@ -14,7 +14,9 @@ from p2pftl.simulation.scheduler import Scheduler
 from tests.support.toys import Outcome, Toy, make_outcome
 
 
-def play_with_restarts(run: Toy, folder: Path, steps: int, shuffle: int | None = None) -> Outcome:
+def simulate_with_restarts(
+    run: Toy, folder: Path, steps: int, shuffle: int | None = None
+) -> Outcome:
     """Run a toy, and start it anew from a checkpoint after every `steps` reports."""
     events: list[Event] = []
     history = CheckpointHistory(folder / "checkpoints")

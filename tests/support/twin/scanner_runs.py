@@ -21,7 +21,7 @@ def ward(**more: Any) -> Ward:
     return Ward(**{"arrivals": Arrivals(rate=10_000)} | more)
 
 
-def felt(rounds: int = 20, *, device_link: Ward | None = None, **more: Any) -> Toy:
+def make_scanner_run(rounds: int = 20, *, device_link: Ward | None = None, **more: Any) -> Toy:
     chosen = {
         "mixing": Similarity(),
         "device_link": device_link or ward(troubles=BROKEN),

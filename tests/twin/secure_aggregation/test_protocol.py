@@ -22,7 +22,7 @@ from p2pftl.twin.secure_aggregation.masking import Roster
 from p2pftl.twin.secure_aggregation.wire import FEW_SITES, SILENT
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from p2pftl.twin.settings import CloudSettings
-from tests.support.toys import Large, Outcome, Pull, Toy, Wire, conduct, play, toy
+from tests.support.toys import Large, Outcome, Pull, Toy, Wire, conduct, simulate, toy
 
 METHODS: dict[str, dict[str, Any]] = {
     "tree": {"exchange": SpanningTree()},
@@ -68,7 +68,7 @@ def test_secure_aggregation_gives_same_models_as_plain_aggregation(
     method: str, topology: Any, tmp_path: Path
 ) -> None:
     secure, plain = (
-        play(replace(make_run(method, topology, secure=on), coordinator=FedAvgM()), tmp_path)
+        simulate(replace(make_run(method, topology, secure=on), coordinator=FedAvgM()), tmp_path)
         for on in (True, False)
     )
     assert len({vector.tobytes() for vector in secure.vectors.values()}) == 1
@@ -97,7 +97,7 @@ def test_secure_aggregation_hides_individual_models_at_50_percent_more_traffic(
 def test_secure_sum_completes_when_twin_leaves_before_participants_are_fixed(
     method: str, tmp_path: Path
 ) -> None:
-    outcome = play(make_run(method, incidents=[Leave("ct-04", 0.1)]), tmp_path)
+    outcome = simulate(make_run(method, incidents=[Leave("ct-04", 0.1)]), tmp_path)
     assert list_sums(outcome) == [3, 3, 3]
 
 
@@ -106,7 +106,7 @@ def test_secure_sum_aborts_and_names_twin_that_drops_out_mid_protocol(
     method: str, tmp_path: Path
 ) -> None:
     has_offered = {"tree": 0.75, "cloud": 0.7}[method]
-    outcome = play(make_run(method, incidents=[Leave("ct-04", has_offered)]), tmp_path)
+    outcome = simulate(make_run(method, incidents=[Leave("ct-04", has_offered)]), tmp_path)
     assert list_sums(outcome) == [(SILENT, "ct-04"), 3, 3]
 
 
@@ -115,7 +115,7 @@ def test_secure_sum_aborts_without_merging_when_only_two_sites_remain(
     method: str, tmp_path: Path
 ) -> None:
     incidents = [Leave("ct-03", 0.1), Leave("ct-04", 0.1)]
-    outcome = play(make_run(method, incidents=incidents), tmp_path)
+    outcome = simulate(make_run(method, incidents=incidents), tmp_path)
     assert list_sums(outcome) == [(FEW_SITES,)] * 3
     assert not any(merged.weights for merged in outcome.of(events.Merged))
 
@@ -127,7 +127,7 @@ def test_secure_sum_aborts_without_merging_when_only_two_sites_remain(
 def test_twin_rejoining_secure_aggregation_ends_with_global_model(
     method: str, incident: Any, tmp_path: Path
 ) -> None:
-    outcome = play(make_run(method, incidents=[incident], rounds=12), tmp_path)
+    outcome = simulate(make_run(method, incidents=[incident], rounds=12), tmp_path)
     assert list_sums(outcome)[-1] == 4
     assert len({vector.tobytes() for vector in outcome.vectors.values()}) == 1
 
@@ -149,6 +149,6 @@ def test_forged_participant_list_does_not_disrupt_secure_sums_of_honest_twins(
         return pack_status(self, status, *rest)
 
     monkeypatch.setattr(wire.Wire, "pack_status", pack_lie)
-    outcome = play(make_run("tree"), tmp_path)
+    outcome = simulate(make_run("tree"), tmp_path)
     assert list_sums(outcome) == [3, 4, 4]
     assert not outcome.of(events.MessageRefused)

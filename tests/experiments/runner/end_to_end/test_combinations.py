@@ -13,7 +13,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
 from p2pftl.scenario.load import load_scenario
 from tests.support.experiments.task_cases import BASE, CASES, SGD, predict, write_new_image
-from tests.support.runs import Ran, here, write_scenario
+from tests.support.runs import CliResult, run_locally, write_scenario
 
 CUSTOM_TASK = """
 from dataclasses import dataclass
@@ -26,15 +26,15 @@ class Custom(Classification):
 """
 
 
-def train(folder: Path, task: str, **changes: Any) -> Ran:
+def train(folder: Path, task: str, **changes: Any) -> CliResult:
     settings = CASES[task] | {"training": SGD} | changes
     folder.mkdir()
-    result = here(write_scenario(folder, BASE, **settings), "-q", out=folder / "run")
+    result = run_locally(write_scenario(folder, BASE, **settings), "-q", out=folder / "run")
     assert result.code == 0, result.out + result.err
     return result
 
 
-def read_weights(result: Ran) -> np.ndarray:
+def read_weights(result: CliResult) -> np.ndarray:
     tensors = load((result.folder / "models/ct-01.safetensors").read_bytes())
     return np.concatenate([tensors[name].ravel() for name in sorted(tensors)])
 

@@ -24,7 +24,7 @@ from tests.support.experiments.distillation import MATE, MODEL, NAMES, START, Te
 from tests.support.history import check_history
 from tests.support.learning.classifiers import build_student, fit_model
 from tests.support.runs import keep_fast
-from tests.support.toys import Toy, play, toy
+from tests.support.toys import Toy, simulate, toy
 
 prepare_torch()
 
@@ -48,10 +48,12 @@ def test_distillation_is_independent_of_execution_order_and_affects_every_twin(
     knowledge: DistillationPolicy, transfer: Transfer, tmp_path: Path
 ) -> None:
     run = make_distilling_run(knowledge, transfer)
-    one, other = play(run, tmp_path / "a", shuffle=1), play(run, tmp_path / "b", shuffle=2)
+    one, other = simulate(run, tmp_path / "a", shuffle=1), simulate(run, tmp_path / "b", shuffle=2)
     assert one.digest == other.digest
     check_history(one, run)
-    alone = play(make_distilling_run(knowledge, transfer, partners=NoPartners()), tmp_path / "c")
+    alone = simulate(
+        make_distilling_run(knowledge, transfer, partners=NoPartners()), tmp_path / "c"
+    )
     assert all((one.vectors[name] != alone.vectors[name]).any() for name in NAMES)
 
 
@@ -92,7 +94,7 @@ def test_distillation_run_matches_manual_training_with_peers_as_teachers(tmp_pat
         second[name] = train_with_distillation(
             student, knowledge.build_loss(student, tutors), lesson, Full()
         ).vector
-    outcome = play(make_distilling_run(knowledge, rounds=2), tmp_path)
+    outcome = simulate(make_distilling_run(knowledge, rounds=2), tmp_path)
     assert all(outcome.vectors[name].tobytes() == second[name].tobytes() for name in NAMES)
 
 
@@ -100,7 +102,7 @@ def test_distillation_run_matches_manual_training_with_peers_as_teachers(tmp_pat
 def test_distillation_with_zero_weight_is_bit_identical_to_plain_training(tmp_path: Path) -> None:
     for aggregator in (KeepOwn(), WeightedMean()):
         with_tutors, without = (
-            play(make_distilling_run(known, aggregator=aggregator), tmp_path)
+            simulate(make_distilling_run(known, aggregator=aggregator), tmp_path)
             for known in (Distil(weight=0), None)
         )
         assert all(
@@ -111,7 +113,7 @@ def test_distillation_with_zero_weight_is_bit_identical_to_plain_training(tmp_pa
 @pytest.mark.slow
 def test_distillation_increases_simulated_training_time(tmp_path: Path) -> None:
     times = [
-        play(make_distilling_run(knowledge), tmp_path).of(events.TrainingFinished)[-1].t
+        simulate(make_distilling_run(knowledge), tmp_path).of(events.TrainingFinished)[-1].t
         for knowledge in (None, Distil(), Mutual())
     ]
     link = 0.2  # at most, of three rounds
@@ -123,7 +125,7 @@ def test_pairwise_mutual_learning_updates_half_of_twins_per_round_without_averag
     tmp_path: Path,
 ) -> None:
     run = make_distilling_run(Mutual(), partners=DisjointPairs(), rounds=4)
-    outcome = play(run, tmp_path)
+    outcome = simulate(run, tmp_path)
     merged = [event for event in outcome.of(events.Merged) if event.weights]
     assert len(merged) == 4 * 2
     assert {weight for event in merged for weight in event.weights.values()} == {0.0}
@@ -133,7 +135,7 @@ def test_pairwise_mutual_learning_updates_half_of_twins_per_round_without_averag
 @pytest.mark.slow
 def test_mutual_learning_finishes_deterministically_after_twin_crash(tmp_path: Path) -> None:
     run = make_distilling_run(Mutual(), rounds=5, incidents=[Crash("ct-02", 2.5, 0.5)])
-    one, other = play(run, tmp_path / "a", shuffle=1), play(run, tmp_path / "b", shuffle=2)
+    one, other = simulate(run, tmp_path / "a", shuffle=1), simulate(run, tmp_path / "b", shuffle=2)
     assert one.digest == other.digest
     assert len(one.of(events.TwinDone)) == 4
     assert np.isfinite(one.vectors["ct-02"]).all()

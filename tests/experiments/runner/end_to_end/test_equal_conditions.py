@@ -10,7 +10,7 @@ import pytest
 from p2pftl.data.cohort import Shard
 from p2pftl.experiments.comparison.analysis.run_results import collect_run_result
 from p2pftl.reporting.results.finished_run import load_run
-from tests.support.runs import Ran, here, write_scenario
+from tests.support.runs import CliResult, run_locally, write_scenario
 
 SKEWED: dict[str, Any] = {
     "seed": 3,
@@ -29,8 +29,8 @@ SKEWED: dict[str, Any] = {
 HEAD = {"use": "lda", "min_images_per_class": 1}
 
 
-def run_skewed(folder: Path, **changes: Any) -> Ran:
-    ran = here(write_scenario(folder, SKEWED, **changes), out=folder / "run")
+def run_skewed(folder: Path, **changes: Any) -> CliResult:
+    ran = run_locally(write_scenario(folder, SKEWED, **changes), out=folder / "run")
     assert ran.code == 0, ran.err
     return ran
 

@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 from p2pftl.cli.main import app
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
-from tests.support.runs import here, write_scenario
+from tests.support.runs import run_locally, write_scenario
 
 SCENARIO = {
     "name": "lungs",
@@ -48,7 +48,7 @@ def folder(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def ran(folder):
-    ran = here(write_scenario(folder, SCENARIO), "--quiet", out=folder / "run")
+    ran = run_locally(write_scenario(folder, SCENARIO), "--quiet", out=folder / "run")
     assert ran.code == 0, ran.err
     return ran
 
@@ -117,5 +117,5 @@ def test_report_header_shows_diagnostic_metrics_and_no_network_details(ran):
 )
 def test_run_rejects_invalid_operating_point_settings(folder, tmp_path, changes, code):
     scenario = write_scenario(folder, SCENARIO, name="wrong", **changes)
-    ran = here(scenario, out=tmp_path / "run")
+    ran = run_locally(scenario, out=tmp_path / "run")
     assert (ran.code, code in ran.err, "evaluate" in ran.err) == (2, True, True), ran.err

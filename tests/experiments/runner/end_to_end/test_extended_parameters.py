@@ -28,8 +28,8 @@ from p2pftl.topology.topologies import Complete
 from tests.support.experiments.distillation import MODEL, NAMES, Teach
 from tests.support.history import check_history
 from tests.support.learning import unfreezing
-from tests.support.runs import Ran, finished, here, write_scenario
-from tests.support.toys import Toy, play, toy
+from tests.support.runs import CliResult, finished, run_locally, write_scenario
+from tests.support.toys import Toy, simulate, toy
 
 prepare_torch()
 
@@ -66,10 +66,10 @@ EXTENSIONS: dict[str, Any] = {
 def test_lda_run_is_independent_of_execution_order(what: str, tmp_path: Path) -> None:
     knowledge, policies = EXTENSIONS[what]
     run = behind(knowledge, **policies, incidents=[Crash("ct-02", 2.5, 0.5)])
-    one, other = play(run, tmp_path / "a", shuffle=1), play(run, tmp_path / "b", shuffle=2)
+    one, other = simulate(run, tmp_path / "a", shuffle=1), simulate(run, tmp_path / "b", shuffle=2)
     assert one.digest == other.digest
     check_history(one, run)
-    alone = play(behind(knowledge, **policies | {"partners": NoPartners()}), tmp_path / "c")
+    alone = simulate(behind(knowledge, **policies | {"partners": NoPartners()}), tmp_path / "c")
     size = MODEL.layout.size
     assert all((one.vectors[name][:size] != alone.vectors[name][:size]).any() for name in NAMES)
 
@@ -79,7 +79,7 @@ def test_lda_statistics_equal_global_mean_after_one_round_on_complete_graph(tmp_
     they hold themselves.
     """
     policy = LdaHead(min_images_per_class=1)
-    outcome = play(behind(policy, rounds=1), tmp_path)
+    outcome = simulate(behind(policy, rounds=1), tmp_path)
     size = MODEL.layout.size
     tasks = [Extended(policy)(name, 1, 0.0) for name in NAMES]
     own = [
@@ -109,11 +109,11 @@ WAYS: dict[str, dict[str, Any]] = {
 
 
 @pytest.fixture(scope="module")
-def runs(tmp_path_factory: pytest.TempPathFactory, synthetic_cache: Path) -> dict[str, Ran]:
+def runs(tmp_path_factory: pytest.TempPathFactory, synthetic_cache: Path) -> dict[str, CliResult]:
     place = tmp_path_factory.mktemp("behind")
     data = {**TINY["data"], "cache": str(synthetic_cache)}
     return {
-        way: here(
+        way: run_locally(
             write_scenario(place / way, TINY, data=data, **changes),
             out=place / way / "out",
         )
@@ -123,7 +123,7 @@ def runs(tmp_path_factory: pytest.TempPathFactory, synthetic_cache: Path) -> dic
 
 @pytest.mark.parametrize("way", WAYS)
 def test_lda_and_scaffold_runs_finish_with_predicted_traffic(
-    way: str, runs: dict[str, Ran]
+    way: str, runs: dict[str, CliResult]
 ) -> None:
     ran = runs[way]
     assert ran.code == 0, ran.out + ran.err
@@ -140,7 +140,7 @@ def test_lda_and_scaffold_runs_finish_with_predicted_traffic(
 
 
 def test_warm_start_from_saved_lda_model_reproduces_its_test_scores(
-    runs: dict[str, Ran], tmp_path: Path, synthetic_cache: Path
+    runs: dict[str, CliResult], tmp_path: Path, synthetic_cache: Path
 ) -> None:
     file = runs["lda"].folder / "models" / "ct-02.safetensors"
     shutil.copy(unfreezing.__file__, tmp_path)
@@ -154,7 +154,7 @@ def test_warm_start_from_saved_lda_model_reproduces_its_test_scores(
         {**TINY["data"], "cache": str(synthetic_cache)},
         {"weights": str(file), "head": True},
     )
-    again = here(
+    again = run_locally(
         write_scenario(tmp_path, TINY, data=data, model=model, **still), out=tmp_path / "out"
     )
     scored, first = (ran.summary["twins"]["ct-02"]["test"] for ran in (runs["lda"], again))
@@ -176,7 +176,7 @@ def temporary() -> Iterator[Path]:
 @pytest.mark.ray
 @pytest.mark.parametrize("way", ["scaffold"])
 def test_scaffold_run_on_ray_matches_local_executor(
-    way: str, runs: dict[str, Ran], tmp_path: Path, synthetic_cache: Path, temporary: Path
+    way: str, runs: dict[str, CliResult], tmp_path: Path, synthetic_cache: Path, temporary: Path
 ) -> None:
     data = {**TINY["data"], "cache": str(synthetic_cache)}
     ran = finished(

@@ -15,7 +15,7 @@ from p2pftl.core.errors import ScenarioError
 from p2pftl.reporting.results.own_prior import summarize_own_prior
 from p2pftl.scenario.load import load_scenario
 from tests.support.live.nodes import write_pictures
-from tests.support.runs import Ran, here, write_scenario
+from tests.support.runs import CliResult, run_locally, write_scenario
 
 SCENARIO: dict[str, Any] = {
     "name": "lda",
@@ -28,9 +28,9 @@ SCENARIO: dict[str, Any] = {
 }
 
 
-def run(folder: Path, *options: str, learnable: bool = True, **changes: Any) -> Ran:
+def run(folder: Path, *options: str, learnable: bool = True, **changes: Any) -> CliResult:
     write_pictures(folder / "ct", 1, ("a", "b", "c"), learnable=learnable)
-    return here(write_scenario(folder, SCENARIO, **changes), *options, out=folder / "run")
+    return run_locally(write_scenario(folder, SCENARIO, **changes), *options, out=folder / "run")
 
 
 def test_gossip_lda_matches_centralized_training_on_pooled_data(tmp_path: Path) -> None:

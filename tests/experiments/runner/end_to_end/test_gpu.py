@@ -26,7 +26,7 @@ from tests.support.experiments.task_cases import (
 )
 from tests.support.hub import save_timm_model
 from tests.support.learning.shapes import stripes
-from tests.support.runs import Ran, here, keep_fast, write_scenario
+from tests.support.runs import CliResult, keep_fast, run_locally, write_scenario
 from tests.support.stand_in_gpu import use_gpu, use_stand_in_gpu
 
 NETWORK = """
@@ -51,9 +51,9 @@ def folder(tmp_path: Path, synthetic_cache: Path, monkeypatch: pytest.MonkeyPatc
     return tmp_path
 
 
-def run_on(device: str, folder: Path, changes: dict[str, Any]) -> Ran:
+def run_on(device: str, folder: Path, changes: dict[str, Any]) -> CliResult:
     file = write_scenario(folder, BASE, **changes, compute={"device": device})
-    ran = here(file, "-q", out=folder / device)
+    ran = run_locally(file, "-q", out=folder / device)
     assert ran.code == 0, ran.out + ran.err
     assert ran.summary["twins"]["ct-01"]["compute_device"] == device
     return ran
@@ -112,7 +112,7 @@ def test_gpu_run_can_be_resumed_and_audited(folder: Path) -> None:
     expected = run_on("cpu", folder, {"training": ADAM, "rounds": 3})
     with use_stand_in_gpu():
         out = run_on("cuda", folder, {"training": ADAM}).folder
-        found = here(out, "--resume", "--set", "rounds=3", out=out)
+        found = run_locally(out, "--resume", "--set", "rounds=3", out=out)
         audit = CliRunner().invoke(app, ["audit", str(out), "--shadows", "4"])
     assert (found.code, audit.exit_code) == (0, 0), found.err + audit.output
     assert found.summary["mean"] == pytest.approx(expected.summary["mean"], abs=1e-5)
@@ -132,7 +132,7 @@ def test_gpu_out_of_memory_gives_actionable_error(
         raise torch.OutOfMemoryError
 
     monkeypatch.setattr(torch.Tensor, "backward", run_out_of_memory)
-    result = here(write_scenario(folder, BASE), "-q", out=folder / "run")
+    result = run_locally(write_scenario(folder, BASE), "-q", out=folder / "run")
     assert result.code == 2
     assert codes.GPU_OUT_OF_MEMORY in result.err
     assert convert_error("ct-01", torch.OutOfMemoryError()).code == codes.GPU_OUT_OF_MEMORY

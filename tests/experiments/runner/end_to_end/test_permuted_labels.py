@@ -23,7 +23,7 @@ from p2pftl.policies.partners import AllNeighbours, DisjointPairs
 from p2pftl.topology.topologies import Complete
 from tests.support.learning.classifiers import build_classifier, score_model
 from tests.support.policies.planted_clusters import NAMES, PLANTED, cohorts, model, start
-from tests.support.toys import play, toy
+from tests.support.toys import simulate, toy
 
 __all__ = ["cohorts", "model", "start"]  # fixtures
 
@@ -67,7 +67,7 @@ def test_mutual_learning_beats_averaging_when_groups_have_conflicting_labels(
 
     def right(knowledge: DistillationPolicy | None, **policies: Any) -> float:
         make = Contradicted(cohorts, model, start, knowledge)
-        vectors = play(
+        vectors = simulate(
             toy(
                 Complete(names=NAMES).build(1),
                 task=make,

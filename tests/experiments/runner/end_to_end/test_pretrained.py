@@ -23,7 +23,7 @@ from p2pftl.learning.networks.model_file import encode_card, read_model_file
 from p2pftl.live.live_scenario import load_values
 from tests.support import hub
 from tests.support.live import nodes
-from tests.support.runs import Ran, here, keep_fast, write_scenario
+from tests.support.runs import CliResult, keep_fast, run_locally, write_scenario
 
 SLICES = {"use": "synthetic_slices", "patients": 10, "slices": 8, "size": 32}
 WINDOWS = {"use": "./tiny", "windows": ["lung", "soft_tissue", "bone"]}
@@ -61,8 +61,8 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def run(folder: Path, out: str = "out", **changes: Any) -> Ran:
-    ran = here(write_scenario(folder, BASE, **changes), "-q", out=folder / out)
+def run(folder: Path, out: str = "out", **changes: Any) -> CliResult:
+    ran = run_locally(write_scenario(folder, BASE, **changes), "-q", out=folder / out)
     assert ran.code == 0, ran.out + ran.err
     return ran
 

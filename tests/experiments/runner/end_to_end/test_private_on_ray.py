@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 from p2pftl.cli.main import app
 from p2pftl.core.events import PrivacySpent
 from tests.support.private_data import write_private_scenario
-from tests.support.runs import Watched, finished, here
+from tests.support.runs import Watched, finished, run_locally
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
 ROUNDS, STEPS = 60, 2
@@ -20,7 +20,7 @@ ROUNDS, STEPS = 60, 2
 def test_dp_sgd_run_on_ray_matches_local_executor(tmp_path: Path, short: Path) -> None:
     file = write_private_scenario(tmp_path)
     on_ray = finished(file, out=tmp_path / "ray", temporary=short)
-    local = here(file, out=tmp_path / "local")
+    local = run_locally(file, out=tmp_path / "local")
     assert (on_ray.code, on_ray.digest) == (0, local.digest)
     assert on_ray.summary["privacy"] == local.summary["privacy"]
 

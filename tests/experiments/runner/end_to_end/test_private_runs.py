@@ -21,11 +21,11 @@ from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from tests.support.learning import unfreezing
 from tests.support.private_data import write_private_scenario
-from tests.support.runs import ROOT, Ran, here, write_scenario
+from tests.support.runs import ROOT, CliResult, run_locally, write_scenario
 
 
-def run(tmp_path: Path, **changes: Any) -> Ran:
-    return here(write_private_scenario(tmp_path / "in", **changes), out=tmp_path / "run")
+def run(tmp_path: Path, **changes: Any) -> CliResult:
+    return run_locally(write_private_scenario(tmp_path / "in", **changes), out=tmp_path / "run")
 
 
 def test_dp_run_reports_spent_epsilon_in_summary_terminal_report_and_model_card(
@@ -55,7 +55,7 @@ def test_dp_run_reports_spent_epsilon_in_summary_terminal_report_and_model_card(
     plan = CliRunner().invoke(app, ["plan", str(ran.folder / "scenario.yaml")]).stdout
     assert "per patient" in plan
     assert "from the seed" in plan
-    more = here("--resume", ran.folder, "--set", "rounds=4", out=ran.folder)
+    more = run_locally("--resume", ran.folder, "--set", "rounds=4", out=ran.folder)
     assert (more.code, more.err[:4]) == (2, "E168")
 
 
@@ -131,7 +131,7 @@ def test_dp_rounds_repeated_after_crash_spend_budget_and_use_fresh_noise(
 def test_dp_training_stops_when_privacy_budget_is_exhausted(tmp_path: Path) -> None:
     budget = compute_epsilon(8 / 22, 2.0, 9, 1e-5)
     first = run(tmp_path, privacy={"noise": 2, "epsilon": budget})
-    ran = here("--resume", first.folder, "--set", "rounds=6", out=first.folder)
+    ran = run_locally("--resume", first.folder, "--set", "rounds=6", out=first.folder)
     assert [event.round for event in ran.of(TrainingFinished, "ct-01")] == [0, 1, 2, 3]
     assert ran.summary["twins"]["ct-01"]["rounds"] == 6
     assert ran.summary["privacy"]["epsilon"] <= budget
@@ -145,12 +145,12 @@ def test_dp_with_os_randomness_charges_budget_for_rounds_replayed_on_resume(tmp_
     assert "operating system" in first.out
     assert "same digest" not in first.page
     before = first.of(TrainingFinished, "ct-01")
-    ran = here("--resume", first.folder, "--set", "rounds=4", out=first.folder)
+    ran = run_locally("--resume", first.folder, "--set", "rounds=4", out=first.folder)
     new = [event for event in ran.of(TrainingFinished, "ct-01") if event not in before]
     assert len(new) > 1  # it went on from a checkpoint before the last round
     assert ran.summary["privacy"]["twins"]["ct-01"]["steps"] == 2 * (len(before) + len(new))
     (ran.folder / "privacy" / "ct-01.steps").write_text("?")
-    assert "E511" in here("--resume", ran.folder, "--set", "rounds=5", out=ran.folder).err
+    assert "E511" in run_locally("--resume", ran.folder, "--set", "rounds=5", out=ran.folder).err
 
 
 VALUES = {"use": "synthetic_slices", "targets": ["affected_lung"]}
@@ -227,7 +227,7 @@ def test_every_task_trains_with_dp_sgd_and_can_be_audited(task: str, tmp_path: P
     base |= {"training": {"batch": 8, "steps": 2, "lr": 0.001}, "privacy": {"epsilon": 8}}
     shutil.copytree(ROOT / "examples", tmp_path / "in")
     shutil.copy(unfreezing.__file__, tmp_path / "in")
-    ran = here(write_scenario(tmp_path / "in", base, **TASKS[task]), out=tmp_path / "run")
+    ran = run_locally(write_scenario(tmp_path / "in", base, **TASKS[task]), out=tmp_path / "run")
     assert ran.code == 0, ran.err
     assert all(event.loss > 0 and event.steps == 2 for event in ran.of(TrainingFinished))
     assert len(ran.of(PrivacySpent)) == len(ran.of(TrainingFinished)) == 2

@@ -28,7 +28,7 @@ from p2pftl.scenario.serialize import dump_scenario
 from tests.support.cli.output import plain
 from tests.support.experiments.two_stage import archive, base, pair
 from tests.support.project.markdown import rows, section
-from tests.support.runs import Ran, Watched, finished, here, write_scenario
+from tests.support.runs import CliResult, Watched, finished, run_locally, write_scenario
 
 
 def catch_load_error(path: Path) -> P2pftlError:
@@ -49,19 +49,19 @@ def target(place: Path) -> Path:
 
 
 @pytest.fixture(scope="module")
-def run_target(place: Path, target: Path) -> Ran:
-    return here(target, out=place / "out")
+def run_target(place: Path, target: Path) -> CliResult:
+    return run_locally(target, out=place / "out")
 
 
 # ---------------------------------------------------------------------- a run
 
 
 def test_reported_gains_equal_differences_to_no_transfer_and_local_baselines(
-    target: Path, run_target: Ran, tmp_path: Path
+    target: Path, run_target: CliResult, tmp_path: Path
 ) -> None:
     baselines = "--set", "source.baseline=true", "--set", "local_baseline=true"
-    ran = here(target, *baselines, out=tmp_path / "both")
-    scratch = here(target, "--set", "source=null", out=tmp_path / "scratch")
+    ran = run_locally(target, *baselines, out=tmp_path / "both")
+    scratch = run_locally(target, "--set", "source=null", out=tmp_path / "scratch")
     record, plain_record = load_run(ran.folder), load_run(scratch.folder)
     assert ran.digest == run_target.digest
     assert record.no_transfer is not None
@@ -80,7 +80,7 @@ def test_reported_gains_equal_differences_to_no_transfer_and_local_baselines(
 @pytest.mark.slow
 def test_no_transfer_baseline_matches_linear_probe_accuracy_on_trivial_data(tmp_path: Path) -> None:
     file = pair(tmp_path, transfer="head", rounds=3)
-    ran = here(file, "--set", "source.baseline=true", out=tmp_path / "run")
+    ran = run_locally(file, "--set", "source.baseline=true", out=tmp_path / "run")
     # Random features separate dark from bright images as well.
     assert ran.summary["gains"]["accuracy"]["transfer"]["difference"][0] == 0
 
@@ -93,7 +93,7 @@ def test_degraded_no_transfer_baseline_is_flagged_in_output_and_report(
         return ["ct-01 was lost"] * (tmp_path / "run/no_transfer").exists()
 
     monkeypatch.setattr(RunFlaws, "list_reasons", list_reasons)
-    ran = here(target, "--set", "source.baseline=true", out=tmp_path / "run")
+    ran = run_locally(target, "--set", "source.baseline=true", out=tmp_path / "run")
     assert "the baseline without transfer was degraded: ct-01 was lost" in ran.out
     assert "without transfer was degraded" in (ran.folder / "report.html").read_text()
 
@@ -109,13 +109,13 @@ def test_ctrl_c_before_no_transfer_baseline_keeps_results_and_allows_resume(
 
     with monkeypatch.context() as patch:
         patch.setattr(runner, "add_network", interrupt_baseline)
-        ended = here(target, "--set", "source.baseline=true", out=tmp_path / "run")
+        ended = run_locally(target, "--set", "source.baseline=true", out=tmp_path / "run")
     assert "gains" not in ended.summary
-    assert "gain of transfer" in here("--resume", ended.folder, out=ended.folder).out
+    assert "gain of transfer" in run_locally("--resume", ended.folder, out=ended.folder).out
 
 
 def test_resume_after_ctrl_c_does_not_repeat_finished_pretraining(
-    target: Path, run_target: Ran, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    target: Path, run_target: CliResult, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def interrupt_target(federation: Federation, *arguments: Any) -> Plan:
         if federation.scenario.name == "target":
@@ -124,15 +124,15 @@ def test_resume_after_ctrl_c_does_not_repeat_finished_pretraining(
 
     with monkeypatch.context() as patch:
         patch.setattr(runner, "add_network", interrupt_target)
-        ended = here(target, out=tmp_path / "run")
+        ended = run_locally(target, out=tmp_path / "run")
     assert f"p2pftl run --resume {ended.folder}" in ended.out
-    resumed = here("--resume", ended.folder, out=ended.folder)
+    resumed = run_locally("--resume", ended.folder, out=ended.folder)
     assert "source task: digest" not in resumed.out  # it is not run again
     assert resumed.digest == run_target.digest
 
 
 def test_pretraining_run_is_saved_and_linked_from_target_summary_and_report(
-    run_target: Ran,
+    run_target: CliResult,
 ) -> None:
     assert (run_target.code, run_target.err) == (0, "")
     source = json.loads((run_target.folder / "source" / "summary.json").read_text())
@@ -153,7 +153,7 @@ def test_pretraining_run_is_saved_and_linked_from_target_summary_and_report(
     )
 
 
-def test_docs_list_every_source_task_key_of_run_summary(run_target: Ran) -> None:
+def test_docs_list_every_source_task_key_of_run_summary(run_target: CliResult) -> None:
     (row,) = (
         row
         for row in rows(section("docs/reference/run-folder.md", "summary.json"))
@@ -163,7 +163,7 @@ def test_docs_list_every_source_task_key_of_run_summary(run_target: Ran) -> None
 
 
 def test_target_task_starts_from_averaged_source_backbone_and_fresh_head(
-    run_target: Ran, target: Path
+    run_target: CliResult, target: Path
 ) -> None:
     models = [
         load_file(file)
@@ -186,15 +186,17 @@ def test_target_task_starts_from_averaged_source_backbone_and_fresh_head(
 
 
 @pytest.mark.slow
-def test_two_stage_run_is_reproducible_from_saved_scenario(run_target: Ran, place: Path) -> None:
-    again = here(run_target.folder / "scenario.yaml", out=place / "again")
+def test_two_stage_run_is_reproducible_from_saved_scenario(
+    run_target: CliResult, place: Path
+) -> None:
+    again = run_locally(run_target.folder / "scenario.yaml", out=place / "again")
     assert (again.digest, again.models) == (run_target.digest, run_target.models)
 
 
 def test_finished_pretraining_run_is_reused_when_its_folder_is_given(
-    run_target: Ran, target: Path, place: Path
+    run_target: CliResult, target: Path, place: Path
 ) -> None:
-    again = here(
+    again = run_locally(
         target, "--set", f"source.folder={run_target.folder / 'source'}", out=place / "reused"
     )
     assert (again.digest, again.models) == (run_target.digest, run_target.models)
@@ -203,17 +205,17 @@ def test_finished_pretraining_run_is_reused_when_its_folder_is_given(
 
 @pytest.mark.slow
 def test_force_overwrites_previous_two_stage_run(
-    run_target: Ran, target: Path, place: Path
+    run_target: CliResult, target: Path, place: Path
 ) -> None:
-    first = here(
+    first = run_locally(
         target, "--set", "source.model=ct-02", "--set", "source.head=true", out=place / "over"
     )
     assert first.digest != run_target.digest
-    assert here(target, "--force", out=place / "over").digest == run_target.digest
+    assert run_locally(target, "--force", out=place / "over").digest == run_target.digest
 
 
 def test_transfer_with_head_copies_all_weights_of_selected_source_twin(
-    target: Path, run_target: Ran
+    target: Path, run_target: CliResult
 ) -> None:
     changes = [
         "source.model=ct-02",
@@ -243,7 +245,7 @@ def test_plan_command_describes_pretraining_stage(target: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.ray
 def test_two_stage_run_on_ray_matches_local_executor(
-    run_target: Ran, target: Path, place: Path, tmp_path_factory: pytest.TempPathFactory
+    run_target: CliResult, target: Path, place: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     temporary = Path(tmp_path_factory.mktemp("t"))
     other = finished(target, out=place / "ray", temporary=temporary)
@@ -258,14 +260,14 @@ def test_diverged_pretraining_exits_3_without_starting_target_task(place: Path) 
         place / "diverges",
         stage={"training": {"lr": 100.0, "momentum": 0.99, "batch": 4, "steps": 20}},
     )
-    ended = here(path, out=place / "diverges" / "out")
+    ended = run_locally(path, out=place / "diverges" / "out")
     assert ended.code == 3
     assert "nothing starts" in ended.out
     assert not (ended.folder / "events.msgpack").exists()
     assert (
         json.loads((ended.folder / "source" / "summary.json").read_text())["status"] == "degraded"
     )
-    assert here(path, "--force", "--set", "source=null", out=ended.folder).code == 0
+    assert run_locally(path, "--force", "--set", "source=null", out=ended.folder).code == 0
     assert not (ended.folder / "source").exists()
 
 
@@ -427,7 +429,7 @@ def test_invalid_source_task_configuration_is_rejected_with_reason(
 
 
 def test_weights_file_and_source_task_are_mutually_exclusive(
-    tmp_path: Path, run_target: Ran
+    tmp_path: Path, run_target: CliResult
 ) -> None:
     file = min((run_target.folder / "source" / "start").iterdir())
     error = catch_load_error(pair(tmp_path, model={"weights": str(file)}))
@@ -451,7 +453,7 @@ def test_head_transfer_is_rejected_when_source_and_target_classes_differ(tmp_pat
 
 
 def test_mismatched_or_incomplete_pretraining_folder_is_rejected(
-    target: Path, run_target: Ran, tmp_path: Path
+    target: Path, run_target: CliResult, tmp_path: Path
 ) -> None:
     plan = compile_plan(
         load_scenario(target, ["seed=5", f"source.folder={run_target.folder / 'source'}"])
@@ -463,7 +465,7 @@ def test_mismatched_or_incomplete_pretraining_folder_is_rejected(
 
 
 def test_loading_source_weights_ignores_extra_tensors_and_rejects_missing_ones(
-    target: Path, run_target: Ran, tmp_path: Path
+    target: Path, run_target: CliResult, tmp_path: Path
 ) -> None:
     def save_file(tensors: dict[str, np.ndarray], file: Path) -> None:
         file.write_bytes(save(tensors, encode_card({"format": CARD_FORMAT}, tensors)))

@@ -1,5 +1,5 @@
 """Fixtures: trained models, and a site's store."""
 
-from tests.support.live.answering import desk, trained
+from tests.support.live.answering import logged_store, trained
 
-__all__ = ["desk", "trained"]
+__all__ = ["logged_store", "trained"]

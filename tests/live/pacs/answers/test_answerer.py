@@ -32,7 +32,7 @@ from tests.support.live.answering import (
     SEGMENTATION,
     TWIN,
     VOLUME,
-    Desk,
+    LoggedStore,
     Trained,
     make_slow,
     train_model,
@@ -65,12 +65,12 @@ def read_remarks(answer: Dataset) -> str:
 
 @pytest.mark.parametrize("kind", [KINDS[0], *map(make_slow, KINDS[1:-1])])
 def test_dicom_report_values_match_offline_prediction(
-    desk: Desk, trained: Models, tmp_path: Path, kind: str
+    logged_store: LoggedStore, trained: Models, tmp_path: Path, kind: str
 ) -> None:
     model, files = trained(kind), write_images(tmp_path / "s")
-    desk.serve(model)
-    desk.receive("1", files)
-    (file,) = answer_all(desk)
+    logged_store.serve(model)
+    logged_store.receive("1", files)
+    (file,) = answer_all(logged_store)
     report = highdicom.sr.srread(file)
     (row,) = predict_files(load_model(model.file), [tmp_path / "s"], tmp_path, "series").rows
     values, numbers = read_values(report), {k: v for k, v in row.items() if isinstance(v, float)}
@@ -92,14 +92,14 @@ def test_dicom_report_values_match_offline_prediction(
 
 @pytest.mark.parametrize("kind", ["classifier", SEGMENTATION])
 def test_dicom_prediction_is_marked_research_only_and_added_to_source_study(
-    desk: Desk, trained: Models, tmp_path: Path, kind: str
+    logged_store: LoggedStore, trained: Models, tmp_path: Path, kind: str
 ) -> None:
     model, files = trained(kind), write_images(tmp_path / "s")
-    desk.receive("1", files)
-    desk.receive("2", files, "open")
-    assert answer_all(desk) == []  # it waits for a model
-    desk.serve(model)
-    (answer,), source = map(dcmread, answer_all(desk)), dcmread(files[0])
+    logged_store.receive("1", files)
+    logged_store.receive("2", files, "open")
+    assert answer_all(logged_store) == []  # it waits for a model
+    logged_store.serve(model)
+    (answer,), source = map(dcmread, answer_all(logged_store)), dcmread(files[0])
     for keyword in ("PatientName", "PatientID", "StudyInstanceUID", "StudyDate", "StudyID"):
         assert answer[keyword] == source[keyword]
     assert answer.SeriesInstanceUID != source.SeriesInstanceUID
@@ -108,51 +108,55 @@ def test_dicom_prediction_is_marked_research_only_and_added_to_source_study(
     assert answer.SeriesNumber == 9001
     assert model.hash in read_remarks(answer)
     assert "Unusual input: not checked" in read_remarks(answer)
-    assert (len(answer_all(desk)), desk.lines) == (1, [])
-    assert SECRET.encode() not in (desk.store.folder / "index.sqlite").read_bytes()
+    assert (len(answer_all(logged_store)), logged_store.lines) == (1, [])
+    assert SECRET.encode() not in (logged_store.store.folder / "index.sqlite").read_bytes()
 
 
 @pytest.mark.parametrize("kind", ["classifier", VOLUME, SEGMENTATION])
 def test_pacs_inference_does_not_cache_identifiable_images(
-    desk: Desk, trained: Models, tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPatch
+    logged_store: LoggedStore,
+    trained: Models,
+    tmp_path: Path,
+    kind: str,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    desk.serve(trained(kind))
-    desk.receive("1", write_images(tmp_path / "s"))
+    logged_store.serve(trained(kind))
+    logged_store.receive("1", write_images(tmp_path / "s"))
     monkeypatch.setenv("P2PFTL_CACHE", str(tmp_path / "cache"))
     before = {*tmp_path.rglob("*")}
-    assert answer_all(desk) == [*{*tmp_path.rglob("*")} - before]
+    assert answer_all(logged_store) == [*{*tmp_path.rglob("*")} - before]
 
 
 @pytest.mark.parametrize(("limit", "flag"), [(1e9, "no"), (1e-9, "yes")])
 def test_dicom_report_flags_out_of_distribution_input(
-    desk: Desk, trained: Models, tmp_path: Path, limit: float, flag: str
+    logged_store: LoggedStore, trained: Models, tmp_path: Path, limit: float, flag: str
 ) -> None:
     loaded = load_model(trained("classifier").file)
     with loaded.record_embeddings() as batches:
         loaded.measure_difference(loaded.network)
     width = batches[0].shape[1]
     familiar = {"mean": [9.0] * width, "std": [1.0] * width, "limit": limit}
-    desk.serve(trained("classifier").change(tmp_path, familiar=familiar))
-    desk.receive("1", write_images(tmp_path / "s"))
-    report = dcmread(answer_all(desk)[0])
+    logged_store.serve(trained("classifier").change(tmp_path, familiar=familiar))
+    logged_store.receive("1", write_images(tmp_path / "s"))
+    report = dcmread(answer_all(logged_store)[0])
     assert read_values(report)["Unusual input"] == flag
     assert ("UNUSUAL" in report.SeriesDescription) == (flag == "yes")
-    assert desk.store.query("SELECT is_unusual FROM answers")[0][0] == (flag == "yes")
+    assert logged_store.store.query("SELECT is_unusual FROM answers")[0][0] == (flag == "yes")
 
 
 @pytest.mark.parametrize("kind", [*map(make_slow, KINDS[:-1]), KINDS[-1]])
 def test_dicom_prediction_flags_miscalibrated_scan_for_each_task(
-    desk: Desk, tmp_path: Path, kind: str
+    logged_store: LoggedStore, tmp_path: Path, kind: str
 ) -> None:
-    desk.serve(train_model(kind, tmp_path, 20, **{"topology.twins": 1}))
+    logged_store.serve(train_model(kind, tmp_path, 20, **{"topology.twins": 1}))
     hu = make_volume(99)[0]
-    desk.receive("1", write_images(tmp_path / "usual", hu))
-    desk.receive("2", write_images(tmp_path / "shifted", hu + 250))
-    usual, shifted = map(dcmread, answer_all(desk))
+    logged_store.receive("1", write_images(tmp_path / "usual", hu))
+    logged_store.receive("2", write_images(tmp_path / "shifted", hu + 250))
+    usual, shifted = map(dcmread, answer_all(logged_store))
     assert "Unusual input: no." in read_remarks(usual)
     assert "Unusual input: yes." in read_remarks(shifted)
     assert ["UNUSUAL" in one.SeriesDescription for one in (usual, shifted)] == [False, True]
-    assert desk.store.query("SELECT sum(is_unusual) FROM answers")[0][0] == 1
+    assert logged_store.store.query("SELECT sum(is_unusual) FROM answers")[0][0] == 1
 
 
 @pytest.mark.parametrize(
@@ -164,15 +168,19 @@ def test_dicom_prediction_flags_miscalibrated_scan_for_each_task(
     ],
 )
 def test_dicom_report_flags_series_from_quarantined_scanner(
-    desk: Desk, trained: Models, tmp_path: Path, status: ScannerStatus, is_marked: bool
+    logged_store: LoggedStore,
+    trained: Models,
+    tmp_path: Path,
+    status: ScannerStatus,
+    is_marked: bool,
 ) -> None:
-    desk.serve(trained("classifier"))
-    desk.store.set_scanner(TWIN, status)
-    desk.receive("1", write_images(tmp_path / "s"))
-    report = dcmread(answer_all(desk)[0])
+    logged_store.serve(trained("classifier"))
+    logged_store.store.set_scanner(TWIN, status)
+    logged_store.receive("1", write_images(tmp_path / "s"))
+    report = dcmread(answer_all(logged_store)[0])
     assert ("QUARANTINE" in report.SeriesDescription) == is_marked
     assert ("scanner" in read_remarks(report)) == is_marked
-    assert desk.store.query("SELECT in_quarantine FROM answers")[0][0] == is_marked
+    assert logged_store.store.query("SELECT in_quarantine FROM answers")[0][0] == is_marked
 
 
 @pytest.mark.parametrize("kind", ["classifier", VOLUME, SEGMENTATION])
@@ -188,11 +196,13 @@ def test_dicom_report_flags_series_from_quarantined_scanner(
 )
 @pytest.mark.slow_after_first
 def test_dicom_prediction_preserves_non_ascii_patient_names(
-    desk: Desk, trained: Models, tmp_path: Path, kind: str, charset: Any, name: str
+    logged_store: LoggedStore, trained: Models, tmp_path: Path, kind: str, charset: Any, name: str
 ) -> None:
-    desk.serve(trained(kind))
-    desk.receive("1", write_images(tmp_path / "s", SpecificCharacterSet=charset, PatientName=name))
-    answer = dcmread(answer_all(desk)[0])
+    logged_store.serve(trained(kind))
+    logged_store.receive(
+        "1", write_images(tmp_path / "s", SpecificCharacterSet=charset, PatientName=name)
+    )
+    answer = dcmread(answer_all(logged_store)[0])
     assert answer.PatientName == name
     has_own_umlaut = kind == "volume"
     assert answer.SpecificCharacterSet == ((not has_own_umlaut and charset) or "ISO_IR 192")
@@ -213,16 +223,16 @@ def test_dicom_prediction_preserves_non_ascii_patient_names(
 )
 @pytest.mark.slow_after_first
 def test_dicom_prediction_preserves_name_bytes_in_undeclared_character_set(
-    desk: Desk, trained: Models, tmp_path: Path, kind: str, charset: Any, name: bytes
+    logged_store: LoggedStore, trained: Models, tmp_path: Path, kind: str, charset: Any, name: bytes
 ) -> None:
-    desk.serve(trained(kind))
+    logged_store.serve(trained(kind))
     stand_in, keywords = "Q" * len(name), ("PatientName", "PatientID", "AccessionNumber")
     tags = dict.fromkeys(keywords, stand_in)
     files = write_images(tmp_path / "s", SpecificCharacterSet=charset, **tags)
     for file in files:
         file.write_bytes(file.read_bytes().replace(stand_in.encode(), name))
-    desk.receive("1", files)
-    answer = dcmread(answer_all(desk)[0])
+    logged_store.receive("1", files)
+    answer = dcmread(answer_all(logged_store)[0])
     assert [answer.get_item(keyword).value.rstrip(b" ") for keyword in keywords] == [name] * 3
     assert "SpecificCharacterSet" not in answer
     with silence_pydicom():
@@ -231,12 +241,16 @@ def test_dicom_prediction_preserves_name_bytes_in_undeclared_character_set(
 
 @pytest.mark.parametrize("kind", ["classifier", SEGMENTATION])
 def test_dicom_prediction_repairs_invalid_source_headers_without_logging(
-    desk: Desk, trained: Models, tmp_path: Path, kind: str, caplog: pytest.LogCaptureFixture
+    logged_store: LoggedStore,
+    trained: Models,
+    tmp_path: Path,
+    kind: str,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
-    desk.serve(trained(kind))
-    desk.receive("1", write_images(tmp_path / "s", **BAD_HEADER))
+    logged_store.serve(trained(kind))
+    logged_store.receive("1", write_images(tmp_path / "s", **BAD_HEADER))
     with caplog.at_level(logging.INFO):
-        answer = dcmread(answer_all(desk)[0])
+        answer = dcmread(answer_all(logged_store)[0])
     assert (answer.PatientBirthDate, answer.StudyTime) == ("19600201", "123005")
     assert answer.PatientSex == answer.StudyDate == answer.StudyID == answer.AccessionNumber == ""
     assert (answer.PatientName, caplog.text) == ("Mustermann", "")
@@ -245,7 +259,7 @@ def test_dicom_prediction_repairs_invalid_source_headers_without_logging(
 @pytest.mark.slow
 @pytest.mark.parametrize("case", ["upwards", "downwards", "empty"])
 def test_predicted_dicom_segmentation_aligns_with_source_series(
-    desk: Desk, trained: Models, tmp_path: Path, case: str
+    logged_store: LoggedStore, trained: Models, tmp_path: Path, case: str
 ) -> None:
     hu, mask = make_volume()
     if case == "empty":
@@ -255,9 +269,9 @@ def test_predicted_dicom_segmentation_aligns_with_source_series(
         data = dcmread(file)
         data.ImagePositionPatient[2] *= -1
         data.save_as(file)
-    desk.serve(trained("segmentation"))
-    desk.receive("1", files)
-    segmentation = highdicom.seg.segread(answer_all(desk)[0])
+    logged_store.serve(trained("segmentation"))
+    logged_store.receive("1", files)
+    segmentation = highdicom.seg.segread(answer_all(logged_store)[0])
     sources = {data.SOPInstanceUID: data for data in map(dcmread, files)}
     frames = segmentation.get_pixels_by_source_instance(
         [*sources], combine_segments=True, assert_missing_frames_are_empty=True
@@ -272,15 +286,15 @@ def test_predicted_dicom_segmentation_aligns_with_source_series(
 
 @pytest.mark.parametrize("kind", ["classifier", SEGMENTATION])
 def test_series_with_late_slices_gets_revised_prediction(
-    desk: Desk, trained: Models, tmp_path: Path, kind: str
+    logged_store: LoggedStore, trained: Models, tmp_path: Path, kind: str
 ) -> None:
     files = write_images(tmp_path / "s")
-    desk.serve(trained(kind))
-    desk.receive("1", files[:5])
-    content = answer_all(desk)[0].read_bytes()
-    desk.receive("1", files[5:])
-    assert answer_all(desk)[0].read_bytes() == content
-    first, second = map(dcmread, answer_all(desk))
+    logged_store.serve(trained(kind))
+    logged_store.receive("1", files[:5])
+    content = answer_all(logged_store)[0].read_bytes()
+    logged_store.receive("1", files[5:])
+    assert answer_all(logged_store)[0].read_bytes() == content
+    first, second = map(dcmread, answer_all(logged_store))
     assert first.SeriesInstanceUID != second.SeriesInstanceUID
     assert ["REVISED" in one.SeriesDescription for one in (first, second)] == [False, True]
     assert first.SOPInstanceUID in read_remarks(second)
@@ -290,27 +304,29 @@ def test_series_with_late_slices_gets_revised_prediction(
 
 
 def test_dicom_report_references_frame_numbers_for_multi_frame_images(
-    desk: Desk, trained: Models, tmp_path: Path
+    logged_store: LoggedStore, trained: Models, tmp_path: Path
 ) -> None:
-    desk.serve(trained("classifier"))
+    logged_store.serve(trained("classifier"))
     enhanced = make_enhanced([*map(dcmread, write_images(tmp_path / "s"))])
-    desk.receive("1", [save(enhanced, tmp_path / "enhanced.dcm")])
-    report = dcmread(answer_all(desk)[0])
+    logged_store.receive("1", [save(enhanced, tmp_path / "enhanced.dcm")])
+    report = dcmread(answer_all(logged_store)[0])
     (image,) = (one.ReferencedSOPSequence[0] for one in walk(report) if one.ValueType == "IMAGE")
     assert image.ReferencedSOPInstanceUID == enhanced.SOPInstanceUID
     assert 1 <= image.ReferencedFrameNumber <= 6
 
 
 def test_predictions_in_same_study_get_distinct_series_numbers(
-    desk: Desk, trained: Models, tmp_path: Path
+    logged_store: LoggedStore, trained: Models, tmp_path: Path
 ) -> None:
-    desk.serve(trained("classifier"))
+    logged_store.serve(trained("classifier"))
     sources = [(2, "Lunge dünn"), (2, "Lunge dünn"), (None, None), (301, "x" * 64)]
     for key, (number, text) in enumerate(sources):
         tags = {"SeriesNumber": number, "SeriesDescription": text}
         files = write_images(tmp_path / str(key), SpecificCharacterSet="ISO_IR 100", **tags)
-        desk.receive(str(key), files, "doubtful" if number == 301 else "complete")
-    found = [(one.SeriesNumber, one.SeriesDescription) for one in map(dcmread, answer_all(desk))]
+        logged_store.receive(str(key), files, "doubtful" if number == 301 else "complete")
+    found = [
+        (one.SeriesNumber, one.SeriesDescription) for one in map(dcmread, answer_all(logged_store))
+    ]
     assert found == [
         (9002, f"{RESEARCH}; #2 Lunge dunn"),
         (19002, f"{RESEARCH}; #2 Lunge dunn"),
@@ -327,63 +343,67 @@ def test_prediction_series_description_fits_all_warnings_in_64_characters() -> N
 
 
 def test_prediction_regenerated_after_crash_keeps_same_uid(
-    desk: Desk, trained: Models, tmp_path: Path
+    logged_store: LoggedStore, trained: Models, tmp_path: Path
 ) -> None:
-    desk.serve(trained("classifier"))
-    desk.receive("1", write_images(tmp_path / "s"))
-    before = answer_all(desk)
-    desk.store.query("DELETE FROM answers")
-    assert answer_all(desk) == before == [*desk.store.outgoing.iterdir()]
+    logged_store.serve(trained("classifier"))
+    logged_store.receive("1", write_images(tmp_path / "s"))
+    before = answer_all(logged_store)
+    logged_store.store.query("DELETE FROM answers")
+    assert answer_all(logged_store) == before == [*logged_store.store.outgoing.iterdir()]
 
 
 def test_corrupt_series_does_not_block_prediction_queue(
-    desk: Desk, trained: Models, tmp_path: Path
+    logged_store: LoggedStore, trained: Models, tmp_path: Path
 ) -> None:
-    desk.serve(trained("classifier"))
+    logged_store.serve(trained("classifier"))
     files = write_images(tmp_path / "s")
-    desk.receive("1", write_images(tmp_path / "bad", PixelData=SECRET.encode()))
-    shutil.rmtree(desk.receive("2", files))
-    (desk.receive("3", files) / files[0].name).unlink()
-    (desk.receive("4", files) / files[0].name).write_bytes(files[0].read_bytes()[:-99])
-    report = dcmread(answer_all(desk)[0])
-    assert desk.list_states() == ["failed", "expired", "expired", "queued"]
-    assert (len(desk.lines), codes.DATA_NOT_FOUND in desk.lines[0]) == (2, True)
+    logged_store.receive("1", write_images(tmp_path / "bad", PixelData=SECRET.encode()))
+    shutil.rmtree(logged_store.receive("2", files))
+    (logged_store.receive("3", files) / files[0].name).unlink()
+    (logged_store.receive("4", files) / files[0].name).write_bytes(files[0].read_bytes()[:-99])
+    report = dcmread(answer_all(logged_store)[0])
+    assert logged_store.list_states() == ["failed", "expired", "expired", "queued"]
+    assert (len(logged_store.lines), codes.DATA_NOT_FOUND in logged_store.lines[0]) == (2, True)
     assert read_values(report)["Images"] == 5
     assert "1 of 6" in read_remarks(report)
 
 
 def test_prediction_failure_log_omits_exception_message(
-    desk: Desk, trained: Models, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    logged_store: LoggedStore, trained: Models, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    desk.serve(trained("classifier"))
-    desk.receive("1", write_images(tmp_path / "s"))
+    logged_store.serve(trained("classifier"))
+    logged_store.receive("1", write_images(tmp_path / "s"))
     monkeypatch.setattr(highdicom.sr, "ComprehensiveSR", lambda *_, **__: int(SECRET))
-    assert answer_all(desk) == []
-    assert (desk.list_states(), SECRET in desk.lines[0]) == (["failed"], False)
+    assert answer_all(logged_store) == []
+    assert (logged_store.list_states(), SECRET in logged_store.lines[0]) == (["failed"], False)
 
 
 @pytest.mark.parametrize("change", ["DELETE FROM series", "UPDATE series SET state = 'open'"])
 def test_prediction_is_discarded_when_series_changes_during_inference(
-    desk: Desk, trained: Models, tmp_path: Path, change: str
+    logged_store: LoggedStore, trained: Models, tmp_path: Path, change: str
 ) -> None:
-    desk.serve(trained("classifier"))
-    desk.receive("1", write_images(tmp_path / "s"))
+    logged_store.serve(trained("classifier"))
+    logged_store.receive("1", write_images(tmp_path / "s"))
 
     def run(job: Callable[[], Any]) -> Any:
         if result := job():
-            desk.store.query(change)
+            logged_store.store.query(change)
         return result
 
-    answer_all(desk, run)
-    assert (desk.list_states(), [*desk.store.outgoing.iterdir()], desk.lines) == ([], [], [])
+    answer_all(logged_store, run)
+    assert (
+        logged_store.list_states(),
+        [*logged_store.store.outgoing.iterdir()],
+        logged_store.lines,
+    ) == ([], [], [])
 
 
 @pytest.mark.parametrize(("deaths", "state"), [(2, "queued"), (3, "failed")])
 def test_prediction_is_retried_twice_after_worker_crash(
-    desk: Desk, trained: Models, tmp_path: Path, deaths: int, state: str
+    logged_store: LoggedStore, trained: Models, tmp_path: Path, deaths: int, state: str
 ) -> None:
-    desk.serve(trained("classifier"))
-    desk.receive("1", write_images(tmp_path / "s"))
+    logged_store.serve(trained("classifier"))
+    logged_store.receive("1", write_images(tmp_path / "s"))
     lives = iter(range(9))
 
     def run(job: Callable[[], Any]) -> Any:
@@ -391,31 +411,34 @@ def test_prediction_is_retried_twice_after_worker_crash(
             raise UsageError(codes.PROCESS_DIED, "died")
         return result
 
-    answerer = make_answerer(desk, run)
+    answerer = make_answerer(logged_store, run)
     for now in range(5):
         answerer.work(now)
-    assert desk.list_states() == [state]
+    assert logged_store.list_states() == [state]
 
 
 def test_predictions_wait_until_model_file_can_be_loaded(
-    desk: Desk, trained: Models, tmp_path: Path
+    logged_store: LoggedStore, trained: Models, tmp_path: Path
 ) -> None:
-    desk.serve(model := trained("classifier"))
-    desk.receive("1", write_images(tmp_path / "s"))
-    copy, answerer = locate_model(desk.store.models, TWIN, model.hash), make_answerer(desk)
+    logged_store.serve(model := trained("classifier"))
+    logged_store.receive("1", write_images(tmp_path / "s"))
+    copy, answerer = (
+        locate_model(logged_store.store.models, TWIN, model.hash),
+        make_answerer(logged_store),
+    )
     copy.unlink()
     assert not any(answerer.work(now * RELOAD_S) for now in range(3))
-    assert (desk.list_states(), len(desk.lines)) == ([], 1)
+    assert (logged_store.list_states(), len(logged_store.lines)) == ([], 1)
     shutil.copy(model.file, copy)
     assert answerer.work(3 * RELOAD_S)
 
 
 def test_prediction_succeeds_on_retry_after_disk_full_error(
-    desk: Desk, trained: Models, tmp_path: Path
+    logged_store: LoggedStore, trained: Models, tmp_path: Path
 ) -> None:
-    desk.serve(trained("classifier"))
-    desk.receive("1", write_images(tmp_path / "s"))
-    answerer = make_answerer(desk)
+    logged_store.serve(trained("classifier"))
+    logged_store.receive("1", write_images(tmp_path / "s"))
+    answerer = make_answerer(logged_store)
 
     def fail(_: int) -> None:
         raise OSError(errno.ENOSPC, "full")
@@ -424,7 +447,7 @@ def test_prediction_succeeds_on_retry_after_disk_full_error(
         patch.setattr(os, "fsync", fail)
         with pytest.raises(CheckpointError, match=codes.DISK_FULL):
             answerer.work(0)
-    assert (desk.list_states(), [*desk.store.outgoing.iterdir()]) == ([], [])
+    assert (logged_store.list_states(), [*logged_store.store.outgoing.iterdir()]) == ([], [])
     assert answerer.work(1)
 
 
@@ -443,25 +466,27 @@ def list_real_series() -> list[Sequence[Path]]:
 @pytest.mark.parametrize("origin", ["synthetic", "real"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_dicom_predictions_pass_dciodvfy_validation(
-    desk: Desk, trained: Models, tmp_path: Path, kind: str, origin: str
+    logged_store: LoggedStore, trained: Models, tmp_path: Path, kind: str, origin: str
 ) -> None:
     if not shutil.which("dciodvfy") or (origin == "real" and not REAL_CT.is_dir()):
         pytest.skip("needs dciodvfy, and for real CT the shared data")
     model = trained(kind)
-    desk.serve(model.change(tmp_path, caveats=[*require_card(model.file)["caveats"], "a caveat"]))
-    desk.store.set_scanner(TWIN, ScannerStatus("quarantined"))
+    logged_store.serve(
+        model.change(tmp_path, caveats=[*require_card(model.file)["caveats"], "a caveat"])
+    )
+    logged_store.store.set_scanner(TWIN, ScannerStatus("quarantined"))
     plain = write_images(tmp_path / "plain", PatientName="Müller^Jürgen")
     synthetic: list[Sequence[Path]] = [plain[:5], write_images(tmp_path / "bad", **BAD_HEADER)]
     for key, files in enumerate(list_real_series() if origin == "real" else synthetic):
-        desk.receive(str(key), files)
+        logged_store.receive(str(key), files)
     if origin == "synthetic":
         enhanced = make_enhanced([*map(dcmread, write_images(tmp_path / "frames"))])
-        desk.receive("enhanced", [save(enhanced, tmp_path / "enhanced.dcm")])
-        answer_all(desk)
-        desk.receive("0", plain)
-    answers = answer_all(desk)
+        logged_store.receive("enhanced", [save(enhanced, tmp_path / "enhanced.dcm")])
+        answer_all(logged_store)
+        logged_store.receive("0", plain)
+    answers = answer_all(logged_store)
     assert len(answers) >= 3
-    assert all("single slice" in line for line in desk.lines)  # which is no volume
+    assert all("single slice" in line for line in logged_store.lines)  # which is no volume
     for file in answers:
         result = subprocess.run(["dciodvfy", file], capture_output=True, check=False)
         assert b"Error" not in result.stderr, result.stderr.decode(errors="replace")

@@ -14,7 +14,7 @@ import torch
 from p2pftl.scenario.load import load_scenario
 from tests.support.data.ct_volume import write_series
 from tests.support.experiments.trained_models import train
-from tests.support.live.answering import TWIN, Desk, Trained
+from tests.support.live.answering import TWIN, LoggedStore, Trained
 from tests.support.live.nodes import p2pftl
 from tests.support.live.pacs_results import answer_all, read_values
 
@@ -75,12 +75,12 @@ def test_exported_model_lists_classes_in_output_order(
 
 
 def test_dicom_report_names_correct_class_with_unsorted_class_list(
-    model: Trained, classes: list[str], desk: Desk, tmp_path: Path
+    model: Trained, classes: list[str], logged_store: LoggedStore, tmp_path: Path
 ) -> None:
-    desk.serve(model)
+    logged_store.serve(model)
     for name in classes:
-        desk.receive(name, write_series(tmp_path / name, make_tissue(name, 100), name))
-    for name, file in zip(classes, answer_all(desk), strict=True):
+        logged_store.receive(name, write_series(tmp_path / name, make_tissue(name, 100), name))
+    for name, file in zip(classes, answer_all(logged_store), strict=True):
         values = read_values(highdicom.sr.srread(file))
         assert values["Class"] == name
         assert values[f"p({name})"] > 0.5

@@ -35,7 +35,7 @@ from p2pftl.live.pacs.answers.outbox import LONGEST_PAUSE_S, REFUSED_PAUSE_S, Ou
 from p2pftl.live.pacs.answers.service import AnswerService, check_destination
 from p2pftl.live.pacs.settings import AnswerSettings, DicomTls, PacsSettings
 from tests.support.data.ct_volume import SECRET, make_volume, write_series
-from tests.support.live.answering import SEGMENTATION, TWIN, Desk, Trained, write_images
+from tests.support.live.answering import SEGMENTATION, TWIN, LoggedStore, Trained, write_images
 from tests.support.live.nodes import PATIENCE, find_free_port
 
 DAY_S = 86_400
@@ -114,17 +114,27 @@ def pacs() -> Iterator[Pacs]:
         yield Pacs(stack)
 
 
-def queue(desk: Desk, uid: str, created: float = 0.0, kind: str = ComprehensiveSRStorage) -> None:
+def queue(
+    logged_store: LoggedStore, uid: str, created: float = 0.0, kind: str = ComprehensiveSRStorage
+) -> None:
     answer = Dataset()
     answer.SOPClassUID, answer.SOPInstanceUID, answer.PatientName = kind, uid, SECRET
     answer.file_meta = FileMetaDataset()
     answer.file_meta.TransferSyntaxUID = ImplicitVRLittleEndian
-    answer.save_as(desk.store.outgoing / f"{uid}.dcm", enforce_file_format=True)
-    desk.store.query("INSERT INTO answers VALUES (?, '', 1, '', ?, 'queued', 0, 0)", uid, created)
+    answer.save_as(logged_store.store.outgoing / f"{uid}.dcm", enforce_file_format=True)
+    logged_store.store.query(
+        "INSERT INTO answers VALUES (?, '', 1, '', ?, 'queued', 0, 0)", uid, created
+    )
 
 
-def make_outbox(desk: Desk, settings: PacsSettings) -> Outbox:
-    return Outbox(desk.store, PacsLink.for_answers(settings), DAY_S, desk.say, threading.Event())
+def make_outbox(logged_store: LoggedStore, settings: PacsSettings) -> Outbox:
+    return Outbox(
+        logged_store.store,
+        PacsLink.for_answers(settings),
+        DAY_S,
+        logged_store.say,
+        threading.Event(),
+    )
 
 
 def wait_for(holds: Callable[[], object]) -> None:
@@ -154,22 +164,22 @@ def write_identity(
 
 
 def test_predictions_are_queued_while_pacs_is_down_and_sent_on_recovery(
-    desk: Desk, pacs: Pacs, caplog: pytest.LogCaptureFixture
+    logged_store: LoggedStore, pacs: Pacs, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG)
     for uid, created in (("1.3", 3), ("1.1", 1), ("1.2", 2)):
-        queue(desk, uid, created)
-    make_outbox(desk, pacs.describe()).work(0)
-    outbox = make_outbox(desk, pacs.describe())  # as after a restart
+        queue(logged_store, uid, created)
+    make_outbox(logged_store, pacs.describe()).work(0)
+    outbox = make_outbox(logged_store, pacs.describe())  # as after a restart
     assert not any(outbox.work(now) for now in range(100, 800, 100))
-    assert (desk.list_states(), len(desk.lines)) == (["queued"] * 3, 2)
+    assert (logged_store.list_states(), len(logged_store.lines)) == (["queued"] * 3, 2)
     pacs.start()
     assert not outbox.work(700 + LONGEST_PAUSE_S - 1)
     assert outbox.work(700 + LONGEST_PAUSE_S)
     assert (pacs.stored, len(pacs.associations)) == (["1.1", "1.2", "1.3"], 1)
-    assert (desk.list_states(), len(desk.lines)) == (["sent"] * 3, 3)
+    assert (logged_store.list_states(), len(logged_store.lines)) == (["sent"] * 3, 3)
     assert not outbox.work(900)
-    assert ([*desk.store.outgoing.iterdir()], caplog.text) == ([], "")
+    assert ([*logged_store.store.outgoing.iterdir()], caplog.text) == ([], "")
 
 
 @pytest.mark.parametrize(
@@ -185,67 +195,82 @@ def test_predictions_are_queued_while_pacs_is_down_and_sent_on_recovery(
 )
 @pytest.mark.slow_after_first
 def test_failed_upload_to_pacs_does_not_block_other_predictions(
-    desk: Desk, pacs: Pacs, status: int, state: str, lines: int
+    logged_store: LoggedStore, pacs: Pacs, status: int, state: str, lines: int
 ) -> None:
     pacs.start()
     pacs.statuses["1.1"] = status
-    queue(desk, "1.1")
-    queue(desk, "1.2", 1)
-    outbox = make_outbox(desk, pacs.describe())
+    queue(logged_store, "1.1")
+    queue(logged_store, "1.2", 1)
+    outbox = make_outbox(logged_store, pacs.describe())
     for now in (100, 200, 300):
         outbox.work(now)
-    assert (desk.list_states(), len(desk.lines)) == ([state, "sent"], lines)
-    assert (desk.store.outgoing / "1.1.dcm").exists() == (state != "sent")
+    assert (logged_store.list_states(), len(logged_store.lines)) == ([state, "sent"], lines)
+    assert (logged_store.store.outgoing / "1.1.dcm").exists() == (state != "sent")
 
 
-def test_prediction_rejected_by_pacs_is_retried_until_expiry(desk: Desk, pacs: Pacs) -> None:
+def test_prediction_rejected_by_pacs_is_retried_until_expiry(
+    logged_store: LoggedStore, pacs: Pacs
+) -> None:
     pacs.start()
     pacs.statuses |= {"1.1": 0xA900, "1.2": 0xA900}
-    queue(desk, "1.1")
-    queue(desk, "1.2")
-    outbox = make_outbox(desk, pacs.describe())
+    queue(logged_store, "1.1")
+    queue(logged_store, "1.2")
+    outbox = make_outbox(logged_store, pacs.describe())
     outbox.work(1)
     del pacs.statuses["1.1"]
     assert not outbox.work(REFUSED_PAUSE_S)
     outbox.work(REFUSED_PAUSE_S + 1)
-    assert (desk.list_states(), pacs.stored, len(desk.lines)) == (["sent", "refused"], ["1.1"], 2)
+    assert (logged_store.list_states(), pacs.stored, len(logged_store.lines)) == (
+        ["sent", "refused"],
+        ["1.1"],
+        2,
+    )
     outbox.work(DAY_S)
-    assert (desk.list_states(), [*desk.store.outgoing.iterdir()]) == (["sent", "expired"], [])
+    assert (logged_store.list_states(), [*logged_store.store.outgoing.iterdir()]) == (
+        ["sent", "expired"],
+        [],
+    )
 
 
 @pytest.mark.parametrize("accepted", [ComprehensiveSRStorage, "1.2.840.10008.5.1.4.1.1.2"])
 def test_prediction_is_marked_refused_when_pacs_lacks_its_sop_class(
-    desk: Desk, pacs: Pacs, accepted: str
+    logged_store: LoggedStore, pacs: Pacs, accepted: str
 ) -> None:
     pacs.start([accepted])
-    queue(desk, "1.1", 0, SegmentationStorage)
-    queue(desk, "1.2", 1)
-    make_outbox(desk, pacs.describe()).work(2)
-    assert desk.list_states() == ["refused", "sent" if pacs.stored else "refused"]
+    queue(logged_store, "1.1", 0, SegmentationStorage)
+    queue(logged_store, "1.2", 1)
+    make_outbox(logged_store, pacs.describe()).work(2)
+    assert logged_store.list_states() == ["refused", "sent" if pacs.stored else "refused"]
     assert bool(pacs.stored) == (accepted == ComprehensiveSRStorage)
 
 
 @pytest.mark.parametrize("delay", [0.0, 0.2])
 def test_predictions_stay_queued_when_pacs_rejects_connection(
-    desk: Desk, pacs: Pacs, delay: float, monkeypatch: pytest.MonkeyPatch
+    logged_store: LoggedStore, pacs: Pacs, delay: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     send = ACSE.send_request  # on a busy machine the rejection is in before its caller goes on
     monkeypatch.setattr(ACSE, "send_request", lambda acse: (send(acse), time.sleep(delay)))
     pacs.start(caller="OTHER")
-    queue(desk, "1.1")
-    make_outbox(desk, pacs.describe()).work(1)
-    assert (desk.list_states(), "P2PFTL" in desk.lines[0]) == (["queued"], True)
+    queue(logged_store, "1.1")
+    make_outbox(logged_store, pacs.describe()).work(1)
+    assert (logged_store.list_states(), "P2PFTL" in logged_store.lines[0]) == (["queued"], True)
 
 
-def test_pacs_outbox_deletes_expired_corrupt_and_orphaned_files(desk: Desk, pacs: Pacs) -> None:
+def test_pacs_outbox_deletes_expired_corrupt_and_orphaned_files(
+    logged_store: LoggedStore, pacs: Pacs
+) -> None:
     for k in range(4):
-        queue(desk, f"1.{k}", 10 * k)
-    desk.store.query("DELETE FROM answers WHERE uid = '1.3'")
-    (desk.store.outgoing / "1.1.dcm").write_bytes(b"damaged")
+        queue(logged_store, f"1.{k}", 10 * k)
+    logged_store.store.query("DELETE FROM answers WHERE uid = '1.3'")
+    (logged_store.store.outgoing / "1.1.dcm").write_bytes(b"damaged")
     pacs.start()
-    make_outbox(desk, pacs.describe()).work(DAY_S + 1)
-    assert desk.list_states() == ["expired", "failed", "sent"]
-    assert (pacs.stored, [*desk.store.outgoing.iterdir()], len(desk.lines)) == (["1.2"], [], 2)
+    make_outbox(logged_store, pacs.describe()).work(DAY_S + 1)
+    assert logged_store.list_states() == ["expired", "failed", "sent"]
+    assert (pacs.stored, [*logged_store.store.outgoing.iterdir()], len(logged_store.lines)) == (
+        ["1.2"],
+        [],
+        2,
+    )
 
 
 @pytest.mark.parametrize("case", ["trusted", "trusted leaf", "not trusted", "of another host"])
@@ -279,39 +304,49 @@ def test_pacs_check_fails_when_unreachable_or_result_formats_unsupported(
 
 @pytest.mark.parametrize("kind", ["classifier", SEGMENTATION])
 def test_prediction_service_sends_result_for_received_series_to_pacs(
-    desk: Desk, pacs: Pacs, trained: Callable[[str], Trained], tmp_path: Path, kind: str
+    logged_store: LoggedStore,
+    pacs: Pacs,
+    trained: Callable[[str], Trained],
+    tmp_path: Path,
+    kind: str,
 ) -> None:
     pacs.start()
-    desk.serve(trained(kind))
+    logged_store.serve(trained(kind))
     loaded = threading.Event()
 
     def run(job: Callable[[], Any]) -> Any:
         loaded.set()
         return job()
 
-    with AnswerService(pacs.describe(), desk.open_store, run, desk.say) as service:
+    with AnswerService(pacs.describe(), logged_store.open_store, run, logged_store.say) as service:
         assert loaded.wait(PATIENCE)  # before the first series
-        desk.receive("1", write_series(tmp_path / "s", make_volume()[0]))
+        logged_store.receive("1", write_series(tmp_path / "s", make_volume()[0]))
         service.wake()
-        wait_for(lambda: service.check() or desk.list_states() == ["sent"])
-    assert pacs.stored == [row[0] for row in desk.store.query("SELECT uid FROM answers")]
+        wait_for(lambda: service.check() or logged_store.list_states() == ["sent"])
+    assert pacs.stored == [row[0] for row in logged_store.store.query("SELECT uid FROM answers")]
 
 
-def test_prediction_service_shuts_down_despite_unresponsive_pacs(desk: Desk, pacs: Pacs) -> None:
-    queue(desk, "1.1", time.time())
+def test_prediction_service_shuts_down_despite_unresponsive_pacs(
+    logged_store: LoggedStore, pacs: Pacs
+) -> None:
+    queue(logged_store, "1.1", time.time())
     with socket.create_server(("127.0.0.1", pacs.port)) as server:
         server.settimeout(PATIENCE)
-        with AnswerService(pacs.describe(), desk.open_store, operator.call, desk.say):
+        with AnswerService(
+            pacs.describe(), logged_store.open_store, operator.call, logged_store.say
+        ):
             connection = server.accept()[0]
         with connection:
             connection.setblocking(False)  # the node has hung up, so the end can be read at once
             while connection.recv(4096):
                 pass
-    assert (desk.list_states(), desk.lines) == (["queued"], [])
+    assert (logged_store.list_states(), logged_store.lines) == (["queued"], [])
 
 
-def test_prediction_service_propagates_background_thread_error(desk: Desk, pacs: Pacs) -> None:
-    (desk.store.folder / "index.sqlite").write_bytes(b"damaged" * 999)
+def test_prediction_service_propagates_background_thread_error(
+    logged_store: LoggedStore, pacs: Pacs
+) -> None:
+    (logged_store.store.folder / "index.sqlite").write_bytes(b"damaged" * 999)
     errors: list[P2pftlError] = []
 
     def has_failed() -> bool:
@@ -321,7 +356,9 @@ def test_prediction_service_propagates_background_thread_error(desk: Desk, pacs:
             errors.append(error)
         return bool(errors)
 
-    with AnswerService(pacs.describe(), desk.open_store, operator.call, desk.say) as service:
+    with AnswerService(
+        pacs.describe(), logged_store.open_store, operator.call, logged_store.say
+    ) as service:
         wait_for(has_failed)
     assert errors[0].code == codes.DAMAGED_STATE
 
@@ -329,13 +366,21 @@ def test_prediction_service_propagates_background_thread_error(desk: Desk, pacs:
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["classifier", "segmentation"])
 def test_prediction_service_neither_imports_torch_nor_prints_patient_data(
-    desk: Desk, pacs: Pacs, trained: Callable[[str], Trained], tmp_path: Path, kind: str
+    logged_store: LoggedStore,
+    pacs: Pacs,
+    trained: Callable[[str], Trained],
+    tmp_path: Path,
+    kind: str,
 ) -> None:
     pacs.start()
     invalid = {"PatientID": SECRET * 20, "StudyInstanceUID": f"1.02.{SECRET}"}
-    desk.receive("1", write_images(tmp_path / "s", **invalid))
+    logged_store.receive("1", write_images(tmp_path / "s", **invalid))
     model = trained(kind)
-    given = desk.store.site, pacs.describe(), (TWIN, model.file, 3, model.source, model.samples)
+    given = (
+        logged_store.store.site,
+        pacs.describe(),
+        (TWIN, model.file, 3, model.source, model.samples),
+    )
     node = subprocess.run(
         [sys.executable, "-c", NODE],
         input=pickle.dumps(given),
@@ -343,5 +388,7 @@ def test_prediction_service_neither_imports_torch_nor_prints_patient_data(
         check=False,
         timeout=10 * PATIENCE,
     )
-    assert (node.returncode, node.stderr, desk.list_states()) == (0, b"", ["sent"]), node.stdout
+    assert (node.returncode, node.stderr, logged_store.list_states()) == (0, b"", ["sent"]), (
+        node.stdout
+    )
     assert SECRET.encode() not in node.stdout
