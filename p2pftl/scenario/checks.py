@@ -130,7 +130,7 @@ def _check_unsupported(scenario: Scenario) -> Iterator[Conflict]:
         value, default = _read_setting(scenario, key)
         if _format_value(value) == refused if refused else value != default:
             is_policy = refused and is_dataclass(value)
-            problem = f"the task {task_name} does not support {setting}: {reason}"
+            problem = f"{reason} (the task is {task_name})"
             yield Conflict(key, problem, "use another policy" if is_policy else LEAVE_OUT)
 
 

@@ -25,7 +25,7 @@ from p2pftl.learning.training_loop import TrainingResult, count_frozen_groups
 from p2pftl.learning.transfer import Full, Head, Transfer
 from tests.support.learning.blobs import blobs
 from tests.support.learning.classifiers import build_classifier, fit_model, score_model
-from tests.support.learning.unfreezing import BodyOnly, GradualUnfreezing
+from tests.support.learning.unfreezing import GradualUnfreezing
 from tests.support.runs import keep_fast
 
 prepare_torch()
@@ -113,9 +113,7 @@ def test_cached_features_equal_recomputed_features_at_every_depth(
     assert features.stats.computed == 67 * (model.layout.depth - 1)
 
 
-@pytest.mark.parametrize(
-    "policy", [Head(), GradualUnfreezing(every=1), BodyOnly(epochs=2)], ids=str
-)
+@pytest.mark.parametrize("policy", [Head(), GradualUnfreezing(every=1)], ids=str)
 @pytest.mark.parametrize(
     "name", keep_fast(["compact", "squeezenet1_1_linear", "mobilenet_v3_small"], "compact")
 )

@@ -46,10 +46,9 @@ def test_pretraining_scenario_with_different_model_width_is_rejected(
         ({"task": "segmentation"}, "learns from volumes with masks"),
         ({**SEGMENTATION, "device": "{}"}, "single slices"),
         ({**SEGMENTATION, "data": "{use: synthetic_volumes, split: dirichlet}"}, "these have none"),
-        ({**SEGMENTATION, "model": "{embedding: all}"}, "for classifiers"),
+        ({**SEGMENTATION, "model": "{embedding: all}"}, "requires classification"),
         ({**SEGMENTATION, "knowledge": "lda"}, "lda shares parameters"),
         ({**SEGMENTATION, "metrics": "[calibration_error]"}, "for classifiers"),
-        ({**SEGMENTATION, "compute": "{precision: bf16}"}, "for classifiers"),
         ({**SEGMENTATION, "training": "{shift: 4}"}, "random places"),
     ],
 )

@@ -93,11 +93,11 @@ def test_gossip_detection_run_is_deterministic_and_reports_detection_metrics(
         ("data={use: synthetic_ct}", "task: detection"),
         ("arrivals={}", "no boxes"),
         ("feature_cache={memory: 5}", "ever new"),
-        ("compute={precision: bf16}", "classifiers"),
+        ("compute={precision: bf16}", "bfloat16"),
         ("privacy={epsilon: 8}", "anchors"),
         ("evaluate={threshold: youden}", "true negatives"),
-        ("knowledge={use: mutual}", "common classes"),
-        ("training={views: 2}", "classifiers"),
+        ("knowledge={use: mutual}", "class logits"),
+        ("training={views: 2}", "requires classification"),
     ],
 )
 def test_detection_scenario_rejects_classifier_only_settings(

@@ -133,7 +133,7 @@ def test_regmean_merge_equals_least_squares_fit_to_local_layers(make: Make, tmp_
     for layer, groups in ((2, 2), (6, 1)):
         inputs, weights = [], []
         for name in NAMES:
-            task = build_task(file, name).task
+            task = build_task(file, name).base
             task.model.load(local[name])
             images = task.model.prepare_input(torch.from_numpy(task.cohorts["train"].images()))
             x = task.model.module[:layer](images).double()
@@ -211,7 +211,7 @@ def test_sites_without_gram_matrices_do_not_count_toward_secure_aggregation_quor
 
 
 def test_shared_encoder_training_is_invariant_to_initial_head_bias(make: Make) -> None:
-    task = build_task(make(training={"batch": 16, "steps": 2}), "four").task
+    task = build_task(make(training={"batch": 16, "steps": 2}), "four").base
     shifted = task.start.copy()
     shifted[-1] += 3
     one, other = (task.train_locally(v, 0, CurrentData(), None) for v in (task.start, shifted))
@@ -238,7 +238,7 @@ def test_malformed_regmean_statistics_do_not_corrupt_merged_encoder(
     def forge(self: RegMeanLearner, *arguments: Any) -> Vector:
         tensors = self.layout.unflatten(honest(self, *arguments))
         for name in tensors:
-            tensors[name] *= factor if self.task.name == "two" and name.startswith(part) else 1
+            tensors[name] *= factor if self.base.name == "two" and name.startswith(part) else 1
         return self.layout.flatten(tensors)
 
     monkeypatch.setattr(RegMeanLearner, "attach_sums", forge)
@@ -330,7 +330,7 @@ def test_regmean_is_rejected_with_differential_privacy(
     [
         (["transfer=full"], "heads must not be shared"),
         (["task=classification"], "use task: masked_images or universal"),
-        (["task=masked_images"], "regmean is for classifiers"),
+        (["task=masked_images"], "only for classifiers"),
         (["pooled=true"], "heads of all"),
         (["knowledge=lda"], "needs common ones"),
         (["cloud=fedadam"], "plain mean"),
