@@ -16,6 +16,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.archives import list_unfolded_files
 from p2pftl.data.columns import NO_COLUMNS, Columns, parse_numbers, read_cell
+from p2pftl.data.dicom.issuers import simplify_issuer
 from p2pftl.data.files import check_regular_file, translate_os_error
 from p2pftl.data.findings import DataWarning, Reason
 from p2pftl.data.tables import Table, read_table
@@ -162,7 +163,7 @@ def parse_manifest(
             subgroups = tuple(read_cell(table, cells, name) for name in further.subgroups)
             row = replace(row, covariates=covariates, subgroups=subgroups)
         if issuers:
-            row = replace(row, issuer=cells[issuers].casefold())
+            row = replace(row, issuer=simplify_issuer(cells[issuers]))
         if (line := first.setdefault((row.file, row.id, row.issuer), number)) != number:
             problem = f"the same {'id' if row.id else 'file'} is already in line {line}"
             raise DataError(

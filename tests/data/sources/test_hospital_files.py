@@ -464,3 +464,11 @@ def test_scanner_split_reports_count_of_unassigned_images(tmp_path: Path) -> Non
 def test_invalid_series_filter_is_rejected_with_line_number(tmp_path: Path, series: Any) -> None:
     with pytest.raises(ScenarioError, match=r"\.yaml:\d+.*series"):
         load_scenario(write_scenario(tmp_path, make_scenario(tmp_path, series=series)))
+
+
+def test_manifest_matches_issuer_with_spaces_and_punctuation(tmp_path: Path) -> None:
+    for study, issuer in enumerate(("St. Mary", "HOSP_A")):
+        data = make_slice(draw_slice(study), study, PatientID=f"7{study}", IssuerOfPatientID=issuer)
+        save(data, tmp_path / f"{study}.dcm")
+    table = write_table(tmp_path, "PatientID,IssuerOfPatientID,label\n70,St. Mary,a\n71,HOSP_A,b")
+    assert count_patients(list_folder(tmp_path, manifest=table)) == 2
