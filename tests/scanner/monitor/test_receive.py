@@ -346,8 +346,8 @@ def test_dicom_receiver_does_not_print_received_header_values(
             0x00080022: ("DA", text(SECRET)),
             0x00083010: ("UI", text(SECRET)),
         }
-        receiver_log = [record for record in caplog.records if record.threadName != "MainThread"]
         assert send(receiver.port, ct(tags=odd)) == [0]
+    receiver_log = [record for record in caplog.records if record.threadName != "MainThread"]
     assert receiver_log == []
     assert SECRET not in "".join(capfd.readouterr())
 
