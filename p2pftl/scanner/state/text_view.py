@@ -233,7 +233,7 @@ def format_protocol_doses(log: DeviceLog) -> str:
     """Format the dose of each protocol of a scanner as a table."""
     rows = summarize_protocol_doses(read_exam_doses(log))
     if not rows:
-        return f"{log.state.name}: no exams; they come from `p2pftl twin watch` or `receive`"
+        return f"{log.state.name}: no exams; they come from `p2pftl twin watch`"
     table = [(log.state.name, "exams", "DLP, mGy cm", "CTDIvol, mGy", "phantom", "from")]
     table += [
         (

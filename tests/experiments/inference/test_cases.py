@@ -208,7 +208,7 @@ def test_case_report_lists_misclassified_images_first_and_is_deleted_on_rerun(
     assert not page.exists()
     assert CliRunner().invoke(app, ["report", str(copy), "--images"]).exit_code == 0
     assert page.stat().st_mode & 0o777 == 0o600
-    shown = re.findall(r"true class <b>(\w+)</b><br>\s*Answer <b>(\w+)", page.read_text())
+    shown = re.findall(r"true class <b>(\w+)</b><br>\s*Prediction <b>(\w+)", page.read_text())
     errors = round(8 * (1 - run.summary["twins"]["ct-01"]["test"]["accuracy"]))
     assert errors
     assert [a != b for a, b in shown] == [True] * errors + [False] * (8 - errors)

@@ -46,7 +46,7 @@ def test_classification_report_does_not_label_previews_as_detections(tmp_path):
     run = save(tmp_path, twins=2, rounds=2)
     (run / "previews" / "ct-01.png").rename(run / "previews" / "ct-01-found.png")
     text = write_report(run)
-    assert "What the twins answer" in text
+    assert "What the twins predict" in text
     assert "detections" not in text
 
 
