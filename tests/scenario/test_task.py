@@ -47,7 +47,7 @@ def test_pretraining_scenario_with_different_model_width_is_rejected(
         ({**SEGMENTATION, "device": "{}"}, "single slices"),
         ({**SEGMENTATION, "data": "{use: synthetic_volumes, split: dirichlet}"}, "these have none"),
         ({**SEGMENTATION, "model": "{embedding: all}"}, "requires classification"),
-        ({**SEGMENTATION, "knowledge": "lda"}, "lda shares parameters"),
+        ({**SEGMENTATION, "knowledge": "lda"}, "requires classification"),
         ({**SEGMENTATION, "metrics": "[calibration_error]"}, "for classifiers"),
         ({**SEGMENTATION, "training": "{shift: 4}"}, "random places"),
     ],

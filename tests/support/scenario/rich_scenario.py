@@ -6,7 +6,7 @@ RICH = {
     "topology": "{use: clusters, hospitals: 4, clusters: 2, bridges: 2}",
     "model": "{backbone: squeezenet1_1, weights: IMAGENET1K_V1}",
     "training": "{optimizer: adam, lr: 1e-5, steps: 7, reset_optimizer: false}",
-    "transfer": "{use: fedprox, mu: 0.1}",
+    "transfer": "{use: fedper, layers: 2}",
     "aggregator": "median",
     "codec": "half",
     "partners": "{use: random, k: 2}",
