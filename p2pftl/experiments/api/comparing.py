@@ -44,20 +44,22 @@ def compare(
     kept, so the same call continues after an interrupt.
 
     Args:
-        methods: names such as "gossip" and "fedavg"; None for the variants of the scenario, or
-            without a scenario or variants for gossip, fedavg, local and pooled
-        seeds: their number, or a list; None for those of the scenario, else 3, or 1 with folds
-        folds: cross-validate by patient in so many folds, or leave out each site in turn
+        methods: method names such as "gossip" and "fedavg". None compares the scenario's variants,
+            or gossip, fedavg, local and pooled if neither a scenario nor variants are given.
+        seeds: number of seeds, or a list of seeds. None uses the scenario's seeds. If the scenario
+            lists none, the default is 3 seeds, or 1 with `folds`.
+        folds: number of folds for cross-validation by patient, or "sites" to leave out each site in
+            turn
         out: folder for all runs and the report; None for runs/NAME-compare
-        baseline: method or variant that differences are taken to; None for the first
-        jobs: runs at a time, each in a process of its own; None for one per core. A `model` that
-            exists in this process only is trained here, one run after the other.
-        executor: of each run, "local" or "ray"
+        baseline: method or variant that the others are compared with; None for the first
+        jobs: number of parallel runs, each in a separate process; None for one per core. If `model`
+            exists only in this process, the runs execute here sequentially.
+        executor: executor of each run, "local" or "ray"
         quiet: print only the result
 
     Raises:
-        P2pftlError: for everything that a user can correct; E618 if all runs failed
-        KeyboardInterrupt: after the runs were saved
+        P2pftlError: for any error that a user can correct; E618 if all runs failed
+        KeyboardInterrupt: on an interrupt, after the runs have been saved
     """
     from p2pftl.experiments.comparison.compare import ComparisonOptions, run_comparison
     from p2pftl.experiments.comparison.output.progress_view import ComparisonProgress
@@ -66,6 +68,7 @@ def compare(
     if methods is None and scenario is None and "variants" not in settings:
         methods = DEFAULT_METHODS
     source = scenario if isinstance(scenario, Mapping | None) else Path(scenario).expanduser()
+    # The comparison takes command-line options, so convert the Python arguments to that form.
     settings |= {"model": model, "data": data}
     with (
         provide_scenario(source, settings, classes or {}, executor) as (file, overrides),
@@ -92,7 +95,10 @@ def compare(
 
 
 def _format_seeds(seeds: int | Iterable[int] | None) -> str | None:
-    """Return seeds as `--seeds` takes them; a list of one ends with a comma."""
+    """Format seeds as a value of `--seeds`.
+
+    A list ends with a comma, so that a single seed is not read as a number of seeds.
+    """
     if isinstance(seeds, Iterable):
         return ",".join(map(str, seeds)) + ","
     return None if seeds is None else str(seeds)
@@ -100,24 +106,24 @@ def _format_seeds(seeds: int | Iterable[int] | None) -> str | None:
 
 @dataclass(frozen=True, repr=False)
 class Comparison:
-    """A comparison that has ended.
+    """The results of a finished comparison.
 
     Attributes:
-        path: its folder, with each run in METHOD/seed-N
+        path: folder of the comparison, which contains each run in METHOD/seed-N
     """
 
     path: Path
 
     @property
     def report(self) -> Path:
-        """The report, an HTML file."""
+        """The path of the HTML report."""
         from p2pftl.experiments.comparison.output.result_files import HTML_FILE
 
         return self.path / HTML_FILE
 
     @cached_property
     def table(self) -> DataFrame:
-        """summary.csv: for each metric and variant the mean, its 95 % interval and the verdict."""
+        """The table in summary.csv: mean, 95 % interval and verdict per metric and variant."""
         from p2pftl.experiments.comparison.output.result_files import SUMMARY_CSV
 
         require_extra("pandas", "a table")
@@ -129,6 +135,6 @@ class Comparison:
         return f"<Comparison {self.path}>"
 
     def _repr_html_(self) -> str:
-        """Return the report, for a notebook; the table alone lacks its caveats."""
+        """Return the full HTML report for a notebook, since the table omits the caveats."""
         page = html.escape(self.report.read_text(encoding="utf-8"))
         return f'<iframe srcdoc="{page}" width="100%" height="600" title="comparison"></iframe>'

@@ -1,4 +1,4 @@
-"""Copy PyTorch datasets to image files with a table, which the data source `images` reads."""
+"""Copy PyTorch datasets to PNG files and a CSV table for the `images` data source."""
 
 from __future__ import annotations
 
@@ -38,15 +38,20 @@ from p2pftl.data.sources.images import Images
 from p2pftl.experiments.api import images
 
 TABLE_FILE = "images.csv"
-MIN_SIDE, MAX_SIDE = 16, 1024  # pixels, as the data source allows
+# The limits of the `images` data source, in pixels.
+MIN_SIDE = 16
+MAX_SIDE = 1024
 MAX_CLASSES = 1000
-MIN_LEVELS = 16  # of 256, that rounding must leave a usual image
-_EXACT = 0.01  # grey levels; float32 errs by less
-_REPEATED_ITEMS = 20  # read twice; a random flip is missed once in a million times
+MIN_LEVELS = 16  # grey levels (of 256) that a site's median image must span after rounding
+_EXACT = 0.01  # in grey levels; smaller changes are float32 rounding errors
+_REPEATED_ITEMS = 20  # items read twice; a random flip then goes unnoticed once in a million times
 
 
 class _Item(NamedTuple):
-    """One image of a dataset; `values` are [C, H, W], and `patient` is "" if none is given."""
+    """One labelled image of a dataset.
+
+    `values` is [C, H, W], and `patient` is "" if the dataset gives no patient id.
+    """
 
     site: str
     where: str
@@ -57,11 +62,11 @@ class _Item(NamedTuple):
 
 @dataclass(frozen=True)
 class _Survey:
-    """What a first pass over all datasets shows.
+    """Image size, value range and class names found in a first pass over all datasets.
 
     Attributes:
-        size: side of the images in pixels
-        places: how errors name each image, in order
+        size: side length of the images in pixels
+        places: location of each image for error messages, such as "data['north'][3]"
     """
 
     size: int
@@ -77,12 +82,12 @@ class _Dataset(Protocol):
 
 
 def copy_datasets(data: Mapping[Any, Any]) -> tuple[dict[str, Any], list[str]]:
-    """Write datasets to a private folder in the cache; print where, and what was changed.
+    """Copy datasets to a private cache folder, and print its path and any conversions.
 
     The folder is named after its content, so the same data are stored once.
 
     Args:
-        data: site -> dataset, DataLoader, or arrays of images, labels and maybe patients
+        data: site -> dataset, DataLoader, or arrays of images, labels and optional patient ids
 
     Returns:
         The section `data` of a scenario, and the names of the twins.
@@ -95,6 +100,7 @@ def copy_datasets(data: Mapping[Any, Any]) -> tuple[dict[str, Any], list[str]]:
     survey = _survey_datasets(sites)
     with translate_cache_errors():
         root = make_cache_part("datasets")
+        # Write to a temporary folder first, so that only complete, valid copies get a final name.
         with tempfile.TemporaryDirectory(prefix=".p2pftl-", dir=root) as temporary:
             unfinished = Path(temporary, "images")
             folder = root / _write_images(sites, survey, unfinished)
@@ -109,10 +115,10 @@ def copy_datasets(data: Mapping[Any, Any]) -> tuple[dict[str, Any], list[str]]:
 
 
 def _name_twins(data: Mapping[Any, Any]) -> dict[Any, str]:
-    """Return key -> name of its twin, with "-" for the characters that a name cannot have."""
+    """Map each key of `data` to a twin name, replacing invalid characters with "-"."""
     names = {key: re.sub(r"[^A-Za-z0-9._-]+", "-", str(key)).strip("-._")[:64] for key in data}
     if "" in names.values() or len(set(names.values())) < len(names):
-        problem = "the keys do not give each twin a name of its own"
+        problem = "the keys of `data` do not give each twin a unique, non-empty name"
         fix = "use letters from A to Z, digits, '.', '_' and '-'"
         raise DataError(codes.INVALID_NAME, problem, where="data", fix=fix)
     for key, name in names.items():
@@ -122,7 +128,7 @@ def _name_twins(data: Mapping[Any, Any]) -> dict[Any, str]:
 
 
 def _get_dataset(value: Any, where: str) -> Any:
-    """Return something that has a length, and an item for each index."""
+    """Convert a DataLoader, arrays or a dataset to a non-empty map-style dataset."""
     if isinstance(value, DataLoader):
         batches = value.batch_sampler
         sampler = batches.sampler if isinstance(batches, BatchSampler) else batches or value.sampler
@@ -134,28 +140,31 @@ def _get_dataset(value: Any, where: str) -> Any:
         value = value.dataset
     if isinstance(value, tuple | list) and len(value) in (2, 3) and _are_columns(value):
         if len({len(column) for column in value}) > 1:
-            problem = f"the arrays have {' and '.join(str(len(part)) for part in value)} rows"
-            raise DataError(codes.INVALID_LABEL, problem, where=where, fix="give one per image")
+            lengths = " and ".join(str(len(part)) for part in value)
+            problem = f"the arrays differ in length: they have {lengths} rows"
+            fix = "give each array one row per image"
+            raise DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
         value = list(zip(*value, strict=True))
     is_indexed = isinstance(value, Sized) and hasattr(value, "__getitem__")
     if not is_indexed or isinstance(value, str | Mapping | IterableDataset):
-        problem = f"is a {type(value).__name__}, not a map-style dataset"
+        problem = f"the site's value is a {type(value).__name__}, not a map-style dataset"
         fix = "pass a Dataset, a list of (image, label), or (images, labels)"
         raise DataError(codes.DATA_NOT_FOUND, problem, where=where, fix=fix)
     if not len(value):
-        raise DataError(codes.DATA_NOT_FOUND, "has no images", where=where, fix="leave it out")
+        problem = "the dataset has no images"
+        raise DataError(codes.DATA_NOT_FOUND, problem, where=where, fix="leave this site out")
     return value
 
 
 def _are_columns(value: Sequence[object]) -> bool:
-    """Return whether these are (images, labels), and not two or three items."""
+    """Return whether `value` holds columns (images, labels) rather than dataset items."""
     is_long = all(isinstance(part, Sized) for part in value)
     return is_long and not isinstance(value[0], tuple)
 
 
 @contextmanager
 def _fix_random_state() -> Iterator[None]:
-    """Let torch's random transforms give the same images in each pass and each call."""
+    """Seed torch temporarily, so that random transforms always give the same images."""
     with torch.random.fork_rng(devices=[]):
         torch.default_generator.manual_seed(0)
         yield
@@ -170,13 +179,14 @@ def _read_item(site: str, dataset: _Dataset, index: int) -> _Item:
     where = f"data[{site!r}][{index}]"
     try:
         item = dataset[index]
-    except Exception as error:  # its text may name a patient's file
-        problem = f"reading it raises {type(error).__name__}"
+    except Exception as error:  # the error message may contain a patient's file name
+        problem = f"reading the dataset item raises {type(error).__name__}"
         fix = "read this item yourself to see the error"
         raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix=fix) from None
     if not isinstance(item, tuple | list) or len(item) not in (2, 3):
         fix = "let the dataset return (image, label) or (image, label, patient)"
-        raise DataError(codes.INVALID_LABEL, "is no image with a label", where=where, fix=fix)
+        problem = "the dataset item is not an image with a label"
+        raise DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
     label = images.convert_to_array(item[1])
     if label.size != 1 or label.dtype.kind not in "biuf" or label.item() not in range(MAX_CLASSES):
         problem = f"the label is not one class index from 0 to {MAX_CLASSES - 1}"
@@ -188,7 +198,7 @@ def _read_item(site: str, dataset: _Dataset, index: int) -> _Item:
 
 
 def _survey_datasets(sites: Mapping[str, _Dataset]) -> _Survey:
-    """Read all images once, without keeping them, and check that they fit together."""
+    """Read all images once, without keeping them, and check that they are consistent."""
     extremes = []
     places = []
     labels = set()
@@ -198,7 +208,7 @@ def _survey_datasets(sites: Mapping[str, _Dataset]) -> _Survey:
         _warn_of_random_transforms(sites)
     with _fix_random_state():
         for item in _read_items(sites):
-            _check_like_first(item, first)
+            _check_matches_first_item(item, first)
             extremes.append((item.values.min((1, 2)), item.values.max((1, 2))))
             places.append(item.where)
             labels.add(item.label)
@@ -206,7 +216,7 @@ def _survey_datasets(sites: Mapping[str, _Dataset]) -> _Survey:
     if shared := sum(n > 1 for n in Counter(name for _, name in patients if name).values()):
         notices.warning(
             f"warning {codes.PATIENT_IDENTITY} {shared} patient ids occur at several sites, and are"
-            " taken for different patients; if they are the same, scores are optimistic"
+            " treated as different patients; if they are the same people, scores are optimistic"
         )
     value_range = _choose_range(np.array(extremes))
     return _Survey(first.values.shape[1], value_range, _name_classes(sites, max(labels)), places)
@@ -225,35 +235,40 @@ def _warn_of_random_transforms(sites: Mapping[str, _Dataset]) -> None:
                 break
 
 
-def _check_like_first(item: _Item, first: _Item) -> None:
+def _check_matches_first_item(item: _Item, first: _Item) -> None:
     shape = item.values.shape
     (_, height, width) = first.values.shape
     if shape != first.values.shape or height != width or not MIN_SIDE <= width <= MAX_SIDE:
-        other = f", {first.where} {list(first.values.shape)}" * (shape != first.values.shape)
+        other = ""
+        if shape != first.values.shape:
+            other = f", but {first.where} has {list(first.values.shape)}"
         raise DataError(
             codes.INVALID_ARRAY_SHAPE,
-            f"the image has the shape {list(shape)}{other}; all must have the same channels, and"
-            f" be squares of one size from {MIN_SIDE} to {MAX_SIDE} pixels",
+            f"the image has the shape {list(shape)}{other}; all images must have the same channels,"
+            f" and be squares of one size from {MIN_SIDE} to {MAX_SIDE} pixels",
             where=item.where,
             fix="add a transform such as transforms.Resize((224, 224))",
         )
     if bool(item.patient) != bool(first.patient):
-        problem = f"only one of it and {first.where} has a patient"
-        fix = "name the patient of every image, or of none"
+        problem = f"either this image or {first.where} has a patient id, but not both"
+        fix = "give a patient id for every image, or for none"
         raise DataError(codes.PATIENT_IDENTITY, problem, where=item.where, fix=fix)
 
 
 def _choose_range(extremes: images.Values) -> images.ValueRange:
-    """Return black and white of each channel, from the minima and maxima [N, 2, C] of all images.
+    """Choose the values that map to black and white in each channel.
 
-    Values from 0 to 1 and whole numbers up to 255 keep their scale, so 8-bit images stay exact.
+    Values from 0 to 1 and integers up to 255 keep their scale, so 8-bit images stay exact.
+
+    Args:
+        extremes: minimum and maximum of each image and channel, [N, 2, C]
     """
     lows = extremes[:, 0].min(0)
     highs = extremes[:, 1].max(0)
     low = float(lows.min())
     high = float(highs.max())
     if high - low > 256:
-        problem = f"the images have values from {low:.0f} to {high:.0f}, too many for 8 bits"
+        problem = f"the images have values from {low:.0f} to {high:.0f}, too wide for 8 bits"
         raise DataError(codes.INVALID_ARRAY_SHAPE, problem, where="data", fix=images.WINDOW_FIX)
     if low >= 0 and high <= 1 + 1e-6:
         return [[0.0, 1.0]] * len(lows)
@@ -263,7 +278,7 @@ def _choose_range(extremes: images.Values) -> images.ValueRange:
 
 
 def _name_classes(sites: Mapping[str, _Dataset], highest_label: int) -> Sequence[str]:
-    """Return the class names on which the datasets agree; without any, "0", "1", ..."""
+    """Return the datasets' common class names, or "0", "1", ... if they define none."""
     found = {names: site for site, dataset in sites.items() for names in _find_classes(dataset)}
     if len(found) > 1:
         lists = "; ".join(f"{site}: {', '.join(names[:10])}" for names, site in found.items())
@@ -272,15 +287,17 @@ def _name_classes(sites: Mapping[str, _Dataset], highest_label: int) -> Sequence
         raise DataError(codes.INVALID_LABEL, problem, where="data", fix=fix)
     classes = next(iter(found), tuple(map(str, range(highest_label + 1))))
     if highest_label >= len(classes) or len(set(classes)) < len(classes):
-        problem = f"labels run up to {highest_label}, dataset.classes has {len(set(classes))} names"
+        count = len(set(classes))
+        problem = f"labels run up to {highest_label}, and dataset.classes has {count} unique names"
         raise DataError(codes.INVALID_LABEL, problem, where="data", fix="name each class once")
     return classes
 
 
 def _find_classes(dataset: object) -> Iterator[tuple[str, ...]]:
-    """Yield the class names of a dataset, or of those that it is made of."""
+    """Yield the class names of a dataset, looking inside `Subset` and `ConcatDataset`."""
     if hasattr(dataset, "classes"):
-        if getattr(dataset, "target_transform", None) is None:  # else they are of other labels
+        # A target transform changes the labels, so the class names would no longer match them.
+        if getattr(dataset, "target_transform", None) is None:
             yield tuple(str(name).strip() for name in dataset.classes)
     elif isinstance(dataset, Subset):
         yield from _find_classes(dataset.dataset)
@@ -289,12 +306,12 @@ def _find_classes(dataset: object) -> Iterator[tuple[str, ...]]:
 
 
 def _write_images(sites: Mapping[str, _Dataset], survey: _Survey, folder: Path) -> str:
-    """Write a PNG file for each image, and their table; return a hash of all of it."""
+    """Write the images as PNG files with a CSV table, and return a hash of the content."""
     make_private_folder(folder)
     digest = hashlib.sha256()
     rows = []
     changes: dict[str, list[tuple[float, int]]] = {site: [] for site in sites}
-    numbers: dict[tuple[str, str], int] = {}  # the ids of patients are not written
+    numbers: dict[tuple[str, str], int] = {}  # patient ids are replaced by numbers on disk
     with _fix_random_state():
         for index, item in enumerate(_read_items(sites)):
             levels = images.scale_to_grey(item.values, survey.value_range, item.where)
@@ -313,7 +330,7 @@ def _write_images(sites: Mapping[str, _Dataset], survey: _Survey, folder: Path) 
 def _report_rounding(
     changes: Mapping[str, Sequence[tuple[float, int]]], value_range: images.ValueRange
 ) -> None:
-    """Say how much 8 bits change the values, and refuse if they leave a site too little.
+    """Log the error of rounding to 8 bits, and raise if a site keeps too little contrast.
 
     Args:
         changes: site -> for each image its largest change and its contrast, in grey levels
@@ -327,7 +344,7 @@ def _report_rounding(
         if errors.max() < _EXACT:
             continue
         if (contrast := np.median(contrasts)) < MIN_LEVELS:
-            problem = f"{text}, of which a usual image has only {contrast:.0f}"
+            problem = f"{text}, of which a typical image spans only {contrast:.0f}"
             fix = f"scale all sites alike and clip outliers, or {images.WINDOW_FIX}"
             raise DataError(codes.INVALID_ARRAY_SHAPE, problem, where=f"data[{site!r}]", fix=fix)
         largest = max(largest, errors.max() / 255 * (white - black))
@@ -338,10 +355,11 @@ def _report_rounding(
 
 
 def _check_images(folder: Path, survey: _Survey) -> None:
-    """Run the checks of the data source, so that its errors name items and not table lines."""
+    """Validate the copied images, and report errors by dataset item instead of CSV line."""
     table = str(folder / TABLE_FILE)
 
     def name_items(text: str) -> str:
+        # Line numbers start at 1, and line 1 is the header.
         text = re.sub(rf"{re.escape(table)}:(\d+)", lambda at: survey.places[int(at[1]) - 2], text)
         return text.replace(table, "data")
 

@@ -19,7 +19,7 @@ ValueRange = Sequence[Sequence[float]]
 UNIT_RANGE = [[0.0, 1.0]]
 WINDOW_FIX = "apply a window to HU, for lungs ((hu + 1300) / 1500).clip(0, 1)"
 _COLOUR_TOLERANCE = 1.0  # grey levels by which channels may differ, for rounding
-_RANGE_TOLERANCE = 0.25  # share of the range by which new images may exceed it
+_RANGE_TOLERANCE = 0.25  # fraction of the training range by which new images may exceed it
 
 
 @runtime_checkable
@@ -31,7 +31,7 @@ class ShapedArray(Protocol):
 
 
 def convert_to_array(value: Any) -> npt.NDArray[Any]:
-    """Return a tensor on any device, a PIL image or a number as an array."""
+    """Convert a tensor on any device, a PIL image or a number to a NumPy array."""
     import torch
 
     if isinstance(value, Image.Image) and value.mode in ("1", "P", "LA", "RGBA", "CMYK", "YCbCr"):
@@ -47,7 +47,7 @@ def read_values(image: object, where: str) -> Values:
     """Return an image as [1 or 3, H, W] float32; uint8 is divided by 255, as `ToTensor` does.
 
     Raises:
-        DataError: E331 for another shape, or values that are no finite numbers
+        DataError: E331 if the shape is unsupported or a value is not a finite number
     """
     is_image = isinstance(image, Image.Image | ShapedArray)
     array = convert_to_array(image) if is_image else np.empty(0)
@@ -58,10 +58,12 @@ def read_values(image: object, where: str) -> Values:
         array = array.transpose(2, 0, 1)
     if array.ndim != 3 or len(array) not in (1, 3) or not array.size:
         fix = "give a tensor, array or PIL image: [H, W], [1, H, W] or [3, H, W]"
-        raise DataError(codes.INVALID_ARRAY_SHAPE, f"the image {found}", where=where, fix=fix)
+        problem = f"the image {found}, which is not supported"
+        raise DataError(codes.INVALID_ARRAY_SHAPE, problem, where=where, fix=fix)
     if array.dtype.kind not in "biuf" or not np.isfinite(array).all():
-        problem = "the image has values that are no finite numbers"
-        raise DataError(codes.INVALID_ARRAY_SHAPE, problem, where=where, fix="replace them")
+        problem = "the image has values that are not finite numbers"
+        fix = "replace NaN, infinite and non-numeric values"
+        raise DataError(codes.INVALID_ARRAY_SHAPE, problem, where=where, fix=fix)
     return array.astype(np.float32) / np.float32(255 if array.dtype == np.uint8 else 1)
 
 
@@ -71,15 +73,15 @@ def scale_to_grey(values: Values, value_range: ValueRange, where: str) -> Values
     Channels that were normalised differently become equal again.
 
     Raises:
-        DataError: E331 if they do not: the image has colours
+        DataError: E331 if the channels still differ after scaling, as in a colour image
     """
     black, white = np.array(value_range, np.float32).T[:, :, None, None]
     levels: Values = (values - black) * (255 / (white - black))
     if np.ptp(levels, axis=0).max() > _COLOUR_TOLERANCE:
         raise DataError(
             codes.INVALID_ARRAY_SHAPE,
-            "its three channels are not one grey image: it has colours, or is normalised"
-            " otherwise than the other images",
+            "the image's three channels are not one grey image: it has colours, or is normalised"
+            " differently from the other images",
             where=where,
             fix="put transforms.Grayscale(3) first; a batch of grey images is [N, 1, H, W]",
         )
@@ -87,38 +89,42 @@ def scale_to_grey(values: Values, value_range: ValueRange, where: str) -> Values
 
 
 def round_levels(levels: Values) -> npt.NDArray[np.uint8]:
-    """Return grey levels as uint8."""
+    """Clip grey levels to 0..255 and round them to uint8."""
     return np.asarray(np.rint(levels.clip(0, 255)), np.uint8)
 
 
 def convert_batch(images: Any, size: int, value_range: ValueRange) -> tuple[Values, list[str]]:
-    """Return the input of a trained model as grey levels [N, size, size], and notes on changes.
+    """Convert input images to grey levels [N, size, size], with a note if any are clipped.
 
     Args:
         images: one image, a batch [N, H, W] or [N, C, H, W], or a list of images
-        value_range: that of the training images
+        value_range: value range of the training images
 
     Raises:
-        DataError: E331 if shape or values are not those of the training images
+        DataError: E331 if the shape or value range differs from that of the training images
     """
     if not isinstance(images, list):
         shape = images.shape if isinstance(images, ShapedArray) else ()
+        # Three axes are a single image if the first or last can be a channel axis.
         is_batch = len(shape) == 4 or (len(shape) == 3 and not {shape[0], shape[2]} & {1, 3})
         images = images if is_batch else [images]
     values = [read_values(image, f"image {k}") for k, image in enumerate(images)]
     if (sides := {image.shape[1:] for image in values}) != {(size, size)}:
         found = ", ".join(f"{height} x {width}" for height, width in sorted(sides)[:3])
         problem = f"the model takes images of {size} x {size} pixels; found: {found or 'none'}"
-        raise DataError(codes.INVALID_ARRAY_SHAPE, problem, fix="resize them as in training")
+        raise DataError(codes.INVALID_ARRAY_SHAPE, problem, fix="resize the images as in training")
     _check_range(values, value_range)
     levels = np.stack([scale_to_grey(v, value_range, f"image {k}") for k, v in enumerate(values)])
     clipped = np.count_nonzero(np.abs(levels - 127.5).max((1, 2)) > 128)
-    note = f"{clipped} of {len(levels)} images are clipped to the range of the training images"
-    return levels.clip(0, 255), [f"{codes.IMAGE_CONVERTED} {note}"] * bool(clipped)
+    notes = []
+    if clipped:
+        note = f"{clipped} of {len(levels)} images are clipped to the range of the training images"
+        notes.append(f"{codes.IMAGE_CONVERTED} {note}")
+    return levels.clip(0, 255), notes
 
 
 def _check_range(values: Sequence[Values], value_range: ValueRange) -> None:
-    """Refuse values far beyond the training range, and those that lack its normalisation."""
+    """Reject images that far exceed the training range or lack the training normalisation."""
     low = min(image.min() for image in values)
     high = max(image.max() for image in values)
     black = np.min(value_range)
@@ -128,7 +134,7 @@ def _check_range(values: Sequence[Values], value_range: ValueRange) -> None:
     if low < black - margin or high > white + margin or (was_normalised and 0 <= low <= high <= 1):
         raise DataError(
             codes.INVALID_ARRAY_SHAPE,
-            f"the images have values from {low:.3g} to {high:.3g} (uint8 counts as 0 to 1), those"
-            f" of the training from {black:.3g} to {white:.3g}",
-            fix="apply the window and the transforms of the training, and no others",
+            f"the images have values from {low:.3g} to {high:.3g} (uint8 counts as 0 to 1), but the"
+            f" training images had values from {black:.3g} to {white:.3g}",
+            fix="apply exactly the same window and transforms as in training",
         )

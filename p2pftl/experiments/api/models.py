@@ -28,17 +28,19 @@ PathOrText = str | PathLike[str]
 def load_model(path: PathOrText, *, model: object = None, trust: bool = False) -> Model:
     """Load a model file, such as RUN/models/ct-01.safetensors, wherever it was copied to.
 
-    It must give the answers that its run recorded for a few drawn images; see `Model.check`.
+    Loading runs a self-check: the model must reproduce the predictions that its run recorded for a
+    few synthetic images. See `Model.check`.
 
     Args:
-        path: the file
-        model: its network as a module, class or function, if the file cannot rebuild it; a module
-            is not changed, and its weights do not matter
-        trust: let it build its network with any installed package, not only torchvision and MONAI
+        path: path of the model file
+        model: the network as a module, class or function, if it cannot be rebuilt from the file. A
+            module is not modified, and its weights are ignored.
+        trust: allow the file to build its network with any installed package, not only torchvision
+            and MONAI
 
     Raises:
-        P2pftlError: E501, E502 or E505 for a bad file, E139 if code of its own is not beside it,
-            or `model` is needed
+        P2pftlError: E501, E502 or E505 for an invalid file; E139 if the model's custom code is not
+            next to the file, or if `model` is required
     """
     network = None
     if model is not None:
@@ -56,19 +58,19 @@ class Model:
 
     @property
     def card(self) -> Mapping[str, Any]:
-        """What the file says of itself: classes in order, input, architecture."""
+        """The model card stored in the file: class order, input format and architecture."""
         return self._trained.card
 
     @property
     def check(self) -> str:
-        """In words, how it compared with the answers of its run when it was loaded."""
+        """The result of the self-check against the run's recorded predictions, as text."""
         return self._trained.describe_check(self._trained.difference)
 
     def model(self) -> nn.Module:
         """Return the network in evaluation mode; it takes grey images [B, 1, H, W] from 0 to 1.
 
-        One that was trained on datasets takes their values and channels instead.
-        docs/how-to/predict.md says what it returns for each task.
+        A network that was trained on PyTorch datasets takes their value range and channels instead.
+        See docs/how-to/predict.md for the output of each task.
         """
         if not (value_range := self.card["input"].get("dataset_range")):
             return self._trained.network
@@ -84,29 +86,36 @@ class Model:
         by: str | None = None,
         table: PathOrText | None = None,
     ) -> DataFrame:
-        """Return the answer for every image or volume, prepared as in training; notes are printed.
+        """Return a table with a prediction for every image or volume.
+
+        Inputs are preprocessed as in training, and notes about them are printed.
 
         Args:
             inputs: files, folders or zip files, or lists of them. Or images as tensors, arrays or
-                PIL images: one ([H, W], [1, H, W], [3, H, W]), a batch [N, C, H, W], or a list.
-                They have the size of the training images, and the values of the datasets that it
-                was trained on; after training on files, uint8 or floats from 0 to 1.
+                PIL images: a single image ([H, W], [1, H, W], [3, H, W]), a batch [N, C, H, W], or
+                a list. Images must have the size and value range of the training datasets. If the
+                model was trained on files, pass uint8 or floats from 0 to 1.
             masks: folder for the masks of a segmentation; it must not exist
-            by: what a row stands for: "image", "folder", or for DICOM "series", "study" or
-                "patient"; for files by default what the model's labels belonged to
+            by: unit of each row: "image", "folder", or for DICOM "series", "study" or "patient".
+                For files, the default is the unit that was labelled in training.
             table: CSV table with the covariates of the files, if the model has any
 
         Raises:
             P2pftlError: E301 if nothing can be read, E331 for images of another shape or range,
                 E601 if `masks` exists, E510 if it cannot be written, E613 for `by`, E620
         """
-        items = [item for part in inputs for item in ([part] if _is_one_input(part) else part)]
+        items = []
+        for part in inputs:
+            if _is_one_input(part):
+                items.append(part)
+            else:
+                items.extend(part)
         if all(isinstance(item, str | PathLike) for item in items):
             files = [Path(item).expanduser() for item in items]
             predictions = self._predict_files(files, Path(masks).expanduser(), by, table)
         elif by not in (None, "image"):
-            problem = "images in memory name no series or study"
-            raise UsageError(codes.INVALID_OPTIONS, problem, fix="pass DICOM files, or no `by`")
+            problem = "images in memory have no series or study to be grouped by"
+            raise UsageError(codes.INVALID_OPTIONS, problem, fix="pass DICOM files, or omit `by`")
         else:
             predictions = self._predict_images(items[0] if len(items) == 1 else items)
         for message in predictions.format_messages():
@@ -132,22 +141,27 @@ class Model:
 
         if "masks" in self._trained.task.data_kinds and masks.exists():
             raise UsageError(
-                codes.OUTPUT_EXISTS, "exists", where=str(masks), fix="choose another folder"
+                codes.OUTPUT_EXISTS,
+                "the folder for the masks already exists",
+                where=str(masks),
+                fix="choose another folder",
             )
         try:
             return predict_files(
                 self._trained, files, masks, by, table=Path(table) if table else None
             )
-        except OSError as error:  # the readers have errors of their own
+        except OSError as error:  # a write error, since the readers raise their own error types
             raise trained_model.make_write_error(masks, error) from None
 
     @show_notices()
     def export(self, format: str = "torch", out: PathOrText | None = None) -> Path:
-        """Write a file that runs without p2pftl, check it against the run's answers, return it.
+        """Export the model to a file that runs without p2pftl, and return the path.
+
+        The exported model is checked against the predictions that the run recorded.
 
         Args:
             format: torch (a program of `torch.export`), torchscript or onnx
-            out: folder of the file; None for that of the model
+            out: output folder; None for the folder of the model file
 
         Raises:
             P2pftlError: E613 for another format, E620 if the network cannot be converted, E510 if
@@ -157,7 +171,9 @@ class Model:
 
         if format not in FORMATS:
             raise UsageError(
-                codes.INVALID_OPTIONS, f"no format {format}", fix=suggest_name(format, FORMATS)
+                codes.INVALID_OPTIONS,
+                f"unknown export format {format}",
+                fix=suggest_name(format, FORMATS),
             )
         folder = Path(out or self._trained.path.parent).expanduser()
         file, check = export_model(self._trained, format, folder)
@@ -170,6 +186,6 @@ class Model:
 
 
 def _is_one_input(value: object) -> bool:
-    """Return whether a value is a path, an image or a batch, and no collection of them."""
+    """Return whether a value is a single path, image or batch rather than a collection."""
     has_rows = isinstance(value, ShapedArray) and len(value.shape) > 1
     return has_rows or isinstance(value, str) or not isinstance(value, Iterable)

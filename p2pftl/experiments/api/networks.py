@@ -32,7 +32,7 @@ _PLAIN_TYPES = (int, float, str, tuple, list, dict, Tensor, type(None))
 
 
 class DatasetInput(nn.Module):
-    """A network for grey images from 0 to 1 that takes the values of datasets, [B, C, H, W]."""
+    """A wrapper that rescales dataset images [B, C, H, W] to a network's grey 0..1 input."""
 
     def __init__(self, network: nn.Module, value_range: ValueRange) -> None:
         super().__init__()
@@ -44,18 +44,18 @@ class DatasetInput(nn.Module):
 
 
 def describe_network(model: Any) -> tuple[dict[str, Any], PolicyFile | None]:
-    """Return the section `model` for an object, and the Python file that it names, if any.
+    """Return the `model` section for a Python object, and its generated source file if any.
 
     A class or function is written to a file if that builds the same network, so that other
     processes and model files can rebuild it. Anything else stays in this process.
 
     Raises:
-        ScenarioError: E140 if it gives no network
+        ScenarioError: E140 if no network can be built from `model`
     """
     if not isinstance(model, nn.Module):
         state = _hash_state(_try_builder(_make_builder(model)))
         name = f"build_{_get_name(model)}"
-        with suppress(ScenarioError):  # the source is not known, or needs more than it can take
+        with suppress(ScenarioError):  # the source is unavailable or cannot stand alone
             file = PolicyFile(f"{_FILE_STEM}.py", _write_builder(model, name).encode())
             if _hash_state(_try_builder(getattr(import_policy_file(file), name))) == state:
                 return {"use": f"{_FILE_STEM}:{name}"}, file
@@ -63,10 +63,10 @@ def describe_network(model: Any) -> tuple[dict[str, Any], PolicyFile | None]:
 
 
 def register_network(model: object) -> dict[str, object]:
-    """Keep a factory, or a copy of a module, in this process; return the section that names it.
+    """Register a factory or a module's copy in this process, and return its `model` section.
 
     Raises:
-        ScenarioError: E140 if it gives no network
+        ScenarioError: E140 if no network can be built from `model`
     """
     builder = _make_builder(model)
     if isinstance(model, nn.Module):  # the caller may go on training it
@@ -93,7 +93,7 @@ def compute_fingerprint(builder: Builder) -> str:
 
 
 def _make_builder(model: Any) -> Builder:
-    """Return a function of the number of classes that never returns a tensor of the caller's."""
+    """Return a function that builds an independent CPU network for a number of classes."""
     if isinstance(model, nn.Module):
         return lambda _: copy.deepcopy(model).cpu()
     key = _find_classes_argument(model)
@@ -101,7 +101,8 @@ def _make_builder(model: Any) -> Builder:
     def build(classes: int) -> nn.Module:
         network = model(**{key: classes} if key else {})
         if not isinstance(network, nn.Module):
-            raise TypeError(f"it returns a {type(network).__name__}, not a torch.nn.Module")
+            kind = type(network).__name__
+            raise TypeError(f"the model factory returns a {kind}, not a torch.nn.Module")
         return copy.deepcopy(network).cpu()  # it may contain a backbone that exists already
 
     return build
@@ -113,6 +114,7 @@ def _find_classes_argument(factory: Any) -> str | None:
         return None
     parameters = inspect.signature(factory).parameters.values()
     named = [p for p in parameters if p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY)]
+    # Prefer a conventional name, then the first required argument, then **kwargs.
     keys = [key for key in CLASSES_ARGUMENTS if key in {p.name for p in named}]
     keys += [p.name for p in named if p.default is p.empty]
     is_bare_module = factory.__init__ is nn.Module.__init__
@@ -122,7 +124,7 @@ def _find_classes_argument(factory: Any) -> str | None:
 
 
 def _try_builder(builder: Builder) -> nn.Module:
-    """Return the network for two classes and a fixed seed; the caller's random state stays."""
+    """Build a two-class network with a fixed seed, preserving the caller's random state."""
     with torch.random.fork_rng(devices=[]):
         torch.default_generator.manual_seed(0)
         try:
@@ -131,7 +133,7 @@ def _try_builder(builder: Builder) -> nn.Module:
             text = " ".join(str(error).split())[:MAX_ERROR_LENGTH]
             raise ScenarioError(
                 codes.USER_CODE_FAILED,
-                f"cannot be built or copied: {type(error).__name__}: {text}",
+                f"the network cannot be built or copied: {type(error).__name__}: {text}",
                 where="model",
                 fix="pass a function that takes the number of classes, or nothing, and returns a"
                 " new nn.Module",
@@ -153,7 +155,7 @@ def _hash_state(network: nn.Module) -> str:
 
 
 def _list_attributes(network: nn.Module) -> Iterator[tuple[str, object]]:
-    """Yield the plain values and functions of all layers, and of classes of the user's own."""
+    """Yield the plain attributes and functions of all layers and their user-defined classes."""
     for layer in network.modules():
         own = [cls for cls in type(layer).__mro__ if not _is_installed(cls.__module__)]
         for owner in (layer, *own):
@@ -164,7 +166,7 @@ def _list_attributes(network: nn.Module) -> Iterator[tuple[str, object]]:
 
 
 def _write_builder(factory: Callable[..., object], name: str) -> str:
-    """Return a Python file whose function `name` calls a class, a function or a partial of one.
+    """Return the source of a Python file whose function `name` calls `factory`.
 
     Raises:
         ScenarioError: E139 if the file could not stand alone
@@ -172,19 +174,21 @@ def _write_builder(factory: Callable[..., object], name: str) -> str:
     key = _find_classes_argument(factory)
     call = factory if isinstance(factory, partial) else partial(factory)
     arguments = [*map(repr, call.args), *(f"{k}={value!r}" for k, value in call.keywords.items())]
-    arguments += [f"{key}=num_classes"] if key else []
+    if key:
+        arguments.append(f"{key}=num_classes")
     own_name = _get_name(factory)
     module = call.func.__module__ or "__main__"
     source = f"from {module} import {own_name}\n"
     if not _is_installed(module):
         source = write_module({own_name: call.func})
     if not all(map(_is_installed, _list_imports(source))):
-        raise ScenarioError(codes.USER_CODE_NOT_LOADED, "imports a file that is not installed")
+        problem = "the model's code imports a module that is not installed"
+        raise ScenarioError(codes.USER_CODE_NOT_LOADED, problem)
     return f"{source}\n\ndef {name}(num_classes):\n    return {own_name}({', '.join(arguments)})\n"
 
 
 def _list_imports(source: str) -> Iterator[str]:
-    with suppress(SyntaxError):  # importing it fails too
+    with suppress(SyntaxError):  # the error surfaces when the file is imported
         for node in ast.walk(ast.parse(source)):
             if isinstance(node, ast.Import):
                 yield from (alias.name for alias in node.names)

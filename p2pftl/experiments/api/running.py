@@ -44,30 +44,32 @@ def run(
     """Run a scenario, as `p2pftl run` does, and return the run. Progress is printed.
 
     Args:
-        scenario: a YAML file; or its content as a mapping; or the folder of a run, which continues;
-            None for 10 rounds of gossip on a complete graph, with Adam at a learning rate of 0.001
-        model: an `nn.Module`, whose weights and `requires_grad` flags are the start, and which is
-            not changed; a class or function that returns one, and may take the number of classes;
-            or a name or section `model` as in a scenario, whose `use` may be such an object
+        scenario: a YAML file, its content as a mapping, or the folder of a run to resume. None runs
+            10 rounds of gossip on a complete graph, with Adam at a learning rate of 0.001.
+        model: an `nn.Module`, which is copied with its weights and `requires_grad` flags; or a
+            class or function that returns a module, and may take the number of classes; or a name
+            or `model` section as in a scenario, whose `use` may be any of these objects
         data: site -> map-style dataset of (image, label) or (image, label, patient), a DataLoader
-            of one, or (images, labels); or a section `data` as in a scenario. Images are grey
-            squares of one size, [H, W], [1, H, W] or [3, H, W]. They are copied with 8 bits to
-            ~/.cache/p2pftl/datasets. A `model` that is an object gets the datasets' values.
+            of such a dataset, or (images, labels); or a `data` section as in a scenario. Images
+            must be grey squares of one size, [H, W], [1, H, W] or [3, H, W]. They are copied as
+            8-bit images to ~/.cache/p2pftl/datasets. A `model` passed as an object receives them in
+            the datasets' original value range.
         out: folder of the run; None for runs/NAME-TIME
-        classes: name -> class or function of your own, which the scenario then names without a file
+        classes: name -> custom class or function, which the scenario can refer to by name alone
         variant: name of the variant of the scenario to run
-        method: name of a method, such as "fedavg", that replaces that of the scenario
+        method: name of a method, such as "fedavg", that overrides the scenario's method
         executor: "local" for all twins in this process, or "ray"
         address: address of a Ray cluster, None to start one on this machine
         quiet: print only the result
         force: replace an earlier run in `out`
         report: write report.html, which takes some seconds
-        settings: keys of the scenario to change, such as `rounds=5` or `training={"lr": 0.01}`; a
-            mapping changes only the keys that it has, unless it is empty or has `use`
+        settings: scenario keys to override, such as `rounds=5` or `training={"lr": 0.01}`. A
+            mapping is merged into its section, but replaces the section if it is empty or has
+            `use`.
 
     Raises:
-        P2pftlError: for everything that a user can correct
-        KeyboardInterrupt: after the run was saved; `run(folder)` continues it
+        P2pftlError: for any error that a user can correct
+        KeyboardInterrupt: on an interrupt, after the run has been saved; `run(folder)` resumes it
     """
     from p2pftl.experiments.runner.run import run_scenario
     from p2pftl.reporting.report.terminal.live import choose_display
@@ -75,10 +77,11 @@ def run(
     source = scenario if isinstance(scenario, Mapping | None) else Path(scenario).expanduser()
     folder = None if out is None else Path(out).expanduser()
     resume = False
+    # A folder is an earlier run, which resumes from the scenario saved in it.
     if isinstance(source, Path) and source.is_dir():
         if folder:
-            problem = "out cannot be changed when a run continues"
-            raise UsageError(codes.INVALID_OPTIONS, problem, fix="leave it out")
+            problem = "out cannot be changed when a run is resumed"
+            raise UsageError(codes.INVALID_OPTIONS, problem, fix="omit the argument `out`")
         folder = source
         source = source / SCENARIO_FILE
         resume = True
@@ -110,7 +113,7 @@ def run(
 
 
 def _check_network_unchanged(scenario: Scenario) -> None:
-    """Raise E503 if the object of an earlier call now gives another network.
+    """Raise E503 if the model factory of an earlier call now builds a different network.
 
     A function or class may use variables that have changed since.
     """
@@ -121,14 +124,14 @@ def _check_network_unchanged(scenario: Scenario) -> None:
         return
     fingerprint = json.loads(scenario.model.arguments).get("fingerprint")
     if fingerprint in BUILDERS and compute_fingerprint(BUILDERS[fingerprint]) != fingerprint:
-        problem = "has changed since the run began"
-        fix = "restore it, or start a new run"
+        problem = "the network has changed since the run began"
+        fix = "restore the original network, or start a new run"
         raise UsageError(codes.CANNOT_RESUME, problem, where="model", fix=fix)
 
 
 @contextmanager
 def restore_torch_settings() -> Iterator[None]:
-    """Give torch its threads back after a run, which computes with one, and deterministically."""
+    """Restore torch's thread count and deterministic mode, which a run changes, on exit."""
     import torch
 
     threads = torch.get_num_threads()

@@ -32,7 +32,8 @@ def open(path: PathOrText) -> Run:
     """Open the folder of a run.
 
     Raises:
-        CheckpointError: E501 if it has no summary, E502 if that is damaged or of another program
+        CheckpointError: E501 if the folder has no summary, E502 if the summary is damaged or was
+            not written by p2pftl
     """
     folder = Path(path).expanduser().absolute()
     try:
@@ -40,13 +41,13 @@ def open(path: PathOrText) -> Run:
     except (OSError, ValueError):
         fix = "give the folder of a run that has ended or was interrupted"
         raise CheckpointError(
-            codes.RUN_NOT_FOUND, f"no {SUMMARY_FILE} here", where=str(path), fix=fix
+            codes.RUN_NOT_FOUND, f"the folder has no {SUMMARY_FILE}", where=str(path), fix=fix
         ) from None
     try:
         opened = Run(folder, json.loads(content))
-        _tabulate_scores(opened.summary)  # reads all that the methods rely on
+        _tabulate_scores(opened.summary)  # fails now if a field that `Run` needs is missing
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
-        problem = f"its {SUMMARY_FILE} is damaged, or not that of a run of p2pftl"
+        problem = f"{SUMMARY_FILE} is damaged, or was not written by a p2pftl run"
         fix = "give the folder of a run; p2pftl run --resume FOLDER writes its summary again"
         raise CheckpointError(codes.DAMAGED_STATE, problem, where=str(path), fix=fix) from None
     return opened
@@ -57,7 +58,7 @@ class Run:
     """A run that has ended, or was interrupted.
 
     Attributes:
-        path: its folder
+        path: folder of the run
         summary: content of summary.json
     """
 
@@ -71,7 +72,7 @@ class Run:
 
     @cached_property
     def curves(self) -> DataFrame:
-        """Every score: round (from 1), virtual_time (s), twin, split, metric, value.
+        """A table of all scores: round (from 1), virtual_time (s), twin, split, metric, value.
 
         `split` is train (the loss of local training), validation or test.
         """
@@ -90,30 +91,33 @@ class Run:
 
     @cached_property
     def figures(self) -> Mapping[str, Figure]:
-        """The charts of the report by name, such as "accuracy"; `save` writes one to a file."""
+        """The report's charts by name, such as "accuracy".
+
+        Call `save` on a chart to write it to a file.
+        """
         return list_figures(self.path)
 
     def twin(
         self, name: str, *, best: bool = False, model: Any = None, trust: bool = False
     ) -> Model:
-        """Return the last model of a twin, or the one that was best on its validation images.
+        """Load a twin's final model or, with `best`, its best model on validation data.
 
         For `model` and `trust` see `load_model`.
 
         Raises:
-            CheckpointError: E501 if there is none
+            CheckpointError: E501 if the run has no such model
         """
         file = trained_model.find_model_file(self.path, str(name), best)
         return load_model(file, model=model, trust=trust)
 
     def compare(self, other: Run | PathOrText) -> DataFrame:
-        """Return the mean test scores of both runs by metric, and this one's minus the other's.
+        """Return the mean test scores of two runs and their difference (self minus other).
 
-        `other` may be its folder.
-        One run of each decides nothing: `p2pftl compare` runs several seeds and tests them.
+        `other` is a run or its folder. Two single runs cannot show a significant difference. For
+        that, use `p2pftl compare`, which runs several seeds.
 
         Raises:
-            UsageError: E613 if they have no metric in common
+            UsageError: E613 if the runs have no metric in common
         """
         other = other if isinstance(other, Run) else open(other)
         ours = self.summary["mean"]
@@ -121,7 +125,9 @@ class Run:
         keys = [key for key in ours if None not in (ours[key], theirs.get(key))]
         if not keys:
             raise UsageError(
-                codes.INVALID_OPTIONS, "the runs have no metric in common", fix="compare like tasks"
+                codes.INVALID_OPTIONS,
+                "the runs have no metric in common",
+                fix="compare runs of the same task",
             )
         names = [self.path.name, other.path.name]
         names = [str(self.path), str(other.path)] if names[0] == names[1] else names
@@ -134,7 +140,7 @@ class Run:
         )
 
     def _repr_html_(self) -> str:
-        """Return the outcome in words and the twins' test scores, for a notebook."""
+        """Return an HTML summary of the run and the twins' test scores for a notebook."""
         run = load_run(self.path)
         scores = _tabulate_scores(self.summary)
         sentences = *judge_run(run).sentences, describe_cloud_result(run.summary, ())
@@ -148,5 +154,6 @@ def _tabulate_scores(summary: Mapping[str, Any]) -> Table:
         [name, *(None if test.get(one.key) is None else float(test[one.key]) for one in metrics)]
         for name, test in (*scores.items(), ("mean", summary["mean"]))
     ]
-    caption = f"{summary['name']} ({summary['status']}{', synthetic data' * summary['synthetic']})"
+    data_note = ", synthetic data" if summary["synthetic"] else ""
+    caption = f"{summary['name']} ({summary['status']}{data_note})"
     return Table(["twin", *(f">{metric.title}" for metric in metrics)], rows, caption)

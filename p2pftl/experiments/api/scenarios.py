@@ -1,4 +1,4 @@
-"""Turn the arguments of `run` and `compare` into a scenario file and changes to it."""
+"""Convert the arguments of `run` and `compare` to a scenario file and overrides."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ DEFAULT_SCENARIO = {
     "topology": {"use": "complete"},
     "training": {"optimizer": "adam", "lr": 0.001},
 }
-_SPLIT_KEYS = ("test", "validation", "permuted_labels")  # of `data`; they suit any source
+_SPLIT_KEYS = ("test", "validation", "permuted_labels")  # keys of `data` that apply to any source
 
 
 @contextmanager
@@ -39,26 +39,27 @@ def provide_scenario(
     *,
     resume: bool = False,
 ) -> Iterator[tuple[Path, list[str]]]:
-    """Yield the path of a scenario and its changes as KEY=VALUE, valid within the `with` block.
+    """Yield a scenario path and KEY=VALUE overrides, both valid within the `with` block.
 
     Args:
         scenario: file or content; None for `DEFAULT_SCENARIO`
         settings: keys to change; `model` and `data` may be Python objects, or None for no change
         classes: name -> class or function that the scenario names without a file
-        resume: whether it is the scenario of a run, whose other keys of `model` and `data` stay
+        resume: whether a run is resumed; `model` and `data` are then merged into the saved sections
+            instead of replacing them
 
     Raises:
         P2pftlError: for an argument that cannot be used
     """
     if executor not in ("local", "ray"):
-        problem = f"executor is {executor}"
+        problem = f"unknown executor {executor}"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix="allowed: local, ray")
     settings = dict(settings)
     model = settings.pop("model", None)
     data = settings.pop("data", None)
     if scenario is None and data is None:
         fix = 'pass data={"north": dataset, "south": dataset}, or a scenario'
-        raise UsageError(codes.INVALID_OPTIONS, "there are no data", fix=fix)
+        raise UsageError(codes.INVALID_OPTIONS, "neither data nor a scenario was given", fix=fix)
     if isinstance(scenario, Path):
         path = scenario
         document = read_document(scenario)
@@ -66,8 +67,11 @@ def provide_scenario(
         text = _dump(DEFAULT_SCENARIO if scenario is None else scenario)
         path = Path("scenario")
         document = parse_yaml(text, "", fixed_place="scenario")
+    # Replace Python objects (classes, network, datasets) by files and scenario sections.
     files = [PolicyFile(f"{NOTEBOOK}.py", write_module(classes).encode())] if classes else []
-    model = _convert_model(model, executor, files) if (is_object := _is_object(model)) else model
+    is_object = _is_object(model)
+    if is_object:
+        model = _convert_model(model, executor, files)
     if _holds_images(data):
         data, twins = _convert_datasets(data, document.value.get("data"))
         settings |= _name_twins(twins, settings.get("topology", document.value.get("topology")))
@@ -80,6 +84,7 @@ def provide_scenario(
     ]
     document = replace(document, value=_refer_to_classes(document.value, classes))
     _note_unused_classes(classes, _dump([document.value, overrides]))
+    # Make the in-memory document and source files available to the scenario loader.
     with ExitStack() as provided:
         provided.enter_context(provide_document(path, document))
         for file in files:
@@ -93,7 +98,7 @@ def _is_object(model: object) -> bool:
 
 
 def _convert_model(model: object, executor: str, files: list[PolicyFile]) -> dict[str, object]:
-    """Return the section `model` for an object; a Python file that it needs is added to `files`."""
+    """Return the `model` section for an object, appending any generated source to `files`."""
     from p2pftl.experiments.api.networks import describe_network
 
     keys = model if isinstance(model, Mapping) else {"use": model}
@@ -106,12 +111,13 @@ def _convert_model(model: object, executor: str, files: list[PolicyFile]) -> dic
             fix='use executor="local", or pass a class or a def that needs only installed packages'
             " and plain constants",
         )
-    files += [file] if file else []
+    if file:
+        files.append(file)
     return {**keys, **section}
 
 
 def _holds_images(value: object) -> bool:
-    """Return whether a value is or contains a dataset or an image, as no scenario does."""
+    """Return whether a value contains a dataset or an image rather than plain settings."""
     if isinstance(value, Mapping):
         return any(map(_holds_images, value.values()))
     if isinstance(value, list | tuple):
@@ -122,12 +128,12 @@ def _holds_images(value: object) -> bool:
 
 
 def _convert_datasets(data: object, section: object) -> tuple[dict[str, Any], list[str]]:
-    """Return the section `data` that replaces `section`, and the names of the twins."""
+    """Copy the datasets, and return the new `data` section and the names of the twins."""
     from p2pftl.experiments.api.datasets import copy_datasets
 
     if not isinstance(data, Mapping) or "use" in data:
         fix = 'pass a dataset for each site: data={"north": dataset, "south": dataset}'
-        problem = "is neither a section of a scenario nor a mapping of datasets"
+        problem = "`data` is neither a section of a scenario nor a mapping of datasets"
         raise UsageError(codes.INVALID_OPTIONS, problem, where="data", fix=fix)
     copied, twins = copy_datasets(data)
     keys = section if isinstance(section, Mapping) else {}
@@ -135,7 +141,7 @@ def _convert_datasets(data: object, section: object) -> tuple[dict[str, Any], li
 
 
 def _name_twins(twins: list[str], topology: Any) -> dict[str, Any]:
-    """Return the settings that give a topology these twins, unless it has them already."""
+    """Return the overrides that set the topology's twin names, or {} if they already match."""
     keys = topology if isinstance(topology, Mapping) else {"use": topology}
     if keys.get("use") == "file":
         problem = "a topology from a file cannot take the names of the datasets"
@@ -154,7 +160,7 @@ def _undo_scaling(value_range: list[list[float]]) -> dict[str, list[float]]:
 
 
 def _refer_to_classes(value: object, classes: Mapping[str, object]) -> Any:
-    """Return the value with FILE:NAME for each name of `classes`."""
+    """Replace each name from `classes` in a nested value by its FILE:NAME reference."""
     if isinstance(value, Mapping):
         return {k: v if k == "name" else _refer_to_classes(v, classes) for k, v in value.items()}
     if isinstance(value, list | tuple):
@@ -173,7 +179,10 @@ def _note_unused_classes(classes: Mapping[str, object], scenario: str) -> None:
 def _write_overrides(
     settings: Mapping[str, object], prefix: str = "", *, merge: bool = False
 ) -> Iterator[str]:
-    """Yield KEY=VALUE, as `--set` takes it; with `merge`, `use` does not replace a section."""
+    """Yield the settings as KEY=VALUE overrides in the format of `--set`.
+
+    A mapping with the key `use` replaces its whole section, unless `merge` is true.
+    """
     for key, value in settings.items():
         if isinstance(value, Mapping) and value and (merge or "use" not in value):
             yield from _write_overrides(value, f"{prefix}{key}.")
@@ -187,7 +196,7 @@ def _dump(value: object) -> str:
 
 
 def _convert_to_plain(value: object) -> object:
-    """Return a path as text, and any mapping, number or array of numpy as Python's."""
+    """Convert a path, mapping or NumPy value to a JSON-serialisable Python value."""
     if isinstance(value, PathLike):
         return str(Path(value).expanduser().absolute())
     if isinstance(value, Mapping):
@@ -196,6 +205,6 @@ def _convert_to_plain(value: object) -> object:
         return value.tolist()
     raise UsageError(
         codes.INVALID_OPTIONS,
-        f"a setting is a {type(value).__name__}",
+        f"a setting is a {type(value).__name__}, which a scenario cannot contain",
         fix='pass a network as model=, datasets as data=, other classes as classes={"Name": Name}',
     )

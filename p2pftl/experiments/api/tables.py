@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 def make_table(rows: Sequence[object], columns: list[str] | None) -> DataFrame:
-    """Return the rows as a DataFrame; `columns` is None if they are mappings."""
+    """Return the rows as a DataFrame. Pass None for `columns` if the rows are mappings."""
     require_extra("pandas", "a table")
     import pandas
 

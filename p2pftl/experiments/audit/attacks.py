@@ -1,8 +1,24 @@
-"""Membership inference by loss (Yeom et al. 2018) and by likelihood ratio (Carlini et al. 2022).
+"""Run membership inference attacks on trained models, by loss and by likelihood ratio.
 
-The models of other twins are no references for the second, because gossip has taught them the
-members too. Shadow models are trained instead, each on a random half of all candidates, whether
-members or not; so nothing but the attacked model knows who is a member.
+An attack gives each candidate patient a score. A higher score suggests that the patient is a
+member, that is, part of the model's training data.
+
+- The loss attack scores a patient by the negative mean loss of their images.
+- The likelihood ratio attack (LiRA) also accounts for how difficult each patient is. It compares
+  the attacked model with shadow models that were trained with and without the patient.
+
+For example, a confidence of 3 suggests a member if shadow models reach 3 with the patient and 1
+without. It suggests a non-member if they reach 5 with the patient and 3 without.
+
+The models of other twins cannot serve as shadow models, because they have learned from the members
+through gossip. Each shadow model is trained on a random half of all candidates, members or not, and
+each candidate is in exactly half of the shadow models. Only the attacked model therefore depends on
+who is a member.
+
+References:
+    Yeom et al. 2018, "Privacy Risk in Machine Learning", https://arxiv.org/abs/1709.01604
+    Carlini et al. 2022, "Membership Inference Attacks From First Principles",
+    https://arxiv.org/abs/2112.03570
 """
 
 from __future__ import annotations
@@ -20,7 +36,7 @@ from p2pftl.learning.interfaces import TrainingDiverged
 from p2pftl.learning.phase_optimizer import FlatOptimizerState
 from p2pftl.scenario.schema import Scenario
 
-LEAST_LOSS = 1e-7  # what float32 leaves of a cross-entropy near 0
+LEAST_LOSS = 1e-7  # the float32 resolution of a cross-entropy near 0
 
 
 def score_patients(
@@ -30,10 +46,10 @@ def score_patients(
     shadows: int,
     progress: Callable[[int], None],
 ) -> dict[str, dict[str, Scores]]:
-    """Return attack -> twin -> score of each of its candidates.
+    """Return the membership scores of all candidate patients, by attack and then by twin.
 
     Args:
-        shadows: number of shadow models for each twin, even; 0 for the attack by loss alone
+        shadows: even number of shadow models per twin; 0 runs only the loss attack
         progress: called with the number of each shadow model before it is trained, from 1
     """
     last = scenario.rounds - 1
@@ -41,6 +57,7 @@ def score_patients(
     scores = {"loss": {name: -twins[name].average_by_patient(losses[name][0]) for name in models}}
     if not shadows:
         return scores
+    # In `losses[name]`, row 0 belongs to the attacked model and the other rows to shadow models.
     inside = {name: _draw_halves(twin, shadows, scenario.seed) for name, twin in twins.items()}
     for number in range(shadows):
         progress(number + 1)
@@ -59,7 +76,10 @@ def score_patients(
 
 
 def _draw_halves(twin: Candidates, shadows: int, seed: int) -> Flags:
-    """Return who is in each shadow model, [shadows, patients]; everybody is in half of them."""
+    """Draw the training patients of each shadow model as a mask [shadows, patients].
+
+    Every patient is in exactly half of the shadow models.
+    """
     generator = make_generator(seed, "halves", twin.task.name)
     count = len(twin.patients)
     halves = np.array([generator.permutation(count) < count // 2 for _ in range(shadows // 2)])
@@ -69,7 +89,7 @@ def _draw_halves(twin: Candidates, shadows: int, seed: int) -> Flags:
 def _train_shadows(
     scenario: Scenario, twins: Mapping[str, Candidates], inside: Mapping[str, Flags], seed: int
 ) -> dict[str, Vector]:
-    """Train one shadow model for each twin; a mean of all stands for the exchange of the run."""
+    """Train one shadow model per twin, approximating the run's exchange by a global mean."""
     vectors = {name: twin.task.initial_parameters() for name, twin in twins.items()}
     states: dict[str, FlatOptimizerState | None] = dict.fromkeys(twins)
     layout = next(iter(twins.values())).task.layout
@@ -77,11 +97,12 @@ def _train_shadows(
     for round in range(scenario.rounds):
         for name, twin in twins.items():
             if inside[name].any():
-                with suppress(TrainingDiverged):  # a twin, too, keeps its model then
+                with suppress(TrainingDiverged):  # keep the previous model, as a twin does
                     result = twin.train_shadow(
                         vectors[name], round, states[name], inside[name], seed
                     )
-                    vectors[name], states[name] = result.vector, result.optimizer_state
+                    vectors[name] = result.vector
+                    states[name] = result.optimizer_state
         if exchanges and round < scenario.rounds - scenario.fine_tune:
             shared = layout.ranges(scenario.transfer.plan(round, layout).shared)
             mean = np.mean([gather_ranges(vector, shared) for vector in vectors.values()], 0)
@@ -90,10 +111,10 @@ def _train_shadows(
 
 
 def _convert_to_confidences(twin: Candidates, losses: Scores) -> Scores:
-    """Return [models, patients] from losses [models, images], about normally distributed.
+    """Convert losses [models, images] to roughly normal confidences [models, patients].
 
-    For a cross-entropy this is the logit of the true class, as in the paper. What a model gives
-    all patients of a class is subtracted, because it says nothing of a single one.
+    For cross-entropy, the confidence is the logit of the true class, as in Carlini et al. Each
+    model's median over a class is subtracted, because it reveals nothing about a single patient.
     """
     if losses.min() >= 0:
         losses = np.maximum(losses, LEAST_LOSS)

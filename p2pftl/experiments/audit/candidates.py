@@ -1,4 +1,4 @@
-"""Candidate patients of a membership inference attack: their losses, and shadow models."""
+"""Compute losses and train shadow models for the candidates of a membership attack."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from p2pftl.learning.training_loop import (
 from p2pftl.learning.transfer import Phase
 
 Flags = npt.NDArray[np.bool_]
-LARGEST_LOSS = 1e30  # stands for one that is not finite
+LARGEST_LOSS = 1e30  # replaces a loss that is NaN or infinite
 
 
 @dataclass(frozen=True)
@@ -34,10 +34,10 @@ class Candidates:
     """The training and validation patients of a twin.
 
     Attributes:
-        task: the twin's task, with all of them as its cohort "train"
+        task: the twin's learner, whose "train" cohort contains all candidates
         is_member: whether the twin trained on the patient, [patients]
         labels: class of each patient's first image, [patients]
-        mechanism: how the twin added noise, None if it did not
+        mechanism: the twin's DP-SGD noise mechanism, or None if it trained without noise
         draws: batches per image, for tasks that cut random patches
     """
 
@@ -55,7 +55,8 @@ class Candidates:
         Where labels belong to bags, an image has the loss of one of its bag's key slices.
 
         Args:
-            round: round that it is from; the outputs of layers frozen then are computed once
+            round: round that the model comes from. The outputs of the layers that were frozen in
+                this round are computed only once.
         """
         task = self.task
         network = self.task.model
@@ -71,7 +72,7 @@ class Candidates:
             network.load(vector)
             network.set_trainable(())
             objective.begin_phase(Phase(()), frozen)
-            objective.begin_epoch(1)  # in the first, a bag has no key slices yet
+            objective.begin_epoch(1)  # in epoch 0, a bag has no key slices yet
             for step, (row, draw) in enumerate(np.ndindex(losses.shape)):
                 with use_own_random_state(network.device, step):
                     batch = objective.make_batch(np.array([row]), step)
@@ -86,7 +87,7 @@ class Candidates:
     def train_shadow(
         self, vector: Vector, round: int, state: FlatOptimizerState | None, inside: Flags, seed: int
     ) -> TrainingResult:
-        """Train for one round as the twin did, but on the patients `inside`.
+        """Train a shadow model for one round with the twin's settings on selected patients.
 
         Args:
             inside: whether a patient is trained on, [patients]
@@ -103,12 +104,13 @@ class Candidates:
         whole = task.make_objective(
             task.cohorts["train"], training_config, (task.seed, task.name, round)
         )
-        part = _ObjectivePart(whole, rows)
+        part = _ObjectiveSubset(whole, rows)
         with task.use_model():
             if self.mechanism is None:
                 return train_network(
                     task.model, vector, part, training_config, plan, task.transfer, key, state
                 )
+            # DP-SGD: renumber the privacy units and adapt the sampling rate to the subset.
             by_patient = self.mechanism.privacy.unit == "patient"
             ends = np.cumsum(list(map(len, patients)) if by_patient else [1] * len(rows))
             mechanism = replace(
@@ -123,8 +125,8 @@ class Candidates:
             return training.run(vector, plan, state)
 
 
-class _ObjectivePart(Objective):
-    """Some rows of an objective. Unlike a smaller cohort, they share its cached features."""
+class _ObjectiveSubset(Objective):
+    """A subset of an objective's rows that reuses the full objective's cached features."""
 
     def __init__(self, whole: Objective, rows: RowIndices) -> None:
         self._whole = whole

@@ -1,6 +1,10 @@
-"""The leverage x^T G^-1 x of an image x under a sum G of outer products.
+"""Compute the leverage x^T G^-1 x of a feature vector x under a sum G of outer products.
 
-It is at most 1 for an image in G, and huge outside the span of those images.
+The leverage is at most 1 for an image that contributed to G, and huge for an image outside the span
+of the contributing images. A low leverage therefore suggests membership.
+
+For example, if G is built from (1, 0, 0) and (0, 1, 0), both have a leverage of about 1. The
+leverage of (0, 0, 1) is limited only by `RIDGE`.
 """
 
 from __future__ import annotations
@@ -14,13 +18,16 @@ REFERENCE_SHRINK = 0.003
 
 
 def whiten(products: Floats) -> Floats:
-    """Return W with W W^T = |G|^-1; a difference, or noise, gives negative eigenvalues."""
+    """Return the whitening matrix W with W W^T = |G|^-1, where G is `products`.
+
+    Absolute eigenvalues are used because noise or a difference of sums can make some negative.
+    """
     values, vectors = np.linalg.eigh(products)
     return np.asarray(vectors / np.sqrt(np.abs(values) + (RIDGE * np.abs(values).mean() or 1.0)))
 
 
 def whiten_reference(features: Floats) -> Floats:
-    """Return `whiten` for images [images, width] that stand for all, though they may be few."""
+    """Return a regularised whitening matrix for a reference sample [images, width]."""
     products = features.T @ features
     diagonal = np.diag(products) + REFERENCE_SHRINK * np.diag(products).mean()
     return whiten(products + np.diag(REFERENCE_SHRINK * diagonal))

@@ -1,4 +1,18 @@
-"""Membership inference on what gossip_lda sends: records, sums, and differences of versions."""
+"""Run membership inference attacks on the class statistics that gossip_lda sends.
+
+The statistics contain a sum of outer products of image features, under which the contributing
+images have a low leverage (see `leverage`). A view is one such sum that a curious twin can obtain:
+
+- "record": the statistics of a single twin, unless secure aggregation hides them;
+- "sum": the total over all twins;
+- "patient_added" and "patient_withdrawn": the difference between two versions.
+
+For example, if a twin publishes statistics of 20 patients and later of 25, the difference holds the
+statistics of just the 5 new patients. With differential privacy, a worst-case attacker who knows
+all patients but one is simulated as well.
+
+Releases are computed by the same learner code as in a run (see `senders`).
+"""
 
 from __future__ import annotations
 
@@ -21,17 +35,17 @@ from p2pftl.twin.security.keys import KeyStore
 
 INFORMED = "knows_all_others"
 TRIALS = 8000
-VERSIONS = 4  # differences for each twin; each takes an eigendecomposition
+VERSIONS = 4  # version differences attacked per twin; each costs an eigendecomposition
 
 
 @dataclass(frozen=True)
 class Part:
-    """What one twin has put into a message.
+    """One twin's contribution to an attacked message, and the patients to be scored.
 
     Attributes:
-        rows: its images in the message
-        members: those of their patients whom the attacker asks about
-        others: validation patients whom it asks about
+        rows: mask of the twin's images that are in the message
+        members: patients in the message whom the attacker scores
+        others: validation patients (non-members) whom the attacker scores
     """
 
     sender: Sender
@@ -42,7 +56,7 @@ class Part:
 
 @dataclass(frozen=True)
 class View:
-    """Statistics that a member sees, or computes by subtracting two versions."""
+    """Statistics that an attacking twin receives, or derives by subtracting two versions."""
 
     total: Floats
     parts: Sequence[Part]
@@ -53,7 +67,7 @@ class View:
 
 
 def list_views(plan: Plan, senders: Mapping[str, Sender]) -> dict[str, list[View]]:
-    """Return what a member of the run sees, and could see after a change of patients, by attack."""
+    """Return the statistics visible to each attack, including after simulated data changes."""
     secure = plan.scenario.secure_aggregation
     names = list(senders)
     if len(names) < (secure.k if secure else 1):
@@ -68,7 +82,8 @@ def list_views(plan: Plan, senders: Mapping[str, Sender]) -> dict[str, list[View
             attack: [view for one in senders.values() for view in _subtract_records(one, adds=adds)]
             for attack, adds in (("patient_added", True), ("patient_withdrawn", False))
         }
-    # Batches are never taken back, so a withdrawal changes nothing. The smallest sums show most.
+    # Released batches are never retracted, so a withdrawal changes nothing. Use the smallest
+    # allowed groups of twins, because their sums leak the most.
     count = len(names) // (secure.k if secure else 1)
     rosters = [names[start::count] for start in range(count)]
     views["patient_added"] = [
@@ -82,9 +97,10 @@ def list_views(plan: Plan, senders: Mapping[str, Sender]) -> dict[str, list[View
 
 
 def attack_by_leverage(views: Sequence[View]) -> list[Outcome]:
-    """Return the scores of each twin's patients in each view.
+    """Score each twin's patients by their leverage under each set of observed statistics.
 
-    The leverage under other patients' images is subtracted: an unusual image has a high one always.
+    Scores are relative to the leverage under other patients' images, because an unusual image
+    always has a high leverage.
     """
     outcomes = []
     for view in views:
@@ -96,14 +112,15 @@ def attack_by_leverage(views: Sequence[View]) -> list[Outcome]:
 
 
 def attack_knowing_all_others(plan: Plan, senders: Mapping[str, Sender]) -> Outcome:
-    """Return the scores of the best attack on one private release, in `TRIALS` draws of its noise.
+    """Simulate the worst-case attack on one private release over `TRIALS` noise draws.
 
-    The attacker subtracts all other patients and the colluders' noise. What is left is noise, with
-    or without the patient's vector; the product with that vector is the likelihood ratio test.
+    The attacker subtracts all other patients and the colluders' noise. The remainder is noise, with
+    or without the patient's vector. Its dot product with that vector is the likelihood ratio test.
     """
     shares = list(_compute_noise_shares(plan, list(senders)).values())
     colluders = _count_colluders(plan) if plan.scenario.secure_aggregation else len(shares)
     honest_share = sum(shares[: max(1, len(shares) - colluders)])
+    # Attack the privacy unit with the largest contribution, which is the easiest to detect.
     sender, rows = max(
         (unit for sender in senders.values() for unit in _list_units(_seed_noise(sender))),
         key=lambda unit: float(np.linalg.norm(unit[0].release(unit[1], 0.0))),
@@ -111,18 +128,18 @@ def attack_knowing_all_others(plan: Plan, senders: Mapping[str, Sender]) -> Outc
     vector = sender.release(rows, 0.0)
     nobody = np.zeros_like(rows)
 
-    def play(rows: RowMask, first: int) -> Scores:
+    def score_trials(rows: RowMask, first: int) -> Scores:
         draws = range(first, TRIALS, 2)
         return np.array([vector @ sender.release(rows, honest_share, draw) for draw in draws])
 
-    return Outcome.join(play(rows, 0), play(nobody, 1))
+    return Outcome.join(score_trials(rows, 0), score_trials(nobody, 1))
 
 
 def _score_patients(part: Part, whitening: Floats) -> Outcome:
     sender = part.sender
     by_image = sender.usual_leverage - compute_log_leverage(sender.features, whitening)
     members = [by_image[sender.find_rows(one) & part.rows].mean() for one in part.members]
-    # Key slices are unusual images, so members' key slices must meet those of the others.
+    # Key slices are unusual images, so compare the members' key slices only with key slices.
     is_key = sender.cohort.find_key_slices()
     others = [by_image[sender.find_rows(one) & is_key].mean() for one in part.others]
     return Outcome.join(np.array(members), np.array(others))
@@ -134,7 +151,7 @@ def _make_first_part(sender: Sender) -> Part:
 
 
 def _send(plan: Plan, parts: Mapping[str, Part], draw: int = 0) -> View:
-    """Return the sum of the twins' releases, in the precision in which it travels."""
+    """Return the sum of the twins' releases, rounded to float32 as in a message."""
     shares = _compute_noise_shares(plan, list(parts))
     total = sum(part.sender.release(part.rows, shares[name], draw) for name, part in parts.items())
     return View(np.asarray(total, np.float32).astype(np.float64), list(parts.values()))
@@ -153,7 +170,7 @@ def _count_colluders(plan: Plan) -> int:
 
 
 def _subtract_records(sender: Sender, *, adds: bool) -> Iterator[View]:
-    """Yield the differences of a twin's exact records while patients come, or go, one by one."""
+    """Yield the changes in a twin's exact statistics as patients are added or withdrawn."""
 
     def list_differences() -> Iterator[tuple[RowMask, Floats]]:
         twin = sender.with_new_ledger()
@@ -169,7 +186,7 @@ def _subtract_records(sender: Sender, *, adds: bool) -> Iterator[View]:
 
 
 def _list_later_batches(sender: Sender) -> list[Part]:
-    """Return the batches that follow a twin's first while patients come one by one."""
+    """Return the batches that a twin releases after its first as patients arrive one by one."""
     twin = sender.with_new_ledger()
     released = np.zeros_like(sender.is_training)
     batches = []
@@ -183,14 +200,20 @@ def _list_later_batches(sender: Sender) -> list[Part]:
 
 
 def _list_offers(sender: Sender, *, adds: bool) -> Iterator[RowMask]:
-    """Yield the training images of half of the patients and ever more, or of all and ever fewer."""
+    """Yield masks of the available training images as patients are added or removed.
+
+    With `adds`, the set grows from half of the patients to all. Otherwise it shrinks from all.
+    """
     order = _shuffle(sender, sender.is_training)
     counts = range(len(order) // 2, len(order) + 1) if adds else range(len(order), 0, -1)
     return (sender.find_rows(order[:count]) for count in counts)
 
 
 def _make_later_part(sender: Sender, rows: RowMask, number: int) -> Part:
-    """Compare the patients of a difference with as many others; each is asked about once."""
+    """Select equally many members and non-members for an attack on one version difference.
+
+    Each difference `number` uses different non-members.
+    """
     members = _shuffle(sender, rows)
     others = _shuffle(sender, ~sender.is_training)
     others = others[number::VERSIONS][: len(members)]
@@ -203,7 +226,10 @@ def _shuffle(sender: Sender, rows: RowMask) -> Patients:
 
 
 def _seed_noise(sender: Sender) -> Sender:
-    """Return the twin with noise from the seed; the secret sampler needs 0.2 s for one release."""
+    """Return a copy of the sender that draws its privacy noise from the seed.
+
+    The secure sampler is too slow for an audit: it needs 0.2 s per release.
+    """
     task = sender.task
     assert isinstance(task, PrivateLdaLearner)
     policy = replace(task.policy, privacy=replace(task.privacy, randomness="seed"))
@@ -211,7 +237,7 @@ def _seed_noise(sender: Sender) -> Sender:
 
 
 def _list_units(sender: Sender) -> Iterator[tuple[Sender, RowMask]]:
-    """Yield the training images of each protected unit."""
+    """Yield the sender with the image mask of each privacy unit (patient or image)."""
     assert isinstance(sender.task, PrivateLdaLearner)
     by_image = sender.task.privacy.unit == "image"
     owners = np.arange(len(sender.cohort)) if by_image else sender.cohort.get_patients()

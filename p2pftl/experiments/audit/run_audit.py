@@ -1,8 +1,8 @@
-"""Run membership inference attacks on the final models of a run, and on the statistics it sent.
+"""Run membership inference attacks on a run's final models and transmitted statistics.
 
-Members are the training patients of a twin, non-members its validation patients: both are whole
-patients, drawn at random from the same site. Test patients may be from other scanners, or labelled
-otherwise, so an attack could tell them apart without any leak.
+The members are a twin's training patients, and the non-members are its validation patients. Both
+are whole patients drawn at random from the same site. Test patients are not used: they may come
+from other scanners or be labelled differently, so an attack could recognise them without any leak.
 """
 
 from __future__ import annotations
@@ -50,26 +50,26 @@ from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.reporting.results.formatting import format_count
 from p2pftl.scenario.plan import Plan
 
-RISK = 0.05  # that the lower bound of epsilon of any attack is too high
+RISK = 0.05  # probability that any attack's lower bound on epsilon is too high
 PATCH_DRAWS = 8
 ENOUGH_NON_MEMBERS = 100
 
 Outcomes = Mapping[str, Sequence[Outcome]]
-"""By attack."""
+"""The outcomes of each attack, by attack name."""
 
 
 def audit_run(
     run: Path, shadows: int = 8, progress: Callable[[int], None] = lambda _: None
 ) -> dict[str, Any]:
-    """Attack a run, write audit.json, and add the figures to the report.
+    """Run the privacy attacks on a run, write audit.json and add the results to the report.
 
     Args:
-        run: folder of the run; its data must still be there
-        shadows: number of shadow models, even and at least 4; 0 for the attack by loss alone
+        run: folder of the run; the training data must still be available
+        shadows: number of shadow models, even and at least 4; 0 skips the likelihood ratio attack
         progress: called with the number of each shadow model before it is trained
 
     Returns:
-        The content of audit.json (docs/how-to/privacy.md); it says nothing of a single patient.
+        The content of audit.json (see docs/how-to/privacy.md), which has no per-patient data.
 
     Raises:
         P2pftlError: E630 if the run has no final models, E631 if it has no non-members, E632 if its
@@ -78,25 +78,27 @@ def audit_run(
     summary = load_run(run).summary
     files = {file.stem: file for file in sorted((run / MODELS_FOLDER).glob("*.safetensors"))}
     if not files or summary["status"] not in ("done", "degraded"):
-        fix = "let it finish, with models: all or trained"
+        fix = "let the run finish, with `models: all` or `models: trained`"
         raise UsageError(
             codes.AUDIT_NEEDS_MODELS, "the run has no final models", where=str(run), fix=fix
         )
     plan = restore_plan(run)
     twins = dict(_read_candidates(plan))
+    # Only twins with both a saved model and non-members can be attacked.
     models = {
         name: _load_vector(twin.task, files[name])
         for name, twin in twins.items()
         if name in files and not twin.is_member.all()
     }
     if not models:
-        problem = "no twin has validation patients, with whom its own are compared"
+        problem = "no twin has validation patients, which the audit needs as non-members"
         raise UsageError(
             codes.AUDIT_NEEDS_VALIDATION,
             problem,
             where=str(run),
             fix="give twins at least 3 patients",
         )
+    # Shadow models train for as many rounds as the run did, which may have stopped early.
     scenario = replace(plan.scenario, rounds=summary.get("stopped_after") or plan.scenario.rounds)
     scores = score_patients(scenario, twins, models, shadows, progress)
     on_models = {
@@ -111,7 +113,7 @@ def audit_run(
     try:
         write_atomically(run / AUDIT_FILE, json.dumps(document, indent=2) + "\n")
     except OSError as error:
-        problem = f"cannot be written ({describe_os_error(error)})"
+        problem = f"the audit file cannot be written ({describe_os_error(error)})"
         raise CheckpointError(
             codes.OUTPUT_NOT_WRITABLE, problem, where=str(run / AUDIT_FILE)
         ) from None
@@ -120,7 +122,7 @@ def audit_run(
 
 
 def _read_candidates(plan: Plan) -> Iterator[tuple[str, Candidates]]:
-    """Yield name and candidates of each twin that trained."""
+    """Yield the name and the candidate patients of each twin that trained."""
     factory = plan.make_participant_factory(None)
     source = plan.scenario.data.source
     factory = replace(factory, settings=replace(factory.settings, knowledge=None))
@@ -130,8 +132,8 @@ def _read_candidates(plan: Plan) -> Iterator[tuple[str, Candidates]]:
         samples = (*shard.train, *shard.validation)
         task = factory.build_task(name, {"train": factory.read_samples(name, samples)})
         if not isinstance(task, Learner):
-            problem = "the task has no loss for one image"
-            fix = "derive it from NetworkTask"
+            problem = "the task has no per-image loss, which the audit needs"
+            fix = "derive the task from NetworkTask"
             raise UsageError(codes.AUDIT_UNSUPPORTED_TASK, problem, where="task", fix=fix)
         patients = group_privacy_units(samples, "patient")
         is_member = np.array([rows[0] < len(shard.train) for rows in patients])
@@ -142,7 +144,7 @@ def _read_candidates(plan: Plan) -> Iterator[tuple[str, Candidates]]:
 
 
 def _load_vector(task: Learner, file: Path) -> Vector:
-    """Return all parameters of a model; those that the file lacks were never trained."""
+    """Load a model's parameter vector, using initial values for tensors not in the file."""
     layout = task.layout
     initial = layout.unflatten(task.initial_parameters())
     try:
@@ -153,7 +155,10 @@ def _load_vector(task: Learner, file: Path) -> Vector:
     if not known or any(saved[name].shape != initial[name].shape for name in known):
         fix = "run the scenario again"
         raise CheckpointError(
-            codes.DAMAGED_STATE, "is no model of this run", where=str(file), fix=fix
+            codes.DAMAGED_STATE,
+            "the file is not a valid model of this run",
+            where=str(file),
+            fix=fix,
         )
     return layout.flatten({name: saved.get(name, values) for name, values in initial.items()})
 
@@ -161,7 +166,7 @@ def _load_vector(task: Learner, file: Path) -> Vector:
 def _attack_messages(
     plan: Plan, summary: Mapping[str, Any]
 ) -> tuple[Outcomes, Mapping[str, Sequence[View]]]:
-    """Return the outcomes of the attacks on class statistics, and what each has seen."""
+    """Attack the sent class statistics, and return each attack's outcomes and inputs."""
     scenario = plan.scenario
     if not (scenario.sends_statistics_once and scenario.exchanges):
         return {}, {}
@@ -179,16 +184,16 @@ def _attack_messages(
 def _measure_attacks(
     plan: Plan, on_models: Outcomes, on_messages: Outcomes, privacy: Mapping[str, Any] | None
 ) -> dict[str, Any]:
-    """Return the figures of each attack over the patients of all twins, and what is claimed."""
+    """Return each attack's metrics, pooled over all twins, and the run's privacy claim."""
     delta = privacy["delta"] if privacy else Privacy.delta
     attacks = {}
-    risk = RISK / (len(on_models) + len(on_messages))
+    risk = RISK / (len(on_models) + len(on_messages))  # Bonferroni correction
     for attack, outcomes in {**on_models, **on_messages}.items():
         generator = make_generator(0, "audit", "ties")
         pooled = np.concatenate([convert_to_quantiles(one.scores, generator) for one in outcomes])
         is_member = np.concatenate([one.is_member for one in outcomes])
         is_private = attack in on_messages or plan.scenario.uses_dp_sgd
-        # All other attacks ask about whole patients, whom a claim for images does not cover.
+        # All attacks but INFORMED target whole patients, whom a per-image claim does not cover.
         is_unit = privacy and (attack == INFORMED or privacy["unit"] == plan.catalogue.group)
         attacks[attack] = measure_attack(pooled[is_member], pooled[~is_member], delta, risk) | {
             "target": "messages" if attack in on_messages else "models",
@@ -196,6 +201,7 @@ def _measure_attacks(
             "members": int(is_member.sum()),
             "non_members": int((~is_member).sum()),
         }
+    # If the privacy claim covers some attacks, only those count for the overall bound.
     judged = [one for one in attacks.values() if one["is_covered"]] or attacks.values()
     target = "models" if plan.scenario.uses_dp_sgd else "messages"
     claim = privacy and {key: privacy[key] for key in ("epsilon", "delta", "unit")}
@@ -209,7 +215,7 @@ def _measure_attacks(
 
 
 def _list_notes(plan: Plan, document: Mapping[str, Any]) -> Iterator[str]:
-    """Yield what limits the meaning of the figures."""
+    """Yield caveats about the results of the attacks on the models."""
     scenario = plan.scenario
     shards = plan.shards.values()
     group = plan.catalogue.group
@@ -237,7 +243,7 @@ def _list_notes(plan: Plan, document: Mapping[str, Any]) -> Iterator[str]:
 def _list_message_notes(
     plan: Plan, document: Mapping[str, Any], views: Mapping[str, Sequence[View]]
 ) -> Iterator[str]:
-    """Yield what was not attacked of all that travels, and how to read the other attacks."""
+    """Yield caveats about the attacks on messages, including which were not attacked."""
     scenario = plan.scenario
     attacks = document["attacks"]
     group = plan.catalogue.group

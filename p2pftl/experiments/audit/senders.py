@@ -1,4 +1,4 @@
-"""The twins of a gossip_lda run, which make their releases again for an audit."""
+"""Rebuild the twins of a gossip_lda run, so that an audit can recompute their releases."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from p2pftl.policies.knowledge.lda import LdaLearner, PrivateLdaLearner
 from p2pftl.scenario.plan import Plan
 
 Patients = npt.NDArray[np.int64]
-"""Numbers of `Cohort.patients`."""
+"""Patient numbers, as in `Cohort.patients`."""
 
 
 class _EmbeddedLearner:
-    """A classification task that has embedded its training images once, for many releases."""
+    """A learner wrapper that reuses precomputed image embeddings for every release."""
 
     def __init__(self, task: Any, embeddings: Floats) -> None:
         self._task = task
@@ -40,12 +40,12 @@ class _EmbeddedLearner:
 
 @dataclass(frozen=True)
 class Sender:
-    """A twin with its training and validation patients, whose `task` decides what is released.
+    """An audited twin that can compute a release from any subset of its patients.
 
     Attributes:
-        task: has all of them as its cohort "train"
+        task: the twin's learner, whose "train" cohort has the training and validation patients
         is_training: whether an image is a training image of the run, [images]
-        features: what the statistics are sums of, [images, width]
+        features: feature vectors that the statistics are computed from, [images, width]
         usual_leverage: log leverage under the test images, which the attacker is given, [images]
     """
 
@@ -57,19 +57,21 @@ class Sender:
     usual_leverage: Floats
 
     def find_rows(self, patients: Patients) -> RowMask:
-        """Return the images of these patients."""
+        """Return a mask of the images that belong to the given patients."""
         return np.isin(self.cohort.get_patients(), patients)
 
     def list_patients(self, rows: RowMask) -> Patients:
-        """Return the patients of these images."""
+        """Return the unique patients of the images selected by `rows`."""
         return np.unique(self.cohort.get_patients()[rows])
 
     def with_new_ledger(self) -> Sender:
-        """Return the twin as it is before its first release."""
+        """Return a copy of the sender with an empty ledger, as before its first release."""
         return replace(self, task=replace(self.task, ledger=SimulatedLedger()))
 
     def select_batch(self, offered: RowMask, released: RowMask | None = None) -> RowMask:
-        """Return those `offered` images that the twin sends; its ledger remembers its groups.
+        """Return a mask of the `offered` images that the twin would release.
+
+        The twin's ledger records the selected groups of patients.
 
         Args:
             released: images of earlier batches; None for a whole record, or the first batch
@@ -82,11 +84,11 @@ class Sender:
         return selected
 
     def release(self, rows: RowMask, noise_share: float, draw: int = 0) -> Floats:
-        """Return the release of the images `rows`; each `draw` has other noise, if there is any."""
+        """Compute the release of the images `rows`. Each `draw` uses different noise."""
         return self.task.compute_batch(self.vector, draw, CurrentData(), rows, noise_share)
 
     def unpack_products(self, total: npt.NDArray[np.floating]) -> Floats:
-        """Return the sum of the outer products of `features` in a sum of releases."""
+        """Extract the sum of feature outer products from a sum of releases."""
         classes = self.task.base.classes
         if isinstance(self.task, PrivateLdaLearner):
             return unpack_release(total.astype(np.float64), classes, self.features.shape[1])[1]
@@ -94,7 +96,7 @@ class Sender:
 
 
 def read_senders(plan: Plan, names: Sequence[str]) -> Iterator[tuple[str, Sender]]:
-    """Yield those of the twins `names` that have something to release."""
+    """Yield the name and `Sender` of each named twin that has data to release."""
 
     def project(embeddings: Floats) -> Floats:
         return project_to_sphere(embeddings, plan.projection) if plan.projection else embeddings
@@ -108,12 +110,14 @@ def read_senders(plan: Plan, names: Sequence[str]) -> Iterator[tuple[str, Sender
         task = cast(LdaLearner, factory.build_task(name, {"train": cohort}))
         vector = task.initial_parameters()
         embeddings = task.embed_split(vector, "train", 0, CurrentData())[0]
+        # The test images are the attacker's reference sample. Twins may share a test set.
         if shard.test not in references:
             test = CurrentData(cohorts={"train": factory.source.read(shard.test)})
             others = task.embed_split(vector, "train", 0, test)[0]
             references[shard.test] = whiten_reference(project(others))
         features = project(embeddings)
         usual = compute_log_leverage(features, references[shard.test])
+        # Fix the key slices and embeddings once, so that repeated releases are cheap.
         model = task.split_vector(task.start_key_slices(vector, 0, CurrentData()))[0]
         cohort = task.mark_key_slices(model, cohort, 0)
         task = replace(task, base=cast(Any, _EmbeddedLearner(task.base, embeddings)))

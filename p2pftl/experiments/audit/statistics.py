@@ -1,4 +1,14 @@
-"""Success metrics of membership inference, and the empirical lower bound on epsilon."""
+"""Measure the success of membership inference, and derive a lower bound on epsilon.
+
+Under (epsilon, delta) differential privacy, the true and false positive rates of every attack
+satisfy TPR <= exp(epsilon) FPR + delta. An attack with a TPR of 0.4 at an FPR of 0.1 therefore
+shows that epsilon is at least ln 4 = 1.39, if delta is negligible. Measured rates are uncertain, so
+`bound_epsilon` uses their confidence limits. A low bound does not prove privacy, because a stronger
+attack may exist.
+
+Reference: Jagielski et al. 2020, "Auditing Differentially Private Machine Learning",
+https://arxiv.org/abs/2006.07709
+"""
 
 from __future__ import annotations
 
@@ -12,32 +22,32 @@ from p2pftl.core.intervals import compute_auroc
 from p2pftl.core.utils.rng import make_generator
 
 Scores = npt.NDArray[np.float64]
-"""One number per patient; a higher one says: the model was trained on this patient."""
+"""One score per patient. A higher score suggests that the model was trained on the patient."""
 
 FALSE_POSITIVE_RATE = 0.01
 RESAMPLES = 1000
 THRESHOLDS = np.array([0.02, 0.05, 0.1, 0.2, 0.5, 0.8, 0.9, 0.95, 0.98])
-"""Quantiles at which epsilon is bounded; fixed, as a threshold chosen afterwards would flatter."""
+"""Score quantiles at which epsilon is bounded, fixed in advance to avoid selection bias."""
 MIN_GAP = 0.1  # in standard deviations
 
 
 class Outcome(NamedTuple):
-    """Scores of one attack that can be compared with each other, and who is a member."""
+    """Mutually comparable scores of one attack, with each patient's true membership."""
 
     scores: Scores
     is_member: npt.NDArray[np.bool_]
 
     @classmethod
     def join(cls, members: Scores, others: Scores) -> Outcome:
-        """Return the outcome with these scores of members and of non-members."""
+        """Build an outcome from the scores of members and of non-members."""
         scores = np.concatenate((members, others))
         return cls(scores, np.arange(len(scores)) < len(members))
 
 
 def convert_to_quantiles(scores: Scores, generator: np.random.Generator) -> Scores:
-    """Return the ranks of scores from 0 to 1, so that those of different models can be pooled.
+    """Convert scores to ranks from 0 to 1, so that different models' scores can be pooled.
 
-    Ties are broken at random: many losses are exactly 0, and no threshold would find anybody.
+    Ties are broken at random, because many losses are exactly 0 and no threshold separates them.
     """
     ranks = np.lexsort((generator.random(len(scores)), scores)).argsort()
     return (ranks + generator.random(len(scores))) / len(scores)
@@ -54,7 +64,7 @@ def compute_likelihood_ratios(
 
     Args:
         target: confidence of the attacked model, [patients]
-        shadows: that of the shadow models, [models, patients]
+        shadows: confidences of the shadow models, [models, patients]
         inside: whether a shadow model was trained on a patient, bool [models, patients]; true for
             half of the models, at least two
     """
@@ -64,23 +74,26 @@ def compute_likelihood_ratios(
     residuals = shadows - np.where(inside, mean_in, mean_out)
     variance = max(float((residuals**2).sum(0).mean()) / (models - 2), 1e-12)
     gaps = mean_in - mean_out
+    # The sampling variance of a gap between two means of models / 2 values is 4 * variance /
+    # models.
     trust = max(0.0, 1 - 4 * variance / models / max(float(gaps.var()), 1e-12))
     gaps = np.maximum(gaps.mean() + trust * (gaps - gaps.mean()), MIN_GAP * variance**0.5)
     return np.asarray(gaps * (target - (mean_in + mean_out) / 2) / variance)
 
 
 def compute_true_positive_rate(members: Scores, others: Scores) -> float:
-    """Return the share of members above a threshold that at most 1 % of the others exceed."""
+    """Return the true positive rate at a false positive rate of at most 1 %."""
     threshold = np.sort(others)[-1 - int(FALSE_POSITIVE_RATE * len(others))]
     return float((members > threshold).mean())
 
 
 def bound_true_positive_rate(members: Scores, others: Scores) -> list[float]:
-    """Return a 95 % interval of the share of members above the true threshold for 1 % of others.
+    """Return a 95 % interval for the true positive rate at a false positive rate of 1 %.
 
-    That threshold lies between two order statistics of `others`, and at each the share has a
-    Clopper-Pearson limit; the four limits share the risk. A bootstrap never draws a score above
-    the largest, so with few others its interval would show a leak where there is none.
+    The true threshold lies between two order statistics of the non-members' scores, and the rate
+    has a Clopper-Pearson limit at each. The 5 % error probability is split among these four limits.
+    A bootstrap is unsuitable: it never draws a score above the maximum, so with few non-members its
+    interval would show a leak where there is none.
     """
     level = 0.05 / 4
     count = len(members)
@@ -94,18 +107,21 @@ def bound_true_positive_rate(members: Scores, others: Scores) -> list[float]:
 
 
 def compute_chance_rate(others: int) -> float:
-    """Return what `compute_true_positive_rate` gives for guessing; above 1 % for few others."""
+    """Return the expected true positive rate of random guessing for `others` non-members.
+
+    This is the chance level of `compute_true_positive_rate`. It exceeds 1 % in small samples.
+    """
     return (int(FALSE_POSITIVE_RATE * others) + 1) / (others + 1)
 
 
 def bound_epsilon(members: Scores, others: Scores, delta: float, risk: float) -> float:
-    """Return a lower bound of epsilon: no attack has TPR > exp(epsilon) FPR + delta.
+    """Return an empirical lower bound on epsilon, from TPR <= exp(epsilon) FPR + delta.
 
     The rates are replaced by Clopper-Pearson limits (Jagielski et al. 2020), with Bonferroni's
     correction over `THRESHOLDS`. Patients count as independent trials.
 
     Args:
-        others: quantiles of the other patients
+        others: score quantiles of the non-members
         risk: probability that the bound is too high
     """
     level = risk / (2 * len(THRESHOLDS))
@@ -125,7 +141,9 @@ def bound_epsilon(members: Scores, others: Scores, delta: float, risk: float) ->
 
 
 def measure_attack(members: Scores, others: Scores, delta: float, risk: float) -> dict[str, Any]:
-    """Return the figures of one attack; the arguments are those of `bound_epsilon`.
+    """Return the AUC, true positive rate and epsilon bound of one attack.
+
+    For the arguments see `bound_epsilon`.
 
     The AUC has a 95 % bootstrap interval over patients; `beats_guessing` is a one-sided
     Mann-Whitney test at the level `risk`.
@@ -145,6 +163,6 @@ def measure_attack(members: Scores, others: Scores, delta: float, risk: float) -
         "chance_tpr": round(compute_chance_rate(len(others)), 4),
     }
     figures["epsilon_bound"] = round(bound_epsilon(members, others, delta, risk), 3)
-    # With few patients the bootstrap is too narrow to decide this.
+    # Use a rank test for significance: with few patients the bootstrap interval is too narrow.
     test = mannwhitneyu(members, others, alternative="greater")
     return {**figures, "beats_guessing": bool(test.pvalue < risk)}

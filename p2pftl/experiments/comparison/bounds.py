@@ -28,10 +28,10 @@ def add_bounds(rows: Sequence[Variant], file: Path) -> list[Variant]:
     A missing bound is the scenario of the first variant with that method.
 
     Args:
-        file: their scenario file, beside which the user's Python files lie
+        file: the scenario file, next to which the user's Python files are looked up
 
     Raises:
-        UsageError: E617 if a variant called `local` or `pooled` is another method
+        UsageError: E617 if a variant called `local` or `pooled` uses a different method
     """
     variants = []
     for row in rows:
@@ -47,7 +47,7 @@ def add_bounds(rows: Sequence[Variant], file: Path) -> list[Variant]:
 
 
 def make_bound(name: str, scenario: Scenario, file: Path) -> Variant:
-    """Return the bound `local` or `pooled` of a scenario that was loaded from `file`."""
+    """Build the `local` or `pooled` reference variant of a scenario loaded from `file`."""
     document = parse_yaml(dump_scenario(scenario), str(file), fixed_place=str(file))
     bound = load_scenario(file, document=document, method=name)
     summary = METHODS[name].summary
@@ -67,6 +67,7 @@ def match_training_budget(scenario: Scenario, unpooled_plan: Plan) -> Scenario:
     def count_images(steps: int) -> int:
         return samples_seen(replace(scenario.training, steps=steps), training_plan, sum(sizes))
 
+    # Bracket the number of steps by doubling, then bisect.
     low = 1
     high = 2
     while count_images(high) < target and high < 1_000_000:
@@ -83,9 +84,9 @@ def match_training_budget(scenario: Scenario, unpooled_plan: Plan) -> Scenario:
 
 
 def apply_seed(row: Variant, seed: int) -> Scenario:
-    """Return the scenario of a variant with a seed.
+    """Return a variant's scenario with the given seed.
 
-    The steps of the upper bound are matched to the split of the studies with this seed.
+    For the pooled bound, the training steps are matched to this seed's split of the studies.
     """
     scenario = replace(row.scenario, seed=seed)
     if not row.match_budget or scenario.training.steps is None:

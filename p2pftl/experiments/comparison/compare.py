@@ -39,11 +39,11 @@ from p2pftl.experiments.comparison.run_matrix import (
     DEFAULT_SEED_COUNT,
     RunSpec,
     Variant,
-    build_cells,
+    build_run_specs,
     choose_seeds,
     count_folds,
     expand_grid,
-    list_source_cells,
+    list_source_runs,
     load_first_point,
     load_variants,
     select_variants,
@@ -82,19 +82,19 @@ class ComparisonOptions:
     Attributes:
         settings: changes to the scenario as KEY=VALUE
         seeds: a number of seeds, or a list: "5" or "1,4,9"
-        jobs: runs at a time; if not given, one per core with the local executor, else one
+        jobs: number of parallel runs; by default one per core with the local executor, else 1
         executor: executor of each run, "local" or "ray"
-        baseline: variant that differences are taken to; the first if not given
+        baseline: variant that the others are compared with; by default the first
         target: METRIC=VALUE or METRIC for learning curves and the time to the target
-        bounds: whether to run the lower and the upper bound too
+        bounds: whether to add local-only training (lower bound) and pooled training (upper bound)
         axes: axes of the grid of a sweep; empty for a comparison
-        twins: names of the twins whose results count, separated by commas
-        excluded_twins: names of the twins whose results do not count, separated by commas
+        twins: comma-separated names of the twins to include in the results
+        excluded_twins: comma-separated names of the twins to exclude from the results
         variants: names of the variants to run, separated by commas; all if not given
         methods: names of methods to run instead of the variants, separated by commas
-        command: what the report says that it was made with; by default the command line
-        in_process: whether to run one after the other in this process, which imports torch once
-        folds: for a cross-validation its number of folds, or "sites"
+        command: command shown in the report; by default it is rebuilt from these options
+        in_process: whether to run sequentially in this process, so that torch is imported only once
+        folds: number of cross-validation folds, or "sites" to leave out each site in turn
     """
 
     file: Path
@@ -121,9 +121,9 @@ class ComparisonOptions:
 
 
 class ComparisonDisplay(Protocol):
-    """Shows the progress of some runs within a `with` block, as `ComparisonProgress` does."""
+    """A context manager that displays the progress of runs, such as `ComparisonProgress`."""
 
-    def mark_finished_before(self, cell: RunSpec) -> None: ...
+    def mark_finished_before(self, spec: RunSpec) -> None: ...
 
     def __call__(self, running: Sequence[RunSpec], ended: FinishedProcess | None) -> None: ...
 
@@ -136,21 +136,22 @@ DisplayFactory = Callable[[Sequence[RunSpec], int, str], ComparisonDisplay]
 
 
 def run_comparison(options: ComparisonOptions, make_display: DisplayFactory) -> RunOutcome:
-    """Run the missing runs and write the tables; finished runs are kept.
+    """Execute the unfinished runs of a comparison, and write its tables and report.
 
     Args:
         make_display: takes the runs, how many run at a time, and the split whose scores are shown
 
     Returns:
-        How it ended; it is degraded if a run was degraded or failed.
+        The outcome, which is degraded if any run was degraded or failed.
 
     Raises:
-        P2pftlError: if the scenario or an option is invalid; nothing has run then
+        P2pftlError: if the scenario or an option is invalid; raised before any run starts
     """
     scenario = load_first_point(options.file, options.settings, options.axes)
     tuning = scenario.tune
     if tuning and options.methods and read_document(options.file).value.get("variants"):
-        # These belong to the variants of the file; a method of the same name would be favoured.
+        # Per-variant tuning values belong to the file's variants. They would give an advantage to a
+        # method that has the same name.
         tuning = replace(tuning, variants={})
     rows = _load_rows(_apply_folds(options), tuning)
     metric, target = parse_target(options.target, rows[0].scenario.measured)
@@ -174,6 +175,7 @@ def run_comparison(options: ComparisonOptions, make_display: DisplayFactory) -> 
             comparison.run(seeds)
         except KeyboardInterrupt:
             comparison.interrupted = True
+        # Report the runs that have finished, even after an interrupt.
         runs = comparison.collect_results(selected_twins)
         if not runs:
             return log_outcome(comparison.finish_without_runs())
@@ -207,7 +209,7 @@ def run_comparison(options: ComparisonOptions, make_display: DisplayFactory) -> 
 
 
 def _apply_folds(options: ComparisonOptions) -> ComparisonOptions:
-    """Return the options with the setting that --folds stands for, or raise E613."""
+    """Translate --folds into scenario settings, or raise E613 if its value is invalid."""
     if (folds := options.folds) is None:
         return options
     if folds != "sites" and not (folds.isdecimal() and 2 <= int(folds) <= 1000):
@@ -217,18 +219,18 @@ def _apply_folds(options: ComparisonOptions) -> ComparisonOptions:
 
 
 def _require_two_twins(selected: TwinSelection, row: Variant) -> None:
-    """Raise E613 if some left-out site would be tested by no twin that counts."""
+    """Raise E613 if only one twin is selected, so that its site cannot be left out."""
     names = [
         name for name in row.scenario.topology.build(row.scenario.seed).names if name in selected
     ]
     if len(names) == 1:
-        problem = f"only {names[0]} counts, so no model would be tested at its site"
-        fix = "let two or more honest twins count, or use a number of folds"
+        problem = f"only {names[0]} is selected, so no model would be tested at its site"
+        fix = "select two or more honest twins, or use a number of folds"
         raise UsageError(codes.INVALID_OPTIONS, problem, where="--folds sites", fix=fix)
 
 
 def _load_rows(options: ComparisonOptions, tuning: TuningSection | None) -> list[Variant]:
-    """Return what is compared: points of a grid, methods, or the variants of the file."""
+    """Load the variants to compare: grid points, named methods or the file's variants."""
     if options.methods is not None and options.variants is not None:
         problem = "--methods and --variants are both given"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix="keep one of them")
@@ -239,8 +241,9 @@ def _load_rows(options: ComparisonOptions, tuning: TuningSection | None) -> list
     else:
         rows = load_variants(options.file, options.settings)
         names = [*(row.name for row in rows), *METHODS]
-        for name in tuning.variants if tuning else ():
-            _require_known_name(name, "tune.variants", names)
+        if tuning:
+            for name in tuning.variants:
+                _require_known_name(name, "tune.variants", names)
         if options.variants is not None:
             rows = select_variants(rows, options.variants)
     return add_bounds(rows, options.file) if options.bounds else rows
@@ -251,10 +254,10 @@ class _Comparison:
     """State of a comparison while its runs are planned and run.
 
     Attributes:
-        baseline: variant that differences are taken to
+        baseline: variant that the others are compared with
         lock: descriptor of the open lock file
-        fairness_notes: differences in the conditions to the baseline, by variant
-        trials: results of the trials that searched the settings of the variants
+        fairness_notes: variant -> how its conditions differ from the baseline's
+        trials: results of the hyperparameter tuning trials
     """
 
     options: ComparisonOptions
@@ -265,14 +268,14 @@ class _Comparison:
     interrupts: InterruptHandler
     make_display: DisplayFactory
     log: LogFile
-    all_cells: list[RunSpec] = field(default_factory=list)
+    all_specs: list[RunSpec] = field(default_factory=list)
     fairness_notes: dict[str, list[str]] = field(default_factory=dict)
     failed: dict[str, str] = field(default_factory=dict)
     trials: Sequence[TrialResult] = ()
     interrupted: bool = False
 
     def tune(self, tuning: TuningSection) -> None:
-        """Run the trials of every variant, and give it the settings of its best one.
+        """Run the tuning trials, and give each variant the settings of its best trial.
 
         Raises:
             KeyboardInterrupt: if the user interrupts
@@ -281,80 +284,81 @@ class _Comparison:
         folder = self.out / TUNING_FOLDER
         with self.interrupts.allow_interrupts():
             trials = [trial for row in self.rows for trial in make_trials(row, tuning, folder)]
-            cells = build_cells(
+            specs = build_run_specs(
                 [trial.variant for trial in trials], [tuning.seed], folder, apply_seed
             )
-        self._run_missing(cells, "validation")
-        self.failed.clear()  # a trial that diverges is a result
-        self.rows, self.trials = choose_settings(self.rows, trials, cells)
+        self._run_missing(specs, "validation")
+        self.failed.clear()  # a diverged trial does not make the comparison degraded
+        self.rows, self.trials = choose_settings(self.rows, trials, specs)
         write_atomically(self.out / TUNING_CSV, format_trials_csv(self.trials))
 
     def run(self, seeds: Sequence[int]) -> None:
-        """Plan all runs and run those that are not finished.
+        """Plan all runs of the comparison, and execute the unfinished ones.
 
         Raises:
             KeyboardInterrupt: if the user interrupts
             P2pftlError: if a run cannot be planned or started
         """
         with self.interrupts.allow_interrupts():
-            self._plan_cells(seeds)
+            self._plan_runs(seeds)
         _write_comparison_file(self.out, self.options, self.rows, seeds, self.baseline)
-        self._run_missing(self.all_cells)
+        self._run_missing(self.all_specs)
 
     def collect_results(self, twins: TwinSelection) -> list[RunResult]:
         """Return the result of each variant and seed whose runs are all finished."""
         groups: dict[tuple[str, int], list[RunSpec]] = {}
-        for cell in self.all_cells:
-            groups.setdefault((cell.variant, cell.seed), []).append(cell)
+        for spec in self.all_specs:
+            groups.setdefault((spec.variant, spec.seed), []).append(spec)
         finished = (
-            [collect_run_result(*key, load_run(cell.folder), twins) for cell in cells]
-            for key, cells in groups.items()
-            if all(cell.summary is not None for cell in cells)
+            [collect_run_result(*key, load_run(spec.folder), twins) for spec in specs]
+            for key, specs in groups.items()
+            if all(spec.summary is not None for spec in specs)
         )
         sites = ALL_TWINS if self.options.folds == "sites" else twins
         return [join_folds(runs, sites) if self.options.folds else runs[0] for runs in finished]
 
-    def _run_missing(self, cells: Sequence[RunSpec], split: str = "test") -> None:
-        """Run those of `cells` that are not finished, after their source tasks.
+    def _run_missing(self, specs: Sequence[RunSpec], split: str = "test") -> None:
+        """Execute the unfinished runs in `specs`, after the source tasks that they depend on.
 
         Args:
             split: data whose results are shown meanwhile, "test" or "validation"
         """
-        missing = [cell for cell in cells if cell.summary is None]
-        sources = [cell for cell in list_source_cells(missing) if cell.summary is None]
+        missing = [spec for spec in specs if spec.summary is None]
+        sources = [spec for spec in list_source_runs(missing) if spec.summary is None]
         jobs = self.options.jobs
         if jobs is None:
             jobs = count_usable_cores() if self.options.executor == "local" else 1
         pool: RunProcessPool | InProcessPool = InProcessPool()
-        has_given_network = any(cell.scenario.model.backbone == GIVEN_NETWORK for cell in cells)
+        # A network passed as a Python object exists only in this process.
+        has_given_network = any(spec.scenario.model.backbone == GIVEN_NETWORK for spec in specs)
         if not (self.options.in_process or has_given_network):
             pool = RunProcessPool(self.options.executor, min(jobs, max(1, len(missing))), self.lock)
         self.log.enable()
-        logger.info("%d of %d runs are left, %d at a time", len(missing), len(cells), pool.jobs)
-        progress = self.make_display([*sources, *cells], pool.jobs, split)
-        for cell in cells:
-            if cell not in missing:
-                progress.mark_finished_before(cell)
+        logger.info("%d of %d runs are left, %d at a time", len(missing), len(specs), pool.jobs)
+        progress = self.make_display([*sources, *specs], pool.jobs, split)
+        for spec in specs:
+            if spec not in missing:
+                progress.mark_finished_before(spec)
 
         def update(running: Sequence[RunSpec], ended: FinishedProcess | None) -> None:
             if ended is not None:
                 _log_run(ended)
-            if ended is not None and ended.cell.summary is None:
-                self.failed[ended.cell.title] = ended.reason or SCENARIO_CHANGED
+            if ended is not None and ended.spec.summary is None:
+                self.failed[ended.spec.title] = ended.reason or SCENARIO_CHANGED
             progress(running, ended)
 
         with progress:
-            pool.run_cells(sources, self.interrupts, update)
-            ready = [cell for cell in missing if not self._source_failed(cell)]
-            pool.run_cells(ready, self.interrupts, update)
+            pool.execute_runs(sources, self.interrupts, update)
+            ready = [spec for spec in missing if not self._source_failed(spec)]
+            pool.execute_runs(ready, self.interrupts, update)
 
-    def _plan_cells(self, seeds: Sequence[int]) -> None:
+    def _plan_runs(self, seeds: Sequence[int]) -> None:
         """Build all runs and compare their conditions with those of the baseline."""
         folds = count_folds(self.rows) if self.options.folds else 0
-        self.all_cells = build_cells(self.rows, seeds, self.out, apply_seed, folds)
+        self.all_specs = build_run_specs(self.rows, seeds, self.out, apply_seed, folds)
         method = next((row.name for row in self.rows if not row.bound), self.baseline)
         bounds = {row.name: method for row in self.rows if row.match_budget or row.bound == "lower"}
-        self.fairness_notes = check_fairness(self.all_cells, self.baseline, bounds)
+        self.fairness_notes = check_fairness(self.all_specs, self.baseline, bounds)
         for row in self.rows:
             if row.match_budget:
                 self.fairness_notes[row.name] = [
@@ -368,20 +372,20 @@ class _Comparison:
             ):
                 notes.append("is not tuned: none of its trials finished")
 
-    def _source_failed(self, cell: RunSpec) -> bool:
-        """Return whether the source task of `cell` failed, and record that as its reason."""
-        if cell.source is None or cell.source.summary is not None:
+    def _source_failed(self, spec: RunSpec) -> bool:
+        """Return whether a run's source task failed, and if so record the run as failed."""
+        if spec.source is None or spec.source.summary is not None:
             return False
-        reason = self.failed.get(cell.source.title, SCENARIO_CHANGED)
-        self.failed[cell.title] = f"its source task failed: {reason}"
+        reason = self.failed.get(spec.source.title, SCENARIO_CHANGED)
+        self.failed[spec.title] = f"its source task failed: {reason}"
         return True
 
     def finish(self, runs: Sequence[RunResult], lines: list[str]) -> RunOutcome:
-        """Return the outcome; after an interrupt, its last line says how many runs are left."""
+        """Return the comparison's outcome, with the number of runs left after an interrupt."""
         if self.interrupted:
-            left = sum(cell.summary is None for cell in self.all_cells)
+            left = sum(spec.summary is None for spec in self.all_specs)
             line = (
-                f"interrupted: {left} of {len(self.all_cells)} runs"
+                f"interrupted: {left} of {len(self.all_specs)} runs"
                 " are left; run the same command again to continue"
             )
             return RunOutcome(self.out, [*lines, line], stop_signal=self.interrupts.stop_signal)
@@ -389,18 +393,18 @@ class _Comparison:
         return RunOutcome(self.out, lines, degraded)
 
     def finish_without_runs(self) -> RunOutcome:
-        """Return the outcome if no run has finished.
+        """Return the outcome of a comparison that has no complete result to report.
 
         Raises:
             UsageError: E618 if all runs failed
         """
-        if self.interrupted and any(cell.summary for cell in self.all_cells):  # some folds
+        if self.interrupted and any(spec.summary for spec in self.all_specs):  # some folds
             return self.finish([], [])
         if self.failed and not self.interrupted:
             what = "every variant has a failed fold" if self.options.folds else "all runs failed"
-            cell, reason = next(iter(self.failed.items()))
+            title, reason = next(iter(self.failed.items()))
             raise UsageError(
-                codes.ALL_RUNS_FAILED, f"{what}; {cell}: {reason}", where=str(self.out)
+                codes.ALL_RUNS_FAILED, f"{what}; {title}: {reason}", where=str(self.out)
             )
         line = "interrupted before any run finished; run the same command again to continue"
         return RunOutcome(self.out, [line], stop_signal=self.interrupts.stop_signal)
@@ -408,14 +412,14 @@ class _Comparison:
 
 def _log_run(ended: FinishedProcess) -> None:
     level = logging.INFO if ended.status == "done" else logging.WARNING
-    logger.log(level, "%s: %s after %.0f s", ended.cell.folder, ended.status, ended.seconds)
+    logger.log(level, "%s: %s after %.0f s", ended.spec.folder, ended.status, ended.seconds)
 
 
 def _select_twins(options: ComparisonOptions, rows: Sequence[Variant]) -> TwinSelection:
     """Return the twins that --twins or --except select.
 
-    Unless --twins names them, twins that attack in any variant count in none, so that the same
-    twins are compared.
+    A twin that attacks in any variant is excluded from all variants, so that the same twins are
+    compared. Naming it in --twins overrides this.
 
     Raises:
         UsageError: E613 if both are given, a name is unknown or no twin is left
@@ -448,7 +452,7 @@ def _select_twins(options: ComparisonOptions, rows: Sequence[Variant]) -> TwinSe
         if attackers:
             problem = "no twin is left that is honest in all variants"
             raise UsageError(
-                codes.INVALID_OPTIONS, problem, fix="name those that count with --twins"
+                codes.INVALID_OPTIONS, problem, fix="select the twins to score with --twins"
             )
         raise UsageError(codes.INVALID_OPTIONS, "--except leaves no twin", fix="name fewer twins")
     return TwinSelection(names, exclude=True, honest=bool(attackers))
@@ -477,7 +481,7 @@ def _choose_baseline(rows: Sequence[Variant], requested: str | None) -> str:
 
 
 def _format_command(options: ComparisonOptions, out: Path) -> str:
-    """Return the command that makes this comparison again."""
+    """Return the command line that reproduces this comparison."""
     words = ["p2pftl", "sweep" if options.axes else "compare", str(options.file)]
     words += [f"--grid {axis}" for axis in options.axes]
     words += [f"--set {setting}" for setting in options.settings]
@@ -526,8 +530,8 @@ def _lock_comparison_folder(out: Path, options: ComparisonOptions) -> Iterator[i
     If nothing was written into a new folder when an error occurs, the folder is removed again.
 
     Raises:
-        UsageError: E510 if it cannot be written, E601 if it holds something else, E602 if the
-            scenario is in it, E616 if another comparison uses it
+        UsageError: E510 if the folder cannot be written, E601 if it contains something else, E602
+            if it contains the scenario file, E616 if another comparison is using it
     """
     where = str(out)
     check_outside_scenario(out, options.file, "comparison")
@@ -546,14 +550,14 @@ def _lock_comparison_folder(out: Path, options: ComparisonOptions) -> Iterator[i
     except FileExistsError as error:
         raise UsageError(
             codes.OUTPUT_EXISTS,
-            "is a file; a comparison needs a folder",
+            "the output path is a file, but a comparison needs a folder",
             where=where,
             fix="choose another --out",
         ) from error
     except OSError as error:
         raise UsageError(
             codes.OUTPUT_NOT_WRITABLE,
-            f"cannot be written ({describe_os_error(error)})",
+            f"the output folder cannot be written ({describe_os_error(error)})",
             where=where,
             fix="choose another --out",
         ) from error

@@ -1,6 +1,6 @@
 """Check that all variants of a seed run under equal conditions, before any training.
 
-Conditions are the first parameters, the test images, the studies and the training budget.
+The conditions are the initial parameters, the test images, the studies and the training budget.
 """
 
 from __future__ import annotations
@@ -24,22 +24,22 @@ from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_scenario
 
 BOUND_CONDITIONS = ("start", "test", "studies", "rounds")
-"""Conditions that a bound must share with the method that it bounds."""
+"""Conditions that the local and pooled bounds must share with the method being compared."""
 
 
 @dataclass(frozen=True)
 class FairnessConditions:
-    """Conditions of a run that a fair comparison keeps equal, as digests, numbers and words.
+    """The conditions of a run that must be equal across variants for a fair comparison.
 
     Attributes:
-        start: digest of everything that determines the first parameters
+        start: digest of everything that determines the initial parameters
         test: digest of the test images, in order
         studies: digest of the training and validation images, for synthetic ones with the scanner
             that acquires them
         split: digest of the images that each twin has
         budget: epochs or steps per round, and batch size
-        settings: settings that help any method, by key: those of the task that do not change the
-            first parameters, the loss, and what adapts a common model to a twin's own patients
+        settings: settings that would benefit any method, by key: task settings that do not affect
+            the initial parameters, the loss, and the personalisation settings
         closed_form_head: whether the head is closed-form (LDA)
         links: digest of the links between twins, and to the cloud
     """
@@ -56,7 +56,10 @@ class FairnessConditions:
 
 
 def get_fairness_conditions(federation: Federation) -> FairnessConditions:
-    """Return the conditions of a run; studies count as the twins acquired them, also if pooled."""
+    """Collect the conditions of a run that the fairness check compares.
+
+    Studies are attributed to the twins that acquired them, even in a pooled run.
+    """
     scenario = federation.scenario
     catalogue = federation.catalogue
     shards = federation.acquired_shards
@@ -76,10 +79,10 @@ def get_fairness_conditions(federation: Federation) -> FairnessConditions:
         else f"training.epochs {training.epochs}"
     )
     settings = {item.name: getattr(task, item.name) for item in fields(task) if item.init}  # type: ignore[arg-type]
-    settings.pop("weights", None)  # their content counts, not where they are
+    settings.pop("weights", None)  # compare the content of the weights, not their path
     exchanges = scenario.exchanges
     initial = settings.keys() if task.initial_settings is None else task.initial_settings
-    if isinstance(model, PretrainedSpec):  # a bound has data.size written out
+    if isinstance(model, PretrainedSpec):  # a bound's scenario sets data.size explicitly
         model = replace(model, sets_data_size=False)
     return FairnessConditions(
         start=_hash_parts(
@@ -117,7 +120,8 @@ def get_fairness_conditions(federation: Federation) -> FairnessConditions:
             **{f"task.{key}": value for key, value in settings.items() if key not in initial},
             "training.loss": training.loss,
             "training.own_prior": training.own_prior,
-            **({"fine_tune": scenario.fine_tune} if exchanges else {}),  # else it changes nothing
+            # Fine-tuning has no effect if the twins exchange nothing.
+            **({"fine_tune": scenario.fine_tune} if exchanges else {}),
         },
         closed_form_head=bool(scenario.knowledge and scenario.knowledge.has_closed_form_head),
         links=_hash_parts(
@@ -127,7 +131,7 @@ def get_fairness_conditions(federation: Federation) -> FairnessConditions:
 
 
 def describe_differences(conditions: FairnessConditions, baseline: FairnessConditions) -> list[str]:
-    """Return in words what `conditions` has that `baseline` does not; empty if they are equal."""
+    """Return one phrase for each way in which `conditions` differ from `baseline`."""
     differences = []
     if conditions.start != baseline.start:
         differences.append("starts from other parameters")
@@ -156,25 +160,25 @@ def describe_differences(conditions: FairnessConditions, baseline: FairnessCondi
 
 
 def check_fairness(
-    cells: Iterable[RunSpec], baseline: str, bounds: Mapping[str, str]
+    specs: Iterable[RunSpec], baseline: str, bounds: Mapping[str, str]
 ) -> dict[str, list[str]]:
     """Compare the conditions of every variant with those of the baseline, for every seed.
 
     This builds the federation of every run, so that an invalid scenario is refused before any run.
 
     Returns:
-        differences to the baseline in words, by variant
+        For each variant, phrases that describe its differences from the baseline.
 
     Raises:
-        UsageError: E617 if a bound has other conditions than its variant
+        UsageError: E617 if a bound's conditions differ from those of the variant that it bounds
         P2pftlError: if a scenario is invalid
     """
     conditions: dict[tuple[str, str], FairnessConditions] = {}
-    for cell in cells:
-        federation = build_federation(cell.scenario)
-        if cell.scenario.source is not None:
-            SourceStage.from_target(federation)  # an invalid one must fail now, not after its run
-        conditions[cell.variant, cell.repetition] = get_fairness_conditions(federation)
+    for spec in specs:
+        federation = build_federation(spec.scenario)
+        if spec.scenario.source is not None:
+            SourceStage.from_target(federation)  # validate the source task before it is run
+        conditions[spec.variant, spec.repetition] = get_fairness_conditions(federation)
     differences: dict[str, list[str]] = {}
     for (name, seed), current in conditions.items():
         texts = differences.setdefault(name, [])
@@ -191,13 +195,13 @@ def _check_bound(name: str, bound: FairnessConditions, method: FairnessCondition
         text = "; ".join(describe_differences(bound, method))
         raise UsageError(
             codes.UNFAIR_BOUND,
-            f"{name} cannot be a bound: it {text}",
+            f"{name} cannot be a bound of the comparison: it {text}",
             fix="give the variant another name; --bounds then adds the bound",
         )
 
 
 def _describe_scanner(federation: Federation, name: str) -> str:
-    """Return the settings that shape a twin's synthetic images; "" for real images."""
+    """Return a twin's scanner settings as text for synthetic data, or "" for real data."""
     if not federation.catalogue.synthetic:
         return ""
     return repr(replace(federation.acquired_by[name], speed=1.0))
@@ -208,7 +212,7 @@ def _format_sample_key(sample: Sample) -> str:
 
 
 def _describe_initial_weights(scenario: Scenario) -> str:
-    """Return a digest of the source task and what is taken from it, else of the weights file."""
+    """Return a digest that identifies the initial weights: a source task or a weights file."""
     if scenario.source is None:
         return scenario.model.sha256 or _hash_weights_file(scenario.weights)
     task = _hash_parts([dump_scenario(load_source_task(scenario))])
@@ -216,7 +220,7 @@ def _describe_initial_weights(scenario: Scenario) -> str:
 
 
 def _hash_weights_file(weights: str | None) -> str:
-    """Return the digest of a weights file; the name itself for weights of torchvision."""
+    """Return the SHA-256 digest of a weights file, or the name of torchvision weights."""
     if weights is None or not weights.endswith(".safetensors"):
         return weights or ""
     with Path(weights).open("rb") as file:

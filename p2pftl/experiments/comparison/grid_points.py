@@ -13,7 +13,7 @@ from p2pftl.scenario.load import (
 
 
 def format_grid_point(point: Iterable[tuple[str, object]]) -> str:
-    """Return pairs of key and value as "rounds 4, training.lr 0.1"."""
+    """Format key-value pairs as in "rounds 4, training.lr 0.1"."""
     return ", ".join(f"{key} {value}" for key, value in point)
 
 
@@ -23,7 +23,7 @@ def format_grid_settings(point: Iterable[Iterable[tuple[str, str]]]) -> list[str
 
 
 def name_grid_point(point: Iterable[Iterable[tuple[str, str]]]) -> str:
-    """Return a name for the folder of a point; a long one is cut and ends with a hash."""
+    """Return the folder name of a grid point. A long name is truncated and ends with a hash."""
     name = "_".join(
         f"{key.rpartition('.')[2]}-{_format_folder_part(value)}"
         for step in point
@@ -35,7 +35,7 @@ def name_grid_point(point: Iterable[Iterable[tuple[str, str]]]) -> str:
 
 
 def parse_grid_axis(text: str) -> list[list[tuple[str, str]]]:
-    """Return the steps of an axis; each is a list of keys with their values.
+    """Parse a --grid axis into its steps, each a list of (key, value) pairs.
 
     Raises:
         UsageError: E613 if the axis cannot be parsed
@@ -71,10 +71,14 @@ def _split_grid_axis(text: str) -> tuple[str, list[str]]:
 
 
 def _split_at_commas(text: str) -> list[str]:
+    """Split text at the commas that are outside brackets and braces."""
     parts = [""]
     depth = 0
     for character in text:
-        depth += (character in "[{") - (character in "]}")
+        if character in "[{":
+            depth += 1
+        elif character in "]}":
+            depth -= 1
         if character == "," and depth == 0:
             parts.append("")
         else:
@@ -83,14 +87,14 @@ def _split_at_commas(text: str) -> list[str]:
 
 
 def format_grid_value(text: str) -> str:
-    """Return a value in words: "dirichlet, alpha 0.5" for "{use: dirichlet, alpha: 0.5}"."""
+    """Format a grid value for display: "{use: ring, k: 2}" becomes "ring, k 2"."""
     inner = text.strip("{}").replace(":", "") if text.startswith("{") else text
     return inner.removeprefix("use ").strip()
 
 
 def _format_folder_part(text: str) -> str:
     value = format_grid_value(text)
-    if value.startswith("-"):  # else -4 and 4 would have one name
+    if value.startswith("-"):  # otherwise -4 and 4 would get the same name
         value = f"minus{value[1:]}"
     allowed = "".join(
         character if character.isalnum() or character in "._" else " " for character in value

@@ -17,14 +17,15 @@ UNTIL_CONVERGED = {
     "evaluate": {"every": 5},
     "stop": {"metric": "loss", "patience": 3, "min_delta": 0.001},
 }
-FIXED_ROUNDS = 30  # where no validation patient may end the run
+FIXED_ROUNDS = 30  # minimum number of rounds where early stopping is not allowed
 
 
 def load_methods(file: Path, settings: Sequence[str], names: str) -> list[Variant]:
-    """Return one variant for each method that `names` lists, separated by commas.
+    """Return one variant for each method in the comma-separated `names`.
 
-    `local` and `pooled` are bounds of the first other method. Settings in which a method differs
-    from that one, and which would change any method's results, become its caveats.
+    The first method other than `local` and `pooled` is the reference, from which these two bounds
+    are built. If a method differs from the reference in a setting that would change any method's
+    results, the difference is recorded in its caveats.
 
     Raises:
         ScenarioError: E126 if a method is unknown
@@ -51,9 +52,10 @@ def load_methods(file: Path, settings: Sequence[str], names: str) -> list[Varian
 
 
 def _load_method(file: Path, settings: Sequence[str], name: str) -> Scenario:
-    """Return the scenario with a method; a rival of `gossip_lda` trains its head to convergence.
+    """Load the scenario with the named method, adjusted to compete fairly with `gossip_lda`.
 
-    With the closed-form head it would be the same classifier, and with its few rounds a weak one.
+    In a `gossip_lda` scenario, a competing method trains its head to convergence. It would be the
+    same classifier if it kept the closed-form head, and a weak one if it kept the few rounds.
     """
     scenario = load_variant(file, settings, method=name)
     is_rival = name not in (*BOUNDS, "gossip_lda") and scenario.transfer.trains_only_head
@@ -63,7 +65,7 @@ def _load_method(file: Path, settings: Sequence[str], name: str) -> Scenario:
         return scenario
     keys: dict[str, object] = {} if "knowledge" in METHODS[name].keys else {"knowledge": None}
     if scenario.training.loss == "cross_entropy" and not scenario.privacy:
-        keys["training"] = {"loss": "balanced"}  # equal priors, as those of the closed-form head
+        keys["training"] = {"loss": "balanced"}  # equal class priors, like the closed-form head
     can_stop = not (scenario.privacy or scenario.fine_tune)
     keys |= UNTIL_CONVERGED if can_stop else {"rounds": max(scenario.rounds, FIXED_ROUNDS)}
     return load_variant(file, settings, method=name, **keys)

@@ -1,6 +1,6 @@
 """Execute the runs of a comparison in parallel processes.
 
-If it is interrupted, finished runs are kept, and the others can be run later.
+After an interrupt, finished runs are kept and the others can be resumed later.
 """
 
 from __future__ import annotations
@@ -31,15 +31,15 @@ STOP_TIMEOUT = 30.0  # seconds that an interrupted run has to write its summary
 
 @dataclass(frozen=True)
 class FinishedProcess:
-    """Result of the process of one run.
+    """The status and duration of a run that has ended.
 
     Attributes:
         status: "done", "degraded" or "failed"
-        reason: last line of its output if it failed, else empty
+        reason: the terminating signal or last output line if the run failed; empty if it is "done"
         seconds: wall time
     """
 
-    cell: RunSpec
+    spec: RunSpec
     status: str
     reason: str
     seconds: float
@@ -47,7 +47,7 @@ class FinishedProcess:
 
 @dataclass
 class RunProcessPool:
-    """Pool that executes runs in worker processes, which are used again where that is safe.
+    """A pool that executes runs in worker processes, and reuses workers where safe.
 
     Attributes:
         executor: executor of each run, "local" or "ray"
@@ -61,25 +61,25 @@ class RunProcessPool:
     running: list[_RunProcess] = field(default_factory=list)
     _idle: list[subprocess.Popen[bytes]] = field(default_factory=list)
 
-    def run_cells(
+    def execute_runs(
         self,
-        cells: Sequence[RunSpec],
+        specs: Sequence[RunSpec],
         interrupts: InterruptHandler,
         on_progress: Callable[[Sequence[RunSpec], FinishedProcess | None], None],
     ) -> None:
-        """Run `cells` and wait for all of them.
+        """Execute the given runs in parallel, and wait until all have ended.
 
         Args:
-            cells: runs, in the order in which they are started
-            on_progress: called every POLL_SECONDS with the running cells and None, and for each
-                process that ended with the running cells and its result
+            specs: runs, in the order in which they are started
+            on_progress: called with the active runs and None every POLL_SECONDS, and with the
+                active runs and the result whenever a run ends
 
         Raises:
             KeyboardInterrupt: if the user interrupts
             UsageError: E510 if a run folder cannot be written, E610 if a process does not start
         """
-        waiting = list(cells)
-        start_reaper()  # it ends the runs if this process is killed
+        waiting = list(specs)
+        start_reaper()  # the reaper ends the runs if this process is killed
         try:
             with interrupts.allow_interrupts():
                 while waiting or self.running:
@@ -89,14 +89,14 @@ class RunProcessPool:
                     for run in ended:
                         self.running.remove(run)
                         self._release(run)
-                        on_progress(self._running_cells, run.get_result())
-                    on_progress(self._running_cells, None)
+                        on_progress(self._running_specs, run.get_result())
+                    on_progress(self._running_specs, None)
                     time.sleep(POLL_SECONDS)
         finally:
             interrupts.run_cleanup(self.stop)
 
     def stop(self) -> None:
-        """Interrupt every process and wait for it.
+        """Interrupt all worker processes, and wait until they exit.
 
         Processes that still run after STOP_TIMEOUT, or at a second call, are killed.
         """
@@ -116,36 +116,36 @@ class RunProcessPool:
         self._idle.clear()
 
     def _release(self, run: _RunProcess) -> None:
-        # Ray and the user's own code leave state behind in a process.
-        if run.code in STATUSES and self.executor == "local" and not run.cell.scenario.files:
+        # Do not reuse a worker after Ray or user code, which leave state behind in the process.
+        if run.code in STATUSES and self.executor == "local" and not run.spec.scenario.files:
             self._idle.append(run.process)
         else:
             _end_worker(run.process)
 
     @property
-    def _running_cells(self) -> list[RunSpec]:
-        return [run.cell for run in self.running]
+    def _running_specs(self) -> list[RunSpec]:
+        return [run.spec for run in self.running]
 
-    def _start_process(self, cell: RunSpec) -> _RunProcess:
+    def _start_process(self, spec: RunSpec) -> _RunProcess:
         command = ["run", "--executor", self.executor, "--quiet", "--no-report"]
-        if cell.can_resume:
-            command += ["--resume", str(cell.scenario_file), "--out", str(cell.folder)]
+        if spec.can_resume:
+            command += ["--resume", str(spec.scenario_file), "--out", str(spec.folder)]
         else:
-            cell.prepare_folder()
-            command += ["--force", str(cell.scenario_file), "--out", str(cell.folder)]
+            spec.prepare_folder()
+            command += ["--force", str(spec.scenario_file), "--out", str(spec.folder)]
         try:
-            process = self._idle.pop() if self._idle else self._start_worker(cell.log_file)
+            process = self._idle.pop() if self._idle else self._start_worker(spec.log_file)
             assert process.stdin is not None
-            with suppress(BrokenPipeError):  # its exit code tells why
-                process.stdin.write(json.dumps([str(cell.log_file), *command]).encode() + b"\n")
+            with suppress(BrokenPipeError):  # the worker died; `poll` reports its exit code
+                process.stdin.write(json.dumps([str(spec.log_file), *command]).encode() + b"\n")
         except OSError as error:
             raise UsageError(
                 codes.PROCESS_DIED,
                 f"the process of a run did not start ({describe_os_error(error)})",
-                where=str(cell.folder),
+                where=str(spec.folder),
                 fix="lower --jobs",
             ) from error
-        return _RunProcess(cell, process, time.monotonic())
+        return _RunProcess(spec, process, time.monotonic())
 
     def _start_worker(self, log_file: Path) -> subprocess.Popen[bytes]:
         with log_file.open("wb") as log:
@@ -156,7 +156,7 @@ class RunProcessPool:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=log,
-                process_group=0,  # the terminal's Ctrl-C must not reach it; stop() passes it on
+                process_group=0,  # shield the worker from Ctrl-C; stop() forwards the signal
                 pass_fds=(self.lock,),
             )
         assert process.stdout is not None
@@ -165,43 +165,49 @@ class RunProcessPool:
 
 
 def _end_worker(process: subprocess.Popen[bytes]) -> None:
-    """Close the pipes of a worker without a run, and wait for its end."""
+    """Close the pipes of an idle worker, and wait until it exits."""
     for pipe in filter(None, (process.stdin, process.stdout)):
         pipe.close()
     process.wait()
 
 
 class InProcessPool:
-    """Pool that executes one run after the other in this process."""
+    """A pool that executes runs sequentially in the current process."""
 
     jobs = 1
 
-    def run_cells(
+    def execute_runs(
         self,
-        cells: Sequence[RunSpec],
+        specs: Sequence[RunSpec],
         interrupts: InterruptHandler,
         on_progress: Callable[[Sequence[RunSpec], FinishedProcess | None], None],
     ) -> None:
-        """Run `cells`, as `RunProcessPool.run_cells` does."""
-        for cell in cells:
+        """Execute the given runs sequentially.
+
+        For the arguments see `RunProcessPool.execute_runs`.
+        """
+        for spec in specs:
             with interrupts.allow_interrupts():
-                on_progress([cell], None)
+                on_progress([spec], None)
             started_at = time.monotonic()
-            status, reason = _run_here(cell, interrupts)
-            on_progress([], FinishedProcess(cell, status, reason, time.monotonic() - started_at))
+            status, reason = _run_in_process(spec, interrupts)
+            on_progress([], FinishedProcess(spec, status, reason, time.monotonic() - started_at))
 
 
-def _run_here(cell: RunSpec, interrupts: InterruptHandler) -> tuple[str, str]:
-    """Run a cell with its output in its log file, and return its status and why it failed."""
+def _run_in_process(spec: RunSpec, interrupts: InterruptHandler) -> tuple[str, str]:
+    """Execute one run in this process, and return its status and failure reason.
+
+    The run's output goes to its log file.
+    """
     from p2pftl.experiments.runner.run import run_scenario
 
-    if not (resume := cell.can_resume):
-        cell.prepare_folder()
-    with cell.log_file.open("w", encoding="utf-8") as log, redirect_stdout(log):
+    if not (resume := spec.can_resume):
+        spec.prepare_folder()
+    with spec.log_file.open("w", encoding="utf-8") as log, redirect_stdout(log):
         try:
             ended = run_scenario(
-                cell.scenario,
-                out=cell.folder,
+                spec.scenario,
+                out=spec.folder,
                 executor="local",
                 address=None,
                 make_display=lambda: QuietDisplay(log),
@@ -221,15 +227,16 @@ def _run_here(cell: RunSpec, interrupts: InterruptHandler) -> tuple[str, str]:
 
 @dataclass
 class _RunProcess:
-    cell: RunSpec
+    spec: RunSpec
     process: subprocess.Popen[bytes]
     started_at: float
     stop_requested: bool = False
     code: int | None = None
 
     def poll(self) -> int | None:
-        """Return the exit code of the run, or None while it goes on."""
+        """Return the exit code of the run, or None if it is still running."""
         assert self.process.stdout is not None
+        # A worker outlives its run, so it sends the run's exit code as one byte.
         reply = self.process.stdout.read(1)
         self.code = reply[0] if reply else self.process.poll()
         return self.code
@@ -244,9 +251,9 @@ class _RunProcess:
     def get_result(self) -> FinishedProcess:
         code = self.code or 0
         return FinishedProcess(
-            self.cell,
+            self.spec,
             STATUSES.get(code, "failed"),
-            "" if code == 0 else _describe_failure(self.cell.log_file, code),
+            "" if code == 0 else _describe_failure(self.spec.log_file, code),
             time.monotonic() - self.started_at,
         )
 
@@ -266,7 +273,7 @@ def _describe_failure(log: Path, code: int) -> str:
 
 
 def _build_environment() -> dict[str, str]:
-    """Return the environment of a run: this copy of p2pftl, and one thread per process."""
+    """Return environment variables that make a worker use this p2pftl and one thread."""
     package_folder = str(Path(p2pftl.__file__).parents[1])
     paths = [path for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path]
     paths = [package_folder, *(path for path in paths if path != package_folder)]

@@ -64,15 +64,15 @@ Bound = Literal["", "lower", "upper"]
 
 @dataclass(frozen=True)
 class Variant:
-    """One variant of a scenario: a row of the tables.
+    """One variant of a scenario, shown as one row of the result tables.
 
     Attributes:
-        scenario: its scenario; the seed is set for each run
-        bound: "lower" or "upper" if it is a bound, else empty
+        scenario: the variant's scenario; the seed is set for each run
+        bound: "lower" for the local-only bound, "upper" for the pooled bound, otherwise empty
         match_budget: whether its training steps are set for each seed, so that it sees as many
             images as all twins together
         grid_point: in a sweep, name and value of each axis
-        caveats: settings in which its method differs from the first one, in words
+        caveats: descriptions of the settings that differ from those of the first method
     """
 
     name: str
@@ -89,8 +89,8 @@ class RunSpec:
     """One run of a comparison: a variant with a seed.
 
     Attributes:
-        source: run of the source task, which must be finished before, if there is one
-        fold: its fold of a cross-validation, from 1; 0 without
+        source: run of the source task, if any, which must finish first
+        fold: cross-validation fold, starting at 1; 0 without cross-validation
     """
 
     variant: str
@@ -103,8 +103,10 @@ class RunSpec:
 
     @property
     def repetition(self) -> str:
-        """What tells it from the other runs of its variant: "seed 1", or "seed 1 fold 2"."""
-        return f"seed {self.seed}" + f" fold {self.fold}" * bool(self.fold)
+        """The label of this run within its variant, such as "seed 1" or "seed 1 fold 2"."""
+        if self.fold:
+            return f"seed {self.seed} fold {self.fold}"
+        return f"seed {self.seed}"
 
     @property
     def title(self) -> str:
@@ -116,15 +118,12 @@ class RunSpec:
 
     @property
     def log_file(self) -> Path:
-        """Path of the output of the run, beside the run folder."""
+        """The path of the run's log file, next to the run folder."""
         return self.folder.with_name(f"{self.folder.name}.log")
 
     @property
     def summary(self) -> Mapping[str, Any] | None:
-        """Summary of the finished run; None if it must run (again).
-
-        That is so if it has not finished, or was run with another scenario.
-        """
+        """The run's summary, or None if the run is unfinished or used a different scenario."""
         if not self._has_same_scenario:
             return None
         try:
@@ -138,6 +137,7 @@ class RunSpec:
 
     @property
     def can_resume(self) -> bool:
+        """Whether the folder holds a resumable run of the same scenario."""
         try:
             return (
                 self._has_same_scenario
@@ -148,7 +148,7 @@ class RunSpec:
 
     @property
     def _has_same_scenario(self) -> bool:
-        """Whether the run in the folder has the scenario of this one, to the letter."""
+        """Whether the scenario saved in the run folder is identical to the planned one."""
         try:
             text = (self.folder / SCENARIO_FILE).read_text(encoding="utf-8")
         except (OSError, ValueError):
@@ -172,7 +172,7 @@ class RunSpec:
         except OSError as error:
             raise UsageError(
                 codes.OUTPUT_NOT_WRITABLE,
-                f"cannot be written ({describe_os_error(error)})",
+                f"the run folder cannot be written ({describe_os_error(error)})",
                 where=str(self.folder),
                 fix="choose another --out",
             ) from error
@@ -182,7 +182,7 @@ def load_variants(file: Path, settings: Sequence[str]) -> list[Variant]:
     """Return the variants of a scenario file.
 
     The unchanged scenario comes first, under the name of its method, such as `gossip` or
-    `gossip-lda`. A variant that changes nothing gives it another name and place.
+    `gossip-lda`. If the file has a variant without changes, that variant is used instead.
 
     Args:
         settings: changes as KEY=VALUE, made in every variant
@@ -193,13 +193,13 @@ def load_variants(file: Path, settings: Sequence[str]) -> list[Variant]:
     unchanged, changed = load_with_variants(file, settings)
     variants = []
     if all(unchanged.variants.values()):
-        scenario = _prepare_cell_scenario(unchanged, file, settings)
+        scenario = _prepare_run_scenario(unchanged, file, settings)
         variants.append(Variant(_name_after_method(unchanged), scenario, _describe(scenario)))
     for name, changes in unchanged.variants.items():
         variants.append(
             Variant(
                 _check_variant_name(name),
-                _prepare_cell_scenario(changed[name], file, settings),
+                _prepare_run_scenario(changed[name], file, settings),
                 ", ".join(f"{key}: {_summarize_value(value)}" for key, value in changes.items())
                 or _describe(changed[name]),
             )
@@ -210,18 +210,18 @@ def load_variants(file: Path, settings: Sequence[str]) -> list[Variant]:
 def load_variant(
     file: Path, settings: Sequence[str], method: str | None = None, **keys: object
 ) -> Scenario:
-    """Return the scenario of one row of a comparison, without the variants of the file.
+    """Load the scenario for one method or grid point, ignoring the file's variants.
 
     Args:
-        settings: changes as KEY=VALUE; with `method`, only those that leave it intact apply
-        keys: further keys for `method`; `settings` go before them
+        settings: overrides as KEY=VALUE; with `method`, those that would alter it are ignored
+        keys: additional scenario keys for `method`; `settings` take precedence
     """
     settings = [text for text in settings if not text.startswith("variants")]
     variants = {} if method is None else {method: {"method": method, **keys}}
     place = f"method {method}"
     document = set_value(read_document(file), ("variants",), Document(variants, {}, {}), place)
     scenario, switched = load_with_variants(file, settings, document=document)
-    return _prepare_cell_scenario(scenario if method is None else switched[method], file, settings)
+    return _prepare_run_scenario(scenario if method is None else switched[method], file, settings)
 
 
 def _describe(scenario: Scenario) -> str:
@@ -231,7 +231,7 @@ def _describe(scenario: Scenario) -> str:
 
 
 def _name_after_method(scenario: Scenario) -> str:
-    """Return the name of a scenario's method and knowledge policy; no variant has that name."""
+    """Return an unused variant name based on the scenario's method and knowledge policy."""
     name = identify_method(dump_method(scenario))
     if scenario.knowledge and not (name in METHODS and "knowledge" in METHODS[name].presets):
         name += f"-{get_policy_name(scenario.knowledge).rpartition(':')[2]}"
@@ -241,7 +241,7 @@ def _name_after_method(scenario: Scenario) -> str:
 
 
 def select_variants(variants: Sequence[Variant], names: str) -> list[Variant]:
-    """Return the variants that `names` lists, separated by commas, in that order.
+    """Return the variants in the comma-separated `names`, in that order.
 
     Raises:
         UsageError: E613 if a name is unknown
@@ -306,7 +306,9 @@ def expand_grid(file: Path, settings: Sequence[str], axes: Sequence[str]) -> lis
 
 
 def load_first_point(file: Path, settings: Sequence[str], axes: Sequence[str]) -> Scenario:
-    """Return the scenario at the first point of a grid; it may be invalid without these keys.
+    """Load the scenario with the settings of the first grid point.
+
+    The scenario file alone may be invalid without the keys that the grid sets.
 
     Args:
         settings: changes as KEY=VALUE
@@ -320,7 +322,7 @@ def load_first_point(file: Path, settings: Sequence[str], axes: Sequence[str]) -
 
 
 def _drop_method(changes: Sequence[str]) -> list[str]:
-    """Leave out a grid's `method`, which replaces that of the file instead of setting the key."""
+    """Remove `method=...` from grid settings, since the method is applied separately."""
     return [text for text in changes if not text.startswith("method=")]
 
 
@@ -352,7 +354,7 @@ def choose_seeds(
             f"--seeds {requested} is neither a number from 1 to 1000 nor a list of seeds",
             fix="for example --seeds 5, or --seeds 1,4,9",
         )
-    # A seed that was drawn at random would keep the same command from continuing.
+    # Use 1 instead of a randomly drawn seed, so that repeating the command resumes the same runs.
     seeds = list(scenario.seeds) or [1 if scenario.seed_chosen else scenario.seed]
     count = int(requested) if requested is not None else len(scenario.seeds) or default_count
     return (seeds + [max(seeds) + step for step in range(1, count + 1)])[:count]
@@ -370,55 +372,58 @@ def _parse_seed_list(text: str) -> list[int]:
 
 
 def count_folds(rows: Sequence[Variant]) -> int:
-    """Return the number of folds in `data.folds`, or raise E613 if the variants differ in it."""
+    """Return the number of cross-validation folds, or raise E613 if the variants disagree."""
     counts = {
         len(one.topology.build(one.seed).names) if one.data.folds == "sites" else one.data.folds
         for one in (row.scenario for row in rows)
     }
     if len(counts) > 1:
         problem = "the variants have different folds"
-        fix = "give all the same twins and data.folds"
+        fix = "give all variants the same twins and data.folds"
         raise UsageError(codes.INVALID_OPTIONS, problem, where="--folds", fix=fix)
     return counts.pop()
 
 
-def build_cells(
+def build_run_specs(
     rows: Sequence[Variant],
     seeds: Sequence[int],
     out: Path,
     apply_seed: Callable[[Variant, int], Scenario],
     folds: int = 0,
 ) -> list[RunSpec]:
-    """Return all runs, seed by seed, so that an interrupted comparison has whole seeds.
+    """Plan a run for every variant, seed and fold.
+
+    Runs are ordered by seed, so that an interrupted comparison has complete seeds.
 
     Args:
         apply_seed: function that returns the scenario of a variant for a seed
         folds: number of folds to run for each seed; 0 for one run
     """
-    cells = []
+    specs = []
     for seed, fold in product(seeds, range(1, folds + 1) or [0]):
         for row in rows:
             data = replace(row.scenario.data, fold=fold or row.scenario.data.fold)
             scenario = apply_seed(replace(row, scenario=replace(row.scenario, data=data)), seed)
-            source = _build_source_cell(scenario, out)
+            source = _build_source_run(scenario, out)
             if source is not None and scenario.source is not None:
                 task = replace(scenario.source, folder=str(source.folder.absolute()))
                 scenario = replace(scenario, source=task)
-            folder = out / row.name / (f"seed-{seed}" + f"-fold-{fold}" * bool(fold))
+            folder_name = f"seed-{seed}-fold-{fold}" if fold else f"seed-{seed}"
+            folder = out / row.name / folder_name
             text = dump_scenario(scenario)
-            cells.append(RunSpec(row.name, seed, scenario, text, folder, source, fold))
-    return cells
+            specs.append(RunSpec(row.name, seed, scenario, text, folder, source, fold))
+    return specs
 
 
-def list_source_cells(cells: Iterable[RunSpec]) -> list[RunSpec]:
-    """Return the runs of source tasks that `cells` need, each once, in the order of first need."""
+def list_source_runs(specs: Iterable[RunSpec]) -> list[RunSpec]:
+    """Return the distinct source-task runs that `specs` depend on, in order of first use."""
     return list(
-        {cell.source.folder: cell.source for cell in cells if cell.source is not None}.values()
+        {spec.source.folder: spec.source for spec in specs if spec.source is not None}.values()
     )
 
 
-def _build_source_cell(scenario: Scenario, out: Path) -> RunSpec | None:
-    """Return the run of the source task, the same for all variants with the same source task.
+def _build_source_run(scenario: Scenario, out: Path) -> RunSpec | None:
+    """Plan the run of a scenario's source task, shared by all variants that use that task.
 
     None if the scenario has no source task, or names the folder of a finished one.
     """
@@ -432,8 +437,8 @@ def _build_source_cell(scenario: Scenario, out: Path) -> RunSpec | None:
     return RunSpec(f"{SOURCE_FOLDER}/{name}", scenario.seed, task, dump_scenario(task), folder)
 
 
-def _prepare_cell_scenario(scenario: Scenario, file: Path, settings: Sequence[str]) -> Scenario:
-    """Remove the keys that the comparison itself takes care of.
+def _prepare_run_scenario(scenario: Scenario, file: Path, settings: Sequence[str]) -> Scenario:
+    """Reset the scenario keys that the comparison handles, such as seeds and variants.
 
     Models are saved only if the file or the settings ask for it, since there are many runs.
     """
@@ -456,13 +461,13 @@ def _check_variant_name(name: str) -> str:
         raise ScenarioError(
             codes.INVALID_NAME,
             f"the variant name {name} cannot be used as a folder name",
-            fix="use letters, digits, '.', '_' and '-', up to 64",
+            fix="use up to 64 letters, digits, '.', '_' and '-'",
         )
     return name
 
 
 def _summarize_value(value: object) -> str:
-    """Return a value of a scenario in words: "dirichlet (alpha 0.5)"."""
+    """Format a scenario value for display, such as "dirichlet (alpha 0.5)"."""
     if isinstance(value, list | tuple):
         return f"[{', '.join(map(_summarize_value, value))}]" if value else "none"
     if isinstance(value, bool):
@@ -479,7 +484,7 @@ def _summarize_value(value: object) -> str:
 
 
 def list_grid_axes(points: Iterable[Variant]) -> dict[str, list[str]]:
-    """Return the values of each axis by its key, in the order of the points."""
+    """Return the distinct values of each grid axis, in order of first appearance."""
     axes: dict[str, list[str]] = {}
     for key, value in dict.fromkeys(pair for point in points for pair in point.grid_point):
         axes.setdefault(key, []).append(value)

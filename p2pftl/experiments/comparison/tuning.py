@@ -23,7 +23,7 @@ from p2pftl.scenario.sections import TuningSection
 from p2pftl.scenario.serialize import dump_scenario
 
 Point = Mapping[str, Any]
-"""Values by key of the scenario."""
+"""One combination of hyperparameters: scenario key -> value."""
 
 
 @dataclass(frozen=True)
@@ -38,12 +38,12 @@ class Trial:
 
 @dataclass(frozen=True)
 class TrialResult:
-    """Result of one trial.
+    """The validation result of one tuning trial.
 
     Attributes:
         value: mean of the trial's metric over the twins, on their validation data; None if the run
             failed
-        loss: mean loss on the same data; decides between equal values
+        loss: mean loss on the same data, used to break ties
     """
 
     trial: Trial
@@ -53,11 +53,11 @@ class TrialResult:
 
 
 def make_trials(variant: Variant, tuning: TuningSection, folder: Path) -> list[Trial]:
-    """Return the trials of one variant.
+    """Create the tuning trials of one variant.
 
     Raises:
         ScenarioError: E118 if there are fewer combinations than trials
-        P2pftlError: if a combination is no valid scenario
+        P2pftlError: if a combination gives an invalid scenario
     """
     file = folder / f"{variant.name}.yaml"
     folder.mkdir(parents=True, exist_ok=True)
@@ -75,13 +75,13 @@ def make_trials(variant: Variant, tuning: TuningSection, folder: Path) -> list[T
 
 
 def choose_settings(
-    variants: Sequence[Variant], trials: Sequence[Trial], cells: Sequence[RunSpec]
+    variants: Sequence[Variant], trials: Sequence[Trial], specs: Sequence[RunSpec]
 ) -> tuple[list[Variant], list[TrialResult]]:
     """Return the variants with the settings of their best trial, and the results of all trials.
 
     A variant without a finished trial keeps its settings.
     """
-    results = [_read_result(trial, cell) for trial, cell in zip(trials, cells, strict=True)]
+    results = [_read_result(trial, spec) for trial, spec in zip(trials, specs, strict=True)]
     tuned = []
     for variant in variants:
         own = [item for item in results if item.trial.name == variant.name]
@@ -114,7 +114,7 @@ def format_trials_csv(results: Sequence[TrialResult]) -> str:
 
 
 def _choose_points(variant: str, tuning: TuningSection) -> list[Point]:
-    """Return `tuning.trials` different combinations of values, all or random ones."""
+    """Sample `tuning.trials` distinct hyperparameter combinations for a variant."""
     values = {**tuning.values, **tuning.variants.get(variant, {})}
     points = [dict(zip(values, point, strict=True)) for point in product(*values.values())]
     if len(points) < tuning.trials:
@@ -122,7 +122,7 @@ def _choose_points(variant: str, tuning: TuningSection) -> list[Point]:
             codes.OUT_OF_RANGE,
             f"{variant} has {len(points)} combinations of values for {tuning.trials} trials",
             where="tune",
-            fix="every variant needs as many trials: give more values, or lower tune.trials",
+            fix="all variants need equally many trials: give more values, or lower tune.trials",
         )
     order = make_generator(tuning.seed, "tuning", variant).permutation(len(points))
     return [points[index] for index in sorted(order[: tuning.trials])]
@@ -137,8 +137,8 @@ def average_validation_scores(summary: Mapping[str, Any], key: str) -> float | N
     return fmean(known) if known else None
 
 
-def _read_result(trial: Trial, cell: RunSpec) -> TrialResult:
-    summary = cell.summary
+def _read_result(trial: Trial, spec: RunSpec) -> TrialResult:
+    summary = spec.summary
     if summary is None:
         return TrialResult(trial, None)
     value = average_validation_scores(summary, trial.metric.key)

@@ -13,7 +13,7 @@ _CARD_VALIDATOR = TypeAdapter(ModelCard)
 
 
 def check_card(card: ModelCard, where: str) -> None:
-    """Check the types of all that is read from a card.
+    """Validate the field types of a model card.
 
     Raises:
         CheckpointError: E502
@@ -27,7 +27,7 @@ def check_card(card: ModelCard, where: str) -> None:
 
 
 def check_card_for_task(card: ModelCard, task: TaskPolicy, where: str) -> None:
-    """Check that a card has all that its task needs to answer.
+    """Check that a model card has every field that its task needs for prediction.
 
     Raises:
         CheckpointError: E502
@@ -56,6 +56,7 @@ def check_card_for_task(card: ModelCard, task: TaskPolicy, where: str) -> None:
 
 
 def make_card_error(key: str, where: str) -> CheckpointError:
-    """Return the error for an entry of a card that is missing or wrong."""
-    problem = f"its card has no usable {key}"
-    return CheckpointError(codes.DAMAGED_STATE, problem, where=where, fix="copy it again")
+    """Return the error for a missing or invalid field of a model card."""
+    problem = f"the model card has no usable {key}"
+    fix = "copy the model file again"
+    return CheckpointError(codes.DAMAGED_STATE, problem, where=where, fix=fix)

@@ -1,4 +1,4 @@
-"""Write pages that show patients' images with a model's answers: saliency maps, or boxes."""
+"""Write HTML pages that show patient images with a model's saliency maps or boxes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.optional import require_extra
 from p2pftl.data.boxes import BoxCohort
 from p2pftl.data.cohort import attach_bags
-from p2pftl.experiments.inference.prediction import Example, answer_images
+from p2pftl.experiments.inference.prediction import Example, predict_cohort
 from p2pftl.experiments.inference.saliency import GradCam
 from p2pftl.experiments.inference.series import KEY_SLICES, UNFAMILIAR, Row, join_group
 from p2pftl.experiments.inference.trained_model import (
@@ -46,20 +46,20 @@ MAX_OPACITY = 0.6
 
 @dataclass(frozen=True)
 class Case:
-    """An image on a page.
+    """One image with its prediction and saliency map, as shown on an HTML page.
 
     Attributes:
-        number: its place among all images, from 1
-        image, heat: PNG files; the map is transparent, to be laid over the image
-        probability: of the class `answer`
+        number: position among all images, starting at 1
+        image, heat: PNG data of the image and of its transparent saliency overlay
+        probability: probability of the predicted class
         truth: the true class, "" if unknown
-        file: its folder and name, so that the image can be found
+        file: parent folder and file name of the image
     """
 
     number: int
     image: bytes
     heat: bytes
-    answer: str
+    prediction: str
     probability: float
     truth: str
     is_unfamiliar: bool
@@ -67,7 +67,7 @@ class Case:
 
 
 class CasePage:
-    """Writes a page of images with the answers of a model.
+    """A writer for HTML pages that show a classifier's predictions with saliency maps.
 
     Raises:
         UsageError: E620 if no saliency map can be made for the model, or captum is missing
@@ -83,14 +83,14 @@ class CasePage:
         self.grad_cam = GradCam(model.network, draw_probes(model.task, model.data)[:1])
 
     def write(self, file: Path, groups: Mapping[str, Sequence[Example]], **counts: int) -> None:
-        """Write groups of images, for the owner of the file alone; raise E510 if that fails."""
+        """Write groups of images to a page that only its owner can read, or raise E510."""
         cases = {name: [*map(self._explain, examples)] for name, examples in groups.items()}
         _write_page(file, "page", self.model, unit=self.model.label_unit, **cases, **counts)
 
     def _explain(self, example: Example) -> Case:
         row = example.row
-        answer = example.row["prediction"]
-        label = self.model.data.classes.index(answer)
+        prediction = example.row["prediction"]
+        label = self.model.data.classes.index(prediction)
         heat = self.grad_cam.compute_map(torch.from_numpy(example.image)[None], label)
         overlay = np.dstack([np.full((*heat.shape, 3), HEAT_RGB), 255 * MAX_OPACITY * heat])
         margin = self.model.data.model.count_margin(example.image.shape[-1])
@@ -99,8 +99,8 @@ class CasePage:
             example.number,
             _encode_png(255 * example.image[0, seen, seen]),
             _encode_png(overlay),
-            answer,
-            row[f"p({answer})"],
+            prediction,
+            row[f"p({prediction})"],
             row.get("truth", ""),
             row.get(UNFAMILIAR, False),
             _shorten_path(row["file"]),
@@ -108,7 +108,10 @@ class CasePage:
 
 
 class Mark(NamedTuple):
-    """A box on a page; its outcome is "hit", "miss", "false positive", "ignored" or "found"."""
+    """A bounding box drawn on an image, with its detection outcome.
+
+    The outcome is "hit", "miss", "false positive", "ignored", or "found" without ground truth.
+    """
 
     outcome: str
     edges: Sequence[float]
@@ -118,18 +121,21 @@ class Mark(NamedTuple):
 
 @dataclass(frozen=True)
 class BoxPage:
-    """Writes a page of images with the boxes of a detector."""
+    """A writer for HTML pages that show a detector's boxes on images."""
 
     model: TrainedModel
 
     def write(self, file: Path, groups: Mapping[str, Sequence[Example]], **counts: int) -> None:
-        """Write groups of images as `CasePage` does; their rows have "marks", or else "boxes"."""
-        cases = {name: [*map(self._show, examples)] for name, examples in groups.items()}
+        """Write groups of images with their boxes to a page that only its owner can read.
+
+        The boxes come from each example's "marks" entry, or otherwise from its "boxes" entry.
+        """
+        cases = {name: [*map(self._render_example, examples)] for name, examples in groups.items()}
         images = counts.pop("images")
         _write_page(file, "boxes", self.model, groups=cases, images=images, totals=counts)
 
     def write_outcomes(self, file: Path, cohort: BoxCohort, files: Sequence[str]) -> None:
-        """Write images with misses, those with the surest false positives, and some with hits."""
+        """Write a page with sample misses, the most confident false positives and sample hits."""
         marks = self.mark_outcomes(cohort)
         groups = {}
         titles = {"miss": "misses", "false positive": "false positives", "hit": "hits"}
@@ -149,8 +155,11 @@ class BoxPage:
         self.write(file, groups, images=len(cohort), hits=hits, misses=misses, false=false)
 
     def mark_outcomes(self, cohort: BoxCohort) -> list[list[Mark]]:
-        """Return the boxes of each image at the model's threshold, as the report counts them."""
-        boxes = [row["boxes"] for row in answer_images(self.model, cohort)]
+        """Classify each image's boxes as hit, miss, false positive or ignored.
+
+        The model's score threshold is applied, as in the report.
+        """
+        boxes = [row["boxes"] for row in predict_cohort(self.model, cohort)]
         matches = match_detections(boxes, cohort)
         threshold = self.model.threshold
         marks = [
@@ -168,7 +177,7 @@ class BoxPage:
             marks[matches.finding_rows[k]].append(Mark("miss", truth[k].tolist(), int(kinds[k])))
         return marks
 
-    def _show(self, example: Example) -> tuple[bytes, str, list[Mark]]:
+    def _render_example(self, example: Example) -> tuple[bytes, str, list[Mark]]:
         row = example.row
         image = example.image[0]
         marks = row.get("marks") or [
@@ -178,7 +187,10 @@ class BoxPage:
 
 
 def create_page(model: TrainedModel) -> CasePage | BoxPage:
-    """Return what shows the answers of a model on images; for errors see `CasePage`."""
+    """Return the page writer for a model: boxes for detectors, otherwise saliency maps.
+
+    For errors see `CasePage`.
+    """
     return BoxPage(model) if model.task.is_detector else CasePage(model)
 
 
@@ -197,7 +209,9 @@ def _shorten_path(file: str) -> str:
 
 
 def write_run_cases(run: Path, restore_at_site: Callable[[Path, str], Federation]) -> Path:
-    """Write the worst errors and some correct answers of an honest twin that did most rounds.
+    """Write a page with a twin's worst test errors and some of its correct predictions.
+
+    The honest twin that completed the most rounds is used.
 
     Raises:
         P2pftlError: E501 if the run has no models, E503 if its data have changed, E510, E620 for a
@@ -219,15 +233,16 @@ def write_run_cases(run: Path, restore_at_site: Callable[[Path, str], Federation
     if isinstance(page, BoxPage) and isinstance(cohort, BoxCohort):
         page.write_outcomes(run / CASES_FILE, cohort, [sample.file for sample in samples])
         return run / CASES_FILE
+    # A classifier gets one row per image, or one per bag if labels belong to bags.
     rows = [
         row
         | {"truth": classes[sample.label], "file": sample.file, "row": k}
         | {"series": sample.place and str(sample.place.series)}
-        for k, (row, sample) in enumerate(zip(answer_images(model, cohort), samples, strict=True))
+        for k, (row, sample) in enumerate(zip(predict_cohort(model, cohort), samples, strict=True))
     ]
     if cohort.bags:
-        rows = [_show_bag(model, [rows[k] for k in own]) for own in cohort.bags.rows]
-    errors, correct = _rank_answers(rows)
+        rows = [_summarise_bag(model, [rows[k] for k in own]) for own in cohort.bags.rows]
+    errors, correct = _rank_predictions(rows)
     chosen = {
         "errors": errors[:MAX_ERRORS],
         "correct": [correct[k] for k in _spread_evenly(len(correct), MAX_CORRECT)],
@@ -240,15 +255,18 @@ def write_run_cases(run: Path, restore_at_site: Callable[[Path, str], Federation
     return run / CASES_FILE
 
 
-def _show_bag(model: TrainedModel, rows: Sequence[Row]) -> Row:
-    """Return the answer for a bag, with its first key slice or else its middle slice."""
-    answer = join_group(model, rows)
-    shown: Row = answer.get(KEY_SLICES, rows[len(rows) // 2 :])[0]
-    return shown | answer
+def _summarise_bag(model: TrainedModel, rows: Sequence[Row]) -> Row:
+    """Return the pooled prediction for a bag of slices, with one slice to display.
+
+    That slice is the first key slice, or the middle slice if there are no key slices.
+    """
+    prediction = join_group(model, rows)
+    shown: Row = prediction.get(KEY_SLICES, rows[len(rows) // 2 :])[0]
+    return shown | prediction
 
 
-def _rank_answers(rows: Sequence[Row]) -> tuple[list[int], list[int]]:
-    """Return the wrong rows and the correct ones, each by rising probability of the true class."""
+def _rank_predictions(rows: Sequence[Row]) -> tuple[list[int], list[int]]:
+    """Return the indices of wrong and of correct rows, by rising true-class probability."""
     order = sorted(range(len(rows)), key=lambda k: rows[k][f"p({rows[k]['truth']})"])
     is_wrong = [row["prediction"] != row["truth"] for row in rows]
     return [k for k in order if is_wrong[k]], [k for k in order if not is_wrong[k]]
@@ -259,8 +277,8 @@ def _spread_evenly(total: int, count: int) -> npt.NDArray[np.int64]:
 
 
 def _encode_png(levels: npt.NDArray[np.floating | np.integer], side: int = MAX_SIDE) -> bytes:
-    picture = Image.fromarray(np.rint(levels).astype(np.uint8))
+    image = Image.fromarray(np.rint(levels).astype(np.uint8))
     file = io.BytesIO()
-    picture.thumbnail((side, side))
-    picture.save(file, "PNG")
+    image.thumbnail((side, side))
+    image.save(file, "PNG")
     return file.getvalue()

@@ -1,4 +1,14 @@
-"""Test, one-sided and patient by patient, whether a model's answers are better than chance."""
+"""Test whether a model's predictions are better than chance.
+
+A model can reach a good-looking score with a trivial prediction, such as the most frequent class.
+Each task is therefore tested against its trivial predictor. The tests are one-sided and use one
+observation per patient, because the images of a patient are not independent.
+
+The verdict is "better" if the gain is significant at `LEVEL`, and "chance" if there is no gain. A
+gain that is not significant is "unproven" with fewer than `ENOUGH_PATIENTS` patients, and "chance"
+otherwise. For example, a regression model that beats the best constant for each of 4 patients is
+"unproven" (p = 1/16). With 5 such patients it is "better" (p = 1/32).
+"""
 
 from __future__ import annotations
 
@@ -17,10 +27,10 @@ if TYPE_CHECKING:
 
 LEVEL = 0.05
 ENOUGH_PATIENTS = 20
-"""With so many on each side of a comparison, a model that shows nothing counts as at chance."""
-MARGIN = 0.01  # of Dice or error, within which a model only repeats the trivial answer
+"""With this many patients per group, a gain that is not significant counts as chance."""
+MARGIN = 0.01  # smaller gains in Dice or relative error count as the trivial prediction
 BODY_HU = -500
-_MAX_BOSCHLOO = 100  # patients; beyond, it is slow and gains nothing over Fisher's test
+_MAX_BOSCHLOO = 100  # with more patients, Boschloo's test is slow and no better than Fisher's
 
 Verdict = Literal["better", "unproven", "chance"]
 Floats = npt.NDArray[np.float64]
@@ -29,53 +39,60 @@ Numbers = npt.NDArray[np.int64]
 
 @dataclass(frozen=True)
 class Evidence:
-    """What some patients show of a model.
+    """The result of testing whether a model is better than chance.
 
     Attributes:
-        verdict: better than chance; unproven, as they are too few; or at or below chance
-        reason: what was measured, or why nothing was
+        verdict: "better" than chance, "unproven" for lack of patients, or at "chance" level or
+            below
+        reason: the measured scores, or why no test was possible
     """
 
     verdict: Verdict
     reason: str
 
 
-def judge_classes(truth: Numbers, named: Numbers, patients: Numbers) -> Evidence:
-    """Test whether a class is named more often where it is true than elsewhere; all are [cases]."""
+def judge_classes(truth: Numbers, predicted: Numbers, patients: Numbers) -> Evidence:
+    """Test whether a classifier predicts some class better than chance.
+
+    The class must be predicted more often where it is true than elsewhere. All arrays are [cases].
+    """
     from scipy.stats import boschloo_exact, fisher_exact
 
     rows = _pick_cases(truth, patients)
     truth = truth[rows]
-    named = named[rows]
+    predicted = predicted[rows]
     classes, sizes = np.unique(truth, return_counts=True)
     if len(classes) < 2:
         return Evidence("unproven", "all validation patients are of one class")
-    if len(set(named.tolist())) == 1:
+    if len(set(predicted.tolist())) == 1:
         return Evidence("chance", "it names the same class for all validation patients")
     test = boschloo_exact if len(rows) <= _MAX_BOSCHLOO else fisher_exact
     # With two classes, both tests would be the same one.
-    tested = classes[1:] if len({*classes, *named}) == 2 else classes
+    tested = classes[1:] if len({*classes, *predicted}) == 2 else classes
     values = []
     for own in tested:
-        sides = (named == own, named != own)
+        sides = (predicted == own, predicted != own)
         table = [[(side & (truth == own)).sum(), (side & (truth != own)).sum()] for side in sides]
         values.append(test(table, alternative="greater").pvalue if sides[0].any() else 1.0)
-    recall = np.mean([np.mean(named[truth == own] == own) for own in classes])
+    recall = np.mean([np.mean(predicted[truth == own] == own) for own in classes])
     measured = f"balanced accuracy {recall:.2f} against {1 / len(classes):.2f} by chance"
     return _conclude(measured, recall - 1 / len(classes), values, np.sort(sizes)[-2])
 
 
 def judge_labels(truth: Floats, shares: Floats, patients: Numbers) -> Evidence:
-    """Test whether a label is more probable where it is true; [cases, labels], NaN if unknown."""
+    """Test whether a multi-label model ranks some label better than chance.
+
+    `truth` and the predicted probabilities are [cases, labels]. An unknown true label is NaN.
+    """
     from scipy.stats import mannwhitneyu
 
     values = []
     areas = []
     sizes = []
-    for own, answers in zip(truth.T, shares.T, strict=True):
+    for own, scores in zip(truth.T, shares.T, strict=True):
         known = np.flatnonzero(np.isfinite(own))
         rows = known[_pick_cases(own[known].astype(np.int64), patients[known])]
-        positive, negative = (answers[rows][own[rows] == value] for value in (1, 0))
+        positive, negative = (scores[rows][own[rows] == value] for value in (1, 0))
         if len(positive) and len(negative):
             result = mannwhitneyu(positive, negative, alternative="greater")
             values.append(result.pvalue)
@@ -88,7 +105,7 @@ def judge_labels(truth: Floats, shares: Floats, patients: Numbers) -> Evidence:
 
 
 def judge_estimates(truth: Floats, estimates: Floats, patients: Numbers) -> Evidence:
-    """Test whether the errors are smaller than those of the best constant; all are [cases]."""
+    """Test whether a regression model beats the best constant. All arrays are [cases]."""
     if len(set(truth.tolist())) < 2:
         return Evidence("unproven", "all validation patients have the same value")
     errors = _average_by_patient(np.abs(estimates - truth), patients)
@@ -102,7 +119,7 @@ def judge_estimates(truth: Floats, estimates: Floats, patients: Numbers) -> Evid
 def judge_masks(
     dice: Mapping[str, Sequence[float | None]], cohort: VolumeCohort, patients: Numbers
 ) -> Evidence:
-    """Test whether the Dice is above that of marking the whole volume, or the whole body.
+    """Test whether a segmentation's Dice beats that of marking the whole volume or body.
 
     Args:
         dice: structure -> value for each volume, None where it is undefined
@@ -130,6 +147,7 @@ def judge_boxes(detections: Detections, cohort: BoxCohort, patients: Numbers) ->
     limit = match_detections(detections, cohort).find_threshold(1.0)
     truth = cohort.without_pixels().select(rows)
     shares = []
+    # Score each image with its own boxes, then with those of the image half the list away.
     for sources in (rows, np.roll(rows, len(rows) // 2)):
         matches = match_detections([detections[row] for row in sources], truth)
         hits = (matches.finding_scores > limit).astype(np.float64)
@@ -140,7 +158,7 @@ def judge_boxes(detections: Detections, cohort: BoxCohort, patients: Numbers) ->
 
 
 def _score_trivial_masks(cohort: VolumeCohort, row: int) -> list[float]:
-    """Return for each structure the better Dice of the whole volume and the whole body."""
+    """Return each structure's best trivial Dice, from marking the whole volume or body."""
     from p2pftl.data.volumes.cohort import list_labels
 
     mask = cohort.masks[row]
@@ -149,14 +167,14 @@ def _score_trivial_masks(cohort: VolumeCohort, row: int) -> list[float]:
     for labels in list_labels(cohort.nested, cohort.structures):
         true = np.isin(mask, [*labels])
         size, inside, room = map(np.count_nonzero, (true, true & body, body))
-        # To mark the body is no trivial answer where the structure is the body.
+        # Marking the body is not a trivial prediction if the structure fills half of it or more.
         of_body = 2 * inside / (size + room) if 2 * inside < room else 0.0
         scores.append(float(max(2 * size / (size + true.size), of_body)))
     return scores
 
 
 def _pick_cases(truth: Numbers, patients: Numbers) -> Numbers:
-    """Return one case of each patient, as theirs are not independent: one of the rarest class."""
+    """Pick one case per patient, preferring the rarest class, to get independent samples."""
     order = np.argsort(np.bincount(truth)[truth], kind="stable")
     return order[np.unique(patients[order], return_index=True)[1]]
 
@@ -174,7 +192,7 @@ def _compare_pairs(measured: str, gains: Floats) -> Evidence:
 
 
 def _conclude(measured: str, gain: float, values: Sequence[float], patients: int) -> Evidence:
-    """Return the verdict for a gain over chance and the p-values of its tests (Bonferroni)."""
+    """Decide the verdict from the gain over chance and Bonferroni-corrected p values."""
     if gain <= 1e-9:
         return Evidence("chance", measured)
     value = min(1.0, min(values) * len(values))

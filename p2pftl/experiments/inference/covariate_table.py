@@ -22,7 +22,7 @@ from p2pftl.experiments.inference.trained_model import TrainedModel
 
 @dataclass(frozen=True, repr=False)
 class CovariateTable:
-    """The lines of a table, by file or DICOM id and then by issuer."""
+    """The rows of a covariate table, indexed by file or DICOM id and then by issuer."""
 
     name: str
     id_field: str
@@ -30,33 +30,37 @@ class CovariateTable:
     notes: Sequence[str]
 
     def look_up(self, file: str, header: SliceHeader | None) -> npt.NDArray[np.float32]:
-        """Return the covariates [K] of an image or volume, or raise E353 if no line names it."""
+        """Return the covariates [K] of an image or volume, or raise E353 if it has no row."""
         path = Path(os.path.abspath(file))
         keys = [getattr(header, self.id_field, "")] if self.id_field else [path, *path.parents]
         for key in map(str, keys):
             if row := choose_issuer_line(self.lines.get(key, {}), header.issuer if header else ""):
                 return np.array(row.covariates, np.float32)
-        fix = "add one, with empty cells for unknown values; files count from the table's folder"
-        problem = "has no line for one of the images"
+        fix = (
+            "add a line, with empty cells for unknown values; file paths are relative to the"
+            " table's folder"
+        )
+        problem = "the covariate table has no line for one of the images"
         raise DataError(codes.INVALID_COVARIATE, problem, where=self.name, fix=fix)
 
 
 def read_covariates(model: TrainedModel, table: Path | None) -> CovariateTable | None:
-    """Read the covariates that a model needs; None if it needs none.
+    """Read the covariate table for a model, or return None if the model takes no covariates.
 
     Raises:
-        P2pftlError: E620 if the table is missing or of no use, and those of `read_manifest`
+        P2pftlError: E620 if a required table is missing or an unnecessary one is given; also the
+            errors of `read_manifest`
     """
     covariates = model.data.model.covariates
     where = str(model.path)
     if table is None:
         if not covariates:
             return None
-        problem = f"it needs {', '.join(covariates)} beside each image"
+        problem = f"the model needs {', '.join(covariates)} in addition to each image"
         fix = f"give files, and as --table a CSV table with the columns file,{','.join(covariates)}"
         raise UsageError(codes.CANNOT_USE_MODEL, problem, where=where, fix=fix)
     if not covariates:
-        problem = "it takes no covariates"
+        problem = "the model takes no covariates"
         fix = "leave out --table"
         raise UsageError(codes.CANNOT_USE_MODEL, problem, where=where, fix=fix)
     manifest = parse_manifest(

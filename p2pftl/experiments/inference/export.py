@@ -25,32 +25,34 @@ from p2pftl.learning.networks.model_file import CARD_KEY, encode_card
 from p2pftl.learning.tasks.probes import TOLERANCE
 
 COMPLETE_FOLDER = "complete"
-TRACED_BATCH = 2  # not the number of probe images, so that a fixed batch size shows
+TRACED_BATCH = 2  # differs from the number of probe images, to detect a hard-coded batch size
 
 INPUT_NAMES = ("images", "covariates")
 
 Inputs = tuple[Tensor, ...]
 Conversion = tuple[bytes, Callable[..., Any]]
-"""Content of the file, and a function that answers as the file does."""
+"""The content of an exported file, and a function that runs the exported model."""
 
 
 def export_model(model: TrainedModel, format: str, folder: Path) -> tuple[Path, str]:
-    """Write a model with its card. It takes a batch of images from 0 to 1; a detector one image.
+    """Export a model with its model card to the given format, and verify its predictions.
+
+    The exported model takes a batch of images from 0 to 1. A detector takes a single image.
 
     Args:
-        folder: folder of the file, which is called like the twin; it is made if it is missing
+        folder: output folder, created if necessary; the file is named after the model file
 
     Returns:
-        The file, and in words how its answers compare with those that the run recorded.
+        The path of the file, and a description of how its predictions compare with the run's.
 
     Raises:
-        P2pftlError: E620 if the network cannot be converted, or would answer otherwise; E510 if
-            the file cannot be written
+        P2pftlError: E620 if the network cannot be converted or its predictions would change; E510
+            if the file cannot be written
     """
     if format == "onnx":
         require_extra("onnx", "the ONNX export")
     if format == "safetensors" and folder.resolve() == model.path.parent.resolve():
-        folder /= COMPLETE_FOLDER  # not in the place of the model itself
+        folder /= COMPLETE_FOLDER  # do not overwrite the original model file
     file = folder / f"{model.path.stem}{FORMATS[format][0]}"
     try:
         make_private_folder(folder)
@@ -62,7 +64,7 @@ def export_model(model: TrainedModel, format: str, folder: Path) -> tuple[Path, 
 
 
 def _convert_model(model: TrainedModel, format: str) -> tuple[bytes, float]:
-    """Return the content of the file, and how far its answers are from those of the run."""
+    """Return the exported file's bytes, and how far its predictions deviate from the run's."""
     network = model.network
     takes_one = model.task.is_detector
     where = str(model.path)
@@ -74,21 +76,25 @@ def _convert_model(model: TrainedModel, format: str) -> tuple[bytes, float]:
     def split(values: Tensor) -> Inputs:
         return tuple(p.contiguous() for p in split_covariates(values, count) if p is not None)
 
-    # no probe image, so that values which the conversion takes for constants show
+    # Trace with random values instead of a probe image, so that the check detects input-dependent
+    # values that the conversion turned into constants.
     example = torch.rand(shape, generator=torch.Generator().manual_seed(0))
     try:
         with torch.no_grad(), _silence_converters():
-            content, answer = FORMATS[format][1](network, split(example), model)
+            content, predict = FORMATS[format][1](network, split(example), model)
             difference = model.measure_difference(
-                (lambda images: torch.cat([*map(answer, torch.split(images, 1))]))
+                (lambda images: torch.cat([*map(predict, torch.split(images, 1))]))
                 if takes_one
-                else (lambda values: answer(*split(values)))
+                else (lambda values: predict(*split(values)))
             )
-    except Exception as error:  # the converters raise many kinds
-        problem = f"its network cannot be converted to {format} ({type(error).__name__})"
+    except Exception as error:  # the converters raise many exception types
+        problem = f"the network cannot be converted to {format} ({type(error).__name__})"
         raise UsageError(codes.CANNOT_USE_MODEL, problem, where=where, fix=fix) from error
     if not difference <= TOLERANCE:
-        problem = f"as {format} it would answer otherwise: by {difference:.2g}, allowed {TOLERANCE}"
+        problem = (
+            f"the export to {format} would change the model's predictions by {difference:.2g},"
+            f" more than the allowed {TOLERANCE}"
+        )
         raise UsageError(codes.CANNOT_USE_MODEL, problem, where=where, fix=fix)
     return content, difference
 
@@ -113,7 +119,7 @@ def _convert_to_torchscript(network: nn.Module, example: Inputs, model: TrainedM
 
 
 def _convert_to_onnx(network: nn.Module, example: Inputs, model: TrainedModel) -> Conversion:
-    import onnxruntime  # an extra of its own
+    import onnxruntime  # an optional dependency
 
     exported = _export_program(network, example)
     names = model.task.output_names[: len(exported.graph_signature.user_outputs)]
@@ -125,23 +131,23 @@ def _convert_to_onnx(network: nn.Module, example: Inputs, model: TrainedModel) -
     content: bytes = program.model_proto.SerializeToString()
     session = onnxruntime.InferenceSession(content, providers=["CPUExecutionProvider"])
 
-    def answer(*inputs: Tensor) -> object:
+    def predict(*inputs: Tensor) -> object:
         given = {name: part.numpy() for name, part in zip(INPUT_NAMES, inputs, strict=False)}
         outputs = [*map(torch.from_numpy, session.run(None, given))]
         return outputs[0] if len(outputs) == 1 else outputs
 
-    return content, answer
+    return content, predict
 
 
 def _convert_to_safetensors(network: nn.Module, example: Inputs, model: TrainedModel) -> Conversion:
-    """Return one model file with the frozen layers, and LoRA merged."""
+    """Build a self-contained model file that includes frozen layers and merged LoRA weights."""
     card = {key: value for key, value in model.card.items() if key != "backbone"}
     return save(dict(model.tensors), encode_card(card, model.tensors)), network
 
 
 @contextmanager
 def _silence_converters() -> Iterator[None]:
-    """Hide their advice to developers; whether the result is right is checked afterwards."""
+    """Suppress the converters' warnings, since the exported model is verified afterwards."""
     logging.disable(logging.WARNING)
     try:
         with warnings.catch_warnings():

@@ -1,4 +1,12 @@
-"""Join a detector's boxes in neighbouring slices into findings, measured in mm."""
+"""Join a detector's boxes in neighbouring slices into findings, measured in mm.
+
+A 2-D detector reports the same lesion once in every slice that shows it. Boxes of the same class in
+different slices are linked if their centres are close (see `SliceBox.continues`). Each connected
+group of boxes is one finding, so every box belongs to exactly one finding.
+
+For example, boxes of 6, 8 and 6 mm at the same position in three consecutive slices become one
+finding. It has the largest diameter, 8 mm, and the highest of the three scores.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +20,8 @@ from p2pftl.data.bags import group_rows
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.experiments.inference.series import Row
 
-HEADER = "slice header"  # entry in the row of a slice, which no table lists
-MAX_STEP = 1.5  # thicknesses; slices that are further apart have a gap between them
+HEADER = "slice header"  # key of the DICOM header in a slice's row; never written to a table
+MAX_STEP = 1.5  # in slice thicknesses; slices that are further apart have a gap between them
 EDGES = ("left", "top", "right", "bottom")
 BOX_COLUMNS = ("class", "score", *EDGES)
 FINDING_COLUMNS = (
@@ -24,7 +32,10 @@ FINDING_COLUMNS = (
 
 @dataclass(frozen=True)
 class SliceBox:
-    """A box in a CT slice; `row` has BOX_COLUMNS, in stored pixels, and HEADER."""
+    """A detected box in a CT slice.
+
+    `row` has the keys BOX_COLUMNS, in pixels of the stored image, and HEADER.
+    """
 
     row: Row
 
@@ -45,7 +56,7 @@ class SliceBox:
 
     @cached_property
     def centre(self) -> np.ndarray | None:
-        """In DICOM's patient coordinates, mm to the left, back and head; None if unknown."""
+        """The box centre in DICOM patient coordinates (LPS, mm), or None if unknown."""
         header = self.header
         if not (header.corner and header.orientation and header.spacing):
             return None
@@ -55,9 +66,10 @@ class SliceBox:
     def continues(self, other: SliceBox, is_next: bool) -> bool:
         """Return whether a box in another slice shows the same finding.
 
-        Their centres must be within the larger radius in the plane. Across it, the next slice
-        counts, and any within that radius, so that one missed slice does not split a finding.
-        Beyond a gap, the next slice of the series (`is_next`) counts within the diameter.
+        In the slice plane, the centres must be within the larger radius. Along the slice axis, the
+        other box may be in the adjacent slice or within that radius, so that one missed slice does
+        not split a finding. Across a gap, the next slice of the series (`is_next`) may be up to
+        one diameter away.
         """
         if self.centre is None or other.centre is None or self.row["class"] != other.row["class"]:
             return False
@@ -71,7 +83,7 @@ class SliceBox:
 
 @dataclass(frozen=True)
 class Finding:
-    """The boxes of one finding, the largest first."""
+    """One detected lesion, made of its boxes in neighbouring slices, largest first."""
 
     boxes: Sequence[SliceBox]
 
@@ -85,11 +97,11 @@ class Finding:
 
     @property
     def diameter(self) -> float | None:
-        """That of its largest box, mm; None if unknown."""
+        """The diameter of the finding's largest box in mm, or None if unknown."""
         return round(self.boxes[0].diameter, 1) if self.boxes[0].header.spacing else None
 
     def to_row(self, number: int) -> Row:
-        """Return FINDING_COLUMNS; file and edges are those of its largest box."""
+        """Return the finding as a table row, with the file and edges of its largest box."""
         row = self.boxes[0].row | {"finding": number, "score": self.score}
         row |= {"diameter mm": self.diameter, "slices": len({id(b.header) for b in self.boxes})}
         if centres := [box.centre for box in self.boxes if box.centre is not None]:
@@ -99,7 +111,7 @@ class Finding:
 
 
 def join_boxes(rows: Sequence[Row]) -> list[Finding]:
-    """Return the findings in the rows of the slices of one series, the highest score first."""
+    """Merge the per-slice boxes of one series into findings, highest score first."""
     from scipy.cluster.hierarchy import DisjointSet
     from scipy.spatial import KDTree
 
@@ -110,6 +122,7 @@ def join_boxes(rows: Sequence[Row]) -> list[Finding]:
     tree = KDTree(np.array([boxes[number].centre for number in placed]).reshape(-1, 3))
     ranks = {position: rank for rank, position in enumerate(_list_positions(rows))}
     places = [ranks.get(box.row[HEADER].position, 0) for box in boxes]
+    # The k-d tree finds nearby candidates, and `continues` decides which of them are merged.
     for number in placed:
         box = boxes[number]
         reach = 1.5 * box.diameter + MAX_STEP * (box.header.thickness or 0)
@@ -135,7 +148,7 @@ def tabulate_findings(rows: Sequence[Row]) -> list[Row]:
 
 
 def describe_gaps(rows: Sequence[Row]) -> list[str]:
-    """Return a note if the slices of some series leave a part of the patient out."""
+    """Return a note if any series has gaps between its slices."""
     series = _group_by_series(rows)
     gaps = []
     for group in series:

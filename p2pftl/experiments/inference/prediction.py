@@ -54,7 +54,7 @@ from p2pftl.experiments.inference.series import (
     OUTPUTS,
     UNFAMILIAR,
     Row,
-    add_joint_answers,
+    add_group_predictions,
     choose_level,
     join_rows,
     name_key_slices,
@@ -78,7 +78,7 @@ from p2pftl.learning.tasks.out_of_distribution import (
 BATCH = 256  # images in memory at once
 MAX_EXAMPLES = 48
 
-_OTHER_CHANNEL = Reason(codes.NOT_A_CT_SLICE, "left out: by their names other channels than the CT")
+_OTHER_CHANNEL = Reason(codes.NOT_A_CT_SLICE, "left out: their names indicate a non-CT channel")
 _FAINT = Reason(
     codes.UNREADABLE_IMAGE,
     "have 16 bits and hardly any contrast in the range of the training images",
@@ -90,10 +90,10 @@ _UNLISTED = (OUTPUTS, HEADER, "boxes", "patient", "frames")
 
 @dataclass(frozen=True)
 class _Origin:
-    """Where an input of the network comes from.
+    """The source of one network input: its file, DICOM header and box mapping.
 
     Attributes:
-        restore_boxes: returns boxes [k, 4] in the input as boxes in the file; None for a volume
+        restore_boxes: maps boxes [k, 4] from input pixels to file pixels; None for a volume
     """
 
     row: Row
@@ -106,7 +106,7 @@ _Batches = Iterator[tuple[list[_Origin], Cohort]]
 
 @dataclass(frozen=True)
 class Example:
-    """An input of the network [C, H, W], its row, and its place among all inputs, from 1."""
+    """A network input [C, H, W] kept for display, with its result row and 1-based position."""
 
     number: int
     row: Row
@@ -114,7 +114,10 @@ class Example:
 
     @classmethod
     def from_cohort(cls, number: int, row: Row, cohort: Cohort, place: int) -> Example:
-        """Return the example of one image; covariates follow its grey channel."""
+        """Build an example from one image of a cohort.
+
+        Any covariates are extra channels after the grey channel.
+        """
         from p2pftl.learning.tasks.image_network import read_inputs
 
         return cls(number, row, read_inputs(cohort, slice(place, place + 1))[0].numpy())
@@ -122,13 +125,13 @@ class Example:
 
 @dataclass
 class Predictions:
-    """A row for each image, volume or box, and notes on what reading left out or changed.
+    """A prediction table with one row per image, volume or box, and notes about the inputs.
 
     Attributes:
-        slices: the rows of the single images
-        key_slices: those of `slices` that the answers in `rows` rest on, the most telling first
-        warning: how many images are unlike the training images, "" if none is
-        examples: up to MAX_EXAMPLES of all `images`, in even steps; only if they were asked for
+        slices: the per-image rows, before any grouping
+        key_slices: the `slices` that the predictions in `rows` rely on, most influential first
+        warning: message on how many images are unlike the training images; "" if there are none
+        examples: up to MAX_EXAMPLES images to display; empty unless requested
     """
 
     rows: list[Row] = field(default_factory=list)
@@ -141,16 +144,18 @@ class Predictions:
     _step: int = 1
 
     def keep_examples(self, rows: Sequence[Row], cohort: Cohort) -> None:
-        """Count the next images, and keep some."""
+        """Count a batch of images, and keep an evenly spaced sample of them as examples."""
         for k, row in enumerate(rows):
             if self.images % self._step == 0:
                 self.examples.append(Example.from_cohort(self.images + 1, row, cohort, k))
             if len(self.examples) > MAX_EXAMPLES:
-                self.examples, self._step = self.examples[::2], 2 * self._step
+                # The total is not known in advance, so thin the sample whenever it overflows.
+                self.examples = self.examples[::2]
+                self._step *= 2
             self.images += 1
 
     def keep_best_boxes(self, rows: Sequence[Row], cohort: Cohort) -> None:
-        """Count the next images of a detector, and keep those with the highest scores so far."""
+        """Count a batch of detector images, and keep the highest-scoring ones as examples."""
         by_image = {id(row["boxes"]): row for row in rows}.values()
         self.examples += [
             Example(self.images + k + 1, row, cohort.images([k])[0])
@@ -161,10 +166,10 @@ class Predictions:
         self.images += len(by_image)
 
     def finish(self, model: TrainedModel, by: str) -> None:
-        """Replace the rows of the images by those of the table."""
+        """Turn the per-image rows into the final table, grouped at the level `by`."""
         self.slices = self.rows
         if by == "image":
-            add_joint_answers(model, self.slices)
+            add_group_predictions(model, self.slices)
             self.rows = [{k: v for k, v in row.items() if k not in _UNLISTED} for row in self.rows]
             return
         if model.task.is_detector:
@@ -199,18 +204,20 @@ def predict_files(
     with_examples: bool = False,
     table: Path | None = None,
 ) -> Predictions:
-    """Let a model answer for every image or volume in some files and folders.
+    """Run a model on every image or volume in the given files and folders.
 
-    A file that cannot be read is left out and counted.
+    Unreadable files are skipped and counted in the notes.
 
     Args:
-        paths: DICOM, pictures or NIfTI, as the model was trained on; files, folders or zip files
-        by: what a row stands for: "image", "folder", or a "series", "study" or "patient" of DICOM;
-            by default what the labels of the model belonged to
+        paths: files, folders or zip files with DICOM, PNG/JPEG or NIfTI data, whichever the model
+            was trained on
+        by: unit of each row: "image", "folder", or for DICOM "series", "study" or "patient"; by
+            default the unit that was labelled in training
         table: the covariates of the images, if the model has any
 
     Raises:
-        P2pftlError: E301 if nothing can be read, E613 for `by`, E620 if the model cannot answer
+        P2pftlError: E301 if nothing can be read, E613 for an invalid `by`, E620 if the model cannot
+            be used for these inputs
     """
     import torch
 
@@ -231,7 +238,7 @@ def predict_files(
                 if covariates:
                     found = [covariates.look_up(one.row["file"], one.header) for one in origins]
                     inputs = replace(inputs, covariates=np.stack(found))
-                rows = [*_tabulate_answers(model, origins, inputs)]
+                rows = [*_tabulate_predictions(model, origins, inputs)]
                 result.rows += rows
                 keep = result.keep_best_boxes if model.task.is_detector else result.keep_examples
                 keep(rows if with_examples else (), inputs)
@@ -241,22 +248,22 @@ def predict_files(
 
 
 def _check_level(model: TrainedModel, by: str) -> list[str]:
-    """Return a note if the model has been tested on another unit than it answers for."""
+    """Return a note if predictions are requested at a level that was not validated."""
     if model.task.is_detector and by != "image":
-        return ["it was tested slice by slice; a whole series has more false positives"]
+        return ["the model was tested slice by slice; a whole series has more false positives"]
     if by == "folder" and model.label_unit not in ("image", "folder"):
-        return [f"it was tested by {model.label_unit}; each folder must hold exactly one"]
+        return [f"the model was tested by {model.label_unit}; each folder must hold exactly one"]
     if (by == "image") == (model.label_unit == "image") or model.card["input"]["slices"]:
         return []
-    return [f"it was tested by {model.label_unit}; its answers by {by} are not validated"]
+    return [f"the model was tested by {model.label_unit}; predictions by {by} are not validated"]
 
 
 def _report_familiarity(model: TrainedModel, result: Predictions) -> None:
-    """Warn of images that are unlike the training images, or note that this is not known."""
+    """Warn of images unlike the training images, or note that the check is unavailable."""
     if flagged := sum(row.get(UNFAMILIAR, False) for row in result.rows):
         result.warning = (
             f"{flagged} of {len(result.rows)} images are unlike the training images"
-            f" (column '{UNFAMILIAR}'): do not rely on their answers"
+            f" (column '{UNFAMILIAR}'): do not rely on their predictions"
         )
     elif model.task.checks_inputs and result.rows and UNFAMILIAR not in result.rows[0]:
         result.notes.append(
@@ -266,23 +273,27 @@ def _report_familiarity(model: TrainedModel, result: Predictions) -> None:
 
 
 def check_dataset_range(model: TrainedModel) -> list[str]:
-    """Return a note if a model was trained on datasets; raise E620 if these were normalised."""
+    """Check that a model trained on PyTorch datasets can read files, and return any notes.
+
+    Raises:
+        UsageError: E620 if the datasets' value range was not 0 to 1
+    """
     channels = model.card["input"].get("dataset_range") or ()
     if any(channel != [0, 1] for channel in channels):
-        problem = "it was trained on datasets whose values are not from 0 to 1, as those of files"
+        problem = "the model was trained on datasets whose values are not from 0 to 1, unlike files"
         fix = "in Python, apply the same transforms and pass the tensor to predict"
         raise UsageError(codes.CANNOT_USE_MODEL, problem, where=str(model.path), fix=fix)
-    return ["it was trained on datasets, whose transforms are not applied to files"] * bool(
-        channels
-    )
+    if not channels:
+        return []
+    return ["the model was trained on datasets, whose transforms are not applied to files"]
 
 
 def predict_pixels(model: TrainedModel, pixels: npt.NDArray[np.float32]) -> Predictions:
-    """Let a model for 2-D images answer for grey levels from 0 to 255, [N, size, size].
+    """Run a 2-D model on in-memory images [N, size, size] with grey levels from 0 to 255.
 
-    They are rounded as its training images were: to whole HU, or else to whole levels.
+    The images are rounded like the training images: to whole HU, or else to whole grey levels.
     """
-    read_covariates(model, None)  # a model that needs some is refused
+    read_covariates(model, None)  # raises if the model needs covariates
     origins = [_Origin({"image": k}, lambda boxes: boxes) for k in range(len(pixels))]
     labels = np.zeros(len(pixels), np.int64)
     form = model.card["input"]
@@ -291,7 +302,7 @@ def predict_pixels(model: TrainedModel, pixels: npt.NDArray[np.float32]) -> Pred
         centre, width = get_window(form)
         hu = np.rint(centre + (pixels / 255 - 0.5) * width).astype(np.int16)
         cohort = Cohort(hu, labels, "HU", (centre, width))
-    rows = _tabulate_answers(model, origins, prepare_input(model, cohort))
+    rows = _tabulate_predictions(model, origins, prepare_input(model, cohort))
     result = Predictions([*rows], model.list_notes())
     _report_familiarity(model, result)
     result.notes += _check_level(model, "image")
@@ -300,16 +311,16 @@ def predict_pixels(model: TrainedModel, pixels: npt.NDArray[np.float32]) -> Pred
 
 
 def prepare_input(model: TrainedModel, cohort: Cohort) -> Cohort:
-    """Return images as the network takes them; that of several domains takes grey ones."""
+    """Convert a cohort to grey images of a common size if the model spans several domains."""
     if not model.card["input"].get("read_size"):
         return cohort
     return Cohort(convert_to_grey(cohort, model.data.size), cohort.labels, "grey")
 
 
-def answer_images(model: TrainedModel, cohort: Cohort) -> list[Row]:
-    """Return the task's columns for each input, and whether it is unlike the training images.
+def predict_cohort(model: TrainedModel, cohort: Cohort) -> list[Row]:
+    """Return one row per image with the task's predictions and an out-of-distribution flag.
 
-    If the model pools, the rows have the entry OUTPUTS too.
+    If the model pools slices, each row also has the raw network outputs under OUTPUTS.
     """
     import torch
 
@@ -325,7 +336,8 @@ def answer_images(model: TrainedModel, cohort: Cohort) -> list[Row]:
                 columns[OUTPUTS] = compute_answers(model.forward, cohort).double().numpy()
             else:
                 columns |= task.predict(model.forward, cohort, model.card)
-        if model.pooling and type(task).predict is TaskPolicy.predict:  # so that it runs only once
+        # Reuse the outputs to avoid a second forward pass, unless the task overrides `predict`.
+        if model.pooling and type(task).predict is TaskPolicy.predict:
             columns |= task.tabulate_outputs(columns[OUTPUTS], model.card)
         elif model.pooling:
             columns |= task.predict(model.forward, cohort, model.card)
@@ -342,19 +354,24 @@ def _flag_unfamiliar(model: TrainedModel, features: Floats, count: int) -> list[
     return [not one <= reference["limit"] for one in measure_distances(reference, features)]
 
 
-def _tabulate_answers(model: TrainedModel, origins: list[_Origin], cohort: Cohort) -> Iterator[Row]:
-    """Yield a row for each image; of a detector one for each box, or an empty one for no box."""
-    for origin, answer in zip(origins, answer_images(model, cohort), strict=True):
+def _tabulate_predictions(
+    model: TrainedModel, origins: list[_Origin], cohort: Cohort
+) -> Iterator[Row]:
+    """Yield one table row per image or, for a detector, per box.
+
+    An image without boxes gets a row with empty box columns.
+    """
+    for origin, prediction in zip(origins, predict_cohort(model, cohort), strict=True):
         if not model.task.is_detector:
-            yield origin.row | answer
+            yield origin.row | prediction
             continue
         assert origin.restore_boxes is not None
-        found = answer["boxes"][answer["boxes"][:, 4].astype(float) > model.threshold]
+        found = prediction["boxes"][prediction["boxes"][:, 4].astype(float) > model.threshold]
         boxes = origin.restore_boxes(found[:, :4])
         rows = [
             (model.data.classes[int(kind)], score, *(round(edge, 2) for edge in box))
             for box, (score, kind) in zip(boxes.tolist(), found[:, 4:].tolist(), strict=True)
-            if box[0] < box[2] and box[1] < box[3]  # else it lay in the border that was added
+            if box[0] < box[2] and box[1] < box[3]  # drop boxes that lie entirely in the padding
         ]
         for row in rows or [(None,) * len(BOX_COLUMNS)]:
             unlisted = {"boxes": found, HEADER: origin.header}
@@ -362,23 +379,26 @@ def _tabulate_answers(model: TrainedModel, origins: list[_Origin], cohort: Cohor
 
 
 def _restore_slice_boxes(header: SliceHeader, size: int, boxes: Boxes) -> Boxes:
-    """Return boxes of the network's input in pixels of the slice, as its file stores them."""
+    """Map boxes from the network's input to the pixel coordinates of the DICOM slice."""
     top, left, rows, columns = place_in_square(header.extent, size)
     shares = ((boxes - (left, top) * 2) / ((columns, rows) * 2)).clip(0, 1)
     sides = np.array((header.columns, header.rows) * 2, np.float32)
     return header.turn.restore_boxes(shares.astype(np.float32)) * sides
 
 
-def _restore_picture_boxes(sides: tuple[int, int], size: int, boxes: Boxes) -> Boxes:
-    """Return boxes of the network's input in pixels of a picture of `sides`: width and height."""
+def _restore_image_boxes(sides: tuple[int, int], size: int, boxes: Boxes) -> Boxes:
+    """Map boxes from the network's input to an image whose (width, height) is `sides`."""
     return (boxes / size * (sides * 2)).astype(np.float32)
 
 
 def _read_inputs(paths: Sequence[Path], images: CardInput, by: str, notes: list[str]) -> _Batches:
-    """Yield the inputs in all paths. A study or patient gets the series that training chose."""
+    """Read the files in `paths`, and yield batches of network inputs with their origins.
+
+    For predictions by study or patient, series are selected by the same rule as in training.
+    """
     if images["slices"] or images["unit"] != "HU":
         for path in paths:
-            yield from (_read_boxes if images["slices"] else _read_pictures)(path, images, notes)
+            yield from (_read_boxes if images["slices"] else _read_image_files)(path, images, notes)
     elif images.get("series") and by in ("study", "patient"):
         yield from _read_slices(paths, images, notes, get_series_choice(images))
     else:
@@ -389,7 +409,7 @@ def _read_inputs(paths: Sequence[Path], images: CardInput, by: str, notes: list[
 def _read_slices(
     paths: Sequence[Path], images: CardInput, notes: list[str], choice: SeriesChoice
 ) -> _Batches:
-    """Yield file and frame of DICOM slices, and their pixels, a batch at a time."""
+    """Read DICOM slices, and yield batches of their origins and pixels."""
     size = get_image_size(images)
     kernels = images.get("kernels", {})
     reader = FolderReader("skip", images.get("assume_hu", False), kernels, choice=choice)
@@ -419,7 +439,7 @@ def _decode_slices(
 ) -> Iterator[tuple[_Origin, SliceFacts, Array]]:
     """Yield each usable slice with its pixels, [size, size] int16 HU; a file is decoded once."""
     slices = reader.read_headers(files)
-    chosen = {*map(id, reader.choose_series(slices))}  # it would change their order
+    chosen = {*map(id, reader.choose_series(slices))}  # only a filter, to keep the file order
     for file, group in groupby((s for s in slices if id(s) in chosen), key=lambda s: s.file):
         entries = [*group]
         with reader.notes.skipping("slices", len(entries)):
@@ -436,8 +456,8 @@ def _decode_slices(
                     yield origin, facts, decoded.arrays["hu"][entry.header.frame]
 
 
-def _read_pictures(path: Path, images: CardInput, notes: list[str]) -> _Batches:
-    """Yield the file of each picture, and its pixels."""
+def _read_image_files(path: Path, images: CardInput, notes: list[str]) -> _Batches:
+    """Read image files such as PNG or JPEG, and yield the origin and pixels of each."""
     found = list_unfolded_files(path) if is_folder(path) else [path]
     own = Notes()
     is_empty = True
@@ -447,22 +467,22 @@ def _read_pictures(path: Path, images: CardInput, notes: list[str]) -> _Batches:
     decoder = PictureDecoder(get_image_size(images), deep_range, images["stretch"])
     for number, file in enumerate(files, 1):
         with own.skipping("files"):
-            picture = decoder.decode(ListedFile(file, name_file_by_rank(path, number, len(files))))
-            pixels = picture.arrays["grey"]
+            image = decoder.decode(ListedFile(file, name_file_by_rank(path, number, len(files))))
+            pixels = image.arrays["grey"]
             is_empty = False
-            if picture.facts.deep_range and np.ptp(pixels) < MIN_GREY_LEVELS:
+            if image.facts.deep_range and np.ptp(pixels) < MIN_GREY_LEVELS:
                 own.reasons["files"].append(_FAINT)
-            restore = partial(_restore_picture_boxes, picture.facts.size, get_image_size(images))
+            restore = partial(_restore_image_boxes, image.facts.size, get_image_size(images))
             cohort = Cohort(pixels[None], np.zeros(1, np.int64), "grey")
             yield [_Origin({"file": str(file)}, restore)], cohort
     if is_empty:
-        fix = "this model was trained on pictures: give it PNG or JPEG files, not DICOM or NIfTI"
-        raise own.make_empty_error("picture", str(path), fix)
+        fix = "this model was trained on ordinary images: give it PNG or JPEG, not DICOM or NIfTI"
+        raise own.make_empty_error("image", str(path), fix)
     notes += own.format()
 
 
 def _read_boxes(path: Path, images: CardInput, notes: list[str]) -> _Batches:
-    """Yield the file of each volume, and the box of voxels that the network sees."""
+    """Read CT volumes, and yield the origin and the fixed-size network input of each."""
     slices = images["slices"]
     assert slices is not None
     size = get_image_size(images)
@@ -477,7 +497,7 @@ def _read_boxes(path: Path, images: CardInput, notes: list[str]) -> _Batches:
 
 
 def _name_volume(volume: VolumeFiles) -> Row:
-    """Return the first file of a volume, and of a DICOM series its UIDs."""
+    """Return the columns that identify a volume: its first file and any DICOM UIDs."""
     if volume.nifti:
         return {"file": str(volume.nifti)}
     header = volume.read_first_header()
@@ -485,7 +505,9 @@ def _name_volume(volume: VolumeFiles) -> Row:
 
 
 def _name_patient(header: SliceHeader) -> str:
-    return header.patient + f" of {header.issuer}" * bool(header.patient and header.issuer)
+    if header.patient and header.issuer:
+        return f"{header.patient} of {header.issuer}"
+    return header.patient
 
 
 def _read_volumes(
@@ -500,7 +522,7 @@ def _read_volumes(
     kinds = finder.identify_files(path, str(path))
     found = finder.find_volumes(kinds, path, str(path))
     niftis = [file for file, kind in kinds.items() if kind.name == NIFTI]
-    if not found:  # nothing is called like a volume that lies beside its masks
+    if not found:  # no file name identifies a volume, so treat every NIfTI file as one
         found = [VolumeFiles(str(path), file) for file in niftis]
     elif others := len(niftis) - sum(volume.nifti is not None for volume in found):
         finder.notes.reasons["files"] += [_MASK] * others
@@ -521,17 +543,17 @@ def _read_volumes(
 
 
 def list_structures(model: TrainedModel) -> Structures:
-    """Return the name of each structure of a segmentation model -> its labels in a mask."""
+    """Map each structure of a segmentation model to its label values in a mask."""
     names = model.data.classes
     nested = model.card["input"].get("nested", {})
     return dict(zip(names, list_labels(nested, names), strict=True))
 
 
 class SegmentedVolume(NamedTuple):
-    """A volume and its label map [D, H, W], on its own voxels.
+    """A volume and its predicted label map [D, H, W] on the original voxel grid.
 
     Attributes:
-        is_unfamiliar: whether it is unlike the training volumes; None if the model cannot tell
+        is_unfamiliar: whether the volume is unlike the training volumes; None if not checked
     """
 
     volume: VolumeFiles
@@ -543,7 +565,7 @@ class SegmentedVolume(NamedTuple):
 def segment_volumes(model: TrainedModel, path: Path, notes: list[str]) -> Iterator[SegmentedVolume]:
     """Segment each volume in a folder or file.
 
-    Call it without gradients. It adds to `notes` what reading left out or changed.
+    Call this under `torch.no_grad()`. Notes on skipped or converted files are appended to `notes`.
     """
     images = model.card["input"]
     names = model.data.classes
@@ -554,15 +576,15 @@ def segment_volumes(model: TrainedModel, path: Path, notes: list[str]) -> Iterat
         grid = choose_grid(geometry, box, spacing)
         voxels = resample_image(hu, geometry, grid)
         cohort = VolumeCohort([voxels], [], np.ones((1, 0), np.bool_), spacing, window, names)
-        (answer,) = model.task.predict(model.forward, cohort, model.card)["mask"]
+        (prediction,) = model.task.predict(model.forward, cohort, model.card)["mask"]
         flag = None
         if model.card.get("familiar"):
             (flag,) = _flag_unfamiliar(model, compute_histogram(voxels, window)[None], 1)
-        yield SegmentedVolume(volume, restore_labels(answer, grid, geometry), geometry, flag)
+        yield SegmentedVolume(volume, restore_labels(prediction, grid, geometry), geometry, flag)
 
 
 def _write_masks(model: TrainedModel, path: Path, masks: Path, result: Predictions) -> None:
-    """Write the mask of each volume; add a row with its files and each structure's ml."""
+    """Segment each volume, write its mask, and add a row with the structure volumes in ml."""
     structures = list_structures(model)
     first = len(result.rows)
     reasons = []

@@ -1,4 +1,14 @@
-"""Compute Grad-CAM (Selvaraju et al. 2017) with captum, for CNNs and transformers."""
+"""Compute Grad-CAM saliency maps with captum, for CNNs and transformers.
+
+Grad-CAM shows which image regions support a class. It weights each channel of a spatial layer by
+the mean gradient of the class score, sums the channels, and keeps the positive part. Maps are
+scaled to a maximum of 1.
+
+The layer is found automatically, because the network may be the user's. Transformer tokens are
+reshaped to a grid: 197 tokens are read as one class token and 14 x 14 patches.
+
+Reference: Selvaraju et al. 2017, "Grad-CAM", https://arxiv.org/abs/1610.02391
+"""
 
 from __future__ import annotations
 
@@ -19,38 +29,39 @@ _TOKEN_NORMS = (nn.LayerNorm, nn.RMSNorm)
 
 
 class GradCam:
-    """Maps of the deepest layer that still knows where things are, and affects the answer.
+    """Grad-CAM saliency maps from the deepest spatial layer that affects the prediction.
 
     Args:
         network: in evaluation mode; takes images [B, 1, H, W] and returns logits [B, classes]
         example: an image [1, 1, H, W]
 
     Raises:
-        UsageError: E620 if it has no such layer
+        UsageError: E620 if the network has no such layer
     """
 
     def __init__(self, network: nn.Module, example: Tensor) -> None:
         self.network = network
         try:
             layer = _find_layer(network, example)
-        except RuntimeError:  # a network of the user's own may have no gradients
+        except RuntimeError:  # a custom network may not be differentiable
             layer = None
         if layer is None:
-            problem = "no saliency map: no layer of the network has features for parts of the image"
+            problem = "no saliency map: no layer of the network has spatial features"
             fix = "use a CNN or a vision transformer whose gradients reach these layers"
             raise UsageError(codes.CANNOT_USE_MODEL, problem, fix=fix)
         self.layer = layer
 
     @torch.enable_grad()
     def compute_map(self, image: Tensor, label: int) -> npt.NDArray[np.float32]:
-        """Return where an image [1, 1, H, W] speaks for the class `label`, [h, w] from 0 to 1."""
+        """Return the saliency map [h, w], from 0 to 1, of an image [1, 1, H, W] for a class."""
         from captum.attr import LayerGradCam
 
         def compare_classes(images: Tensor) -> Tensor:
             logits: Tensor = self.network(images)
-            return logits - logits.mean(1, keepdim=True)  # what all classes share decides nothing
+            return logits - logits.mean(1, keepdim=True)  # a common offset favours no class
 
-        # captum takes features as [B, C, h, w], so it watches a layer that gets them in this form.
+        # captum expects features as [B, C, h, w], so attach it to an identity layer that receives
+        # them in this shape.
         tap = nn.Identity()
         with self.layer.register_forward_hook(partial(_pass_through, tap)):
             inputs = image.clone().requires_grad_()  # frozen layers have no gradients otherwise
@@ -59,7 +70,7 @@ class GradCam:
 
 
 def _view_as_grid(features: object) -> Tensor | None:
-    """Return a view [B, C, h, h] of features or tokens; None if they are no grid over an image."""
+    """View features or tokens as a grid [B, C, h, h], or return None if not spatial."""
     if not isinstance(features, Tensor) or not features.is_floating_point():
         return None
     grid: Tensor = features
@@ -69,7 +80,7 @@ def _view_as_grid(features: object) -> Tensor | None:
         if extra > MAX_EXTRA_TOKENS:
             return None
         grid = torch.unflatten(features[:, extra:], 1, (side, side)).permute(0, 3, 1, 2)
-    elif features.dim() == 4 and features.shape[2] != features.shape[3]:  # as those of Swin
+    elif features.dim() == 4 and features.shape[2] != features.shape[3]:  # channels last (Swin)
         grid = features.permute(0, 3, 1, 2)
     return grid if grid.dim() == 4 and grid.shape[2] == grid.shape[3] > 1 else None
 
@@ -84,10 +95,10 @@ def _pass_through(tap: nn.Module, layer: nn.Module, inputs: object, output: Tens
 
 @torch.enable_grad()
 def _find_layer(network: nn.Module, example: Tensor) -> nn.Module | None:
-    """Return the last layer whose output is a grid with a gradient.
+    """Return the last layer with a spatial output and a non-zero gradient.
 
-    So it is not behind `model.levels`, nor the last block of a transformer whose head sees only
-    the class token. Of a transformer, only blocks and their norms count, not parts of attention.
+    This excludes layers after `model.levels`, and the last block of a transformer whose head sees
+    only the class token. In a transformer, only blocks and their norm layers are candidates.
     """
     grids: list[tuple[nn.Module, Tensor]] = []
 

@@ -1,4 +1,4 @@
-"""Score a model file on labelled data, as it answers in `predict`."""
+"""Score a model file on labelled data, with the same decision rule as `predict`."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def score_model(
     of the network is not finite.
 
     Args:
-        cohort: what a data source has read for `samples`, not empty
+        cohort: the images of `samples` as read by a data source; must not be empty
     """
     import torch
 
@@ -40,19 +40,21 @@ def score_model(
     threshold = model.card.get("threshold")
     is_finite = True
 
-    def answer(inputs: Tensor) -> Tensor:
+    def predict(inputs: Tensor) -> Tensor:
         nonlocal is_finite
         outputs: Tensor = model.forward(inputs)
         is_finite &= bool(outputs.isfinite().all())
         if threshold and task.is_classifier:
-            # the larger logit then names the class, and the ranking stays
+            # Shift the positive logit so that argmax applies the threshold. The ranking of the
+            # cases does not change.
             limit = threshold["value"]
             outputs = outputs.double().clone()
             outputs[:, threshold["positive"]] -= math.log((limit + _TINY) / (1 - limit + _TINY))
         return outputs
 
-    is_asked_twice = task.is_classifier or task.answer_kind is not None
-    network = _remember(answer) if is_asked_twice else answer
+    # For these tasks, the test against chance needs the same outputs a second time.
+    runs_twice = task.is_classifier or task.answer_kind is not None
+    network = _remember(predict) if runs_twice else predict
     with torch.no_grad():
         scores = task.score(network, cohort)
         if not is_finite:
@@ -63,26 +65,26 @@ def score_model(
 
 
 def restore_task(model: TrainedModel) -> Any:
-    """Return a model's task with what its run has measured, such as the scale of a regression."""
+    """Return a model's task with the values fitted in its run, such as a regression scale."""
     task: Any = model.task
     names = {field.name for field in fields(task)} & model.card["outputs"].keys()
     return replace(task, **{name: model.card["outputs"][name] for name in names})
 
 
 def _remember(network: Callable[[Tensor], Tensor]) -> Callable[[Tensor], Tensor]:
-    """Return a network that computes each batch once."""
+    """Wrap a network so that the outputs for each input batch are cached."""
     import torch
 
     known: dict[bytes, tuple[Any, torch.dtype]] = {}
 
-    def answer(inputs: Tensor) -> Tensor:
+    def predict(inputs: Tensor) -> Tensor:
         key = hashlib.sha256(inputs.cpu().contiguous().numpy().data).digest()
         if key not in known:  # as lists, for the reason given in `join_batches`
             outputs = network(inputs)
             known[key] = outputs.tolist(), outputs.dtype
         return torch.tensor(known[key][0], dtype=known[key][1])
 
-    return answer
+    return predict
 
 
 def _test_against_chance(
@@ -107,6 +109,7 @@ def _test_against_chance(
         rows = cohort.case_rows[np.isfinite(cohort.targets[cohort.case_rows, 0])]
         truth, estimates = task.list_answers(network, cohort)
         return chance.judge_estimates(truth, estimates, patients[rows])
+    # Other tasks have no significance test. Only a score at or below chance is conclusive.
     metric = task.metrics.leading
     score = scores.get(metric.key)
     if None not in (score, metric.chance) and metric.improvement(metric.chance, score) <= 0:

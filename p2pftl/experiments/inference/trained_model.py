@@ -61,7 +61,7 @@ class TrainedModel:
     """A model that a twin has trained.
 
     Attributes:
-        card: what the file says of itself, see docs/how-to/predict.md
+        card: the model card stored in the file; see docs/how-to/predict.md
         device: where `forward` computes. `network` stays on the CPU for exports, saliency maps
             and the self-check.
     """
@@ -90,7 +90,8 @@ class TrainedModel:
         """The network in evaluation mode. It takes images from 0 to 1, and normalises them itself.
 
         Raises:
-            P2pftlError: E620 if its task has no network that answers alone, E502 if parameters lack
+            P2pftlError: E620 if the task has no standalone inference network, E502 if parameters
+                are missing
         """
         return self._build_network()
 
@@ -98,8 +99,9 @@ class TrainedModel:
         network = self.task.build_inference_network(self.data, self.card["seed"])
         if network is None:
             problem = f"a model of task {self.card['task']['use']} cannot be used outside a run"
-            fix = "give the task a method build_inference_network, or read it with safetensors"
+            fix = "add build_inference_network to the task, or read the file with safetensors"
             raise UsageError(codes.CANNOT_USE_MODEL, problem, where=str(self.path), fix=fix)
+        # Constants are the saved tensors outside the flat parameter vector, such as frozen layers.
         layout = network.layout
         state = network.module.state_dict()
         constants = (self.tensors.keys() & state.keys()) - set(layout.names)
@@ -116,35 +118,35 @@ class TrainedModel:
 
     @cached_property
     def difference(self) -> float | None:
-        """How far the network is from the answers that its run recorded; None without any."""
+        """The deviation from the predictions recorded in the run, or None without any."""
         return self.measure_difference(self.network) if self.card.get("answers") else None
 
     @property
     def is_classifier(self) -> bool:
-        """Whether it answers with one class for each image or volume."""
+        """Whether the model predicts one class for each image or volume."""
         return self.task.is_classifier
 
     @property
     def label_unit(self) -> Unit:
-        """What the labels that it has learnt from, and its threshold, belong to."""
+        """The unit that the training labels and threshold apply to, such as image or study."""
         pooling = self.card.get("pooling")
         return pooling["unit"] if pooling else "image"
 
     @property
     def pooling(self) -> Pooling | None:
-        """How its outputs for the images of a series or study become one; None for no way."""
+        """The rule that pools per-image outputs over a series or study, or None."""
         if stored := self.card.get("pooling"):
             return Pooling(stored["share"], stored["negative"], tuple(stored["offsets"]))
         return self.task.choose_pooling(find_negative_class(self.data.classes, None, guess=False))
 
     @property
     def threshold(self) -> float:
-        """The probability of the positive class, or the score of a box, above which it answers."""
+        """The decision threshold on the positive class probability or on a box's score."""
         stored = self.card.get("threshold")
         return float(stored["value"]) if stored else DEFAULT_THRESHOLD
 
     def list_notes(self) -> list[str]:
-        """Return its caveats, and a note on a threshold other than 0.5."""
+        """Return the model's caveats, and a note on a detector's or non-default threshold."""
         notes = list(self.card["caveats"])
         threshold = self.card.get("threshold")
         if self.task.is_detector:
@@ -155,18 +157,18 @@ class TrainedModel:
         elif threshold and threshold["value"] != DEFAULT_THRESHOLD:
             positive = self.data.classes[threshold["positive"]]
             notes.append(
-                f"the model answers {positive} if its probability is above"
+                f"the model predicts {positive} if its probability is above"
                 f" {threshold['value']:.3g} (threshold: {threshold['rule']})"
             )
         return notes
 
     @contextmanager
     def record_embeddings(self) -> Iterator[list[Any]]:
-        """Yield a list that gets the embeddings [B, features] of each batch that is answered."""
+        """Yield a list that collects the embeddings [B, features] of each forward pass."""
         from p2pftl.learning.distillation.losses import pool_embeddings
 
         batches: list[Any] = []
-        last: dict[str, Tensor] = {}  # of a layer that runs repeatedly, the last call counts
+        last: dict[str, Tensor] = {}  # if the layer runs several times, keep its last input
         with (
             self._last_layer.register_forward_pre_hook(lambda _, args: last.update(input=args[0])),
             self._device_network.register_forward_hook(
@@ -177,42 +179,45 @@ class TrainedModel:
 
     @cached_property
     def _last_layer(self) -> nn.Module:
-        """The layer whose input `EmbeddingHook` records in a run."""
+        """The last layer with parameters, whose input is the image embedding.
+
+        This is the layer that `EmbeddingHook` observes during a run.
+        """
         from p2pftl.learning.networks.structure import list_used_modules
 
         used = list_used_modules(self.network, lambda: self._probe(self.network))
         layers = map(self._device_network.get_submodule, reversed(used))
         return next(layer for layer in layers if [*layer.parameters(recurse=False)])
 
-    def measure_difference(self, answer: Callable[[Tensor], object]) -> float:
-        """Return how far a function is from the run's answers for the probe images.
+    def measure_difference(self, predict: Callable[[Tensor], object]) -> float:
+        """Return how far `predict` deviates from the run's predictions for the probe images.
 
-        If the run recorded none, it is compared with the network.
+        If the run recorded no predictions, the outputs of `network` are the reference.
         """
         recorded = self.card.get("answers") or select_answers(self.task, self._probe(self.network))
-        return measure_difference(self.task, self.data, recorded, self._probe(answer))
+        return measure_difference(self.task, self.data, recorded, self._probe(predict))
 
     def describe_check(self, difference: float | None) -> str:
-        """Return in words what `difference` or `measure_difference` has shown."""
+        """Describe the result of the model's self-check, given the measured `difference`."""
         if difference is None:
-            return "not checked: its run recorded no answers"
-        against = "its run" if self.card.get("answers") else "the saved network, its run has none"
+            return "not checked: its run recorded no predictions"
+        against = "its run" if self.card.get("answers") else "the saved network (none recorded)"
         figures = f"differs by {difference:.1g}, allowed {TOLERANCE:g}"
-        return f"answers for {PROBE_COUNT} probe images are those of {against}: {figures}"
+        return f"predictions for {PROBE_COUNT} probe images match those of {against}: {figures}"
 
-    def _probe(self, answer: Callable[[Tensor], object]) -> list[Tensor]:
+    def _probe(self, predict: Callable[[Tensor], object]) -> list[Tensor]:
         import torch
 
         from p2pftl.learning.networks.structure import iterate_tensors
 
         with torch.no_grad():
-            return list(iterate_tensors(answer(draw_probes(self.task, self.data))))
+            return list(iterate_tensors(predict(draw_probes(self.task, self.data))))
 
     def _check_shapes(
         self, tensors: Mapping[str, Vector], shapes: Mapping[str, tuple[int, ...]]
     ) -> None:
         if shapes != {name: tensors[name].shape for name in shapes if name in tensors}:
-            problem = "does not hold all parameters of its network"
+            problem = "the model file does not hold all parameters of its network"
             fix = "run with models: all"
             raise CheckpointError(codes.DAMAGED_STATE, problem, where=str(self.path), fix=fix)
 
@@ -223,20 +228,20 @@ def load_model(
     network: Mapping[str, object] | None = None,
     device: DeviceChoice = "cpu",
 ) -> TrainedModel:
-    """Read a model file of a run, and print which Python files it runs before they do.
+    """Load and verify a model file.
 
-    A network or task of one's own is looked for in the run's folder `code`, or beside the file; it
-    must have the SHA-256 that the file names. The network must give the answers that its run
-    recorded for the probe images.
+    Custom network or task code is looked up in the run's `code` folder or next to the file, and
+    must have the SHA-256 stored in the model card. Each Python file is announced before it is
+    executed. The network must reproduce the predictions that its run recorded for the probe images.
 
     Args:
-        trust: let it call a function of any installed package, with arguments of its choice
+        trust: allow the file to call a function of any installed package with any arguments
         network: `use` and arguments that replace those of the file's section `model`
         device: where the model predicts. `auto` is the GPU if there is one
 
     Raises:
-        P2pftlError: E501 if it is no model file, E502 if it is damaged or answers otherwise than in
-            its run, E505 if it is of another version, E139 if its code is missing or not trusted
+        P2pftlError: E501 if the path is not a model file, E502 if the file is damaged or fails the
+            self-check, E505 if it is from another version, E139 if its code is missing or untrusted
     """
     card, tensors = read_model_file(path)
     check_card(card, str(path))
@@ -253,28 +258,29 @@ def load_model(
                 provided.enter_context(provide_policy_file(file))
             task, model = read_architecture(card, size, card["input"]["slices"] or 0, folder)
     except P2pftlError as error:
-        if error.code == codes.UNKNOWN_KEY and not network:  # nobody can correct a key of a card
-            problem = f"is of another version ({error.problem})"
-            fix = "train it anew, or use the version of p2pftl that wrote it"
+        # Model cards are generated, so an unknown key means another version rather than a typo.
+        if error.code == codes.UNKNOWN_KEY and not network:
+            problem = f"the model file is from another version of p2pftl ({error.problem})"
+            fix = "train the model again, or use the version of p2pftl that wrote it"
             code = codes.INCOMPATIBLE_VERSION
             raise CheckpointError(code, problem, where=str(path), fix=fix) from None
         raise type(error)(error.code, error.problem, where=str(path), fix=error.fix) from None
     trust = trust or model.backbone == GIVEN_NETWORK  # it calls only what the user has passed
     if isinstance(model, CustomModelSpec) and not trust and _needs_trust(model):
-        problem = f"it would call {model.backbone} with arguments of its choice"
-        fix = "if you trust who made it, add --trust (in Python: trust=True)"
+        problem = f"the model file would call {model.backbone} with arguments of its choice"
+        fix = "if you trust the file's author, add --trust (in Python: trust=True)"
         raise UsageError(codes.USER_CODE_NOT_LOADED, problem, where=str(path), fix=fix)
     check_card_for_task(card, task, str(path))
     from p2pftl.learning.networks.precision import choose_device  # imports torch
 
     data = DataShape(tuple(card["classes"]), size, model)
     loaded = TrainedModel(path, card, task, data, tensors, choose_device(device, "device"))
-    _check_answers(loaded)
+    _check_probe_predictions(loaded)
     return loaded
 
 
 def _needs_trust(model: CustomModelSpec) -> bool:
-    """Return whether building a network of a package might run, fetch or read anything."""
+    """Return whether building a package's network could run code, download or read files."""
     package, _, name = model.backbone.partition(":")
     texts = (text for _, text in iterate_texts(json.loads(model.arguments)))
     return model.file is None and (
@@ -284,21 +290,21 @@ def _needs_trust(model: CustomModelSpec) -> bool:
     )
 
 
-def _check_answers(model: TrainedModel) -> None:
-    """Raise E502 unless the network gives the answers that its run recorded, if there are any."""
+def _check_probe_predictions(model: TrainedModel) -> None:
+    """Raise E502 if the network does not reproduce the predictions recorded in its run."""
     try:
         if model.difference is None or model.difference <= TOLERANCE:
             return
-        problem = f"it answers otherwise than in its run: by {model.difference:.2g}"
+        problem = f"the model's predictions differ from those in its run by {model.difference:.2g}"
         problem += f" for the probe images, allowed {TOLERANCE:g}"
     except (RuntimeError, ValueError) as error:
-        problem = f"it fails on the probe images of its run ({type(error).__name__})"
-    fix = "copy it again; or install the versions that summary.json of its run names"
+        problem = f"the model fails on the probe images of its run ({type(error).__name__})"
+    fix = "copy the model file again, or install the versions listed in its run's summary.json"
     raise CheckpointError(codes.DAMAGED_STATE, problem, where=str(model.path), fix=fix)
 
 
 def _find_code_folder(path: Path) -> Path:
-    """Return the folder of the run if the file lies in one, else the file's own."""
+    """Return where to look for a model's custom code: its run folder or its parent folder."""
     folder = path.absolute().parent
     models = folder.parent if folder.name == "best" else folder
     in_run = models.name == MODELS_FOLDER and not (folder / CODE_FOLDER).is_dir()
@@ -306,29 +312,28 @@ def _find_code_folder(path: Path) -> Path:
 
 
 def find_code_files(card: Mapping[str, object], folder: Path) -> list[PolicyFile]:
-    """Return the Python files that a card names, from `folder` or its folder `code`."""
+    """Find the Python files that a model card refers to, in `folder` or `folder/code`."""
     files = {}
     for _, text in iterate_texts([card["task"], card["model"]]):
-        with suppress(ScenarioError):  # it names no file; or a missing one, which is refused later
+        with suppress(ScenarioError):  # not a file reference, or a missing file (reported later)
             file = find_policy_file(text, folder)[0]
             files[file.path] = file
     return [*files.values()]
 
 
 def list_model_files(run: Path, best: bool = False) -> dict[str, Path]:
-    """Return twin -> its last model in the folder of a run, or its best one.
+    """Map each twin of a run to its final model file, or with `best` to its best one.
 
     Raises:
-        CheckpointError: E501 if there is none
+        CheckpointError: E501 if the folder has no such models
     """
     folder = run / MODELS_FOLDER / ("best" if best else "")
     files = {file.stem: file for file in sorted(folder.glob("*.safetensors"))}
     if not files:
         is_run = (run / SUMMARY_FILE).exists()
         fix = "run with models: all" if is_run else "give the folder of a run, or a model file"
-        raise CheckpointError(
-            codes.RUN_NOT_FOUND, f"no {'best ' * best}models here", where=str(run), fix=fix
-        )
+        problem = "the folder has no best models" if best else "the folder has no models"
+        raise CheckpointError(codes.RUN_NOT_FOUND, problem, where=str(run), fix=fix)
     return files
 
 
@@ -336,20 +341,20 @@ def find_model_file(run: Path, twin: str, best: bool = False) -> Path:
     """Return the model file of a twin.
 
     Raises:
-        CheckpointError: E501 if there is none
+        CheckpointError: E501 if the run has no model for this twin
     """
     files = list_model_files(run, best)
     if twin not in files:
         fix = suggest_name(twin, files)
         raise CheckpointError(
-            codes.RUN_NOT_FOUND, f"no model of a twin {twin}", where=str(run), fix=fix
+            codes.RUN_NOT_FOUND, f"the run has no model of a twin {twin}", where=str(run), fix=fix
         )
     return files[twin]
 
 
 def make_write_error(path: Path, error: OSError) -> CheckpointError:
     """Return the error for a table, mask or exported model that cannot be written."""
-    problem = f"cannot be written ({describe_os_error(error)})"
+    problem = f"the output cannot be written ({describe_os_error(error)})"
     return CheckpointError(
-        codes.OUTPUT_NOT_WRITABLE, problem, where=str(path), fix="choose another place for it"
+        codes.OUTPUT_NOT_WRITABLE, problem, where=str(path), fix="choose another output path"
     )

@@ -15,15 +15,15 @@ from p2pftl.twin.interfaces import Aggregator
 
 
 class AttackImpactCheck:
-    """Event sink that finds unscripted suspects, and attacks that the aggregator let through.
+    """An event sink that reports unexpected suspects and malicious updates that were merged.
 
-    A suspect that the scenario did not script is either an attacker, whose other attacks may have
-    passed, or an honest twin whose data were left out. Of scripted attackers the run knows every
-    attack, also those that no twin can see.
+    A suspect that the scenario did not script is either an attacker whose other attacks may have
+    passed, or an honest twin whose data were left out. Both degrade the run. For scripted attackers
+    every attack is known, including those that no twin can detect.
 
     Args:
-        cloud_rule: merges the uploads, None for a cloud without a robust rule
-        suspicion: the refusals of the same events
+        cloud_rule: the cloud's robust aggregation rule, or None if it has none
+        suspicion: tracker of refused updates, fed with the same events
         distils: whether twins also learn from the models that their aggregator gives no weight
     """
 
@@ -37,7 +37,8 @@ class AttackImpactCheck:
         distils: bool = False,
     ) -> None:
         self._distils = distils
-        self._attacks, self._attackers = attacks, list_attackers(attacks)
+        self._attacks = attacks
+        self._attackers = list_attackers(attacks)
         self._aggregator = aggregator
         self._cloud_rule = cloud_rule
         self._suspicion = suspicion
@@ -72,6 +73,7 @@ class AttackImpactCheck:
             for name in weights
             if (name, self._received_rounds.get((receiver, name))) in self._attack_rounds
         ]
+        # A distilling twin learns from every received model, so the aggregator does not protect it.
         if self._distils and receiver != CLOUD:
             rule = None
             weights = dict.fromkeys(weights, 1.0)
@@ -85,7 +87,7 @@ class AttackImpactCheck:
 
     @property
     def reasons(self) -> list[str]:
-        """One line for each unscripted suspect, and one if malicious updates were merged."""
+        """Reasons to mark the run as degraded: unscripted suspects and merged attacks."""
         suspects = sorted(self._suspicion.suspects - self._attackers)
         reasons = [self._suspicion.describe_suspect(name) for name in suspects]
         if attacks := self._merged_attacks:

@@ -1,4 +1,4 @@
-"""Save checkpoints during a run, and find the one from which it resumes."""
+"""Save checkpoints during a run, and find the checkpoint to resume from."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from p2pftl.simulation.scheduler import Scheduler
 
 logger = logging.getLogger(__name__)
 
-MAX_COST = 0.02  # largest share of a run's time that checkpoints take
+MAX_COST = 0.02  # maximum fraction of a run's time spent on checkpoints
 CHANGEABLE_KEYS = (
     "checkpoint",
     "local_baseline",
@@ -45,20 +45,20 @@ CHANGEABLE_KEYS = (
     "variants",
     "version",
 )
-"""Keys of a scenario that do not change what the twins learnt until a checkpoint."""
+"""Scenario keys that may change on resume, as they do not affect the training so far."""
 
 
 @dataclass
 class RunSaver:
-    """Event sink that decides when a run is saved, and saves it.
+    """An event sink that decides when a checkpoint is due, and writes it.
 
     Attributes:
-        seconds: shortest time between two checkpoints, s; None for none
+        seconds: minimum time between two checkpoints in seconds; None disables periodic ones
         stop: rule that may end the run early
-        keeps_last: whether a checkpoint stays after the end, for a run with more rounds
+        keeps_last: whether to keep a checkpoint after the end, so that rounds can be added later
         extendable: folder of the last checkpoint before the last round of any twin, from which a
             run with more rounds can continue; None if there is none
-        problem: why the last checkpoint could not be written, "" if it could
+        problem: why the last checkpoint could not be written; "" after a success
     """
 
     folder: Path
@@ -97,9 +97,9 @@ class RunSaver:
         recorder: EventRecorder,
         save_models: Callable[[], object],
     ) -> None:
-        """Save a paused run, so that it can continue from here, and the models of its twins.
+        """Write a checkpoint of the paused run, and save the twins' models.
 
-        If that fails, `problem` says why, and the last checkpoint remains.
+        On failure, the reason is stored in `problem` and the previous checkpoint is kept.
         """
         started_at = time.monotonic()
         folder = None
@@ -118,7 +118,7 @@ class RunSaver:
             self._history.commit(checkpoint, keep=[self.extendable] if self.extendable else [])
             if not self._twin_ended:
                 self.extendable = folder
-            folder = None  # complete, whatever comes now
+            folder = None  # committed, so a later error must not discard the checkpoint
             logger.info("saved the checkpoint %s", checkpoint.folder)
             save_models()
             self.problem = ""
@@ -128,11 +128,12 @@ class RunSaver:
             self.problem = error.problem
             logger.warning("no checkpoint was saved: %s", error)
         ended_at = time.monotonic()
+        # Space out slow checkpoints, so that they take at most MAX_COST of the time.
         cost = (ended_at - started_at) / MAX_COST
         self._next_at = ended_at + max(self.seconds or 0.0, cost)
 
     def finish(self) -> None:
-        """Remove what a complete run needs no more; `extendable` stays if `keeps_last`."""
+        """Delete a finished run's checkpoints, except one for adding rounds if `keeps_last`."""
         if self.keeps_last and self.extendable:
             self._history.keep_only([self.extendable])
             for file in self._history.folder.glob("*.state"):
@@ -146,7 +147,7 @@ class ResumePoint:
     """Checkpoint and recorded events from which a run resumes.
 
     Attributes:
-        events_file: the events of the run until then, and maybe more
+        events_file: the run's event log, which may extend beyond the checkpoint
         extendable: see `RunSaver`
     """
 
@@ -156,17 +157,17 @@ class ResumePoint:
     notes: Sequence[str] = ()
 
     def read_events(self) -> Iterator[tuple[float, Event]]:
-        """Yield (wall seconds, event) until the checkpoint."""
+        """Yield (wall seconds, event) for each event up to the checkpoint."""
         count = self.checkpoint.progress.event_count
         for _, item in zip(range(count), event_log.read_events(self.events_file), strict=False):
             yield item
 
 
 def find_resume_point(folder: Path, scenario: Scenario) -> ResumePoint | None:
-    """Return the newest point from which a run can continue; None if it has to begin anew.
+    """Return the newest usable resume point of a run, or None if it must start over.
 
     Args:
-        scenario: the run as it shall be now, maybe with more rounds
+        scenario: the scenario to resume with, which may have more rounds than before
     """
     file = folder / event_log.EVENTS_FILE
     end = _describe_end(scenario.rounds, scenario.stop)
@@ -175,13 +176,14 @@ def find_resume_point(folder: Path, scenario: Scenario) -> ResumePoint | None:
         return event_log.has_recorded(file, progress.events_size, progress.events_checksum)
 
     def can_continue(progress: RunProgress) -> bool:
+        # Once a twin has finished, the checkpoint is valid only for the same end conditions.
         return progress.end == end or not progress.twin_ended
 
     history = CheckpointHistory(folder / STATE_FOLDER)
     checkpoint = history.load_newest(is_usable, can_continue)
     if checkpoint is None:
         return None
-    notes = [f"{name} is damaged, the one before is used" for name in history.damaged]
+    notes = [f"{name} is damaged, so an earlier checkpoint is used" for name in history.damaged]
     before_last_round: Checkpoint | None = checkpoint
     if checkpoint.progress.twin_ended:
         before_last_round = history.load_newest(is_usable, lambda progress: not progress.twin_ended)
@@ -190,12 +192,12 @@ def find_resume_point(folder: Path, scenario: Scenario) -> ResumePoint | None:
 
 
 def _describe_end(rounds: int, stop: StopSection | None) -> tuple[int, dict[str, object] | None]:
-    """Return what decides when a run ends, as plain values."""
+    """Return the number of rounds and the early-stopping settings as plain values."""
     return rounds, asdict(stop) if stop else None
 
 
 def is_complete(folder: Path, scenario: Scenario) -> bool:
-    """Return whether the run in `folder` has come to the end that `scenario` asks for."""
+    """Return whether the run in `folder` has finished all rounds and baselines of `scenario`."""
     try:
         document = json.loads((folder / summary.SUMMARY_FILE).read_text(encoding="utf-8"))
     except (OSError, ValueError):
@@ -217,10 +219,10 @@ def is_complete(folder: Path, scenario: Scenario) -> bool:
 def replay_past_events(
     point: ResumePoint, planned: events.RunPlanned, dispatcher: EventDispatcher
 ) -> float:
-    """Pass all events until `point` to the sinks, and record them again.
+    """Replay the events up to a resume point to the sinks, and record them again.
 
     Args:
-        planned: its plan, which may have more rounds than before
+        planned: replacement for the run's first event; it may have more rounds than before
 
     Returns:
         The wall seconds that the run took until then.
@@ -245,15 +247,15 @@ def check_resumable(folder: Path, scenario: Scenario) -> None:
     if now["rounds"] < before["rounds"]:
         raise UsageError(
             codes.CANNOT_RESUME,
-            f"the run has {before['rounds']} rounds, {now['rounds']} are asked for",
+            f"the run has {before['rounds']} rounds, but only {now['rounds']} are requested",
             where=str(folder),
-            fix="a run that continues can only get more rounds",
+            fix="a resumed run can only get more rounds",
         )
     if now["rounds"] != before["rounds"] and before.get("training.schedule") == "cosine":
         raise UsageError(
             codes.CANNOT_RESUME,
-            f"its learning rate falls along a cosine over {before['rounds']} rounds, so more rounds"
-            " would change those that are done",
+            f"the learning rate follows a cosine schedule over {before['rounds']} rounds, so adding"
+            " rounds would change the completed ones",
             where=str(folder),
             fix="start a new run; with training.decay instead, a run can get more rounds",
         )
@@ -266,14 +268,14 @@ def check_resumable(folder: Path, scenario: Scenario) -> None:
                 codes.CANNOT_RESUME,
                 f"{key} is {_format_value(new)}, the run was started with {_format_value(old)}",
                 where=str(folder),
-                fix="leave it as it was, or start a new run",
+                fix="restore the original value, or start a new run",
             )
 
 
 def _check_privacy_plan(
     folder: Path, before: Mapping[str, object], now: Mapping[str, object]
 ) -> None:
-    """Check that nothing has changed that the noise or the cost of a crash was computed from.
+    """Check that no setting that privacy accounting depends on has changed on resume.
 
     Raises:
         UsageError: E168
@@ -283,15 +285,18 @@ def _check_privacy_plan(
     if now["rounds"] != before["rounds"] and before["privacy.noise"] is None:
         raise UsageError(
             codes.PRIVACY_BUDGET_CHANGED,
-            f"its {before['rounds']} rounds spend all of epsilon {before['privacy.epsilon']:g},"
-            " so no twin could train in more",
+            f"the run's {before['rounds']} rounds spend all of epsilon"
+            f" {before['privacy.epsilon']:g}, so no twin could train in further rounds",
             where=str(folder),
             fix="only a run with privacy.noise can get more rounds",
         )
     if now["checkpoint.every"] != before["checkpoint.every"]:
-        problem = "checkpoint.every says how much privacy a crash costs"
+        problem = "checkpoint.every cannot change, as it determines the privacy cost of a crash"
         raise UsageError(
-            codes.PRIVACY_BUDGET_CHANGED, problem, where=str(folder), fix="leave it as it was"
+            codes.PRIVACY_BUDGET_CHANGED,
+            problem,
+            where=str(folder),
+            fix="restore the original value",
         )
 
 
@@ -310,7 +315,10 @@ def _read_scenario(folder: Path) -> Mapping[str, Any]:
         return dict(yaml.safe_load(text))
     except (OSError, ValueError, TypeError, yaml.YAMLError):
         raise UsageError(
-            codes.RUN_NOT_FOUND, "holds no run", where=str(folder), fix="give the folder of a run"
+            codes.RUN_NOT_FOUND,
+            "the folder holds no run",
+            where=str(folder),
+            fix="give the folder of a run",
         ) from None
 
 
@@ -318,21 +326,22 @@ def check_same_data(folder: Path, now: events.RunPlanned) -> None:
     """Check that the data of the run in `folder` are still the same.
 
     Args:
-        now: the event that it would begin with today
+        now: the run's first event, computed from the current data
 
     Raises:
-        UsageError: E503 if they are not
+        UsageError: E503 if the data, the model or the twins have changed
     """
     try:
         _, before = next(event_log.read_events(folder / event_log.EVENTS_FILE))
     except (CheckpointError, StopIteration):
-        return  # it was stopped before it was planned
+        return  # the run was stopped before it was planned
     assert isinstance(before, events.RunPlanned)
     for key in ("data", "model", "twins"):
         old, new = (
             events.pack_event(replace(now, facts={key: each.facts[key]})) for each in (before, now)
         )
-        # with as many images as before, but others, test patients could be trained on
+        # Compare checksums too: equally many but different images could move test patients into the
+        # training set.
         if old != new or (key == "data" and before.data_checksum not in ("", now.data_checksum)):
             raise UsageError(
                 codes.CANNOT_RESUME,
@@ -355,7 +364,10 @@ def _flatten(value: object, key: str = "") -> Iterator[tuple[str, Any]]:
 
 
 def _are_paths(old: object, new: object) -> bool:
-    """Return whether both are absolute paths: a file may have moved, its content is checked."""
+    """Return whether both values are absolute paths.
+
+    Paths may change on resume, because the content of the files is checked separately.
+    """
     return all(isinstance(value, str) and value.startswith("/") for value in (old, new))
 
 

@@ -31,7 +31,7 @@ from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full
 
 LOSS_TOLERANCE = 1e-3
-UPDATE_TOLERANCE = 0.05  # of its length; rounding can switch single ReLUs and max-pools
+UPDATE_TOLERANCE = 0.05  # relative to the update's norm; rounding can flip ReLUs and max-pools
 _FIXES = {
     "cpu": "reinstall torch and torchvision together, as pytorch.org says",
     "cuda": "check the GPU with nvidia-smi, or run with --set compute.device=cpu",
@@ -41,10 +41,12 @@ Row = tuple[str, str]
 
 
 def examine_installation() -> Iterator[Row]:
-    """Yield label and text of each finding as soon as it is known; both are "" between sections.
+    """Check the installation, and yield each result as (label, text) as soon as it is known.
+
+    An empty pair separates the sections.
 
     Raises:
-        UsageError: E621 if the training step fails, or the GPU's result is not the CPU's
+        UsageError: E621 if the training step fails, or differs between GPU and CPU
     """
     yield "p2pftl", __version__
     yield "Python", platform.python_version()
@@ -75,7 +77,7 @@ def examine_installation() -> Iterator[Row]:
     yield "step on GPU", _format_losses(gpu_losses)
     yield "difference", f"{distance:.2%} of the CPU's update, allowed {UPDATE_TOLERANCE:.0%}"
     if not (distance <= UPDATE_TOLERANCE and np.allclose(gpu_losses, losses, LOSS_TOLERANCE)):
-        problem = "a training step on cuda gives another loss or update than on the CPU"
+        problem = "a training step on cuda gives a different loss or update than on the CPU"
         raise UsageError(codes.TRAINING_CHECK_FAILED, problem, fix=_FIXES[device])
 
 
@@ -94,11 +96,11 @@ def _describe_machine() -> Iterator[Row]:
 
 
 def _describe_gpu() -> Generator[Row, None, bool]:
-    """Yield the CUDA build and the GPU that a run would use; return whether there is one."""
+    """Yield rows on the CUDA build and the GPU, and return whether a GPU is available."""
     import torch
 
     yield "CUDA build", torch.version.cuda or "none"
-    with warnings.catch_warnings(record=True) as caught:  # such as of a driver that is too old
+    with warnings.catch_warnings(record=True) as caught:  # for example about an outdated driver
         warnings.simplefilter("always")
         has_gpu = torch.cuda.is_available()
     if has_gpu:

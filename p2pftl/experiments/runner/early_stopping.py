@@ -14,15 +14,17 @@ from p2pftl.twin.settings import ProtocolSettings
 
 
 class EarlyStopping:
-    """Event sink that decides when a run ends early.
+    """An event sink that decides when a run stops early.
 
-    The models are compared once every twin that still runs has been evaluated again. All depends on
-    the events alone, so a run that continues from a checkpoint ends in the same way.
+    The mean validation score is compared with the best so far whenever every active twin has been
+    evaluated again. The decision depends only on events, so a resumed run stops at the same point.
     """
 
     def __init__(self, stop: StopSection, settings: ProtocolSettings) -> None:
-        self.stop, self.metric = stop, settings.metrics[stop.metric]
-        self._evaluate, self._rounds = settings.evaluate, settings.rounds
+        self.stop = stop
+        self.metric = settings.metrics[stop.metric]
+        self._evaluate = settings.evaluate
+        self._rounds = settings.rounds
         self._running: set[str] = set()
         self._awaited: set[str] = set()  # twins that were not evaluated since the last comparison
         self._scores: dict[str, float] = {}
@@ -54,10 +56,10 @@ class EarlyStopping:
             self._rounds = event.rounds
 
     def apply(self, scheduler: Scheduler) -> StoppedEarly | None:
-        """Let a paused run end early if it is time.
+        """Schedule the early stop of a paused run if the patience is exhausted.
 
-        All twins then end after the round that the first of them is in. It is decided only at the
-        end of an interval, because other pauses depend on the speed of the machine.
+        All twins then stop after the round that the fastest twin is in. The decision is made only
+        at the end of an evaluation interval, because other pauses depend on the machine's speed.
 
         Returns:
             The event to record, None if the run goes on as planned.
@@ -80,7 +82,7 @@ class EarlyStopping:
         )
 
     def _finish_evaluation(self, twin: str) -> None:
-        """Compare the mean over the twins with the best one if `twin` was the last to evaluate."""
+        """Mark a twin as evaluated, and update the best mean score once all twins are."""
         self._awaited.discard(twin)
         if self._awaited:
             return

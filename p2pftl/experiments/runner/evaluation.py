@@ -1,4 +1,4 @@
-"""Ask the twins of a finished run for their thresholds, and their answers for the test images."""
+"""Collect decision thresholds and test predictions from the twins of a finished run."""
 
 from __future__ import annotations
 
@@ -39,51 +39,54 @@ from p2pftl.scenario.plan import Plan
 from p2pftl.simulation.interfaces import ModelSource
 from p2pftl.simulation.worker import ModelQuery
 
-BASELINE_SHRINK = 0.01  # the inputs of a category add up to 1, so their covariance is singular
+BASELINE_SHRINK = 0.01  # one-hot covariates add up to 1, so their covariance is singular
 
 
-def collect_answers(
+def collect_predictions(
     plan: Plan, twins: Sequence[str], models: ModelSource, state: RunState
 ) -> RunPredictionSet:
-    """Return the test set of a simulated run, and the answers of those `twins` that are honest."""
-    answers = RunPredictionSet(describe_test_set(plan))
-    known = dict[str, str]()
-    for name in (
-        twins if plan.scenario.local_baseline and not plan.catalogue.classes_by_twin else ()
-    ):
-        if is_evaluated(name, state):
-            answers.at_sites[name] = estimate_at_site(plan, name, models)
-    for name in twins if plan.collects_answers else ():
+    """Collect the test set of a simulated run and the honest twins' predictions for it."""
+    predictions = RunPredictionSet(describe_test_set(plan))
+    if plan.scenario.local_baseline and not plan.catalogue.classes_by_twin:
+        for name in twins:
+            if is_evaluated(name, state):
+                predictions.at_sites[name] = estimate_at_site(plan, name, models)
+    if not plan.collects_answers:
+        return predictions
+
+    known = dict[str, str]()  # model -> twin whose predictions can be reused
+    for name in twins:
         if not is_evaluated(name, state):
             continue
-        # Twins with one model give the same answers, unless each has its own offsets or head.
+        # Twins with the same model make the same predictions, unless each has its own pooling
+        # offsets or head. Only the threshold is then computed per twin.
         is_alike = plan.label_unit == "image" and not _compares_heads(plan)
         model = (is_alike and state.rows[name].model) or name
-        if model in known and known[model] in answers.twins:
+        if model in known and known[model] in predictions.twins:
             query = ModelQuery(
                 partial(choose_threshold, plan.threshold_rule, plan.last_round), False
             )
             threshold = models.query_models(name, query)[0] if plan.threshold_rule else None
-            answers.twins[name] = replace(answers.twins[known[model]], threshold=threshold)
+            predictions.twins[name] = replace(predictions.twins[known[model]], threshold=threshold)
         else:
-            answers.add(name, ask_twin(plan, name, models))
+            predictions.add(name, ask_twin(plan, name, models))
             known[model] = name
-    return answers
+    return predictions
 
 
-def save_detections(answers: RunPredictionSet, classes: Sequence[str], folder: Path) -> None:
-    """Write the test set as a COCO file, and each twin's boxes as COCO results, if it has any.
+def save_detections(predictions: RunPredictionSet, classes: Sequence[str], folder: Path) -> None:
+    """Write a detection run's test set as a COCO file, and each twin's boxes as COCO results.
 
-    Images and patients are only numbered.
+    Images and patients are identified only by numbers.
     """
-    if not answers.detectors:
+    if not predictions.detectors:
         return
-    truth = next(iter(answers.detectors.values())).truth
-    test = answers.test
+    truth = next(iter(predictions.detectors.values())).truth
+    test = predictions.test
     dataset = build_coco_dataset(list_coco_annotations(truth), len(truth), classes[1:])
     for row, image in enumerate(dataset["images"]):
         image |= {"patient": int(test.patients[row]), "site": test.sites[row]}
-    files = {name: list_coco_results(one.detections) for name, one in answers.detectors.items()}
+    files = {name: list_coco_results(one.detections) for name, one in predictions.detectors.items()}
     make_private_folder(folder)
     for name, content in (files | {"test.coco": dataset}).items():
         write_atomically(folder / f"{name}.json", json.dumps(content).encode())
@@ -95,23 +98,25 @@ def is_evaluated(name: str, state: RunState) -> bool:
 
 
 def ask_twin(plan: Plan, name: str, models: ModelSource) -> TwinPredictions | DetectorPredictions:
-    """Return the answers of a twin's last model, which must be a classifier or a detector."""
-    answer = partial(_answer_test_images, plan.threshold_rule, plan.last_round)
-    answers = models.query_models(name, ModelQuery(answer, False))[0]
-    if isinstance(answers, DetectorPredictions) or not _compares_heads(plan):
-        return answers
+    """Return the test predictions of a twin's final classifier or detector."""
+    predict = partial(_predict_test_images, plan.threshold_rule, plan.last_round)
+    predictions = models.query_models(name, ModelQuery(predict, False))[0]
+    if isinstance(predictions, DetectorPredictions) or not _compares_heads(plan):
+        return predictions
     query = ModelQuery(partial(_compare_heads, plan.last_round), False)
-    return replace(answers, heads=models.query_models(name, query)[0])
+    return replace(predictions, heads=models.query_models(name, query)[0])
 
 
 def estimate_at_site(plan: Plan, name: str, models: ModelSource) -> Estimate | None:
     """Return the leading metric of a twin's last model on the test patients of its own site.
 
-    None for classifiers, whose answers give it, and for tasks without a network.
+    Returns None for tasks without a network, and for classifiers, whose metric is computed from
+    their collected predictions.
     """
     task = plan.scenario.task
     shard = plan.shards[name]
-    split, samples = ("test", shard.test) if plan.scenario.at_site else ("own_test", shard.own_test)
+    split = "test" if plan.scenario.at_site else "own_test"
+    samples = shard.test if plan.scenario.at_site else shard.own_test
     if task.is_classifier or not (samples and isinstance(task, NetworkTask)):
         return None
     listed = plan.list_cases(samples)
@@ -129,7 +134,8 @@ def _estimate_leading_metric(
     from p2pftl.learning.tasks.image_network import compute_answers
 
     if isinstance(task, WrappingLearner):
-        task, vector = task.base, task.split_vector(vector)[0]
+        vector = task.split_vector(vector)[0]
+        task = task.base
     policy = task.policy
     cohort = task.cohort(split, data)
     key = task.policy.metrics.leading.key
@@ -137,7 +143,7 @@ def _estimate_leading_metric(
         boxes = task.detect(vector, cohort)
         thresholds = np.zeros(len(cohort))
         return ScoredDetections(boxes, cohort, cases.patients, thresholds).score()[key]
-    if not policy.has_estimates:  # so it gets no interval
+    if not policy.has_estimates:  # no per-patient results, hence no interval
         value = task.score(vector, split, data, round).get(key)
         return Estimate(value, np.zeros(1), 0) if value is not None and np.isfinite(value) else None
     network = task.make_predictor(vector, round)
@@ -164,7 +170,10 @@ def _compare_heads(round: int, task: Any, vector: Vector, data: CurrentData) -> 
 def choose_threshold(
     rule: ThresholdRule | None, round: int, task: Any, vector: Vector, data: CurrentData
 ) -> Threshold | None:
-    """Return the threshold of a twin's model, None without a rule. Runs in the twin's process."""
+    """Choose a model's decision threshold on validation data, or None without a rule.
+
+    This runs in the twin's process.
+    """
     if rule is None:
         return None
     if detector := _find_detector(task):
@@ -177,7 +186,7 @@ def choose_threshold(
 def describe_threshold(
     rule: ThresholdRule | None, round: int, task: Any, vector: Vector, data: CurrentData
 ) -> dict[str, object]:
-    """Return the entry `threshold` of a model's card, nothing without a rule."""
+    """Return the `threshold` entry of a model card, or {} without a threshold rule."""
     threshold = choose_threshold(rule, round, task, vector, data)
     if rule is None or threshold is None:
         return {}
@@ -185,8 +194,8 @@ def describe_threshold(
 
 
 def describe_pooling(round: int, task: Any, vector: Vector, data: CurrentData) -> dict[str, object]:
-    """Return the entry `pooling` of a model's card; nothing unless it has learnt from bags."""
-    from p2pftl.learning.tasks.learner import Learner  # it brings torch
+    """Return the `pooling` entry of a model card, or {} unless trained on bags of slices."""
+    from p2pftl.learning.tasks.learner import Learner  # imports torch
 
     learner = task.base if isinstance(task, WrappingLearner) else task
     if isinstance(task, LdaLearner):
@@ -202,7 +211,7 @@ def _find_detector(task: Any) -> Any:
     return learner if hasattr(learner, "detect") else None
 
 
-def _answer_test_images(
+def _predict_test_images(
     rule: ThresholdRule | None, round: int, task: Any, vector: Vector, data: CurrentData
 ) -> TwinPredictions | DetectorPredictions:
     if rule and (detector := _find_detector(task)):
@@ -217,7 +226,7 @@ def _answer_test_images(
 def _compute_probabilities(
     task: Any, vector: Vector, split: str, data: CurrentData, round: int
 ) -> tuple[Floats, Integers]:
-    """Return probabilities [N, classes] and labels [N]; a model that overflows tells nothing."""
+    """Return probabilities [N, classes] and labels [N]. NaN probabilities become uniform."""
     logits, labels = task.compute_logits(vector, split, data, round)
     probabilities = logits.double().softmax(1).nan_to_num(1 / logits.shape[1])
     return probabilities.numpy(), np.array(labels)
@@ -231,12 +240,16 @@ def list_subgroups(
     *,
     has_patients: bool,
 ) -> tuple[dict[str, list[str]], dict[str, list[str]]]:
-    """Return `subgroups` and `columns` of a `HeldOutSet`; the site and patient are by sample."""
+    """Assign each sample to subgroups by site, vendor, kernel, scanner and table column.
+
+    `sites` and `patients` have one entry per sample. The two results are the `subgroups` and
+    `columns` of a `HeldOutSet`.
+    """
     subgroups = {"site": sites}
     acquisitions = [sample.acquisition for sample in samples]
     subgroups["vendor"] = [text.partition(" ")[0] for text in acquisitions]
-    subgroups["kernel"] = acquisitions  # its name means something only with the vendor
-    subgroups["scanner"] = [s.scanner * (s.scanner != s.acquisition) for s in samples]
+    subgroups["kernel"] = acquisitions  # a kernel name is meaningful only with its vendor
+    subgroups["scanner"] = [s.scanner if s.scanner != s.acquisition else "" for s in samples]
     pairs = {*zip(sites, subgroups["scanner"], strict=True)}
     if len(pairs) == len({*sites}) == len({*subgroups["scanner"]}):
         del subgroups["scanner"]  # the same groups as the sites
@@ -249,10 +262,11 @@ def list_subgroups(
 
 
 def describe_test_set(plan: Plan) -> HeldOutSet:
-    """Return patients and subgroups of the test images, and how all images were divided."""
+    """Describe the test images' patients and subgroups, and the size of each data split."""
     tests = {name: plan.list_cases(shard.test) for name, shard in plan.acquired_shards.items()}
     samples = plan.test_cases
     owners = list[str]()
+    # Find the site of each test case. A common test set is attributed to sites by patient.
     if plan.scenario.at_site or plan.catalogue.classes_by_twin:
         owners = sites = [name for name, test in tests.items() for _ in test]
     else:
@@ -281,9 +295,10 @@ def describe_test_set(plan: Plan) -> HeldOutSet:
 
 
 def _predict_from_covariates(plan: Plan) -> dict[str, Floats]:
-    """Return the test probabilities [N, classes] by each covariate alone, and by all together.
+    """Predict test probabilities [N, classes] from each covariate alone and from all together.
 
-    Each is an LDA of the training cases: of all twins, or at a live site of its own.
+    Each baseline is an LDA fitted on the training cases of all twins, or at a live site on the
+    local training cases.
     """
     inputs = plan.scenario.columns.name_inputs()
     shards = plan.acquired_shards.values()
@@ -294,8 +309,10 @@ def _predict_from_covariates(plan: Plan) -> dict[str, Floats]:
     test = _stack_covariates(plan, tests)[0]
     classes = len(plan.catalogue.classes)
     names = [*dict.fromkeys(inputs)]
+    if len({*labels}) < 2:
+        return {}
     predicted = {}
-    for chosen in (*([name] for name in names), names) if len({*labels}) > 1 else ():
+    for chosen in (*([name] for name in names), names):
         used = np.isin(inputs, chosen)
         statistics = compute_class_statistics(train[:, used], labels, classes)
         weight, bias = fit_linear_discriminant(statistics, classes, BASELINE_SHRINK, "diagonal")
@@ -312,6 +329,7 @@ def _stack_covariates(plan: Plan, parts: Sequence[Sequence[Sample]]) -> tuple[Fl
 
 
 def _count_flow(plan: Plan) -> dict[str, Any]:
+    """Count the images, patients and labels in each data split."""
     shards = plan.acquired_shards.values()
     is_common = not (plan.scenario.at_site or plan.catalogue.classes_by_twin)
     parts: dict[str, Sequence[Sequence[Sample]]] = {

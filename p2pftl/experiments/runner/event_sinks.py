@@ -25,7 +25,7 @@ class ReplayingSink(Protocol):
 
 
 class SinkGroup:
-    """Passes each event to all sinks.
+    """A group of event sinks that all receive each event.
 
     A sink that raises an exception gets no more events, and the run continues.
     """
@@ -35,7 +35,7 @@ class SinkGroup:
         self.failed_sinks: list[str] = []
 
     def send(self, event: Event, *, replayed: bool = False) -> None:
-        """Pass on an event. A `ReplayingSink` takes a `replayed` one in `replay`."""
+        """Send an event to all sinks, using `ReplayingSink.replay` for a replayed event."""
         for sink in list(self.sinks):
             send = sink.replay if replayed and isinstance(sink, ReplayingSink) else sink
             self._send_event(sink, send, event)
@@ -53,7 +53,10 @@ class SinkGroup:
 
 
 class EventDispatcher(SinkGroup):
-    """Passes each event to a recorder, whose errors end the run, and then to the sinks."""
+    """A sink group that records each event before passing it on.
+
+    Errors of the recorder end the run.
+    """
 
     def __init__(self, recorder: EventRecorder, sinks: Sequence[EventSink]) -> None:
         super().__init__(sinks)
@@ -64,13 +67,13 @@ class EventDispatcher(SinkGroup):
         self.send(event)
 
     def replay(self, event: Event, wall: float) -> None:
-        """Pass on an event of a run that continues, recorded at `wall` seconds of the run."""
+        """Record and dispatch a past event of a resumed run, with its original wall time."""
         self.recorder.copy_event(event, wall)
         self.send(event, replayed=True)
 
 
 class OpenedSink:
-    """Passes events to a sink of the scenario.
+    """A wrapper that opens and closes one of the scenario's sinks and forwards events to it.
 
     The sink is opened before its first event, and closed after the last one or when it fails.
 
@@ -86,6 +89,7 @@ class OpenedSink:
         self._resources = ExitStack()
 
     def __call__(self, event: Event) -> None:
+        # Leaving the block closes the sink, unless its resources are moved back out at the end.
         with self._resources.pop_all() as resources:
             if self._send is None:
                 self._folder.mkdir(exist_ok=True)
@@ -96,13 +100,13 @@ class OpenedSink:
 
 
 def check_sinks(sinks: Sequence[SinkPolicy]) -> None:
-    """Let each sink refuse the run, such as for a missing library."""
+    """Check that every sink can be used, for example that its library is installed."""
     for sink in sinks:
         sink.check()
 
 
 class DivergedRounds:
-    """Event sink that collects diverged local training, which makes a run degraded."""
+    """An event sink that records diverged training and rejected merges, which degrade a run."""
 
     def __init__(self) -> None:
         self.reasons: list[str] = []

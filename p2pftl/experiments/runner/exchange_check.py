@@ -24,10 +24,10 @@ LATE = codes.LATE_MESSAGE
 HARMLESS = (
     codes.DUPLICATE_MESSAGE,
     codes.OLD_INCARNATION,
-)  # duplicates, and messages from before a revival
-# The exchange of a participant failed if it refused this share of the messages that arrived, ...
+)  # duplicates, and messages sent before a restart
+# A participant's exchange has failed if it refused this fraction of the messages that arrived, ...
 FAILED_SHARE = 0.9
-FAILED_TAIL = 0.5  # ... or this share since it accepted the last one.
+FAILED_TAIL = 0.5  # ... or this fraction since it last accepted one.
 MAX_NAMES = 4
 
 
@@ -41,7 +41,7 @@ class ExchangeCheck:
 
     Args:
         lockstep: whether twins wait for each other's messages
-        attackers: twins with a scripted attack; what they send or refuse does not count
+        attackers: twins with a scripted attack; messages that they send or refuse are ignored
     """
 
     def __init__(
@@ -76,7 +76,8 @@ class ExchangeCheck:
                 self._add_refusal(event)
         elif isinstance(event, MessageSent):
             self._any_lost = self._any_lost or event.arrives is None
-            self._last_messages += event.round == self._last_round and event.arrives is not None
+            if event.round == self._last_round and event.arrives is not None:
+                self._last_messages += 1
         elif isinstance(event, SecureSumCompleted | SecureSumAborted):
             self._sums.add(event)
         elif isinstance(event, RunPlanned):
@@ -97,7 +98,7 @@ class ExchangeCheck:
 
     @property
     def reasons(self) -> list[str]:
-        """One line if the exchange failed: for which participants, how many messages, and why."""
+        """A description of the failed exchange as a one-item list, or [] if it worked."""
         failed = {
             name: refused for name, refused in self._refused.items() if self._has_failed(name)
         }

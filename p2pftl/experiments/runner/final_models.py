@@ -40,15 +40,15 @@ from p2pftl.simulation.worker import ModelQuery
 
 BEST_FOLDER = "best"
 MAX_REPEATED_BYTES = 1_000_000
-"""Frozen layers up to this size are in the file of each twin."""
+"""Frozen layers up to this size are stored in every twin's model file."""
 
 
 @dataclass(frozen=True)
 class FrozenPart:
-    """The frozen parameters and constant buffers of a network, as the twins' files get them.
+    """The frozen parameters and constant buffers that model files embed or refer to.
 
     Attributes:
-        digest: of those that lie in a file of their own, None if there is no such file
+        digest: digest of the tensors if they are stored in a separate backbone file, else None
     """
 
     tensors: Mapping[str, Vector]
@@ -72,11 +72,11 @@ def save_final_models(
     Args:
         plan: plan of the run; `scenario.models` says which parameters are saved
         living: names of the twins that were not lost
-        cards: twin -> what its files say of themselves, from `describe_models`
-        frozen: what all files hold or name besides, from `store_frozen_layers`
-        run_digest: digest of the run; None before its end, when twins may be busy with a local
-            training and are not asked for their answers
-        min_patients: a site's own limit for statistics of its patients
+        cards: twin -> model card, from `describe_models`
+        frozen: frozen layers that all files embed or refer to, from `store_frozen_layers`
+        run_digest: digest of the run, or None before its end. Twins may then be busy training, so
+            they are not queried for probe predictions.
+        min_patients: the site's minimum number of patients for statistics stored in a model card
 
     Returns:
         The consensus distance (1/n) sum_i |x_i - mean|^2 of the shared parameters, not counting
@@ -91,7 +91,7 @@ def save_final_models(
     decisions = partial(_describe_decisions, plan.threshold_rule, plan.last_round)
     knowledge = plan.settings.knowledge
     least = max(min_patients, (knowledge.min_patients if knowledge else None) or 1)
-    # No noise covers these statistics, so a private model has none.
+    # The reference statistics have no privacy noise, so a DP-SGD model must not include them.
     is_checked = plan.scenario.task.checks_inputs and not plan.scenario.uses_dp_sgd
     familiar = partial(record_reference, least, plan.last_round) if is_checked else None
     describe = partial(_describe_model, plan.scenario.task, plan.data_shape, decisions, familiar)
@@ -110,7 +110,8 @@ def save_final_models(
         for (place, model), own in zip(models.items(), entries, strict=False):
             saved = _select_tensors(plan, model, saved_names)
             card = {**cards[twin], "run_digest": run_digest, "answers": None, **own}
-            card |= {"backbone": frozen.digest} if frozen.digest else {}
+            if frozen.digest:
+                card["backbone"] = frozen.digest
             try:
                 _save_model(plan, {**saved, **frozen.tensors}, place / f"{twin}.safetensors", card)
             except OSError as error:
@@ -128,22 +129,22 @@ def _describe_model(
     vector: Vector,
     data: CurrentData,
 ) -> dict[str, object]:
-    """Return the entries of a card that only the process of the twin can compute."""
-    answers = record_answers(policy, shape, task, vector)
-    reference = familiar(task, vector, data) if familiar and answers else None
-    return {"answers": answers, "familiar": reference, **decisions(task, vector, data)}
+    """Return the model card entries that can be computed only in the twin's process."""
+    predictions = record_answers(policy, shape, task, vector)
+    reference = familiar(task, vector, data) if familiar and predictions else None
+    return {"answers": predictions, "familiar": reference, **decisions(task, vector, data)}
 
 
 def _describe_decisions(
     rule: ThresholdRule | None, round: int, task: Task, vector: Vector, data: CurrentData
 ) -> dict[str, object]:
-    """Return the entries of a card that turn the network's outputs into an answer."""
+    """Return the pooling and threshold entries of a model card."""
     pooling = describe_pooling(round, task, vector, data)
     return pooling | describe_threshold(rule, round, task, vector, data)
 
 
 def _find_compared_ranges(plan: Plan) -> Ranges:
-    """Return the elements that the consensus distance is measured on."""
+    """Return the ranges of the parameter vector that the consensus distance covers."""
     last_round = plan.transfer.plan(plan.scenario.rounds - 1, plan.layout)
     kinds = dict(zip(plan.layout.names, plan.layout.kinds, strict=True))
     return plan.layout.ranges(name for name in last_round.shared if kinds[name] != "sum")
@@ -195,7 +196,7 @@ def _save_model(
 
 
 def _attach_class_head(plan: Plan, vector: Vector) -> Vector:
-    """Return `vector` with the head that the twin is scored with."""
+    """Return the parameter vector with the knowledge policy's evaluation head filled in."""
     policy = plan.settings.knowledge
     if not has_extra_parameters(policy):
         return vector
@@ -237,7 +238,7 @@ def _make_disk_error(folder: Path, size: int, error: OSError) -> CheckpointError
 
 
 class _ConsensusDistance:
-    """Computes the consensus distance in one pass over the twins.
+    """An accumulator that computes the consensus distance in one pass over the twins.
 
     It sums differences from the first twin, which is near the mean, so that rounding errors stay
     small.
@@ -252,7 +253,8 @@ class _ConsensusDistance:
     def add(self, vector: Vector) -> None:
         part = gather_ranges(vector, self.shared).astype(np.float64)
         if not self.count:
-            self.first, self.total = part, np.zeros_like(part)
+            self.first = part
+            self.total = np.zeros_like(part)
         part = part - self.first
         self.total += part
         self.squares += float(part @ part)

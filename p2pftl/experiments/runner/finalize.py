@@ -36,13 +36,13 @@ logger = logging.getLogger(__name__)
 
 @dataclass
 class RunOutcome:
-    """How a run, a site's node or a comparison ended. A failure is raised instead.
+    """The outcome of a run, site node or comparison that ended without an exception.
 
     Attributes:
-        folder: where its results are; it may not exist after an early interrupt
-        lines: the result in words: scores, files, notes, and how to continue
-        degraded: whether something was lost that the scenario did not ask for
-        stop_signal: number of the signal that ended it, SIGALRM at the time limit; else None
+        folder: folder of the results; it may not exist after an early interrupt
+        lines: text for the terminal: scores, files, notes, and how to resume
+        degraded: whether an unplanned problem, such as a lost twin, may have affected the results
+        stop_signal: signal that stopped the run (SIGALRM for the time limit), or None
     """
 
     folder: Path
@@ -80,7 +80,7 @@ def finish_run(
     """Write summary and report, and return how the run ended.
 
     Raises:
-        Exception: what stopped the run; the results until then are a notice
+        Exception: the error that stopped the run, after the partial results have been printed
     """
     try:
         document, page = write_results(
@@ -111,7 +111,7 @@ def write_results(
     no_transfer: PassOutcome | None = None,
     report: bool = True,
 ) -> tuple[dict[str, object], Path | None]:
-    """Write summary and report; return the content of the one and the path of the other."""
+    """Write the summary and the report, and return the summary and the report's path."""
     from p2pftl.reporting.report.pages import run_report
 
     logger.info("writing the results to %s", folder)
@@ -135,7 +135,8 @@ def write_results(
             entry["confounding"] = asdict(found)
         if no_transfer and no_transfer.answers:
             without = {TRANSFER: (no_transfer.answers, no_transfer.summary.last_state)}
-            without |= {EXCHANGE: local} if local else {}
+            if local:
+                without[EXCHANGE] = local
             document["gains"] = summarize_gains((outcome.answers, state), without)
     summary.write_summary(document, folder / summary.SUMMARY_FILE)
     return document, run_report.write_run_report(folder) if report else None
@@ -144,18 +145,20 @@ def write_results(
 def _format_closing_lines(
     folder: Path, document: dict[str, Any], page: Path | None, outcome: PassOutcome
 ) -> Iterator[str]:
+    """Yield the lines that are printed at the end of a run."""
+    # Test scores, and gains over the baselines.
     kind = "synthetic test" if document["synthetic"] else "test"
     whose = " of the honest twins" if document.get("attackers") else ""
     margins = (document.get("local_baseline") or {}).get("margin", {})
     if at_site := "sites" in document:
         yield from describe_site_scores(document)
-    for metric in () if at_site else summary.read_metrics(document).leading_on_all_tests:
-        value = document["mean"].get(metric.key)
-        margin = margins.get(metric.key)
-        if value is not None:
-            against = (
-                f" ({margin:+.3f} against the local-only baseline)" if margin is not None else ""
-            )
+    else:
+        for metric in summary.read_metrics(document).leading_on_all_tests:
+            value = document["mean"].get(metric.key)
+            margin = margins.get(metric.key)
+            if value is None:
+                continue
+            against = "" if margin is None else f" ({margin:+.3f} against the local-only baseline)"
             yield f"mean {kind} {metric.title}{whose} {value:.3f}{against}"
     if classifier := document.get("evaluation", {}).get("classifier"):
         yield describe_rates(classifier)
@@ -178,6 +181,7 @@ def _format_closing_lines(
             f"{title} {prior['without'][key]:.3f} / {prior['with'][key]:.3f}"
             for key, title in (("accuracy", "accuracy"), ("rare_sensitivity", "rarer classes"))
         )
+    # Privacy, and the records that the twins exchanged.
     if "privacy" in document:
         yield f"privacy {describe_spent_privacy(document['privacy'])}"
     if "secure_aggregation" in document:
@@ -186,6 +190,7 @@ def _format_closing_lines(
             yield f"privacy: {NOT_PRIVATE}"
     if (records := outcome.summary.last_state.records).last:
         yield f"records: {records.describe()}"
+    # Digest, report, status and notes.
     if not at_site:
         yield f"digest {outcome.digest}"
     yield f"report {page}" if page else f"for the report: p2pftl report {shlex.quote(str(folder))}"
@@ -210,7 +215,7 @@ def _format_closing_lines(
 
 
 def read_outcome(folder: Path, first_line: str) -> RunOutcome:
-    """Return how a run ended that was complete before, with the reasons if it was degraded."""
+    """Read the outcome of an already finished run from its summary."""
     document = json.loads((folder / summary.SUMMARY_FILE).read_text(encoding="utf-8"))
     if document["status"] == "done":
         return RunOutcome(folder, [first_line])

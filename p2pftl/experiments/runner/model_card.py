@@ -1,4 +1,4 @@
-"""Model metadata: architecture, classes and preprocessing."""
+"""Build model cards, the metadata on a model's architecture, classes and preprocessing."""
 
 from __future__ import annotations
 
@@ -22,6 +22,7 @@ from p2pftl.reporting.results.suspicion import abbreviate_names
 from p2pftl.scenario.plan import Plan
 from p2pftl.scenario.serialize import dump_sections
 
+# Do not reword STAYS_AT_SITE: it is stored in model files and compared in a privacy check.
 STAYS_AT_SITE = "it holds its site's own head, without noise: it must not leave that site"
 BEST_STAYS_AT_SITE = (
     "the file in models/best may hold its site's earlier own head: it must not leave that site"
@@ -29,9 +30,9 @@ BEST_STAYS_AT_SITE = (
 
 
 def describe_models(plan: Plan) -> dict[str, dict[str, object]]:
-    """Return twin -> what is known of its card before training.
+    """Return each twin's model card, with the entries that are known before training.
 
-    It has no path and nothing that changes when a run continues.
+    The cards contain no paths, and nothing that changes when a run is resumed.
 
     Raises:
         DataError: E3xx if the first training image cannot be read
@@ -64,6 +65,7 @@ def describe_models(plan: Plan) -> dict[str, dict[str, object]]:
         cards[twin] = {**shared, "input": inputs[twin], "twin": twin, "classes": classes}
         if pooling := scenario.choose_pooling(classes, guess=plan.label_unit != "image"):
             cards[twin]["pooling"] = {"unit": plan.label_unit, **asdict(pooling)}
+        # The class counts have no privacy noise, so a DP-SGD model must not include the prior.
         if scenario.training.own_prior and not scenario.uses_dp_sgd:  # no noise covers the counts
             counts = Counter(sample.label for sample in plan.list_cases(plan.shards[twin].train))
             labels = range(len(classes))[:: -1 if twin in scenario.data.permuted_labels else 1]
@@ -75,7 +77,7 @@ def describe_models(plan: Plan) -> dict[str, dict[str, object]]:
 def complete_cards(
     cards: Mapping[str, Mapping[str, Any]], state: RunState
 ) -> dict[str, dict[str, Any]]:
-    """Return the cards of `describe_models` with the run's privacy and suspects so far."""
+    """Add the run's current privacy guarantee and caveats to the model cards."""
     guarantee = describe_guarantee(state)
     suspects = abbreviate_names(state.suspicion.suspects)
     doubts = [f"suspected attackers in its run: {suspects}"] if suspects else []
@@ -96,7 +98,7 @@ def _describe_architecture(model: ModelSpec) -> dict[str, object]:
 
 
 def _describe_inputs(plan: Plan) -> dict[str, dict[str, object]]:
-    """Return twin -> how its images became the network's input."""
+    """Return the image preprocessing of each twin, for its model card."""
     source = plan.scenario.data.source
     if not isinstance(source, Domains):
         sample = next(shard.train[0] for shard in plan.shards.values() if shard.train)
@@ -109,7 +111,10 @@ def _describe_inputs(plan: Plan) -> dict[str, dict[str, object]]:
 
 
 def _describe_images(plan: Plan, source: DataSource, sample: Sample) -> dict[str, object]:
-    """Return how a source prepares its images. Only an image that was read tells all."""
+    """Describe a data source's preprocessing.
+
+    One sample is read to find the unit, window and spacing.
+    """
     cohort: Cohort | VolumeCohort = source.read([sample])
     unit = cohort.unit if isinstance(cohort, Cohort) else "HU"
     return {
@@ -144,7 +149,7 @@ def _name_torchvision_call(plan: Plan) -> dict[str, object] | None:
 
 
 def _list_caveats(plan: Plan) -> list[str]:
-    """Return in what the file alone answers otherwise than its twin did, and who attacked it."""
+    """Return a model card's caveats on class priors, privacy, precision and attacks."""
     scenario = plan.scenario
     caveats = {
         "the probabilities are not adjusted to how frequent each class is at this site": (

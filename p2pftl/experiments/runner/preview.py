@@ -25,10 +25,10 @@ from p2pftl.scenario.serialize import dump_method
 
 @dataclass(frozen=True)
 class PlanPreview:
-    """What a run would do.
+    """A description of a planned run, made without training.
 
     Attributes:
-        planned: the event that it would begin with
+        planned: the first event that the run would record
         packing: how the twins would be packed into Ray actors on this machine
         security: how messages are signed, encrypted and filtered
         cache: where features would be cached, "" if none are
@@ -43,7 +43,7 @@ class PlanPreview:
 
 
 def preview_plan(scenario: Scenario) -> PlanPreview:
-    """Return what a run of `scenario` would do, before anything trains."""
+    """Plan a run of `scenario` and describe it, without training."""
     check_sinks(scenario.sinks)
     # Importing torch takes as long as listing a large archive, so another core does it meanwhile.
     is_here = scenario.files or "torch" in sys.modules

@@ -1,4 +1,4 @@
-"""Plan a finished run again, to read its images."""
+"""Rebuild the plan of a finished run, so that its images can be read again."""
 
 from __future__ import annotations
 

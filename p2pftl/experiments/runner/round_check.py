@@ -11,10 +11,11 @@ from p2pftl.reporting.results.suspicion import abbreviate_names
 class RoundCheck:
     """Event sink that detects more forged round numbers than `pace.witnesses` tolerates.
 
-    Without attackers the first twin in a round has finished the one before. This needs no script.
+    Without attackers, the first twin to enter a round has completed the previous round. The check
+    therefore works without knowing who attacks.
 
     Args:
-        attackers: the scripted attackers; what they skip does not count
+        attackers: the scripted attackers, whose skipped rounds are ignored
     """
 
     def __init__(self, attackers: Set[str]) -> None:
@@ -32,7 +33,7 @@ class RoundCheck:
 
     @property
     def reasons(self) -> list[str]:
-        """One line if twins were misled."""
+        """A one-item list naming the twins misled by forged round numbers, or []."""
         if not self._misled:
             return []
         return [

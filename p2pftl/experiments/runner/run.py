@@ -70,7 +70,7 @@ def run_scenario(
     sinks: Sequence[SinkPolicy] = (),
     report: bool = True,
 ) -> RunOutcome:
-    """Run `scenario` and write its folder.
+    """Run a scenario, and write its results to the run folder.
 
     A run that ends before its plan is made, or by an error before the first round, leaves no
     folder. Later the folder has the models and the events until then, and the run can be resumed.
@@ -79,15 +79,15 @@ def run_scenario(
         out: run folder; None for runs/NAME-TIME
         executor: "ray", or "local" for all twins in this process
         address: address of a Ray cluster, None to start one on this machine
-        make_display: returns what shows the progress of a stage: source task or target
+        make_display: creates the progress display for a stage (source task or target)
         force: replace an earlier run in `out`
         resume: continue the run in `out`
         time_limit: seconds after which the run is saved and ends; None for no limit
-        sinks: get the events of the run, besides the sinks of the scenario
+        sinks: additional event sinks, besides those of the scenario
         report: write the HTML pages, which takes some seconds
 
     Raises:
-        P2pftlError: for everything a user can correct
+        P2pftlError: for any error that a user can correct
     """
     check_sinks((*scenario.sinks, *sinks))
     scenario = pin_scenario(scenario)  # here, where a download can show its progress
@@ -98,7 +98,7 @@ def run_scenario(
         assert out is not None
         check_resumable(out, scenario)
         if is_complete(out, scenario):
-            hint = "; after an early stop, --set stop=null does" if scenario.stop else ""
+            hint = "; after an early stop, use --set stop=null" if scenario.stop else ""
             line = f"the run in {out} is done; --set rounds=N gives it more rounds{hint}"
             return read_outcome(out, line)
     folder = RunFolder(out, scenario.name, force=force, resume=resume)
@@ -115,15 +115,16 @@ def run_scenario(
             target = _Stage(scenario, folder, resume, sinks)
             ended = work.run(_iterate_stages(target, interrupts, make_display().show_note))
         except KeyboardInterrupt:
-            if not work.has_started:  # else its source task is done
+            if not work.has_started:  # otherwise the folder holds a finished source task
                 folder.discard()
                 hint = (
-                    "interrupted before the run could continue; it is as it was"
+                    "interrupted before the run could continue; its folder is unchanged"
                     if resume
                     else "interrupted before anything was planned; no run folder is left"
                 )
             return log_outcome(RunOutcome(folder.path, [hint], stop_signal=interrupts.stop_signal))
         except BaseException as error:
+            # Once the folder holds results, keep it and tell the user how to resume.
             if not work.has_started:
                 folder.discard()
                 raise
@@ -139,10 +140,10 @@ def run_scenario(
 
 @dataclass(frozen=True)
 class _Stage:
-    """A scenario that a run carries out in a folder: its source task, or its target.
+    """One stage of a run: the source task, or the target that starts from its weights.
 
     Attributes:
-        federation: of the scenario, if it is known already
+        federation: the scenario's federation, if it is already built
         source: the source task that this stage runs; None for the target
         no_transfer: the federation without the source task's weights, if it is run as a baseline
     """
@@ -162,7 +163,7 @@ class _Stage:
 def _iterate_stages(
     target: _Stage, interrupts: InterruptHandler, show_note: Callable[[str], None]
 ) -> Generator[_Stage, None, None]:
-    """Yield the stages that are left to run; each must be done before the next is asked for."""
+    """Yield the unfinished stages of a run. Each stage must finish before the next is requested."""
     if (task := target.scenario.source) is None:
         yield target
         return
@@ -185,10 +186,10 @@ def _iterate_stages(
 
 @dataclass
 class _StageRunner:
-    """Runs stages one after the other. They share an executor, because Ray is slow to start.
+    """A runner that executes stages in sequence on one executor, as Ray is slow to start.
 
     Attributes:
-        executor: carries the participants, None until it is started
+        executor: executor that hosts the participants; None until it is started
         has_started: whether participants have started, so the folder holds results
     """
 
@@ -209,7 +210,7 @@ class _StageRunner:
                     ended = self._run_stage(stage, self.make_display())
                 if stage.source and (ended.degraded or self.interrupts.stop_requested):
                     ended.lines.append(
-                        "nothing starts from it: the source task was degraded or interrupted"
+                        "the target was not started: the source task was degraded or interrupted"
                     )
                     break
                 if stage.source:
@@ -221,10 +222,10 @@ class _StageRunner:
                 self.interrupts.run_cleanup(self.executor.stop)
 
     def _run_stage(self, stage: _Stage, view: RunDisplay) -> RunOutcome:
-        """Run all passes, write the report, and return how the stage ended.
+        """Run a stage and its baselines, write the report, and return the outcome.
 
         Raises:
-            KeyboardInterrupt: it was interrupted before its plan was made
+            KeyboardInterrupt: if the stage was interrupted before it was planned
         """
         started = time.monotonic()
         logger.info("reading the data of %s", stage.scenario.name)
@@ -276,7 +277,7 @@ class _StageRunner:
         """Run the plan, then the baselines that the scenario asks for.
 
         Returns:
-            The result of the plan, and by folder those of the baselines that ran to their end.
+            The outcome of the main pass, and the outcomes of the finished baselines by folder name.
         """
         if stage.resume:
             check_same_data(stage.folder.path, create_planned_event(plan))
@@ -312,8 +313,11 @@ class _StageRunner:
         except P2pftlError as error:
             outcome.notes.append(str(error))
         outcome.notes += filter(None, [describe_cache(plan.scenario, plan.layout)])
+        if not outcome.ran_to_end:
+            return outcome, {}
+
         baselines = {}
-        for title, one in self._plan_baselines(stage, first) if outcome.ran_to_end else ():
+        for title, one in self._plan_baselines(stage, first):
             view.show_status(f"running the {title}")
             ended = one.run([_BaselineProgress(view, title, stage.scenario.rounds)])
             if not ended.ran_to_end:
@@ -326,15 +330,15 @@ class _StageRunner:
         return outcome, baselines
 
     def _plan_baselines(self, stage: _Stage, first: RunPass) -> Iterator[tuple[str, RunPass]]:
-        """Yield the title and the pass of each baseline."""
+        """Yield the title and the `RunPass` of each baseline that the scenario requests."""
         like = replace(first, previews=None)
         if stage.scenario.local_baseline:
             plan = first.plan.without_exchange()
             folder = first.folder / LOCAL_BASELINE_FOLDER
             yield "local-only baseline", replace(like, plan=plan, folder=folder)
         if stage.no_transfer:
-            # With `privacy`, its models would be a second release of the same patients.
-            # It keeps `source`, which decides whether a head is standardised.
+            # Save no models: with `privacy` they would be a second release of the same patients.
+            # Keep `source`, which decides whether a head is standardised.
             scenario = replace(stage.no_transfer.scenario, models="none")
             prepared = replace(stage.no_transfer, scenario=scenario).prepare_data(lambda *_: None)
             try:
@@ -370,7 +374,7 @@ def _prepare_data(
             yield prepared
         finally:
             stop.set()
-            if not prepared.done():  # do not wait for the patients that are being drawn
+            if not prepared.done():  # do not wait for synthetic patients that are being rendered
                 processes.kill_processes(processes.find_processes_by_command(workers.__name__))
 
 
@@ -384,7 +388,7 @@ def _create_metric_sinks(executor_name: str) -> list[EventSink]:
 
 
 class _BaselineProgress:
-    """Shows the progress of a baseline in one line."""
+    """An event sink that shows the progress of a baseline in one status line."""
 
     def __init__(self, view: RunDisplay, title: str, rounds: int) -> None:
         self.view = view

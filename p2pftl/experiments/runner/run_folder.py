@@ -39,7 +39,7 @@ TWINS_FOLDER = device_logs.TWINS_FOLDER
 SOURCE_FOLDER = run_report.SOURCE_FOLDER
 START_WEIGHTS_FOLDER = "start"
 PRIVACY_FOLDER = "privacy"
-NODES_FOLDER = "nodes"  # of a rehearsal
+NODES_FOLDER = "nodes"  # the nodes of a rehearsal
 LOCK_FILE = ".lock"
 SINKS_FOLDER = "sinks"
 KEEP_SUFFIX = ".keep"  # such a file in SINKS_FOLDER stays when the run continues
@@ -77,7 +77,7 @@ class RunFolder:
         force: whether an earlier run in the folder may be replaced; other files never are
 
     Attributes:
-        log: for a `with` block; it is written once the folder belongs to this run
+        log: the log file, a context manager; nothing is written until this run owns the folder
 
     Raises:
         UsageError: E601, if the folder holds something else; E510, if it cannot be written; E512,
@@ -100,7 +100,7 @@ class RunFolder:
             raise self._build_access_error("written", error) from error
 
     def write_scenario(self, scenario: str, files: Iterable[PolicyFile] = ()) -> None:
-        """Remove an earlier run, and write the scenario of this one.
+        """Write the scenario file, first removing any earlier run that is being replaced.
 
         Raises:
             UsageError: E510, if the folder cannot be written
@@ -116,7 +116,7 @@ class RunFolder:
             raise self._build_access_error("written", error) from error
 
     def remove_derived_files(self) -> None:
-        """Remove what is written again from the events when a run continues, and figures."""
+        """Remove reports, figures and other derived files that are stale once a run resumes."""
         remove_figures(self.path)
         for name in (TWINS_FOLDER, DETECTIONS_FOLDER):
             shutil.rmtree(self.path / name, ignore_errors=True)
@@ -129,16 +129,16 @@ class RunFolder:
             (self.path / name).unlink(missing_ok=True)
 
     def close(self) -> None:
-        """Let other processes use the folder."""
+        """Release the lock on the run folder."""
         if self._lock is not None:
             (self.path / LOCK_FILE).unlink(missing_ok=True)
             self._lock.close()
             self._lock = None
 
     def discard(self) -> None:
-        """Remove everything of a run that did not begin, so that --out can be used again.
+        """Remove the files of a run that never started, so that --out can be used again.
 
-        A run that was to continue stays as it is.
+        The folder of a resumed run is left unchanged.
         """
         self.close()
         if self._resumed:
@@ -159,7 +159,10 @@ class RunFolder:
                 return
             if not self.path.is_dir():
                 raise UsageError(
-                    codes.OUTPUT_EXISTS, "is a file, a run needs a folder", where=where, fix=fix
+                    codes.OUTPUT_EXISTS,
+                    "the output path is a file, but a run needs a folder",
+                    where=where,
+                    fix=fix,
                 )
             existing = {entry.name for entry in self.path.iterdir()}
         except OSError as error:
@@ -167,14 +170,14 @@ class RunFolder:
         if existing and not force:
             raise UsageError(
                 codes.OUTPUT_EXISTS,
-                "is not empty",
+                "the output folder is not empty",
                 where=where,
                 fix=f"{fix}, --resume to continue the run in it, or --force to write over it",
             )
         if (self.path / TWINS_FOLDER / STORE_FILE).exists():
             raise UsageError(
                 codes.OUTPUT_EXISTS,
-                f"holds {TWINS_FOLDER} of real scanners, which no run writes over",
+                f"the output folder holds {TWINS_FOLDER} of real scanners, which no run overwrites",
                 where=where,
                 fix=fix,
             )
@@ -182,12 +185,12 @@ class RunFolder:
             event_log.EVENTS_FILE in existing
             or (self.path / SOURCE_FOLDER / event_log.EVENTS_FILE).exists()
         )
-        # a foreign file may have the name of one of ours
+        # Without an event log, a file with one of our names is the user's and must not be deleted.
         conflicts = sorted(existing & {*RUN_FILES, *RUN_SUBFOLDERS})
         if conflicts and not has_run:
             raise UsageError(
                 codes.OUTPUT_EXISTS,
-                f"holds {conflicts[0]}, but no run that could be written over",
+                f"the output folder holds {conflicts[0]}, but no run that could be overwritten",
                 where=where,
                 fix=fix,
             )
@@ -195,7 +198,7 @@ class RunFolder:
     def _build_access_error(self, action: str, error: OSError) -> UsageError:
         return UsageError(
             codes.OUTPUT_NOT_WRITABLE,
-            f"cannot be {action} ({describe_os_error(error)})",
+            f"the run folder cannot be {action} ({describe_os_error(error)})",
             where=str(self.path),
             fix="choose another --out",
         )
@@ -209,7 +212,7 @@ class RunFolder:
             pass  # the folder is writable
 
     def _lock_folder(self) -> BinaryIO:
-        """Lock the folder until this process ends, however it ends.
+        """Take an exclusive lock on the folder, which is released even if the process crashes.
 
         Child processes do not inherit the lock.
         """
@@ -220,7 +223,7 @@ class RunFolder:
             lock.close()
             raise UsageError(
                 codes.FOLDER_LOCKED,
-                "another process runs in this folder",
+                "another process is using this run folder",
                 where=str(self.path),
                 fix="wait until it has ended, or choose another --out",
             ) from None

@@ -22,7 +22,9 @@ KEYS_FILE = "keys"
 
 
 def create_run_keys(state: Path, names: Sequence[str]) -> KeyStore:
-    """Return the keys of a new run, and save them: its checkpoints hold messages signed with them.
+    """Generate and save the keys of a new run.
+
+    The keys are needed to resume, because checkpoints contain messages signed with them.
 
     Args:
         state: folder of the run's checkpoints
@@ -46,7 +48,7 @@ def load_run_keys(state: Path) -> KeyStore:
     """Return the keys with which a run was started, from the folder of its checkpoints.
 
     Raises:
-        UsageError: E608 if they are lost or open to others
+        UsageError: E608 if the key file is missing, damaged or accessible to other users
     """
     file = state / KEYS_FILE
     try:

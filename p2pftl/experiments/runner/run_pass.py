@@ -1,4 +1,4 @@
-"""Execute one pass over a plan: the federated run or its local-only baseline."""
+"""Execute a plan once, either as the federated run or as one of its baselines."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from p2pftl.experiments.runner.checkpoints import (
     replay_past_events,
 )
 from p2pftl.experiments.runner.early_stopping import EarlyStopping
-from p2pftl.experiments.runner.evaluation import collect_answers, save_detections
+from p2pftl.experiments.runner.evaluation import collect_predictions, save_detections
 from p2pftl.experiments.runner.event_sinks import DivergedRounds, EventDispatcher, EventSink
 from p2pftl.experiments.runner.exchange_check import ExchangeCheck
 from p2pftl.experiments.runner.final_models import (
@@ -56,7 +56,7 @@ MAX_REASONS = 20
 
 @dataclass
 class PassOutcome:
-    """The results of one pass.
+    """The results of executing a plan once, as the main run or as a baseline.
 
     Attributes:
         status: "done", "degraded", "interrupted" or "failed"
@@ -64,7 +64,7 @@ class PassOutcome:
         reasons: why the status is not "done"
         notes: problems that do not change the status
         earlier_seconds: wall seconds before the run was resumed
-        answers: of the final models for the test images; None if the pass did not come to its end
+        answers: test predictions of the final models; None if the pass did not finish
     """
 
     summary: summary.RunSummary
@@ -84,10 +84,10 @@ class PassOutcome:
 
 @dataclass
 class RunPass:
-    """One pass over a plan.
+    """One execution of a plan: the federated run or one of its baselines.
 
     Attributes:
-        previews: folder for pictures of the studies, None for no pictures
+        previews: folder for preview images of the studies; None for no previews
         resume: continue from the last checkpoint in the folder
         has_started: whether the participants have started; an error before that is raised, a later
             one is part of the outcome
@@ -107,10 +107,10 @@ class RunPass:
     frozen: FrozenPart | None = None
 
     def run(self, sinks: Sequence[EventSink]) -> PassOutcome:
-        """Run to the end, or until something stops it; all results until then are kept.
+        """Execute the plan until it finishes, fails or is interrupted, keeping partial results.
 
         Args:
-            sinks: get all events, besides the recorder
+            sinks: additional sinks that receive all events
         """
         self.folder.mkdir(parents=True, exist_ok=True)
         scenario = self.plan.scenario
@@ -140,6 +140,7 @@ class RunPass:
             if begins_again:
                 outcome.notes.append("no checkpoint could be used, so the run began again")
                 self.show_status("no checkpoint can be used: the run begins again")
+            # Begin the event log, or restore the sinks' state by replaying the past events.
             if point is None:
                 dispatch(planned)
             else:
@@ -151,7 +152,7 @@ class RunPass:
             try:
                 scheduler = flaws.scheduler = self._start_participants(point, saver)
                 self.has_started = True
-                results = self._conduct(scheduler, dispatch, saver, early_stopping, flaws)
+                results = self._run_scheduler(scheduler, dispatch, saver, early_stopping, flaws)
                 outcome.consensus, outcome.answers = results
                 outcome.status = flaws.make_last_event().status
             except KeyboardInterrupt:
@@ -161,12 +162,15 @@ class RunPass:
                     raise
                 outcome.status = "failed"
                 outcome.error = error
+            # Complete the event log, however the pass ended.
             try:
-                for event in scheduler.remaining() if scheduler and not outcome.ran_to_end else ():
-                    dispatch(event)
+                if scheduler and not outcome.ran_to_end:
+                    for event in scheduler.remaining():
+                        dispatch(event)
                 dispatch(RunFinished(t=run_summary.last_state.now, status=outcome.status))
             except P2pftlError as error:  # the disk is full
-                outcome.status, outcome.error = "failed", outcome.error or error
+                outcome.status = "failed"
+                outcome.error = outcome.error or error
             outcome.digest = recorder.digest
         if outcome.ran_to_end:
             saver.finish()
@@ -177,14 +181,14 @@ class RunPass:
         return outcome
 
     def _start_participants(self, point: ResumePoint | None, saver: RunSaver) -> Scheduler:
-        """Start all participants, at the beginning or at `point`."""
+        """Start all participants, from scratch or from the resume point."""
         plan = self.plan
         checkpoint = point.checkpoint if point else None
         workers = plan.pack_processes(self.cores).workers
-        if checkpoint is not None:  # without those that were lost before
+        if checkpoint is not None:  # leave out participants that were lost before the checkpoint
             living = [[name for name in group if name in checkpoint.files] for group in workers]
             workers = tuple(tuple(group) for group in living if group)
-        # an actor may work elsewhere
+        # Use an absolute path, because an actor may have a different working directory.
         folder = self.folder.absolute() / STATE_FOLDER
         keys = load_run_keys(folder) if point else create_run_keys(folder, plan.names)
         factory = plan.make_participant_factory(self.previews, keys, on_cluster=self.on_cluster)
@@ -210,7 +214,7 @@ class RunPass:
             saved=checkpoint.scheduler if checkpoint else None,
         )
 
-    def _conduct(
+    def _run_scheduler(
         self,
         scheduler: Scheduler,
         dispatch: EventDispatcher,
@@ -218,18 +222,17 @@ class RunPass:
         early_stopping: EarlyStopping | None,
         flaws: RunFlaws,
     ) -> tuple[float | None, RunPredictionSet]:
-        """Run to the end, save the run now and then, and the models at the end.
+        """Drive the scheduler to the end with periodic checkpoints, then save the final models.
 
-        These name the digest that the run will have with the last event from `flaws`.
+        The model cards store the digest that the run will have after its last event.
 
         Returns:
-            The consensus distance, see `save_final_models`; and the answers for the test images.
+            The consensus distance (see `save_final_models`) and the test predictions.
 
         Raises:
-            KeyboardInterrupt: it has to end, and is saved if there was time for it
+            KeyboardInterrupt: if a stop was requested; a checkpoint is saved first if time allows
         """
-
-        # It reads an image: now, while a failure loses nothing.
+        # Building the cards reads an image. Do it now, when a failure loses no training.
         cards = {} if self.plan.scenario.models == "none" else describe_models(self.plan)
         self.frozen = self.frozen or store_frozen_layers(
             self.plan, self.folder / MODELS_FOLDER, self.executor.run_with_torch
@@ -243,17 +246,18 @@ class RunPass:
             while True:
                 for event in scheduler:
                     dispatch(event)
+                # The scheduler has either finished, or paused for early stopping or a checkpoint.
                 if not scheduler.paused:
                     self.interrupts.continue_saving()
                     digest = dispatch.recorder.preview_digest(flaws.make_last_event())
                     final = complete_cards(cards, flaws.state)
                     consensus = self._save_models(scheduler, final, digest)
                     living = self._list_living(scheduler)
-                    answers = collect_answers(self.plan, living, self.executor, flaws.state)
+                    predictions = collect_predictions(self.plan, living, self.executor, flaws.state)
                     if self.plan.settings.save_predictions:
                         classes = self.plan.catalogue.classes
-                        save_detections(answers, classes, self.folder / DETECTIONS_FOLDER)
-                    return consensus, answers
+                        save_detections(predictions, classes, self.folder / DETECTIONS_FOLDER)
+                    return consensus, predictions
                 if early_stopping and (early_end := early_stopping.apply(scheduler)):
                     dispatch(early_end)
                 if not saver.is_due():
@@ -281,10 +285,10 @@ class RunPass:
 
 
 class RunFlaws:
-    """Collects what makes a run degraded.
+    """A collector of the problems that mark a run as degraded.
 
     Attributes:
-        sinks: must get all events
+        sinks: event sinks that must receive all events of the run
         scheduler: knows which participants were lost; None before they have started
     """
 
@@ -313,14 +317,15 @@ class RunFlaws:
         self.scheduler: Scheduler | None = None
 
     def list_reasons(self) -> list[str]:
-        """Return one line for each flaw so far."""
+        """Return one line for each problem that has degraded the run so far."""
         losses = self.scheduler.degraded if self.scheduler else ()
         doubts = [*self._attacks.reasons, *self._skips.reasons]
         records = self.state.records
         heads = set[str]()
-        for name, row in self.state.rows.items() if self._gossips else ():
-            if row.model and name not in self.state.attackers:  # other sites report their head
-                heads.add(records.last[name].head if name in records.last else row.model)
+        if self._gossips:
+            for name, row in self.state.rows.items():
+                if row.model and name not in self.state.attackers:  # other sites report their head
+                    heads.add(records.last[name].head if name in records.last else row.model)
         doubts += records.list_flaws(heads, has_faults=self._has_faults)
         problem, degrades = self.state.judge_validation()
         if degrades:
@@ -328,12 +333,12 @@ class RunFlaws:
         return [*losses, *self._diverged.reasons, *self._exchange.reasons, *doubts]
 
     def make_last_event(self) -> RunFinished:
-        """Return the last event of a run that has come to its end now."""
+        """Return the `RunFinished` event for the current time, as "done" or "degraded"."""
         return RunFinished(t=self.state.now, status="degraded" if self.list_reasons() else "done")
 
 
 def summarize_reasons(losses: Sequence[str], error: Exception | None) -> list[str]:
-    """Return what was lost, each thing once, and what stopped the run.
+    """List a run's problems without duplicates, followed by any error that stopped it.
 
     The text of an unexpected exception is left out, because it may hold patient data.
     """
@@ -345,7 +350,7 @@ def summarize_reasons(losses: Sequence[str], error: Exception | None) -> list[st
     if isinstance(error, P2pftlError):
         reasons.append(str(error))
     elif error is not None:
-        reasons.append(f"it stopped at an unexpected {type(error).__name__}")
+        reasons.append(f"the run stopped at an unexpected {type(error).__name__}")
     return reasons
 
 

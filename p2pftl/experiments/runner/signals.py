@@ -14,12 +14,12 @@ SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 HANDLED_SIGNALS = (*SIGNALS, signal.SIGALRM)
 GRACE = 3.0  # seconds of cleaning up during which further signals are ignored
 SAVE_PATIENCE = 5.0  # seconds from a signal until the run must be ready to be saved
-REPEAT_SECONDS = 1.0  # a signal that comes again so soon does not mean "at once"
+REPEAT_SECONDS = 1.0  # a signal repeated within this time does not force an immediate stop
 
 
 @contextmanager
 def block_signals() -> Iterator[None]:
-    """Block the signals within the `with` block.
+    """Block SIGINT, SIGTERM, SIGHUP and SIGALRM within the `with` block.
 
     Threads that are started meanwhile (by numpy or the terminal display) never receive them, so
     that this thread handles all of them.
@@ -35,7 +35,7 @@ def block_signals() -> Iterator[None]:
 
 
 class InterruptHandler:
-    """Handles the signals that end a run, within a `with` block; only in the main thread.
+    """A context manager that handles a run's stop signals, in the main thread only.
 
     Within `allow_interrupts()` a signal raises KeyboardInterrupt at once. Elsewhere it is stored,
     and the next `allow_interrupts()` raises it. Afterwards the run cleans up, and further signals
@@ -58,13 +58,13 @@ class InterruptHandler:
         self._ignore_until = 0.0
 
     def reset(self) -> None:
-        """Prepare for another run, after the last one was cleaned up."""
+        """Make the handler ready for another run after the previous run's cleanup."""
         self._cleaning_up = False
         self._ignore_until = 0.0
 
     @property
     def stop_signal(self) -> int | None:
-        """Number of the first signal, SIGALRM at the time limit; None without one."""
+        """The first stop signal received, SIGALRM if the time limit was reached, or None."""
         if self.time_is_up:
             return signal.SIGALRM
         return self.received_signals[0] if self.received_signals else None
@@ -102,10 +102,10 @@ class InterruptHandler:
 
     @contextmanager
     def save_first(self) -> Iterator[None]:
-        """Let the code within the `with` block react to `stop_requested`.
+        """Delay interrupts within the `with` block, so that the run can save a checkpoint.
 
-        A signal raises KeyboardInterrupt only after SAVE_PATIENCE seconds, another one at once, and
-        so does one that came before the block.
+        The first signal sets `stop_requested`, and raises KeyboardInterrupt only after
+        SAVE_PATIENCE seconds. A second signal, or one received before the block, raises at once.
         """
         try:
             self._raise_pending()
@@ -120,13 +120,13 @@ class InterruptHandler:
                 signal.setitimer(signal.ITIMER_REAL, 0)
 
     def continue_saving(self) -> None:
-        """Give the run more time, as it can be saved now; only another signal interrupts it."""
+        """Cancel the pending interrupt timeout, so that only another signal aborts saving."""
         if self.stop_requested:
             signal.setitimer(signal.ITIMER_REAL, 0)
 
     @contextmanager
     def delay_interrupts(self) -> Iterator[None]:
-        """Block the signals while Ray starts, then handle those that came.
+        """Block stop signals while Ray starts, then handle any that arrived.
 
         Ray installs signal handlers of its own, in Python and in C++; a signal during its start
         would be lost, or abort the process at its end. Child processes unblock the signals, because
@@ -185,6 +185,8 @@ class InterruptHandler:
         self._interrupt(is_first=is_first)
 
     def _interrupt(self, *, is_first: bool) -> None:
+        # Within `save_first`, the first signal only starts a timer. Its alarm then acts as a second
+        # signal.
         if self._saves_first and is_first:
             signal.setitimer(signal.ITIMER_REAL, SAVE_PATIENCE)
             self._ignore_until = time.monotonic() + REPEAT_SECONDS

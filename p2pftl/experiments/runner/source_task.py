@@ -42,7 +42,7 @@ from p2pftl.scenario.source_task import MEAN_MODEL, SourceTask
 
 @dataclass(frozen=True)
 class SourceStage:
-    """A source task and `target`, the scenario that starts from it."""
+    """A source task together with the target scenario that starts from its weights."""
 
     target: Federation
     scenario: Scenario
@@ -72,7 +72,7 @@ class SourceStage:
         return add_network(self.federation)
 
     def facts(self) -> SourceFacts:
-        """Return the facts of the source task that the plan shows, with its predicted cost."""
+        """Return the source task's settings and predicted cost, for display in the plan."""
         data = self.federation.catalogue
         cost = self.plan.cost
         return {
@@ -92,7 +92,7 @@ class SourceStage:
 
     @contextmanager
     def label_errors(self) -> Iterator[None]:
-        """Add to the errors of the source task's run that they are not those of the target."""
+        """Prefix errors raised within the `with` block with the name of the source task."""
         try:
             yield
         except P2pftlError as error:
@@ -134,7 +134,7 @@ class SourceStage:
             fix = suggest_name(self.task.model, (*names, MEAN_MODEL))
             raise ScenarioError(
                 codes.UNKNOWN_TWIN,
-                f"source.model: {self.task.model} is no twin of {self.scenario.name}",
+                f"source.model: {self.task.model} is not a twin of {self.scenario.name}",
                 fix=fix,
             )
 
@@ -144,12 +144,12 @@ class SourceStage:
         if self.task.head and classes != source_classes:
             problem = (
                 f"source.head: the classes of {self.scenario.name} are {', '.join(source_classes)},"
-                f" those of this scenario {', '.join(classes)}"
+                f" but this scenario has {', '.join(classes)}"
             )
             raise ScenarioError(
                 codes.CONFLICTING_SETTINGS,
                 problem,
-                fix="leave source.head out: only the body is taken then",
+                fix="leave source.head out, so that only the backbone is transferred",
             )
 
     def _check_shared_studies(self) -> None:
@@ -179,7 +179,7 @@ class SourceStage:
             raise ScenarioError(
                 codes.SOURCE_TASK_OVERLAP,
                 problem,
-                fix="give both the same data, twins apart, and the same share `test`",
+                fix="give both scenarios the same data and `test` fraction; the twins may differ",
             )
 
     def _write_start_weights(self, folder: Path) -> Path:
@@ -200,7 +200,8 @@ class SourceStage:
                 f"the model of the source task {self.scenario.name} lacks"
                 f" {', '.join(missing[:3])}{more}"
             )
-            raise ScenarioError(codes.INVALID_WEIGHTS, problem, fix="give both the same backbone")
+            fix = "give the source task and the target the same backbone"
+            raise ScenarioError(codes.INVALID_WEIGHTS, problem, fix=fix)
         from safetensors.numpy import save
 
         try:
@@ -209,7 +210,7 @@ class SourceStage:
         except OSError as error:
             raise UsageError(
                 codes.OUTPUT_NOT_WRITABLE,
-                f"cannot be written ({describe_os_error(error)})",
+                f"the target's initial weights cannot be written ({describe_os_error(error)})",
                 where=str(file),
                 fix="free some space",
             ) from error
@@ -229,21 +230,21 @@ def read_source_summary(folder: Path, scenario: Scenario) -> Mapping[str, Any]:
     Raises:
         UsageError: E619, if there is no such run, or it was degraded or interrupted
     """
-    again = "run it again, or leave source.folder out: then it is run first"
+    again = "run the source task again, or leave source.folder out to run it automatically"
     try:
         text = (folder / SCENARIO_FILE).read_text(encoding="utf-8")
         content = json.loads((folder / summary.SUMMARY_FILE).read_text(encoding="utf-8"))
     except (OSError, ValueError):
         raise UsageError(
             codes.SOURCE_RUN_INCOMPLETE,
-            "holds no complete run of the source task",
+            "the folder holds no complete run of the source task",
             where=str(folder),
             fix=again,
         ) from None
     if text != dump_scenario(scenario):
         raise UsageError(
             codes.SOURCE_RUN_INCOMPLETE,
-            f"holds a run of another scenario than {scenario.name} with this seed",
+            f"the folder holds a run of a scenario other than {scenario.name} with this seed",
             where=str(folder),
             fix=again,
         )
@@ -260,13 +261,13 @@ def read_source_summary(folder: Path, scenario: Scenario) -> Mapping[str, Any]:
 def _load_source_model(
     folder: Path, model: str, attackers: Collection[str] = ()
 ) -> Mapping[str, Vector]:
-    """Return the final model of one twin, or the mean over all twins that have one.
+    """Load one twin's final model, or the mean of all honest twins' final models.
 
     The mean has the parameters that all twins have in the same shape; it is computed in float64.
 
     Args:
         model: name of the twin, or "mean"
-        attackers: scripted attackers, whose models are no part of the mean
+        attackers: scripted attackers, whose models are excluded from the mean
 
     Raises:
         UsageError: E619, if there is no such model
@@ -276,9 +277,9 @@ def _load_source_model(
         if not file.is_file():
             raise UsageError(
                 codes.SOURCE_RUN_INCOMPLETE,
-                f"twin {model} was lost before the end",
+                f"twin {model} was lost before the end of the source task",
                 where=str(folder),
-                fix="take source.model: mean",
+                fix="set source.model: mean",
             )
         return read_model_file(file)[1]
     files = sorted(file for file in folder.glob("*.safetensors") if file.stem not in attackers)

@@ -26,21 +26,21 @@ class Point(NamedTuple):
 
 
 class CurveBuilder:
-    """Gives the points of each event of a run; every curve has rising steps.
+    """A converter from run events to learning-curve points with strictly rising steps.
 
     Attributes:
-        complete_rounds: rounds that all twins have behind them; their means have been given
+        complete_rounds: rounds that all twins have finished, and whose means have been emitted
     """
 
     def __init__(self) -> None:
         self.complete_rounds = 0
-        self._rounds_done: dict[str, int] = {}  # of the twins that still work
+        self._rounds_done: dict[str, int] = {}  # only for twins that are still active
         self._attackers: Collection[str] = ()  # scripted ones; they are not part of the means
         self._last_steps: dict[str, int] = {}
         self._values: dict[int, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
 
     def add_event(self, event: events.Event) -> list[Point]:
-        """Return the points of `event`, and the means of the rounds that it completes."""
+        """Return an event's curve points, plus the means over twins of any round it completes."""
         match event:
             case events.RunPlanned():
                 self._rounds_done = dict.fromkeys(event.facts["twins"], 0)
@@ -76,7 +76,7 @@ class CurveBuilder:
         points = []
         for key, value in sorted(values.items()):
             name = f"{prefix}/{_clean_name(key)}"
-            is_new = step > self._last_steps.get(name, 0)  # a revived twin may repeat a round
+            is_new = step > self._last_steps.get(name, 0)  # a restarted twin may repeat a round
             if is_new and isinstance(value, int | float) and math.isfinite(value):
                 self._last_steps[name] = step
                 points.append(Point(name, step, float(value)))

@@ -13,17 +13,18 @@ from p2pftl.reporting.results.summary import SUMMARY_FILE
 
 
 def export_run(run: Path, tracker: Tracker) -> str:
-    """Write what the sink `tracker` would have written, and return the command that shows it.
+    """Log a finished run to an experiment tracker, and return the command to view it.
 
     Raises:
-        P2pftlError: E501 or E505 if the folder holds no run that is over, E510 if the tracker
-            fails, E620 if it is not installed
+        P2pftlError: E501 or E505 if the folder holds no ended run, E510 if the tracker fails, E620
+            if the tracker is not installed
     """
     tracker.check()
     for name in (SUMMARY_FILE, SCENARIO_FILE, EVENTS_FILE):
         if not (run / name).is_file():
             fix = "give the folder of a run that has ended or was interrupted"
-            raise CheckpointError(codes.RUN_NOT_FOUND, f"no {name} here", where=str(run), fix=fix)
+            problem = f"the folder has no {name}"
+            raise CheckpointError(codes.RUN_NOT_FOUND, problem, where=str(run), fix=fix)
     folder = run / SINKS_FOLDER
     try:
         folder.mkdir(exist_ok=True)
@@ -32,12 +33,12 @@ def export_run(run: Path, tracker: Tracker) -> str:
                 take_event(event)
     except P2pftlError:
         raise
-    except Exception as error:  # the libraries have many kinds; their texts may hold a password
+    except Exception as error:  # trackers raise many types, whose messages may hold a password
         raise CheckpointError(
             codes.OUTPUT_NOT_WRITABLE,
-            f"{tracker.extra} did not take the run ({type(error).__name__})",
+            f"the export to {tracker.extra} failed ({type(error).__name__})",
             where=str(run),
-            fix="check that this folder can be written; for mlflow also that --uri answers, and"
-            " that the experiment is not a deleted one",
+            fix="check that this folder can be written; for mlflow also that --uri is reachable,"
+            " and that the experiment has not been deleted",
         ) from None
     return tracker.format_command(folder)

@@ -20,9 +20,9 @@ from p2pftl.experiments.trackers.tracker import TrackedRun, Tracker, WritePoints
 
 ENVIRONMENT = {
     "MLFLOW_DISABLE_TELEMETRY": "true",
-    "MLFLOW_CONFIGURE_LOGGING": "false",  # its lines would tear the live view
+    "MLFLOW_CONFIGURE_LOGGING": "false",  # MLflow's log lines would break the live display
     "MLFLOW_SUPPRESS_PRINTING_URL_TO_STDOUT": "true",
-    "MLFLOW_HTTP_REQUEST_MAX_RETRIES": "2",  # the run waits; by default for minutes
+    "MLFLOW_HTTP_REQUEST_MAX_RETRIES": "2",  # the default would block the run for minutes
 }
 STATUSES = {"done": "FINISHED", "degraded": "FINISHED", "interrupted": "KILLED", "failed": "FAILED"}
 
@@ -32,8 +32,9 @@ class MLflow(Tracker):
     """Log learning curves and settings to MLflow.
 
     Attributes:
-        uri: tracking URI of a server or database; if empty, mlflow.db in the working folder
-        experiment: name of the experiment; if empty, that of the scenario
+        uri: tracking URI of an MLflow server or database. If empty, mlflow.db in the working folder
+            is used.
+        experiment: name of the MLflow experiment. If empty, the scenario's name is used.
     """
 
     uri: str = ""
@@ -62,7 +63,7 @@ class MLflow(Tracker):
             client.set_terminated(run_id, STATUSES[run.status])
 
     def format_command(self, folder: Path) -> str:
-        if self.uri:  # it may hold a password
+        if self.uri:  # never print the URI, which may hold a password
             return "the pages of your MLflow"
         return shlex.join(["mlflow", "ui", "--backend-store-uri", self._choose_uri()])
 
@@ -70,7 +71,10 @@ class MLflow(Tracker):
         return self.uri or f"sqlite:///{Path('mlflow.db').absolute()}"
 
     def _replace_run(self, client: Any, run: TrackedRun) -> str:
-        """Create a run and return its id; MLflow cannot take back values, so the earlier goes."""
+        """Create an MLflow run, deleting any earlier copy of the same run, and return its id.
+
+        The earlier copy cannot be reused, because MLflow cannot retract logged values.
+        """
         file = run.folder / f"mlflow{KEEP_SUFFIX}"
         if not file.exists():
             write_atomically(file, secrets.token_hex(16).encode())
@@ -86,7 +90,7 @@ class MLflow(Tracker):
 
 @contextmanager
 def _lock_working_folder() -> Iterator[None]:
-    """Let the runs of a comparison create database and experiment one after the other."""
+    """Lock the working folder, so that parallel runs do not race to create the database."""
     folder = os.open(".", os.O_RDONLY)
     try:
         with suppress(OSError):  # a file system without locks

@@ -18,9 +18,9 @@ from p2pftl.core.utils.optional import require_extra
 from p2pftl.experiments.runner.run_folder import SCENARIO_FILE
 from p2pftl.experiments.trackers.curves import CurveBuilder, Point
 
-WRITE_SECONDS = 5.0  # within a round, points are collected for so long
-# Of the scenario, trackers get the numbers below these keys, and of their texts only NAME_KEYS:
-# any other text, and anything else in `data`, may be a path or name a patient.
+WRITE_SECONDS = 5.0  # how long points are buffered within a round
+# Trackers receive only the numeric settings under these scenario keys, plus the strings in
+# NAME_KEYS. Any other string, and anything else in `data`, may be a path or identify a patient.
 TRACKED_KEYS = re.compile(
     r"(rounds|seed|topology|model|task|training|fine_tune|compute|transfer|knowledge|aggregator|codec"
     r"|partners|pace|mixing|cloud|links|stop|data\.(use|split|test|validation|size))(\.|$)"
@@ -36,8 +36,8 @@ class TrackedRun:
 
     Attributes:
         settings: dotted key of the scenario -> value
-        folder: `sinks/` in its folder
-        status: as in `RunFinished`, once it has ended
+        folder: the `sinks/` subfolder of the run
+        status: status from the `RunFinished` event, once the run has ended
     """
 
     name: str
@@ -48,17 +48,17 @@ class TrackedRun:
 
 
 class Tracker(SinkPolicy):
-    """A sink that writes the curves of a run with the library of a tracker."""
+    """Base class for sinks that log a run's learning curves to an experiment tracker."""
 
     extra: ClassVar[str]
 
     @abstractmethod
     def start_run(self, run: TrackedRun) -> AbstractContextManager[WritePoints]:
-        """Start the run in the tracker, in place of what was written of it before."""
+        """Start logging a run to the tracker, replacing any earlier log of the same run."""
 
     @abstractmethod
     def format_command(self, folder: Path) -> str:
-        """Return the command that shows what was written for the run with the sinks `folder`."""
+        """Return the shell command to view the logged run, given its `sinks` folder."""
 
     def check(self) -> None:
         """Check that the library is installed.
@@ -70,7 +70,7 @@ class Tracker(SinkPolicy):
 
     @contextmanager
     def open(self, folder: Path) -> Iterator[Callable[[Event], None]]:
-        """Give the function that takes the events; see `events.SinkPolicy`."""
+        """Open the tracker, and yield a callback that logs events (see `events.SinkPolicy`)."""
         run = read_tracked_run(folder)
         curves = CurveBuilder()
         points: list[Point] = []
@@ -93,7 +93,7 @@ class Tracker(SinkPolicy):
 
 
 def read_tracked_run(folder: Path) -> TrackedRun:
-    """Return what trackers may know of the run whose folder of sinks is `folder`."""
+    """Read the run metadata that is safe to send to trackers, given the `sinks` folder."""
     run = folder.resolve().parent
     scenario = yaml.safe_load((run / SCENARIO_FILE).read_bytes())
     # the runs of a comparison are VARIANT/seed-N
@@ -112,5 +112,5 @@ def _select_settings(
             if isinstance(value, int | float):
                 yield name, value
             elif isinstance(value, str) and key in NAME_KEYS:
-                # of one's own code, FILE:CLASS@sha256:..., only the class
+                # For custom code (FILE:CLASS@sha256:...), keep only the class name.
                 yield name, value.partition("@sha256")[0].rpartition(":")[2]

@@ -15,7 +15,7 @@ from typing import Any
 from p2pftl.experiments.trackers.curves import Point
 from p2pftl.experiments.trackers.tracker import TrackedRun, Tracker, WritePoints
 
-# By default it records the command line, the screen, paths, code, packages and the machine.
+# By default, wandb records the command line, console output, paths, code, packages and machine.
 PRIVATE_SETTINGS: dict[str, Any] = {
     "console": "off",
     "disable_git": True,
@@ -35,7 +35,7 @@ class WeightsAndBiases(Tracker):
     """Log learning curves and settings to sinks/wandb/ in the run folder, for `wandb sync`.
 
     Attributes:
-        project: name of the project; if empty, that of the scenario
+        project: name of the Weights & Biases project. If empty, the scenario's name is used.
     """
 
     project: str = ""
@@ -48,7 +48,8 @@ class WeightsAndBiases(Tracker):
         import wandb
 
         def write_points(points: Sequence[Point]) -> None:
-            # its own step cannot go back, but twins are in different rounds
+            # Log the round as a metric: wandb's step cannot decrease, but twins are in different
+            # rounds.
             for step, group in groupby(points, lambda point: point.step):
                 tracked.log({"round": step, **{name: value for name, _, value in group}})
 
@@ -68,8 +69,10 @@ class WeightsAndBiases(Tracker):
         finally:
             try:
                 tracked.finish(exit_code=int(run.status not in ("done", "degraded")))
-            finally:  # left to the exit, it prints a traceback if scancel has ended the service
-                if wandb.run is None:  # else a notebook has a run of its own, and needs the service
+            finally:
+                # A teardown at exit prints a traceback if scancel has ended the wandb service.
+                # Keep the service only if the user, in a notebook, has another active run.
+                if wandb.run is None:
                     wandb.teardown()
 
     def format_command(self, folder: Path) -> str:

@@ -46,7 +46,7 @@ _FURTHER_METRICS = (
 def evaluate_model(
     model: TrainedModel, path: Path, subgroups: Sequence[str] = ()
 ) -> dict[str, Any]:
-    """Score a model as it answers in `predict`, and return the content of evaluation.json.
+    """Evaluate a model on labelled data, and return the content of evaluation.json.
 
     Nothing is fitted to the data: preprocessing, pooling and threshold are the model's.
 
@@ -62,18 +62,18 @@ def evaluate_model(
     caveats = [*model.card["caveats"], *check_dataset_range(model)]
     with tempfile.TemporaryDirectory() as scratch:
         data = list_labelled_data(model, path, Path(scratch), tuple(subgroups))
-        answers = PredictionScorer(data)
+        scorer = PredictionScorer(data)
         score = _score_detector if model.task.answer_kind == "boxes" else _score_task
-        scores = (_score_classifier if model.is_classifier else score)(data, answers)
+        scores = (_score_classifier if model.is_classifier else score)(data, scorer)
     pooling = data.bags.pooling.describe(model.data.classes) if data.bags else ""
     return {
         "version": __version__,
         "model": {key: model.card[key] for key in ("run", "twin", "digest", "synthetic")},
         "classes": model.data.classes,
-        "data": _describe_data(data) | {"unfamiliar": answers.unfamiliar},
+        "data": _describe_data(data) | {"unfamiliar": scorer.unfamiliar},
         "data_notes": [note for note in data.catalogue.notes if not note.startswith(_ON_SPLITS)],
         "caveats": caveats,
-        "warnings": [*_list_warnings(data, answers)],
+        "warnings": [*_list_warnings(data, scorer)],
         "evaluation": {"unit": data.unit, "pooling": pooling, **scores},
     }
 
@@ -92,11 +92,11 @@ def _describe_data(data: LabelledData) -> dict[str, object]:
     }
 
 
-def _list_warnings(data: LabelledData, answers: PredictionScorer) -> Iterator[str]:
-    if answers.unfamiliar:
-        yield f"{answers.unfamiliar:,} of {len(data.samples):,} images are unlike those of training"
+def _list_warnings(data: LabelledData, scorer: PredictionScorer) -> Iterator[str]:
+    if scorer.unfamiliar:
+        yield f"{scorer.unfamiliar:,} of {len(data.samples):,} images are unlike those of training"
     if (data.unit == "image") != ((learnt := data.model.label_unit) == "image"):
-        yield f"the model has learnt from labels by {learnt}, and these are by {data.unit}"
+        yield f"the model was trained on labels by {learnt}, but these labels are by {data.unit}"
 
 
 def _describe_cases(data: LabelledData) -> HeldOutSet:
@@ -109,7 +109,7 @@ def _describe_cases(data: LabelledData) -> HeldOutSet:
     return HeldOutSet({}, data.patients, groups, has_patients=named, unit=data.unit, columns=order)
 
 
-def _score_classifier(data: LabelledData, answers: PredictionScorer) -> dict[str, object]:
+def _score_classifier(data: LabelledData, scorer: PredictionScorer) -> dict[str, object]:
     card = data.model.card
     classes = data.model.data.classes
     positive: int | None = None
@@ -121,7 +121,7 @@ def _score_classifier(data: LabelledData, answers: PredictionScorer) -> dict[str
         positive = find_positive_class(classes, None)[0]
         threshold = Threshold(DEFAULT_THRESHOLD, "fixed")
     test = replace(_describe_cases(data), positive=positive)
-    own = TwinPredictions(answers.compute_probabilities(), data.labels, threshold)
+    own = TwinPredictions(scorer.compute_probabilities(), data.labels, threshold)
     run = RunPredictionSet(test, {card["twin"]: own})
     joined = run.join()
     assert joined is not None
@@ -135,18 +135,19 @@ def _read_threshold(stored: CardThreshold) -> Threshold:
     return Threshold(stored["value"], stored["rule"], positives, negatives)
 
 
-def _score_detector(data: LabelledData, answers: PredictionScorer) -> dict[str, object]:
+def _score_detector(data: LabelledData, scorer: PredictionScorer) -> dict[str, object]:
     model = data.model
     run = RunPredictionSet(_describe_cases(data))
     stored = model.card.get("threshold")
     threshold = _read_threshold(stored) if stored else Threshold(model.threshold, "default")
-    run.add(model.card["twin"], DetectorPredictions(*answers.detect(), threshold))
+    run.add(model.card["twin"], DetectorPredictions(*scorer.detect(), threshold))
     detector = summarize_detector(run, model.data.classes)
     return {"metrics": model.task.metrics.to_list(), "detector": detector}
 
 
-def _score_task(data: LabelledData, answers: PredictionScorer) -> dict[str, object]:
-    score = answers.make_scorer()
+def _score_task(data: LabelledData, scorer: PredictionScorer) -> dict[str, object]:
+    """Score a task other than classification or detection, overall and by subgroup."""
+    score = scorer.make_scorer()
     everything = np.arange(len(data.cases))
     whole = score(everything)
     own = data.model.task.metrics
@@ -177,7 +178,7 @@ def _score_task(data: LabelledData, answers: PredictionScorer) -> dict[str, obje
 
 
 def _list_intervals(scores: Scores, metrics: MetricSet, part: str = "") -> dict[str, object]:
-    """Return value and limits of each metric, within the range that it can have."""
+    """Return each metric's value and confidence limits, clipped to its valid range."""
     intervals: dict[str, object] = dict.fromkeys(metrics.keys)
     for metric in metrics:
         if estimate := scores.get((metric.key, part)):

@@ -1,4 +1,4 @@
-"""Read labelled data with a model's preprocessing, and match their classes to its by name."""
+"""Read labelled data with a model's preprocessing, and match the classes by name."""
 
 from __future__ import annotations
 
@@ -51,10 +51,10 @@ class LabelledData:
     """The samples on which a model is evaluated.
 
     Attributes:
-        selection: which part of the catalogue the samples are, in words; "" for all
+        selection: description of the selected part of the catalogue; "" if all samples are used
 
     Raises:
-        DataError: E346 if they are not what the model answers for
+        DataError: E346 if the data do not match the model's inputs or classes
     """
 
     model: TrainedModel
@@ -72,17 +72,17 @@ class LabelledData:
         found = catalogue.input_facts.get("scale", HU) if catalogue.unit == "HU" else "grey"
         wanted = images.get("scale", HU) if images["unit"] == "HU" else "grey"
         if catalogue.classes_by_twin:
-            raise _refuse("these are several domains", "give the data of one")
+            raise _refuse("the data span several domains", "give the data of a single domain")
         if found != wanted:
             problem = f"the images have {found} values, and the model takes {wanted} values"
-            raise _refuse(problem, "give files of the kind that it has learnt from")
+            raise _refuse(problem, "give files of the kind that the model was trained on")
         if self.model.is_classifier:
             fits = bool((self.labels >= 0).all())
         else:
             first = int(self.source.has_boxes)  # each source has its own name for the background
             fits = _simplify(theirs[first:]) == _simplify(own[first:])
         if not fits:
-            problem = f"the data have {join_names(theirs)}, and the model {join_names(own)}"
+            problem = f"the data have {join_names(theirs)}, but the model has {join_names(own)}"
             raise _refuse(problem, "name the labels as the model does, and leave out the others")
         named = [*self.columns.covariates, *self.columns.subgroups]
         sample = self.samples[0]
@@ -96,7 +96,7 @@ class LabelledData:
 
     @property
     def unit(self) -> Unit:
-        """What is scored."""
+        """The unit that is scored, such as "image" or "study"."""
         return self.bags.unit if self.bags else "image"
 
     @cached_property
@@ -111,7 +111,7 @@ class LabelledData:
 
     @cached_property
     def labels(self) -> Rows:
-        """The class of each case by the model's numbers, [cases]; -1 if the model lacks it."""
+        """The model's class index for each case, [cases], or -1 for an unknown class."""
         own = self.model.data.classes
         numbers = {name: k for names in (_simplify(own), own) for k, name in enumerate(names)}
         found = [
@@ -121,7 +121,7 @@ class LabelledData:
         return np.array([found[case.label] for case in self.cases], np.int64)
 
     def read(self, samples: Sequence[Sample]) -> Any:
-        """Return the cohort of some samples, as the model takes it."""
+        """Read samples into a cohort with the model's window and pooling settings."""
         images = self.model.card["input"]
         cohort: Any = self.source.read(samples)
         if images["window"]:
@@ -134,13 +134,13 @@ class LabelledData:
 def list_labelled_data(
     model: TrainedModel, path: Path, scratch: Path, subgroups: tuple[str, ...]
 ) -> LabelledData:
-    """List the data at `path`; see `evaluate_model` for what it can be.
+    """List the labelled samples at `path`. See `evaluate_model` for the accepted paths.
 
     Args:
-        scratch: private folder that lasts as long as the data are read
+        scratch: private temporary folder, which must exist while the data are read
 
     Raises:
-        P2pftlError: E346 if they do not fit the model, and the errors of their source
+        P2pftlError: E346 if the data do not fit the model; also the errors of the data source
     """
     is_run = (path / SCENARIO_FILE).is_file() and (path / EVENTS_FILE).is_file()
     scenario = None
@@ -148,7 +148,7 @@ def list_labelled_data(
         scenario = restore_plan(path).scenario if is_run else load_scenario(path)
         subgroups = subgroups or scenario.evaluate.subgroups
     columns = Columns(model.data.model.covariates, subgroups)
-    # Synthetic images exist only once they have been dealt to twins.
+    # Synthetic images exist only after they have been assigned to twins.
     if scenario and (is_run or not isinstance(scenario.data.source, SiteSource)):
         made = _prepare_federation(model, scenario, columns)
         source = made.scenario.data.source
@@ -165,6 +165,7 @@ def list_labelled_data(
         source = _declare_classes(model, _apply_preprocessing(model, source), columns)
         catalogue = source.list_samples({}, 0)
         samples = [*catalogue.samples]
+    # If the data define a test split, evaluate only on that split.
     marked = [sample for sample in samples if sample.split == "test"]
     if 0 < len(marked) < len(samples):
         return LabelledData(
@@ -182,14 +183,14 @@ def _prepare_federation(model: TrainedModel, scenario: Scenario, columns: Column
 
 
 def _apply_preprocessing(model: TrainedModel, source: Any) -> DataSource:
-    """Return the source with the settings that the model's card stores under `input`."""
+    """Return the data source with the preprocessing settings from the model card."""
     images = model.card["input"]
     keys = {key: images.get(key) for key in ("window", "spacing", "slices", "stretch")}
     size = images.get("read_size") or images["size"]
     keys["size"] = size
     if source.is_grey and (deep := images["deep_range"]) and tuple(deep) != Images().deep_range:
         keys["window"] = (deep[0] + deep[1]) / 2, deep[1] - deep[0]
-    if isinstance(source, DicomSource):  # a hospital may have to name its series otherwise
+    if isinstance(source, DicomSource):  # a hospital may name its series and kernels differently
         keys["assume_hu"] = images.get("assume_hu")
         keys["kernels"] = images.get("kernels", {}) | source.kernels
         if images.get("series") and not source.series:
@@ -205,9 +206,15 @@ def _apply_preprocessing(model: TrainedModel, source: Any) -> DataSource:
 
 
 def _check_kind(model: TrainedModel, source: DataSource, size: int | None) -> None:
-    kind = "volume_" * bool(source.volume_slices) + ("targets" if source.targets else "labels")
-    kind = "masks" if source.has_masks else "boxes" if source.has_boxes else kind
-    fix = "give data of the kind that it has learnt from"
+    if source.has_masks:
+        kind = "masks"
+    elif source.has_boxes:
+        kind = "boxes"
+    else:
+        kind = "targets" if source.targets else "labels"
+        if source.volume_slices:
+            kind = f"volume_{kind}"
+    fix = "give data of the kind that the model was trained on"
     if kind not in model.task.data_kinds:
         found = kind.removeprefix("volume_")
         wanted = model.task.data_kinds[0]
@@ -219,7 +226,7 @@ def _check_kind(model: TrainedModel, source: DataSource, size: int | None) -> No
 
 
 def _declare_classes(model: TrainedModel, source: Any, columns: Columns) -> DataSource:
-    """Return a source of files with the model's classes, of which the data may lack some."""
+    """Configure a data source with the model's classes, even those that the data lack."""
     names = model.data.classes
     keys: dict[str, object] = {"at_site": True}
     if isinstance(source, Volumes):
@@ -242,7 +249,10 @@ def _declare_classes(model: TrainedModel, source: Any, columns: Columns) -> Data
 
 
 def _match_name(structure: str) -> str:
-    """Return the pattern of a structure; `p2pftl new` calls that of the number 1 "label 1"."""
+    """Return a case-insensitive regular expression for a structure's name.
+
+    `p2pftl new` names the mask value 1 "label 1", so that prefix is removed.
+    """
     return "(?i)" + re.escape(re.sub(r"^label (?=\d+$)", "", structure))
 
 

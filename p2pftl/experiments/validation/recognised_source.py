@@ -20,10 +20,10 @@ _TABLE_SUFFIXES = (".csv", ".tsv")
 
 
 def recognise_source(model: TrainedModel, path: Path, scratch: Path) -> DataSource:
-    """Return the source that reads labelled data of the model's kind, with default settings.
+    """Detect the format of the labelled data at `path`, and return a matching data source.
 
     Args:
-        scratch: private folder for a table of the labels that folder names give
+        scratch: private folder for a generated table of labels taken from folder names
 
     Raises:
         DataError: E301 if there are no such data, E333 if they have no labels
@@ -31,7 +31,7 @@ def recognise_source(model: TrainedModel, path: Path, scratch: Path) -> DataSour
     if not path.exists():
         raise DataError(codes.DATA_NOT_FOUND, "no such folder or file", where=str(path))
     use = _choose_source(model)
-    targets = model.data.classes * bool(model.task.answer_kind)
+    targets = model.data.classes if model.task.answer_kind else ()
     if path.suffix.lower() == ".npz":
         return _make_source("npz", {"path": path, "targets": targets})
     if model.task.is_detector:
@@ -64,7 +64,7 @@ def _choose_source(model: TrainedModel) -> str:
 
 
 def _find_table(path: Path, targets: tuple[str, ...]) -> Path | None:
-    """Return `path` if it is a table, or else the table in it that has all `targets`."""
+    """Return `path` if it is a table, or the table in that folder with all target columns."""
     if path.suffix.lower() in _TABLE_SUFFIXES:
         return path
     tables = [file for suffix in _TABLE_SUFFIXES for file in path.glob(f"*{suffix}") if targets]
@@ -82,9 +82,9 @@ def _find_boxes(path: Path, *, is_dicom: bool) -> DataSource:
         return _make_source(
             found.use, {"path": found.path, "annotations": found.keys["annotations"]}
         )
-    wanted = "DICOM files with Pascal VOC files" if is_dicom else "pictures with a COCO file"
+    wanted = "DICOM files with Pascal VOC files" if is_dicom else "images with a COCO file"
     fix = f"this detector needs {wanted}; a scenario can name them in its section data"
-    raise DataError(codes.INVALID_LABEL, "found no boxes", where=str(path), fix=fix)
+    raise DataError(codes.INVALID_LABEL, "found no boxes in the data", where=str(path), fix=fix)
 
 
 def _is_coco(file: Path) -> bool:
@@ -96,14 +96,14 @@ def _is_coco(file: Path) -> bool:
 
 def _take_only(candidates: list[Path], folder: Path) -> Path | None:
     if len(candidates) > 1:
-        problem = f"holds {len(candidates)} sets of labels"
+        problem = f"the folder holds {len(candidates)} sets of labels"
         fix = "give one file, or a scenario"
         raise DataError(codes.INVALID_LABEL, problem, where=str(folder), fix=fix)
     return next(iter(candidates), None)
 
 
 def _make_source(use: str, keys: Mapping[str, object]) -> DataSource:
-    """Build a data source from those of the `keys` that it has."""
+    """Build the data source `use`, ignoring any `keys` that it does not accept."""
     kind = find_policy("data", use)
     known = {field.name: keys[field.name] for field in fields(kind) if field.name in keys}
     known |= {key: str(value) for key, value in known.items() if isinstance(value, Path)}

@@ -1,4 +1,4 @@
-"""Let a model answer once, and score any part of the cases with intervals over patients."""
+"""Run a model once, then score any subset of cases with intervals over patients."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from p2pftl.data.bags import Floats, Rows, number_keys
 from p2pftl.data.boxes import BoxCohort, join_findings
 from p2pftl.data.cache.progress import report_progress
 from p2pftl.data.cohort import stack_targets
-from p2pftl.experiments.inference.prediction import BATCH, answer_images, prepare_input
+from p2pftl.experiments.inference.prediction import BATCH, predict_cohort, prepare_input
 from p2pftl.experiments.inference.scoring import restore_task
 from p2pftl.experiments.inference.series import OUTPUTS, UNFAMILIAR, Row
 from p2pftl.experiments.validation.labelled_data import LabelledData
@@ -25,11 +25,11 @@ from p2pftl.learning.tasks.estimates import PredictedCases, Scores, resample_sco
 from p2pftl.learning.tasks.network_task import NetworkTask
 
 Scorer = Callable[[Rows], Scores]
-"""Scores the cases in some rows."""
+"""A function that scores the cases with the given indices."""
 
 
 class PredictionScorer:
-    """The answers of a model for labelled data.
+    """A helper that runs a model on labelled data and scores its predictions.
 
     Attributes:
         unfamiliar: number of images that are unlike the training images; None if not checked
@@ -39,7 +39,9 @@ class PredictionScorer:
     """
 
     def __init__(self, data: LabelledData) -> None:
-        self._data, self._model, self._task = data, data.model, restore_task(data.model)
+        self._data = data
+        self._model = data.model
+        self._task = restore_task(data.model)
         self._classes = data.model.data.classes
         self.unfamiliar: int | None = None
 
@@ -47,23 +49,23 @@ class PredictionScorer:
         """Return the probabilities of a classifier, [cases, classes]."""
         keys = [f"p({name})" for name in self._classes]
         if not self._model.pooling:
-            return self._check(np.array([[row[k] for k in keys] for row in self._answer_images()]))
+            return self._check(np.array([[row[k] for k in keys] for row in self._predict_images()]))
         columns = self._task.tabulate_outputs(self._compute_outputs(), self._model.card)
         return np.array([columns[key] for key in keys]).T
 
     def detect(self) -> tuple[Detections, BoxCohort]:
-        """Return the boxes of a detector in each image, and the findings."""
+        """Return a detector's predicted boxes for each image, and the ground-truth boxes."""
         boxes = []
         findings = []
         for cohort in self._read_batches(BATCH):
-            boxes += self._task.predict(self._answer, cohort, self._model.card)["boxes"]
+            boxes += self._task.predict(self._forward, cohort, self._model.card)["boxes"]
             findings.append(cohort.without_pixels())
         return boxes, join_findings(findings)
 
     def make_scorer(self) -> Scorer:
-        """Return the scorer of a model that is no classifier."""
+        """Return a function that scores subsets of cases, for models other than classifiers."""
         if not isinstance(self._task, NetworkTask):
-            raise self._refuse("its task has no scores outside a run")
+            raise self._refuse("the model's task cannot be scored outside a run")
         return self._score_by_case() if self._task.has_estimates else self._score_by_task()
 
     def _score_by_case(self) -> Scorer:
@@ -73,7 +75,7 @@ class PredictionScorer:
             results = self._compute_outputs()
         else:
             results = np.concatenate(
-                [task.measure_cases(self._answer, one) for one in self._read_batches(1)]
+                [task.measure_cases(self._forward, one) for one in self._read_batches(1)]
             )
         targets = stack_targets(data.cases)
 
@@ -86,32 +88,32 @@ class PredictionScorer:
         return score
 
     def _score_by_task(self) -> Scorer:
-        """Score any task by its own `score`; each input passes the network once."""
+        """Return a scorer that resamples the task's `score` method, with cached outputs."""
         data = self._data
         known = dict[bytes, Any]()
 
-        def answer(inputs: Tensor) -> Tensor:
+        def predict(inputs: Tensor) -> Tensor:
             keys = [hashlib.sha256(one.contiguous().numpy().data).digest() for one in inputs]
             if not known.keys() >= {*keys}:
-                known.update(zip(keys, self._answer(inputs).numpy().copy(), strict=True))
+                known.update(zip(keys, self._forward(inputs).numpy().copy(), strict=True))
             return torch.from_numpy(np.stack([known[key] for key in keys]))
 
         def measure(rows: Rows) -> Any:
             images = np.flatnonzero(np.isin(data.bags.numbers, rows)) if data.bags else rows
-            return self._task.score(answer, data.read([data.samples[row] for row in images]))
+            return self._task.score(predict, data.read([data.samples[row] for row in images]))
 
         return lambda rows: resample_scores(lambda kept: measure(rows[kept]), data.patients[rows])
 
     def _compute_outputs(self) -> Floats:
         """Return the network's outputs, pooled over each bag, [cases, K]."""
-        outputs = self._check(np.stack([row[OUTPUTS] for row in self._answer_images()]))
+        outputs = self._check(np.stack([row[OUTPUTS] for row in self._predict_images()]))
         return self._data.bags.pool(outputs) if self._data.bags else outputs
 
-    def _answer_images(self) -> list[Row]:
+    def _predict_images(self) -> list[Row]:
         model = self._model
         rows = []
         for cohort in self._read_batches(1 if self._data.source.volume_slices else BATCH):
-            rows += answer_images(model, prepare_input(model, cohort))
+            rows += predict_cohort(model, prepare_input(model, cohort))
         if UNFAMILIAR in rows[0]:
             self.unfamiliar = sum(row[UNFAMILIAR] for row in rows)
         return rows
@@ -122,7 +124,7 @@ class PredictionScorer:
             yield self._data.read(samples[start : start + size])
             report_progress("evaluating", min(start + size, len(samples)), len(samples))
 
-    def _answer(self, inputs: Tensor) -> Tensor:
+    def _forward(self, inputs: Tensor) -> Tensor:
         with torch.no_grad():
             outputs: Tensor = self._model.forward(inputs)
         self._check(outputs.numpy())
@@ -130,10 +132,10 @@ class PredictionScorer:
 
     def _check(self, outputs: Floats) -> Floats:
         if not np.isfinite(outputs).all():
-            raise self._refuse("its outputs for these data are not numbers")
+            raise self._refuse("the model's outputs for these data are not finite")
         return outputs
 
     def _refuse(self, problem: str) -> UsageError:
         where = str(self._model.path)
-        fix = "p2pftl predict shows its answers"
+        fix = "use p2pftl predict to see the model's predictions"
         return UsageError(codes.CANNOT_USE_MODEL, problem, where=where, fix=fix)

@@ -18,7 +18,7 @@ from p2pftl.experiments.comparison.fairness_checks import (
     describe_differences,
     get_fairness_conditions,
 )
-from p2pftl.experiments.comparison.run_matrix import Variant, build_cells, load_variants
+from p2pftl.experiments.comparison.run_matrix import Variant, build_run_specs, load_variants
 from p2pftl.learning.batching import samples_seen
 from p2pftl.policies.partners import NoPartners
 from p2pftl.scenario.load import load_scenario
@@ -184,4 +184,6 @@ def test_fairness_check_rejects_local_baseline_with_different_round_count(
         FILE,
     )
     with pytest.raises(UsageError, match="E617"):
-        check_fairness(build_cells(rows, [1], tmp_path, apply_seed), "hybrid", {"local": "hybrid"})
+        check_fairness(
+            build_run_specs(rows, [1], tmp_path, apply_seed), "hybrid", {"local": "hybrid"}
+        )

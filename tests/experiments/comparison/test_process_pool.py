@@ -79,9 +79,9 @@ def test_process_pool_reports_failure_reason_of_each_run(
         ended.extend([one] if one else [])
 
     with (tmp_path / "lock").open("w") as lock, InterruptHandler() as interrupts:
-        RunProcessPool("local", 2, lock.fileno()).run_cells(bad, interrupts, tell)
+        RunProcessPool("local", 2, lock.fileno()).execute_runs(bad, interrupts, tell)
     assert most == 2
-    assert sorted((one.cell.seed, one.status) for one in ended) == [(1, "failed"), (2, "failed")]
+    assert sorted((one.spec.seed, one.status) for one in ended) == [(1, "failed"), (2, "failed")]
     assert all("E109" in one.reason and "rouds: unknown key" in one.reason for one in ended)
 
 
@@ -98,7 +98,7 @@ def test_process_pool_interrupt_terminates_workers_and_releases_lock(
                 signal.raise_signal(signal.SIGINT)
 
         with pytest.raises(KeyboardInterrupt):
-            works.run_cells(bad, interrupts, tell)
+            works.execute_runs(bad, interrupts, tell)
         assert interrupts.stop_signal == signal.SIGINT
     assert len(processes) == 2
     assert all(process.poll() is not None for process in processes)

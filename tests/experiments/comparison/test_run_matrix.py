@@ -12,7 +12,7 @@ from p2pftl.core.errors import P2pftlError, ScenarioError, UsageError
 from p2pftl.experiments.comparison.bounds import apply_seed
 from p2pftl.experiments.comparison.run_matrix import (
     RunSpec,
-    build_cells,
+    build_run_specs,
     choose_seeds,
     expand_grid,
     load_variants,
@@ -158,7 +158,7 @@ def test_sweep_rejects_malformed_or_oversized_grid(tiny: Path, axes: list[str], 
 
 
 def all_of(tiny: Path, out: Path, chosen: tuple[int, ...] = (1, 2)) -> list[RunSpec]:
-    return build_cells(load_variants(tiny, ()), chosen, out, apply_seed)
+    return build_run_specs(load_variants(tiny, ()), chosen, out, apply_seed)
 
 
 def finish(cell: RunSpec, status: str = "done") -> None:

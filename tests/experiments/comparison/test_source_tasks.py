@@ -19,9 +19,9 @@ from p2pftl.experiments.comparison.fairness_checks import (
 )
 from p2pftl.experiments.comparison.process_pool import InProcessPool
 from p2pftl.experiments.comparison.run_matrix import (
-    build_cells,
+    build_run_specs,
     expand_grid,
-    list_source_cells,
+    list_source_runs,
     load_variants,
 )
 from p2pftl.experiments.runner.signals import InterruptHandler
@@ -48,9 +48,9 @@ def file(tmp_path: Path) -> Path:
 def test_variants_with_same_pretraining_task_share_one_pretraining_run(
     file: Path, tmp_path: Path
 ) -> None:
-    found = build_cells(load_variants(file, ()), [4, 5], tmp_path / "out", apply_seed)
+    found = build_run_specs(load_variants(file, ()), [4, 5], tmp_path / "out", apply_seed)
     of = {(cell.variant, cell.seed): cell for cell in found}
-    assert [(one.variant.rpartition("-")[0], one.seed) for one in list_source_cells(found)] == [
+    assert [(one.variant.rpartition("-")[0], one.seed) for one in list_source_runs(found)] == [
         ("source/stage-1", 4), ("source/stage-2", 4), ("source/stage-1", 5), ("source/stage-2", 5),
     ]  # fmt: skip
     first = of["gossip", 4].source
@@ -77,10 +77,10 @@ def test_pretraining_run_with_initial_weights_file_is_recognized_as_finished(
     tensors = model.layout.unflatten(model.to_vector())
     save_file({name: values.copy() for name, values in tensors.items()}, weights)
     write_scenario(tmp_path, {**base(tmp_path, "stage-1"), "model": {"weights": str(weights)}})
-    cells = build_cells(load_variants(file, ()), [4], tmp_path / "out", apply_seed)
-    (source,) = list_source_cells(cells)
+    cells = build_run_specs(load_variants(file, ()), [4], tmp_path / "out", apply_seed)
+    (source,) = list_source_runs(cells)
     with InterruptHandler() as interrupts:
-        InProcessPool().run_cells([source], interrupts, lambda *_: None)
+        InProcessPool().execute_runs([source], interrupts, lambda *_: None)
     assert source.summary is not None
 
 
@@ -88,7 +88,7 @@ def test_local_and_pooled_baselines_add_no_extra_pretraining_run(
     file: Path, tmp_path: Path
 ) -> None:
     rows = add_bounds(load_variants(file, ())[:1], file)
-    assert len(list_source_cells(build_cells(rows, [4], tmp_path / "out", apply_seed))) == 1
+    assert len(list_source_runs(build_run_specs(rows, [4], tmp_path / "out", apply_seed))) == 1
 
 
 def test_comparison_skips_pretraining_when_source_run_folder_is_given(
@@ -102,7 +102,7 @@ def test_comparison_skips_pretraining_when_source_run_folder_is_given(
             row.scenario, source=replace(row.scenario.source, folder=str(tmp_path / "done"))
         ),
     )
-    assert list_source_cells(build_cells([done], [4], tmp_path / "out", apply_seed)) == []
+    assert list_source_runs(build_run_specs([done], [4], tmp_path / "out", apply_seed)) == []
 
 
 def test_sweep_varies_comma_joined_keys_together_as_one_axis(file: Path) -> None:

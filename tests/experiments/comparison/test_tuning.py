@@ -11,7 +11,7 @@ from p2pftl.core.errors import P2pftlError, ScenarioError, UsageError
 from p2pftl.experiments.comparison.bounds import apply_seed
 from p2pftl.experiments.comparison.compare import ComparisonOptions, run_comparison
 from p2pftl.experiments.comparison.output.progress_view import ComparisonProgress
-from p2pftl.experiments.comparison.run_matrix import RunSpec, build_cells, load_variants
+from p2pftl.experiments.comparison.run_matrix import RunSpec, build_run_specs, load_variants
 from p2pftl.experiments.comparison.tuning import (
     Trial,
     choose_settings,
@@ -67,7 +67,9 @@ def test_tuning_gives_each_variant_same_number_of_distinct_trials(file: Path) ->
 
 def test_tuning_picks_best_validation_score_and_breaks_ties_by_loss(file: Path) -> None:
     rows, trials = load_variants(file, ())[:1], plan_trials(file)["gossip"]
-    cells = build_cells([trial.variant for trial in trials], [0], file.parent / "out", apply_seed)
+    cells = build_run_specs(
+        [trial.variant for trial in trials], [0], file.parent / "out", apply_seed
+    )
     finish(cells[0], 0.7, 0.5)
     finish(cells[1], 0.7, 0.4)
     (tuned,), results = choose_settings(rows, trials, cells)
@@ -84,7 +86,9 @@ def test_tuning_picks_best_validation_score_and_breaks_ties_by_loss(file: Path) 
 
 def test_tuning_selects_by_configured_metric(file: Path) -> None:
     rows, trials = load_variants(file, ())[:1], plan_trials(file, "tune.metric=loss")["gossip"]
-    cells = build_cells([trial.variant for trial in trials], [0], file.parent / "out", apply_seed)
+    cells = build_run_specs(
+        [trial.variant for trial in trials], [0], file.parent / "out", apply_seed
+    )
     finish(cells[0], 0.8, 0.5)
     finish(cells[1], 0.7, 0.4)
     (tuned,), _ = choose_settings(rows, trials, cells)

@@ -52,7 +52,7 @@ def forge_model(file: Path, out: Path, factor: float = 1.0, **changes: Any) -> P
 def test_last_and_best_models_record_run_digest_and_pass_output_check(run: p2pftl.Run) -> None:
     models = [run.twin(name, best=best) for name in run.twins for best in (False, True)]
     assert {model.card["run_digest"] for model in models} == {run.summary["digest"]}
-    assert all("probe images are those" in repr(model) for model in models)
+    assert all("probe images match those" in repr(model) for model in models)
     # No fall is significant on so few validation images, so the best model is the last.
     assert models[0].card["answers"] == models[1].card["answers"]
 
@@ -71,7 +71,7 @@ def test_load_model_detects_modified_weights_despite_valid_checksum(
     file = run.path / "models/ct-01.safetensors"
     p2pftl.load_model(forge_model(file, tmp_path / "m"))
     for changes in ({"factor": 1.01}, {"answers": [[0.0], []]}):
-        with pytest.raises(P2pftlError, match=r"E502.*otherwise.*allowed 0.0001"):
+        with pytest.raises(P2pftlError, match=r"E502.*predictions differ.*allowed 0.0001"):
             p2pftl.load_model(forge_model(file, tmp_path / "m", **changes))
 
 
@@ -81,7 +81,7 @@ def test_load_model_detects_changed_input_normalization(
     monkeypatch.setattr(
         "p2pftl.learning.networks.inputs.Normalise.forward", lambda _, images: images
     )
-    with pytest.raises(P2pftlError, match=r"E502.*otherwise"):
+    with pytest.raises(P2pftlError, match=r"E502.*predictions differ"):
         run.twin("ct-01")
 
 
@@ -90,7 +90,7 @@ def test_export_is_verified_against_outputs_recorded_during_training(
 ) -> None:
     twin = run.twin("ct-01")
     next(twin.model().parameters()).data *= 2
-    with pytest.raises(P2pftlError, match=r"E620.*would answer otherwise"):
+    with pytest.raises(P2pftlError, match=r"E620.*would change the model's predictions"):
         twin.export("torchscript", tmp_path)
 
 
@@ -137,7 +137,7 @@ def test_load_model_rejects_detector_with_changed_anchors_or_weights(
         {"factor": 1.2},
         {"task": task | {"anchors": [side + 1 for side in task["anchors"]]}},
     ):
-        with pytest.raises(P2pftlError, match=r"E502.*otherwise"):
+        with pytest.raises(P2pftlError, match=r"E502.*predictions differ"):
             p2pftl.load_model(forge_model(file, tmp_path / "m", **changes))
 
 

@@ -227,9 +227,11 @@ def test_run_rejects_output_path_that_is_nonempty_unwritable_or_file(
 ) -> None:
     taken = tmp_path / "taken"
     write_file(taken / "mine.txt")
-    assert run_until_refused(good, taken).startswith(f"E601 {taken}: is not empty")
+    assert run_until_refused(good, taken).startswith(
+        f"E601 {taken}: the output folder is not empty"
+    )
     file = Path(write_file(tmp_path / "file"))
-    assert run_until_refused(good, file).startswith(f"E601 {file}: is a file")
+    assert run_until_refused(good, file).startswith(f"E601 {file}: the output path is a file")
     assert run_until_refused(good, file / "below").startswith("E510")
     assert run_until_refused(good, "/proc/p2pftl").startswith("E510 /proc/p2pftl:")
     assert run_until_refused(good, good.parent).startswith("E602")

@@ -21,12 +21,12 @@ SITE_METRIC = Metric(
 
 
 def join_folds(folds: Sequence[RunResult], sites: Container[str] = ALL_TWINS) -> RunResult:
-    """Return the result of one variant and seed over all of its folds.
+    """Combine the folds of one variant and seed into a single result.
 
-    A metric that is not known by patient, and every cost, is the mean over the folds.
+    Costs, and metrics without per-patient results, are averaged over the folds.
 
     Args:
-        sites: those that count for the metrics within sites, also of the pooled model
+        sites: sites included in the within-site metrics, for the pooled model too
     """
     first = folds[0]
     by_fold = {key: [fold.values.get(key) for fold in folds] for key in first.values}
@@ -43,7 +43,7 @@ def join_folds(folds: Sequence[RunResult], sites: Container[str] = ALL_TWINS) ->
         confusion=np.sum(matrices, 0).tolist() if all(matrices) else [],
         status=next((fold.status for fold in folds if fold.status != "done"), "done"),
         test_images=sum(fold.test_images for fold in folds),
-        metrics=first.metrics.extend([SITE_METRIC] * bool(predictions)),
+        metrics=first.metrics.extend([SITE_METRIC] if predictions else []),
         predictions=predictions,
         test_scores={},
         test_train_ratio=1 / (len(folds) - 1),
@@ -60,12 +60,20 @@ def join_folds(folds: Sequence[RunResult], sites: Container[str] = ALL_TWINS) ->
     for key in (*by_fold, SITE_AUROC):
         known = [value for value in by_fold.get(key, ()) if value is not None]
         estimate = joined.estimate(key)
-        values[key] = estimate.value if estimate else fmean(known) if known else None
+        if estimate:
+            values[key] = estimate.value
+        elif known:
+            values[key] = fmean(known)
+        else:
+            values[key] = None
     return replace(joined, values=values)
 
 
 def _average_curves(folds: Sequence[RunResult], metric: str) -> list[Evaluation]:
-    """Return the mean curve; a fold that stopped early counts with its last evaluation."""
+    """Average a metric's curve over the folds.
+
+    A fold that stopped early contributes its last evaluation to the later rounds.
+    """
     curves = [curve for fold in folds if (curve := fold.evaluations.get(metric))]
     means = []
     for number in sorted({point.round for curve in curves for point in curve}):

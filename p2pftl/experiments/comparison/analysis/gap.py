@@ -1,4 +1,4 @@
-"""Say which share of the gap between the bounds a variant closes."""
+"""Describe how much of the gap between local-only and pooled training a variant closes."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ from p2pftl.experiments.comparison.analysis.statistics import Ratio
 
 
 def describe_interval(ratio: Ratio) -> str:
-    """Return the interval of a share in percent, or say that there is none."""
+    """Format the 95 % interval of a ratio in percent, or state that it has no interval."""
     if ratio.interval is None:
         return "these seeds give no interval"
     return f"95 % interval {100 * ratio.interval[0]:.0f} to {100 * ratio.interval[1]:.0f} %"
 
 
 def describe_gap(variant: str, gap: Ratio) -> str:
-    """Return a sentence on the share of the gap between the bounds that a variant closes."""
+    """Return a sentence on how much of the local-to-pooled gap a variant closes."""
     if gap.share is None:
         return f"{variant} has no gap to close: pooled training is not above local-only training."
     return (

@@ -36,10 +36,10 @@ class RunPredictions:
     """Predictions of the final models of T twins for N test images.
 
     Attributes:
-        patients: a number for the patient of each image, [N]; as `labels`, `sites` and `folds`
+        patients: patient number of each image, [N]; `labels`, `sites` and `folds` are also [N]
         logits: [T, N, classes]
-        classes: the predicted ones, [T, N]
-        own_classes: the same, but with a twin's class prior at its own site
+        classes: predicted classes, [T, N]
+        own_classes: like `classes`, but using each twin's class prior for its own site's images
         serves: whether a twin's model is used at the image's site, [T, N]
     """
 
@@ -54,10 +54,10 @@ class RunPredictions:
 
     @classmethod
     def join_folds(cls, folds: Sequence[RunPredictions]) -> RunPredictions | None:
-        """Return the predictions of all folds; None if their twins cannot be matched.
+        """Concatenate the predictions of all folds, or return None if twins cannot be matched.
 
-        A fold that leaves out the site of an attacker has one twin more that counts. The twins of
-        each fold are then repeated to a common number, which changes no mean over them.
+        A fold that leaves out an attacker's site has one more honest twin than the others. The
+        twins of each fold are then repeated up to a common count, which preserves every mean.
         """
         counts = {len(one.logits) for one in folds}
         twins = math.lcm(*counts)
@@ -75,15 +75,15 @@ class RunPredictions:
 
     @property
     def mixed_patients(self) -> int:
-        """Patients with images of several classes, whom the metrics by patient leave out."""
+        """The number of patients with several classes, whom per-patient metrics exclude."""
         return len(np.unique(self.patients)) - len(self._by_patient.labels)
 
     def estimate(self, metric: str, site: str | None = None) -> Estimate | None:
-        """Return the mean of a metric over the twins; None if it is undefined or another one.
+        """Estimate a metric's mean over the twins, or return None if undefined or unsupported.
 
         Args:
-            metric: "auroc", SITE_AUROC, or one of PREDICTION_METRICS, maybe after "own_" or
-                "patient_"
+            metric: "auroc", SITE_AUROC, or one of PREDICTION_METRICS with an optional prefix "own_"
+                or "patient_"
             site: for SITE_AUROC; None for the mean over the sites, weighted by their images
         """
         if metric == "auroc":
@@ -94,6 +94,7 @@ class RunPredictions:
         patients = self.patients
         classes = self.classes
         counted = np.ones(classes.shape, np.bool_)
+        # The prefix selects the rows: each twin's own site, or one pooled row per patient.
         if metric.startswith("own_"):
             metric = metric.removeprefix("own_")
             classes = self.own_classes
@@ -142,6 +143,7 @@ def _estimate_metric(
         return estimate_proportion(hits.sum(1), truth.sum(1), patients)
     trials = {"precision": predicted, "f1": (truth + predicted) / 2}.get(metric, truth)
     by_class = [estimate_proportion(*pair, patients) for pair in zip(hits.T, trials.T, strict=True)]
+    # Balanced accuracy skips a class whose rate is undefined. The other metrics count it as 0.
     undefined = None if metric == "balanced_accuracy" else Estimate(0.0, np.zeros(1), 0, lowest=0.0)
     return average_estimates([one or undefined for one in by_class])
 
@@ -155,13 +157,14 @@ def join_predictions(
 ) -> RunPredictions | None:
     """Join the recorded predictions of the twins with the patients and labels of the test images.
 
-    None if the last score of a twin has no predictions: the run is from an older version, has too
-    many test images, or the twin left before the end.
+    Returns None if a twin's last score has no predictions. This happens if the run is from an older
+    version or has too many test images, or if the twin left before the end.
 
     Args:
-        data: the facts of the plan
+        data: description of the run's data, `PlanFacts.data`
         confusions: confusion matrix of the last score by twin, which the predictions must match
-        own_classes: predicted classes for the images of its own site by twin, where they differ
+        own_classes: twin -> classes predicted for its own site's images, if they differ from the
+            recorded predictions
     """
     patients, labels = (
         np.array(data.get(f"test_{key}", ()), int) for key in ("patients", "labels")
@@ -175,12 +178,13 @@ def join_predictions(
         logits.append(np.frombuffer(recorded[name].logits, "<f4").reshape(-1, classes))
         if not len(predicted[-1]) == len(logits[-1]) == len(labels):
             return None
+        # The predictions belong to the last score only if they reproduce its confusion matrix.
         cells = np.bincount(labels * classes + predicted[-1], minlength=classes**2).tolist()
         if cells != [cell for row in confusion for cell in row]:
             return None
     twins = sorted(data.get("tests", {}).get("own", ()))
     sites = np.array([*twins, data.get("tested_site", "")])[list(data["test_sites"])]
-    # The pooled model serves all sites, and every model a site without a twin.
+    # The pooled model serves all sites. A site without a twin is served by every model.
     serves = np.array([(sites == name) | (name not in twins) for name in confusions])
     serves |= ~np.isin(sites, twins)
     own = np.array(predicted)

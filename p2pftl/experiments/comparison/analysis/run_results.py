@@ -57,10 +57,10 @@ class Evaluation:
 
 @dataclass(frozen=True)
 class TwinSelection:
-    """Twins whose results count.
+    """The twins whose results are included in a comparison.
 
     Attributes:
-        names: names of the twins; empty for all twins. The pool of all studies always counts.
+        names: names of the twins; empty for all twins. The pooled twin is always included.
         exclude: whether `names` are the twins to leave out
         honest: whether the scripted attackers are among those left out
     """
@@ -96,12 +96,12 @@ class RunResult:
             new patients
         partial_scores: metrics that are reported by part and patient, the means over the twins
         suspects: participants that were suspected of attacks
-        epsilon: the most that a twin spent with DP-SGD, 0 without
-        is_unconverged: whether its trained head was still improving at the end
-        data_notes: what the data source left out, changed or guessed, and whether sites confound
-        group: what the split keeps together: "patient", "block" or "image"
-        unit: what is scored, and what `test_images` counts: "image", or such as "study"
-        fold_values: of a cross-validation, the `values` of each fold; else empty
+        epsilon: maximum epsilon that a twin spent with DP-SGD; 0 without DP-SGD
+        is_unconverged: whether the trained head was still improving at the end of the run
+        data_notes: notes on skipped, converted or guessed data, and warnings of site confounding
+        group: unit that the data split keeps together: "patient", "block" or "image"
+        unit: unit that is scored and that `test_images` counts, such as "image" or "study"
+        fold_values: the `values` of each fold of a cross-validation; otherwise empty
     """
 
     variant: str
@@ -129,14 +129,14 @@ class RunResult:
 
     @property
     def parts(self) -> dict[str, Sequence[str]]:
-        """The structures or sites of each metric that is reported by part."""
+        """The names of the structures or sites that each metric is broken down by."""
         parts: dict[str, Sequence[str]] = {k: one.parts for k, one in self.partial_scores.items()}
         if self.predictions and SITE_AUROC in self.metrics:
             parts[SITE_AUROC] = sorted({*self.predictions.sites.tolist()})
         return parts
 
     def estimate(self, metric: str, part: str | None = None) -> Estimate | None:
-        """Return a metric with each patient's influence on it; None if that is not known."""
+        """Return a metric with per-patient influence values, or None if they are unavailable."""
         if metric in self.partial_scores:
             return self.partial_scores[metric].estimate(part)
         if self.predictions and (metric, part) not in self._known:
@@ -144,9 +144,10 @@ class RunResult:
         return self._known.get((metric, part))
 
     def identify_test_set(self, metric: str) -> object:
-        """Return what is equal for runs with the same test patients.
+        """Return a key that is equal for runs with the same test patients.
 
-        Other patients can look the same. That does no harm: their results do not covary.
+        Different test sets can have the same key. This is harmless, since their results do not
+        covary.
         """
         if scores := self.partial_scores.get(metric):
             return scores.parts, *sorted(scores.patients.tolist())
@@ -179,10 +180,10 @@ class RunResult:
 def collect_run_result(
     variant: str, seed: int, record: RunRecord, selected_twins: TwinSelection = ALL_TWINS
 ) -> RunResult:
-    """Return the result of a finished run.
+    """Collect the metrics, curves and costs of a finished run.
 
     Args:
-        selected_twins: twins whose results count; costs are always those of the whole run
+        selected_twins: twins whose metrics are included; costs always cover the whole run
     """
     summary = record.summary
     history = record.history
@@ -215,6 +216,7 @@ def collect_run_result(
     confounded = record.confounding.list_warnings() if record.confounding else ()
     evaluations = {}
     for key in record.metrics.keys:
+        # Attackers' curves are stored separately, and only `selected_twins` decides on inclusion.
         curves = history.test_scores.get(key, {}) | history.attacker_scores.get(key, {})
         selected = {twin: points for twin, points in curves.items() if twin in selected_twins}
         evaluations[key] = _average_evaluations(selected, history)
@@ -256,7 +258,7 @@ def list_tabled_metrics(measured: MetricSet) -> MetricSet:
 
 
 def _compute_patient_metrics(predictions: RunPredictions | None) -> dict[str, float | None]:
-    """Return the values of PATIENT_METRICS.
+    """Compute the patient-level classification metrics (`PATIENT_METRICS`).
 
     All are None where every patient has one image, or all patients have images of several classes.
     """
@@ -278,6 +280,7 @@ def _average_evaluations(curves: Curves, history: RunHistory) -> list[Evaluation
     for number, scored in sorted(rounds.items()):
         if 2 * len(scored) < len(curves):
             continue
+        # Costs are accumulated up to the time at which the round's last twin was scored.
         t = max(point.t for point in scored.values())
         index = bisect_right(history.bytes_over_time, t, key=itemgetter(0))
         bytes_sent = history.bytes_over_time[index - 1][1] if index else 0
@@ -289,7 +292,7 @@ def _average_evaluations(curves: Curves, history: RunHistory) -> list[Evaluation
 
 
 def _average_confusions(matrices: Sequence[Sequence[Sequence[int]]]) -> list[list[float]]:
-    """Return the mean over the twins, so that each test image counts once."""
+    """Average the twins' confusion matrices, so that each test image counts once."""
     return [
         [fmean(cell) for cell in zip(*rows, strict=True)] for rows in zip(*matrices, strict=True)
     ]

@@ -1,4 +1,16 @@
-"""Compute confidence intervals, paired tests and verdicts; see docs/how-to/compare.md."""
+"""Compute confidence intervals, paired tests and verdicts for a comparison.
+
+A score varies with the seed and with the choice of test patients. `SeedEstimate` accounts for both.
+Variants run with the same seeds, so they are compared by their per-seed differences.
+
+For example, differences of 0.02, 0.03 and 0.04 on independent test sets have a mean of 0.03, a 95 %
+interval of 0.005 to 0.055, and p = 0.035. The verdict is "better". If this is the smaller p of two
+variants tested against the baseline, Holm's correction doubles it to 0.07, and the verdict is
+"undecided".
+
+A verdict other than "undecided" needs a corrected p below `ALPHA`, and either `MIN_SEEDS` seeds or
+cross-validation. Each method is cited where it is used. See also docs/how-to/compare.md.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +28,8 @@ from p2pftl.core.utils.terminal_text import format_count
 
 ALPHA = 1 - CONFIDENCE_LEVEL
 MIN_SEEDS = 3
-"""With fewer seeds nothing is claimed, unless each tests all patients."""
-NEGLIGIBLE = 1e-12  # what rounding leaves of a difference between equal numbers
+"""Minimum number of seeds for a verdict, except in a cross-validation."""
+NEGLIGIBLE = 1e-12  # smaller differences are rounding errors
 Floats = npt.NDArray[np.float64]
 Interval = tuple[float, float]
 Claim = Literal["better", "worse", "undecided"]
@@ -25,21 +37,23 @@ Claim = Literal["better", "worse", "undecided"]
 
 @dataclass(frozen=True, eq=False)
 class SeedEstimate:
-    """The mean of a metric over seeds, with its uncertainty. Subtract two for a paired difference.
+    """The mean of a metric over seeds, with its uncertainty.
 
-    Its variance is that of the seeds, plus what all seeds have in common because they are tested on
-    the same patients: their covariance (Obuchowski and Rockette 1995, with seeds for readers). Each
-    part has its own quantile of Student's t (Banerjee 1961).
+    Subtracting two estimates gives their paired difference.
+
+    The variance has two parts: the variation between seeds, and the covariance that arises because
+    all seeds are tested on the same patients (Obuchowski and Rockette 1995, with seeds in place of
+    readers). Each part has its own quantile of Student's t (Banerjee 1961).
 
     Attributes:
-        values: one for each seed, at least one; of a cross-validation without `by_patient`, one for
-            each fold of each seed (Bouckaert and Frank 2004)
+        values: one value per seed, at least one. A cross-validation without `by_patient` has one
+            value per fold and seed (Bouckaert and Frank 2004).
         test_train_ratio: test images per training image where the seeds divide the same patients
             anew, else 0. The variance of the seeds is multiplied by 1/n + test/train instead of 1/n
             (Nadeau and Bengio 2003, equation 7).
-        by_patient: the estimate of each seed over the shared test patients; empty if each seed has
-            other test patients, or nothing is known of them
-        limits: lowest and highest possible value, where the interval ends at the latest
+        by_patient: each seed's estimate over the shared test patients; empty if the seeds have
+            different test patients or no per-patient results
+        limits: minimum and maximum possible value, to which the interval is clipped
     """
 
     values: Floats
@@ -69,7 +83,7 @@ class SeedEstimate:
     @property
     def interval(self) -> Interval | None:
         """The 95 % interval; None if nothing varies, as with one seed and no `by_patient`."""
-        if len(self.by_patient) == 1 and self.by_patient[0].sizes:  # as the run's own report has it
+        if len(self.by_patient) == 1 and self.by_patient[0].sizes:  # match the single run's report
             _, start, end = self.by_patient[0].interval
             return None if start is None or end is None else (start, end)
         half_width = self.compute_half_width()
@@ -79,7 +93,7 @@ class SeedEstimate:
 
     @property
     def p_value(self) -> float | None:
-        """The two-sided p for a mean of 0: the level at which the interval ends there.
+        """The two-sided p value for the null hypothesis that the mean is 0.
 
         Without `by_patient` this is the t test. None for a single run. If nothing varies, it is the
         p of the sign test: 2^(1-n), or 1 if all values are 0.
@@ -92,16 +106,20 @@ class SeedEstimate:
             return 2.0 ** (1 - self.seed_count) if abs(self.mean) > NEGLIGIBLE else 1.0
         if not self._patient_error:
             return float(2 * stdtr(self.seed_count - 1, -abs(self.mean) / self._seed_error))
+        # Bisect for the significance level at which the interval just touches 0.
         low = 0.0
         high = 1.0
         for _ in range(50):
             level = (low + high) / 2
             contains_zero = self.compute_half_width(level) > abs(self.mean)
-            low, high = (level, high) if contains_zero else (low, level)
+            if contains_zero:
+                low = level
+            else:
+                high = level
         return high
 
     def compute_half_width(self, alpha: float = ALPHA) -> float:
-        """Return half the width of the interval that misses the truth with probability `alpha`."""
+        """Return the half-width of the confidence interval at the level 1 - `alpha`."""
         from scipy.special import stdtrit
 
         patients = max((one.patients for one in self.by_patient), default=0)
@@ -121,7 +139,7 @@ class SeedEstimate:
             return 0.0
         influences = stack_influences(self.by_patient)
         covariances = influences @ influences.T
-        if self.seed_count > 1:  # the rest is in the scatter of the seeds
+        if self.seed_count > 1:  # drop the diagonal: `_seed_error` covers the unshared variance
             covariances = covariances[~np.eye(self.seed_count, dtype=bool)]
         added = max(one.added_variance for one in self.by_patient)
         error = math.sqrt((max(0.0, covariances.mean()) + added) * count / (count - 1))
@@ -130,10 +148,10 @@ class SeedEstimate:
 
 @dataclass(frozen=True)
 class PairedTestResult:
-    """Conclusion that a comparison supports.
+    """The verdict of a paired test: better, worse or undecided.
 
     Attributes:
-        reason: why it is undecided, if the p value does not tell
+        reason: why the verdict is undecided, if not because of the p value
     """
 
     claim: Claim
@@ -142,11 +160,11 @@ class PairedTestResult:
 
 @dataclass(frozen=True)
 class Ratio:
-    """One difference as a share of another.
+    """The ratio of two mean differences, with its confidence interval.
 
     Attributes:
-        share: None if the whole is not above 0
-        interval: 95 % interval; None if it is not shown that the whole is above 0
+        share: the ratio; None if the denominator is not positive
+        interval: 95 % interval; None unless the denominator is significantly above 0
     """
 
     share: float | None
@@ -156,7 +174,7 @@ class Ratio:
 def compute_ratio(part: SeedEstimate, whole: SeedEstimate) -> Ratio:
     """Return the ratio of two means over the same seeds, with the interval of Fieller (1954).
 
-    It holds each r for which the interval of part - r * whole contains 0.
+    The interval contains every r for which the interval of part - r * whole contains 0.
     """
     if whole.mean <= NEGLIGIBLE:
         return Ratio(None)
@@ -187,10 +205,10 @@ def correct_p_values(p_values: Sequence[float | None]) -> list[float | None]:
 def decide_verdict(
     difference: SeedEstimate, p_value: float | None, *, higher_is_better: bool = True
 ) -> PairedTestResult:
-    """Return the conclusion that a difference supports.
+    """Decide whether a paired difference is significantly better, worse or undecided.
 
     Args:
-        p_value: its p value after Holm's correction
+        p_value: p value of the difference after Holm's correction
     """
     seeds = format_count(difference.seed_count, "seed")
     if p_value is None or (difference.seed_count < MIN_SEEDS and not difference.has_folds):

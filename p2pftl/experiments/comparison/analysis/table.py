@@ -38,8 +38,8 @@ class VariantRow:
     """Results of one variant for one metric.
 
     Attributes:
-        estimate: over the seeds where the metric is defined; None if there are none
-        difference: to the baseline on the same seeds; None for the baseline itself
+        estimate: mean over the seeds for which the metric is defined; None if there are none
+        difference: paired difference from the baseline; None for the baseline itself
         p_value: p value of the difference after Holm's correction over the rows
     """
 
@@ -63,13 +63,21 @@ class VariantRow:
 
     @property
     def varied(self) -> str:
-        """What the interval is over: "seeds", "patients", both, "folds", or "" if there is none."""
+        """The sources of variation that the confidence interval covers.
+
+        The value is "seeds", "patients", "seeds and patients", "folds", or "" without an interval.
+        """
         if self.estimate is None or self.interval is None:
             return ""
         has_patients = bool(self.estimate.by_patient)
         if self.estimate.has_folds and not has_patients:
             return "folds"
-        return " and ".join(["seeds"] * (len(self.values) > 1) + ["patients"] * has_patients)
+        sources = []
+        if len(self.values) > 1:
+            sources.append("seeds")
+        if has_patients:
+            sources.append("patients")
+        return " and ".join(sources)
 
     @property
     def verdict(self) -> PairedTestResult | None:
@@ -84,9 +92,9 @@ class ComparisonResults:
 
     Args:
         variants: the variants, in the order of the rows
-        baseline: variant that differences are taken to
+        baseline: variant that the others are compared with
         unequal_variants: variants whose conditions differ from those of the baseline
-        folds: as `data.folds`; each run then stands for all folds of its seed
+        folds: value of `data.folds`; if set, each entry of `runs` combines all folds of a seed
     """
 
     def __init__(
@@ -134,14 +142,16 @@ class ComparisonResults:
         return any(run.synthetic for run in self.runs)
 
     def describe_runs(self, seeds: int | None = None) -> str:
-        """Say how often each variant was run, such as "3 seeds" or "5 folds"."""
+        """Describe how often each variant was run, such as "3 seeds" or "5 folds"."""
         if not self.folds:
             return format_count(seeds or len(self.seeds), "seed")
         folds = "each site left out in turn" if self.folds == "sites" else f"{self.folds} folds"
-        return folds + f" with each of {len(self.seeds)} seeds" * (len(self.seeds) > 1)
+        if len(self.seeds) > 1:
+            return f"{folds} with each of {len(self.seeds)} seeds"
+        return folds
 
     def rename_patients(self, text: str) -> str:
-        """Return a sentence about patients in terms of what the runs have split instead."""
+        """Replace "patient" in a text by the unit that the data were split by."""
         groups = (run.group for run in self.runs if run.group != "patient")
         return rename_patients(text, next(groups, "patient"))
 
@@ -150,7 +160,7 @@ class ComparisonResults:
         return list(self.runs_by_variant[name].values())
 
     def list_caveats(self) -> list[str]:
-        """Return what a reader must know of the numbers: notes on the data, and a single seed."""
+        """Return caveats about the data, convergence, cross-validation and a single seed."""
         first_runs = (self.list_runs(row.name)[0] for row in self.finished_variants)
         caveats = list(dict.fromkeys(note for run in first_runs for note in run.data_notes))
         caveats += [
@@ -170,15 +180,15 @@ class ComparisonResults:
         return caveats
 
     def mark_variant(self, name: str) -> str:
-        """Return the name of a variant, with an asterisk if its conditions are not the same."""
+        """Return a variant's name, with an asterisk if its conditions differ from the baseline."""
         return f"{name} *" if name in self.unequal_variants else name
 
     def find_bound(self, kind: str) -> str | None:
-        """Return the name of the "lower" or "upper" bound if any of its runs is finished."""
+        """Return the name of the "lower" (local) or "upper" (pooled) variant, if it has a run."""
         return next((row.name for row in self.finished_variants if row.bound == kind), None)
 
     def build_rows(self, metric: str, part: str | None = None) -> list[VariantRow]:
-        """Return the row of each variant for a metric, or for a part of it such as a structure."""
+        """Return each variant's table row for a metric, optionally for one structure or site."""
         rows = []
         for name in (row.name for row in self.finished_variants):
             alone = self._estimate(metric, name, part=part)
@@ -191,15 +201,17 @@ class ComparisonResults:
         return [replace(row, p_value=p) for row, p in zip(rows, corrected, strict=True)]
 
     def iterate_parts(self) -> Iterator[tuple[str, str, list[VariantRow]]]:
-        """Yield metric, part and rows for all that is reported by part."""
+        """Yield (metric, part, rows) for each structure or site that has separate scores."""
         for metric, parts in self.runs[0].parts.items():
-            for part in parts if metric in self.metrics else ():
+            if metric not in self.metrics:
+                continue
+            for part in parts:
                 yield metric, part, self.build_rows(metric, part)
 
     def compute_gaps(self, metric: str | None = None) -> dict[str, Ratio]:
-        """Return the share of the gap between the bounds that each variant closes.
+        """Return the fraction of the local-to-pooled gap that each variant closes.
 
-        Empty without both bounds.
+        The result is empty unless the comparison has both bounds.
 
         Args:
             metric: key of the metric; the headline metric if not given
@@ -224,13 +236,13 @@ class ComparisonResults:
         }
 
     def _estimate_gains(self, metric: str, origin: str, *names: str) -> list[SeedEstimate]:
-        """Return how much better each of `names` is than `origin`; [] without a common seed."""
+        """Estimate each named variant's gain over `origin`, or [] if they share no seed."""
         estimates = self._estimate(metric, origin, *names)
         sign = 1 if self.metrics[metric].higher_is_better else -1
         return [(estimate - estimates[0]) * sign for estimate in estimates[1:]]
 
     def _estimate(self, metric: str, *names: str, part: str | None = None) -> list[SeedEstimate]:
-        """Return an estimate for each of `names` over the seeds that all have; [] without any."""
+        """Estimate a metric for each named variant over their common seeds, or [] if none."""
         variants = [self.runs_by_variant[name] for name in names]
         seeds = [
             seed
@@ -240,7 +252,7 @@ class ComparisonResults:
         ]
         chosen = [[runs[seed] for seed in seeds] for runs in variants]
         estimates = estimate_runs(metric, chosen, part, self.test_train_ratio) if seeds else []
-        # a user's metric is a share by default, also one that can be negative
+        # A custom metric has `is_share` by default even if it can be negative, so check the values.
         is_within = all(0 <= value <= 1 for each in estimates for value in each.values)
         if self.metrics[metric].is_share and is_within:
             return [replace(each, limits=(0.0, 1.0)) for each in estimates]
@@ -253,9 +265,10 @@ def estimate_runs(
     part: str | None = None,
     test_train_ratio: float = 0.0,
 ) -> list[SeedEstimate]:
-    """Return an estimate for each variant, over its patients too if all runs have the same.
+    """Estimate each variant's mean and uncertainty from its runs.
 
-    Seeds with test patients of their own have the scatter of the patients in their own.
+    If all runs share their test patients, the variation between patients is added. Otherwise it is
+    already part of the variation between seeds.
 
     Args:
         runs: runs of each variant, with the same seeds in the same order
@@ -273,6 +286,8 @@ def estimate_runs(
         return [SeedEstimate(own, ratio, known, has_folds=has_folds) for own, known in pairs]
     if not has_folds or all(run.estimate(metric, part) for run in every):
         return [SeedEstimate(own, ratio) for own in values]
+    # Cross-validation without per-patient results: each fold is one observation. Keep only the
+    # folds in which the metric is defined for every variant.
     by_fold = [[value for run in row for value in run.fold_values[metric]] for row in runs]
     values = np.array(by_fold, np.float64)
     values = values[:, ~np.isnan(values).any(0)]

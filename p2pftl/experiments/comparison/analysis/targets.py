@@ -1,4 +1,4 @@
-"""Measure how long each variant takes to reach a target."""
+"""Measure how long each variant takes to reach a target score."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ OWN_BEST_SHARE = 0.95
 
 @dataclass(frozen=True)
 class TimeToTarget:
-    """Time that a variant took to reach a target.
+    """The rounds, time and traffic that a variant needed to reach a target score.
 
     The medians are over all runs. A run that did not reach the target counts as later than all
     others; if that makes the median undefined, it is None.
@@ -42,7 +42,7 @@ class TimeToTarget:
 def measure_target_times(
     results: ComparisonResults, metric: str, target: float | None
 ) -> list[TimeToTarget]:
-    """Return when each variant reached `target`, and OWN_BEST_SHARE of each run's own best."""
+    """Measure when each variant reached `target`, and 95 % of each run's best score."""
     share = OWN_BEST_SHARE if results.metrics[metric].higher_is_better else 1 / OWN_BEST_SHARE
     absolute = []
     relative = []
@@ -68,7 +68,7 @@ def _measure_time_to_target(
     reached: Sequence[Evaluation | None],
     metric: str,
 ) -> TimeToTarget:
-    """Summarize when the runs of a variant reached a target.
+    """Summarise when the runs of a variant reached a target score.
 
     Args:
         reached: the evaluation at which each run reached the target, None if it did not

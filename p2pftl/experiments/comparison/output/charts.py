@@ -24,11 +24,11 @@ RANGE_BAND = "lowest to highest seed"
 
 @dataclass(frozen=True)
 class VariantCurves:
-    """A curve with a band for each variant.
+    """A line chart with one curve and uncertainty band per variant.
 
     Attributes:
         curves: colour index, name, and points (x, mean, low, high)
-        band_label: what lies between low and high
+        band_label: legend label of the band between low and high
     """
 
     curves: Sequence[tuple[int, str, Sequence[Sequence[float]]]]
@@ -53,10 +53,11 @@ class VariantCurves:
         for index, name, points in self.curves:
             xs, means, lows, highs = zip(*points, strict=True)
             colour = PALETTE[index % COLOUR_COUNT]
-            # dashes tell the variants apart in grey print; the space keeps a leading underscore
+            # Dashes distinguish the variants in greyscale print. The leading space keeps matplotlib
+            # from hiding a label that starts with an underscore.
             style: dict[str, Any] = {"c": colour, "ls": DASHES[index % len(DASHES)], "lw": 1.1}
             style["label"] = name and f" {name}"
-            if xs == (0,):  # it sent no bytes
+            if xs == (0,):  # the variant sent no bytes
                 axes.axhline(means[0], **style)
                 continue
             marker = MARKERS[index % len(MARKERS)] if len(xs) <= MAX_MARKERS else ""
@@ -79,7 +80,7 @@ class VariantCurves:
 
 @dataclass(frozen=True)
 class VariantMeans:
-    """Seeds, mean and interval of each variant.
+    """A chart of each variant's per-seed scores, mean and confidence interval.
 
     Attributes:
         rows: colour index, name, mean, 95 % interval or None, and the value of each seed

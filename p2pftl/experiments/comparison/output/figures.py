@@ -1,7 +1,7 @@
-"""Make the figures of a comparison, for its page and for a paper.
+"""Build the figures of a comparison, for its HTML report and for papers.
 
-A comparison saves their numbers beside its page. Computed again from the runs they could differ
-from the page, which depends on options and leaves out runs of an earlier scenario.
+The chart data are saved next to the report. Recomputing them from the runs could give different
+figures, because the report depends on options and omits runs of an earlier scenario.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ CHART_KINDS: dict[str, Any] = {
 }
 MAX_CURVES = 12  # more curves in one chart cannot be distinguished
 MAX_CURVE_POINTS = 120
-# end of the name of a figure -> name of its x axis, and the x of an evaluation
+# suffix of the figure name -> x axis label, and function that returns an evaluation's x value
 CURVE_AXES: dict[str, tuple[str, Callable[[Evaluation], float]]] = {
     "": (ROUND_AXIS, lambda evaluation: float(evaluation.round)),
     "_by_steps": ("optimizer steps of a twin", lambda evaluation: evaluation.steps),
@@ -49,7 +49,7 @@ Point = tuple[float, float, float, float]  # x, mean, low, high
 
 
 class ComparisonCharts(NamedTuple):
-    """The figures of a comparison; those that it does not have are None or empty."""
+    """The figures of a comparison. Figures that do not apply are None or empty."""
 
     means: Figure | None
     grid: Figure | None
@@ -58,7 +58,10 @@ class ComparisonCharts(NamedTuple):
 
 
 def build_charts(results: ComparisonResults, metric: str) -> ComparisonCharts:
-    """Return the figures, not yet drawn; `metric` is that of the first learning curves."""
+    """Build a comparison's figures without drawing them.
+
+    The learning curves of `metric` come first.
+    """
     label = f"Test {results.headline_metric.title}"
     rows = [
         (index, results.mark_variant(row.variant), row.mean, row.interval, row.values)
@@ -80,9 +83,9 @@ def build_charts(results: ComparisonResults, metric: str) -> ComparisonCharts:
 def combine_curves(
     runs: Sequence[RunResult], metric: str, get_x: Callable[[Evaluation], float]
 ) -> list[Point]:
-    """Return mean, lowest and highest value of the seeds, from where all have a value.
+    """Combine the seeds' learning curves into points (x, mean, minimum, maximum).
 
-    At each x, the last value of every seed counts.
+    The curve starts where all seeds have a value. At each x, every seed's latest value is used.
     """
     curves = [
         sorted((get_x(item), item.round, item.value) for item in evaluations)
@@ -101,12 +104,14 @@ def combine_curves(
 
 
 def format_charts_json(results: ComparisonResults, metric: str) -> str:
-    """Return the content of CHARTS_FILE; `metric` is that of the learning curves."""
-    notes = ["synthetic data"] * results.synthetic + [results.describe_runs()]
+    """Serialise the chart data for charts.json, with learning curves of `metric` first."""
+    notes = ["synthetic data"] if results.synthetic else []
+    notes.append(results.describe_runs())
     if len({len(runs) for runs in results.runs_by_variant.values()}) > 1:
         notes.append("some runs missing")
-    notes += [str(results.selected_twins)] * bool(results.selected_twins.names)
-    unequal = ["* unequal conditions"] * bool(results.unequal_variants)
+    if results.selected_twins.names:
+        notes.append(str(results.selected_twins))
+    unequal = ["* unequal conditions"] if results.unequal_variants else []
     charts = build_charts(results, metric)
     first = (f"{results.headline_metric.key}_by_variant", charts.means), ("grid", charts.grid)
     entries = [
@@ -127,7 +132,7 @@ def list_comparison_figures(folder: Path) -> dict[str, Figure]:
     """Return the figures of a comparison or a sweep by name.
 
     Raises:
-        CheckpointError: E501 if the folder has no readable numbers of its charts
+        CheckpointError: E501 if the chart data in the folder are missing or damaged
     """
     try:
         groups = []
@@ -138,7 +143,7 @@ def list_comparison_figures(folder: Path) -> dict[str, Figure]:
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise CheckpointError(
             codes.RUN_NOT_FOUND,
-            "the numbers of the comparison's charts are missing or damaged",
+            "the comparison's chart data are missing or damaged",
             where=str(folder / CHARTS_FILE),
             fix="run the command of the comparison again; its finished runs are kept",
         ) from error
@@ -147,9 +152,9 @@ def list_comparison_figures(folder: Path) -> dict[str, Figure]:
 def _list_learning_curves(
     results: ComparisonResults, metric: str
 ) -> Iterator[tuple[str, VariantCurves]]:
-    """Yield `metric` over each axis, and the other metrics over the rounds.
+    """Yield learning curves: `metric` against every x axis, other metrics against rounds.
 
-    A large grid has instead one chart of `metric` for each value of its first axis.
+    A large grid instead gets one chart of `metric` for each value of its first axis.
     """
 
     def make_chart(
@@ -179,13 +184,18 @@ def _list_learning_curves(
 
 
 def _build_number_axis_figure(results: ComparisonResults) -> Figure | None:
-    """Return the leading metric over the last axis of numbers, a line for each other point."""
+    """Chart the leading metric against the last numeric axis of a sweep.
+
+    Each combination of the other axes gets a line. Returns None if no such chart can be drawn.
+    """
     points = [row for row in results.finished_variants if row.grid_point]
     axes = list_grid_axes(points)
     keys = [key for key, values in axes.items() if len(values) > 1 and all(map(_is_number, values))]
+    if not keys:
+        return None
     rows = {row.variant: row for row in results.tables[results.headline_metric.key]}
     lines: dict[str, list[Point]] = {}
-    for point in points if keys else ():
+    for point in points:
         row = rows[point.name]
         others = dict(point.grid_point)
         x = float(others.pop(keys[-1]))

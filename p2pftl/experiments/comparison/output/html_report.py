@@ -17,11 +17,11 @@ MAX_CURVE_CHARTS = MAX_MATRICES = 6  # each takes 0.2 s; `p2pftl figures` writes
 
 @dataclass(frozen=True)
 class ComparisonInfo:
-    """Facts on a comparison that the report shows beside the results.
+    """Metadata of a comparison that the report shows next to the results.
 
     Attributes:
         kind: "comparison" or "sweep"
-        fairness_notes: differences in the conditions to the baseline, by variant
+        fairness_notes: variant -> how its conditions differ from the baseline's
     """
 
     name: str
@@ -35,13 +35,14 @@ class ComparisonInfo:
 
 
 def render_comparison_page(results: ComparisonResults, info: ComparisonInfo) -> str:
-    """Return the HTML document."""
+    """Render the comparison report as an HTML document."""
     lead = results.headline_metric
     charts = figures.build_charts(results, info.metric)
-    # these would show the curve over rounds again, stretched
+    # The curves by steps and by time are only stretched copies of the curve by round.
     repeated = f"{info.metric}_by_steps", f"{info.metric}_by_time"
     curves = [figure for name, figure in charts.curves.items() if name not in repeated]
     rows = {row.variant: row for row in results.tables[lead.key] if row.values}
+    # Highlight the baseline, the bounds and the best of the remaining variants.
     others = [row for row in results.variants if row.name != results.baseline and not row.bound]
     means = {row.name: fmean(rows[row.name].values) for row in others if row.name in rows}
     best = [name for name, mean in means.items() if mean == lead.best(means.values())][:1]

@@ -25,7 +25,7 @@ class ComparisonProgress:
     """Progress display of a comparison.
 
     Args:
-        cells: all runs; those of source tasks come first
+        specs: all runs, with the runs of source tasks first
         jobs: number of runs at a time, for the estimate of the time left
         split: data whose results are shown, "test" or "validation"
         console: console to print to; the terminal if not given
@@ -34,7 +34,7 @@ class ComparisonProgress:
 
     def __init__(
         self,
-        cells: Sequence[RunSpec],
+        specs: Sequence[RunSpec],
         jobs: int,
         split: str = "test",
         *,
@@ -42,15 +42,15 @@ class ComparisonProgress:
         console: Console | None = None,
         now: Callable[[], float] = time.monotonic,
     ) -> None:
-        self.cells = cells
+        self.specs = specs
         self.jobs = jobs
         self.quiet = quiet
         self.split = split
         self._now = now
         self.console = console or TerminalConsole()
-        # the last cell, since source tasks may have another metric
-        self.headline_metric = cells[-1].scenario.measured.leading if cells else MetricSet().leading
-        self.cell_states: dict[tuple[str, int, int], tuple[str, str]] = {}
+        # Use the last run, since source tasks may have a different metric.
+        self.headline_metric = specs[-1].scenario.measured.leading if specs else MetricSet().leading
+        self.run_states: dict[tuple[str, int, int], tuple[str, str]] = {}
         self.running: dict[tuple[str, int, int], float] = {}
         self.durations: list[float] = []
         self._start = now()
@@ -64,39 +64,39 @@ class ComparisonProgress:
                 transient=True,
             )
 
-    def mark_finished_before(self, cell: RunSpec) -> None:
+    def mark_finished_before(self, spec: RunSpec) -> None:
         """Mark a run that an earlier call of the command has finished."""
-        self._set_cell_state(cell, "kept", self._format_result(cell))
+        self._set_run_state(spec, "kept", self._format_result(spec))
 
     def __call__(self, running: Sequence[RunSpec], ended: FinishedProcess | None) -> None:
-        """Update the running cells, and the result of a process that has ended."""
+        """Update the display with the active runs and the result of a run that just ended."""
         now = self._now()
         self.running = {
-            _get_cell_key(cell): self.running.get(_get_cell_key(cell), now) for cell in running
+            _get_run_key(spec): self.running.get(_get_run_key(spec), now) for spec in running
         }
         if ended is None:
             return
         state = ended.status
         self.durations.append(ended.seconds)
-        self._set_cell_state(ended.cell, state, self._format_result(ended.cell))
-        name = ended.cell.title
+        self._set_run_state(ended.spec, state, self._format_result(ended.spec))
+        name = ended.spec.title
         if self._live is None and not self.quiet:
             result = ended.reason
             if state != "failed":
-                metric = f"{self.split} {ended.cell.scenario.measured.leading.title}"
-                result = f"{metric} {self._format_result(ended.cell)}"
+                metric = f"{self.split} {ended.spec.scenario.measured.leading.title}"
+                result = f"{metric} {self._format_result(ended.spec)}"
             self._print_line(
-                f"[{len(self.cell_states)}/{len(self.cells)}] {name}: {state}, {result},"
+                f"[{len(self.run_states)}/{len(self.specs)}] {name}: {state}, {result},"
                 f" {format_wall_time(ended.seconds)}"
             )
         elif self._live is not None and state == "failed":
             self._print_line(f"{name} failed: {ended.reason}")
 
     def __enter__(self) -> ComparisonProgress:
-        kept = sum(state == "kept" for state, _ in self.cell_states.values())
+        kept = sum(state == "kept" for state, _ in self.run_states.values())
         if not self.quiet:
             finished = f", {kept} of them done before" if kept else ""
-            runs = format_count(len(self.cells), "run")
+            runs = format_count(len(self.specs), "run")
             self._print_line(f"{runs}{finished}, {self.jobs} at a time")
         if self._live is not None:
             with block_signals():
@@ -107,14 +107,14 @@ class ComparisonProgress:
         if self._live is not None:
             self._live.stop()
 
-    def _set_cell_state(self, cell: RunSpec, state: str, text: str) -> None:
-        self.cell_states[_get_cell_key(cell)] = state, text
+    def _set_run_state(self, spec: RunSpec, state: str, text: str) -> None:
+        self.run_states[_get_run_key(spec)] = state, text
 
     def _print_line(self, text: str) -> None:
         self.console.print(text, soft_wrap=True)
 
-    def _format_result(self, cell: RunSpec) -> str:
-        run_summary = cell.summary
+    def _format_result(self, spec: RunSpec) -> str:
+        run_summary = spec.summary
         if run_summary is None:
             return format_metric(None)
         if self.split == "validation":
@@ -122,22 +122,22 @@ class ComparisonProgress:
         return format_metric(run_summary["mean"].get(run_summary["metric"]))
 
     def _render_table(self) -> RenderableType:
-        columns = sorted({(cell.seed, cell.fold) for cell in self.cells})[:MAX_SEED_COLUMNS]
+        columns = sorted({(spec.seed, spec.fold) for spec in self.specs})[:MAX_SEED_COLUMNS]
         titles = [f">fold {fold}" if fold else f">seed {seed}" for seed, fold in columns]
-        left = len(self.cells) - len(self.cell_states)
+        left = len(self.specs) - len(self.run_states)
         time_left = ""
         if self.durations and left:
             mean = sum(self.durations) / len(self.durations)
             time_left = f", about {format_wall_time(mean * left / self.jobs)} left"
         caption = (
-            f"{len(self.cell_states)} of {format_count(len(self.cells), 'run')},"
+            f"{len(self.run_states)} of {format_count(len(self.specs), 'run')},"
             f" {format_wall_time(self._now() - self._start)}{time_left}; Ctrl-C stops, the same"
             " command continues"
         )
         headings = [f"{self.split} {self.headline_metric.title}", *titles]
         rows = [
             [variant, *(self._render_cell((variant, *column)) for column in columns)]
-            for variant in dict.fromkeys(cell.variant for cell in self.cells)
+            for variant in dict.fromkeys(spec.variant for spec in self.specs)
         ]
         return make_rich_table(table.Table(headings, rows, caption))
 
@@ -145,10 +145,10 @@ class ComparisonProgress:
         if key in self.running:
             elapsed = format_wall_time(self._now() - self.running[key])
             return table.Cell(f"● {elapsed}", style="strong")
-        state, text = self.cell_states.get(key, ("", "·"))
+        state, text = self.run_states.get(key, ("", "·"))
         text = {"degraded": f"▲ {text}", "failed": "✖"}.get(state, text)
         return table.Cell(text, style=STATE_STYLES.get(state, "dim"))
 
 
-def _get_cell_key(cell: RunSpec) -> tuple[str, int, int]:
-    return cell.variant, cell.seed, cell.fold
+def _get_run_key(spec: RunSpec) -> tuple[str, int, int]:
+    return spec.variant, spec.seed, spec.fold

@@ -26,7 +26,7 @@ SUMMARY_CSV = "summary.csv"
 
 
 def write_result_files(results: ComparisonResults, info: ComparisonInfo, out: Path) -> None:
-    """Write the page, the tables and the numbers of the charts into the folder `out`.
+    """Write the HTML report, the tables and the chart data to the folder `out`.
 
     Raises:
         UsageError: E510 if a file cannot be written
@@ -39,6 +39,7 @@ def write_result_files(results: ComparisonResults, info: ComparisonInfo, out: Pa
         "summary.tex": format_latex_tables(results),
         figures.CHARTS_FILE: figures.format_charts_json(results, info.metric),
     }
+    # Figures exported earlier are stale if the chart data have changed.
     with suppress(OSError):
         if (out / figures.CHARTS_FILE).read_bytes() != contents[figures.CHARTS_FILE].encode():
             remove_figures(out)
@@ -50,14 +51,14 @@ def write_result_files(results: ComparisonResults, info: ComparisonInfo, out: Pa
         except OSError as error:
             raise UsageError(
                 codes.OUTPUT_NOT_WRITABLE,
-                f"cannot be written ({describe_os_error(error)})",
+                f"the result file cannot be written ({describe_os_error(error)})",
                 where=str(out / name),
                 fix="free some space",
             ) from error
 
 
 def list_terminal_lines(results: ComparisonResults, info: ComparisonInfo) -> Iterator[str]:
-    """Yield the results for the leading metric, notes and failures."""
+    """Yield the terminal summary: the leading metric's table, notes and failed runs."""
     lead = results.headline_metric
     title = f"synthetic test {lead.title}" if results.synthetic else f"test {lead.title}"
     twins = f" of {results.selected_twins}" if results.selected_twins.names else ""
@@ -71,7 +72,7 @@ def list_terminal_lines(results: ComparisonResults, info: ComparisonInfo) -> Ite
         yield "* not under the same conditions as the baseline: see Fairness checks"
     yield from (describe_gap(*item) for item in results.compute_gaps().items())
     yield from (f"note {caveat}" for caveat in results.list_caveats())
-    yield from (f"{cell} failed: {reason}" for cell, reason in info.failed.items())
+    yield from (f"{run} failed: {reason}" for run, reason in info.failed.items())
 
 
 def format_runs_csv(results: ComparisonResults) -> str:
@@ -111,7 +112,7 @@ def format_summary_csv(results: ComparisonResults) -> str:
 
 
 def format_parts_csv(results: ComparisonResults) -> str:
-    """Return the CSV with one line per metric, part and variant; "" if there are no parts."""
+    """Return the CSV of scores per structure or site, or "" if there are no such scores."""
     records = [
         {
             "metric": metric, "part": part, "variant": row.variant, "mean": row.mean,
@@ -133,29 +134,29 @@ def format_markdown_tables(results: ComparisonResults) -> str:
 
 
 def format_latex_tables(results: ComparisonResults) -> str:
-    """Return the tables for a paper as floats of LaTeX, which need the package booktabs."""
+    """Return the result tables as LaTeX floats, which need the booktabs package."""
     head = "% Written by p2pftl. Needs \\usepackage{booktabs}.\n"
     head += "".join(f"% Note: {' '.join(caveat.split())}.\n" for caveat in results.list_caveats())
     return "\n".join([head, *(table.to_latex(key) for key, table in _list_paper_tables(results))])
 
 
 def _list_paper_tables(results: ComparisonResults) -> Iterator[tuple[str, Table]]:
-    """Yield label and table of an overview and of each metric, with captions that stand alone."""
+    """Yield (label, table) for the overview and each metric, with self-contained captions."""
 
     def add_caption(table: Table, title: str, *keys: str) -> Table:
         counts = {len(row.values) for key in keys for row in results.tables[key] if row.values}
-        seeds = "up to " * (len(counts) > 1 and not results.folds) + results.describe_runs(
-            max(counts)
-        )
-        data = " on synthetic data" * results.synthetic
-        sentences = (
+        seeds = results.describe_runs(max(counts))
+        if len(counts) > 1 and not results.folds:
+            seeds = f"up to {seeds}"
+        data = " on synthetic data" if results.synthetic else ""
+        sentences = [
             f"{title}{data}: mean over {results.selected_twins} and {seeds}.",
             tables.describe_intervals(results, *keys),
             f"Better or worse than {results.baseline} on the same seeds: two-sided p below 0.05,"
             " corrected over the rows by Holm's method.",
-            f"*: not under the same conditions as {results.baseline}."
-            * bool(results.unequal_variants),
-        )
+        ]
+        if results.unequal_variants:
+            sentences.append(f"*: not under the same conditions as {results.baseline}.")
         return replace(table, caption=" ".join(filter(None, sentences)))
 
     keys = [key for key in results.metric_names if any(row.values for row in results.tables[key])]

@@ -1,4 +1,4 @@
-"""Build the tables of a comparison that people read: on its page, in a paper, in the terminal."""
+"""Build a comparison's tables for the HTML report, for papers and for the terminal."""
 
 from __future__ import annotations
 
@@ -33,7 +33,10 @@ TINTS = 5  # steps of colour in a grid; see the templates' style.css
 
 
 def build_metric_table(results: ComparisonResults, key: str) -> Table:
-    """Return mean, difference to the baseline and verdict of each variant; the best is strong."""
+    """Tabulate each variant's mean, difference from the baseline and verdict for a metric.
+
+    The best mean is highlighted.
+    """
     rows = results.tables[key]
     means = [row.mean for row in rows if row.mean is not None]
     best = results.metrics[key].best(means) if len(set(means)) > 1 else None
@@ -53,7 +56,7 @@ def build_metric_table(results: ComparisonResults, key: str) -> Table:
 
 
 def build_overview(results: ComparisonResults, keys: Sequence[str]) -> Table:
-    """Return the means of several metrics side by side, with the verdicts that are decided."""
+    """Tabulate the means of several metrics side by side, marking significant differences."""
     lines = [
         [results.mark_variant(rows[0].variant), *map(_make_judged_cell, rows)]
         for rows in zip(*(results.tables[key] for key in keys), strict=True)
@@ -62,7 +65,7 @@ def build_overview(results: ComparisonResults, keys: Sequence[str]) -> Table:
 
 
 def build_part_tables(results: ComparisonResults) -> dict[str, Table]:
-    """Return for each metric that is reported by part a table of parts and variants."""
+    """Return, for each metric, a table of the variants' scores per structure or site."""
     lines: dict[str, list[list[object]]] = {}
     for key, part, rows in results.iterate_parts():
         lines.setdefault(key, []).append([part, *map(_make_judged_cell, rows)])
@@ -74,7 +77,7 @@ def build_part_tables(results: ComparisonResults) -> dict[str, Table]:
 
 
 def build_grid_table(results: ComparisonResults) -> Table:
-    """Return the leading metric of a sweep over several axes, the last one from left to right."""
+    """Tabulate the leading metric of a multi-axis sweep, with the last axis as columns."""
     points = [row for row in results.finished_variants if len(row.grid_point) > 1]
     if len(points) < 2:
         return Table((), ())
@@ -123,7 +126,7 @@ def build_cost_table(results: ComparisonResults) -> Table:
 
 
 def build_fairness_table(results: ComparisonResults, notes: Mapping[str, Sequence[str]]) -> Table:
-    """Return what each variant changes, and how its conditions differ from the baseline's."""
+    """Tabulate each variant's scenario changes and its differences from the baseline."""
     images_seen = results.compare_images_seen()
     lines = []
     for row in results.finished_variants:
@@ -138,26 +141,34 @@ def build_fairness_table(results: ComparisonResults, notes: Mapping[str, Sequenc
 
 def build_tuning_table(trials: Sequence[TrialResult]) -> Table:
     """Return the settings chosen for each variant, and the results of its other trials."""
-    lines = []
+    lines: list[list[object]] = []
     for name in dict.fromkeys(item.trial.name for item in trials):
         own = [item for item in trials if item.trial.name == name]
         best = next((item for item in own if item.chosen), None)
         others = ", ".join(format_metric(item.value) for item in own if item is not best)
-        chosen = (format_grid_point(best.trial.point.items()), best.value) if best else (None, None)
-        lines.append([name, *chosen, others])
+        if best:
+            lines.append([name, format_grid_point(best.trial.point.items()), best.value, others])
+        else:
+            lines.append([name, None, None, others])
     return Table(("variant", "settings", ">validation", "other trials"), lines)
 
 
 def build_robustness_table(results: ComparisonResults) -> Table:
-    """Return attack, defence and privacy of each variant; no rows if none has any of these."""
+    """Tabulate each variant's attacks, defences and privacy settings.
+
+    The table is empty if there are no attacks, suspects or privacy settings.
+    """
     scenarios = [row.scenario for row in results.finished_variants]
     has_attacks = any(each.attacks for each in scenarios) or any(r.suspects for r in results.runs)
     has_privacy = any(each.privacy or each.secure_aggregation for each in scenarios)
+    if not (has_attacks or has_privacy):
+        return tabulate([])
     records = []
-    for row in results.finished_variants if has_attacks or has_privacy else ():
+    for row in results.finished_variants:
         runs = results.list_runs(row.name)
         record = {"variant": row.name}
-        record |= _describe_attackers(row.scenario, runs) if has_attacks else {}
+        if has_attacks:
+            record |= _describe_attackers(row.scenario, runs)
         record |= {"privacy": "; ".join(_list_privacy(row.scenario, runs)) or "none"}
         record[">runs degraded"] = f"{sum(run.status == 'degraded' for run in runs)} of {len(runs)}"
         records.append(record)
@@ -165,12 +176,12 @@ def build_robustness_table(results: ComparisonResults) -> Table:
 
 
 def tabulate(records: Sequence[Mapping[str, object]]) -> Table:
-    """Return a table of rows that are given as heading -> value."""
+    """Build a table from records that map column headings to values."""
     return Table(list(records[0]) if records else [], [list(row.values()) for row in records])
 
 
 def make_mean_cell(row: VariantRow, style: str = "") -> Cell:
-    """Return the mean of a variant with its interval."""
+    """Return a table cell with a variant's mean and confidence interval."""
     return _make_cell(row.mean, row.interval, ".3f", style)
 
 
@@ -187,7 +198,7 @@ def _make_cell(value: float | None, limits: Interval | None, pattern: str, style
 
 
 def _make_judged_cell(row: VariantRow) -> Cell:
-    """Return a mean with its interval, and the verdict if that is decided."""
+    """Return a table cell with a mean and interval, marked better or worse if significant."""
     cell = make_mean_cell(row)
     verdict = _make_verdict_cell(row.verdict)
     if not verdict.style:
@@ -203,11 +214,13 @@ def _make_verdict_cell(verdict: PairedTestResult | None) -> Cell:
 
 
 def _format_p_value(value: float | None) -> str:
-    return "" if value is None else "< 0.001" if value < 0.001 else f"{value:.3f}"
+    if value is None:
+        return ""
+    return "< 0.001" if value < 0.001 else f"{value:.3f}"
 
 
 def _describe_attackers(scenario: Scenario, runs: Sequence[RunResult]) -> dict[str, str]:
-    """Return the cells on attack, defence and suspects, by heading."""
+    """Return a variant's table entries on attacks, defences and suspects, by column."""
     facts = describe_attacks(scenario)
     attackers = set(facts.get("attacks", ()))
     named = sum(len(run.suspects & attackers) for run in runs)
@@ -231,7 +244,7 @@ def _list_privacy(scenario: Scenario, runs: Sequence[RunResult]) -> Iterator[str
 
 
 def describe_intervals(results: ComparisonResults, *keys: str) -> str:
-    """Say what the intervals of these metrics are over; "" if they have none."""
+    """Return a caption that explains the metrics' confidence intervals, or "" without any."""
     varied = sorted({row.varied for key in keys for row in results.tables[key]} - {""})
     if not varied:
         return ""

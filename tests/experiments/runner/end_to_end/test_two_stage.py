@@ -262,7 +262,7 @@ def test_diverged_pretraining_exits_3_without_starting_target_task(place: Path) 
     )
     ended = run_locally(path, out=place / "diverges" / "out")
     assert ended.code == 3
-    assert "nothing starts" in ended.out
+    assert "the target was not started" in ended.out
     assert not (ended.folder / "events.msgpack").exists()
     assert (
         json.loads((ended.folder / "source" / "summary.json").read_text())["status"] == "degraded"
@@ -281,7 +281,7 @@ def test_ctrl_c_during_pretraining_exits_without_starting_target_task(
         run.until("round 2/5000")
         run.signal(signal.SIGINT)
         assert run.ended() == 128 + signal.SIGINT
-        assert "nothing starts" in run.said
+        assert "the target was not started" in run.said
     assert (
         json.loads((tmp_path / "out" / "source" / "summary.json").read_text())["status"]
         == "interrupted"
