@@ -1,7 +1,8 @@
-"""Policy interfaces with the types that they take and return, and the built-in policies.
+"""Public policy interfaces, their argument and return types, and the built-in policies.
 
-Import from here to write a policy: `from p2pftl.policies import Aggregator`. The modules hold the
-built-in policies: `server` the cloud's strategies, `knowledge` the knowledge transfer methods.
+To write a policy, import its base class from here: `from p2pftl.policies import Aggregator`. The
+submodules contain the built-in policies. For example, `server` has the cloud's strategies and
+`knowledge` has the knowledge transfer methods.
 
 May import `twin` and the packages below it.
 """
@@ -88,7 +89,7 @@ __all__ = sorted(_MODULES)
 
 
 def __getattr__(name: str) -> object:
-    """Import a name at its first use: every built-in policy imports this package."""
+    """Import a public name lazily, because every built-in policy imports this package."""
     if name in _MODULES:
         return getattr(import_module(f"p2pftl.{_MODULES[name]}"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

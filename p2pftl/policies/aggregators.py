@@ -1,7 +1,23 @@
-"""Gossip aggregators: D-PSGD and push-sum.
+"""Gossip aggregators: decentralised parallel SGD (D-PSGD) and push-sum.
 
-Common to all: fold in order of sender, accumulate in float64, round once; arrival order changes no
-bit.
+Without a server, twins approach a common model by repeatedly averaging with their neighbours.
+
+D-PSGD moves a twin towards each neighbour by the mixing weight of their edge. If the weights are
+symmetric, the mean over all twins is conserved. `p2pftl.twin.messaging` has a worked example.
+
+Push-sum also works when messages travel one way. Each twin has a *mass*, initially 1, which it
+divides equally between itself and its receivers. Models are averaged in proportion to their mass.
+Suppose that A, B and C hold the values 0, 3 and 9, and only A sends, to B. A keeps mass 0.5. B now
+has mass 1.5 and the value (0.5 * 0 + 1 * 3) / 1.5 = 2. The total mass (3) and the mass-weighted sum
+(12) are unchanged.
+
+Both aggregators sort the updates by sender, accumulate in float64 and round once. The result is
+therefore bitwise independent of the order of arrival.
+
+References:
+
+- D-PSGD: Lian et al. 2017, https://arxiv.org/abs/1705.09056
+- Stochastic gradient push: Assran et al. 2019, https://arxiv.org/abs/1811.10792
 """
 
 from __future__ import annotations
@@ -16,9 +32,11 @@ from p2pftl.twin.interfaces import Aggregator, SharedModel, WeightedUpdate
 
 @dataclass(frozen=True)
 class WeightedMean(Aggregator):
-    """D-PSGD (Lian 2017): x_i <- x_i + sum_j W_ij (z_j - x_i), with W from the mixing policy.
+    """Average the local model with the neighbours' models (D-PSGD, Lian et al. 2017).
 
-    In difference form a missing neighbour falls back to the own model without renormalising.
+    The update is x_i <- x_i + sum_j W_ij (z_j - x_i), where z_j are the received models and W comes
+    from the mixing policy. The weight of a missing neighbour thus stays with the local model, and
+    no renormalisation is needed.
     """
 
     is_mean: ClassVar[bool] = True
@@ -38,15 +56,17 @@ class WeightedMean(Aggregator):
 
 @dataclass(frozen=True)
 class PushSum(Aggregator):
-    """Stochastic gradient push (Assran 2019): send shares of (x, w), and sum those received.
+    """Average models by push-sum, which allows one-way links (Assran et al. 2019).
 
-    The model in use is z = x / w.
+    Each twin sends equal fractions of its numerator x and its mass w, and adds up the fractions
+    that it receives. The model is z = x / w. The mixing matrix need only be column-stochastic, so
+    the graph may be directed and may change over time. A sender keeps the fraction of a message
+    that it knows to be lost. Hence sum w and sum w z are conserved as long as all losses are
+    detected.
 
-    Column-stochastic only, so directed and time-varying graphs are allowed. The share of a message
-    known to be lost is kept, so sum w and sum w z are conserved under loss as long as losses are
-    known. A copy holds z and w: z is then an average by mass, exact however small w becomes. For
-    the same reason local training moves z, where the paper's single gradient step moves x: a whole
-    update divided by the small w of a twin that sends more than it receives would diverge.
+    Twins store z and w instead of x and w, which stays accurate however small w becomes. Local
+    training also updates z, whereas the paper's single gradient step updates x. A whole round's
+    update divided by a small w would diverge.
     """
 
     requires_every_update: ClassVar[bool] = True
@@ -67,16 +87,16 @@ class PushSum(Aggregator):
 
 
 def _sort_by_sender(updates: Sequence[WeightedUpdate]) -> list[WeightedUpdate]:
-    """In canonical order: no twin sends another two messages of one round at one time."""
+    """Sort updates by sender, round and age, which together identify an update."""
     return sorted(updates, key=lambda update: (update.sender, update.round, update.staleness))
 
 
 def _average_models(
     copies: Sequence[SharedModel], shares: Sequence[float]
 ) -> tuple[Vector, list[float]]:
-    """Return the mean of `copies` weighted by `shares`, and the weights given.
+    """Return the weighted mean of the models, and the normalised weights.
 
-    Where all shares are 0, the mean is unweighted.
+    If all `shares` are 0, the mean is unweighted.
     """
     total = sum(shares)
     weights = [share / total if total > 0 else 1 / len(copies) for share in shares]
@@ -86,7 +106,7 @@ def _average_models(
 def _sum_weights_by_sender(
     ordered: Sequence[WeightedUpdate], weights: Sequence[float]
 ) -> dict[str, float]:
-    """Weight per sender; under push-sum one may have sent twice."""
+    """Return the total weight of each sender, who under push-sum may have sent twice."""
     given: dict[str, float] = {}
     for update, weight in zip(ordered, weights, strict=True):
         given[update.sender] = given.get(update.sender, 0.0) + weight
@@ -95,9 +115,9 @@ def _sum_weights_by_sender(
 
 @dataclass(frozen=True)
 class KeepOwn(Aggregator):
-    """Keep the own parameters; received models only serve a knowledge policy.
+    """Keep the local parameters, and use received models only for knowledge transfer.
 
-    Used by Def-KT (Li et al. 2021).
+    Def-KT uses this aggregator. See `p2pftl.policies.knowledge.mutual`.
     """
 
     merges: ClassVar[bool] = False

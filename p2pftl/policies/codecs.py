@@ -1,4 +1,11 @@
-"""Compression of updates: float32, float16 and int8 quantisation."""
+"""Codecs that send parameters as float32, float16 or block-wise quantised int8.
+
+The int8 codec gives each block of parameters its own scale, so an outlier costs precision only in
+its block. For example, the block (0.5, -1.27, 0.004) has the scale 1.27 / 127 = 0.01 and is sent as
+(50, -127, 0).
+
+Reference for block-wise quantisation: Dettmers et al. 2022, https://arxiv.org/abs/2110.02861
+"""
 
 from __future__ import annotations
 
@@ -80,7 +87,7 @@ class Int8(Codec):
         _check_size(payload, 4 * blocks + size)
         scales = np.frombuffer(payload, "<f4", blocks).astype(np.float32)
         if (scales < 0).any():
-            raise MessageError(codes.INVALID_PAYLOAD, "a scale below zero")
+            raise MessageError(codes.INVALID_PAYLOAD, "the int8 payload contains a negative scale")
         with np.errstate(invalid="ignore", over="ignore"):
             values = self._split_blocks(np.frombuffer(payload, np.int8, size, 4 * blocks))
             np.multiply(values, scales[:, None], out=values)
@@ -105,5 +112,5 @@ def _decode_floats(payload: memoryview, size: int, dtype: str) -> npt.NDArray[np
 def _check_size(payload: memoryview, expected: int) -> None:
     if payload.nbytes != expected:
         raise MessageError(
-            codes.INVALID_PAYLOAD, f"payload of {payload.nbytes} bytes, expected {expected}"
+            codes.INVALID_PAYLOAD, f"the payload has {payload.nbytes} bytes, expected {expected}"
         )

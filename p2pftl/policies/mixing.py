@@ -1,6 +1,14 @@
-"""Mixing policies: the weight of a neighbour's update.
+"""Mixing policies, which set the weight of each neighbour's model in a gossip average.
 
-It depends only on what both ends of the edge know, so a twin needs to know only its neighbours.
+W_ij is the weight that twin i gives to twin j, and the degree d_i is the number of i's partners. A
+weight depends only on the two ends of its edge, so no twin needs to know the whole graph. The
+remaining weight, 1 - sum_j W_ij, stays with the local model.
+
+In a line A - B - C, Metropolis weights are 1/3 in both directions of both edges. Such symmetric
+weights conserve the mean over all twins. With uniform weights, A gives B 1/2 but B gives A 1/3, so
+the consensus leans towards B.
+
+Reference: Xiao, Boyd and Lall 2005, https://doi.org/10.1109/IPSN.2005.1440896
 """
 
 from __future__ import annotations
@@ -14,16 +22,18 @@ from annotated_types import Gt, Interval
 from p2pftl.twin.interfaces import EdgeEnd, Mixing
 
 FINGERPRINT_SCALE = (0.4, 0.07, 0.15, 0.5, 1.0, 1.0)
-"""Unit of distance for each number of a fingerprint: about the step between neighbouring kernel
-groups (ln HU, 1/mm, 1/mm), from 1.5 to 2.5 mm slices, 20 kV and 1 HU of cupping.
+"""Unit of distance for each component of a scanner fingerprint.
+
+The first three are roughly the difference between adjacent kernel groups (ln HU, 1/mm, 1/mm). The
+others correspond to 1.5 versus 2.5 mm slices, 20 kV, and 1 HU of cupping.
 """
 
 
 @dataclass(frozen=True)
 class Metropolis(Mixing):
-    """Metropolis-Hastings weights: W_ij = 1 / (1 + max(d_i, d_j)).
+    """Metropolis-Hastings weights: W_ij = 1 / (1 + max(d_i, d_j)), where d is the degree.
 
-    It is symmetric, so the mean of all twins is conserved (Xiao, Boyd, Lall 2005).
+    The weights are symmetric, so the mean of all twins is conserved (Xiao, Boyd and Lall 2005).
     """
 
     def weight(self, mine: EdgeEnd, peer: EdgeEnd) -> float:
@@ -32,7 +42,7 @@ class Metropolis(Mixing):
 
 @dataclass(frozen=True)
 class Uniform(Mixing):
-    """Uniform weights, the mean of the neighbourhood: W_ij = 1 / (1 + d_i).
+    """Give equal weight to the local model and to each neighbour's model.
 
     Rows sum to one, columns only on regular graphs. On other graphs the common model that gossip
     converges to weights twin i by 1 + d_i.
@@ -44,17 +54,21 @@ class Uniform(Mixing):
 
 @dataclass(frozen=True)
 class Similarity(Mixing):
-    """Weight similar scanners more: W_ij = s_ij min(q_i, q_j) / (1 + max(d_i, d_j)).
+    """Give more weight to neighbours whose scanners are similar and in good condition.
 
-    s_ij = floor + (1 - floor) exp(-|(f_i - f_j) / scale|^2 / (2 tau^2 6)) is the similarity of the
-    fingerprints f, and q the quality of a device; a twin of quality 0 is isolated. The matrix is
-    symmetric and doubly stochastic. An unknown fingerprint counts as similarity 1, because nothing
-    shows that the scanners differ; doubts about the device are expressed by its quality.
+    With degrees d, scanner qualities q and scanner fingerprints f:
+
+        W_ij = s_ij min(q_i, q_j) / (1 + max(d_i, d_j))
+        s_ij = floor + (1 - floor) exp(-|(f_i - f_j) / scale|^2 / (2 tau^2 6))
+
+    The matrix is symmetric and doubly stochastic. A twin of quality 0 is isolated. An unknown
+    fingerprint has similarity 1, because nothing shows that the scanners differ.
 
     Attributes:
-        tau: distance at which the similarity has fallen by 0.4
-        floor: similarity of the most different scanners; 1 ignores the fingerprints
-        by_quality: whether the quality of the devices counts
+        tau: distance between scanner fingerprints at which the similarity has fallen about 40 % of
+            the way from 1 to `floor`
+        floor: minimum similarity of two scanners. With 1, fingerprints are ignored.
+        by_quality: whether to multiply the weight by the lower quality score of the two scanners
     """
 
     tau: Annotated[float, Gt(0)] = 1.0

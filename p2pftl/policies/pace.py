@@ -1,4 +1,11 @@
-"""Synchronous and asynchronous rounds: deadlines and the discount of stale updates."""
+"""Synchronous and asynchronous rounds: deadlines and the discount of stale updates.
+
+A synchronous twin waits for its partners (see `p2pftl.twin.messaging`). An asynchronous twin never
+waits, and gives older updates less weight. By default, an update that is three rounds behind has
+its weight multiplied by (1 + 3)^-0.5 = 0.5.
+
+FedAsync uses the same polynomial discount: Xie et al. 2019, https://arxiv.org/abs/1903.03934
+"""
 
 from __future__ import annotations
 
@@ -18,12 +25,13 @@ class Synchronous(Pace):
     symmetric; late updates are dropped.
 
     Attributes:
-        deadline: longest wait for the partners after sending, virtual seconds
-        catch_up: whether a twin takes the plain mean of its own model and those it received when a
-            partner is missing, or when all had closed the round without it; without, its own model
-            stands in for those that are missing, which conserves the mean over all twins
+        deadline: maximum time to wait for the partners after sending, in virtual seconds
+        catch_up: if true, a twin takes the plain mean of its model and the received models when a
+            partner is missing, or when all partners closed the round without it. If false, the
+            weight of a missing partner stays with the local model, which conserves the mean over
+            all twins.
         witnesses: number of other twins that must confirm a partner's later round before a twin
-            skips to it; so many attackers together cannot make anybody skip rounds
+            skips to that round. Up to this many colluding attackers cannot make a twin skip rounds.
     """
 
     deadline: Annotated[float, Gt(0), Le(1e9)] = 60.0
@@ -46,8 +54,8 @@ class Asynchronous(Pace):
     An update `lag` rounds behind the receiver has its weight multiplied by (1 + lag)^-power.
 
     Attributes:
-        max_staleness: largest lag in rounds at which an update still counts
-        power: how fast the weight falls with the lag; 0: not at all
+        max_staleness: maximum number of rounds that an update may lag behind and still be merged
+        power: exponent of the staleness discount (1 + lag)^-power. 0 disables the discount.
     """
 
     max_staleness: Annotated[int, Ge(0)] = 50

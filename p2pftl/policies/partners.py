@@ -13,7 +13,7 @@ from p2pftl.core.utils.rng import make_generator
 from p2pftl.twin.interfaces import Partners
 
 CACHED_DRAWS = 1 << 14
-"""Number of cached draws: enough for some rounds of some thousand twins."""
+"""Number of cached draws, enough for a few rounds with a few thousand twins."""
 
 
 @dataclass(frozen=True)
@@ -47,7 +47,7 @@ class RandomNeighbours(Partners):
     """Choose `k` neighbours at random, uniformly and without replacement.
 
     Attributes:
-        k: number of neighbours that a twin chooses in a round; all of them if it has fewer
+        k: number of neighbours that a twin chooses per round. A twin with fewer chooses all.
     """
 
     k: Annotated[int, Ge(1)] = 1
@@ -67,9 +67,9 @@ class RandomNeighbours(Partners):
 def _draw_neighbour_positions(
     count: int, among: int, me: str, round: int, seed: int
 ) -> tuple[int, ...]:
-    """Return the sorted positions.
+    """Draw `count` of `among` neighbour indices without replacement, and return them sorted.
 
-    Cached, because with a synchronous pace each neighbour draws them too.
+    The result is cached because in synchronous rounds each neighbour repeats the same draw.
     """
     chosen = make_generator(seed, "partners", me, round).choice(among, count, replace=False)
     return tuple(sorted(chosen.tolist()))
@@ -83,12 +83,12 @@ CACHED_PAIR_ROUNDS = 1 << 10
 class DisjointPairs(Partners):
     """Draw random disjoint pairs of twins in each round; one of each pair sends to the other.
 
-    Used by Def-KT (Li et al. 2021).
+    Def-KT uses this policy. See `p2pftl.policies.knowledge.mutual`.
 
     Attributes:
-        share: fraction of the twins that is paired; with 1 all are, but for one if their number is
-            odd. A pair without an edge between its twins does not exchange anything in that round,
-            so only a complete topology has as many pairs as asked for.
+        share: fraction of the twins to pair up, rounded down to whole pairs. A pair that is not
+            connected by an edge exchanges nothing in that round, so only a complete topology always
+            reaches this fraction.
     """
 
     share: Annotated[float, Interval(ge=0, le=1)] = 1.0
@@ -105,7 +105,7 @@ class DisjointPairs(Partners):
 
 @lru_cache(maxsize=CACHED_PAIR_ROUNDS)
 def _draw_pairs(pairs: int, everyone: tuple[str, ...], round: int, seed: int) -> dict[str, str]:
-    """Return the receiver for each sender."""
+    """Draw disjoint pairs of twins, and return a mapping from sender to receiver."""
     order = make_generator(seed, "pairs", round).permutation(len(everyone)).tolist()
     names = [everyone[position] for position in order]
     return dict(zip(names[:pairs], names[pairs : 2 * pairs], strict=True))

@@ -1,6 +1,22 @@
 """Byzantine-robust aggregation rules for gossip (docs/how-to/attacks.md).
 
-All see the own model as one more input. Each input counts the same, whatever its sender says.
+A single attacker can move a mean arbitrarily far. These rules limit the influence of f attackers
+among n input models. The local model is one of the inputs. All inputs have equal standing: mixing
+weights and claimed sample counts are ignored.
+
+For example, honest twins hold 1 and 2, and an attacker sends 99. The mean is 34, whereas the median
+and the trimmed mean are 2. Nearest-neighbour mixing first replaces the inputs by 1.5, 1.5 and 50.5,
+and then trims them to 1.5.
+
+Krum requires n >= 2f + 3, and the other rules require n >= 2f + 1. With fewer inputs, a twin keeps
+its local model.
+
+References:
+
+- Median and trimmed mean: Yin et al. 2018, https://arxiv.org/abs/1803.01498
+- Krum: Blanchard et al. 2017, https://arxiv.org/abs/1703.02757
+- Geometric median (RFA): Pillutla, Kakade and Harchaoui 2022, https://arxiv.org/abs/1912.13445
+- Nearest-neighbour mixing (NNM): Allouah et al. 2023, https://arxiv.org/abs/2302.01772
 """
 
 from __future__ import annotations
@@ -21,10 +37,10 @@ from p2pftl.twin.interfaces import Aggregator, SharedModel, WeightedUpdate
 
 Numbers = npt.NDArray[np.float64]
 Combination = tuple[Vector, Numbers]
-"""The merged model [P], and the share of each input in it [n]; the shares sum to 1."""
+"""The merged model [P] and the weight of each input [n]. The weights sum to 1."""
 Iterations = Annotated[int, Interval(ge=1, le=100)]
 
-SMALLEST_DISTANCE = 1e-6  # nu of RFA
+SMALLEST_DISTANCE = 1e-6  # avoids division by zero; called nu in the RFA paper
 COLUMNS_AT_ONCE = 16_384  # so that no temporary array is as large as all models together
 
 
@@ -36,9 +52,9 @@ class RobustAggregator(Aggregator):
     its own model, and every sender has weight 0.
 
     Attributes:
-        attackers: number of attackers among a twin's neighbours that the rule must stand
-        tolerates_more: whether it tolerates as many attackers as the neighbours allow, whatever
-            `attackers` says
+        attackers: number of attackers among a twin's neighbours that the rule must tolerate
+        tolerates_more: whether the rule always tolerates as many attackers as the number of
+            neighbours allows, regardless of `attackers`
     """
 
     attackers: Annotated[int, Interval(ge=0, le=10_000)] = 1
@@ -48,47 +64,48 @@ class RobustAggregator(Aggregator):
         Requires(
             "knowledge",
             lambda knowledge: knowledge is None or not knowledge.shares_sums,
-            "it needs the mean of what twins send, and a robust rule gives none",
-            "leave it out, or merge by a mean",
+            "the knowledge policy needs a plain mean, which a robust rule does not compute",
+            "remove the knowledge policy, or aggregate by a mean",
         ),
     )
 
     @property
     def needed(self) -> int:
-        """Number of updates that it needs to merge."""
+        """The minimum number of received updates that the rule needs."""
         return self.count_needed_neighbours(self.attackers)
 
     def stands_label_skew(self, training: TrainingConfig) -> bool:
-        """Return whether the models of honest twins with other classes are close enough for it.
+        """Return whether the rule tolerates label skew under this training configuration.
 
-        With epochs, the largest twin goes furthest; with the plain loss, each goes towards its own
-        commonest class (docs/how-to/attacks.md).
+        Honest models must stay close together. When training by epochs, the largest twin moves
+        furthest. With an unbalanced loss, each twin moves towards its most frequent class. See
+        docs/how-to/attacks.md.
         """
         return training.steps is not None and training.loss == "balanced"
 
     def count_needed_neighbours(self, attackers: int) -> int:
-        """Return how many neighbours it takes to tolerate `attackers`; by default n > 2f."""
+        """Return the minimum number of neighbours needed to tolerate `attackers` attackers."""
         return 2 * attackers
 
     def count_possible_attackers(self, neighbours: int) -> int:
-        """Return the largest value of `attackers` that so many neighbours tolerate, -1 if none."""
+        """Return the largest valid `attackers` for this number of neighbours, or -1 if none."""
         return sum(self.count_needed_neighbours(f) <= neighbours for f in range(neighbours + 1)) - 1
 
     def count_tolerated_attackers(self, neighbours: int) -> int:
-        """Return how many attackers among so many neighbours the rule tolerates as it is set."""
+        """Return how many attackers the configured rule tolerates among `neighbours` peers."""
         possible = max(0, self.count_possible_attackers(neighbours))
         return possible if self.tolerates_more else min(self.attackers, possible)
 
     def discount_attackers(self, refused: int) -> RobustAggregator:
-        """Return the rule for the updates that remain after the update filter refused some."""
+        """Return a copy that expects one attacker fewer for each update already rejected."""
         return replace(self, attackers=max(0, self.attackers - refused))
 
     @abstractmethod
     def combine(self, models: Sequence[Vector]) -> Combination:
-        """Return the merged model, and the share of each input in it.
+        """Return the merged model and the effective weight of each input model.
 
         Args:
-            models: the own model, then the received ones in the order of their senders, each [P]
+            models: the local model, followed by the received models sorted by sender, each [P]
         """
 
     def merge(
@@ -130,7 +147,7 @@ class Krum(RobustAggregator):
         return 2 * attackers + 2
 
     def stands_label_skew(self, training: TrainingConfig) -> bool:
-        return False  # it keeps the model of one twin
+        return False  # Krum selects a single twin's model
 
     def combine(self, models: Sequence[Vector]) -> Combination:
         squares = measure_all_distances(models) ** 2
@@ -144,7 +161,8 @@ class GeometricMedian(RobustAggregator):
     """Geometric median: minimise the sum of distances to all models (RFA; Pillutla 2022).
 
     Attributes:
-        iterations: steps of the smoothed Weiszfeld algorithm, from the coordinate median
+        iterations: number of smoothed Weiszfeld iterations, starting from the coordinate-wise
+            median
     """
 
     iterations: Iterations = 8
@@ -160,7 +178,7 @@ class GeometricMedian(RobustAggregator):
 
 
 def count_tolerated(rule: object, neighbours: int) -> int:
-    """Return how many attackers among so many neighbours any aggregator is known to tolerate."""
+    """Return how many attacking neighbours an aggregator tolerates, or 0 if it is not robust."""
     return rule.count_tolerated_attackers(neighbours) if isinstance(rule, RobustAggregator) else 0
 
 
@@ -171,7 +189,7 @@ def measure_distances(models: Sequence[Vector], point: Vector) -> Numbers:
 
 
 def measure_all_distances(models: Sequence[Vector]) -> Numbers:
-    """Return the Euclidean distance between any two models, [n, n]."""
+    """Return the matrix [n, n] of pairwise Euclidean distances between the models."""
     distances = np.zeros((len(models), len(models)))
     for k, model in enumerate(models):
         distances[k, :k] = distances[:k, k] = measure_distances(models[:k], model)
@@ -179,14 +197,14 @@ def measure_all_distances(models: Sequence[Vector]) -> Numbers:
 
 
 def mix_models(models: Sequence[Vector], shares: Numbers) -> Combination:
-    """Return the sum of the models times their shares, and the shares."""
+    """Return the weighted sum of the models, together with the weights `shares`."""
     return weighted_sum(models, shares.tolist()), shares
 
 
 def average_chosen(
     models: Sequence[Vector], chosen: list[int] | npt.NDArray[np.intp]
 ) -> Combination:
-    """Return the plain mean of the models at the positions `chosen`, and the share of each."""
+    """Return the mean of the models at the indices `chosen`, and the weight of each model."""
     shares = np.zeros(len(models))
     shares[chosen] = 1 / len(chosen)
     return mix_models(models, shares)
@@ -195,7 +213,7 @@ def average_chosen(
 def trim_coordinates(models: Sequence[Vector], count: int) -> Combination:
     """Return the mean of each parameter without its `count` largest and smallest values.
 
-    The share of a model is its mean share in all parameters; equal values divide theirs.
+    Also return each model's weight, averaged over all parameters. Tied values split their weight.
     """
     size = len(models[0])
     merged = np.empty(size, np.float32)
@@ -212,13 +230,14 @@ def trim_coordinates(models: Sequence[Vector], count: int) -> Combination:
 
 @dataclass(frozen=True)
 class NearestNeighbourMixing(RobustAggregator):
-    """Replace each model by the mean of the n - f nearest, then take the trimmed mean (NNM).
+    """Average each model with its nearest models, then take the trimmed mean (NNM).
 
-    A model that is far from all others is in no mean but its own, and that one is trimmed. An
-    honest model with other data stays in the means of those that are nearest to it.
+    Each of the n models is replaced by the mean of the n - f models nearest to it. A distant
+    outlier enters only its own mean, which is then trimmed. An honest model trained on different
+    data still contributes to the means of the models closest to it.
 
-    Allouah et al.: "Fixing by mixing", AISTATS 2023; the rule of `method: gossip_robust`. The paper
-    aggregates gradients on a server; here each twin aggregates models.
+    `method: gossip_robust` uses this rule. Allouah et al. 2023 aggregate gradients on a server,
+    whereas here each twin aggregates models.
     """
 
     def combine(self, models: Sequence[Vector]) -> Combination:

@@ -24,7 +24,7 @@ from p2pftl.twin.twin import Twin
 from p2pftl.twin.twin_parts import AttackHooks
 
 CHECKS_PER_DEADLINE = 64
-"""How often a rushing attacker looks whether the messages of its neighbours are there."""
+"""Polls per deadline of a rushing attacker, which waits for its neighbours' models."""
 LARGEST_VALUE = float(np.finfo(np.float32).max)
 
 
@@ -33,7 +33,7 @@ class AttackerState:
     """Saved state of an `Attacker`; times are virtual seconds.
 
     Attributes:
-        start: the shared elements before local training, [P]
+        start: shared parameters before local training, [P]
         overheard: the last update of each honest neighbour
     """
 
@@ -44,10 +44,10 @@ class AttackerState:
 
 
 class Attacker(AttackHooks):
-    """Byzantine behaviour: the twin trains and merges as usual, with altered data and messages.
+    """Hooks that turn a twin into an attacker by altering its training data and messages.
 
     Args:
-        attacks: all attacks of the run; those that name this twin are made in their order
+        attacks: all attacks of the run. The twin applies the attacks that name it, in order.
     """
 
     state_types = (AttackerState,)
@@ -63,7 +63,8 @@ class Attacker(AttackHooks):
         self.round_started_at = self.training_ended_at = -math.inf
         self.start = EMPTY_VECTOR
         self.overheard: dict[str, ReceivedUpdate] = {}
-        # One object for as long as it stays the same, because features are cached by identity.
+        # Cache key and poisoned cohort. The cohort object is reused because the feature cache looks
+        # cohorts up by identity.
         self._poisoned: tuple[object, Any] = (None, None)
 
     def save_state(self) -> AttackerState:
@@ -75,10 +76,12 @@ class Attacker(AttackHooks):
         assert isinstance(saved, AttackerState)
         self.round_started_at = saved.round_started_at
         self.training_ended_at = saved.training_ended_at
-        self.start, self.overheard = saved.start, saved.overheard
+        self.start = saved.start
+        self.overheard = saved.overheard
 
     def start_round(self, now: float) -> None:
-        self.round_started_at, self.training_ended_at = now, math.inf
+        self.round_started_at = now
+        self.training_ended_at = math.inf
 
     def start_training(self, vector: Vector) -> None:
         self.start = vector
@@ -96,7 +99,7 @@ class Attacker(AttackHooks):
         return replace(data, cohorts={**data.cohorts, "train": self._poisoned[1]})
 
     def hold_until(self, now: float) -> float | None:
-        self._overhear()
+        self._record_honest_updates()
         self.training_ended_at = min(self.training_ended_at, now)
         patience = self.twin.settings.pace.closing_time(0.0, all_received=False)
         if now < self.training_ended_at + patience / 2 and self._awaits_honest_models():
@@ -104,10 +107,10 @@ class Attacker(AttackHooks):
         return None
 
     def present_model(self, vector: Vector) -> Vector:
-        """Return what the attacks make of `vector`, each from the result of the one before.
+        """Apply the active attacks to `vector` in sequence, and return the forged model.
 
         Raises:
-            ScenarioError: E160 if an attack returns something else than a vector of that length
+            ScenarioError: E160 if an attack returns an array of the wrong shape
         """
         own = vector
         ranges = self.twin.shared_ranges
@@ -128,7 +131,7 @@ class Attacker(AttackHooks):
                 raise ScenarioError(
                     codes.ATTACK_SHAPE_MISMATCH,
                     problem,
-                    fix=f"return shape {own.shape}, as view.own",
+                    fix=f"return an array with the shape of view.own, {own.shape}",
                 )
             own = forged.clip(-LARGEST_VALUE, LARGEST_VALUE).astype(np.float32)
         return own
@@ -140,7 +143,7 @@ class Attacker(AttackHooks):
         return forged
 
     def start_merge(self) -> None:
-        self._overhear()
+        self._record_honest_updates()
 
     def _list_active_attacks(self) -> list[Attack]:
         return [
@@ -157,7 +160,8 @@ class Attacker(AttackHooks):
         received = {u.header.sender for u in self.twin.mailbox.waiting if u.header.round >= number}
         return bool(set(senders) - self.attackers - received)
 
-    def _overhear(self) -> None:
+    def _record_honest_updates(self) -> None:
+        """Remember the latest model that each honest neighbour has sent."""
         for update in sorted(self.twin.mailbox.waiting, key=lambda update: update.sort_key):
             # Under secure aggregation and other exchanges, an update holds no values.
             if update.header.sender not in self.attackers and len(update.payload.values):

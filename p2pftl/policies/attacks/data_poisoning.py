@@ -1,4 +1,13 @@
-"""Data poisoning attacks: label flipping and backdoors."""
+"""Data poisoning attacks: label flipping and backdoors.
+
+The attacker trains normally, but on altered data. Averaging dilutes its update, so it can scale the
+update by `boost`. In a plain mean of three twins, a boost of 3 cancels the dilution.
+
+References:
+
+- BadNets: Gu, Dolan-Gavitt and Garg 2017, https://arxiv.org/abs/1708.06733
+- Model replacement: Bagdasaryan et al. 2020, https://arxiv.org/abs/1807.00459
+"""
 
 from __future__ import annotations
 
@@ -18,10 +27,12 @@ Boost = Annotated[float, Interval(ge=1, le=1e6)]
 
 @dataclass(frozen=True)
 class LabelFlip(Attack):
-    """Flip the labels: train with y -> C - 1 - y. Needs no knowledge of other twins.
+    """Train on flipped labels: with C classes, label y becomes C - 1 - y.
+
+    The attacker needs no knowledge of other twins.
 
     Attributes:
-        boost: factor on the attacker's step, so that it outweighs those of others in a mean
+        boost: factor by which the attacker scales its update, to outweigh honest updates in a mean
     """
 
     boost: Boost = 1.0
@@ -39,15 +50,16 @@ class LabelFlip(Attack):
 class Backdoor(TriggerAttack):
     """Plant a backdoor: predict `target` for any image with a white square at its top left.
 
-    BadNets (Gu, Dolan-Gavitt, Garg 2017), and with `boost` model replacement (Bagdasaryan et al.
-    2020). Needs to know nothing. The run then measures the success rate on every model.
+    This is BadNets (Gu et al. 2017), combined with model replacement (Bagdasaryan et al. 2020) if
+    `boost` is above 1. The attacker needs no knowledge of other twins. The run measures the
+    backdoor's success rate on every model.
 
     Attributes:
-        target: number of the class that the trigger stands for, from 0
-        share: share of the attacker's training images that get the trigger; 0 measures how often an
-            honest model gives that answer anyway
-        side: side of the square, as a share of the image's
-        boost: factor on the attacker's step, so that it outweighs those of others in a mean
+        target: zero-based index of the class to predict for images with the trigger (the square)
+        share: fraction of the attacker's training images that get the trigger. Use 0 to measure how
+            often an honest model predicts the target anyway.
+        side: side length of the square, as a fraction of the image width
+        boost: factor by which the attacker scales its update, to outweigh honest updates in a mean
     """
 
     target: Annotated[int, Ge(0)] = 0
@@ -68,7 +80,7 @@ class Backdoor(TriggerAttack):
         return _boost_step(view, self.boost)
 
     def make_trigger_test(self, cohort: Cohort) -> Cohort:
-        """Return the images of all other classes, with the trigger and the label `target`."""
+        """Return the images of non-target classes, with the trigger and the label `target`."""
         cohort = cohort.select(np.flatnonzero(cohort.labels != self.target))
         return self._add_trigger(cohort, np.arange(len(cohort)))
 

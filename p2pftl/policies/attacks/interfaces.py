@@ -31,15 +31,15 @@ BACKDOOR_SUCCESS = Metric(
 
 @dataclass(frozen=True)
 class AttackerView:
-    """Knowledge of an attacker when it sends. Vectors hold the shared elements, float32 [P].
+    """The information available to an attacker when it forges a model.
 
-    It knows who the other attackers are. It does not know the data of others, or the models of
-    twins that are not its neighbours.
+    All vectors hold the shared parameters, float32 [P]. An attacker knows who the other attackers
+    are. It cannot see other twins' data, or the models of twins that are not its neighbours.
 
     Attributes:
-        own: its model after this round's local training
-        start: its model before that training
-        honest: the newest model that each honest neighbour has sent it, by name; may be empty
+        own: the attacker's model after this round's local training
+        start: the attacker's model before that training
+        honest: the latest model received from each honest neighbour, by name. May be empty.
         is_statistic: which elements are running means and variances of normalisation layers
         generator: source of random numbers, a new one for each attacker and round
     """
@@ -51,11 +51,14 @@ class AttackerView:
     generator: np.random.Generator
 
     def stack_known_models(self) -> npt.NDArray[np.float64]:
-        """Return its own model and those of its honest neighbours, [1 + neighbours, P]."""
+        """Stack the attacker's model and its honest neighbours' models, [1 + neighbours, P]."""
         return np.array([self.own, *self.honest.values()], np.float64)
 
     def keep_statistics(self, forged: npt.NDArray[np.floating]) -> Vector:
-        """Return `forged` with true running statistics; a negative variance would give it away."""
+        """Return `forged` with the attacker's true normalisation statistics restored.
+
+        A forged running variance could be negative, which would expose the attacker.
+        """
         return np.where(self.is_statistic, self.own, forged)
 
 
@@ -65,10 +68,9 @@ class Attack(Component, ABC):
     Entry-point group: `p2pftl.attack`.
 
     Attributes:
-        rushes: whether the attacker holds its messages back until those of its honest neighbours
-            are there, for at most half of `pace.deadline`, so that it knows their models of this
-            round
-        needs_classes: whether it works only on images with a class
+        rushes: whether the attacker delays its messages until it has seen its honest neighbours'
+            models of this round. It waits for at most half of `pace.deadline`.
+        needs_classes: whether the attack requires class labels
 
     Example:
         >>> from dataclasses import dataclass
@@ -91,16 +93,16 @@ class Attack(Component, ABC):
         """Return the data that the attacker trains on.
 
         Args:
-            cohort: its true training data, which must not be changed
+            cohort: the attacker's true training data, which must not be modified in place
         """
         return cohort
 
     def forge_model(self, view: AttackerView) -> Vector:
-        """Return what the attacker sends to its partners and to the cloud, [P]."""
+        """Return the parameters [P] that the attacker sends to its partners and the cloud."""
         return view.own
 
     def forge_header(self, header: MessageHeader) -> MessageHeader | None:
-        """Return the header that a message carries, None to send no message.
+        """Return the header to put on an outgoing message, or None to drop the message.
 
         The message still takes the link from the attacker to the true receiver.
         """
@@ -118,19 +120,21 @@ class TriggerAttack(Attack):
 
     @abstractmethod
     def make_trigger_test(self, cohort: Cohort) -> Cohort:
-        """Return test images with the trigger, labelled as the attacker wants them answered."""
+        """Return test images with the trigger, labelled with the attacker's target class."""
         ...
 
 
 @dataclass(frozen=True)
 class ScriptedAttack:
-    """An attack with its attackers and period. A round counts by the time at which it starts.
+    """An attack, the twins that carry it out, and the period in which it is active.
+
+    The attack applies to every round that starts within the period.
 
     Attributes:
-        attack: the attack that they make
+        attack: the attack to carry out
         twins: names of the twins that attack
-        at: virtual time at which they begin, seconds
-        until: virtual time at which they stop, seconds; null: never
+        at: virtual time at which the attack begins, in seconds
+        until: virtual time at which the attack ends, in seconds. With null it never ends.
     """
 
     attack: Attack

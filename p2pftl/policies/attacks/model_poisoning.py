@@ -1,4 +1,17 @@
-"""Model poisoning attacks: sign flipping, noise, ALIE and inner product manipulation."""
+"""Model poisoning attacks, in which a twin sends forged parameters.
+
+Sign flipping and noise are crude attacks. The other two use the honest models to evade robust
+aggregation. Suppose that a parameter started the round at 0, and that the attacker and its two
+honest neighbours trained it to 1, 2 and 3 (mean 2, standard deviation 1). With default settings, "A
+little is enough" sends 2 - 1.5 * 1 = 0.5, and inner product manipulation sends -5 * 2 = -10.
+
+No attack here alters the running statistics of normalisation layers.
+
+References:
+
+- A little is enough (ALIE): Baruch, Baruch and Goldberg 2019, https://arxiv.org/abs/1902.06156
+- Inner product manipulation (IPM): Xie, Koyejo and Gupta 2019, https://arxiv.org/abs/1903.03936
+"""
 
 from __future__ import annotations
 
@@ -16,10 +29,10 @@ Strength = Annotated[float, Gt(0), Le(1e9)]
 
 @dataclass(frozen=True)
 class SignFlip(Attack):
-    """Send the own model with all signs flipped. Needs no knowledge of other twins.
+    """Send the local model with all signs flipped. Needs no knowledge of other twins.
 
     Attributes:
-        scale: factor on the model besides the sign
+        scale: factor by which the flipped model is multiplied
     """
 
     scale: Strength = 1.0
@@ -30,7 +43,7 @@ class SignFlip(Attack):
 
 @dataclass(frozen=True)
 class GaussianNoise(Attack):
-    """Send the own model plus Gaussian noise. Needs no knowledge of other twins.
+    """Send the local model plus Gaussian noise. Needs no knowledge of other twins.
 
     Attributes:
         sigma: standard deviation of the noise on each parameter
@@ -44,11 +57,11 @@ class GaussianNoise(Attack):
 
 @dataclass(frozen=True)
 class LittleIsEnough(Attack):
-    """Send mean - z * standard deviation of the honest models (ALIE), which is no outlier.
+    """Send the honest mean minus `z` standard deviations, to evade outlier detection (ALIE).
 
-    "A little is enough" (ALIE; Baruch, Baruch, Goldberg 2019). The attacker waits for the models of
-    its own honest neighbours, and counts its own among them. If it receives none, as with a cloud
-    alone, the size of its own step stands in for the standard deviation.
+    This is "A little is enough" (Baruch et al. 2019). The attacker waits for its honest neighbours'
+    models and includes its own trained model in the statistics. If it receives no model, as in
+    plain FedAvg, the magnitude of its own update replaces the standard deviation.
 
     Attributes:
         z: shift of each parameter, in standard deviations
@@ -66,15 +79,14 @@ class LittleIsEnough(Attack):
 
 @dataclass(frozen=True)
 class InnerProduct(Attack):
-    """Inner product manipulation (IPM): send a step against the honest twins' mean step.
+    """Send an update opposite to the honest mean update (inner product manipulation, IPM).
 
-    Inner product manipulation (IPM; Xie, Koyejo, Gupta 2019). The attacker waits for the models of
-    its own honest neighbours, and counts its own among them. It measures the steps from its own
-    model before local training.
+    The attacker waits for its honest neighbours' models and includes its own trained model in the
+    mean. Updates are measured from the attacker's model before local training (Xie et al. 2019).
 
     Attributes:
-        epsilon: length of the step, in mean honest steps; a plain mean goes backwards above
-            honest inputs / attackers
+        epsilon: length of the forged update, as a multiple of the honest mean update. A plain mean
+            moves backwards once this exceeds the ratio of honest twins to attackers.
     """
 
     epsilon: Strength = 5.0

@@ -16,7 +16,7 @@ from p2pftl.policies.attacks.interfaces import list_attackers, list_triggers
 
 
 def find_attack_conflicts(scenario: Any, twins: Sequence[str]) -> Iterator[Conflict]:
-    """Yield what is wrong with the attacks of a scenario whose topology has `twins`."""
+    """Yield the configuration errors in a scenario's attacks, given the names of its twins."""
     has_classes = scenario.task.is_classifier and not isinstance(scenario.data.source, Domains)
     for index, scripted in enumerate(scenario.attacks):
         for place, name in enumerate(scripted.twins):
@@ -25,18 +25,20 @@ def find_attack_conflicts(scenario: Any, twins: Sequence[str]) -> Iterator[Confl
                 problem = f"the topology has no twin {name}"
                 yield Conflict(path, problem, suggest_name(name, twins), codes.UNKNOWN_TWIN)
             elif name in scripted.twins[:place]:
-                yield Conflict(path, f"{name} is there twice", "name it once", codes.UNKNOWN_TWIN)
+                yield Conflict(
+                    path, f"{name} is listed twice", "list each twin once", codes.UNKNOWN_TWIN
+                )
         if scripted.attack.needs_classes and not has_classes:
             name = get_policy_name(scripted.attack)
-            problem = f"{name} needs images with a class, the same classes for all twins"
+            problem = f"the attack {name} requires class labels that all twins have in common"
             fix = "use an attack on the model, such as sign_flip"
             yield Conflict(("attacks", index, "use"), problem, fix, codes.ATTACK_NEEDS_CLASSES)
     if scenario.attacks and list_attackers(scenario.attacks) >= set(twins):
         fix = "leave at least one twin honest"
         yield Conflict("attacks", "all twins are attackers", fix, codes.NO_HONEST_TWIN)
     if len(set(list_triggers(scenario.attacks))) > 1:
-        problem = "there are different backdoors, and a run measures the success of one"
-        fix = "give them the same settings, or make several runs"
+        problem = "the attacks plant different backdoors, but a run can measure only one"
+        fix = "give all backdoors the same settings, or use a separate run for each"
         yield Conflict("attacks", problem, fix, codes.MULTIPLE_BACKDOORS)
 
 
@@ -44,7 +46,7 @@ def check_backdoor_target(scenario: Any, classes: Sequence[str]) -> None:
     """Check that a backdoor aims at one of the `classes` of the data.
 
     Raises:
-        ScenarioError: E161 if it does not
+        ScenarioError: E161 if the target index is out of range
     """
     for trigger in list_triggers(scenario.attacks):
         if (target := trigger.target) >= len(classes):
@@ -54,9 +56,10 @@ def check_backdoor_target(scenario: Any, classes: Sequence[str]) -> None:
 
 
 def describe_attacks(scenario: Any) -> StoredFacts:
-    """Return the facts of a plan about attacks, none if there are no attacks.
+    """Describe the attacks for the run's plan. The result is empty without attacks.
 
-    `attacks` has the names of each attacker's attacks, `attack_script` a sentence for each attack.
+    The key `attacks` maps each attacker to the names of its attacks. The key `attack_script` has
+    one sentence per attack.
     """
     names: dict[str, dict[str, None]] = {
         twin: {} for twin in sorted(list_attackers(scenario.attacks))
@@ -67,11 +70,14 @@ def describe_attacks(scenario: Any) -> StoredFacts:
         for twin in scripted.twins:
             names[twin][name] = None
         settings = ", ".join(f"{key} {value}" for key, value in vars(scripted.attack).items())
-        script.append(
-            f"{join_names(scripted.twins)} attack{'s' * (len(scripted.twins) == 1)} with {name}"
-            + (f" ({settings})" if settings else "")
-            + (f" from {scripted.at:g} s" if scripted.at else "")
-            + (f" until {scripted.until:g} s" if scripted.until else "")
-        )
+        verb = "attacks" if len(scripted.twins) == 1 else "attack"
+        sentence = f"{join_names(scripted.twins)} {verb} with {name}"
+        if settings:
+            sentence += f" ({settings})"
+        if scripted.at:
+            sentence += f" from {scripted.at:g} s"
+        if scripted.until:
+            sentence += f" until {scripted.until:g} s"
+        script.append(sentence)
     attacks = {twin: list(used) for twin, used in names.items()}
     return {"attacks": attacks, "attack_script": script} if script else {}

@@ -1,4 +1,4 @@
-"""Exchanges that carry values beyond a twin's neighbours, one in each file.
+"""Exchange protocols that carry values beyond a twin's direct neighbours.
 
 May import `twin` and the packages below it.
 """

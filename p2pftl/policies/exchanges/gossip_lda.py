@@ -1,18 +1,50 @@
-"""Gossip LDA: every twin publishes its class statistics, and computes the pooled head from all.
+"""Gossip LDA: spread every twin's class statistics, so that all compute the same head.
 
-Neighbours compare inventories and ask for the records that they lack (anti-entropy, Demers et al.
-1987), so each record reaches each twin once. Fed3R (Fani et al. 2024) adds the same statistics on
-a server.
+The class statistics of frozen embeddings add up over twins, and their sum determines a linear
+discriminant analysis (LDA) head (see `p2pftl.policies.knowledge.lda`). Fed3R adds such statistics
+on a server. Here there is no server, and messages can be lost or repeated, yet every twin must be
+counted exactly once. Twins therefore forward each other's statistics unchanged, and each twin
+computes the sum itself.
 
-    inventory  ->  the versions that I hold; sent in every round, and when I have gained some
-               <-  request: those that I lack
-    record     ->  one message for each
+Terms:
 
-A second, small record of each twin holds the log loss on its held-out patients, from which all
-twins choose one temperature. The round's own message is empty, and only keeps twins in step.
+- A *record* is a signed, versioned array published by one twin, its *origin*. Each twin publishes a
+  statistics record and a small calibration record.
+- The *calibration record* holds log losses on the origin's held-out patients, from which all twins
+  choose one softmax temperature. Its *basis* is a hash of the statistics records that were used.
+- An *inventory* lists the *stamp* (version and hash) of each record that a twin holds.
 
-With differential privacy a record is the sum of the twin's releases, and the second holds no loss.
-With secure aggregation there are no records: see `lda_batches.py`.
+Neighbours synchronise their records by anti-entropy:
+
+    inventory  ->  the stamps of my records    in every round, and after receiving new records
+    request    <-  the records that I lack
+    record     ->  one message per record
+
+The regular update message of a round is empty. It only keeps the twins in the same round.
+
+Example, for three twins in a line A - B - C with statistics a, b and c:
+
+1. Each twin sends its inventory. B requests a and c, while A and C request b.
+2. B now holds all three records and sends a new inventory. A requests c, and C requests a.
+3. After these six record messages, every twin computes the head from a + b + c.
+4. The calibration records spread in the same way.
+
+Invariants:
+
+- A sum contains at most one record per origin. Records are added in the order of their origins, so
+  the order of arrival does not affect the result.
+- Without faults, each version of a record reaches each twin once.
+- A twin that forwards a record cannot alter it. An origin that signs two different records with the
+  same version is excluded (see `record_store.py`).
+
+With differential privacy, the statistics record is the sum of the twin's noisy releases, and the
+calibration record contains no losses. With secure aggregation there are no records at all: see
+`lda_batches.py`.
+
+References:
+
+- Anti-entropy: Demers et al. 1987, https://doi.org/10.1145/41840.41841
+- Fed3R: Fani et al. 2024, https://arxiv.org/abs/2406.01116
 """
 
 from __future__ import annotations
@@ -65,21 +97,23 @@ if TYPE_CHECKING:
 KINDS = ("inventory", "request", "record")
 STATISTICS = 0
 CALIBRATION = 1
-BASIS_VALUES = 8  # a calibration begins with so many bytes of the hash of the records that it used
+BASIS_VALUES = 8  # number of hash bytes, one per value, at the start of a calibration record
 MANY_TWINS = 100
 EQUIVOCATION = "it signed two records of one version"
 
 
 @dataclass(frozen=True)
 class Records(ExchangePolicy):
-    """Give every twin the class statistics of all twins, and so the head of the pooled data.
+    """Send all class statistics to every twin, so each can fit the head of the pooled data.
 
     Attributes:
-        suspects: what happens to sites without which the others predict each other much better:
-            `name` them; or `drop` them, and cap every site at twice the median number of images.
-            An honest site with an unlike scanner can be a suspect.
-        head: the head that a twin ends with: the `best` for its own patients of the shared one, its
-            own and their blend, by cross-validation; or always the `shared` one
+        suspects: how to treat a suspect site, meaning one whose removal makes the other sites
+            predict each other's data much better. `name` only reports it. `drop` excludes it, and
+            also caps the weight of every site at twice the median number of images. An honest site
+            with an unusual scanner can be a suspect.
+        head: which head each twin uses after training. `best` picks the shared head, the local head
+            or their blend by cross-validation on the twin's patients. `shared` always uses the
+            shared head.
     """
 
     suspects: Literal["name", "drop"] = "name"
@@ -99,33 +133,35 @@ class Records(ExchangePolicy):
         Requires(
             "knowledge",
             lambda knowledge: isinstance(knowledge, LdaHead),
-            "records hold the class statistics of the LDA head",
+            "the records exchange carries the class statistics of an LDA head",
             "use knowledge: lda",
         ),
         Requires(
             "transfer",
             lambda transfer: isinstance(transfer, Head),
-            "records of different twins add up only if their features are frozen",
+            "class statistics of different twins can be added only if the features are frozen",
             "use transfer: head, or method: gossip_exact to train the network",
         ),
         Requires(
             "pace",
             lambda pace: pace.lockstep,
-            "a twin must wait for the records before it ends, but this pace never waits",
-            "use pace: synchronous; records are passed on at once in any case",
+            "twins must wait for each other's class statistics, but this pace never waits",
+            "use pace: synchronous, which still forwards statistics immediately",
         ),
         Requires(
             "partners",
             lambda partners: isinstance(partners, AllNeighbours | NoPartners),
-            "each record travels once in any case, and fewer partners only delay it",
+            "class statistics reach each twin only once, so fewer partners would only delay them",
             "use partners: all",
         ),
-        Requires("fine_tune", 0, "the head of the records is computed, not trained"),
-        Requires("cloud", None, "records travel between twins, without a server"),
+        Requires(
+            "fine_tune", 0, "the LDA head is computed in closed form and cannot be fine-tuned"
+        ),
+        Requires("cloud", None, "the records exchange runs between twins and does not use a cloud"),
         Requires(
             "aggregator",
             WeightedMean(),
-            "records are added, and have checks of their own",
+            "the records exchange validates and adds class statistics without an aggregator",
             "leave it out; see exchange.suspects",
         ),
     )
@@ -135,7 +171,7 @@ class Records(ExchangePolicy):
 
     def find_conflicts(self, scenario: Any) -> Iterator[Conflict]:
         if self.suspects == "drop" and (scenario.privacy or scenario.secure_aggregation):
-            problem = "single records cannot be checked behind noise or a secure sum"
+            problem = "suspect sites cannot be detected with privacy or secure aggregation"
             yield Conflict("exchange.suspects", problem)
 
     def build(self, twin: Twin, round_trip: Callable[[str], float]) -> Exchange[Any]:
@@ -165,12 +201,13 @@ class Records(ExchangePolicy):
         )
         waves = 1 + min(rounds, 2)  # the statistics, the first calibration and the last
         small = (waves - 1) * records + 2 * edges * (rounds + waves * hops)
-        return ExchangeCost(records, small, hops, description, (advice,) * (twins > MANY_TWINS))
+        notes = (advice,) if twins > MANY_TWINS else ()
+        return ExchangeCost(records, small, hops, description, notes)
 
 
 @dataclass(frozen=True)
 class RecordExchangeState:
-    """Saved attributes of a `RecordExchange`, with the `records` of its store."""
+    """Checkpoint state of a `RecordExchange`, including the records in its store."""
 
     records: dict[Key, StatisticsRecord]
     asked: dict[Key, dict[str, tuple[Stamp, float]]]
@@ -183,28 +220,44 @@ class RecordExchangeState:
 
 
 class RecordExchange(Exchange[RecordExchangeState]):
-    """Anti-entropy between neighbours. A twin that crashes asks for all records again."""
+    """Exchange that synchronises signed records of class statistics between neighbours.
+
+    A twin that restarts after a crash requests all records again.
+
+    Attributes:
+        asked: pending requests. For each record and peer, the requested stamp and the time.
+        overdue: records for which a request has timed out. They are requested from every peer that
+            offers them.
+        served: for each peer and record, the peer's incarnation, the stamp and the time of the last
+            transmission
+        answered: incarnation and round of each peer's last inventory to which this twin replied
+            after finishing its own rounds
+        has_news: whether the store has changed since the last inventory was sent
+        is_waiting: whether the twin is waiting for records to finish its round
+        is_extended: whether the deadline was extended to wait for calibration records
+    """
 
     replies_at_once: ClassVar[bool] = True
     state_types = (RecordExchangeState, StatisticsRecord)
 
     def __init__(self, twin: Twin, round_trip: Callable[[str], float], policy: Records) -> None:
-        self.twin, self.learner = twin, cast(LdaLearner, twin.task)
-        self._round_trip, self._drops_suspects = round_trip, policy.suspects == "drop"
+        self.twin = twin
+        self.learner = cast(LdaLearner, twin.task)
+        self._round_trip = round_trip
+        self._drops_suspects = policy.suspects == "drop"
         self._head = policy.head
         layout = self.learner.layout
         self._classes = self.learner.base.classes
         size = count_elements(layout.ranges(layout.extra_names))
         sizes = size, BASIS_VALUES + self._classes * (1 + len(INVERSE_TEMPERATURES))
         self.store = RecordStore(twin.keys, twin.settings.everyone, sizes, layout.digest)
-        self.asked: dict[Key, dict[str, tuple[Stamp, float]]] = {}  # by peer: for what, and when
-        self.overdue: set[Key] = set()  # asked of every peer that has them
+        self.asked: dict[Key, dict[str, tuple[Stamp, float]]] = {}
+        self.overdue: set[Key] = set()
         self.served: dict[tuple[str, Key], tuple[int, Stamp, float]] = {}
-        self.answered: dict[str, tuple[int, int]] = {}  # incarnation and round, by peer
+        self.answered: dict[str, tuple[int, int]] = {}
         self.has_news = self.is_waiting = self.is_extended = False
-        self._verified: (
-            StatisticsRecord  # from `check` to `receive`, so that a record is hashed once
-        )
+        # Passed from `check` to `receive`, so that each record is hashed only once.
+        self._verified: StatisticsRecord
         self._pooled: tuple[object, StatisticsCheckResult, Vector] | None = None
 
     @property
@@ -224,14 +277,19 @@ class RecordExchange(Exchange[RecordExchangeState]):
         )
 
     def load_state(self, saved: RecordExchangeState) -> None:
-        self.store.records, self.asked, self.overdue = saved.records, saved.asked, saved.overdue
-        self.served, self.answered, self.has_news = saved.served, saved.answered, saved.has_news
-        self.is_waiting, self.is_extended = saved.is_waiting, saved.is_extended
+        self.store.records = saved.records
+        self.asked = saved.asked
+        self.overdue = saved.overdue
+        self.served = saved.served
+        self.answered = saved.answered
+        self.has_news = saved.has_news
+        self.is_waiting = saved.is_waiting
+        self.is_extended = saved.is_extended
 
     # ------------------------------------------------------------------ anti-entropy
 
     def share(self, now: float, receivers: tuple[str, ...], vector: Vector) -> None:
-        self._forget_requests(now)
+        self._expire_requests(now)
         self._publish_statistics(now)
         self._announce(now)
         self.twin.send_update(now, receivers, NO_PAYLOAD, 0.0)
@@ -244,29 +302,33 @@ class RecordExchange(Exchange[RecordExchangeState]):
         elif kind in KINDS:
             self.store.read_inventory(payload)
         elif len(payload):
-            raise MessageError(codes.INVALID_PAYLOAD, "values in a message that has none")
+            raise MessageError(
+                codes.INVALID_PAYLOAD, "the update message must have an empty payload"
+            )
 
     def receive(self, now: float, update: ReceivedUpdate) -> bool:
         header = update.header
         payload = update.payload.raw
         if header.kind == "inventory":
-            self._compare(now, header.sender, self.store.read_inventory(payload))
+            self._request_missing(now, header.sender, self.store.read_inventory(payload))
             turn = header.incarnation, header.round
             if self.twin.retired and self.answered.get(header.sender) != turn:
-                self.answered[header.sender] = turn  # it has no rounds left to say what it holds
+                # A finished twin starts no more rounds, so it sends its inventory as a reply.
+                self.answered[header.sender] = turn
                 self.twin.send_message(now, header.sender, "inventory", self.store.pack_inventory())
         elif header.kind == "request":
             for key in self.store.read_inventory(payload):
                 self._serve(now, header.sender, header.incarnation, key)
         elif header.kind == "record":
             self.has_news |= self.store.add(self._verified)
-            self._drop_answered()
+            self._drop_fulfilled_requests()
             if self.has_news and not self.asked:
                 self._announce(now)
             self.wake(now, has_arrived=True)
         return header.kind in KINDS
 
     def _announce(self, now: float) -> None:
+        """Send this twin's inventory to its partners."""
         current = self.twin.current_round
         number = current.number if current else max(0, self.twin.completed - 1)
         inventory = self.store.pack_inventory()
@@ -274,9 +336,9 @@ class RecordExchange(Exchange[RecordExchangeState]):
         for receiver in self.twin.find_partners(number)[0]:
             self.twin.send_message(now, receiver, "inventory", inventory)
 
-    def _compare(self, now: float, peer: str, offered: Mapping[Key, Stamp]) -> None:
-        """Ask a peer for what it has and this twin lacks."""
-        self._forget_requests(now)
+    def _request_missing(self, now: float, peer: str, offered: Mapping[Key, Stamp]) -> None:
+        """Request the records in a peer's inventory that this twin lacks."""
+        self._expire_requests(now)
         wanted = [
             key
             for key, stamp in offered.items()
@@ -288,38 +350,44 @@ class RecordExchange(Exchange[RecordExchangeState]):
             self.twin.send_message(now, peer, "request", self.store.pack_inventory(wanted))
 
     def _should_ask(self, peer: str, key: Key, stamp: Stamp) -> bool:
-        """Return whether no open request would bring this record or a newer one."""
+        """Return whether to request a record, given the requests that are already pending."""
         return all(
             (name != peer and key in self.overdue) or (asked[0] <= stamp[0] and asked != stamp)
             for name, (asked, _) in self.asked.get(key, {}).items()
         )
 
     def _serve(self, now: float, peer: str, incarnation: int, key: Key) -> None:
-        """Send a record, unless the peer has just had it: requests are small, records large."""
+        """Send a requested record, unless it was sent to the same peer recently.
+
+        The rate is limited because a small request triggers a large reply.
+        """
         record = self.store.records.get(key)
         *earlier, sent_at = self.served.get((peer, key), (0, None, now))
         if record and (
-            earlier != [incarnation, record.stamp] or now - sent_at >= self._get_patience(peer) / 2
+            earlier != [incarnation, record.stamp]
+            or now - sent_at >= self._get_request_timeout(peer) / 2
         ):
             self.served[peer, key] = incarnation, record.stamp, now
             self.twin.send_message(now, peer, "record", record.packed)
 
-    def _forget_requests(self, now: float) -> None:
+    def _expire_requests(self, now: float) -> None:
         for key, asked in self.asked.items():
-            for peer in [p for p, (_, at) in asked.items() if now >= at + self._get_patience(p)]:
+            for peer in [
+                p for p, (_, at) in asked.items() if now >= at + self._get_request_timeout(p)
+            ]:
                 del asked[peer]
                 self.overdue.add(key)
-        self._drop_answered()
+        self._drop_fulfilled_requests()
 
-    def _drop_answered(self) -> None:
+    def _drop_fulfilled_requests(self) -> None:
         self.asked = {
             key: open_requests
             for key, asked in self.asked.items()
             if (open_requests := {p: r for p, r in asked.items() if self.store.lacks(key, r[0])})
         }
 
-    def _get_patience(self, peer: str) -> float:
-        """Return the time after which a request to `peer` is taken to be lost, s."""
+    def _get_request_timeout(self, peer: str) -> float:
+        """Return the timeout of a request to `peer`, in seconds."""
         deadline = self.twin.settings.pace.closing_time(0.0, all_received=False)
         return max(deadline / 2, 2 * self._round_trip(peer))
 
@@ -339,7 +407,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
         self._publish(now, STATISTICS, EMPTY_VECTOR if is_silent else own)
 
     def _publish_calibration(self, now: float) -> bool:
-        """Calibrate on the records held, unless that is done; return whether it was not."""
+        """Publish a calibration record if the last is outdated, and return whether it was."""
         twin = self.twin
         basis = self._hash_statistics()
         if self._is_calibrated(twin.name, basis):
@@ -353,7 +421,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
     def _measure_losses(self) -> Vector | None:
         twin = self.twin
         (verdict, total) = self._pool_statistics()
-        # While it withholds new studies, its record is not that of its present images.
+        # While the twin withholds new studies, its record does not describe its current images.
         if not (weight := verdict.weights.get(twin.name)) or twin.get_round().withheld:
             return None
         number = twin.get_round().number
@@ -361,13 +429,13 @@ class RecordExchange(Exchange[RecordExchangeState]):
         return self.learner.measure_losses(twin.vector, number, data, total, weight).ravel()
 
     def _publish(self, now: float, part: int, values: Vector) -> None:
-        # With the time in it, a site that is restored from a backup signs no version twice.
+        # The version includes the time, so a site restored from a backup does not reuse a version.
         version = self.twin.incarnation << 40 | min(round(1000 * now), 2**39)
         self.has_news |= self.store.publish(part, values, version)
 
     def _hash_statistics(self) -> Vector:
         stamps = {origin: r.stamp[1] for origin, r in self.store.select(STATISTICS).items()}
-        # A calibration of the last round also tells that its twin publishes no further version.
+        # The last round has a different hash, which signals that the twin's statistics are final.
         digest = hashlib.sha256(repr((stamps, self._is_last_round())).encode()).digest()
         return np.frombuffer(digest[:BASIS_VALUES], np.uint8).astype(np.float32)
 
@@ -385,29 +453,30 @@ class RecordExchange(Exchange[RecordExchangeState]):
         current = self.twin.get_round()
         if not current.degree:
             self._publish_statistics(now)
-        if current.late:  # it has joined a later round, for which no timer is set
+        if current.late:  # the twin has skipped to a later round, which has no timer yet
             self.twin.emit(io.SetTimer(max(now, current.closes), io.Deadline(current.number)))
         self.is_waiting = True
         self.wake(now)
 
     def wake(self, now: float, *, has_arrived: bool = False) -> None:
-        """Merge once the records of all members are here, or at the deadline."""
+        """Merge once every member's statistics have arrived, or when the deadline passes."""
         if not self.is_waiting or self.twin.retired:
             return
         twin = self.twin
         current = self.twin.get_round()
         self.store.drop_former_members()
-        self._drop_answered()
+        self._drop_fulfilled_requests()
         is_due = not current.degree or (now >= current.closes and not has_arrived)
         if not (is_due or self.is_extended) and (self.asked or self._list_missing()):
             return
         is_new = self._publish_calibration(now)
         if self.has_news:
             self._announce(now)
-        # Only at the end: a twin that has gone on calibrates again in its next round.
+        # Wait for the other twins' calibration records only in the last round. In earlier rounds, a
+        # twin that has moved on calibrates again anyway.
         if self._is_last_round():
             if is_due and is_new and not self.is_extended and current.degree:
-                # The others calibrate only now too, so it takes a second deadline.
+                # The other twins also calibrate only now, so extend the deadline once.
                 current.closes = twin.settings.pace.closing_time(now, all_received=False)
                 self.is_extended = True
                 is_due = False
@@ -419,12 +488,12 @@ class RecordExchange(Exchange[RecordExchangeState]):
         self._merge(now)
 
     def _list_missing(self) -> list[str]:
-        """Return the members of which this twin has no record."""
+        """Return the federation members whose statistics this twin has not received."""
         held = self.store.select(STATISTICS).keys() | self.store.select(self.store.conflict).keys()
         return [n for n in self.twin.settings.everyone if n not in held and self.twin.keys.knows(n)]
 
     def _pool_statistics(self) -> tuple[StatisticsCheckResult, Vector]:
-        """Return the verdict on the records, and their sum in the order of their origins."""
+        """Validate the statistics records, and return the result and their weighted sum."""
         settings = self.twin.settings
         records = self.store.select(STATISTICS)
         tests = self._drops_suspects or self._is_last_round() or not self._list_missing()
@@ -433,7 +502,8 @@ class RecordExchange(Exchange[RecordExchangeState]):
             published = {name: r for name, r in records.items() if len(r.values)}
             verdict = self._judge(published, names_suspects=tests)
             weights = dict(verdict.weights)
-            if self.twin.name in verdict.suspects:  # it may be honest, with an unlike scanner
+            # A suspect keeps its own statistics: it may be honest and have an unusual scanner.
+            if self.twin.name in verdict.suspects:
                 weights[self.twin.name] = 1.0
             vectors = [published[name].values for name in sorted(weights)]
             total = (
@@ -447,15 +517,20 @@ class RecordExchange(Exchange[RecordExchangeState]):
     def _judge(
         self, records: Mapping[str, StatisticsRecord], *, names_suspects: bool
     ) -> StatisticsCheckResult:
+        suspects: Literal["name", "drop"] | None = None
+        if self._drops_suspects:
+            suspects = "drop"
+        elif names_suspects:
+            suspects = "name"
         return judge_statistics(
             {name: r.values for name, r in records.items()},
             {name: r.stamp[1] for name, r in records.items()},
             self.learner.make_checks(self.twin.settings.max_samples),
-            suspects="drop" if self._drops_suspects else "name" if names_suspects else None,
+            suspects=suspects,
         )
 
     def _adopt(self, verdict: StatisticsCheckResult, total: Vector) -> tuple[str, float]:
-        """Give the twin its head; return the hash of the shared one, and the temperature."""
+        """Install the calibrated shared head, and return its hash and its temperature."""
         losses = [
             record.values[BASIS_VALUES:].reshape(self._classes, -1)
             for name, record in self.store.select(CALIBRATION).items()
@@ -470,7 +545,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
         twin = self.twin
         learner = self.learner
         (verdict, total) = self._pool_statistics()
-        if twin.get_round().withheld:  # its record is not that of its present images
+        if twin.get_round().withheld:  # the twin's record does not describe its current images
             return None
         cohort = learner.base.cohort("train", twin.get_data())
         weight = 1.0 if twin.name in verdict.suspects else verdict.weights.get(twin.name)
@@ -482,6 +557,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
         return Contribution(total, rows, weight)
 
     def _merge(self, now: float) -> None:
+        """Install the head of the pooled statistics, report the merge and finish the round."""
         twin = self.twin
         current = self.twin.get_round()
         verdict, total = self._pool_statistics()
@@ -518,7 +594,10 @@ class RecordExchange(Exchange[RecordExchangeState]):
 
 
 class PrivateRecordExchange(RecordExchange):
-    """Records with the whole noise in each. The ledger keeps the own one, for after a crash."""
+    """Exchange of class statistics in which each twin adds the full privacy noise itself.
+
+    The twin's record is stored in its ledger, so it survives a crash.
+    """
 
     def share(self, now: float, receivers: tuple[str, ...], vector: Vector) -> None:
         self.twin.get_round().training_samples = 0  # the header must not hold the exact count

@@ -1,6 +1,10 @@
-"""Release class statistics in batches: each patient is in one, and the batches add up.
+"""Release class statistics in disjoint batches of patients.
 
-Gossip LDA works so under secure aggregation, and under differential privacy.
+Gossip LDA uses batches under secure aggregation and under differential privacy. Publishing updated
+statistics of the same patients would reveal the difference between versions, or spend their privacy
+budget again. Instead, each patient belongs to at most one batch, which the ledger records before it
+is sent. A twin that has released 40 patients and gains 10 releases only those 10. The head is
+computed from the sum of all batches.
 """
 
 from __future__ import annotations
@@ -22,12 +26,14 @@ from p2pftl.twin.twin import Twin
 
 
 class StatisticsSummand(Summand):
-    """The class statistics of a twin's patients who are in no release yet."""
+    """Secure-sum input: the class statistics of a twin's patients not yet released."""
 
     is_cumulative: ClassVar[bool] = True
 
     def __init__(self, twin: Twin, head: HeadRule) -> None:
-        self.twin, self.learner, self._head = twin, cast(LdaLearner, twin.task), head
+        self.twin = twin
+        self.learner = cast(LdaLearner, twin.task)
+        self._head = head
         self._rows: RowMask = np.zeros(0, np.bool_)  # from `compute_value` to `book`
 
     def count_values(self, round: int) -> int:
@@ -39,7 +45,8 @@ class StatisticsSummand(Summand):
     def compute_value(self, noise_share: float) -> Values:
         self._rows = find_batch(self.twin)
         values = compute_batch(self.twin, self._rows, noise_share)
-        # Private statistics always fit; exact ones of a network that overflows are of no use.
+        # Private statistics always fit the fixed-point range. Exact statistics that exceed it come
+        # from a network that overflows, so they are replaced by zeros.
         twins = len(self.twin.settings.everyone)
         return values if fits_fixed_point(values, twins) else np.zeros_like(values)
 
@@ -72,7 +79,7 @@ class StatisticsSummand(Summand):
 
 
 def find_batch(twin: Twin) -> RowMask:
-    """Return the training images that a twin may release now; maybe none."""
+    """Return a mask of the training images that a twin may release now."""
     learner = cast(LdaLearner, twin.task)
     cohort = learner.base.cohort("train", twin.get_data())
     if twin.get_round().sends_nothing or not len(cohort):
@@ -84,18 +91,17 @@ def find_batch(twin: Twin) -> RowMask:
 
 
 def find_released_part(twin: Twin, total: Vector, *, is_member: bool) -> Contribution | None:
-    """Return a twin's part of the sum of all releases; None if that is not known."""
+    """Return a twin's contribution to the sum of all releases, or None if it is unknown."""
     learner = cast(LdaLearner, twin.task)
     cohort = learner.base.cohort("train", twin.get_data())
-    if (
-        is_member and cohort.bags and learner.epsilon is None
-    ):  # it has chosen other key slices since
+    # The twin may have selected different key slices since its release.
+    if is_member and cohort.bags and learner.epsilon is None:
         return None
     return Contribution(total, twin.ledger.find_released(cohort) & is_member)
 
 
 def compute_batch(twin: Twin, rows: RowMask, noise_share: float) -> Values:
-    """Return the release of the images `rows`; see `LdaLearner.compute_batch`."""
+    """Compute the class statistics to release for the training images `rows`."""
     learner = cast(LdaLearner, twin.task)
     number = twin.get_round().number
     values = learner.compute_batch(twin.vector, number, twin.get_data(), rows, noise_share)
@@ -103,13 +109,16 @@ def compute_batch(twin: Twin, rows: RowMask, noise_share: float) -> Values:
 
 
 def record_release(twin: Twin, now: float, rows: RowMask, state: bytes) -> bool:
-    """Book the release of the images `rows`, and report the privacy that it spends."""
+    """Record a release of the images `rows` in the ledger, and report its privacy cost.
+
+    Returns:
+        False if the ledger refuses the release.
+    """
     learner = cast(LdaLearner, twin.task)
     if not twin.ledger.book(learner.base.cohort("train", twin.get_data()), rows, state):
         return False
-    if (
-        learner.epsilon is not None
-    ):  # batches have no patient in common, so their epsilons do not add
+    # Batches have no patient in common, so their epsilons do not add up.
+    if learner.epsilon is not None:
         number = twin.get_round().number
         twin.emit(
             events.PrivacySpent(
@@ -125,7 +134,7 @@ def record_release(twin: Twin, now: float, rows: RowMask, state: bytes) -> bool:
 
 
 def adopt_total(twin: Twin, total: Vector | None) -> tuple[str, float]:
-    """Give a twin its head for the sum of all releases; return its hash and the temperature."""
+    """Install the head fitted to all releases. Return their hash and the temperature."""
     learner = cast(LdaLearner, twin.task)
     number = twin.get_round().number
     vector, temperature = learner.apply_total(twin.vector, number, twin.get_data(), total)

@@ -1,4 +1,4 @@
-"""End a twin's last round of gossip LDA with the head that serves its own patients best."""
+"""Choose between the shared, local and blended head at the end of gossip LDA."""
 
 from __future__ import annotations
 
@@ -18,11 +18,12 @@ HeadRule = Literal["best", "shared"]
 def adopt_best_head(
     twin: Twin, now: float, rule: HeadRule, find_contribution: Callable[[], Contribution | None]
 ) -> None:
-    """Let a twin that has merged the statistics choose its head, if this round ends a cycle.
+    """Choose and install the twin's final head if the current round ends a cycle.
 
     Args:
-        find_contribution: returns the twin's part of the merged statistics. None if that is not
-            known; then validation patients decide, because the shared head has seen the others
+        find_contribution: returns the twin's contribution to the merged statistics, or None if it
+            is unknown. In that case the validation patients decide, because the training patients
+            cannot be removed from the shared head.
     """
     learner = cast(LdaLearner, twin.task)
     number = twin.get_round().number
@@ -33,6 +34,7 @@ def adopt_best_head(
     if (shared := learner.solve(learner.split_vector(twin.vector)[1], train)) is None:
         return
     default = BLEND if learner.epsilon is not None and rule == "best" else SHARED
+    # Score the candidates, if there are enough patients.
     judged = train
     aurocs = dict[str, Estimate]()
     basis = "fixed" if rule == "shared" else "too few"
@@ -49,7 +51,7 @@ def adopt_best_head(
     if chosen != SHARED or learner.epsilon is not None:
         heads = train.fit_heads(shared)
         chosen = chosen if chosen in heads else SHARED  # a site with one class has no own head
-        # The held-out logits of bags lack the offsets that the model's have.
+        # Held-out logits of bags lack the model's offsets, so they are not used for calibration.
         is_known = chosen != default and basis == "cross-validation" and not train.bags
         held_out = (logits[chosen], train.labels) if is_known else None
         twin.set_vector(learner.install_head(twin.vector, heads[chosen], number, data, held_out)[0])

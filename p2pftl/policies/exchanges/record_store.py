@@ -1,11 +1,21 @@
-"""A replicated store of signed, versioned records: a state-based CRDT (Shapiro et al. 2011).
+"""A replicated store of signed, versioned records.
 
-For each origin and part it keeps the newest version. That is a maximum, so order, duplicates and
-loss cannot change what all stores end with.
+Twins receive records in any order and more than once, yet their stores must converge. A record is
+identified by its *origin*, the twin that signed it, and its *part*, such as statistics or
+calibration. The store keeps the highest version of each. A maximum does not depend on order or
+repetition, which makes the store a state-based conflict-free replicated data type (CRDT).
+
+For example, if B holds version 1 of A's record and C holds version 2, both end with version 2. If A
+gave them different values under the same version, the two signed headers prove the *conflict*. The
+proof spreads like a record, and every store that holds it ignores A's records.
+
+Wire formats:
 
     record     origin u32 | part u32 | version u64 | SHA-256 of the values | signature | values f32
-    conflict   the heads (all but the values) of two records of one version
+    conflict   the headers (everything except the values) of two records with the same version
     inventory  a stamp for each origin and part: version u64 | 16 bytes of the hash
+
+Reference: Shapiro et al. 2011, https://doi.org/10.1007/978-3-642-24550-3_29
 """
 
 from __future__ import annotations
@@ -38,10 +48,10 @@ _WANTED: Stamp = 1, bytes(16)  # in a request
 
 @dataclass(frozen=True)
 class StatisticsRecord:
-    """A record as it is sent.
+    """A signed, versioned array of statistics in its wire format.
 
     Attributes:
-        signer: public key of its origin when it was verified
+        signer: the origin's public key at the time of verification
     """
 
     key: Key
@@ -51,19 +61,19 @@ class StatisticsRecord:
 
     @property
     def values(self) -> Vector:
-        """Its values, [size of its part], or [0] if its origin publishes nothing."""
+        """The record's values as a float32 vector, empty if its twin publishes nothing."""
         return self.packed[HEAD_BYTES:].view("<f4")
 
 
 class RecordStore:
-    """The newest record of each origin and part, as one twin knows them.
+    """One twin's copy of the latest records that all twins have published.
 
     Args:
         origins: names of all twins, sorted
-        context: what the values mean; it is signed with them
+        context: identifier of the values' layout, which is included in every signature
 
     Attributes:
-        conflict: number of the part that proves that an origin signed two records of one version
+        conflict: the part number under which proofs of conflicting records are stored
     """
 
     def __init__(
@@ -77,7 +87,7 @@ class RecordStore:
         self.records: dict[Key, StatisticsRecord] = {}
 
     def publish(self, part: int, values: Vector, least_version: int) -> bool:
-        """Sign a new version of an own record unless it has these values; return whether it did."""
+        """Sign and store a new record if the values changed, and return whether it was stored."""
         body = values.astype("<f4", copy=False).tobytes()
         name = self._keys.name
         digest = hashlib.sha256(body).digest()
@@ -90,37 +100,48 @@ class RecordStore:
         return self.add(self.read(np.frombuffer(packed, np.uint8)))
 
     def read(self, packed: Bytes) -> StatisticsRecord:
-        """Return the verified record or proof of a conflict in a payload.
+        """Parse and verify a payload that holds a record or a proof of conflicting records.
 
         Raises:
-            MessageError: E405 if its origin is no member, E414 if it is malformed or forged
+            MessageError: E405 if the origin is not a member, E414 if the payload is malformed, E419
+                if a signature is invalid
         """
         key, version, digest = self._read_head(packed)
         body = packed[HEAD_BYTES:]
         signer = self._keys.ring.public[key[0]].signing
         if hashlib.sha256(body.data).digest() == digest:
             if body.nbytes not in (0, 4 * self._sizes[key[1]]):
-                raise MessageError(codes.INVALID_PAYLOAD, "a record of another size")
+                raise MessageError(
+                    codes.INVALID_PAYLOAD, "the statistics record has the wrong size"
+                )
             return StatisticsRecord(key, (version, digest[:16]), packed, signer)
+        # The body does not match the hash, so it must be the second header of a conflict proof.
         *same, other_digest = self._read_head(body)
         if body.nbytes != HEAD_BYTES or same != [key, version] or other_digest == digest:
-            raise MessageError(codes.INVALID_PAYLOAD, "neither a record nor two in conflict")
+            raise MessageError(
+                codes.INVALID_PAYLOAD,
+                "the payload is neither a record nor a proof of conflicting records",
+            )
         return StatisticsRecord((key[0], self.conflict), _CONFLICT_STAMP, packed, signer)
 
     def _read_head(self, packed: Bytes) -> tuple[Key, int, bytes]:
         head = packed[:HEAD_BYTES].tobytes()
         if len(head) < HEAD_BYTES:
-            raise MessageError(codes.INVALID_PAYLOAD, "a record that is cut off")
+            raise MessageError(codes.INVALID_PAYLOAD, "the statistics record is truncated")
         index, part, version, digest = _SIGNED.unpack_from(head)
         if index >= len(self._origins) or part >= self.conflict or not 0 < version < 2**63:
-            raise MessageError(codes.INVALID_PAYLOAD, "a record with an impossible head")
+            raise MessageError(codes.INVALID_PAYLOAD, "the statistics record has an invalid header")
         origin = self._origins[index]
         signed = self._context + head[: _SIGNED.size]
         if not self._keys.knows(origin):  # not yet, or no longer, in live mode
-            raise MessageError(codes.UNKNOWN_SENDER, "a record of a twin that is not a member")
+            raise MessageError(
+                codes.UNKNOWN_SENDER, "the record comes from a twin that is not a member"
+            )
         if not self._keys.is_signed_by(origin, signed, head[_SIGNED.size :]):
-            # No fault of the sender if the seat has a new owner, of whom it has not heard yet.
-            raise MessageError(codes.INVALID_SIGNATURE, "a record that its origin did not sign")
+            # The sender may be honest: it may not know yet that the origin's name has a new owner.
+            raise MessageError(
+                codes.INVALID_SIGNATURE, "the statistics record has an invalid signature"
+            )
         return (origin, part), version, digest
 
     def add(self, record: StatisticsRecord) -> bool:
@@ -128,24 +149,28 @@ class RecordStore:
         if not self.lacks(record.key, record.stamp):
             return False
         held = self.records.get(record.key)
+        # Two different records have the same version: store the proof of the conflict instead.
         if held and held.stamp[0] == record.stamp[0]:
             record = self.read(np.concatenate([r.packed[:HEAD_BYTES] for r in (held, record)]))
         self.records[record.key] = record
         return True
 
     def lacks(self, key: Key, stamp: Stamp) -> bool:
-        """Return whether a record is newer than the one held, or in conflict with it."""
+        """Return whether a record is newer than the stored version, or conflicts with it."""
         if not self._keys.knows(key[0]) or (key[0], self.conflict) in self.records:
             return False
         held = self.get_stamp(key)
         return stamp[0] >= max(held[0], 1) and stamp != held
 
     def get_stamp(self, key: Key) -> Stamp:
-        """Return the stamp of the record held, NO_STAMP if there is none."""
+        """Return the version and hash of a stored record, or `NO_STAMP` if there is none."""
         return self.records[key].stamp if key in self.records else NO_STAMP
 
     def select(self, part: int) -> dict[str, StatisticsRecord]:
-        """Return the records of one part by origin, sorted; an origin in conflict has no other."""
+        """Return each twin's record of the given part, sorted by the twin's name.
+
+        For a twin that signed conflicting records, only the proof of the conflict is available.
+        """
         return {
             origin: self.records[origin, part]
             for origin in self._origins
@@ -154,7 +179,7 @@ class RecordStore:
         }
 
     def drop_former_members(self) -> None:
-        """Forget the records of origins that were removed, or whose seat has a new owner."""
+        """Delete the records of twins that were removed or whose signing key has changed."""
         public = self._keys.ring.public
         self.records = {
             key: record
@@ -163,7 +188,7 @@ class RecordStore:
         }
 
     def pack_inventory(self, keys: Sequence[Key] | None = None) -> Bytes:
-        """Return the stamps of all records held; with `keys`, mark only these, as a request."""
+        """Serialise the versions of all stored records, or a request for the records `keys`."""
         marked = None if keys is None else dict.fromkeys(keys, _WANTED)
         stamps = (
             self.get_stamp(key) if marked is None else marked.get(key, NO_STAMP)
@@ -172,13 +197,13 @@ class RecordStore:
         return np.frombuffer(b"".join(_STAMP.pack(*stamp) for stamp in stamps), np.uint8)
 
     def read_inventory(self, packed: Bytes) -> dict[Key, Stamp]:
-        """Return the stamps in an inventory or a request.
+        """Parse an inventory or a request into the version and hash of each listed record.
 
         Raises:
-            MessageError: E414 if it has another size
+            MessageError: E414 if the payload has the wrong size
         """
         if packed.nbytes != _STAMP.size * len(self._origins) * (self.conflict + 1):
-            raise MessageError(codes.INVALID_PAYLOAD, "an inventory of another size")
+            raise MessageError(codes.INVALID_PAYLOAD, "the inventory of records has the wrong size")
         stamps = zip(self._iterate_keys(), _STAMP.iter_unpack(packed.data), strict=True)
         return {key: stamp for key, stamp in stamps if stamp[0]}
 

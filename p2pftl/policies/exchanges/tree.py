@@ -1,8 +1,8 @@
-"""The exact weighted mean over a spanning tree.
+"""The exchange policy that computes the exact FedAvg mean over a spanning tree.
 
-The tree is that of the echo algorithm with extinction (Chang 1982; Tel, Introduction to Distributed
-Algorithms, 2000, section 7.3.1). Partial means go up as in TAG (Madden et al. 2002), and the mean
-comes down. It is the mean of FedAvg (McMahan et al. 2017). `tree_sweep.py` has the protocol.
+This module declares the policy's requirements and cost. `tree_sweep.py` explains and implements the
+protocol, and gives the references. With secure aggregation, the policy uses
+`p2pftl.twin.secure_aggregation.tree` instead.
 """
 
 from __future__ import annotations
@@ -50,10 +50,12 @@ class SpanningTree(ExchangePolicy):
         Requires(
             "pace",
             lambda pace: pace.lockstep,
-            "a tree needs twins that answer in the same round, but this pace never waits",
+            "a spanning tree needs twins to reply in the same round, but this pace never waits",
             "use pace: synchronous, or method: gossip with training.drift_correction: 0.5",
         ),
-        Requires("cloud", None, "the tree computes the mean that the cloud would"),
+        Requires(
+            "cloud", None, "a spanning tree computes the mean itself and does not use a cloud"
+        ),
         Requires("aggregator", WeightedMean(), "a tree computes only the mean", "leave it out"),
         Requires("mixing", Metropolis(), "a tree weights twins by their samples", "leave it out"),
         Requires("codec", Dense(), "a tree would add a codec's error at each hop", "leave it out"),
@@ -99,7 +101,7 @@ class SpanningTree(ExchangePolicy):
         return TreeExchange(twin)
 
     def predict_cost(self, graph: Graph, rounds: int, payload_bytes: int) -> ExchangeCost:
-        """Predict the messages; a wait of over a quarter of the deadline adds small ones."""
+        """Predict the traffic, excluding the heartbeats that twins send during long waits."""
         branches = len(graph) - nx.number_connected_components(graph)
         depth = max(measure_depths(graph).values())
         return ExchangeCost(

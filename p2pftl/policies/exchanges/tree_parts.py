@@ -1,4 +1,4 @@
-"""Messages, arithmetic and order of roots of a spanning tree; see `tree.py` for the method."""
+"""Message format, partial means and root ranking for the protocol in `tree_sweep.py`."""
 
 from __future__ import annotations
 
@@ -20,18 +20,23 @@ from p2pftl.twin.interfaces import Bytes, Codec, DecodedPayload
 from p2pftl.twin.settings import ProtocolSettings
 from p2pftl.twin.transport.mailbox import ReceivedUpdate
 
-WAVE, SUM, MEAN, OVER = KINDS = ("wave", "sum", "mean", "over")
-"""Kinds of message: a twin's state, the mean of its subtree, the result, and "I have left"."""
+# Message kinds.
+WAVE = "wave"  # the sender's status
+SUM = "sum"  # the partial mean of the sender's subtree
+MEAN = "mean"  # the final mean
+OVER = "over"  # the sender has left the round
+KINDS = (WAVE, SUM, MEAN, OVER)
 LAST_ATTEMPT = 3
 NO_ROOT = -1
-IS_CHILD = 1
-ASKS = 2
-IS_LATE = 4
-HAS_SENT = 8
-"""Flags: the sender is a child of the receiver, wants its mean, has an old model, sent its sum."""
+
+# Bits of `TreeStatus.flags`.
+IS_CHILD = 1  # the sender is a child of the receiver
+ASKS = 2  # the sender requests the receiver's final mean
+IS_LATE = 4  # the sender has skipped rounds, so its model is outdated
+HAS_SENT = 8  # the sender has already sent its partial mean
 
 Wave = tuple[int, int]
-"""Attempt, from 0, and root, as an index into the names of all twins."""
+"""Identifier of a tree: the zero-based attempt, and the root's index among all twins."""
 NO_WAVE: Wave = (0, NO_ROOT)
 
 _PREFIX = struct.Struct(">BiBH")  # attempt, root, flags, bytes of the members
@@ -39,11 +44,11 @@ _PREFIX = struct.Struct(">BiBH")  # attempt, root, flags, bytes of the members
 
 @dataclass(frozen=True)
 class PartialMean:
-    """The mean over some twins.
+    """The weighted mean of the models of a subset of the twins.
 
     Attributes:
-        members: bit i is set if twin i is in it; little-endian, without zeros at the end
-        values: mean of their shared elements, float32 [P]; empty without members
+        members: little-endian bit set without trailing zero bytes. Bit i marks twin i.
+        values: mean of the members' shared parameters, float32 [P]. Empty without members.
     """
 
     members: bytes = b""
@@ -52,17 +57,17 @@ class PartialMean:
 
     @property
     def mask(self) -> int:
-        """The members as the bits of a number."""
+        """The twins included in the mean, as an integer bit mask."""
         return int.from_bytes(self.members, "little")
 
 
 @dataclass(frozen=True)
 class TreeStatus:
-    """What a message says besides its values.
+    """A twin's state in the spanning-tree protocol, as reported in one of its messages.
 
     Attributes:
-        order: incarnation of the sender, and number of the message
-        size: number of twins in the mean that it carries, or that an `OVER` offers
+        order: the sender's incarnation and the message's sequence number
+        size: number of twins in the mean that the message carries, or that an `OVER` offers
     """
 
     round: int
@@ -77,33 +82,36 @@ OutgoingMessage = tuple[str, int, Wave, int, PartialMean]
 
 
 def pack_members(mask: int) -> bytes:
-    """Return the bits of a number as `PartialMean.members`."""
+    """Convert an integer bit mask of twins to the bytes of `PartialMean.members`."""
     return mask.to_bytes((mask.bit_length() + 7) // 8, "little")
 
 
-def combine_parts(parts: Sequence[PartialMean], is_sum: npt.NDArray[np.bool_]) -> PartialMean:
-    """Return the mean over the twins of disjoint parts, added in float64 in the given order.
+def combine_parts(
+    partial_means: Sequence[PartialMean], is_sum: npt.NDArray[np.bool_]
+) -> PartialMean:
+    """Combine the means of disjoint sets of twins, adding in float64 in the given order.
 
     Args:
-        is_sum: elements in which all twins count alike, as at the cloud, [P]; the others are
-            weighted by samples
+        is_sum: mask [P] of the elements for which all twins have equal weight, as at the cloud. All
+            other elements are weighted by sample count.
     """
-    parts = [part for part in parts if part.members]
-    if len(parts) < 2:
-        return parts[0] if parts else PartialMean()
-    mask = sum(part.mask for part in parts)
-    samples = sum(part.samples for part in parts)
+    partial_means = [partial_mean for partial_mean in partial_means if partial_mean.members]
+    if len(partial_means) < 2:
+        return partial_means[0] if partial_means else PartialMean()
+    mask = sum(partial_mean.mask for partial_mean in partial_means)
+    samples = sum(partial_mean.samples for partial_mean in partial_means)
     total = np.zeros(len(is_sum), np.float64)
-    for part in parts:
-        equal_share = part.mask.bit_count() / mask.bit_count()
-        total += np.where(is_sum, equal_share, part.samples / samples) * part.values
+    for partial_mean in partial_means:
+        equal_share = partial_mean.mask.bit_count() / mask.bit_count()
+        total += np.where(is_sum, equal_share, partial_mean.samples / samples) * partial_mean.values
     return PartialMean(pack_members(mask), samples, total.astype(np.float32))
 
 
 def measure_depths(graph: Graph) -> dict[str, int]:
-    """Return the hops from the middle of its connected part to each twin.
+    """Return each twin's distance in hops from the centre of its connected component.
 
-    The middle is that of a long shortest path, which takes three searches instead of one per twin.
+    The centre is approximated by the midpoint of a long shortest path. This takes a few
+    breadth-first searches instead of one per twin.
     """
 
     def find_farthest(start: str) -> str:
@@ -123,24 +131,24 @@ def measure_depths(graph: Graph) -> dict[str, int]:
 
 @lru_cache(maxsize=4)  # the twins of a process share it
 def rank_twins(graph: Graph) -> dict[str, int]:
-    """Return the place of each twin in the order of roots, the most central first.
+    """Rank the twins as candidates for the tree's root, with 0 for the most central.
 
-    So without faults one twin alone starts a wave, and the tree is shallow.
+    With this ranking only one twin starts a wave unless there are faults, and the tree is shallow.
     """
     depths = measure_depths(graph)
     return {name: i for i, name in enumerate(sorted(depths, key=lambda one: (depths[one], one)))}
 
 
-def pack_payload(wave: Wave, flags: int, part: PartialMean) -> Bytes:
-    """Return the payload of a message; the samples of `part` go into its header."""
-    prefix = _PREFIX.pack(*wave, flags, len(part.members)) + part.members
+def pack_payload(wave: Wave, flags: int, partial_mean: PartialMean) -> Bytes:
+    """Serialise a spanning-tree message. The sample count travels in the header instead."""
+    prefix = _PREFIX.pack(*wave, flags, len(partial_mean.members)) + partial_mean.members
     prefix += bytes(-len(prefix) % 4)  # so that the values are aligned
-    return np.concatenate([np.frombuffer(prefix, np.uint8), Dense().encode(part.values)])
+    return np.concatenate([np.frombuffer(prefix, np.uint8), Dense().encode(partial_mean.values)])
 
 
 @dataclass(frozen=True)
 class TreeCodec(Codec):
-    """Splits a payload of `pack_payload` into its prefix and its values, if it has any."""
+    """Codec that splits a spanning-tree payload into its status prefix and model values."""
 
     def encode(self, vector: Vector) -> Bytes:
         return pack_payload(NO_WAVE, 0, PartialMean(values=vector))
@@ -149,7 +157,9 @@ class TreeCodec(Codec):
         members = _PREFIX.unpack_from(payload)[-1] if payload.nbytes >= _PREFIX.size else 0
         end = _PREFIX.size + members + -members % 4
         if payload.nbytes not in (end, end + 4 * size):
-            raise MessageError(codes.INVALID_PAYLOAD, "its length fits no message of a tree")
+            raise MessageError(
+                codes.INVALID_PAYLOAD, "the spanning-tree message has the wrong length"
+            )
         values = Dense().decode(payload[end:], size if payload.nbytes > end else 0).values
         return DecodedPayload(
             values, raw=np.frombuffer(payload[: _PREFIX.size + members], np.uint8)
@@ -159,38 +169,45 @@ class TreeCodec(Codec):
 def read_message(
     update: ReceivedUpdate, settings: ProtocolSettings
 ) -> tuple[TreeStatus, PartialMean]:
-    """Return the content of a message of a tree.
+    """Parse and validate a spanning-tree message, and return its status and partial mean.
 
     Raises:
-        MessageError: E414 if it is malformed, E417 if its twins cannot have so many samples, E421
-            if it is of another kind
+        MessageError: E414 if the message is malformed, E417 if its sample count is impossible, E421
+            if its kind does not belong to this protocol
     """
     header = update.header
     raw = update.payload.raw.tobytes()
     twins = len(settings.everyone)
     if header.kind not in KINDS or header.withheld:
-        raise MessageError(codes.FORBIDDEN_MESSAGE_KIND, "it is no message of a tree")
+        raise MessageError(
+            codes.FORBIDDEN_MESSAGE_KIND, "the message is not part of the spanning-tree protocol"
+        )
     attempt, root, flags, _ = _PREFIX.unpack_from(raw)
-    part = PartialMean(raw[_PREFIX.size :], header.samples, update.payload.values)
-    mask = part.mask
+    partial_mean = PartialMean(raw[_PREFIX.size :], header.samples, update.payload.values)
+    mask = partial_mean.mask
     has_mean = header.kind in (SUM, MEAN)
     if (
         attempt > LAST_ATTEMPT
         or not (0 <= root < twins or ((attempt, root) == NO_WAVE and header.kind != SUM))
         or flags > IS_CHILD | ASKS | IS_LATE | HAS_SENT
         or mask >> twins
-        or part.members != pack_members(mask)
-        or bool(len(part.values)) != bool(has_mean and mask)
+        or partial_mean.members != pack_members(mask)
+        or bool(len(partial_mean.values)) != bool(has_mean and mask)
     ):
-        raise MessageError(codes.INVALID_PAYLOAD, "an impossible root, attempt or list of twins")
-    if has_mean and mask and not _can_have_samples(part, settings):
-        raise MessageError(codes.INVALID_SAMPLE_COUNT, "its twins cannot have so many samples")
+        raise MessageError(
+            codes.INVALID_PAYLOAD,
+            "the spanning-tree message has an invalid root, attempt, flag or list of twins",
+        )
+    if has_mean and mask and not _can_have_samples(partial_mean, settings):
+        raise MessageError(
+            codes.INVALID_SAMPLE_COUNT, "the sample count is impossible for the twins in the mean"
+        )
     order = header.incarnation, header.seq
-    return TreeStatus(header.round, (attempt, root), flags, order, mask.bit_count()), part
+    return TreeStatus(header.round, (attempt, root), flags, order, mask.bit_count()), partial_mean
 
 
-def _can_have_samples(part: PartialMean, settings: ProtocolSettings) -> bool:
-    bits = np.unpackbits(np.frombuffer(part.members, np.uint8), bitorder="little")
+def _can_have_samples(partial_mean: PartialMean, settings: ProtocolSettings) -> bool:
+    bits = np.unpackbits(np.frombuffer(partial_mean.members, np.uint8), bitorder="little")
     names = [settings.everyone[index] for index in np.flatnonzero(bits).tolist()]
-    most = sum(max(1, settings.max_samples.get(name, part.samples)) for name in names)
-    return len(names) <= part.samples <= most
+    max_total = sum(max(1, settings.max_samples.get(name, partial_mean.samples)) for name in names)
+    return len(names) <= partial_mean.samples <= max_total

@@ -1,18 +1,61 @@
-"""One sweep up and down a spanning tree in each round; see `tree.py` for the method.
+"""Compute the exact mean of all models by one sweep up and down a spanning tree.
+
+Averaging with neighbours only approaches the global mean. This protocol gives every reachable twin
+the FedAvg mean in each round, without a server. Any twin may be offline, so the twins elect a root
+and build a new tree every round, by the echo algorithm with extinction.
+
+Terms:
+
+- A *sweep* is one round's run of the protocol.
+- A *wave* is a candidate tree, identified by (attempt, root). A twin with no more central neighbour
+  starts a wave. A twin that hears of a better wave joins it, with the sender as its *parent*. A
+  later attempt is better, and within an attempt a more central root is better.
+- A *partial mean* is the mean of a subtree, with its members and their total sample count.
+- A *heartbeat* is the status that a waiting twin repeats. Thanks to heartbeats, `pace.deadline`
+  limits how long a neighbour may be silent, not how long the sweep may take.
+- A *source* is a neighbour that has finished the round and is asked for its final mean.
+
+Messages:
 
     wave  ->  I am in this round                        to all neighbours, after training
     wave  ->  I belong to this root                     to all but the parent
-    sum   ->  the mean of my subtree                    to the parent, once all have answered
-    mean  <-  the mean of the tree                      to the children
-    over  <-  I have left that round, with this mean    to a neighbour that is behind
+    sum   ->  the partial mean of my subtree            to the parent, once all have replied
+    mean  <-  the final mean of the tree                to the children
+    over  <-  I have left that round, and offer a mean  to a neighbour that is behind
 
-A twin without a more central neighbour starts a wave, and the most central root wins. A twin that
-waits repeats its state, so the deadline limits the silence of a neighbour and not the sweep. A twin
-that loses a neighbour starts a new attempt, which replaces all earlier waves. In the last attempt a
-subtree that is cut off takes its own mean.
+Example, for three twins in a line A - B - C with values 1, 2 and 5, and 10, 20 and 10 samples:
 
-A twin that is behind joins the round of a neighbour without adding its old model. If nobody is left
-in its round, it asks a neighbour for the last mean.
+1. B is the most central twin and starts the wave (0, B). A and C join it.
+2. A and C have no other neighbours to wait for, so they send their partial means to B.
+3. B computes (10 * 1 + 20 * 2 + 10 * 5) / 40 = 2.5 and sends the result to both.
+
+A twin that loses a neighbour in the tree starts a new attempt, which supersedes all earlier waves.
+In the last attempt, a subtree that is cut off uses its own mean. A twin that is behind joins a
+neighbour's round, normally without contributing its outdated model. If no neighbour is left in its
+round, it asks a source for the last mean.
+
+Invariants:
+
+- No twin is counted twice: partial means are combined only if their members are disjoint.
+- Partial means are added in the order of the children's names, not in the order of arrival.
+- Every sweep ends. At `Sweep.ends_at` the twin gives up and continues alone.
+
+`p2pftl.twin.secure_aggregation.tree` implements the same election, heartbeats and retries
+separately. **A fix in either module must be considered for the other.** They differ as follows:
+
+- Here, readable means go up in a single pass. The secure tree first fixes the list of contributors
+  in an extra pass, and then sends masked values.
+- Here, a twin can always switch to a better wave and send its model again. The secure tree
+  restricts switching, because each value may be masked for only one list of contributors.
+- Here, losing a twin gives a mean of fewer twins. A secure sum that lacks a contributor is aborted.
+
+References:
+
+- Echo algorithm: Chang 1982, https://doi.org/10.1109/TSE.1982.235573
+- Extinction: Tel, "Introduction to Distributed Algorithms", 2000, section 7.3.1
+- Aggregation along a tree: Madden, Franklin, Hellerstein and Hong, "TAG: a Tiny AGgregation Service
+  for Ad-Hoc Sensor Networks", 2002
+- FedAvg: McMahan et al. 2017, https://arxiv.org/abs/1602.05629
 """
 
 from __future__ import annotations
@@ -44,21 +87,26 @@ from p2pftl.twin.twin import Twin
 from p2pftl.twin.twin_parts import Exchange
 
 BEATS_PER_DEADLINE = 4
-TRIES = 5  # of a message whose receipt says that it is lost
-DEADLINES_PER_TWIN = 3  # limit of a sweep: no honest one reaches it, even on a line
+TRIES = 5  # maximum number of transmissions of a message that is reported lost
+DEADLINES_PER_TWIN = 3  # time limit of a sweep, which honest twins do not reach even in a line
 
 
 @dataclass
 class Sweep:
-    """State of a twin from the end of its training to the end of its round.
+    """A twin's spanning-tree state from the end of local training to the end of the round.
 
     Attributes:
-        own: the twin's share of the mean; without members if it only relays
-        heard_at: when each neighbour that is waited for was last heard, or the sweep began
-        joined: all waves of this round that the twin has been in
-        source: neighbour that has left the round and is asked for its mean
-        told: wave and flags that each neighbour was last sent
-        sums: wave and mean of the subtree of each child
+        own: the twin's contribution to the mean. It has no members if the twin only forwards.
+        heard_at: time of the last message from each neighbour that has not been dropped, initially
+            the start of the sweep
+        ends_at: time at which the twin gives up the sweep
+        beat_at: time of the next heartbeat
+        wake_at: time of the next timer
+        joined: all waves that the twin has joined in this round
+        has_sent: whether the partial mean has been sent to the current parent
+        source: the neighbour that has left the round and is asked for its final mean
+        told: the wave and flags last sent to each neighbour
+        sums: the wave and partial mean received from each child
     """
 
     own: PartialMean
@@ -78,7 +126,7 @@ class Sweep:
 
 @dataclass(frozen=True)
 class TreeExchangeState:
-    """Saved attributes of a `TreeExchange`."""
+    """Checkpoint state of a `TreeExchange`."""
 
     sweep: Sweep | None
     notes: dict[str, TreeStatus]
@@ -91,10 +139,10 @@ class TreeExchange(Exchange[TreeExchangeState]):
     """Exchange that ends each round with the mean over all twins that can be reached.
 
     Attributes:
-        notes: the latest state of each neighbour
-        ends: the latest round that each neighbour is known to have left
+        notes: the latest status of each neighbour
+        ends: the latest status in which each neighbour reported leaving a round
         result: round, wave and mean of the twin's last sweep
-        served: neighbours and their incarnations that were sent this mean
+        served: name and incarnation of each neighbour that has been sent `result`
     """
 
     replies_at_once: ClassVar[bool] = True
@@ -113,12 +161,10 @@ class TreeExchange(Exchange[TreeExchangeState]):
         self._deadline = twin.settings.pace.closing_time(0.0, all_received=False)
         self._now = 0.0
         self._offered: Vector | None = None  # between `share` and `aggregate`
-        self._unconfirmed: dict[
-            int, tuple[str, OutgoingMessage, int]
-        ] = {}  # receiver, message, tries
-        self._lost: dict[
-            str, tuple[OutgoingMessage, int]
-        ] = {}  # values that wait for a sign of life
+        # Receiver, message and transmission count of each message that awaits its receipt.
+        self._unconfirmed: dict[int, tuple[str, OutgoingMessage, int]] = {}
+        # Lost messages with model values, to resend once their receiver is reachable again.
+        self._lost: dict[str, tuple[OutgoingMessage, int]] = {}
         self._ranges: dict[int, Ranges] = {}
 
     @property
@@ -129,8 +175,11 @@ class TreeExchange(Exchange[TreeExchangeState]):
         return TreeExchangeState(self.sweep, self.notes, self.ends, self.result, self.served)
 
     def load_state(self, saved: TreeExchangeState) -> None:
-        self.sweep, self.notes, self.ends = saved.sweep, saved.notes, saved.ends
-        self.result, self.served = saved.result, saved.served
+        self.sweep = saved.sweep
+        self.notes = saved.notes
+        self.ends = saved.ends
+        self.result = saved.result
+        self.served = saved.served
 
     # ------------------------------------------------------------------ inputs
 
@@ -140,7 +189,9 @@ class TreeExchange(Exchange[TreeExchangeState]):
     def aggregate(self, now: float) -> None:
         twin = self.twin
         current = self.twin.get_round()
-        self._now, vector, self._offered = now, self._offered, None
+        self._now = now
+        vector = self._offered
+        self._offered = None
         if vector is None or not self._find_ranges(current.number):
             self._end_round({})
             return
@@ -156,42 +207,46 @@ class TreeExchange(Exchange[TreeExchangeState]):
     def check(self, update: ReceivedUpdate) -> None:
         header = update.header
         if header.sender not in self._neighbours:
-            raise MessageError(codes.NOT_A_NEIGHBOUR, "its sender is not a neighbour")
+            raise MessageError(codes.NOT_A_NEIGHBOUR, "the sender is not a neighbour")
         tree.read_message(update, self.twin.settings)
         if not self.twin.settings.has_exchange(header.round):
-            raise MessageError(codes.LATE_MESSAGE, "no round left to merge it in")
+            raise MessageError(codes.LATE_MESSAGE, "no round is left to merge the message in")
         if header.ranges != self._find_ranges(header.round):
-            raise MessageError(codes.MODEL_MISMATCH, "other tensors than its round shares")
+            raise MessageError(
+                codes.MODEL_MISMATCH, "the message's tensors differ from those shared in its round"
+            )
 
     def receive(self, now: float, update: ReceivedUpdate) -> bool:
-        self._now, name, kind = now, update.header.sender, update.header.kind
-        note, part = tree.read_message(update, self.twin.settings)
+        self._now = now
+        name = update.header.sender
+        kind = update.header.kind
+        status, partial_mean = tree.read_message(update, self.twin.settings)
         if self.twin.retired:
             self.sweep = None
-        self._forgive_silence()
+        self._reset_timeouts_after_pause()
         if kind in (tree.WAVE, tree.SUM):
-            self._take_state(name, note, part if kind == tree.SUM else None)
-        elif kind == tree.MEAN and self._is_wanted(name, note):
-            self._finish(note.round, note.wave, part, name)
-        elif name not in self.ends or self.ends[name].order < note.order:
-            self.ends[name] = note
+            self._handle_status(name, status, partial_mean if kind == tree.SUM else None)
+        elif kind == tree.MEAN and self._is_wanted(name, status):
+            self._finish(status.round, status.wave, partial_mean, name)
+        elif name not in self.ends or self.ends[name].order < status.order:
+            self.ends[name] = status
         self.wake(now)
         return True
 
     def confirm(self, receipt: io.Receipt) -> None:
-        name, letter, tries = self._unconfirmed.pop(receipt.number)
-        kind, number, wave, flags, part = letter
+        name, message, tries = self._unconfirmed.pop(receipt.number)
+        kind, number, wave, flags, partial_mean = message
         arrives = receipt.delivered_at
-        if arrives is None and tries < TRIES and len(part.values):
-            # A small message goes first, so that no model is sent again to a twin that is gone.
-            self._lost[name] = letter, tries + 1
+        if arrives is None and tries < TRIES and len(partial_mean.values):
+            # Probe with a small message first, to avoid resending a model to an offline twin.
+            self._lost[name] = message, tries + 1
             self._send(name, (tree.WAVE, number, wave, flags, PartialMean()))
         elif arrives is None and tries < TRIES:
-            self._send(name, letter, tries + 1)
+            self._send(name, message, tries + 1)
         elif arrives is None or arrives > self._now + self._deadline:
             self._lost.pop(name, None)
             sweep = None if self.twin.retired or number != self._round else self.sweep
-            # In live mode a twin that is done counts as away, while its mean may be on its way.
+            # In live mode a finished twin appears offline while its mean may still be in transit.
             if sweep and kind != tree.OVER and not sweep.has_sent and name != sweep.source:
                 self._drop(name)
                 self.wake(self._now)
@@ -199,30 +254,38 @@ class TreeExchange(Exchange[TreeExchangeState]):
             self._send(name, *self._lost.pop(name))
 
     def wake(self, now: float) -> None:
-        """Take all steps that the messages so far allow, and set the next timer."""
+        """Advance the protocol as far as the received messages allow, and set the next timer."""
         self._now = now
         if self.sweep is None:
             return
-        self._forgive_silence()
+        # Update the set of neighbours, the round and this twin's position in the tree.
+        self._reset_timeouts_after_pause()
         self._drop_missing()
         self._catch_up()
         self._choose_wave()
         self._choose_source()
         sweep = self._get_sweep()
+        # Heartbeat: clearing `told` makes the twin send its status to every neighbour again.
         if now >= sweep.beat_at:
-            sweep.told, sweep.beat_at = {}, now + self._deadline / BEATS_PER_DEADLINE
+            sweep.told = {}
+            sweep.beat_at = now + self._deadline / BEATS_PER_DEADLINE
         self._tell_neighbours()
         awaited = [at for name, at in sweep.heard_at.items() if self._waits_for(name)]
         if now >= sweep.ends_at:
             self._finish(self._round, NO_WAVE, sweep.own, None)
         elif not awaited and sweep.parent is None:
-            is_cut_off = sweep.wave[1] != self._index  # its mean is not that of the wave
+            # The twin is the root, or has lost its parent and has only the mean of its subtree.
+            is_cut_off = sweep.wave[1] != self._index
             wave = NO_WAVE if is_cut_off else sweep.wave
-            self._finish(self._round, wave, self._add_subtree(), None)
+            self._finish(self._round, wave, self._compute_subtree_mean(), None)
         else:
+            # Send the partial mean up once the subtree is complete, then wait for the parent.
             if not awaited and sweep.parent:
                 sweep.has_sent = True
-                self._send(sweep.parent, self._write_state(sweep.parent, self._add_subtree()))
+                self._send(
+                    sweep.parent,
+                    self._build_status_message(sweep.parent, self._compute_subtree_mean()),
+                )
                 awaited = [sweep.heard_at[sweep.parent]]
             at = max(now, min(sweep.beat_at, min(awaited) + self._deadline))
             if at < sweep.wake_at or sweep.wake_at <= now:
@@ -231,48 +294,58 @@ class TreeExchange(Exchange[TreeExchangeState]):
 
     # ------------------------------------------------------------------ neighbours
 
-    def _take_state(self, name: str, note: TreeStatus, subtree: PartialMean | None) -> None:
+    def _handle_status(self, name: str, status: TreeStatus, subtree: PartialMean | None) -> None:
+        """Record a neighbour's status, and the partial mean of its subtree if it sent one."""
         sweep = self.sweep
         before = self.notes.get(name)
-        if sweep and before and before.order[0] < note.order[0]:  # its place in the tree is void
+        # A neighbour that has restarted has lost its position in the tree.
+        if sweep and before and before.order[0] < status.order[0]:
             self._drop(name)
-        if before is None or before.order < note.order:
-            self.notes[name] = note
-            if note.round < self._round:
-                self._answer(name, note)
-        if sweep is None or note.round > self._round:
+        if before is None or before.order < status.order:
+            self.notes[name] = status
+            if status.round < self._round:
+                self._reply_to_straggler(name, status)
+        if sweep is None or status.round > self._round:
             return
-        if note.flags & tree.HAS_SENT and subtree is None and not self._has_sum(name, note.wave):
-            return  # its sum was refused or is late, so it must not keep this twin waiting
+        if (
+            status.flags & tree.HAS_SENT
+            and subtree is None
+            and not self._has_sum(name, status.wave)
+        ):
+            return  # the partial mean was rejected or is late, so do not extend the timeout
         if name not in sweep.heard_at:
             sweep.told.pop(name, None)
         sweep.heard_at[name] = self._now
-        if subtree is not None and note.round == self._round and note.wave == sweep.wave:
+        if subtree is not None and status.round == self._round and status.wave == sweep.wave:
+            # A subtree that reports after this twin has sent its partial mean needs a new attempt.
             if sweep.has_sent and name not in self._list_subtrees():
-                self._try_again()
+                self._start_next_attempt()
             else:
-                sweep.sums[name] = note.wave, subtree
+                sweep.sums[name] = status.wave, subtree
 
-    def _answer(self, name: str, note: TreeStatus) -> None:
+    def _reply_to_straggler(self, name: str, status: TreeStatus) -> None:
         """Reply to a neighbour that is in a round which this twin has left."""
         number, wave, mean = self.result
-        if number < note.round:  # skipped, or lost in a crash
-            self._send(name, (tree.OVER, note.round, NO_WAVE, 0, PartialMean()))
-        elif not (note.flags & tree.ASKS or (note.flags & tree.IS_CHILD and note.round == number)):
+        if number < status.round:  # skipped, or lost in a crash
+            self._send(name, (tree.OVER, status.round, NO_WAVE, 0, PartialMean()))
+        elif not (
+            status.flags & tree.ASKS or (status.flags & tree.IS_CHILD and status.round == number)
+        ):
             self._send(name, (tree.OVER, number, wave, 0, PartialMean(mean.members)))
-        elif (name, note.order[0]) not in self.served:
-            self.served.add((name, note.order[0]))
+        elif (name, status.order[0]) not in self.served:
+            self.served.add((name, status.order[0]))
             self._send(name, (tree.MEAN, number, wave, 0, mean))
 
-    def _get_state(self, name: str) -> TreeStatus | None:
-        """Return the state of a neighbour if it is in this round."""
-        note = self.notes.get(name)
-        return note if note and note.round == self._round else None
+    def _get_status(self, name: str) -> TreeStatus | None:
+        """Return a neighbour's latest status, or None if it belongs to another round."""
+        status = self.notes.get(name)
+        return status if status and status.round == self._round else None
 
     def _has_left(self, name: str) -> bool:
         end = self.ends.get(name)
-        note = self.notes.get(name)
-        is_void = end and note and end.order[0] < note.order[0]  # it may repeat the round
+        status = self.notes.get(name)
+        # A neighbour that has restarted since it left the round may repeat that round.
+        is_void = end and status and end.order[0] < status.order[0]
         return bool(end and end.round >= self._round and not is_void) and (
             name != self._get_sweep().source
         )
@@ -281,10 +354,10 @@ class TreeExchange(Exchange[TreeExchangeState]):
         sweep = self._get_sweep()
         if sweep.source or sweep.has_sent:
             return name == (sweep.source or sweep.parent)
-        note = self._get_state(name)
-        if note is None or note.wave != sweep.wave or sweep.wave == NO_WAVE:
+        status = self._get_status(name)
+        if status is None or status.wave != sweep.wave or sweep.wave == NO_WAVE:
             return True
-        return bool(note.flags & tree.IS_CHILD) and not self._has_sum(name, sweep.wave)
+        return bool(status.flags & tree.IS_CHILD) and not self._has_sum(name, sweep.wave)
 
     def _has_sum(self, name: str, wave: Wave) -> bool:
         return self._get_sweep().sums.get(name, (None,))[0] == wave
@@ -296,9 +369,9 @@ class TreeExchange(Exchange[TreeExchangeState]):
                 self._drop(name)
 
     def _drop(self, name: str) -> None:
-        """Go on without a neighbour; start anew if twins behind it may be cut off."""
+        """Stop waiting for a neighbour, and rebuild the tree if other twins may be cut off."""
         sweep = self._get_sweep()
-        note = self._get_state(name)
+        status = self._get_status(name)
         if sweep.heard_at.pop(name, None) is None:
             return
         if name == sweep.source:
@@ -307,21 +380,30 @@ class TreeExchange(Exchange[TreeExchangeState]):
         elif name == sweep.parent:
             sweep.parent = None
             sweep.has_sent = False
-            self._try_again()
-        elif note and note.wave != NO_WAVE and note.wave[0] == sweep.wave[0] and not sweep.has_sent:
-            self._try_again()
+            self._start_next_attempt()
+        elif (
+            status
+            and status.wave != NO_WAVE
+            and status.wave[0] == sweep.wave[0]
+            and not sweep.has_sent
+        ):
+            self._start_next_attempt()
 
-    def _forgive_silence(self) -> None:
-        """Wait anew if the last timer is long overdue: this twin was off, not its neighbours."""
+    def _reset_timeouts_after_pause(self) -> None:
+        """Restart the neighbours' timeouts if this twin was itself suspended.
+
+        A timer that is long overdue shows that the silence was not the neighbours' fault.
+        """
         sweep = self.sweep
         if sweep and self._now > sweep.wake_at + self._deadline / BEATS_PER_DEADLINE:
             sweep.ends_at += self._now - sweep.wake_at
-            sweep.heard_at, sweep.wake_at = dict.fromkeys(sweep.heard_at, self._now), self._now
+            sweep.heard_at = dict.fromkeys(sweep.heard_at, self._now)
+            sweep.wake_at = self._now
 
     # ------------------------------------------------------------------ the tree
 
     def _begin(self, own: PartialMean, ranges: Ranges, *, is_late: bool) -> None:
-        """Start the sweep of the current round; `own` holds the elements `ranges`."""
+        """Start this round's tree aggregation, contributing `own` for the parameter `ranges`."""
         now = self._now
         twin = self.twin
         self.sweep = Sweep(
@@ -334,25 +416,30 @@ class TreeExchange(Exchange[TreeExchangeState]):
         self._tell_neighbours()
 
     def _catch_up(self) -> None:
-        """Join the latest round of a neighbour, unless a mean of this round may be on its way."""
+        """Skip to a neighbour's later round, unless this round's mean may still arrive."""
         sweep = self._get_sweep()
         number = self._round
-        if sweep.has_sent or sweep.source or all(n.round <= number for n in self.notes.values()):
+        if (
+            sweep.has_sent
+            or sweep.source
+            or all(other.round <= number for other in self.notes.values())
+        ):
             return
         limit = self.twin.find_round_limit(number, in_step=True)
         ahead = [
-            note
-            for name, note in self.notes.items()
-            if number < note.round <= limit and (sweep.wave[0] == 0 or self._has_left(name))
+            status
+            for name, status in self.notes.items()
+            if number < status.round <= limit and (sweep.wave[0] == 0 or self._has_left(name))
         ]
         if not ahead or any(self._has_my_mean(end) for end in self.ends.values()):
             return
-        behind = {name: note for name in sweep.heard_at if (note := self._get_state(name))}
+        behind = {name: status for name in sweep.heard_at if (status := self._get_status(name))}
         current = self.twin.get_round()
-        current.number = max(note.round for note in ahead)
+        current.number = max(status.round for status in ahead)
         current.late = True
-        # Only the twins at the border give way, so two parts that meet again are both in the mean.
-        keeps_model = all(note.flags & tree.IS_LATE for note in ahead)
+        # When a partition heals, only the twins at its border drop their outdated models. The twins
+        # behind them keep theirs, so both sides are represented in the mean.
+        keeps_model = all(status.flags & tree.IS_LATE for status in ahead)
         self._begin(
             sweep.own if keeps_model else PartialMean(), self._find_ranges(number), is_late=True
         )
@@ -361,7 +448,7 @@ class TreeExchange(Exchange[TreeExchangeState]):
         self._drop_missing()
 
     def _choose_wave(self) -> None:
-        """Join the best wave of a neighbour, or start one if no more central twin is there."""
+        """Join the best tree that a neighbour offers, or become a root if none is more central."""
         sweep = self._get_sweep()
         ranks = self._ranks
         names = self.twin.settings.everyone
@@ -371,7 +458,7 @@ class TreeExchange(Exchange[TreeExchangeState]):
 
         if sweep.source:
             return
-        waves = {name: note.wave for name in sweep.heard_at if (note := self._get_state(name))}
+        waves = {name: status.wave for name in sweep.heard_at if (status := self._get_status(name))}
         best = min(waves, key=lambda name: (rank_wave(waves[name]), ranks[name]), default=None)
         own = ranks[self.twin.name]
         if best and rank_wave(waves[best]) < rank_wave(sweep.wave):
@@ -386,35 +473,43 @@ class TreeExchange(Exchange[TreeExchangeState]):
         sweep.has_sent = False
         sweep.joined.add(wave)
 
-    def _try_again(self) -> None:
-        """Start a new attempt with this twin as its root, unless this was the last one."""
+    def _start_next_attempt(self) -> None:
+        """Start building a new tree rooted at this twin, unless no attempts are left."""
         attempt = self._get_sweep().wave[0]
         if attempt < tree.LAST_ATTEMPT:
             self._join((attempt + 1, self._index), None)
 
     def _list_subtrees(self) -> dict[str, PartialMean]:
-        """Return the sums of this wave by child; a revived twin must not be in two of them."""
+        """Return each child's partial mean in the current tree, skipping any that overlap.
+
+        A twin that has restarted could otherwise be counted in two subtrees.
+        """
         sweep = self._get_sweep()
         subtrees = {}
         counted = sweep.own.mask
-        for name, (wave, part) in sorted(sweep.sums.items()):
-            if wave == sweep.wave and not part.mask & counted:
-                subtrees[name], counted = part, counted | part.mask
+        for name, (wave, partial_mean) in sorted(sweep.sums.items()):
+            if wave == sweep.wave and not partial_mean.mask & counted:
+                subtrees[name] = partial_mean
+                counted = counted | partial_mean.mask
         return subtrees
 
-    def _add_subtree(self) -> PartialMean:
+    def _compute_subtree_mean(self) -> PartialMean:
         sums: Any = mask_kinds(self.twin.task.layout, "sum")
         is_sum: Any = gather_ranges(sums, self._find_ranges(self._round))
         return tree.combine_parts([self._get_sweep().own, *self._list_subtrees().values()], is_sum)
 
     # ------------------------------------------------------------------ the mean
 
-    def _has_my_mean(self, note: TreeStatus) -> bool:
-        """Return whether a message names the result of a wave that this twin has been in."""
-        return note.round == self._round and note.wave in self._get_sweep().joined
+    def _has_my_mean(self, status: TreeStatus) -> bool:
+        """Return whether a status refers to a tree that this twin joined in the current round."""
+        return status.round == self._round and status.wave in self._get_sweep().joined
 
     def _choose_source(self) -> None:
-        """Ask for a mean that a neighbour has: of the twin's own wave, or any if it is alone."""
+        """Choose a neighbour that has finished the round to ask for its final mean.
+
+        The mean must come from a wave that this twin joined, unless no neighbour is left to wait
+        for.
+        """
         sweep = self._get_sweep()
         if sweep.source or sweep.has_sent:
             return
@@ -428,32 +523,39 @@ class TreeExchange(Exchange[TreeExchangeState]):
             sweep.source = source = max(offers)[-1]
             sweep.heard_at[source] = self._now
 
-    def _may_skip_to(self, note: TreeStatus) -> bool:
+    def _may_skip_to(self, status: TreeStatus) -> bool:
         limit = self.twin.find_round_limit(self._round, in_step=True)
-        return note.size > 1 and self._round <= note.round <= limit
+        return status.size > 1 and self._round <= status.round <= limit
 
-    def _is_wanted(self, name: str, note: TreeStatus) -> bool:
+    def _is_wanted(self, name: str, status: TreeStatus) -> bool:
         sweep = self.sweep
         if sweep is None:
             return False
-        if name == sweep.source and self._may_skip_to(note):
+        if name == sweep.source and self._may_skip_to(status):
             return True
-        return self._has_my_mean(note) or (name == sweep.parent and note.round == self._round)
+        return self._has_my_mean(status) or (name == sweep.parent and status.round == self._round)
 
     def _finish(self, number: int, wave: Wave, mean: PartialMean, sender: str | None) -> None:
-        """Adopt and pass on the mean of round `number`; `sender` is None for the root."""
+        """Adopt and forward the mean of round `number`. At the root, `sender` is None."""
         twin = self.twin
         sweep = self._get_sweep()
         current = self.twin.get_round()
-        states = {name: self._get_state(name) for name in self._neighbours if name != sender}
-        weights = self._share_out(mean, sender) if number == current.number else {sender or "": 1.0}
+        statuses = {name: self._get_status(name) for name in self._neighbours if name != sender}
+        weights = (
+            self._compute_neighbour_weights(mean, sender)
+            if number == current.number
+            else {sender or "": 1.0}
+        )
         current.late |= number > current.number
         current.number = number
-        self.result, self.served, self.sweep = (number, wave, mean), set(), None
-        for name, note in states.items():
-            if note and (note.flags & (tree.IS_CHILD | tree.ASKS) or note.wave != wave):
-                self._answer(name, note)
-            elif not note and name in sweep.told:  # it must not join a wave that has ended
+        self.result = (number, wave, mean)
+        self.served = set()
+        self.sweep = None
+        # Send the mean to the twins that wait for it, and notify neighbours outside this wave.
+        for name, status in statuses.items():
+            if status and (status.flags & (tree.IS_CHILD | tree.ASKS) or status.wave != wave):
+                self._reply_to_straggler(name, status)
+            elif not status and name in sweep.told:  # it must not join a wave that has ended
                 self._send(name, (tree.OVER, number, wave, 0, PartialMean(mean.members)), TRIES)
         if current.withheld or not mean.members:
             self._end_round({})
@@ -462,13 +564,13 @@ class TreeExchange(Exchange[TreeExchangeState]):
         twin.set_shared_model(replace(twin.shared_model, vector=mean.values))
         self._end_round(weights)
 
-    def _share_out(self, mean: PartialMean, sender: str | None) -> dict[str, float]:
-        """Return the share of the mean that came through each neighbour."""
+    def _compute_neighbour_weights(self, mean: PartialMean, sender: str | None) -> dict[str, float]:
+        """Return the fraction of the mean's samples that came through each neighbour."""
         own = self._get_sweep().own
         inside = {
-            name: part.samples
-            for name, part in {self.twin.name: own, **self._list_subtrees()}.items()
-            if part.members and part.mask & mean.mask == part.mask
+            name: partial_mean.samples
+            for name, partial_mean in {self.twin.name: own, **self._list_subtrees()}.items()
+            if partial_mean.members and partial_mean.mask & mean.mask == partial_mean.mask
         }
         if sender and (rest := mean.samples - sum(inside.values())) > 0:
             inside[sender] = inside.get(sender, 0) + rest
@@ -489,36 +591,46 @@ class TreeExchange(Exchange[TreeExchangeState]):
     def _tell_neighbours(self) -> None:
         sweep = self._get_sweep()
         for name in sorted(sweep.heard_at):
-            _, _, wave, flags, _ = letter = self._write_state(name)
-            # The sum tells a parent of its child.
+            _, _, wave, flags, _ = message = self._build_status_message(name)
+            # The parent learns of this child from its partial mean, so no extra status is needed.
             is_implied = name == sweep.parent and name in sweep.told and not flags & tree.ASKS
             if sweep.told.get(name) != (wave, flags) and not is_implied:
-                self._send(name, letter)
+                self._send(name, message)
             sweep.told[name] = wave, flags
 
-    def _write_state(self, name: str, subtree: PartialMean | None = None) -> OutgoingMessage:
+    def _build_status_message(
+        self, name: str, subtree: PartialMean | None = None
+    ) -> OutgoingMessage:
         sweep = self._get_sweep()
-        flags = tree.IS_CHILD * (name == sweep.parent) | tree.ASKS * (name == sweep.source)
-        flags |= tree.IS_LATE * sweep.is_late
-        flags |= tree.HAS_SENT * (sweep.has_sent and name == sweep.parent)
+        flags = 0
+        if name == sweep.parent:
+            flags |= tree.IS_CHILD
+            if sweep.has_sent:
+                flags |= tree.HAS_SENT
+        if name == sweep.source:
+            flags |= tree.ASKS
+        if sweep.is_late:
+            flags |= tree.IS_LATE
         kind = tree.WAVE if subtree is None else tree.SUM
         return kind, self._round, sweep.wave, flags, subtree or PartialMean()
 
-    def _send(self, name: str, letter: OutgoingMessage, tries: int = 1) -> None:
+    def _send(self, name: str, message: OutgoingMessage, tries: int = 1) -> None:
         twin = self.twin
-        (kind, number, wave, flags, part) = letter
-        about = RoundState(number, 0, False, closes=self._now, training_samples=part.samples)
+        (kind, number, wave, flags, partial_mean) = message
+        about = RoundState(
+            number, 0, False, closes=self._now, training_samples=partial_mean.samples
+        )
         ranges = self._find_ranges(number)
-        payload = tree.pack_payload(wave, flags, part)
+        payload = tree.pack_payload(wave, flags, partial_mean)
         draft = draft_message_header(
             kind, self._now, about, twin.settings, twin.task.layout.digest, ranges, payload, 1
         )
         header = replace(draft, sender=twin.name, incarnation=twin.incarnation)
-        self._unconfirmed[twin.send_to(name, header, payload)] = name, letter, tries
+        self._unconfirmed[twin.send_to(name, header, payload)] = name, message, tries
 
     @property
     def _round(self) -> int:
-        """The round under way; between two rounds, the next one."""
+        """The number of the current round, or of the next round if none is in progress."""
         current = self.twin.current_round
         return current.number if current else self.twin.completed
 
@@ -527,7 +639,7 @@ class TreeExchange(Exchange[TreeExchangeState]):
         return self.sweep
 
     def _find_ranges(self, number: int) -> Ranges:
-        """Return the elements that a round shares; a twin relays them even if it shares none."""
+        """Return the parameter ranges shared in a round, even if this twin only forwards them."""
         if number not in self._ranges:
             task = self.twin.task
             self._ranges[number] = task.layout.ranges(task.workload(number, CurrentData()).shared)

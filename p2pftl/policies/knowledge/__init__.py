@@ -1,8 +1,10 @@
-"""Knowledge transfer, one method per file: its policy, its task and its losses.
+"""Knowledge transfer methods, each in one module with its policy, learner and losses.
 
-An aggregator merges the received models at the end of a round; a knowledge policy learns from them
-in the next one. A twin can do both, or only distil (`aggregator: keep_own`). The files import torch
-inside functions only, so that reading a scenario is fast.
+An aggregator merges the received models at the end of a round. A distillation policy learns from
+them in the next round. A twin can do both, or only distil (`aggregator: keep_own`). LDA, RegMean
+and SCAFFOLD do not distil: they append extra values to the parameter vector.
+
+These modules import torch only inside functions, so that loading a scenario stays fast.
 
 May import `tasks.classification` and the packages below `policies`.
 """

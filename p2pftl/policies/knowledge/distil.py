@@ -1,4 +1,15 @@
-"""Knowledge distillation from the received models (Hinton et al. 2015; Lin et al. 2020)."""
+"""Knowledge distillation from the models that a twin has received.
+
+The models received in the previous round are the *teachers*, and the local model is the *student*.
+On each local batch, the teachers' logits are averaged with their normalised mixing weights. For
+example, two equally weighted teachers with logits (4, 0) and (0, 2) give (2, 1). At temperature 2
+the student's target is softmax(1, 0.5) = (0.62, 0.38). Teachers are never updated.
+
+References:
+
+- Distillation: Hinton, Vinyals and Dean 2015, https://arxiv.org/abs/1503.02531
+- Averaged logits (FedDF): Lin et al. 2020, https://arxiv.org/abs/2006.07242
+"""
 
 from __future__ import annotations
 
@@ -35,7 +46,7 @@ class Distil(DistillationPolicy):
     averaged with their mixing weights (FedDF, Lin et al. 2020).
 
     Attributes:
-        weight: weight of the distillation loss beside the cross-entropy
+        weight: weight of the distillation loss relative to the cross-entropy
         temperature: temperature T, by which logits are divided
     """
 
@@ -50,13 +61,14 @@ class Distil(DistillationPolicy):
 
 
 class TeacherEnsemble(NoDistillation):
-    """Teachers whose predictions the student learns from; they do not change.
+    """Distillation loss against the averaged logits of frozen teacher models.
 
-    One network holds them in turn.
+    The teachers are loaded one after another into a single network.
     """
 
     def __init__(self, student: Student, teachers: Sequence[Teacher], policy: Distil) -> None:
-        self.start, self.network = student.vector, student.peer_model
+        self.start = student.vector
+        self.network = student.peer_model
         self.objective = student.make_objective(self.network)
         total = sum(teacher.weight for teacher in teachers)
         self.vectors = [teacher.vector for teacher in teachers]

@@ -1,4 +1,51 @@
-"""A closed-form head (LDA) from all twins' class statistics (Fisher 1936; Guan et al. 2025)."""
+"""Fit the classification head in closed form by linear discriminant analysis (LDA).
+
+A head trained by SGD favours the classes that are frequent at its site, and averaging such heads
+does not give the head of the pooled data. LDA needs only sums over images. Twins can add their sums
+and obtain the head that they would get by pooling the images.
+
+Terms:
+
+- An *embedding* is the feature vector of an image at the input of the head.
+- The *class statistics* are the image count and the sum of embeddings of each class, and the sum of
+  the embeddings' outer products. They are appended to the model's parameter vector.
+- The *shared head* is fitted to all twins' statistics, and the *local head* to one twin's images.
+- A *bag* is a group of slices with a single label, such as a study. Its *key slices* are the slices
+  selected to represent that label in the statistics.
+- A *release* is the statistics of a batch of patients, sent under differential privacy or secure
+  aggregation.
+
+The statistics give the class means m_c and the within-class covariance S, which is regularised by
+shrinkage. Class c gets the weights S^-1 m_c and the bias -m_c^T S^-1 m_c / 2.
+
+Example, with one-dimensional embeddings:
+
+    twin   class 0   class 1   counts   sums    sum of squares
+    A      1, 3                2, 0     4,  0   10
+    B                5         0, 1     0,  5   25
+    C                7         0, 1     0,  7   49
+    total                      2, 2     4, 12   84
+
+The means are 2 and 6, and S = (84 - 2 * 2^2 - 2 * 6^2) / 4 = 1. The logits are 2x - 2 and 6x - 18,
+so the decision boundary is x = 4, although no twin has seen both classes.
+
+Invariants:
+
+- The sum equals the pooled statistics only if all twins use the same frozen feature extractor.
+- For a fixed shrinkage, scaling the statistics does not change the head. An equally weighted mean
+  over the twins is therefore as good as their sum.
+- All classes have the same prior probability, whatever their image counts.
+- With differential privacy, the shared part of the vector never contains exact statistics.
+
+`fit_linear_discriminant` does the algebra, and `p2pftl.policies.exchanges.gossip_lda` distributes
+the statistics.
+
+References:
+
+- LDA: Fisher 1936, https://doi.org/10.1111/j.1469-1809.1936.tb02137.x
+- Fed3R: Fani et al. 2024, https://arxiv.org/abs/2406.01116
+- FedCGS: Guan, Zhou and Gu 2025, https://arxiv.org/abs/2503.06962
+"""
 
 from __future__ import annotations
 
@@ -72,7 +119,7 @@ LabelledLogits = tuple[Floats, private.Labels]
 
 @dataclass(frozen=True)
 class Contribution:
-    """A twin's part of the statistics `total`: its training images `rows`, times `weight`."""
+    """The training images (`rows`) and `weight` that a twin has in the statistics `total`."""
 
     total: Vector
     rows: RowMask
@@ -83,22 +130,23 @@ class Contribution:
 class LdaHead(ParameterExtension):
     """Closed-form head (LDA): compute the classifier from all twins' embedding statistics.
 
-    A twin sends the sum of its embeddings and the number of its images per class, and the sum of
-    their outer products. These add up over twins, so no head prefers the classes that its twin has
-    many images of. `method: gossip_lda` gives every twin the exact sum. Layers below the head are
-    trained, if at all, with an ordinary head. After Fed3R (Fani et al. 2024) and FedCGS (Guan et
-    al. 2025).
+    Each twin sends its image count and sum of embeddings per class, and the sum of the embeddings'
+    outer products. These statistics add up over twins, so the head is not biased towards one twin's
+    frequent classes. `method: gossip_lda` gives every twin the exact sum. If layers below the head
+    are trained, that training uses an ordinary head.
 
     Attributes:
-        shrink: shrinkage of the covariance; 1 replaces it by what it is shrunk towards. With null
-            it is 0.3; for a twin without exchange up to 0.9, the fewer images it has
-        towards: what the covariance is shrunk towards: `identity`, a multiple of the identity, or
-            `diagonal`, its own diagonal
-        min_patients: fewest patients in a twin's statistics, and in the difference of two versions.
-            Above 1, a class with only one or two patients is held back too. Not with privacy
-        min_images_per_class: classes with fewer images at a twin are left out of what it sends
-        privacy: that of its releases, None for exact statistics; not a key of the file
-        is_local: whether a head is of one site's images; not a key of the file
+        shrink: shrinkage of the covariance matrix, where 1 replaces it entirely by the target
+            `towards`. null means 0.3, or up to 0.9 for a twin that trains alone on few images.
+        towards: the shrinkage target. `identity` is a multiple of the identity matrix, and
+            `diagonal` is the diagonal of the covariance matrix.
+        min_patients: minimum number of patients in a twin's statistics, and in the difference
+            between two versions of them. Above 1, a class with only one or two patients is also
+            withheld. Cannot be combined with `privacy`.
+        min_images_per_class: minimum number of images that a twin needs of a class to include that
+            class in its statistics
+        privacy: differential privacy settings, or None for exact statistics. Not a scenario key.
+        is_local: whether the head is fitted to a single site's images. Not a scenario key.
     """
 
     shrink: Annotated[float, Interval(gt=0, le=1)] | None = None
@@ -113,7 +161,7 @@ class LdaHead(ParameterExtension):
 
     @property
     def effective_shrink(self) -> float | None:
-        """The argument `shrink` of `fit_linear_discriminant`."""
+        """The covariance shrinkage to use, or None to derive it from the number of images."""
         return self.shrink or (None if self.is_local else SHRINK)
 
     @property
@@ -150,11 +198,13 @@ class LdaHead(ParameterExtension):
             leak = "one patient could decide whether a whole class is sent"
             yield report_leak("knowledge.min_images_per_class", leak, "leave it out")
         if self.privacy and self.min_patients > 1:
-            leak = "members would see whether a twin has exactly so many patients"
+            leak = "members would learn whether a twin has at least min_patients patients"
             yield report_leak("knowledge.min_patients", leak, "leave it out")
-        for key in ("shrink", "towards") if self.privacy else ():
-            if getattr(self, key) not in (getattr(LdaHead, key), SHRINK):
-                yield Conflict(f"knowledge.{key}", "with privacy the noise decides the shrinkage")
+        if self.privacy:
+            for key in ("shrink", "towards"):
+                if getattr(self, key) not in (getattr(LdaHead, key), SHRINK):
+                    problem = "with privacy, the shrinkage is derived from the noise level"
+                    yield Conflict(f"knowledge.{key}", problem)
 
     def with_privacy(self, privacy: Privacy | None) -> LdaHead:
         return replace(self, privacy=privacy)
@@ -172,11 +222,15 @@ class LdaHead(ParameterExtension):
         )
 
     def without_exchange(self, *, is_pooled: bool) -> LdaHead:
-        """Keep the head: what it gains is no gain of exchange. Nothing needs to be held back."""
+        """Return the policy for a baseline in which twins exchange nothing.
+
+        The baseline keeps the LDA head, so that the head's benefit is not credited to the exchange.
+        Nothing is sent, so the minimum counts are lifted.
+        """
         return replace(self, min_patients=1, min_images_per_class=1, is_local=not is_pooled)
 
     def set_head(self, model: Vector, statistics: Vector, layout: ParameterLayout) -> Vector:
-        """Return `model` with the head that follows from the statistics; unchanged without any."""
+        """Return `model` with its head fitted to the statistics, or unchanged if there are none."""
         if self.privacy:  # only the twin can compute its blend, and has put it into the model
             return model
         return set_head_from_statistics(
@@ -209,19 +263,19 @@ class LdaHead(ParameterExtension):
 
 @dataclass(frozen=True)
 class LdaLearner(ExtendedLearner[LdaHead]):
-    """Compute the class statistics of a twin, and train the layers below the head if asked to.
+    """Learner that computes class statistics and optionally trains the layers below the head.
 
-    The vector is [model | class statistics of the embeddings], merged over the twins. The model is
-    scored with the head that follows from the statistics. Where labels belong to bags, the last
-    layer of the model itself chooses the key slices that the twin's statistics hold.
+    The parameter vector is [model | class statistics], and the statistics are merged over the
+    twins. Evaluation uses the head fitted to the statistics. If labels belong to bags, the model's
+    stored last layer selects the key slices that enter the twin's statistics.
 
-    A twin that ends with another head than the shared one has it in the last layer. It keeps the
-    merged statistics with a negative sign, so that they give no head until its next round.
+    A twin that chooses the local or blended head stores it in the last layer. It negates the merged
+    statistics to mark them as inactive until its next round.
 
     Attributes:
         is_normalised: whether the network scales each embedding to a mean square of 1
         exact_rounds: see `TwinSetup`
-        ledger: knows the patients of the earlier versions of its statistics
+        ledger: records which patients were included in earlier versions of the statistics
     """
 
     is_normalised: bool = field(default=False, kw_only=True)
@@ -230,7 +284,7 @@ class LdaLearner(ExtendedLearner[LdaHead]):
     _known: dict[str, tuple[Cohort, int, Any]] = field(default_factory=dict, init=False)
 
     def mark_key_slices(self, model: Vector, images: Cohort, round: int) -> Cohort:
-        """Return the images with the key slices that the last layer of `model` chooses."""
+        """Mark the slices that best represent each bag's label, as scored by `model`."""
 
         def mark(bags: Bags) -> Cohort:
             logits = self.base.compute_image_logits(model, images, round).double().numpy()
@@ -238,10 +292,10 @@ class LdaLearner(ExtendedLearner[LdaHead]):
             return replace(images, bags=replace(bags, is_key=is_key))
 
         bags = images.bags
-        return self._remember("keys", images, model, lambda: mark(bags)) if bags else images
+        return self._get_or_compute("keys", images, model, lambda: mark(bags)) if bags else images
 
     def find_bags(self, vector: Vector, data: CurrentData, round: int) -> Bags | None:
-        """Return the twin's training bags, with the offsets that its head needs."""
+        """Return the twin's training bags with logit offsets measured for the current head."""
         images = self.base.cohort("train", data)
         model = self._attach_head(vector)
 
@@ -250,12 +304,15 @@ class LdaLearner(ExtendedLearner[LdaHead]):
             return _with_offsets(bags, measure_offsets(logits, images.labels, bags))
 
         bags = images.bags
-        return self._remember("offsets", images, model, lambda: measure(bags)) if bags else None
+        return (
+            self._get_or_compute("offsets", images, model, lambda: measure(bags)) if bags else None
+        )
 
     def start_key_slices(self, vector: Vector, round: int, data: CurrentData) -> Vector:
-        """Return the vector whose model chooses key slices by the merged head, or the twin's own.
+        """Return the vector with its last layer set to the head that will select key slices.
 
-        The merged head does so only if it knows the negative class and all classes of the twin.
+        The shared head is used if it covers the negative class and all of the twin's classes.
+        Otherwise a head is fitted to the local images.
         """
         images = self.base.cohort("train", data)
         (model, merged) = self.split_vector(vector)
@@ -278,7 +335,7 @@ class LdaLearner(ExtendedLearner[LdaHead]):
         return np.concatenate((model[:start], np.append(*head), merged), dtype=np.float32)
 
     def select_rows(self, images: Cohort, among: RowMask | None = None) -> RowMask:
-        """Return which of the twin's training images, or of those `among` them, may be sent."""
+        """Return a mask of the images, optionally within `among`, whose statistics may be sent."""
         among = np.ones(len(images), np.bool_) if among is None else among
         counts = np.bincount(images.labels, among & images.find_key_slices())[images.labels]
         is_allowed = among & (counts >= self.policy.min_images_per_class)
@@ -314,12 +371,18 @@ class LdaLearner(ExtendedLearner[LdaHead]):
         optimizer_state: OptimizerState | None,
         teachers: Sequence[Teacher] = (),
     ) -> LocalTrainingResult:
-        """Replace the merged statistics by the twin's own if these have changed.
+        """Compute the local class statistics, after training any layers that are not frozen.
 
-        Statistics of frozen features are thus averaged until all twins agree. An exact mean is
-        taken anew in each round, since a twin that was absent from the first would else never be
-        in it. Key slices are chosen anew in the first rounds with the same data. Then all twins
-        start again, or the mean would keep the others' earlier choices. `teachers` are ignored.
+        With frozen features, the local statistics replace the merged statistics only in the cases
+        below. Otherwise gossip keeps averaging the merged statistics until all twins agree.
+
+        - The local statistics have changed.
+        - The round computes an exact mean. A twin that missed the first round would otherwise never
+          be included.
+        - Key slices are selected again, as in the first rounds on the same data. All twins then
+          start afresh, so that earlier selections do not remain in the mean.
+
+        `teachers` are ignored.
 
         Raises:
             TrainingDiverged: E340
@@ -330,6 +393,7 @@ class LdaLearner(ExtendedLearner[LdaHead]):
             own = self._compute_statistics(model, round, data)
             return replace(result, vector=np.concatenate((model, own)))
         vector = self._restore_shared_head(vector, data)
+        # No optimiser runs, so its state stores the number of passes and a checksum instead.
         earlier = optimizer_state or {}
         state = dict[str, int]()
         chooses = False
@@ -347,14 +411,18 @@ class LdaLearner(ExtendedLearner[LdaHead]):
         return LocalTrainingResult(vector, loss, 0, 0, 0.0, state)
 
     def compute_frozen_statistics(self, vector: Vector, round: int, data: CurrentData) -> Vector:
-        """Return the statistics of the twin's present images, computed once for each choice."""
+        """Return the class statistics of the current training images, cached between rounds."""
         cohort = self.base.cohort("train", data)
         model = self.split_vector(vector)[0]
         compute = partial(self._compute_statistics, model, round, data)
-        return self._remember("statistics", cohort, model if cohort.bags else model[:0], compute)
+        return self._get_or_compute(
+            "statistics", cohort, model if cohort.bags else model[:0], compute
+        )
 
-    def _remember(self, name: str, images: Cohort, model: Vector, compute: Callable[[], T]) -> T:
-        """Return the last result of this name if it is of these images and this model."""
+    def _get_or_compute(
+        self, name: str, images: Cohort, model: Vector, compute: Callable[[], T]
+    ) -> T:
+        """Return the result cached as `name`, recomputing it if the images or model changed."""
         known = self._known.get(name)
         checksum = zlib.crc32(model.data)
         if not (known and known[0] is images and known[1] == checksum):
@@ -364,7 +432,7 @@ class LdaLearner(ExtendedLearner[LdaHead]):
     def measure_losses(
         self, vector: Vector, round: int, data: CurrentData, total: Vector, weight: float
     ) -> Vector:
-        """Cross-validate the head on the twin's patients, in three folds; see `sum_log_losses`.
+        """Return the head's log losses from three-fold cross-validation on local patients.
 
         Args:
             total: statistics of all twins, from which each fold is subtracted in turn
@@ -374,7 +442,7 @@ class LdaLearner(ExtendedLearner[LdaHead]):
         classes = self.base.classes
         model = self.split_vector(vector)[0]
         rows = is_sent = self.select_rows(self.mark_key_slices(model, cohort, round))
-        # A bag is judged by all of its slices, unless these may change for a single patient.
+        # Score a bag on all its slices, unless the loss could then change for a single patient.
         if cohort.bags and self.policy.min_patients == 1:
             rows = np.isin(cohort.bags.keys, cohort.bags.keys[is_sent])
         embeddings = self.base.embed_images(model, cohort, round)
@@ -382,6 +450,7 @@ class LdaLearner(ExtendedLearner[LdaHead]):
         patients = cohort.get_patients()[rows]
         folds = np.full(len(cohort), -1)
         folds[rows] = assign_folds(patients, labels[rows], CALIBRATION_FOLDS)
+        # Predict each fold with a head fitted to the total minus that fold's statistics.
         logits = np.full((len(labels), classes), ABSENT_CLASS_BIAS)
         for fold in (folds == number for number in np.unique(folds[rows])):
             part = compute_class_statistics(embeddings, labels, classes, fold & is_sent)
@@ -407,32 +476,32 @@ class LdaLearner(ExtendedLearner[LdaHead]):
         return rest
 
     def _pool_held_out(self, logits: Floats, labels: private.Labels, bags: Bags) -> Floats:
-        """Return the logits of the bags for those of the images that `measure_losses` takes."""
+        """Pool cross-validated slice logits into one row of logits per bag."""
         offsets = measure_offsets(logits, labels, bags)
         is_negative = labels == bags.pooling.negative
         pooled = _with_offsets(bags, offsets).pool(logits)
         if self.policy.min_patients == 1 or not is_negative.any():
             return pooled
-        # What was released of a positive bag is its key slices already.
+        # Only the key slices of a positive bag were released, so their plain mean is used.
         means = replace(bags, pooling=Pooling(offsets=offsets)).pool(logits)
         return np.where(is_negative[bags.first_rows, None], pooled, means)
 
     @property
     def epsilon(self) -> float | None:
-        """What a release costs each of its patients; None if it has no noise."""
+        """The privacy cost of a release for each patient, or None without differential privacy."""
         return None
 
     def select_batch(self, images: Cohort, unreleased: RowMask) -> RowMask:
-        """Return which of the training images that are in no release yet make up the next."""
+        """Return a mask of the unreleased training images that form the next release."""
         return self.select_rows(images, unreleased)
 
     def compute_batch(
         self, vector: Vector, round: int, data: CurrentData, rows: RowMask, noise_share: float
     ) -> Floats:
-        """Return the release of the training images `rows`.
+        """Compute the class statistics to release for the training images `rows`.
 
         Args:
-            noise_share: share of the variance of the noise, if there is any, that this twin adds
+            noise_share: fraction of the privacy noise's variance that this twin adds, if any
         """
         embeddings, labels = self.embed_split(vector, "train", round, data)
         statistics = compute_class_statistics(embeddings, labels, self.base.classes, rows)
@@ -441,10 +510,10 @@ class LdaLearner(ExtendedLearner[LdaHead]):
     def apply_total(
         self, vector: Vector, round: int, data: CurrentData, total: Vector | None
     ) -> tuple[Vector, float]:
-        """Return the vector whose head is that of the sum of all releases, and its temperature.
+        """Fit the head to the sum of all releases, and return the new vector and temperature.
 
-        The twin's own validation images choose the temperature, since no other site can check or
-        be sent a loss. Without a `total` the head is that of its own images.
+        The temperature is calibrated on local validation images, because losses cannot be shared in
+        this mode. If `total` is None, the head is fitted to the local training images.
         """
         model = self.split_vector(vector)[0]
         classes = self.base.classes
@@ -458,7 +527,7 @@ class LdaLearner(ExtendedLearner[LdaHead]):
     def calibrate(
         self, vector: Vector, round: int, data: CurrentData, held_out: LabelledLogits | None = None
     ) -> float:
-        """Return the temperature of a model for the twin's validation images and `held_out`."""
+        """Fit the softmax temperature to the validation images and any `held_out` logits."""
         logits, labels = self.compute_logits(vector, "validation", data, round)
         values = logits.double().cpu().numpy()
         if held_out:
@@ -480,14 +549,14 @@ class LdaLearner(ExtendedLearner[LdaHead]):
     def embed_cohort(
         self, vector: Vector, split: str, round: int, data: CurrentData
     ) -> EmbeddedImages:
-        """Return the result of `embed_split` with patients and bags."""
+        """Return the embeddings of a split together with its labels, patients and bags."""
         cohort = self.base.cohort(split, data)
         embeddings, labels = self.embed_split(vector, split, round, data)
         patients = cohort.get_patients()
         return EmbeddedImages(embeddings, labels, patients, cohort.bags, self.base.classes)
 
     def solve(self, total: Vector, train: EmbeddedImages) -> private.LinearHead | None:
-        """Return the shared head of merged statistics, or None if they give none."""
+        """Fit the shared head to merged statistics, or return None if they are insufficient."""
         policy = self.policy
         total = -total if self._is_set_aside(total) else total
         head = solve_statistics(total, self.base.classes, policy.effective_shrink, policy.towards)
@@ -496,7 +565,7 @@ class LdaLearner(ExtendedLearner[LdaHead]):
     def solve_without(
         self, own: Contribution, train: EmbeddedImages, held_out: RowMask
     ) -> private.LinearHead | None:
-        """Return the shared head as it would be without some of the twin's training images."""
+        """Fit the shared head with the twin's `held_out` images removed from the statistics."""
         rows = own.rows & held_out
         part = compute_class_statistics(train.embeddings, train.labels, train.classes, rows)
         return self.solve(self._subtract(own.total, part, own.weight), train)
@@ -509,7 +578,7 @@ class LdaLearner(ExtendedLearner[LdaHead]):
         data: CurrentData,
         held_out: LabelledLogits | None = None,
     ) -> tuple[Vector, float]:
-        """Return the vector that answers with `head`, calibrated, and its temperature."""
+        """Calibrate `head` and store it as the last layer. Return the vector and temperature."""
         start = self.base.layout.spans[-2][0]
         total = self.split_vector(vector)[1]
         kept = total if self.policy.privacy else -total
@@ -522,11 +591,12 @@ class LdaLearner(ExtendedLearner[LdaHead]):
         return assemble(temperature), temperature
 
     def _is_set_aside(self, total: Vector) -> bool:
+        """Return whether `install_head` has negated the statistics to mark them as inactive."""
         counts = get_class_counts(total, self.base.classes)
         return bool(counts.any() and (counts <= 0).all())
 
     def _restore_shared_head(self, vector: Vector, data: CurrentData) -> Vector:
-        """Undo `install_head`: the site's own head must not choose the key slices that it sends."""
+        """Undo `install_head`, so that the local head does not select which slices are shared."""
         total = self.split_vector(vector)[1]
         start = self.base.layout.spans[-2][0]
         if not self._is_set_aside(total):
@@ -538,9 +608,9 @@ class LdaLearner(ExtendedLearner[LdaHead]):
     def compare_heads(
         self, vector: Vector, split: str, round: int, data: CurrentData
     ) -> dict[str, Floats]:
-        """Return the logits [cases, classes] of the shared head and of the twin's own.
+        """Return the logits [cases, classes] of the shared head and of the local head.
 
-        Empty without a shared head, or if the features have learnt from other sites too.
+        The result is empty if there is no shared head, or if the features are not frozen.
         """
         if not all(map(self._is_frozen, {0, round})):
             return {}
@@ -551,7 +621,7 @@ class LdaLearner(ExtendedLearner[LdaHead]):
         return {SHARED: test.compute_logits(shared), OWN: test.compute_logits(own)}
 
     def make_checks(self, max_samples: Mapping[str, int]) -> Checks:
-        """Return the checks of other twins' statistics, given the most images of each."""
+        """Build the validation rules for received statistics, given each twin's image limit."""
         shrink = self.policy.shrink or SHRINK
         towards = self.policy.towards
         return Checks(self.base.classes, shrink, towards, self.is_normalised, max_samples)
@@ -569,13 +639,15 @@ class LdaLearner(ExtendedLearner[LdaHead]):
 
 @dataclass(frozen=True)
 class PrivateLdaLearner(LdaLearner):
-    """Release class statistics with noise, and blend their head with the twin's own.
+    """LDA learner that releases class statistics with differential privacy.
 
-    The vector is [model with the blended head | sum of all releases]. No exact statistic is in its
-    shared part; the blended head has no noise, and stays at its site. See `private_statistics`.
+    The parameter vector is [model | sum of all releases], so its shared part contains no exact
+    statistics. The model's head blends the shared head with the local head. No noise protects the
+    local head, so the blend stays at its site. See `private_statistics`.
 
     Attributes:
-        projection: None in a task that only describes a run
+        projection: reduces the dimension of the embeddings. None if the learner is only used to
+            describe a run.
     """
 
     projection: Projection | None = field(default=None, kw_only=True)
@@ -590,9 +662,10 @@ class PrivateLdaLearner(LdaLearner):
         return self.privacy.plan_release()[1]
 
     def mark_key_slices(self, model: Vector, images: Cohort, round: int) -> Cohort:
-        """Mark none, so that all slices are released with the label of their bag.
+        """Return the images unchanged, so that every slice is released with its bag's label.
 
-        With a choice by a head that has no noise, one patient would change what all others add.
+        If a noise-free head selected key slices, one patient could change the contributions of all
+        other patients.
         """
         return images
 
@@ -604,13 +677,14 @@ class PrivateLdaLearner(LdaLearner):
         optimizer_state: OptimizerState | None,
         teachers: Sequence[Teacher] = (),
     ) -> LocalTrainingResult:
-        """Compute the embeddings into the cache; the head changes when releases are merged."""
-        self.privacy.plan_release()  # its first call imports Opacus, for which nobody should wait
+        """Cache the embeddings and report the loss. The head changes only in a merge."""
+        self.privacy.plan_release()  # import Opacus now, not while peers wait for a reply
         loss = float(self.score(vector, "train", data, round)["loss"])
         return LocalTrainingResult(vector, loss, 0, 0, 0.0)
 
     def select_batch(self, images: Cohort, unreleased: RowMask) -> RowMask:
-        # Members see the outcome, so only a site that lets exact counts leave has a limit here.
+        # Members can see whether a batch is released. A minimum therefore applies only at a site
+        # that allows exact counts to be disclosed.
         patients = len(np.unique(images.get_patients()[unreleased]))
         return unreleased & (patients >= self.policy.min_patients)
 
@@ -632,7 +706,7 @@ class PrivateLdaLearner(LdaLearner):
         return private.sum_clipped(units, train.labels[rows], owners[rows], train.classes)
 
     def solve(self, total: Vector, train: EmbeddedImages) -> private.LinearHead | None:
-        """Return the head of a sum of releases alone, scaled for the twin's images."""
+        """Fit the shared head to the sum of noisy releases, scaled for the local embeddings."""
         assert self.projection is not None
         if not total.any():
             return None
@@ -651,7 +725,7 @@ class PrivateLdaLearner(LdaLearner):
     def apply_total(
         self, vector: Vector, round: int, data: CurrentData, total: Vector | None
     ) -> tuple[Vector, float]:
-        """Return the vector with the blend of the shared head and the twin's own."""
+        """Install the blend of the shared and local heads. Return the vector and temperature."""
         train = self.embed_cohort(vector, "train", round, data)
         heads = train.fit_heads(None if total is None else self.solve(total, train))
         if (head := heads.get(BLEND) or next(iter(heads.values()), None)) is None:

@@ -1,4 +1,12 @@
-"""Def-KT: mutual learning of the own and a received model (Li, Li, Varshney 2021)."""
+"""Def-KT: mutual learning between the local model and a received model.
+
+Averaging models that were trained on different data can degrade them. In Def-KT, when A sends its
+model to B, B instead trains both models on its own batches. Each model learns from the labels and
+from the other model's predictions. B then keeps one of the two.
+
+Reference: Li, Li and Varshney, "Decentralized Federated Learning via Mutual Knowledge Transfer",
+IEEE Internet of Things Journal 9(2), 2022.
+"""
 
 from __future__ import annotations
 
@@ -21,16 +29,20 @@ from p2pftl.learning.interfaces import (
 
 @dataclass(frozen=True)
 class Mutual(DistillationPolicy):
-    """Def-KT: train the received and the own model together; each learns from the other's output.
+    """Def-KT: train the local and a received model together, each distilling from the other.
 
-    L_received = CE + kl_weight KL(p_own || p_received), L_own = CE +
-    kl_weight KL(p_received || p_own). No gradient flows to the first argument of KL, and both use
-    the predictions from before the step. Of several received models one is drawn; the paper's
-    rounds of disjoint pairs are `partners: pairs`.
+    With CE for the cross-entropy, the losses are:
+
+        L_received = CE + kl_weight KL(p_own || p_received)
+        L_own      = CE + kl_weight KL(p_received || p_own)
+
+    No gradient flows to the first argument of KL, and both losses use the predictions from before
+    the step. If several models were received, one is drawn at random. Use `partners: pairs` for the
+    paper's disjoint pairs.
 
     Attributes:
-        kl_weight: weight of the KL terms beside the cross-entropy
-        keep: which of the two the twin keeps after training; in the paper the received one
+        kl_weight: weight of the KL terms relative to the cross-entropy
+        keep: which model the twin keeps after training. The paper keeps the received model.
     """
 
     kl_weight: Annotated[float, Interval(ge=0, le=100)] = 1.0

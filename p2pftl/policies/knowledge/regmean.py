@@ -1,4 +1,19 @@
-"""RegMean: merge models so that each layer imitates all of them (Jin et al. 2023)."""
+"""RegMean: merge models by a least-squares fit to each layer's outputs.
+
+A plain mean of weights ignores which inputs each twin has seen. RegMean chooses the weights that
+best reproduce every twin's layer outputs on that twin's inputs X. The solution needs only the *Gram
+matrix* G = X^T X and the product of the weight change with G. This module calls these two arrays
+the *sums*, because they add up over twins.
+
+For example, let the Gram matrices be diagonal. Three twins change one weight by 1, 0 and 0, and
+their Gram entries for its input are 1.6, 0.2 and 0.2. The merged change is 1.6 / 2 = 0.8 instead of
+1/3, because that input is active mainly at the first twin.
+
+Each Gram matrix is scaled to a mean diagonal of 1, so all twins have equal weight. A ridge term
+keeps it invertible. If the solution is not finite or implausibly large, the plain mean is kept.
+
+Reference: Jin et al. 2023, https://arxiv.org/abs/2212.09849
+"""
 
 from __future__ import annotations
 
@@ -33,13 +48,13 @@ if TYPE_CHECKING:
 
 GRAM = "regmean.gram."
 PRODUCT = "regmean.product."
-RIDGE = 0.1  # of the mean of a Gram matrix's diagonal
+RIDGE = 0.1  # relative to the mean of a Gram matrix's diagonal
 UNUSABLE_SUMS = "the sums of regmean give no plausible weights, so the plain mean was kept"
 
 
 @dataclass(frozen=True)
 class RegMean(ParameterExtension):
-    """RegMean: let each merged layer imitate every twin's layer on that twin's own inputs.
+    """RegMean: fit each merged layer to reproduce every twin's outputs on that twin's inputs.
 
     For each shared linear or convolutional layer below the head, twin j sends the Gram matrix G_j
     of the inputs and (W_j - W_0) G_j beside its model. Tree, cloud or secure sum add these up, and
@@ -47,8 +62,9 @@ class RegMean(ParameterExtension):
     are averaged. Gram matrices reveal patients, and grow with the square of a layer's inputs.
 
     Attributes:
-        min_patients: fewest patients in a twin's Gram matrices, and in the difference of two
-            versions; a twin with fewer sends zeros, and adds nothing to a secure sum
+        min_patients: minimum number of patients in a twin's Gram matrices, and in the difference
+            between two versions of them. A twin with fewer sends zeros, and does not contribute to
+            a secure sum.
     """
 
     min_patients: Annotated[int, Ge(1)] = 1
@@ -75,7 +91,7 @@ class RegMean(ParameterExtension):
             Requires(
                 "cloud.coordinator",
                 lambda coordinator: coordinator.is_mean,
-                "regmean needs the plain mean of the twins' sums",
+                "regmean needs the plain mean of the twins' Gram matrices",
                 "use cloud: fedavg",
             ),
             Requires(
@@ -92,7 +108,9 @@ class RegMean(ParameterExtension):
         if not (scenario.secure_aggregation and scenario.exchanges):
             return
         # The inputs of the first trained layer are the same in every round.
-        problem = "regmean would add one Gram matrix to several sums, whose difference shows a site"
+        problem = (
+            "regmean would reuse a Gram matrix in several sums whose difference reveals a site"
+        )
         every = scenario.cloud.every if scenario.cloud else 1
         if (scenario.rounds - scenario.fine_tune) // every > 1:
             yield Conflict("rounds", problem, "use rounds: 1, with more training.steps")
@@ -100,7 +118,10 @@ class RegMean(ParameterExtension):
             yield Conflict("live.new_studies", problem)
 
     def extra_layout(self, spec: ModelSpec, layout: ParameterLayout) -> ParameterLayout:
-        """Return the upper triangle of G and the product, for each group of a layer's channels."""
+        """Return the layout of each layer's Gram matrix and weight-Gram product.
+
+        Each channel group has its own pair. Only the upper triangle of a Gram matrix is stored.
+        """
         channel_groups = dict(layout.linear_maps)
         shapes = dict[str, tuple[int, ...]]()
         depths = []
@@ -116,7 +137,7 @@ class RegMean(ParameterExtension):
         )
 
     def extend_plan(self, plan: TrainingPlan, layout: ParameterLayout, round: int) -> TrainingPlan:
-        """Share the sums of all layers that are shared."""
+        """Add the RegMean statistics of every shared layer to the shared tensors."""
         wanted = {prefix + name for prefix in (GRAM, PRODUCT) for name in plan.shared}
         sums = (name for name in layout.extra_names if name in wanted)
         return replace(plan, shared=(*plan.shared, *sums))
@@ -129,7 +150,11 @@ class RegMean(ParameterExtension):
 
 @dataclass(frozen=True)
 class RegMeanLearner(ExtendedLearner[RegMean]):
-    """The vector is [model | sums]; the sums are 0 except between training and the round's end."""
+    """Learner that appends RegMean statistics to the model and uses them to merge layers.
+
+    The parameter vector is [model | sums]. The sums are zero except between local training and the
+    end of the round.
+    """
 
     def train_locally(
         self,
@@ -139,7 +164,7 @@ class RegMeanLearner(ExtendedLearner[RegMean]):
         optimizer_state: OptimizerState | None,
         teachers: Sequence[Teacher] = (),
     ) -> LocalTrainingResult:
-        """Train the model, and compute its sums; `teachers` are ignored.
+        """Train the model and compute its RegMean statistics. `teachers` are ignored.
 
         Raises:
             TrainingDiverged: E340
@@ -149,7 +174,7 @@ class RegMeanLearner(ExtendedLearner[RegMean]):
         return replace(result, vector=self.attach_sums(model, round, data))
 
     def attach_sums(self, model: Vector, round: int, data: CurrentData) -> Vector:
-        """Return the vector of a local model with the twin's sums."""
+        """Return `model` with its Gram matrices and weight-Gram products appended."""
         tensors = self.layout.unflatten(self._pad(model))
         changes = self.base.layout.unflatten(model - self.base.start)
         if (grams := self._measure_grams(model, round, data)) is None:
@@ -157,7 +182,7 @@ class RegMeanLearner(ExtendedLearner[RegMean]):
         for name in self._list_layers(round):
             groups, _, width = shape = tensors[PRODUCT + name].shape
             gram = grams.pop(name, np.zeros((groups, width, width), np.float32))
-            # All twins count alike, and values near 1 suit the fixed point of a secure sum.
+            # Normalise, so that twins have equal weight and values fit a secure sum's fixed point.
             gram /= np.einsum("gii->gi", gram).mean() or 1.0
             gram += RIDGE * np.eye(width, dtype=np.float32)
             tensors[GRAM + name] = np.stack([part[_mask_upper(width)] for part in gram])
@@ -165,7 +190,7 @@ class RegMeanLearner(ExtendedLearner[RegMean]):
         return self.layout.flatten(tensors)
 
     def merge_layers(self, vector: Vector, round: int) -> FinishedModel:
-        """Return the model, without sums, that follows from the mean of the twins' vectors."""
+        """Solve for the merged layer weights, given the mean of the twins' parameter vectors."""
         layout = self.base.layout
         tensors = self.layout.unflatten(vector)
         start = layout.unflatten(self.base.start)
@@ -177,7 +202,8 @@ class RegMeanLearner(ExtendedLearner[RegMean]):
                 continue
             with np.errstate(all="ignore"):
                 tensors[name] = start[name] + _solve(gram, product).reshape(mean.shape)
-                # The update filter has seen the models, but not what their sums give.
+                # The update filter checked the received models, but not the weights solved for
+                # here.
                 if not np.linalg.norm(tensors[name]) <= MAX_SIZE["weight"] * np.linalg.norm(mean):
                     return FinishedModel(self.split_vector(vector)[0], UNUSABLE_SUMS)
         return FinishedModel(layout.flatten(tensors))
@@ -185,14 +211,14 @@ class RegMeanLearner(ExtendedLearner[RegMean]):
     def finish_round(
         self, vector: Vector, round: int, data: CurrentData, *, is_last: bool
     ) -> FinishedModel:
-        """Put the merged weights into the model, and forget the sums."""
+        """Store the merged weights in the model, and reset the RegMean statistics to zero."""
         model, problem = self.merge_layers(vector, round)
         if isinstance(self.base, FinishingTask):
             model = self.base.finish_round(model, round, data, is_last=is_last).vector
         return FinishedModel(self._pad(model), problem)
 
     def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Any:
-        """Return the metrics of the merged model; the cloud's vector still has its sums."""
+        """Evaluate the model, first merging its layers if the vector still has Gram matrices."""
         return self.base.score(self.merge_layers(vector, round).vector, split, data, round)
 
     def _pad(self, model: Vector) -> Vector:
@@ -205,7 +231,7 @@ class RegMeanLearner(ExtendedLearner[RegMean]):
     def _measure_grams(
         self, model: Vector, round: int, data: CurrentData
     ) -> dict[str, Vector] | None:
-        """Return X^T X [groups, d, d] of each layer, over the images that may be sent, if any."""
+        """Return each layer's Gram matrix [groups, d, d], or None if no image may be used."""
         from p2pftl.learning.networks.layer_inputs import GramRecorder  # imports torch
 
         task = self.base
@@ -221,7 +247,10 @@ class RegMeanLearner(ExtendedLearner[RegMean]):
 
 
 def _solve(triangles: Vector, products: Vector) -> Vector:
-    """Return B G^-1 [groups, outputs, d]; NaN unless every G is positive definite."""
+    """Return `products` times the inverse Gram matrices, [groups, outputs, d].
+
+    The result is NaN unless every Gram matrix is positive definite.
+    """
     from scipy.linalg import cho_factor, cho_solve  # slow to import
 
     width = products.shape[-1]

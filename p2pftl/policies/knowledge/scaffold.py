@@ -1,4 +1,23 @@
-"""SCAFFOLD: control variates against client drift (Karimireddy et al. 2020, algorithm 1)."""
+"""SCAFFOLD: correct client drift with control variates.
+
+When twins have different data, local steps pull each model towards a different optimum. This is
+*client drift*. Twin i keeps a *control variate* c_i, its mean gradient in the last round, and
+receives their mean c. It adds c - c_i to every gradient. For example, three twins with c_i = 1, 2
+and 6 have c = 3 and add 2, 1 and -3. If their gradients stay the same, all now step along 3. The
+corrections sum to zero as long as c is the mean over all twins.
+
+SCAFFOLD uses only gradients, so it serves all tasks: classification, multilabel, regression,
+segmentation and detection. A custom task must apply parameter extensions, as `NetworkTask` does
+(see `TaskPolicy.applies_extensions`).
+
+c_i is inferred from how far the model moved, which assumes that steps are proportional to the
+gradient. The policy therefore rejects `training.max_gradient_norm`. **A task's own
+`max_gradient_norm` still clips each step**, after the correction has been added. Classification has
+no limit, detection has 5, and the default for other tasks is 10. When a step is clipped, c_i only
+approximates the mean gradient, and the method departs from the paper.
+
+Reference: Karimireddy et al. 2020, algorithm 1, https://arxiv.org/abs/1910.06378
+"""
 
 from __future__ import annotations
 
@@ -50,11 +69,13 @@ MEAN_PREFIX = "control.mean."
 class Scaffold(ParameterExtension):
     """SCAFFOLD: correct client drift in each local step with control variates.
 
-    Steps go along g_i - c_i + c, where c_i is the mean gradient of the twin's last training and c
-    the mean of all c_i. After K steps from x to y: c_i <- c_i - c + (x - y) / (K lr) (option II;
-    with momentum, K counts how far a constant gradient would have moved the model). Twins send c_i
-    beside their model, so messages are twice as large. With a cloud c is the mean over the twins
-    that uploaded, without one that over the neighbourhood.
+    Each step follows g_i - c_i + c, where c_i is the mean gradient of the twin's last training and
+    c is the mean of all c_i. After K steps from x to y, c_i <- c_i - c + (x - y) / (K lr), which is
+    option II in the paper. With momentum, K lr is replaced by the distance that a constant unit
+    gradient would have moved the model.
+
+    Twins send c_i with their model, which doubles the message size. With a cloud, c is the mean
+    over the twins that uploaded. Without a cloud, it is the mean over the neighbourhood.
     """
 
     prefix = "control."
@@ -71,7 +92,7 @@ class Scaffold(ParameterExtension):
             Requires(
                 "cloud.every",
                 1,
-                "scaffold needs the cloud's answer before the next round",
+                "scaffold needs the cloud's reply before the next round",
                 "use every: 1",
             ),
             *super().requires,
@@ -102,7 +123,11 @@ class Scaffold(ParameterExtension):
 
 @dataclass(frozen=True)
 class ScaffoldLearner(ExtendedLearner[Scaffold]):
-    """The vector is [model | c_i | c]; the last part is c_i when it is sent, c after a merge."""
+    """Learner that adds SCAFFOLD's gradient correction to the training of any task.
+
+    The parameter vector is [model | c_i | c]. The last part holds a copy of c_i when it is sent, so
+    that merging turns it into the mean c.
+    """
 
     def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:
         """Return the task's metrics for the model, which the control variates do not affect."""
@@ -117,7 +142,7 @@ class ScaffoldLearner(ExtendedLearner[Scaffold]):
         optimizer_state: OptimizerState | None,
         teachers: Sequence[Teacher] = (),
     ) -> LocalTrainingResult:
-        """Train with corrected gradients, and renew c_i.
+        """Train with corrected gradients, and update the local control variate.
 
         `teachers` are ignored.
 
@@ -133,6 +158,7 @@ class ScaffoldLearner(ExtendedLearner[Scaffold]):
         loss = LinearCorrection(student.model, student.vector, mean - own)
         plan = task.training_plan(round)
         result = train_with_distillation(student, loss, plan, task.transfer, optimizer_state)
+        # Infer the mean corrected gradient from the distance moved, then remove the correction.
         trained = task.layout.ranges(set(result.trained) - task.model.statistics)
         gradient = (start - result.vector) / np.float32(
             sum_step_lengths(student.training_config, result.steps)
@@ -146,13 +172,13 @@ class ScaffoldLearner(ExtendedLearner[Scaffold]):
 
 
 class LinearCorrection(NoDistillation):
-    """Adds a constant to the gradient: the loss grows by its dot product with the parameters."""
+    """A linear loss term that adds a constant vector to the gradient."""
 
     def __init__(self, model: FlatModule, start: Vector, gradient: Vector) -> None:
         """Prepare the loss for local training.
 
         Args:
-            gradient: what is added to the gradient, as long as the model
+            gradient: the vector to add to the gradient, with one element per model parameter
         """
         import torch
 

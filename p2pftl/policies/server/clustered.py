@@ -1,6 +1,15 @@
 """Clustered federated learning: one model per group of twins with similar updates.
 
-See Sattler, Mueller, Samek 2020.
+If twins need different models, FedAvg stalls: their updates stay large but cancel out. The cloud
+detects this and splits the twins into two clusters by the cosine similarity of their updates. Each
+cluster continues with FedAvg and may be split again.
+
+For example, three twins of equal size send the updates 1, 1 and -2. The mean update is 0 while the
+largest norm is 2, so the third twin is split from the other two.
+
+Clusters are never rejoined, and a split requires uploads from at least three of a cluster's twins.
+
+Reference: Sattler, Mueller and Samek 2020, https://arxiv.org/abs/1910.01991
 """
 
 from __future__ import annotations
@@ -28,31 +37,35 @@ from p2pftl.twin.cloud_interfaces import Coordinator, CoordinatorMemory, Coordin
 
 EPS1 = 0.2
 EPS2 = 0.4
-"""Default thresholds, relative to the longest update so far.
+"""Default thresholds, relative to the largest update norm so far.
 
-The paper's rule of thumb, 0.1 of the longest mean, is lower than twins with few studies can reach.
+The paper suggests 0.1 times the largest norm of a mean update. Twins with few studies never get
+that low.
 """
 
 
 @dataclass(frozen=True)
 class ClusteredFL(Coordinator):
-    """Clustered FL: split a cluster when its twins' updates are large but point apart.
+    """Clustered FL: split a cluster when its twins' updates are large but cancel out.
 
-    That is when the longest update is above eps2 and the mean update below eps1. An update is the
-    difference between what a twin uploads and what it was sent before, without norm statistics.
+    A split requires the largest update norm to exceed `eps2` and the norm of the mean update to be
+    below `eps1`. An update is a twin's upload minus the model that it last received, excluding
+    normalisation statistics.
 
     Attributes:
-        eps1: length of the mean update below which a cluster may be split; null: 0.2 times the
-            longest update so far, so that it scales with learning rate, epochs and model
-        eps2: length that the longest update must exceed for a split; null: 0.4 times the longest
-            update so far
-        after: number of the cloud's answers before the first split; the paper's 20 are for runs of
-            hundreds of rounds, and in a short one they mean that there is none
-        linkage: how similar two groups of twins are: `complete`: as their least similar twins;
-            `single`: as their most similar ones
-        gamma: noise of the updates relative to the mean of their half; a cluster is split only if
-            gamma < sqrt((1 - largest similarity between the halves) / 2) (eq. 29); null: measured
-            as the largest |d_i - mean| / |mean| in both halves; 0: no such test
+        eps1: a cluster may be split only if the norm of its mean update is below this value. null
+            means 0.2 times the largest update norm so far, which adapts to the learning rate,
+            epochs and model.
+        eps2: a cluster may be split only if its largest update norm exceeds this value. null means
+            0.4 times the largest update norm so far.
+        after: number of cloud aggregations before the first split. The paper's value of 20 suits
+            runs of hundreds of rounds, and would prevent any split in a short run.
+        linkage: how to measure the similarity of two groups of twins. `complete` uses their least
+            similar pair, and `single` their most similar pair.
+        gamma: relative noise of the updates. A cluster is split only if gamma < sqrt((1 - s) / 2),
+            where s is the largest similarity between the two halves (eq. 29 of the paper). null
+            estimates the noise as the largest |update - mean| / |mean| within either half. 0
+            disables the test.
     """
 
     eps1: Annotated[float, Gt(0)] | None = None
@@ -65,7 +78,7 @@ class ClusteredFL(Coordinator):
     def aggregate(
         self, uploads: Mapping[str, Upload], layout: ParameterLayout, memory: CoordinatorMemory
     ) -> CoordinatorReply:
-        """Split clusters, and move each by the mean update of its twins, weighted by samples."""
+        """Split clusters where needed, then apply each cluster's sample-weighted mean update."""
         tree = ClusterTree.from_memory(memory)
         updates = tree.compute_updates(uploads, layout.size)
         trainable = mask_trainable_elements(layout)
@@ -83,6 +96,7 @@ class ClusteredFL(Coordinator):
             may_split = tree.rounds >= self.after and len(names) > 2
             if may_split and self._should_split(cluster_updates, tree.largest_norm):
                 self._split_cluster(tree, cluster, cluster_updates)
+        # Assign the twins again, because the splits above may have created new clusters.
         models: dict[str, Vector] = {}
         for cluster, names in tree.assign_twins(updates).items():
             members = {name: uploads[name] for name in names}
@@ -114,7 +128,7 @@ class ClusteredFL(Coordinator):
 class _ClusterUpdates:
     """Updates of the twins in a cluster.
 
-    Only trainable elements count that every twin of the cluster has sent and was sent.
+    The updates are restricted to trainable parameters that all these twins sent and received.
     """
 
     def __init__(
@@ -134,22 +148,22 @@ class _ClusterUpdates:
         return compute_l2_norm(self.mean(range(len(self.names))))
 
     def mean(self, rows: Sequence[int]) -> Vector:
-        """Return the mean update of some twins, weighted by samples."""
+        """Return the sample-weighted mean of the updates at the indices `rows`."""
         total = sum(self.samples[row] for row in rows)
         return weighted_sum(
             [self.vectors[row] for row in rows], [self.samples[row] / total for row in rows]
         )
 
     def relative_noise(self, rows: Sequence[int]) -> float:
-        """Return the largest distance of an update from the mean update, relative to its length."""
+        """Return the largest distance of an update from the mean, divided by the mean's norm."""
         mean = self.mean(rows)
         distance = max(compute_l2_norm(self.vectors[row] - mean) for row in rows)
         return distance / max(compute_l2_norm(mean), 1e-30)
 
     def split_axis(self, first: Sequence[int], second: Sequence[int]) -> Vector:
-        """Return the difference between the directions of two halves' mean updates.
+        """Return the difference between the normalised mean updates of two groups of twins.
 
-        It has as many elements as the model, with 0 for those that are not common.
+        The result has the length of the model, with 0 for parameters that not all twins share.
         """
         axis = np.zeros(len(self.common_elements), np.float32)
         direction, other = (normalize_vector(self.mean(rows)) for rows in (first, second))

@@ -1,4 +1,10 @@
-"""FedAvg: mean of the uploads, weighted by training samples (McMahan 2017)."""
+"""FedAvg: average the uploaded models, weighted by their numbers of training samples.
+
+For example, the values 1, 2 and 5 from twins with 10, 20 and 10 samples give 100 / 40 = 2.5.
+Tensors of the kind "sum", such as class statistics, are averaged with equal weights instead.
+
+Reference: McMahan et al. 2017, https://arxiv.org/abs/1602.05629
+"""
 
 from __future__ import annotations
 
@@ -15,7 +21,7 @@ from p2pftl.twin.cloud_interfaces import Coordinator, CoordinatorMemory, Coordin
 
 @dataclass(frozen=True)
 class FedAvg(Coordinator):
-    """FedAvg: x <- sum_i w_i x_i / sum_i w_i over the twins that uploaded.
+    """FedAvg: average the uploaded models, weighted by their numbers of training samples.
 
     Each tensor is averaged over the twins that sent it.
     """
@@ -36,7 +42,7 @@ def average_uploads(
     layout: ParameterLayout,
     fallback: Vector | None = None,
 ) -> Vector:
-    """Return the weighted mean of `uploads`; sums over images are averaged with equal weights.
+    """Average the uploads by sample count, but tensors of the kind "sum" with equal weights.
 
     Args:
         fallback: values for elements that no twin sent, [size]; 0 if None

@@ -1,8 +1,16 @@
-"""Server optimizers: the cloud takes the twins' mean update as a gradient (Reddi et al. 2021).
+"""Server optimisers, which treat the twins' mean update as a pseudo-gradient.
 
-With x the cloud's model and d = mean of the uploads - x, FedAvg is x <- x + d. The cloud does not
-know the model that the twins start with, so its first answer is the plain mean, and its optimizer
-begins with the second. Norm statistics are always the plain mean.
+Let x be the cloud's model and d the mean of the uploads minus x. FedAvg sets x <- x + d. These
+strategies pass d through momentum or Adam instead. For example, with momentum 0.9 and d = 1 in
+successive rounds, FedAvgM takes the steps 1, 1.9 and 2.71.
+
+A strategy does not know the twins' initial model. Its first reply is therefore the plain mean, and
+the optimiser starts with the second. Normalisation statistics always get the plain mean.
+
+References:
+
+- FedAvgM: Hsu, Qi and Brown 2019, https://arxiv.org/abs/1909.06335
+- FedAdam: Reddi et al. 2021, https://arxiv.org/abs/2003.00295
 """
 
 from __future__ import annotations
@@ -25,12 +33,13 @@ Moments = tuple[npt.NDArray[np.floating], ...]
 
 @dataclass(frozen=True)
 class FedAvgM(Coordinator):
-    """FedAvg with server momentum: v <- momentum v + d, x <- x + lr v.
+    """FedAvgM: apply momentum on the server to the twins' mean update d.
 
-    See Hsu, Qi, Brown 2019. With momentum 0 and lr 1 it is FedAvg.
+    The update is v <- momentum v + d, x <- x + lr v (Hsu, Qi and Brown 2019). Momentum 0 and lr 1
+    give FedAvg.
 
     Attributes:
-        momentum: share of the last step that is taken again
+        momentum: momentum factor of the server
         lr: learning rate of the server
     """
 
@@ -59,9 +68,10 @@ class FedAdam(Coordinator):
 
     Attributes:
         lr: learning rate of the server; the paper searches 10^-3 to 10
-        beta1: decay of the mean update
-        beta2: decay of the mean squared update
-        tau: adaptivity; smaller values make the steps of all elements more alike
+        beta1: decay rate of the running mean of the updates
+        beta2: decay rate of the running mean of the squared updates
+        tau: constant added to the denominator, like Adam's epsilon. Smaller values make the step
+            sizes of all parameters more alike.
     """
 
     lr: Annotated[float, Gt(0)] = 0.01
@@ -89,11 +99,12 @@ def take_server_step(
     step: Callable[[Vector, Moments], tuple[npt.NDArray[np.floating], Moments]],
     first_moments: tuple[float, ...],
 ) -> CoordinatorReply:
-    """Move the cloud's model by a step of its optimizer.
+    """Apply one step of a server optimiser to the cloud's model.
 
     Args:
-        memory: the cloud's model, NaN where no twin ever sent anything, and its moments
-        step: returns the step for the mean update, and the new moments; both for all elements
+        memory: the optimiser's moments and the cloud's model, with NaN for parameters that were
+            never uploaded
+        step: maps the mean update and the moments to the parameter change and the new moments
     """
     model: Vector = memory.get("model", np.full(layout.size, np.nan, np.float32))
     mean = average_uploads(uploads, layout, fallback=model)

@@ -1,4 +1,4 @@
-"""Byzantine-robust aggregation on the server."""
+"""Byzantine-robust aggregation on the server, using the rules of `p2pftl.policies.robust`."""
 
 from __future__ import annotations
 
@@ -20,11 +20,12 @@ from p2pftl.twin.interfaces import Aggregator
 class RobustCloud(Coordinator):
     """Aggregate uploads by a Byzantine-robust rule, ignoring the sample counts they claim.
 
-    Only the uploads with the most frequent set of layers are merged and answered. With fewer of
-    them than the rule needs there is no answer. The share of each is the figure `weight_TWIN`.
+    Only uploads with the most frequent set of layers are merged. If there are too few for the rule,
+    the cloud does not reply. Each upload's weight is reported as the metric `weight_TWIN`.
 
     Attributes:
-        rule: median, trimmed_mean, krum, nnm or geometric_median, with its keys
+        rule: the robust aggregator and its settings: median, trimmed_mean, krum, nnm or
+            geometric_median
     """
 
     rule: Annotated[Aggregator, NestedPolicy("aggregator")] = field(default_factory=GeometricMedian)
@@ -35,7 +36,7 @@ class RobustCloud(Coordinator):
         if not isinstance(self.rule, RobustAggregator):
             raise ScenarioError(
                 codes.CONFLICTING_SETTINGS,
-                "`rule` must be a robust rule",
+                "the cloud's `rule` must be a Byzantine-robust aggregator",
                 fix="allowed: geometric_median, krum, median, nnm, trimmed_mean",
             )
 
@@ -44,7 +45,7 @@ class RobustCloud(Coordinator):
         return self.rule
 
     def discount_attackers(self, refused: int) -> RobustCloud:
-        """Return the coordinator for the uploads that passed the update filter."""
+        """Return a copy that expects one attacker fewer for each upload already rejected."""
         return RobustCloud(self.rule.discount_attackers(refused))
 
     def aggregate(

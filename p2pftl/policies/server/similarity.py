@@ -18,12 +18,12 @@ SimilarityMatrix = npt.NDArray[np.float64]
 
 
 def mask_trainable_elements(layout: ParameterLayout) -> npt.NDArray[np.bool_]:
-    """Return which elements are trained, [size]: all except norm statistics and sums."""
+    """Return a mask [size] of the trainable parameters, which excludes statistics and sums."""
     return ~mask_kinds(layout, "statistic", "sum")
 
 
 def mask_kinds(layout: ParameterLayout, *kinds: TensorKind) -> npt.NDArray[np.bool_]:
-    """Return which elements belong to tensors of these kinds, [size]."""
+    """Return a mask [size] of the parameters that belong to tensors of the given kinds."""
     return np.repeat(
         [kind in kinds for kind in layout.kinds], [stop - start for start, stop in layout.spans]
     )
@@ -65,9 +65,9 @@ def bisect_by_similarity(
 
     Args:
         similarity: similarity of each pair, [n, n]
-        linkage: "single": two groups are as similar as their most similar members, which gives
-            exactly the two groups with the smallest largest similarity between them (Sattler 2020,
-            eq. 26); "complete": as their least similar members, as in the authors' code
+        linkage: "single" compares two groups by their most similar pair, which minimises the
+            largest similarity between the final groups (Sattler et al. 2020, eq. 26). "complete"
+            uses their least similar pair, as the authors' code does.
     """
     from scipy.cluster import hierarchy  # slow to import, and rarely needed
 

@@ -18,8 +18,8 @@ class Cluster:
     """A cluster, or a former cluster that was split.
 
     Attributes:
-        model: number of its model, or of its last one after a split; -1 before the first answer
-        children: numbers of its two halves; () if it was not split
+        model: key of the cluster's latest model, or -1 before the first aggregation
+        children: indices of the two child clusters, or () if the cluster has not been split
         split_axis: direction of the first half's mean update minus that of the second; a twin whose
             update points along it belongs to the first half
     """
@@ -65,7 +65,7 @@ class ClusterTree:
         )
 
     def to_memory(self) -> CoordinatorMemory:
-        """Return the tree as data, without the models that are no longer used."""
+        """Convert the tree to plain data for saving, omitting models that are no longer used."""
         used = {cluster.model for cluster in self.clusters} | set(self.last_sent_models.values())
         numbers = sorted(number for number in used if number >= 0)
         return {
@@ -82,7 +82,7 @@ class ClusterTree:
         }
 
     def compute_updates(self, uploads: Mapping[str, Upload], size: int) -> dict[str, Vector]:
-        """Return how much each twin changed the model that it was sent last.
+        """Return each twin's update: its upload minus the model that it last received.
 
         A twin that was sent nothing yet is compared with the last model that all twins had in
         common. Elements that were not sent in both directions are NaN.
@@ -98,7 +98,7 @@ class ClusterTree:
         return updates
 
     def assign_twins(self, updates: Mapping[str, Vector]) -> dict[int, list[str]]:
-        """Return the twins of each cluster that have an update.
+        """Assign each twin in `updates` to a leaf cluster, and return the twins by cluster.
 
         A twin that was absent when its cluster was split joins the half that its update fits
         better.
