@@ -1,7 +1,7 @@
-"""Saved states of twins and cloud, with models stored as differences from the initial one.
+"""Saved states of twins and the cloud, with models stored relative to the initial model.
 
-A twin is revived from its `TwinState` after a crash. A run that was stopped continues from the
-complete states of its participants, see `Peer.save_checkpoint`.
+After a crash, a twin restarts from its `TwinState`. A stopped run resumes from the complete
+checkpoints of all participants (see `Peer.save_checkpoint`).
 """
 
 from __future__ import annotations
@@ -43,9 +43,9 @@ EMPTY_VECTOR: Vector = np.empty(0, np.float32)
 
 @dataclass(frozen=True)
 class ModelDelta:
-    """A model, stored as its difference from the initial model that all twins share.
+    """A model that stores only the parameters that differ from the common initial model.
 
-    So a frozen backbone needs no memory per twin.
+    A frozen backbone therefore takes no additional memory per twin.
 
     Attributes:
         initial: all parameters of the initial model, read-only
@@ -58,13 +58,13 @@ class ModelDelta:
 
     @property
     def vector(self) -> Vector:
-        """All parameters, read-only; a new array unless one of the two parts is the whole model."""
+        """The full read-only parameter vector, assembled from the initial and changed values."""
         if not self.ranges:
             return self.initial
         return scatter_ranges(self.initial, self.ranges, self.values)
 
     def replace_ranges(self, ranges: Ranges, values: Vector) -> ModelDelta:
-        """Return the model with other values for the elements `ranges`."""
+        """Return a copy of the model with the parameters in `ranges` set to `values`."""
         if ranges == self.ranges:
             return replace(self, values=values)
         stored = merge_ranges(self.ranges, ranges)
@@ -72,9 +72,9 @@ class ModelDelta:
         return ModelDelta(self.initial, stored, gather_ranges(vector, stored))
 
     def replace_vector(self, vector: Vector, layout: ParameterLayout) -> ModelDelta:
-        """Return the model with other values for all parameters.
+        """Return a copy of the model with all parameters set to `vector`.
 
-        A tensor that equals its initial values to the bit, and always did, is not stored.
+        Tensors that have always been bitwise equal to their initial values are not stored.
         """
         changed = [
             (start, stop)
@@ -97,11 +97,11 @@ def identify_initial_model(initial: Vector, layout: ParameterLayout) -> str:
 
 @dataclass(frozen=True)
 class BestModel:
-    """A twin's best model by its own validation data.
+    """The model that scored best on a twin's validation data.
 
     Attributes:
-        round: round after which it was scored
-        value: its value of the task's leading metric
+        round: round after which the model was evaluated
+        value: the model's score on the task's leading metric
         ranges: elements that may differ from the initial model
         peak: best value of any model so far; `value` is within its sampling error
     """
@@ -118,7 +118,7 @@ class LinkState:
     """Saved state of a simulated scanner link, which is restored by repeating the simulation.
 
     Attributes:
-        t: virtual time up to which it has simulated, s; -inf before the start
+        t: virtual time that the simulation has reached, in seconds. -inf before the start.
         last_status: lifecycle, quality and QA status reported last, None before the first report
         log_hash: hash of the last entry of the device's log, "" without a device
         arrived: number of studies that have arrived
@@ -135,7 +135,7 @@ class TwinState:
     """State from which a twin resumes after a crash.
 
     Attributes:
-        incarnation: number of the twin's start, 1 for the first
+        incarnation: how many times the twin has started, counting the first start
         initial_model_id: see `identify_initial_model`
         ranges: elements that may differ from the initial model
         shared_ranges: elements that the twin shares with its peers
@@ -186,7 +186,7 @@ class TwinState:
 
     @classmethod
     def from_bytes(cls, data: bytes | memoryview) -> TwinState:
-        """Read a state that `to_bytes` wrote.
+        """Deserialise a twin's state from the output of `to_bytes`.
 
         Raises:
             CheckpointError: E502 if it is damaged, E505 if it has another schema
@@ -224,11 +224,12 @@ class CloudState:
 
 @dataclass(frozen=True, kw_only=True)
 class TwinCheckpoint:
-    """Complete state of a twin: its `TwinState`, and what a crash would lose.
+    """A twin's full checkpoint: its `TwinState` plus transient state such as the mailbox.
 
     Attributes:
-        shared_model: its vector is empty if it equals the shared elements of the model
-        started_training: without its data
+        shared_model: the shared parameters. The vector is left empty if `state` has the same
+            values.
+        started_training: the local training in progress, without its data
         seq: number of messages sent in this incarnation
         last_merged: round in which each peer's update was merged last
         exchange: see `Exchange.save_state`
@@ -255,10 +256,10 @@ class CloudCheckpoint:
 
     Attributes:
         seq: number of messages sent in this incarnation
-        uploads: those that are not answered yet, by twin
+        uploads: the uploads that still await a reply, by twin
         latest_rounds: round of each twin's newest upload
-        model: the latest answer for each element, NaN if there was none
-        merged_round: round of the uploads of the last answer, -1 before the first
+        model: the latest aggregated value of each parameter, or NaN if there is none
+        merged_round: round of the most recently aggregated uploads, initially -1
     """
 
     incarnation: int

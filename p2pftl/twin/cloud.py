@@ -36,18 +36,20 @@ from p2pftl.twin.transport.messages import MessageHeader, hash_payload
 
 
 class Cloud:
-    """Server that collects the twins' uploads and answers each with a model.
+    """Server that aggregates the twins' uploads and replies to each twin with a model.
 
-    It answers when all twins have uploaded, at the latest `deadline` seconds after the first
-    upload. A twin that sends an empty upload, only to receive the answer, gets the same model as
-    the first of the other twins. An answer also contains the current round of the twins: in
-    lockstep a twin that was offline joins it. If only uploads of a round that was merged before
-    arrive, their twins get the newest model, unless the cloud keeps several.
+    The cloud replies once all twins have uploaded, or `deadline` seconds after the first upload. A
+    twin can send an empty upload just to get a reply. It receives the same model as the first
+    contributing twin by name.
+
+    A reply also states the twins' current round, so that in synchronous mode a twin that was
+    offline can rejoin. If all uploads belong to a round that was already merged, their senders get
+    the latest model, unless the cloud keeps several models.
 
     Args:
-        task: scores the cloud's own model on the common test images; None if it has none that is
-            complete without the private parts of a twin
-        initial: parameters that all twins start from, for the update filter; None to do without
+        task: evaluates the cloud's model on the common test images. None if that model is
+            incomplete without a twin's private layers.
+        initial: the twins' common initial parameters, for the update filter. May be None.
 
     Attributes:
         state_types: see `Exchange`
@@ -77,11 +79,11 @@ class Cloud:
         self.initial = initial
         self.mailbox = Mailbox(settings.message_expectation(CLOUD, layout))
         self.uploads: dict[str, ReceivedUpdate] = {}
-        # Round of each twin's newest upload; lost with the process, as the mailbox is.
+        # Round of each twin's latest upload. Like the mailbox, this is lost in a crash.
         self.latest_rounds: dict[str, int] = {}
         self.memory: CoordinatorMemory = {}
-        # The last answer, with earlier ones where it leaves elements out (NaN: in none), and the
-        # round of its uploads; lost with the process.
+        # The latest aggregated value of each parameter (NaN if there is none), and the round of the
+        # uploads behind it. Both are lost in a crash.
         self.model: Vector = np.full(layout.size, np.nan, np.float32)
         self.merged_round = -1
         self.incarnation = 1
@@ -90,7 +92,7 @@ class Cloud:
         self._outputs: list[io.Output] = []
 
     def handle(self, now: float, event: io.Input) -> list[io.Output]:
-        """Process one input, and return what the driver has to do, in order."""
+        """Process one input event, and return the actions for the driver to perform in order."""
         match event:
             case io.Start() if self.incarnation > 1:
                 incarnation = self.incarnation
@@ -103,17 +105,17 @@ class Cloud:
             case io.Deadline(number):
                 self.close_round(now, number)
             case io.MembersChanged():
-                self._answer_if_complete(now)
+                self._close_round_if_complete(now)
         outputs = self._outputs
         self._outputs = []
         return outputs
 
     def snapshot(self) -> memoryview:
-        """Return the saved state: round, incarnations of the twins, memory of the coordinator."""
+        """Serialise the state that the cloud needs to restart after a crash."""
         return CloudState(self.completed, self.mailbox.incarnations, self.memory).to_bytes()
 
     def restore(self, saved: bytes, incarnation: int) -> None:
-        """Continue from a saved state.
+        """Restore the cloud from a snapshot after a crash.
 
         Raises:
             CheckpointError: E502 if it is damaged, E505 if it has another schema
@@ -140,9 +142,14 @@ class Cloud:
 
     def load_checkpoint(self, saved: PeerCheckpoint) -> None:
         assert isinstance(saved, CloudCheckpoint)
-        self.incarnation, self.completed, self.seq = saved.incarnation, saved.completed, saved.seq
-        self.uploads, self.latest_rounds = saved.uploads, saved.latest_rounds
-        self.memory, self.model, self.merged_round = saved.memory, saved.model, saved.merged_round
+        self.incarnation = saved.incarnation
+        self.completed = saved.completed
+        self.seq = saved.seq
+        self.uploads = saved.uploads
+        self.latest_rounds = saved.latest_rounds
+        self.memory = saved.memory
+        self.model = saved.model
+        self.merged_round = saved.merged_round
         self.mailbox.restore_state(saved.mailbox)
         self.endpoint.signer.proofs.restore_state(saved.round_proofs)
 
@@ -155,27 +162,27 @@ class Cloud:
             self.take_message(t, update)
 
     def emit(self, output: io.Output) -> None:
-        """Add an output to those of the current input."""
+        """Queue an event or action for `handle` to return."""
         self._outputs.append(output)
 
     def take_message(self, t: float, update: ReceivedUpdate) -> None:
-        """Keep an upload that has passed `check_message`."""
+        """Store a validated upload, and aggregate if all twins have now uploaded."""
         if not self.uploads:
             closes = t + self.cloud_settings.deadline
             self._outputs.append(io.SetTimer(closes, io.Deadline(self.completed)))
         self.uploads[update.header.sender] = update
         self.latest_rounds[update.header.sender] = update.header.round
-        self._answer_if_complete(t)
+        self._close_round_if_complete(t)
 
-    def _answer_if_complete(self, t: float) -> None:
+    def _close_round_if_complete(self, t: float) -> None:
         if all(name in self.uploads for name in self.settings.everyone if self.keys.knows(name)):
             self.close_round(t, self.completed)
 
     def check_message(self, update: ReceivedUpdate) -> None:
-        """Raise a MessageError for a message that the cloud cannot use; a subclass may."""
+        """Accept any message. Subclasses raise `MessageError` for messages they cannot use."""
 
     def close_round(self, t: float, round: int) -> None:
-        """Answer the uploads so far, unless `round` is over."""
+        """Aggregate the uploads received so far and reply, unless `round` is already closed."""
         if round != self.completed or not self.uploads:
             return
         uploads = {
@@ -189,6 +196,7 @@ class Cloud:
         if not uploads:
             self.uploads = {}
             return
+        # Stragglers get the current model. Aggregating only their uploads would overwrite it.
         if self._are_late(uploads):
             models = {
                 name: gather_ranges(self.model, upload.ranges) for name, upload in uploads.items()
@@ -199,15 +207,18 @@ class Cloud:
         self.merge_uploads(t, uploads, offered - len(uploads))
 
     def merge_uploads(self, t: float, uploads: Mapping[str, Upload], refused: int = 0) -> None:
-        """Aggregate uploads and answer all twins; the update filter has `refused` so many more."""
+        """Aggregate the uploads and reply to the twins.
+
+        Args:
+            refused: number of further uploads that the update filter has rejected
+        """
         round = self.completed
         without_upload = self.uploads.keys() - uploads.keys()
         coordinator = self.coordinator.discount_attackers(refused)
         try:
             reply = coordinator.aggregate(uploads, self.layout, self.memory)
-        except (
-            TrainingDiverged
-        ) as error:  # one twin's values can cause it, and must not end the run
+        except TrainingDiverged as error:
+            # A single twin's values can cause this error, so it must not end the run.
             self._outputs.append(
                 events.TrainingRejected(t=t, twin=CLOUD, round=round, reason=error.problem)
             )
@@ -230,7 +241,7 @@ class Cloud:
         self.completed += 1
 
     def _filter_uploads(self, t: float, uploads: Mapping[str, Upload]) -> dict[str, Upload]:
-        """Return the plausible uploads, and add an event for each other one."""
+        """Return the uploads that pass the update filter, and report each rejected upload."""
         clusters = self.coordinator.forms_clusters
         refused = filter_uploads(uploads, self.settings, self.layout, self.initial, clusters)
         for name, reason in sorted(refused.items()):
@@ -241,9 +252,9 @@ class Cloud:
         return {name: upload for name, upload in uploads.items() if name not in refused}
 
     def _are_late(self, uploads: Mapping[str, Upload]) -> bool:
-        """Return whether the round of all `uploads` was merged before, and its model is known.
+        """Return whether all uploads belong to past rounds and can be sent the stored model.
 
-        A round that only one twin claims does not count: it would make all others late for ever.
+        A round claimed by only one twin is ignored. It could make all other twins late for ever.
         """
         proofs = self.endpoint.signer.proofs
         twins = len(self.settings.everyone)
@@ -257,7 +268,7 @@ class Cloud:
         )
 
     def _update_model(self, reply: CoordinatorReply) -> None:
-        """Remember the answer, unless there are several models."""
+        """Store the aggregated model, or clear it if the strategy keeps one model per cluster."""
         if len(reply.groups) > 1:
             self.model = np.full(self.layout.size, np.nan, np.float32)
             return
@@ -267,9 +278,10 @@ class Cloud:
         self.merged_round = median_low(self.uploads[name].header.round for name in reply.models)
 
     def _score_model(self) -> Mapping[str, float]:
-        """Return the metrics of the cloud's own model, none if it keeps several models.
+        """Return the test metrics of the cloud's model if an evaluation is due.
 
-        They are measured in the last answer before each evaluation of the twins, and at the end.
+        Evaluation happens at the last aggregation before each evaluation of the twins, and at the
+        end of the run. The result is empty if the cloud keeps several models.
         """
         is_known = np.isfinite(self.model)
         if self.task is None or not is_known.any():
@@ -287,7 +299,7 @@ class Cloud:
     def _send_models(
         self, t: float, models: Mapping[str, Vector], without_upload: Set[str]
     ) -> None:
-        """Send the twins their models, and that of the first twin to all `without_upload`."""
+        """Send each twin its model. Twins in `without_upload` get the first twin's model."""
         first = min(models)
         for receiver in sorted(models.keys() | without_upload):
             source = first if receiver in without_upload else receiver
@@ -298,7 +310,7 @@ class Cloud:
     def send_reply(
         self, t: float, receiver: str, kind: str, ranges: Ranges, payload: npt.NDArray[np.uint8]
     ) -> None:
-        """Send a twin a message that refers to its waiting upload."""
+        """Send a twin a reply to its pending upload."""
         self.seq += 1
         upload = self.uploads[receiver]
         header = MessageHeader(

@@ -15,7 +15,7 @@ from p2pftl.core.plugins.requirements import Component
 from p2pftl.twin.interfaces import Aggregator
 
 CoordinatorMemory = Mapping[str, Any]
-"""Numbers, texts, None, arrays, and lists and mappings of these; empty before the first answer."""
+"""A server strategy's state: numbers, strings, None, arrays, and lists and mappings of these."""
 
 
 @dataclass(frozen=True)
@@ -34,11 +34,12 @@ class Upload:
 
 @dataclass(frozen=True)
 class CoordinatorReply:
-    """Answer of the cloud to the uploads of one round.
+    """The result of aggregating one round's uploads in the cloud.
 
     Attributes:
-        models: twin -> new values for the ranges it sent; a twin that is left out gets no answer
-        memory: what the policy gets back at the next call
+        models: for each twin, new values for the ranges that it uploaded. An omitted twin gets no
+            reply.
+        memory: state to pass to the next call of `Coordinator.aggregate`
         groups: twins that share a model, sorted; empty if there is one model for all
     """
 
@@ -54,11 +55,12 @@ class Coordinator(Component, ABC):
     Entry-point group: `p2pftl.cloud`.
 
     Attributes:
-        forms_clusters: True if it keeps several models; the update filter then lets the uploads of
-            a minority through
+        forms_clusters: whether the strategy keeps several models. If so, the update filter accepts
+            uploads that disagree with the majority.
         is_mean: see `Aggregator`
-        needs_only_mean: True if it answers the same when each upload is replaced by their mean, as
-            under secure aggregation; each class must say so itself, it is not inherited
+        needs_only_mean: whether the result stays the same when every upload is replaced by the mean
+            of all uploads, as under secure aggregation. The flag is not inherited, so each class
+            must set it.
 
     Example:
         >>> from dataclasses import dataclass
@@ -82,17 +84,17 @@ class Coordinator(Component, ABC):
 
     @property
     def robust_rule(self) -> Aggregator | None:
-        """The Byzantine-robust rule that it aggregates with, if any."""
+        """The Byzantine-robust aggregator that this strategy uses, if any."""
         return None
 
     @abstractmethod
     def aggregate(
         self, uploads: Mapping[str, Upload], layout: ParameterLayout, memory: CoordinatorMemory
     ) -> CoordinatorReply:
-        """Merge the uploads and return an answer for each twin; changes none of its arguments.
+        """Merge the uploads into a model for each twin, without modifying the arguments.
 
         Args:
-            memory: memory of the last reply; empty before the first
+            memory: the state returned by the previous call, empty at the first call
         """
         ...
 

@@ -1,14 +1,24 @@
-"""Drift correction without extra messages, for gossip, a tree and FedAvg alike.
+"""Correct client drift without extra messages, for gossip, spanning trees and FedAvg.
 
-After ProxSkip (Mishchenko et al. 2022) and SCAFFOLD (Karimireddy et al. 2020). With learning rate
-a, a twin's trained model x and its model m after the merge:
+On heterogeneous data, local training moves each twin away from the others in a similar direction
+every round. A twin can estimate this *drift* d from how much the merge changes its model. With
+learning rate a, trained model x, merged model m and gain `training.drift_correction`:
 
     d <- RETAINED d + gain (x - m) / a
 
-and its next local training moves by -a d in addition, in equal parts after each step. So d is the
-papers' control variate times the number of steps. The d of the twins in one mean change by amounts
-whose weighted sum is 0, whatever their steps: the correction pulls twins together and leaves their
-mean alone.
+The next local training adds -a d to the model, in equal parts after each step. So d corresponds to
+the papers' control variate times the number of steps.
+
+For example, three twins of equal size train a parameter to 1, 2 and 6, and merge it to 3. With gain
+0.5 and a constant learning rate, their next trainings are shifted by 1, 0.5 and -1.5.
+
+Among the twins in one mean, the weighted sum of the changes to d is zero, however many steps each
+takes. The correction thus pulls the twins together without moving their mean.
+
+References:
+
+- ProxSkip: Mishchenko et al. 2022, https://arxiv.org/abs/2202.09357
+- SCAFFOLD: Karimireddy et al. 2020, https://arxiv.org/abs/1910.06378
 """
 
 from __future__ import annotations
@@ -26,16 +36,16 @@ from p2pftl.learning.interfaces import CurrentData, LocalTrainingResult
 from p2pftl.twin.settings import ProtocolSettings
 
 RETAINED = 0.95
-"""Share of d that is left after a round, also after one that the twin missed.
+"""Fraction of d that is retained per round, including rounds that the twin missed.
 
-A crash, a twin that leaves or a one-sided merge makes the sum of all d differ from 0. It would
-bias every later step, and nobody knows it; so it has to fade.
+After a crash, a departure or a one-sided merge, the twins' d no longer sum to zero. No twin can
+measure this error, which would bias every later step, so it has to decay.
 """
 
 
 @dataclass(frozen=True)
 class Trained:
-    """The shared elements after local training, [P], with its round and the time of its end, s."""
+    """The shared parameters [P] after local training, with the round and end time in seconds."""
 
     values: Vector
     round: int
@@ -44,14 +54,14 @@ class Trained:
 
 @dataclass(frozen=True)
 class Drift:
-    """How far a twin's training leads away from that of the others.
+    """An estimate of a twin's client drift, used to correct its next local training.
 
     Attributes:
         ranges: the P elements that the twin shares
         values: d, float32 [P]; 0 for norm statistics and sums, which no optimizer moves
         round: first round after the last change of d
-        latest: the training that awaits its merge, else None
-        previous: the training before it, if merges take older models; else None
+        latest: the trained parameters that await their merge, or None
+        previous: the preceding trained parameters in asynchronous mode, otherwise None
         lagging: weight of the models in this merge that are as old as `previous`
     """
 
@@ -63,20 +73,23 @@ class Drift:
     lagging: float = 0.0
 
     def realign(self, ranges: Ranges, size: int) -> Drift:
-        """Return the drift of a twin that shares other elements of its `size` from now on."""
+        """Return the drift estimate mapped to new shared `ranges` of a model of `size` values."""
         return Drift(ranges, gather_ranges(self._expand(size), ranges), self.round)
 
     def compute_shift(self, training_config: TrainingConfig, round: int, size: int) -> Vector:
-        """Return what the training of `round` adds to all parameters, float32 [size]."""
+        """Return the correction to add to the parameters during `round`, float32 [size]."""
         return self._expand(size) * np.float32(
             -training_config.at_round(round).lr * self._fade(round)
         )
 
     def count_lagging(self, now: float, merged: Iterable[tuple[float, float]]) -> Drift:
-        """Take note of the weight and the age, s, of each model in a merge that did not wait.
+        """Return a copy that records the total weight of stale models in an asynchronous merge.
 
-        A neighbour's older model lacks the progress of the last round, which is no drift. So it is
-        compared with the own model that is nearest in time.
+        A stale model lacks the last round's progress, which must not be mistaken for drift. It is
+        therefore compared with the local model that is closest in time.
+
+        Args:
+            merged: the weight and the age in seconds of each merged model
         """
         if self.previous is None:
             return self
@@ -86,7 +99,7 @@ class Drift:
     def learn(
         self, merged: Vector, round: int, settings: ProtocolSettings, layout: ParameterLayout
     ) -> Drift:
-        """Return the drift after the merge of `round` has turned `latest` into `merged`, [P]."""
+        """Return the drift estimate updated from the gap between trained and merged model."""
         latest = self.latest
         previous = self.previous
         training_config = settings.corrected
@@ -112,7 +125,7 @@ class Drift:
 
 
 def check_shifted(result: LocalTrainingResult, data: CurrentData) -> LocalTrainingResult:
-    """Return the result of a training on `data`.
+    """Check that local training applied the drift correction, and return its result.
 
     Raises:
         ScenarioError: E128 if the task has ignored the drift correction
@@ -120,8 +133,8 @@ def check_shifted(result: LocalTrainingResult, data: CurrentData) -> LocalTraini
     if data.shift is not None and result.steps and not result.is_shifted:
         raise ScenarioError(
             codes.CONFLICTING_SETTINGS,
-            "the task or the knowledge policy trains in a way of its own, without this correction",
+            "the task or knowledge policy has a custom training loop that ignores drift correction",
             where="training.drift_correction",
-            fix="set it to 0, or derive the task from NetworkTask",
+            fix="set training.drift_correction to 0, or derive the task from NetworkTask",
         )
     return result

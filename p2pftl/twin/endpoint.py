@@ -27,8 +27,8 @@ from p2pftl.twin.transport.messages import ROUND_KINDS, Message, MessageHeader
 class Endpoint:
     """Network endpoint of a participant: signs outgoing messages and verifies incoming ones.
 
-    The size of a message, in events and on a simulated link, is that of its head and its payload.
-    Signature and encryption do not count, as TCP and TLS do not; so no result depends on them.
+    In events and on simulated links, a message's size is its header plus its payload. The overhead
+    of signatures, encryption, TCP and TLS is excluded, so results do not depend on it.
     """
 
     def __init__(
@@ -47,7 +47,7 @@ class Endpoint:
         patience: float = math.inf,
         forged: MessageHeader | None = None,
     ) -> Send:
-        """Sign a message with this participant's key, and encrypt it if the settings say so.
+        """Sign a message with this participant's key, and encrypt it if encryption is enabled.
 
         Args:
             payload: encoded values, which must not be changed afterwards
@@ -88,9 +88,9 @@ class Endpoint:
             header = update.header
             if header.round != signed_round:
                 raise MessageError(
-                    codes.INVALID_ROUND, "signed for another round than its header names"
+                    codes.INVALID_ROUND, "the message's signature and header state different rounds"
                 )
-            # One witness is found among the neighbours; more must be passed on from further away.
+            # Neighbours' own signatures supply one witness. Further witnesses have to be forwarded.
             if header.kind != "update" or header.round > round or self.settings.witnesses > 1:
                 self.signer.verify_witnesses(message)
             check_claims(update, self.settings, self.topology, self.signer.proofs)
@@ -114,9 +114,9 @@ class Endpoint:
         sender = received.sender
         message = received.message
         if sender == self.name or sender not in self.settings.peers or not self.keys.knows(sender):
-            raise MessageError(codes.UNKNOWN_SENDER, "sender is not a peer")
+            raise MessageError(codes.UNKNOWN_SENDER, "the sender is not a peer")
         if self.settings.encrypt and not message.head.startswith(ENCRYPTED_MAGIC):
-            raise MessageError(codes.DECRYPTION_FAILED, "it is not encrypted")
+            raise MessageError(codes.DECRYPTION_FAILED, "the message is not encrypted, but must be")
         message = self.signer.cipher.open(message, sender)
         return message, self.signer.verify(message, sender)
 

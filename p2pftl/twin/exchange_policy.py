@@ -1,4 +1,4 @@
-"""Interface of the policies that give a twin another exchange."""
+"""Interface of the policies that replace plain gossip with another communication protocol."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ class ExchangeCost:
     """Predicted cost of an exchange over a whole run, without faults.
 
     Attributes:
-        full_messages: messages that carry the shared elements
-        hops: full messages that are sent one after the other
-        description: what travels and what a twin keeps, in a few words
-        small_hops: small messages that are sent one after the other
+        full_messages: number of messages that carry the shared parameters
+        hops: number of full messages that must be sent sequentially
+        description: a short description of the data that twins send and store
+        small_hops: number of small messages that must be sent sequentially
     """
 
     full_messages: float
@@ -38,16 +38,18 @@ class ExchangeCost:
 class ExchangePolicy(Component, ABC):
     """Base class of communication protocols, which can carry values beyond a twin's neighbours.
 
-    It replaces the merge of the neighbours' models by a protocol with messages of its own. Entry-
-    point group: `p2pftl.exchange`.
+    An exchange policy replaces neighbour averaging with a protocol that defines its own messages.
+
+    Entry-point group: `p2pftl.exchange`.
 
     Attributes:
-        filters_updates: False if `update_filter` has no effect on it
+        filters_updates: whether the setting `update_filter` applies to this protocol
         is_exact_mean: True if each round ends with the mean of all twins that are present
         has_secure_sum: True if `build` returns a secure sum when the twin's settings ask for one
-        releases_once: True if it sends no model, but the statistics of each patient once
+        releases_once: True if the protocol sends each patient's statistics once, and no model
         under_attack: note that the plan shows if the scenario has attacks
-        disclosure: what its messages reveal without noise and secure sum, for a site's consent
+        disclosure: describes the information that messages reveal without differential privacy or
+            secure aggregation. Sites see this text when asked for consent.
 
     Example:
         >>> from dataclasses import dataclass
@@ -75,15 +77,15 @@ class ExchangePolicy(Component, ABC):
 
     @abstractmethod
     def list_codecs(self, codec: Codec) -> Mapping[str, Codec]:
-        """Return the codec of each kind of message, "update" among them, given the scenario's."""
+        """Map each message kind, including "update", to a codec, given the scenario's `codec`."""
         ...
 
     @abstractmethod
     def build(self, twin: Twin, round_trip: Callable[[str], float]) -> Exchange[Any]:
-        """Return the exchange of one twin.
+        """Create the `Exchange` that runs this protocol for one twin.
 
         Args:
-            round_trip: returns the longest time for a small message to a twin and back, s
+            round_trip: returns the maximum round-trip time of a small message to a twin, in seconds
         """
         ...
 

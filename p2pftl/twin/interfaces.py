@@ -18,12 +18,11 @@ from p2pftl.core.plugins.requirements import Component
 
 Bytes = npt.NDArray[np.uint8]
 AggregatorState = Mapping[str, float | npt.NDArray[Any]]
-"""What an aggregator remembers from merge to merge, by name: numbers and numpy arrays.
+"""Named numbers and NumPy arrays that an aggregator keeps between merges.
 
-It is saved with the twin and restored bit for bit. When a twin shares other parameters from a round
-on, a one-dimensional array as long as the shared vector is realigned with it;
-elements shared for the first time start from the own model's values.
-Other arrays stay as they are.
+The state is saved with the twin and restored exactly. When the set of shared parameters changes,
+each one-dimensional array with the length of the shared vector is realigned. Newly shared elements
+start from the local model's values. Other arrays are left unchanged.
 """
 
 
@@ -34,9 +33,9 @@ class SharedModel:
     Attributes:
         vector: shared elements of the model, float32
         mass: push-sum weight w; 1 for all other aggregators
-        state: what the aggregator remembers from one merge to the next
-        samples: training samples of the twin in its round; 0 in a received model, where
-            `WeightedUpdate.samples` says it
+        state: the aggregator's state, kept between merges
+        samples: the twin's number of training samples in this round. It is 0 in a received model:
+            use `WeightedUpdate.samples` instead.
     """
 
     vector: Vector
@@ -74,9 +73,9 @@ class Aggregator(Component, ABC):
     Attributes:
         requires_every_update: True if every update must be merged whatever its age, or mass is lost
             (push-sum)
-        merges: False if the own parameters never change
-        is_mean: True if `merge` returns a mean in which the own model counts like the others, as
-            the drift correction needs; each class must say so itself, it is not inherited
+        merges: False if the aggregator never changes the local parameters
+        is_mean: True if `merge` returns a mean that treats the local model like the others, as
+            drift correction requires. The flag is not inherited, so each class must set it.
 
     Example:
         >>> from dataclasses import KW_ONLY, dataclass, replace
@@ -107,7 +106,7 @@ class Aggregator(Component, ABC):
 
         Args:
             own: the twin's shared parameters
-            fanout: messages that are sent
+            fanout: number of messages sent
             failed: how many of these messages are known to be lost
         """
         return own, own
@@ -166,7 +165,7 @@ LIFECYCLES = (
 
 @dataclass(frozen=True)
 class EdgeEnd:
-    """One end of an edge in the round that is merged.
+    """The degree and scanner status of a twin at one end of an edge, for mixing weights.
 
     Attributes:
         degree: number of partners of that twin in the round
@@ -178,7 +177,7 @@ class EdgeEnd:
 
 @dataclass(frozen=True)
 class DecodedPayload:
-    """The values that a payload holds.
+    """The decoded content of a message's payload.
 
     Attributes:
         values: decoded values, float32
@@ -195,7 +194,7 @@ class Codec(Component, ABC):
     Entry-point group: `p2pftl.codec`.
 
     Attributes:
-        exact: True if it is lossless, as secure aggregation requires
+        exact: True if the codec is lossless, as secure aggregation requires
 
     Example:
         >>> from dataclasses import KW_ONLY, dataclass
@@ -219,12 +218,12 @@ class Codec(Component, ABC):
 
     @abstractmethod
     def encode(self, vector: Vector) -> npt.NDArray[np.uint8]:
-        """Return the payload for `vector`."""
+        """Encode a parameter vector as the bytes of a message payload."""
         ...
 
     @abstractmethod
     def decode(self, payload: memoryview, size: int) -> DecodedPayload:
-        """Return the values in a payload that encodes a vector of `size` elements.
+        """Decode a payload into a vector of `size` elements.
 
         Raises:
             MessageError: E414 if the payload does not fit the codec or the size
@@ -234,7 +233,7 @@ class Codec(Component, ABC):
 
 @dataclass(frozen=True)
 class RawCodec(Codec):
-    """Codec for messages that an exchange reads itself: passes their bytes on unread."""
+    """Pass-through codec for payloads that an exchange protocol parses itself."""
 
     def encode(self, vector: Vector) -> npt.NDArray[np.uint8]:
         return np.empty(0, np.uint8)
@@ -276,7 +275,7 @@ class Pace(Component, ABC):
 
     @abstractmethod
     def closing_time(self, sent_at: float, all_received: bool) -> float:
-        """Return the virtual time at which a round merges.
+        """Return the virtual time at which a twin stops waiting and merges.
 
         Args:
             sent_at: virtual time at which the round sent its messages
@@ -296,8 +295,9 @@ class Pace(Component, ABC):
 class Mixing(Component, ABC):
     """Base class of mixing rules, which give the weight W_ij of a neighbour's update.
 
-    It depends only on what both ends of the edge know: their degrees and device status. Entry-point
-    group: `p2pftl.mixing`.
+    A weight may depend only on the degrees and scanner statuses of the two twins.
+
+    Entry-point group: `p2pftl.mixing`.
 
     Example:
         >>> from dataclasses import KW_ONLY, dataclass
@@ -312,7 +312,7 @@ class Mixing(Component, ABC):
 
     @abstractmethod
     def weight(self, mine: EdgeEnd, peer: EdgeEnd) -> float:
-        """Return W_ij, from 0 (not merged) to 1 / (1 + mine.degree)."""
+        """Return the weight of the peer's model, from 0 (not merged) to 1 / (1 + mine.degree)."""
         ...
 
 
@@ -324,8 +324,8 @@ class Partners(Component, ABC):
     Attributes:
         directed: True if only the twin that chose an edge sends over it; False if both ends send
             (symmetric mixing)
-        chooses_all: True if it always chooses all neighbours
-        chooses_none: True if it never chooses any
+        chooses_all: True if the policy always chooses all neighbours
+        chooses_none: True if the policy never chooses a neighbour
 
     Example:
         >>> from dataclasses import KW_ONLY, dataclass
@@ -347,17 +347,17 @@ class Partners(Component, ABC):
     def choose(
         self, me: str, neighbours: Sequence[str], everyone: Sequence[str], round: int, seed: int
     ) -> tuple[str, ...]:
-        """Return the chosen neighbours, sorted.
+        """Return the sorted names of the neighbours that twin `me` sends to in this round.
 
         Args:
-            neighbours: names of its neighbours, sorted
+            neighbours: sorted names of the neighbours of `me`
             everyone: names of all twins, sorted, with `me` among them
         """
         ...
 
 
 class ExchangeCodecs(Protocol):
-    """The part of an `ExchangePolicy` that a twin needs once it is built."""
+    """The subset of the `ExchangePolicy` interface that provides message codecs."""
 
     def list_codecs(self, codec: Codec) -> Mapping[str, Codec]:
         """Return the codec of each kind of message."""

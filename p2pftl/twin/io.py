@@ -31,7 +31,7 @@ class Stop:
 
 @dataclass(frozen=True)
 class MembersChanged:
-    """Input after a change of the key ring, so that no removed participant is waited for."""
+    """Input signalling a membership change, so that peers stop waiting for removed members."""
 
 
 @dataclass(frozen=True)
@@ -41,7 +41,7 @@ class RoundDue:
 
 @dataclass(frozen=True)
 class Deadline:
-    """Timer for the end of a wait in `round`."""
+    """Timer that fires when a timeout in `round` expires."""
 
     round: int
 
@@ -71,7 +71,7 @@ class Received:
 
 @dataclass(frozen=True)
 class Receipt:
-    """Reply to `Send`; the driver gives exactly one for each.
+    """Delivery report for a sent message. The driver returns exactly one for each `Send`.
 
     A receipt may be wrong, because no network lets both ends agree in every case. An edge then
     counts at one end only, and the mean over all twins is not conserved.
@@ -93,7 +93,7 @@ class Send:
         header: the true header; an attacker's `message` may carry another
         number: unique among the messages of the sender, also after a restart
         size: bytes of head and payload, without signature and encryption
-        patience: seconds after which the message is of no use
+        patience: timeout in seconds, after which delivering the message is pointless
         payload_hash: SHA-256 of the payload of `message`; None if that is encrypted
     """
 
@@ -107,7 +107,7 @@ class Send:
 
 @dataclass(frozen=True)
 class SetTimer:
-    """Request to be given the input `event` at time `at`."""
+    """Request that the driver deliver `event` to the peer at time `at`."""
 
     at: float
     event: RoundDue | Deadline | TrainingEnded
@@ -134,7 +134,7 @@ Output = Event | Send | SetTimer | StartTraining
 
 
 class Peer(Protocol):
-    """A twin or the cloud.
+    """The state-machine interface that both twins and the cloud implement.
 
     Attributes:
         completed: number of completed rounds; its state should be saved when this rises

@@ -38,7 +38,7 @@ from p2pftl.twin.transport.mailbox import ReceivedUpdate
 
 
 def align_update(update: ReceivedUpdate, shared_ranges: Ranges, vector: Vector) -> Vector:
-    """Return the values of an update for the elements that the receiver shares.
+    """Map a received update onto the parameter ranges that the receiver shares.
 
     Elements that the update does not contain keep the receiver's values.
 
@@ -55,10 +55,10 @@ def align_update(update: ReceivedUpdate, shared_ranges: Ranges, vector: Vector) 
 def align_aggregator_state(
     state: AggregatorState, before: Ranges, after: Ranges, vector: Vector
 ) -> AggregatorState:
-    """Return an aggregator's state for a twin that now shares other elements of its model.
+    """Map an aggregator's state from the old shared parameter ranges to the new ranges.
 
     Args:
-        state: its state; arrays with one value per shared element are converted
+        state: the aggregator's state. Only arrays with one value per shared element are converted.
     """
     aligned = dict(state)
     for name, value in state.items():
@@ -81,15 +81,15 @@ def next_round(
     return max([completed, *(number for number in rounds if number <= limit)])
 
 
-def find_merge_round(number: int, answer: ReceivedUpdate | None, settings: ProtocolSettings) -> int:
-    """Return the round in which a twin in round `number` merges.
+def find_merge_round(number: int, reply: ReceivedUpdate | None, settings: ProtocolSettings) -> int:
+    """Return the round number to merge in, which the cloud's reply may move forward.
 
-    In lockstep a twin that was offline joins the round that the cloud's `answer` names.
+    In synchronous mode, a twin that was offline skips from round `number` to the round in `reply`.
     """
-    if answer is None or not settings.pace.lockstep:
+    if reply is None or not settings.pace.lockstep:
         return number
     # The cloud's number comes from a message, so it may lie beyond the last round.
-    return max(number, min(answer.header.last_merged, settings.rounds - 1))
+    return max(number, min(reply.header.last_merged, settings.rounds - 1))
 
 
 def build_merged_event(
@@ -97,20 +97,20 @@ def build_merged_event(
     name: str,
     current: RoundState,
     weights: Mapping[str, float],
-    answer: ReceivedUpdate | None,
+    reply: ReceivedUpdate | None,
     updates: Sequence[WeightedUpdate],
     left_out: Set[str],
 ) -> Merged:
-    """Return the event of a merge.
+    """Build the `Merged` event that reports a merge's weights, staleness and missing peers.
 
     Args:
         t: time of the merge, virtual s
         weights: weight of each merged sender
-        answer: the cloud's model that replaced the shared elements, None without one
+        reply: the cloud's reply that replaced the shared parameters, or None
         left_out: peers whose message arrived but was not merged; they do not count as missing
     """
-    if answer:
-        ages = [t - answer.header.sent_at]
+    if reply:
+        ages = [t - reply.header.sent_at]
         missing: tuple[str, ...] = ()
     else:
         ages = [update.staleness for update in updates]
@@ -122,7 +122,7 @@ def build_merged_event(
 
 
 def drop_overflows(scores: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the scores with None for those that are not finite, as can happen under attack."""
+    """Replace non-finite scores, which can occur under attack, by None."""
     return {
         key: None if isinstance(value, float) and not math.isfinite(value) else value
         for key, value in scores.items()
@@ -152,7 +152,9 @@ def score_twin_model(
         own_predictions = None
         known = {"own": metrics.pop("own_test", None)}
         comparison = metrics.pop("own_prior", None)
-        for metric in settings.metrics if metrics else ():
+        # Add the metrics that are defined on other test sets, unless this split has no scores.
+        wanted_metrics = list(settings.metrics) if metrics else []
+        for metric in wanted_metrics:
             if metric.test and split == "test":
                 scores = known.get(metric.test) or task.score(
                     vector, f"{metric.test}_test", data, round
@@ -186,11 +188,11 @@ def filter_anomalous_updates(
     own: Vector,
     initial: Vector,
 ) -> list[str]:
-    """Return for each update why a twin refuses it, or "".
+    """Return the reason for rejecting each update, or "" for an update that is accepted.
 
     Args:
         ranges: the n elements that the twin shares
-        own: its values, [n]
+        own: the twin's current values, [n]
         initial: values that all twins started from, [n]
     """
     models = [update.model.vector for update in updates]
@@ -208,14 +210,15 @@ def filter_uploads(
     initial: Vector | None,
     may_disagree: bool,
 ) -> dict[str, str]:
-    """Return why the cloud refuses uploads, by twin.
+    """Return the reason for each upload that the cloud rejects, keyed by twin.
 
-    Each is compared with the uploads of the same elements, and with those of the most usual
-    elements: else an attacker could escape the comparison by leaving one element out.
+    Each upload is compared with the uploads that cover the same parameter ranges, and with those
+    that cover the most common ranges. Otherwise an attacker could avoid the comparison by omitting
+    one parameter.
 
     Args:
         initial: all parameters that the twins started from; None if unknown
-        may_disagree: whether a minority may point elsewhere
+        may_disagree: whether to accept models whose direction differs from the majority's
     """
 
     def find_reasons(models: Mapping[str, Vector], ranges: Ranges) -> dict[str, str]:
@@ -233,7 +236,7 @@ def filter_uploads(
         refused |= find_reasons(models, ranges)
     if len(groups) > 1:
         usual = max(groups, key=lambda ranges: len(groups[ranges]))
-        # Elements that an upload lacks get the median, so that only what it holds can stand out.
+        # Fill missing elements with the median, so that only uploaded values can stand out.
         median = np.median(list(groups[usual].values()), axis=0)
         filling = scatter_ranges(np.zeros(layout.size, np.float32), usual, median)
         aligned = {

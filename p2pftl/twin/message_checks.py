@@ -14,15 +14,15 @@ from p2pftl.twin.transport.round_proofs import RoundProofs
 def check_claims(
     update: ReceivedUpdate, settings: ProtocolSettings, topology: Topology, proofs: RoundProofs
 ) -> None:
-    """Check that a header says nothing that an honest sender cannot say.
+    """Reject a message whose header could not have come from an honest sender.
 
     Args:
-        update: received update, upload or answer
-        proofs: how far the twins have come, as far as the receiver knows
+        update: a received update, upload or cloud reply
+        proofs: the receiver's signed evidence of the rounds that twins have reached
 
     Raises:
-        MessageError: E421 a kind that the sender may not send, E422 not a neighbour, E423 a round
-            that cannot be, E425 times or a degree that cannot be
+        MessageError: E421 if the sender may not send this kind, E422 if it is not a neighbour, E423
+            if the round is impossible, E425 if the deadline or degree is impossible
     """
     header = update.header
     _check_role(header)
@@ -33,36 +33,45 @@ def check_claims(
             )
         return
     if header.closes < header.sent_at or header.degree >= len(settings.everyone):
-        raise MessageError(codes.IMPLAUSIBLE_HEADER, "an impossible deadline or number of partners")
+        raise MessageError(
+            codes.IMPLAUSIBLE_HEADER, "the header has an impossible deadline or number of partners"
+        )
     if header.round >= settings.rounds:
         # Only the cloud knows this for sure: a twin may have been told to stop early.
         if header.kind == "upload":
-            raise MessageError(codes.INVALID_ROUND, "a round after the last one")
+            raise MessageError(
+                codes.INVALID_ROUND, "the upload's round is beyond the end of the run"
+            )
     elif header.kind == "update" and header.sender not in topology.in_neighbours(
         header.receiver, header.round
     ):
-        raise MessageError(codes.NOT_A_NEIGHBOUR, "its sender is not a neighbour in that round")
+        raise MessageError(
+            codes.NOT_A_NEIGHBOUR, "the sender is not a neighbour in the message's round"
+        )
 
 
 def _check_role(header: MessageHeader) -> None:
     if (header.kind in FROM_CLOUD) != (header.sender == CLOUD):
         raise MessageError(
-            codes.FORBIDDEN_MESSAGE_KIND, "only the cloud answers, and it does nothing else"
+            codes.FORBIDDEN_MESSAGE_KIND,
+            "only the cloud may send replies to uploads, and it may send nothing else",
         )
     if (header.kind in TO_CLOUD) != (header.receiver == CLOUD):
         raise MessageError(
-            codes.FORBIDDEN_MESSAGE_KIND, "uploads are for the cloud, and nothing else is"
+            codes.FORBIDDEN_MESSAGE_KIND,
+            "only the cloud may receive uploads, and it may receive nothing else",
         )
 
 
 def find_round_limit(proofs: RoundProofs, twins: int, number: int, *, in_step: bool) -> int:
-    """Return the latest round that a twin may join: `proofs.witnesses` attackers cannot raise it.
+    """Return the latest round to which a twin may safely skip.
 
-    It is the confirmed round. An honest sender may be one round ahead of its witnesses; that is
-    believed only by a twin that has another reason to think that it is behind.
+    The limit is the round confirmed by witnesses, so up to `proofs.witnesses` attackers cannot
+    raise it. An honest sender may be one round ahead of its witnesses. A twin allows that extra
+    round only if it has other evidence of being behind.
 
     Args:
-        twins: number of twins; of two, each must believe the other
+        twins: number of twins. With only two there is no witness, so each trusts the other.
         number: round that the twin would be in otherwise
         in_step: whether the twin has missed none of its other partners
     """

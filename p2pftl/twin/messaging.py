@@ -1,4 +1,45 @@
-"""Messages of a gossip round: receivers, expected senders and mixing weights."""
+"""Decide whom a twin sends to, whom it waits for, and how it weights received updates.
+
+Gossip conserves the mean of all models only if both ends of an edge give each other the same
+weight. Messages can be lost or late, and there is no coordinator. Each end must therefore work out
+by itself whether the edge counts in this round, and both must reach the same decision.
+
+Terms:
+
+- A twin's *partners* are the neighbours that it exchanges with in a round. Its *degree* is the
+  number of partners that it sends to.
+- *Lockstep* means synchronous rounds: twins wait for their partners until a deadline, `closes`.
+- A *receipt* tells a sender when its message arrived, or that it was lost.
+- An undirected edge is *active* if both of its messages arrived by their receivers' deadlines. Each
+  end can check this from its receipt and from the deadline in the other end's header.
+- A *withheld* update is a header without values, sent so that partners need not wait.
+- A twin's *incarnation* starts at 1 and increases with each restart.
+
+Example, for three twins in a line A - B - C with Metropolis weights of 1/3 on both edges:
+
+                                                   A    B     C    sum
+    before the merge                               0    3     9    12
+    all messages arrive                            1    4     7    12
+    C's message to B is lost, `catch_up: false`    1    2     9    12
+    C's message to B is lost, `catch_up: true`     1    1.5   9    11.5
+
+When its message is lost, C ignores B's update even though that update arrived. With
+`pace.catch_up`, the default, B also reweights as if A were its only partner. This gives up exact
+conservation, so that a twin with missing partners does not keep most of its own model.
+
+Invariants, in lockstep:
+
+- Partner selection is a deterministic function of the seed, round and name, so each twin can
+  compute which neighbours will send to it.
+- Both ends agree on whether an edge is active, provided that the receipts are correct.
+- At most one update per sender is merged, and updates of later rounds stay in the mailbox. Push-sum
+  is the exception: it merges every update, or mass would be lost.
+
+References:
+
+- Decentralised SGD: Lian et al. 2017, https://arxiv.org/abs/1705.09056
+- Metropolis weights: Xiao, Boyd and Lall 2005, https://doi.org/10.1109/IPSN.2005.1440896
+"""
 
 from __future__ import annotations
 
@@ -29,16 +70,16 @@ class RoundState:
         sent_at: end of the local training, when the messages to the partners are sent
         sent: whether the round's updates and upload have their receipts; see `Twin.phase`
         expected_senders: peers whose messages the twin waits for
-        arrival_times: when each receiver has the twin's own message, by its receipt
+        arrival_times: when this twin's message reached each receiver, according to the receipts
         closes: deadline for messages of peers
-        cloud_deadline: deadline for the cloud's answer, -inf without an upload
+        cloud_deadline: deadline for the cloud's reply, or -inf if no reply is expected
         upload_number: message number of the upload, see `number_message`
         cloud_reply: the cloud's reply, None until it has arrived
         device_status: status of the device that this round's messages carry
         withheld: whether the twin holds its update back, and merges none
         receives_only: whether the twin sends no update but merges those it receives
-        late: whether the partners went on without the twin, so that it merges their messages one
-            way
+        late: whether the partners moved on without this twin. It then merges their updates although
+            they did not merge its update.
         has_trained: whether local training has taken a step
     """
 
@@ -70,7 +111,7 @@ class RoundState:
 
 @dataclass(frozen=True)
 class StartedTraining:
-    """Local training that has started and not ended.
+    """The inputs of a local training that is in progress.
 
     Attributes:
         teachers: received updates to distil from, empty without distillation
@@ -95,7 +136,7 @@ def find_round_partners(
 
     In lockstep, an edge that either end chose carries messages both ways. Each end can compute the
     choice of the other, because the draws depend only on seed, round and name. Without lockstep a
-    chosen peer does not answer in the same round, so edges are undirected only if the twin sends to
+    chosen peer does not reply in the same round, so edges are undirected only if the twin sends to
     all its neighbours.
 
     Returns:
@@ -182,7 +223,7 @@ def check_in_time(
     """Check that an update arrived in time.
 
     Args:
-        update: received update or answer of the cloud
+        update: a peer's update or the cloud's reply
         current: current round of the receiver, None between two rounds
         completed: number of rounds that the receiver has completed
         retired: whether the receiver has ended its last round
@@ -197,16 +238,16 @@ def check_in_time(
             or current.upload_number != header.reply_to
             or update.arrived_at > current.cloud_deadline
         ):
-            raise MessageError(codes.LATE_MESSAGE, "the cloud's answer came too late")
+            raise MessageError(codes.LATE_MESSAGE, "the cloud's reply came too late")
         return
     if retired or header.round >= settings.rounds:
-        raise MessageError(codes.LATE_MESSAGE, "no round left to merge it in")
+        raise MessageError(codes.LATE_MESSAGE, "no round is left to merge the message in")
     if (
         settings.pace.lockstep
         and not settings.aggregator.requires_every_update
         and header.round < completed
     ):
-        raise MessageError(codes.LATE_MESSAGE, "its round is over")
+        raise MessageError(codes.LATE_MESSAGE, "the message's round is already over")
 
 
 def find_settled_peers(waiting: Iterable[ReceivedUpdate], number: int) -> set[str]:
@@ -227,10 +268,10 @@ def find_settled_peers(waiting: Iterable[ReceivedUpdate], number: int) -> set[st
 def is_ready_to_merge(
     update: ReceivedUpdate, current: RoundState, settings: ProtocolSettings
 ) -> bool:
-    """Return whether an update may leave the mailbox in this round.
+    """Return whether a waiting update should be taken from the mailbox in this round.
 
-    In lockstep, updates of later rounds stay. With an aggregator that needs every update, all stay
-    while the twin withholds its own.
+    In lockstep, updates of later rounds keep waiting. If the aggregator needs every update, all
+    updates keep waiting while the twin withholds its own.
     """
     if not settings.has_exchange(current.number):
         return False
@@ -260,12 +301,13 @@ def weight_updates(
         The updates to merge, and the senders whose update is not merged because it is withheld or
         has weight 0.
     """
+    # Keep each sender's latest update and, in lockstep, only the active edges.
     uses_all = settings.aggregator.requires_every_update
     if not uses_all:
         updates = keep_latest_updates(updates)
         if settings.pace.lockstep and not current.late:
             updates = [update for update in updates if is_edge_active(update, current)]
-    # Otherwise a twin whose partners are away would keep most of its own model.
+    # Reweight if partners are missing, or the twin would keep most of its own model.
     some_missing = settings.pace.catch_up and len(updates) < current.degree
     unused = {
         update.header.sender for update in updates if update.header.withheld or current.withheld
@@ -278,9 +320,10 @@ def weight_updates(
         if discount == 0.0:
             continue
         if current.directed or current.late or some_missing:
+            # Symmetry is given up here, so derive the weight from the number of updates received.
             own_degree = peer_degree = len(updates)
         else:
-            # if neighbours change, updates of former ones may wait here, too
+            # In a time-varying topology, updates from former neighbours may be waiting too.
             own_degree = max(current.degree, len(updates))
             peer_degree = max(header.degree, 1)
         weight = settings.mixing.weight(
@@ -330,10 +373,10 @@ def collect_teachers(
 def find_missed_round(
     waiting: Iterable[ReceivedUpdate], current: RoundState, limit: int
 ) -> int | None:
-    """Return the round that a twin joins if none of its partners waited for it, else None.
+    """Return the round to skip to if no partner waited for this twin, otherwise None.
 
-    It was away, or is slow, so that they had closed its round when its messages arrived. The round
-    is the newest that it knows of, up to `limit`.
+    This happens when the twin was offline or slow, so that its messages arrived after its partners
+    had closed the round. The result is the partners' latest known round, up to `limit`.
     """
     waiting = [update for update in waiting if current.number <= update.header.round <= limit]
     if not current.expected_senders or any(is_edge_active(update, current) for update in waiting):

@@ -1,4 +1,4 @@
-"""Plain gossip: a twin sends its values, and filters and merges those it receives."""
+"""Plain gossip: each twin sends its model, then filters and merges the received models."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from p2pftl.twin.twin_parts import Exchange
 
 
 class PlainExchange(Exchange[None]):
-    """Exchange in which each partner, and the cloud, sees the twin's values."""
+    """Exchange that sends the twin's parameters unmasked to its partners and the cloud."""
 
     def __init__(self, twin: Twin) -> None:
         self.twin = twin
-        self._has_shared = False  # and waits for the receipts
+        self._has_shared = False  # True while a sent model awaits its receipts
 
     def save_state(self) -> None:
         return None
@@ -74,34 +74,35 @@ class PlainExchange(Exchange[None]):
             twin.shared_model, weights = aggregator.merge(twin.shared_model, weighted)
             twin.recent_teachers = weighted if settings.knowledge else []
         twin.last_merged.update(dict.fromkeys([*weights, *refused], current.number))
-        if answer := self._adopt_cloud_model(now):
+        # A reply from the cloud overrides the result of gossip.
+        if reply := self._adopt_cloud_model(now):
             weights = {CLOUD: 1.0}
         if twin.drift:
             ages = [(weights.get(update.sender, 0.0), update.staleness) for update in weighted]
             twin.drift = twin.drift.count_lagging(now, ages)
         twin.set_shared_model(twin.shared_model)
         twin.emit(
-            build_merged_event(now, twin.name, current, weights, answer, weighted, unused | refused)
+            build_merged_event(now, twin.name, current, weights, reply, weighted, unused | refused)
         )
         twin.finish_round(now, len(weighted))
 
     def _adopt_cloud_model(self, t: float) -> ReceivedUpdate | None:
-        """Replace the shared elements by the cloud's answer, and return it if there is one."""
+        """Replace the shared parameters by the cloud's model, and return its reply, if any."""
         twin = self.twin
         current = self.twin.get_round()
-        answer = current.cloud_reply
-        current.number = find_merge_round(current.number, answer, twin.settings)
-        if answer is None:
+        reply = current.cloud_reply
+        current.number = find_merge_round(current.number, reply, twin.settings)
+        if reply is None:
             if current.cloud_deadline > -math.inf:
                 twin.emit(events.CloudMissed(t=t, twin=twin.name, round=current.number))
             return None
-        twin.shared_model = replace(twin.shared_model, vector=self._align_update(answer))
-        return answer
+        twin.shared_model = replace(twin.shared_model, vector=self._align_update(reply))
+        return reply
 
     def _filter_anomalous_updates(
         self, t: float, updates: list[WeightedUpdate]
     ) -> list[WeightedUpdate]:
-        """Return the plausible updates, and add an event for each other one."""
+        """Return the updates that pass the update filter, and report each rejected update."""
         twin = self.twin
         reasons = filter_anomalous_updates(
             updates,

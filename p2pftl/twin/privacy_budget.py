@@ -20,8 +20,8 @@ class PrivacyBudget:
     """Run a twin's DP-SGD training until its privacy budget is spent.
 
     Attributes:
-        steps_per_crash: most steps that the twin can take after its last saved state
-        steps: steps spent; never falls
+        steps_per_crash: maximum number of steps that the twin can take after saving its state
+        steps: number of DP-SGD steps charged so far, which never decreases
     """
 
     task: Learner
@@ -31,18 +31,19 @@ class PrivacyBudget:
     _unpaid: int | None = field(default=None, init=False)  # steps of the training under way
 
     def restore(self, steps: int, crashes: int) -> None:
-        """Continue from a saved state.
+        """Restore the step count, charging for the steps that crashes may have left unrecorded.
 
         Args:
-            steps: steps spent when it was saved
-            crashes: crashes since; before each, neighbours may have got models that are lost here
+            steps: number of steps charged when the state was saved
+            crashes: number of crashes since then. Before each crash, the twin may have sent models
+                that the saved state does not account for.
         """
         self.steps = max(self.steps, steps + crashes * self.steps_per_crash)
 
     def train_locally(
         self, vector: Vector, round: int, data: CurrentData, optimizer_state: OptimizerState | None
     ) -> LocalTrainingResult | None:
-        """Train as `Task.train_locally` does; return None if the budget is too small.
+        """Train with DP-SGD, or return None if the remaining privacy budget is too small.
 
         Call `charge` next.
 
@@ -60,7 +61,10 @@ class PrivacyBudget:
         )
 
     def charge(self, t: float, round: int) -> list[PrivacySpent]:
-        """Count the last training's steps before its result is used; return its event, if any."""
+        """Charge the last training to the privacy budget, and return the events to report.
+
+        Call this before using the result of the training.
+        """
         if self._unpaid is None:
             return []
         steps = self._unpaid

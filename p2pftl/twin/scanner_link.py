@@ -33,7 +33,7 @@ from p2pftl.scanner.state.device_state import DeviceState, QuarantineWindow
 from p2pftl.twin.checkpoint import LinkState
 from p2pftl.twin.interfaces import DeviceStatus
 
-if TYPE_CHECKING:  # they bring torch
+if TYPE_CHECKING:  # these modules import torch
     from p2pftl.scanner.simulator.device import SimulatedScanner
     from p2pftl.scanner.synthetic.study_stream import AvailableStudies, StudyArchive
 
@@ -88,7 +88,7 @@ class SimulatedScannerLink:
 
     @property
     def device_status(self) -> DeviceStatus:
-        """Status of the device that peers receive."""
+        """The scanner status that the twin shares with its peers."""
         if self.device is None:
             return DeviceStatus()
         status = build_shared_status(self.device.log.state)
@@ -101,7 +101,7 @@ class SimulatedScannerLink:
 
     @property
     def withholding_reason(self) -> str:
-        """Why the twin must not send its update in this round; empty if it may."""
+        """The reason to withhold this round's update, or "" if the update may be sent."""
         if self.device is None or not self.quarantine or self._quality() > 0:
             return ""
         return f"{self.device.log.state.lifecycle}: {self._reason()}"
@@ -117,7 +117,7 @@ class SimulatedScannerLink:
         return self._current_data
 
     def save_state(self) -> LinkState:
-        """Return what `restore_state` needs."""
+        """Return the simulation's progress for a checkpoint."""
         return LinkState(
             t=self.t,
             last_status=self.last_status,
@@ -148,7 +148,7 @@ class SimulatedScannerLink:
 
     @property
     def _next_day_start(self) -> float:
-        """Start of the next device day, virtual s; infinite without a device."""
+        """The start of the next simulated day in virtual seconds, or infinity without a scanner."""
         if self.device is None:
             return math.inf
         return (self.device.day - self.device.config.history) * self.device.config.day_s
@@ -252,7 +252,7 @@ class SimulatedScannerLink:
         return reason
 
     def _quality(self) -> float:
-        """Return the quality that peers receive, 0 to 1."""
+        """Return the scanner's quality score, from 0 to 1, as shared with peers."""
         assert self.device is not None
         return float(build_shared_status(self.device.log.state)["q"])
 
@@ -272,7 +272,7 @@ class SimulatedScannerLink:
 
 
 def _convert_lists_to_tuples(value: object) -> Any:
-    """Convert the lists in a JSON value to tuples, as events contain after unpacking."""
+    """Recursively convert lists to tuples, to match the form of deserialised events."""
     if isinstance(value, dict):
         return {key: _convert_lists_to_tuples(item) for key, item in value.items()}
     if isinstance(value, list):

@@ -30,9 +30,8 @@ class CloudSettings:
 
     Attributes:
         every: rounds between two uploads of a twin
-        wait: time that a twin waits for the answer, virtual s
-        deadline: time from the first upload to the cloud's answer if some uploads are missing,
-            virtual s
+        wait: how long a twin waits for the cloud's reply, in virtual seconds
+        deadline: how long the cloud waits for further uploads after the first, in virtual seconds
     """
 
     every: int
@@ -54,12 +53,12 @@ class ProtocolSettings:
         seconds_per_sample: training time per sample for a twin of speed 1, virtual s
         save_predictions: whether to record the predictions for each test image after the last round
         keep_best: whether each twin keeps its best model besides the current one
-        secure_aggregation: reveals only sums of the twins' values, None without
-        exchange: carries values beyond the neighbours, None to merge those of the neighbours
-        corrected: the recipe of local training if it has a drift correction, else None
-        round_seconds: least time from the start of one round to that of the next, s
-        max_samples: most training samples that each twin can have; no limit for others
-        cycle: in a federation without a last round, the rounds between two pauses; else 0
+        secure_aggregation: settings of secure aggregation, or None if it is off
+        exchange: the communication protocol, or None for plain gossip between neighbours
+        corrected: the training configuration if drift correction is enabled, otherwise None
+        round_seconds: minimum time between the starts of two rounds, in seconds
+        max_samples: maximum number of training samples of each twin. Unlisted twins have no limit.
+        cycle: number of rounds per cycle in an open-ended federation, otherwise 0
     """
 
     run: str
@@ -89,11 +88,14 @@ class ProtocolSettings:
     cycle: int = 0
 
     def ends_cycle(self, round: int) -> bool:
-        """Return whether `round` is the last one, for good or until there are new studies."""
+        """Return whether `round` is the last round of the run or of a cycle."""
         return round + 1 >= self.rounds or (self.cycle > 0 and (round + 1) % self.cycle == 0)
 
     def can_have_samples(self, twin: str, samples: int) -> bool:
-        """Return whether `twin` can have so many training samples; one without any says 1."""
+        """Return whether the sample count claimed by `twin` is within its known maximum.
+
+        A count of 1 is always allowed, because a twin without samples reports 1.
+        """
         return samples <= max(1, self.max_samples.get(twin, samples))
 
     def has_exchange(self, round: int) -> bool:
@@ -101,7 +103,7 @@ class ProtocolSettings:
         return round < self.rounds - self.fine_tune
 
     def relative_training_cost(self, teachers: int) -> float:
-        """Return the cost of training with `teachers` teachers relative to one without."""
+        """Return the cost of training with `teachers` teachers, relative to plain training."""
         return self.knowledge.relative_cost(teachers) if self.knowledge and teachers else 1.0
 
     @cached_property
@@ -110,7 +112,7 @@ class ProtocolSettings:
 
     @cached_property
     def witnesses(self) -> int:
-        """Number of twins that must confirm the round that another claims; at most all others."""
+        """The number of other twins that must confirm the round that a sender claims."""
         return max(1, min(self.pace.witnesses, len(self.everyone) - 2))
 
     @cached_property
@@ -129,5 +131,5 @@ class ProtocolSettings:
         return dict.fromkeys(("update", "upload", "answer"), self.codec)
 
     def message_expectation(self, me: str, layout: ParameterLayout) -> MessageExpectation:
-        """Return what participant `me` accepts."""
+        """Return the constraints that messages received by participant `me` must meet."""
         return MessageExpectation(self.run, me, self.peers, self.codecs, layout)

@@ -77,15 +77,16 @@ NO_PAYLOAD: Bytes = np.empty(0, np.uint8)
 
 
 class RoundPhase(IntEnum):
-    """What a twin is waiting for.
+    """The phases of a twin's round.
 
     Attributes:
-        IDLE: the start of its next round
-        TRAINING: the end of its local training
-        SENDING: the receipts of its updates to the partners, then that of its upload to the cloud
-        WAITING: the partners' updates and the cloud's answer, until their deadlines
-        MERGING: the end of an aggregation with messages of its own, such as a sweep of a tree
-        RETIRED: nothing; it has ended, but its exchange may still reply
+        IDLE: waiting for the next round to start
+        TRAINING: waiting for local training to finish
+        SENDING: waiting for the receipts of the updates to partners, then of the upload to the
+            cloud
+        WAITING: waiting for the partners' updates and the cloud's reply, until their deadlines
+        MERGING: running an aggregation protocol with its own messages, such as a spanning tree
+        RETIRED: finished with all rounds, although the exchange may still reply to peers
     """
 
     IDLE = auto()
@@ -100,12 +101,12 @@ class Twin:
     """Train a model on the data of one scanner and exchange it with other twins.
 
     Args:
-        exchange: makes the twin's exchange, such as plain gossip
-        attack_hooks: makes an attacker's hooks, None for an honest twin
+        exchange: factory for the twin's exchange protocol, such as plain gossip
+        attack_hooks: factory for an attacker's hooks, or None for an honest twin
         device_link: the scanner and its studies, None for a fixed data set without a device
         description: fields of the event TwinReady that describe the data and the scanner
         privacy: trains by DP-SGD and counts its steps, None for training without noise
-        ledger: books what it releases; None for a new one in memory
+        ledger: records the twin's releases. None creates an in-memory ledger.
     """
 
     def __init__(
@@ -151,14 +152,16 @@ class Twin:
         self.exchange = exchange(self)
         self.attack_hooks = attack_hooks(self) if attack_hooks else AttackHooks()
         self._outputs: list[io.Output] = []
-        self._unconfirmed: dict[int, str] = {}  # receiver by number, of the round's messages
-        self._own_receipts: list[io.Receipt] = []  # of messages that the driver never got
+        # Receiver of each update or upload that awaits its receipt, by message number.
+        self._unconfirmed: dict[int, str] = {}
+        # Receipts that the twin creates itself, for messages never passed to the driver.
+        self._own_receipts: list[io.Receipt] = []
 
     # ------------------------------------------------------------------ for the driver
 
     @property
     def phase(self) -> RoundPhase:
-        """The phase of its round after the last input."""
+        """The current phase of the twin's round."""
         if self.retired:
             return RoundPhase.RETIRED
         if self.current_round is None:
@@ -169,7 +172,7 @@ class Twin:
 
     @property
     def sends_no_more(self) -> bool:
-        """Whether the messages of its last round are sent; its exchange may still reply."""
+        """Whether the twin has sent its final round's updates. It may still reply to peers."""
         if (phase := self.phase) is RoundPhase.RETIRED:
             return True
         return phase >= RoundPhase.WAITING and self.get_round().number + 1 >= self.settings.rounds
@@ -181,9 +184,9 @@ class Twin:
 
     @property
     def best_vector(self) -> Vector | None:
-        """All parameters of the model that was the best on the twin's validation studies.
+        """The parameters of the model that scored best on the twin's validation data.
 
-        None if no model was scored on them.
+        None if no best model has been recorded.
         """
         best = self.best_model
         if best is None:
@@ -191,7 +194,7 @@ class Twin:
         return ModelDelta(self.model.initial, best.ranges, best.values).vector
 
     def handle(self, now: float, event: io.Input) -> list[io.Output]:
-        """Process one input, and return what the driver has to do, in order."""
+        """Process one input event, and return the actions for the driver to perform in order."""
         match event:
             case io.Received():
                 self._receive(now, event)
@@ -224,7 +227,7 @@ class Twin:
         return outputs
 
     def train(self) -> io.TrainingOutcome:
-        """Compute the local training that `StartTraining` asked for.
+        """Run the local training that `StartTraining` requested.
 
         Meanwhile another thread may call `handle`, read the model or save a checkpoint.
         """
@@ -249,7 +252,7 @@ class Twin:
         return check_shifted(result, data)
 
     def end_after(self, rounds: int) -> None:
-        """Change the number of rounds; the twin must have completed fewer."""
+        """Set the total number of rounds, which must exceed the number already completed."""
         self.settings = replace(self.settings, rounds=rounds)
         if isinstance(self.task, LastRoundTask):
             self.task = self.task.with_last_round(rounds - 1)
@@ -267,6 +270,7 @@ class Twin:
         self.emit(io.SetTimer(t, io.RoundDue()))
 
     def _start_round(self, t: float) -> None:
+        """Start the next round and request local training, or retire if no round is left."""
         self.attack_hooks.start_round(t)
         limit = self.find_round_limit(self.completed, in_step=self._is_in_step())
         number = next_round(self.mailbox.waiting, self.completed, self.settings, limit)
@@ -296,6 +300,7 @@ class Twin:
         self.attack_hooks.start_training(self.shared_model.vector)
 
     def _send_round(self, t: float, ended: io.TrainingEnded) -> None:
+        """Apply the result of local training, and send the model to this round's partners."""
         if (later := self.attack_hooks.hold_until(t)) is not None:
             self.emit(io.SetTimer(later, ended))
             return
@@ -313,6 +318,7 @@ class Twin:
             self._finish_sharing(t)
 
     def _confirm(self, t: float, receipt: io.Receipt) -> None:
+        """Process a delivery receipt, and move on once the round's messages all have one."""
         receiver = self._unconfirmed.pop(receipt.number, None)
         if receiver is None:
             self.exchange.confirm(receipt)
@@ -327,7 +333,7 @@ class Twin:
                 self._finish_sharing(t)
 
     def _finish_sharing(self, t: float) -> None:
-        """Decide from the receipts whom to wait for, then upload to the cloud if that is due."""
+        """Use the delivery receipts to choose which peers to wait for, then upload if due."""
         current = self.get_round()
         cloud = self.settings.cloud
         receivers, senders, _ = self.find_partners(current.number)
@@ -356,7 +362,7 @@ class Twin:
         header = replace(header, receiver=CLOUD, closes=closes)
         current.upload_number = self._send(header, payload, patience=wait)
         self._unconfirmed[current.upload_number] = CLOUD
-        # Set now, because the answer may overtake the receipt.
+        # Set the deadline now, because the reply may arrive before the receipt.
         current.cloud_deadline = t + wait
 
     def _finish_upload(self, t: float, *, is_delivered: bool) -> None:
@@ -390,7 +396,7 @@ class Twin:
         self.set_vector(result.vector)
         self.optimizer_state = result.optimizer_state
         self.get_round().has_trained = result.steps > 0
-        # After skipped rounds the model is old, and its gap to the others is no drift.
+        # After skipped rounds the model is outdated, so its gap to the others is not client drift.
         if self.drift and result.is_shifted and number == self.completed:
             self.drift = replace(self.drift, latest=Trained(self.shared_model.vector, number, t))
         self.emit(
@@ -438,8 +444,11 @@ class Twin:
 
     def _check_update(self, update: ReceivedUpdate) -> None:
         if self.settings.partners.chooses_none and not self.settings.cloud:
-            # An exchange would answer a request, although its site has agreed to send to nobody.
-            raise MessageError(codes.FORBIDDEN_MESSAGE_KIND, "this run has no exchange")
+            # Otherwise the exchange could reply to a request, although the site agreed to no
+            # sharing.
+            raise MessageError(
+                codes.FORBIDDEN_MESSAGE_KIND, "twins do not exchange messages in this run"
+            )
         self.exchange.check(update)
         if update.header.kind in ROUND_KINDS:
             check_in_time(
@@ -447,7 +456,7 @@ class Twin:
             )
 
     def _merge_if_ready(self, t: float, *, message_arrived: bool = False) -> None:
-        """Merge once all messages of the peers and of the cloud are here or overdue.
+        """Merge once every expected message from peers and the cloud has arrived or timed out.
 
         Args:
             message_arrived: a message arrived at `t`. If `t` is a deadline, more messages may
@@ -469,7 +478,8 @@ class Twin:
             self.exchange.aggregate(t)
 
     def _finish_model(self, t: float, round: int) -> None:
-        # No noise would cover what the task computes from its images.
+        """Let the task post-process the merged model, if the task supports that."""
+        # Skipped under DP-SGD, whose noise does not cover values computed from the images here.
         if self.privacy or not isinstance(self.task, FinishingTask):
             return
         task = self.task
@@ -498,7 +508,7 @@ class Twin:
             self.best_model = BestModel(event.round, float(value), model.ranges, model.values, peak)
 
     def _is_in_step(self) -> bool:
-        """Whether the last round merged all partners, except those that claim a later round."""
+        """Return whether the last round merged all partners that do not claim a later round."""
         last = self.completed - 1
         waiting = self.mailbox.waiting
         ahead = {update.header.sender for update in waiting if update.header.round > last + 1}
@@ -523,14 +533,14 @@ class Twin:
         self._outputs += self.device_link.advance(t) if self.device_link else []
 
     def _send(self, header: MessageHeader, payload: Bytes, patience: float = math.inf) -> int:
-        """Number and send one message, and return its number."""
+        """Send a message with the next sequence number, and return its unique message number."""
         self.seq += 1
         header = replace(header, seq=self.seq)
         number = number_message(self.incarnation, self.seq)
         carried = self.attack_hooks.edit_header(header)
-        if not self.keys.knows(header.receiver):  # a vacant seat
+        if not self.keys.knows(header.receiver):  # not a current member: report a loss
             self._own_receipts.append(io.Receipt(number, None))
-        elif carried is None:  # as if it had arrived, so that a silent attacker stays in step
+        elif carried is None:  # report a delivery, so that a silent attacker stays in step
             self._own_receipts.append(io.Receipt(number, header.sent_at))
         else:
             send = self.endpoint.send(header, payload, patience, carried)
@@ -542,23 +552,24 @@ class Twin:
     # ------------------------------------------------------------------ for its parts
 
     def emit(self, output: io.Output) -> None:
-        """Add an output to those of the current input."""
+        """Queue an event or action for `handle` to return."""
         self._outputs.append(output)
 
     def get_round(self) -> RoundState:
-        """Return the round under way; there must be one."""
+        """Return the state of the current round. A round must be in progress."""
         assert self.current_round is not None
         return self.current_round
 
     def get_data(self) -> CurrentData:
-        """Return the studies that the twin has now."""
+        """Return the twin's current data, including any poisoning by an attack."""
         data = self.device_link.current_data() if self.device_link else CurrentData()
         return self.attack_hooks.select_data(data)
 
     def find_partners(self, round: int) -> tuple[tuple[str, ...], tuple[str, ...], bool]:
-        """Return receivers, senders and whether edges are directed, see `find_round_partners`.
+        """Return a round's receivers, its expected senders, and whether edges are directed.
 
-        A vacant seat is no sender. As a receiver it counts like a twin that is away.
+        A twin that is not a current member is never expected to send. As a receiver it is treated
+        as offline. See `find_round_partners`.
         """
         receivers, senders, directed = find_round_partners(
             self.topology, self.settings, self.name, round
@@ -570,22 +581,22 @@ class Twin:
         proofs = self.endpoint.signer.proofs
         twins = len(self.settings.everyone)
         limit = find_round_limit(proofs, twins, number, in_step=in_step)
-        return min(limit, self.settings.rounds - 1)  # so that no number of attackers ends its run
+        return min(limit, self.settings.rounds - 1)  # attackers must not be able to end the run
 
     def set_shared_model(self, merged: SharedModel) -> None:
-        """Replace the shared elements of the model by the result of a merge."""
+        """Replace the model's shared parameters by the result of a merge."""
         vector = clip_variances(merged.vector, self.task.layout, self.shared_ranges)
         self.shared_model = replace(merged, vector=vector)
         self.model = self.model.replace_ranges(self.shared_ranges, vector)
 
     def set_vector(self, vector: Vector) -> None:
-        """Replace all parameters, also those that are not shared."""
+        """Replace all model parameters, both shared and private."""
         self.model = self.model.replace_vector(vector, self.task.layout)
         shared = gather_ranges(vector, self.shared_ranges)
         self.shared_model = replace(self.shared_model, vector=shared)
 
     def change_shared_ranges(self, ranges: Ranges) -> None:
-        """Share the elements `ranges` of the model from now on."""
+        """Change which parameter ranges are shared, and realign the state that depends on them."""
         if ranges == self.shared_ranges:
             return
         self.shared_model = replace(
@@ -602,7 +613,7 @@ class Twin:
         self.drift = self.drift and self.drift.realign(ranges, self.task.layout.size)
 
     def build_header(self, kind: str, t: float, payload: Bytes, mass: float) -> MessageHeader:
-        """Return the header of a message of this round, without receiver and number."""
+        """Build a message header for this round, leaving receiver and sequence number unset."""
         current = self.get_round()
         layout = self.task.layout.digest
         draft = draft_message_header(
@@ -616,7 +627,7 @@ class Twin:
         return self._send(replace(header, receiver=receiver, last_merged=last_merged), payload)
 
     def send_message(self, t: float, receiver: str, kind: str, payload: Bytes) -> int:
-        """Send a message of one of the exchange's own kinds, also between and after the rounds.
+        """Send a protocol-specific message, which is allowed even when no round is in progress.
 
         Returns:
             The number that its receipt will have.
@@ -642,7 +653,7 @@ class Twin:
         return header
 
     def take_updates(self) -> list[ReceivedUpdate]:
-        """Take the updates to merge now; a twin that missed its round joins a later one."""
+        """Pop the updates to merge, first skipping ahead if the twin has missed its round."""
         current = self.get_round()
         if self.settings.pace.catch_up and not self.settings.aggregator.requires_every_update:
             limit = self.find_round_limit(current.number, in_step=False)
@@ -653,7 +664,7 @@ class Twin:
         return self.mailbox.take(lambda update: is_ready_to_merge(update, current, self.settings))
 
     def finish_round(self, t: float, received: int) -> None:
-        """Score the model if that is due, and ask for the next round."""
+        """Finish the round, evaluate the model if due, and schedule the next round."""
         current = self.get_round()
         if self.drift:
             merged = self.shared_model.vector
@@ -679,15 +690,15 @@ class Twin:
     # ------------------------------------------------------------------ saved state
 
     def snapshot(self) -> memoryview:
-        """Return the saved state: parameters, optimiser state, round and knowledge about peers."""
+        """Serialise the state that the twin needs to restart after a crash."""
         return self._build_state().to_bytes()
 
     def restore(self, saved: bytes | memoryview, incarnation: int) -> None:
-        """Continue from a saved state.
+        """Restore the twin from a snapshot after a crash.
 
         Args:
-            saved: what `snapshot` returned
-            incarnation: number of this start of the twin, 1 for the first
+            saved: the output of `snapshot`
+            incarnation: how many times the twin has started, including this start
 
         Raises:
             CheckpointError: E502 if the state is damaged or of another model, E505 if it has
@@ -703,7 +714,8 @@ class Twin:
         shared = self.shared_model
         started = self.started_training
         own = gather_ranges(self.vector, self.shared_ranges)
-        # Compared as bits, since 0.0 equals -0.0 and NaN nothing; equal values are saved once.
+        # Omit the shared vector if the model has the same values. Compare bits, because as floats
+        # 0.0 equals -0.0 and NaN differs from itself.
         derived = np.array_equal(shared.vector.view(np.uint32), own.view(np.uint32))
         return TwinCheckpoint(
             state=self._build_state(),
@@ -734,8 +746,11 @@ class Twin:
             self.shared_model = shared
         else:
             self.shared_model = replace(shared, vector=self.shared_model.vector)
-        self.current_round, self.recent_teachers = saved.current_round, saved.recent_teachers
-        self.retired, self.seq, self.last_merged = saved.retired, saved.seq, saved.last_merged
+        self.current_round = saved.current_round
+        self.recent_teachers = saved.recent_teachers
+        self.retired = saved.retired
+        self.seq = saved.seq
+        self.last_merged = saved.last_merged
         self.exchange.load_state(saved.exchange)
         self.attack_hooks.load_state(saved.attack_hooks)
         self.mailbox.restore_state(saved.mailbox)
@@ -775,7 +790,8 @@ class Twin:
             self.privacy.restore(state.private_steps, incarnation - state.incarnation)
         self.incarnation = incarnation
         self.completed = state.completed
-        self.optimizer_state, self.drift = state.memory, state.drift
+        self.optimizer_state = state.memory
+        self.drift = state.drift
         self.model = ModelDelta(self.model.initial, state.ranges, state.values)
         self.best_model = state.best_model
         self.shared_ranges = state.shared_ranges

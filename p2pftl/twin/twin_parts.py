@@ -1,4 +1,4 @@
-"""Interfaces of the exchangeable parts of a twin, which can be combined freely."""
+"""Interfaces of a twin's pluggable parts: exchange protocol, scanner link and attack hooks."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ State = TypeVar("State")
 
 
 class Exchange(ABC, Generic[State]):
-    """How a twin's values reach its partners, and how theirs are aggregated.
+    """Base class of the protocols by which a twin sends its model and aggregates others.
 
-    `State` is what it saves in a checkpoint: numbers, texts, bytes, None, numpy arrays, tuples,
-    lists, sets, dictionaries and dataclasses, in any combination.
+    `State` is the type of the protocol's checkpoint state. It may combine numbers, strings, bytes,
+    None, NumPy arrays, tuples, lists, sets, dictionaries and dataclasses.
 
     Attributes:
         replies_at_once: whether a received message can cause a reply, even after the last round
-        state_types: its own dataclasses in `State`. They are stored by class name, so give them
-            names that p2pftl does not use.
+        state_types: the custom dataclasses used in `State`. They are stored by class name, so
+            choose names that p2pftl does not use.
     """
 
     replies_at_once: ClassVar[bool] = False
@@ -33,19 +33,19 @@ class Exchange(ABC, Generic[State]):
 
     @abstractmethod
     def share(self, now: float, receivers: tuple[str, ...], vector: Vector) -> None:
-        """Send this round's message to each partner; `vector` holds the shared elements, [P]."""
+        """Send this round's message to each partner, given the shared parameters `vector` [P]."""
 
     @abstractmethod
     def aggregate(self, now: float) -> None:
-        """Begin to merge the updates that have arrived; end with `Twin.finish_round`."""
+        """Start merging the received updates. Call `Twin.finish_round` when the merge is done."""
 
     @abstractmethod
     def save_state(self) -> State:
-        """Return what `load_state` needs to continue a run from a checkpoint."""
+        """Return the protocol's state for a checkpoint."""
 
     @abstractmethod
     def load_state(self, saved: State) -> None:
-        """Continue with a saved state."""
+        """Restore the protocol's state from a checkpoint."""
 
     @property
     def is_aggregating(self) -> bool:
@@ -53,11 +53,11 @@ class Exchange(ABC, Generic[State]):
         return False
 
     def finish_sharing(self, receivers: tuple[str, ...]) -> None:
-        """Take note that all messages of `share` have their receipts."""
+        """Run once every message sent by `share` has been reported as delivered or lost."""
         return
 
     def confirm(self, receipt: Receipt) -> None:
-        """Take the receipt of a message that was sent outside `share`."""
+        """Handle the delivery receipt of a protocol-specific message."""
         return
 
     def check(self, update: ReceivedUpdate) -> None:
@@ -65,48 +65,48 @@ class Exchange(ABC, Generic[State]):
         return
 
     def receive(self, now: float, update: ReceivedUpdate) -> bool:
-        """Process a message of the exchange's own kinds; return False for any other."""
+        """Handle a protocol-specific message, or return False to leave the message to the twin."""
         return False
 
     def wake(self, now: float) -> None:
-        """React to a deadline while `is_aggregating`."""
+        """Handle a timer or a membership change while an aggregation is in progress."""
         return
 
     def start(self) -> None:
-        """Take note that the twin starts, or is revived; its ledger may hold earlier releases."""
+        """Run when the twin starts or restarts, for example to load state from its ledger."""
         return
 
     def prepare_upload(self) -> bool:
-        """Take note that an upload to the cloud is due; return whether it may hold the values."""
+        """Prepare an upload to the cloud, and return whether it may contain the unmasked model."""
         return True
 
 
 class ScannerLink(Protocol[State]):
-    """The scanner of a twin, simulated or real, and the studies that it has made so far."""
+    """Interface to a twin's simulated or real scanner and the studies acquired so far."""
 
     @property
     def device_status(self) -> DeviceStatus:
-        """Status of the scanner that peers receive."""
+        """The scanner status that the twin shares with its peers."""
 
     @property
     def withholding_reason(self) -> str:
-        """Why the twin must not send its update in this round; empty if it may."""
+        """The reason to withhold this round's update, or "" if the update may be sent."""
 
     def advance(self, t: float) -> list[Event]:
-        """Catch up with the scanner, and return the events to report, all with time `t`."""
+        """Process the scanner's activity up to time `t`, and return events stamped with `t`."""
 
     def current_data(self) -> CurrentData:
         """Return the present studies; the same object as before if nothing changed."""
 
     def save_state(self) -> State:
-        """Return what `restore_state` needs: plain values, or a `LinkState`."""
+        """Return the link's state for a checkpoint, as plain values or a `LinkState`."""
 
     def restore_state(self, saved_state: State) -> None:
-        """Continue with a saved state."""
+        """Restore the link's state from a checkpoint."""
 
 
 class AttackHooks:
-    """Hooks on a twin's data and messages. These are the honest ones; an attacker has others.
+    """Hooks that let an attacker alter a twin's data and messages. The defaults are honest.
 
     Attributes:
         state_types: see `Exchange`
@@ -115,33 +115,33 @@ class AttackHooks:
     state_types: ClassVar[tuple[type, ...]] = ()
 
     def start_round(self, now: float) -> None:
-        """Take note that a round starts, before its data are chosen."""
+        """Run at the start of a round, before the training data are selected."""
 
     def start_training(self, vector: Vector) -> None:
-        """Take note of the shared elements before local training, [P]."""
+        """Observe the shared parameters [P] just before local training."""
 
     def select_data(self, data: CurrentData) -> CurrentData:
         """Return the data to train on."""
         return data
 
     def hold_until(self, now: float) -> float | None:
-        """Return when to be asked again before the round's messages are sent; None to send now."""
+        """Return the time until which to delay this round's messages, or None to send them now."""
         return None
 
     def present_model(self, vector: Vector) -> Vector:
-        """Return the values to send for the shared elements `vector`, [P]."""
+        """Return the parameters to send in place of the true shared parameters `vector` [P]."""
         return vector
 
     def edit_header(self, header: MessageHeader) -> MessageHeader | None:
-        """Return the header that a message carries, None to send no message."""
+        """Return the header to put on an outgoing message, or None to drop the message."""
         return header
 
     def start_merge(self) -> None:
-        """Take note that the waiting updates are about to leave the mailbox."""
+        """Run just before the received updates are taken from the mailbox and merged."""
 
     def save_state(self) -> object:
-        """Return what `load_state` needs to continue a run from a checkpoint."""
+        """Return the hooks' state for a checkpoint."""
         return None
 
     def load_state(self, saved: object) -> None:
-        """Continue with a saved state."""
+        """Restore the hooks' state from a checkpoint."""

@@ -110,13 +110,15 @@ def test_forged_message_is_rejected_and_attributed_to_real_sender(
     assert all(list_trainings(outcome, name) == [0, 1, 2] for name in HONEST)
 
 
-@pytest.mark.parametrize(("name", "shown"), [("ct-01", "ct-01"), ("\x1b[2J", "no participant")])
+@pytest.mark.parametrize(
+    ("name", "shown"), [("ct-01", "ct-01"), ("\x1b[2J", "an unknown participant")]
+)
 def test_impersonation_rejection_names_signer_and_claimed_sender(
     simulate_with_attacker: PlayWithAttacker, name: str, shown: str
 ) -> None:
     outcome = simulate_with_attacker(four(rounds=1), lambda header: {"sender": name})
     reasons = {one.reason for one in outcome.of(events.MessageRefused)}
-    assert reasons == {f"ct-04 signed it, but used the name of {shown}"}
+    assert reasons == {f"ct-04 signed the message, but used the name of {shown}"}
 
 
 @pytest.mark.parametrize("cloud", [None, WITH_CLOUD])

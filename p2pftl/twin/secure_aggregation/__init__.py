@@ -1,4 +1,4 @@
-"""The secure sum: masks, the rules of a contributor, and its protocols on a tree and at the cloud.
+"""Secure aggregation by pairwise masking, over a spanning tree or through the cloud.
 
 docs/concepts/secure-sum.md describes it.
 

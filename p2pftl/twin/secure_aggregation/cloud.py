@@ -1,9 +1,19 @@
-"""The secure sum at the cloud; docs/concepts/secure-sum.md has the protocol.
+"""Secure aggregation through the cloud, which learns only the mean model.
 
-upload  ->  I have a model                without values
-roster  <-  these twins are in the sum    repeated to members that are silent
-masked  ->  my masked model
-answer  <-  the mean, or `aborted`
+Pairwise masks cancel only if all contributors use the same list of members, the *roster*. The cloud
+therefore collects offers first, and then asks for the masked models:
+
+    upload  ->  I have a model                  without values
+    roster  <-  these twins are in the sum      repeated to members that have not replied
+    masked  ->  my masked model
+    answer  <-  the reply with the new model    or `aborted`
+
+For example, A, B and C offer a model and receive the roster (A, B, C). If C then stays silent until
+the deadline, the masks that A and B share with C do not cancel. The cloud aborts the sum, and the
+twins keep their local models. No mask is ever revealed to rescue a sum.
+
+See `masking.py` for the arithmetic and the reference, and docs/concepts/secure-sum.md for the
+guarantees.
 """
 
 from __future__ import annotations
@@ -44,38 +54,41 @@ CALLS_PER_DEADLINE = 6
 
 @dataclass(frozen=True)
 class CloudSumState:
-    """Saved attributes of a `CloudSum`."""
+    """Checkpoint state of a `CloudSum`."""
 
     contributor: ContributorState
     delivered: Roster | None
 
 
 class CloudSum(Exchange[CloudSumState]):
-    """Exchange of a twin that gives the cloud only a masked model.
+    """The twin's side of secure aggregation through the cloud.
 
     Attributes:
-        delivered: the roster whose masked value has reached the cloud
+        delivered: the roster for which the masked model was sent, or None if it was reported lost
     """
 
     replies_at_once: ClassVar[bool] = True
     state_types = (CloudSumState, *CONTRIBUTOR_TYPES)
 
     def __init__(self, twin: Twin) -> None:
-        self.twin, self.contributor = twin, Contributor(twin, ModelSummand(twin))
+        self.twin = twin
+        self.contributor = Contributor(twin, ModelSummand(twin))
         self.delivered: Roster | None = None
-        self._plain, self._wire = PlainExchange(twin), Wire(twin.settings.everyone)
+        self._plain = PlainExchange(twin)
+        self._wire = Wire(twin.settings.everyone)
 
     def save_state(self) -> CloudSumState:
         return CloudSumState(self.contributor.state, self.delivered)
 
     def load_state(self, saved: CloudSumState) -> None:
-        self.contributor.state, self.delivered = saved.contributor, saved.delivered
+        self.contributor.state = saved.contributor
+        self.delivered = saved.delivered
 
     def start(self) -> None:
         self.contributor.restore()
 
     def share(self, now: float, receivers: tuple[str, ...], vector: Vector) -> None:
-        raise AssertionError("a twin with a secure sum at the cloud has no partners")
+        raise AssertionError("a twin must not gossip when it uses secure aggregation via the cloud")
 
     def prepare_upload(self) -> bool:
         self.contributor.drop_expired()
@@ -88,19 +101,21 @@ class CloudSum(Exchange[CloudSumState]):
         if header.kind == "answer":
             return
         if header.sender != CLOUD or header.withheld:
-            raise MessageError(codes.FORBIDDEN_MESSAGE_KIND, "it is no message of a secure sum")
+            raise MessageError(
+                codes.FORBIDDEN_MESSAGE_KIND, "the message is not part of the secure-sum protocol"
+            )
         if header.kind == ABORTED:
             self._wire.read_outcome(update.payload.raw)
         else:
             self.contributor.check_roster(self._wire.read_roster(update.payload.raw)[0])
         if current is None or current.upload_number != header.reply_to:
-            raise MessageError(codes.LATE_MESSAGE, "its round is over")
+            raise MessageError(codes.LATE_MESSAGE, "the message's round is already over")
 
     def receive(self, now: float, update: ReceivedUpdate) -> bool:
         kind = update.header.kind
         payload = update.payload.raw
         if kind == ROSTER:
-            self._answer_roster(now, self._wire.read_roster(payload)[0])
+            self._reply_to_roster(now, self._wire.read_roster(payload)[0])
         elif kind == ABORTED:
             self._stop_waiting(now, self._wire.read_outcome(payload))
         return kind != "answer"
@@ -131,7 +146,7 @@ class CloudSum(Exchange[CloudSumState]):
         twin.emit(outcome.describe_abort(now, twin.name, current.number))
         twin.emit(io.SetTimer(now, io.Deadline(current.number)))
 
-    def _answer_roster(self, now: float, roster: Roster) -> None:
+    def _reply_to_roster(self, now: float, roster: Roster) -> None:
         if roster == self.delivered or self.twin.name not in roster.names:
             return
         if (words := self.contributor.answer(now, roster)) is not None:
@@ -164,7 +179,10 @@ class SecureCloudCheckpoint(CloudCheckpoint):
 
 
 class SecureCloud(Cloud):
-    """A cloud that sees only the mean model, which its strategy gets as each member's upload."""
+    """A cloud that aggregates masked models, and so sees only their mean.
+
+    The server strategy receives that mean in place of each member's upload.
+    """
 
     state_types: ClassVar[tuple[type, ...]] = (SecureCloudCheckpoint, PendingSum, Roster)
     pending: PendingSum | None = None
@@ -182,11 +200,15 @@ class SecureCloud(Cloud):
         payload = update.payload.raw
         if update.header.kind != MASKED:
             if len(payload):
-                raise MessageError(codes.INVALID_PAYLOAD, "values in a message that has none")
+                raise MessageError(
+                    codes.INVALID_PAYLOAD, "an unmasked upload must have an empty payload"
+                )
             return
         roster, body = self._wire.read_roster(payload)
         if not (pending and roster == pending.roster and update.header.sender in pending.silent):
-            raise MessageError(codes.LATE_MESSAGE, "no sum waits for it")
+            raise MessageError(
+                codes.LATE_MESSAGE, "no pending secure sum expects this masked model"
+            )
         wire.read_array(body, "<u8", len(pending.total))
 
     def take_message(self, t: float, update: ReceivedUpdate) -> None:
@@ -209,7 +231,7 @@ class SecureCloud(Cloud):
             self._call_members(t, pending)
 
     def merge_uploads(self, t: float, uploads: Mapping[str, Upload], refused: int = 0) -> None:
-        """Fix the roster: the twins that offer the most usual elements."""
+        """Start a secure sum among the twins that offer the most common parameter ranges."""
         assert self.settings.secure_aggregation is not None
         offered = [uploads[name].ranges for name in sorted(uploads)]
         ranges = max(offered, key=offered.count)
@@ -227,6 +249,7 @@ class SecureCloud(Cloud):
         return Wire(self.settings.everyone)
 
     def _call_members(self, t: float, pending: PendingSum) -> None:
+        """Request the missing masked models, or abort the sum after the last retry."""
         if pending.calls == CALLS_PER_DEADLINE:
             self._abort(t, Outcome(wire.SILENT, tuple(sorted(pending.silent))))
             return

@@ -1,4 +1,14 @@
-"""The rules by which a twin gives a value to a secure sum: once, and to one roster."""
+"""Ensure that a twin contributes each value to at most one secure sum.
+
+If the same values entered a sum over (A, B, C) and a sum over (A, B, C, D), the difference would
+reveal D's value. A twin therefore masks each value for only one *roster*, the list of a sum's
+members. It records this in its ledger before sending, so the rule survives a crash. When asked
+again for the same roster, it sends the same bytes.
+
+A contribution is *open* until its total arrives or it expires. Meanwhile the twin offers no new
+value. Twins of the same site are *siblings*. They may have patients in common, and count as one
+site towards the minimum `k`.
+"""
 
 from __future__ import annotations
 
@@ -22,12 +32,12 @@ from p2pftl.twin.secure_aggregation.masking import (
 )
 from p2pftl.twin.twin import Twin
 
-OPEN_CYCLES = 2  # after which an aborted sum is given up, so that its members can release again
+OPEN_CYCLES = 2  # cycles until an aborted sum expires, so that its members can release again
 
 
 @dataclass(frozen=True)
 class Total:
-    """The result of a sum, as `Summand.summarize` made it."""
+    """The result of a secure sum, with the list of twins that contributed."""
 
     roster: Roster
     values: Vector
@@ -35,7 +45,7 @@ class Total:
 
 @dataclass(frozen=True)
 class Contribution:
-    """A masked value whose total is not known yet."""
+    """A twin's masked input to a secure sum that has not completed yet."""
 
     roster: Roster
     words: Words
@@ -43,12 +53,12 @@ class Contribution:
 
 @dataclass(frozen=True)
 class ContributorState:
-    """What a twin has given to sums, and got from them.
+    """A twin's pending contribution to a secure sum, and the results that it has received.
 
     Attributes:
-        answered: the latest round whose value it has masked
-        offered: the latest round in which it has offered a value
-        totals: all of them if they add up, else the latest
+        answered: the latest round in which the twin masked a value
+        offered: the latest round in which the twin offered a value
+        totals: all totals if the summand is cumulative, otherwise only the latest
     """
 
     answered: int = -1
@@ -61,7 +71,7 @@ CONTRIBUTOR_TYPES = (ContributorState, Contribution, Roster, Total)
 
 
 class Summand(ABC):
-    """What a twin adds to a secure sum, and what it does with the totals.
+    """Interface that supplies a twin's input to a secure sum and applies the result.
 
     Attributes:
         is_cumulative: True if values outlive their round and all totals add up, as statistics of
@@ -72,23 +82,23 @@ class Summand(ABC):
 
     @abstractmethod
     def count_values(self, round: int) -> int:
-        """Return the length of the values, and of the total, of a sum in `round`."""
+        """Return the length of the vectors that are summed in `round`."""
 
     @abstractmethod
     def has_value(self) -> bool:
-        """Return whether the twin has, in its current round, a value that was in no sum."""
+        """Return whether the twin has an input that no secure sum has used yet."""
 
     @abstractmethod
     def compute_value(self, noise_share: float) -> Values:
-        """Return that value, with this share of the variance of the noise, if there is any."""
+        """Compute the twin's input, adding the fraction `noise_share` of any noise variance."""
 
     @abstractmethod
     def book(self, now: float, state: bytes) -> bool:
-        """Book that value and `state` in the twin's ledger; return False if it is refused."""
+        """Record the input's release and `state` in the ledger. Return False if it is refused."""
 
     @abstractmethod
     def summarize(self, total: Values, round: int) -> Vector:
-        """Return the sum of all values as it is sent back."""
+        """Convert the unmasked sum into the result that is sent back to the twins."""
 
     @abstractmethod
     def adopt(self, now: float, totals: tuple[Total, ...]) -> dict[str, float]:
@@ -96,40 +106,43 @@ class Summand(ABC):
 
 
 class Contributor:
-    """Mask a twin's values, and remember in its ledger what it has answered.
+    """Masks a twin's inputs to secure sums, and records each contribution in the ledger.
 
-    A masked model is not written to the ledger, for its size. After a crash it is lost, and the
-    twin answers no roster of that round.
+    A masked model is too large to store in the ledger. It is lost in a crash, and the twin then
+    contributes to no further sum in that round.
     """
 
     def __init__(self, twin: Twin, summand: Summand) -> None:
         assert twin.settings.secure_aggregation is not None
-        self.twin, self.summand, self.k = twin, summand, twin.settings.secure_aggregation.k
+        self.twin = twin
+        self.summand = summand
+        self.k = twin.settings.secure_aggregation.k
         self.state = ContributorState()
 
     def restore(self) -> None:
-        """Continue with what the ledger holds."""
+        """Restore the contributor's state from the twin's ledger."""
         if saved := self.twin.ledger.read_state():
             self.state = unpack_state(saved, CONTRIBUTOR_TYPES)
 
     def offer(self) -> bool:
-        """Return whether the twin offers a value for a new roster of its current round."""
+        """Offer an input for this round's secure sum if possible, and return whether it did."""
         has_value = self._is_free() and self.summand.has_value()
         if has_value:
             self.state = replace(self.state, offered=self.twin.get_round().number)
         return has_value
 
     def check_roster(self, roster: Roster) -> None:
-        """Raise E430 unless the roster has `k` sites; only confirmed members count."""
+        """Raise E430 if a sum would have fewer than `k` sites, or E405 if keys are also missing."""
         if self.twin.keys.ring.count_sites(roster.names) < self.k:
-            problem = f"a roster of fewer than {self.k} sites"
+            problem = f"the secure sum's roster has fewer than {self.k} sites"
             is_known = all(map(self.twin.keys.knows, roster.names))
             raise MessageError(codes.INVALID_ROSTER if is_known else codes.UNKNOWN_SENDER, problem)
 
     def answer(self, now: float, roster: Roster) -> Words | None:
-        """Return the twin's masked value for a roster that names it; None if it may give none."""
+        """Return the twin's masked input for a roster, or None if it must not contribute."""
         twin = self.twin
         state = self.state
+        # A repeated request gets the same bytes, which reveals nothing new.
         if state.open and state.open.roster == roster:
             return state.open.words
         number = dict(roster.members)[twin.name]
@@ -141,12 +154,13 @@ class Contributor:
             and all(map(twin.keys.knows, roster.names))
             and ring.count_sites(roster.names) >= self.k
             and self._is_free()
-            and (self.summand.has_value() or self._has_left_to_sibling(roster))
+            and (self.summand.has_value() or self._may_be_covered_by_sibling(roster))
         ):
             return None
         colluders = count_colluders(count_possible_sites(twin.settings.everyone, ring))
         noise_share = compute_noise_share(roster, twin.name, ring, colluders)
-        for _ in self._list_siblings(roster):  # each of the others may book common patients first
+        # Retry, because each sibling may release common patients first, so that the ledger refuses.
+        for _ in self._list_siblings(roster):
             values = self.summand.compute_value(noise_share)
             contribution = Contribution(roster, mask_values(values, roster, twin.keys, colluders))
             state = replace(state, answered=current, open=contribution)
@@ -156,11 +170,11 @@ class Contributor:
         return None
 
     def lacks(self, key: RosterKey) -> bool:
-        """Return whether the total with this key would be new."""
+        """Return whether the twin has yet to receive the result of the sum identified by `key`."""
         return all(total.roster.key != key for total in self.state.totals)
 
     def add_total(self, total: Total) -> bool:
-        """Keep a total; return False if one of its values is in another total."""
+        """Store a sum's result. Return False if it repeats a contribution to an earlier sum."""
         state = self.state
         earlier = state.totals if self.summand.is_cumulative else ()
         if any({*total.roster.members} & {*other.roster.members} for other in earlier):
@@ -171,7 +185,7 @@ class Contributor:
         return True
 
     def drop_expired(self) -> None:
-        """Give up a contribution whose sum will not be completed; its value stays used."""
+        """Abandon a contribution whose sum will not complete. Its input is never reused."""
         if self.state.open is None:
             return
         roster = self.state.open.roster
@@ -185,14 +199,15 @@ class Contributor:
         return self.state.open is None and self.twin.get_round().number > self.state.answered
 
     def _list_siblings(self, roster: Roster) -> list[str]:
-        """Return the members of the twin's own site, the twin among them."""
+        """Return the roster's twins that belong to this twin's site, including this twin."""
         ring = self.twin.keys.ring
         return [n for n in roster.names if ring.get_site(n) == ring.get_site(self.twin.name)]
 
-    def _has_left_to_sibling(self, roster: Roster) -> bool:
-        """Return whether the patients that it offered are in the sum through another twin.
+    def _may_be_covered_by_sibling(self, roster: Roster) -> bool:
+        """Return whether another twin of this site may have released the offered patients.
 
-        It then adds an empty batch; a refusal would waste the batches of all members.
+        This twin then contributes an empty batch, because refusing would waste all members'
+        batches.
         """
         has_offered = self.summand.is_cumulative and self.state.offered > self.state.answered
         return has_offered and len(self._list_siblings(roster)) > 1

@@ -1,8 +1,22 @@
-"""Fixed point and pairwise masks (Bonawitz et al. 2017, section 4).
+"""Fixed-point encoding and pairwise masks for secure aggregation.
 
-Each pair of members derives one random stream from its X25519 keys. One adds it and the other
-subtracts it, modulo 2^64. The streams depend on the whole roster, so they cancel only if every
-member answers that very roster. docs/concepts/secure-sum.md has the protocol.
+The members of a sum, listed in its *roster*, must hide their values but reveal the total. Each pair
+of members derives a random stream, the *mask*, from their X25519 keys. The member whose name sorts
+first adds the mask and the other subtracts it, modulo 2^64. Values are encoded as fixed-point
+integers, so the masks cancel exactly.
+
+Example, modulo 100, with the masks AB = 40, AC = 70 and BC = 25:
+
+    A holds 3 and sends 3 + 40 + 70 = 13
+    B holds 5 and sends 5 - 40 + 25 = 90
+    C holds 9 and sends 9 - 70 - 25 = 14
+    the total is       13 + 90 + 14 = 17 = 3 + 5 + 9
+
+The masks depend on the whole roster, so they cancel only if every member contributes for exactly
+the same roster. A masked zero, the *check word*, is appended to detect failure. Unlike in the
+paper, the masks of a member that drops out are never recovered. See docs/concepts/secure-sum.md.
+
+Reference: Bonawitz et al. 2017, section 4, https://doi.org/10.1145/3133956.3133982
 """
 
 from __future__ import annotations
@@ -32,7 +46,7 @@ STREAM_CHUNK = 16_384  # words: zeros, stream and values fit into the cache of a
 
 @dataclass(frozen=True, order=True)
 class Roster:
-    """The members of one sum, sorted by name, each with the round in which it offered its value."""
+    """The twins in one secure sum, sorted by name, each with the round of its input."""
 
     members: tuple[tuple[str, int], ...]
 
@@ -42,7 +56,7 @@ class Roster:
 
     @property
     def round(self) -> int:
-        """The latest round of a member."""
+        """The latest round in which any member offered its input."""
         return max(number for _, number in self.members)
 
     @property
@@ -55,15 +69,16 @@ class Roster:
 
 
 def count_colluders(sites: int) -> int:
-    """Return how many sites may collude: a third of all `sites` of a federation, at least one.
+    """Return the assumed maximum number of colluding sites: a third, but at least one.
 
-    It does not depend on a roster, since a colluding root could choose a small one.
+    The number is based on the whole federation, because a colluding root could choose a small
+    roster.
     """
     return max(1, sites // 3)
 
 
 def count_possible_sites(everyone: Sequence[str], ring: KeyRing) -> int:
-    """Return the sites of a federation, with each twin that has no keys as a site of its own.
+    """Count the federation's sites, treating each twin without keys as a separate site.
 
     The organiser removes members without consent, so a removal must not lower the noise.
     """
@@ -71,9 +86,9 @@ def count_possible_sites(everyone: Sequence[str], ring: KeyRing) -> int:
 
 
 def compute_noise_share(roster: Roster, name: str, ring: KeyRing, colluders: int) -> float:
-    """Return the share of the noise's variance that the member `name` adds.
+    """Return the fraction of the privacy noise's variance that the twin `name` must add.
 
-    The shares of the sites that are left without the colluders add up to at least 1.
+    The fractions of the sites that do not collude add up to at least 1.
     """
     honest = max(1, ring.count_sites(roster.names) - colluders)
     siblings = sum(ring.get_site(other) == ring.get_site(name) for other in roster.names)
@@ -106,7 +121,10 @@ def mask_values(values: Values, roster: Roster, keys: ParticipantKeys, colluders
 
 
 def decode_total(total: Words) -> Values | None:
-    """Return the sum of the members' values, to 2^-25 for each; None if masks are left in it."""
+    """Decode a fixed-point sum, or return None if the masks did not cancel.
+
+    The rounding error is at most 2^-25 per member.
+    """
     if total[-1]:
         return None
     return np.multiply(total[:-1].view(np.int64), 2.0**-FRACTION_BITS, dtype=np.float64)

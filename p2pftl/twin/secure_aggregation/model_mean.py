@@ -1,6 +1,8 @@
-"""The mean of models as a secure sum: [weight x values | samples | 1].
+"""Compute the weighted mean of the twins' models as a secure sum.
 
-As at the cloud, the weight is the number of training samples; for sums over images it is 1.
+Each twin contributes [weight * parameters | samples | 1], so the total also contains the divisors
+of the mean. As in FedAvg, the weight is the number of training samples. Tensors of the kind "sum"
+have weight 1.
 """
 
 from __future__ import annotations
@@ -18,11 +20,11 @@ from p2pftl.twin.secure_aggregation.contributor import Summand, Total
 from p2pftl.twin.secure_aggregation.masking import Values, fits_fixed_point
 from p2pftl.twin.twin import Twin
 
-TAIL = 2  # samples and twins
+TAIL = 2  # number of values after the parameters: the sample count and the twin count
 
 
 class ModelSummand(Summand):
-    """The model that a twin has trained in this round."""
+    """Secure-sum input: the model that a twin has trained in this round."""
 
     is_cumulative: ClassVar[bool] = False
 
@@ -35,10 +37,10 @@ class ModelSummand(Summand):
     def has_value(self) -> bool:
         current = self.twin.get_round()
         vector = self.twin.shared_model.vector
-        # An untrained model may have been in an earlier sum, whose difference would show it.
+        # An untrained model may have been in an earlier sum. Comparing the sums could reveal it.
         if current.sends_nothing or current.late or not current.has_trained:
             return False
-        # Sums that everyone knows to be 0 would count towards `k`, and hide no other site's.
+        # Statistics known to be zero would count towards `k` without hiding other sites' values.
         sums = vector[_find_sums(self.twin.task.layout, self.twin.shared_ranges)]
         if isinstance(self.twin.task, FinishingTask) and sums.size and not sums.any():
             return False
@@ -53,7 +55,7 @@ class ModelSummand(Summand):
         values = np.concatenate((vector, (samples, 1)), dtype=np.float64)
         values[:-TAIL] *= samples
         values[_find_sums(twin.task.layout, twin.shared_ranges)] /= samples
-        # Only an attacker's values can be larger, and nobody would notice.
+        # Only forged values can exceed the fixed-point range, and an overflow would go unnoticed.
         return values if fits_fixed_point(values, 1) else np.zeros_like(values)
 
     def book(self, now: float, state: bytes) -> bool:
@@ -72,7 +74,9 @@ class ModelSummand(Summand):
         values = totals[0].values
         twin.change_shared_ranges(self._find_ranges(current.number))
         twin.set_shared_model(replace(twin.shared_model, vector=values[:-TAIL]))
-        own = current.training_samples / max(float(values[-TAIL]), 1.0) * (twin.name in names)
+        own = 0.0
+        if twin.name in names:
+            own = current.training_samples / max(float(values[-TAIL]), 1.0)
         others = [name for name in names if name != twin.name]
         return dict.fromkeys(others, max(0.0, 1 - own) / len(others))
 
@@ -82,7 +86,7 @@ class ModelSummand(Summand):
 
 
 def compute_mean(total: Values, layout: ParameterLayout, ranges: Ranges) -> Vector:
-    """Return [mean of the elements `ranges` | samples | twins] from the sum of all values."""
+    """Convert a secure sum of models into [mean parameters | sample count | twin count]."""
     samples, twins = np.maximum(total[-TAIL:], 1.0)
     mean = total / samples
     mean[_find_sums(layout, ranges)] *= samples / twins
@@ -92,7 +96,7 @@ def compute_mean(total: Values, layout: ParameterLayout, ranges: Ranges) -> Vect
 
 @lru_cache(maxsize=16)
 def _find_sums(layout: ParameterLayout, ranges: Ranges) -> npt.NDArray[np.intp]:
-    """Return the positions of sums over images among the elements `ranges`."""
+    """Return the indices, within `ranges`, of the elements of tensors of the kind "sum"."""
     sizes = [stop - start for start, stop in layout.spans]
     is_sum = np.repeat([kind == "sum" for kind in layout.kinds], sizes)
     return np.flatnonzero(gather_ranges(is_sum, ranges))

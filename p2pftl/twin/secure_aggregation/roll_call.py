@@ -1,4 +1,4 @@
-"""Choose the roster of a secure sum from the answers to a roll call."""
+"""Choose the members of a secure sum from the twins' replies to a roll call."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from p2pftl.twin.security.keys import KeyRing
 
 
 def join_calls(calls: Sequence[RollCall]) -> RollCall:
-    """Return the answer of several subtrees; of different open rosters it keeps the latest."""
+    """Merge the roll-call replies of several subtrees, keeping the latest unfinished roster."""
     opened = [call.open for call in calls if call.open]
     latest = max(opened, key=lambda roster: (roster.round, roster), default=None)
     bound = {name for call in calls if latest and call.open == latest for name in call.bound}
@@ -20,9 +20,10 @@ def join_calls(calls: Sequence[RollCall]) -> RollCall:
 
 
 def choose_roster(call: RollCall, round: int, ring: KeyRing, k: int) -> Roster | Outcome:
-    """Return the open roster if all its members are there, else a new one, or why there is none.
+    """Choose the members of the next secure sum, or return the reason why none is possible.
 
-    The members of an open roster keep their values for it, also those that have not answered it.
+    An unfinished roster is repeated if all its members are present. Otherwise a new roster is
+    formed without them: their values stay reserved, even if they have not masked them yet.
     """
     reserved = set(call.open.names) if call.open else set()
     absent = reserved - {*call.offers, *call.bound}

@@ -1,15 +1,57 @@
-"""The secure sum along a spanning tree; docs/concepts/secure-sum.md has the protocol.
+"""Secure aggregation over a spanning tree, without a server.
 
-    status   ->  I belong to this root                  to all neighbours, after training
-    status   ->  these twins of my subtree have values  to the parent, once all have answered
-    status   <-  the roster                             to the children
-    subtotal ->  the masked values of my subtree        to the parent
-    total    <-  the result                             to each neighbour that asks
+The twins need the sum of their values, but no twin may see another's value. Pairwise masks achieve
+this (see `masking.py`) if all contributors first agree on who takes part. The twins therefore elect
+a root by the echo algorithm with extinction, and traverse the tree twice: once to agree on the
+contributors and once to add the masked values.
 
-The tree is that of the echo algorithm with extinction (Chang 1982). A twin that has answered the
-roll call follows only its parent to a better root, so that it is in no two rosters. A twin that
-loses its parent or a child starts a new attempt, which can only repeat a roster that was answered.
-Statuses are repeated while a twin waits, so the deadline limits the silence of a neighbour.
+Terms:
+
+- A *wave* is a candidate tree, identified by (attempt, root). A later attempt beats an earlier one,
+  and within an attempt the more central root wins.
+- In the *roll call*, each subtree reports which of its twins have a value.
+- The *roster* is the root's list of contributors. It is *open* while a twin has masked a value for
+  it but has not received the result.
+- A *subtotal* is the sum of a subtree's masked values. The *total* is the unmasked result.
+- A *heartbeat* is the status that a waiting twin repeats. Thanks to heartbeats, `pace.deadline`
+  limits how long a neighbour may be silent, not how long the sum may take.
+
+Messages, and the stage in which a twin waits for them:
+
+    status   ->  I belong to this root                  to all neighbours        CALLING
+    status   ->  these twins of my subtree have values  to the parent            CALLING
+    status   <-  the roster                             to the children          PRESENT
+    subtotal ->  the masked sum of my subtree           to the parent            SUMMING
+    total    <-  the result                             to neighbours that ask   SENT
+
+Example, for three twins in a line A - B - C with values 3, 5 and 9, and arithmetic modulo 100:
+
+1. B is the most central twin and becomes the root. A and C report that they have a value.
+2. B sends the roster (A, B, C). The twins mask their values, which gives, say, 13, 90 and 14.
+3. A and C send 13 and 14 to B. A's value stays hidden from B by the mask that A shares with C.
+4. B adds its own 90. The masks cancel, and B sends the total 17 to A and C.
+
+Invariants:
+
+- A twin masks each value for only one roster, which has at least `k` sites (see `contributor.py`).
+- After replying to the roll call, a twin changes wave within the attempt only by following its
+  parent. This keeps two competing roots from both listing it.
+- A twin that loses its parent or a child starts a new attempt. Values that are already masked can
+  then be used only by repeating their roster.
+- A total contains every member of its roster. There are no partial results.
+
+`p2pftl.policies.exchanges.tree_sweep` implements the same election, heartbeats and retries
+separately. **A fix in either module must be considered for the other.** That module sends readable
+means in a single pass, without a roll call. It lets a twin switch waves and resend its model
+freely, and falls back to a mean of fewer twins. Those shortcuts are unsafe here, because the
+difference between two sums can reveal a site's value.
+
+docs/concepts/secure-sum.md describes the guarantees and their limits.
+
+References:
+
+- Echo algorithm: Chang 1982, https://doi.org/10.1109/TSE.1982.235573
+- Pairwise masks: Bonawitz et al. 2017, https://doi.org/10.1145/3133956.3133982
 """
 
 from __future__ import annotations
@@ -53,19 +95,19 @@ from p2pftl.twin.twin_parts import Exchange
 
 STATUS, SUBTOTAL, TOTAL = TREE_SUM_KINDS
 BEATS_PER_DEADLINE = 4
-TRIES = 5  # of a status whose receipt says that it is lost
-DEADLINES_PER_TWIN = 3  # limit of a round: no honest one reaches it, even on a line
+TRIES = 5  # maximum number of transmissions of a status that is reported lost
+DEADLINES_PER_TWIN = 3  # time limit of a round, which honest twins do not reach even in a line
 
 
 @dataclass
 class Attempt:
-    """A twin's place in the tree of one wave.
+    """A twin's position and progress in one attempt to build the tree and compute the sum.
 
     Attributes:
-        call: the answer of its subtree to the roll call, once it is complete
-        children: the twins in the subtree of each child that this answer includes
-        subtotals: the masked values of those subtrees, and the twin's own
-        is_lost: whether their sum must be sent again when the parent is heard next
+        call: the roll-call reply of the twin's subtree, once it is complete
+        children: for each child, the twins of its subtree that have a value
+        subtotals: the masked sum of each child's subtree, and the twin's own masked value
+        is_lost: whether the subtotal was lost and must be resent after the parent's next status
     """
 
     wave: Wave = NO_WAVE
@@ -80,13 +122,14 @@ class Attempt:
 
 @dataclass
 class SumRound:
-    """State of a twin from the end of its training to the end of its round.
+    """A twin's secure-sum state from the end of local training to the end of the round.
 
     Attributes:
-        heard_at: when each neighbour that is not given up was last heard, or the round began
+        heard_at: time of the last message from each neighbour that has not been dropped, initially
+            the start of the sum
         told: the status that each neighbour was last sent
         source: the neighbour that is asked for a total, if not the parent
-        outcome: None until it is known
+        outcome: how the round ended, or None while that is undecided
     """
 
     heard_at: dict[str, float]
@@ -101,7 +144,7 @@ class SumRound:
 
 @dataclass(frozen=True)
 class TreeSumState:
-    """Saved attributes of a `TreeSum`."""
+    """Checkpoint state of a `TreeSum`."""
 
     round: SumRound | None
     statuses: dict[str, tuple[tuple[int, int], Status]]
@@ -111,13 +154,13 @@ class TreeSumState:
 
 
 class TreeSum(Exchange[TreeSumState]):
-    """Exchange that gives all twins that can reach each other one secure sum in each round.
+    """Exchange that computes one secure sum per round over a spanning tree of the twins.
 
     Args:
-        ranks: the place of each twin in the order of roots
+        ranks: each twin's rank as a candidate for the root, where the lowest wins
 
     Attributes:
-        statuses: the latest of each neighbour, with its incarnation and message number
+        statuses: each neighbour's latest status, with its incarnation and sequence number
         ended: the twin's last round, and how it ended
         served: each total that was delivered: neighbour, key, and the incarnation and round in
             which the neighbour asked
@@ -129,12 +172,15 @@ class TreeSum(Exchange[TreeSumState]):
     )  # fmt: skip
 
     def __init__(self, twin: Twin, summand: Summand, ranks: Mapping[str, int]) -> None:
-        self.twin, self.summand, self.contributor = twin, summand, Contributor(twin, summand)
+        self.twin = twin
+        self.summand = summand
+        self.contributor = Contributor(twin, summand)
         self.round: SumRound | None = None
         self.statuses: dict[str, tuple[tuple[int, int], Status]] = {}
         self.ended: tuple[int, Outcome] = -1, Outcome()
         self.served: set[tuple[str, RosterKey, int, int]] = set()
-        self._ranks, self._wire = ranks, wire.Wire(twin.settings.everyone)
+        self._ranks = ranks
+        self._wire = wire.Wire(twin.settings.everyone)
         self._neighbours = twin.topology.neighbours(twin.name)
         self._deadline = twin.settings.pace.closing_time(0.0, all_received=False)
         self._now = 0.0
@@ -149,8 +195,11 @@ class TreeSum(Exchange[TreeSumState]):
         return TreeSumState(self.round, self.statuses, self.ended, self.served, state)
 
     def load_state(self, saved: TreeSumState) -> None:
-        self.round, self.statuses, self.ended = saved.round, saved.statuses, saved.ended
-        self.served, self.contributor.state = saved.served, saved.contributor
+        self.round = saved.round
+        self.statuses = saved.statuses
+        self.ended = saved.ended
+        self.served = saved.served
+        self.contributor.state = saved.contributor
 
     def start(self) -> None:
         self.contributor.restore()
@@ -158,7 +207,7 @@ class TreeSum(Exchange[TreeSumState]):
     # ------------------------------------------------------------------ inputs
 
     def share(self, now: float, receivers: tuple[str, ...], vector: Vector) -> None:
-        """Send nothing: a value leaves only for a roster."""
+        """Send nothing yet, because values can be masked only once the contributors are known."""
 
     def aggregate(self, now: float) -> None:
         twin = self.twin
@@ -171,22 +220,23 @@ class TreeSum(Exchange[TreeSumState]):
 
     def check(self, update: ReceivedUpdate) -> None:
         if update.header.sender not in self._neighbours:
-            raise MessageError(codes.NOT_A_NEIGHBOUR, "its sender is not a neighbour")
+            raise MessageError(codes.NOT_A_NEIGHBOUR, "the sender is not a neighbour")
         if update.header.kind == TOTAL:
             self._read_total(update)
         else:
             self._read_status(update)
 
     def receive(self, now: float, update: ReceivedUpdate) -> bool:
-        self._now, header = now, update.header
+        self._now = now
+        header = update.header
         if self.twin.retired:
             self.round = None
-        self._forgive_silence()
+        self._reset_timeouts_after_pause()
         if header.kind == TOTAL:
-            self._take_total(header.sender, self._read_total(update))
+            self._handle_total(header.sender, self._read_total(update))
         else:
             order = header.incarnation, header.seq
-            self._take_status(header.sender, order, *self._read_status(update))
+            self._handle_status(header.sender, order, *self._read_status(update))
         self.wake(now)
         return True
 
@@ -195,7 +245,7 @@ class TreeSum(Exchange[TreeSumState]):
         if receipt.delivered_at is not None:
             return
         state = None if self.twin.retired else self.round
-        if key is not None:  # it is sent again when the neighbour is heard next
+        if key is not None:  # a lost total is resent after the neighbour's next status
             self.served = {one for one in self.served if one[:2] != (name, key)}
         elif kind == SUBTOTAL and state:
             state.attempt.is_lost = True
@@ -206,13 +256,15 @@ class TreeSum(Exchange[TreeSumState]):
             self.wake(self._now)
 
     def wake(self, now: float) -> None:
-        """Take all steps that the messages so far allow, and set the next timer."""
-        self._now, state = now, self.round
+        """Advance the protocol as far as the received messages allow, and set the next timer."""
+        self._now = now
+        state = self.round
         if state is None:
             return
-        self._forgive_silence()
+        self._reset_timeouts_after_pause()
         for name in [name for name in state.heard_at if self._is_gone(name)]:
             self._drop(name)
+        # Fetching a total that a neighbour already has takes priority over computing a new sum.
         state.source = self._choose_source()
         if state.source is None and state.outcome is None:
             self._advance()
@@ -229,38 +281,52 @@ class TreeSum(Exchange[TreeSumState]):
     def _read_status(self, update: ReceivedUpdate) -> tuple[Status, Words | None]:
         header = update.header
         if header.kind not in TREE_SUM_KINDS or header.withheld:
-            raise MessageError(codes.FORBIDDEN_MESSAGE_KIND, "it is no message of a secure sum")
+            raise MessageError(
+                codes.FORBIDDEN_MESSAGE_KIND, "the message is not part of the secure-sum protocol"
+            )
         status, body = self._wire.read_status(update.payload.raw)
         if status.round > header.round:  # only the header's round is signed and witnessed
-            raise MessageError(codes.INVALID_ROUND, "a status of a later round than its header")
+            raise MessageError(
+                codes.INVALID_ROUND, "the status claims a later round than the message header"
+            )
         if status.roster:
             self.contributor.check_roster(status.roster)
             if status.roster.round > status.round:
-                raise MessageError(codes.INVALID_ROSTER, "a roster of a later round")
+                raise MessageError(
+                    codes.INVALID_ROSTER, "the secure sum's roster belongs to a future round"
+                )
         if header.kind == STATUS:
             return status, None
         if status.roster is None or not self.twin.settings.has_exchange(status.roster.round):
-            raise MessageError(codes.INVALID_PAYLOAD, "masked values without a roster")
+            raise MessageError(
+                codes.INVALID_PAYLOAD, "the masked values have no valid list of contributors"
+            )
         size = self.summand.count_values(status.roster.round) + 1
         return status, wire.read_array(body, "<u8", size)
 
     def _read_total(self, update: ReceivedUpdate) -> Total:
         roster, body = self._wire.read_roster(update.payload.raw)
         if roster.round > update.header.round or not self.twin.settings.has_exchange(roster.round):
-            raise MessageError(codes.LATE_MESSAGE, "no round left to merge it in")
+            raise MessageError(
+                codes.LATE_MESSAGE,
+                "the secure sum's result belongs to a future round or one without exchange",
+            )
         if len(roster.members) < self.contributor.k:  # former members may be in it
-            raise MessageError(codes.INVALID_ROSTER, "a total of too few twins")
+            raise MessageError(
+                codes.INVALID_ROSTER, "the secure sum's result includes too few twins"
+            )
         values = wire.read_array(body, "<f4", self.summand.count_values(roster.round))
         check_magnitudes(values)
         return Total(roster, values)
 
-    def _take_status(
+    def _handle_status(
         self, name: str, order: tuple[int, int], status: Status, subtotal: Words | None
     ) -> None:
+        """Record a neighbour's status, and the masked sum of its subtree if it sent one."""
         state = self.round
         before = self.statuses.get(name)
         if state and before and before[0][0] < order[0] and before[1].round == self._number:
-            self._drop(name)  # it was revived, so its place in the tree is void
+            self._drop(name)  # the neighbour has restarted and lost its position in the tree
         if before is None or before[0] < order:
             self.statuses[name] = order, status
             self._serve(name)
@@ -270,28 +336,32 @@ class TreeSum(Exchange[TreeSumState]):
             return
         if name not in state.heard_at:
             state.told.pop(name, None)
-        state.heard_at[name], attempt = self._now, state.attempt
+        state.heard_at[name] = self._now
+        attempt = state.attempt
         if subtotal is not None and (status.wave, status.roster) == (attempt.wave, attempt.roster):
             attempt.subtotals[name] = subtotal
+        # The parent is reachable again. Going back one stage resends the lost subtotal.
         if name == attempt.parent and attempt.is_lost and attempt.stage == SENT:
             attempt.stage = SUMMING
             attempt.is_lost = False
 
-    def _take_total(self, name: str, total: Total) -> None:
+    def _handle_total(self, name: str, total: Total) -> None:
         if self.round is None or not self._wants(total.roster.key):
             return
         if self.contributor.add_total(total):
-            self._note_total(total)
+            self._announce_total(total)
         else:
             self._drop(name)
 
-    def _note_total(self, total: Total) -> None:
+    def _announce_total(self, total: Total) -> None:
+        """Report a completed sum, and forward its result to the neighbours that requested it."""
         twin = self.twin
         state = self._get_round()
         current = self.twin.get_round()
         if total.roster == state.attempt.roster or total.roster.round >= current.number:
             current.late |= total.roster.round > current.number
-            current.number, state.outcome = max(current.number, total.roster.round), Outcome()
+            current.number = max(current.number, total.roster.round)
+            state.outcome = Outcome()
         members = len(total.roster.members)
         twin.emit(
             events.SecureSumCompleted(
@@ -304,7 +374,7 @@ class TreeSum(Exchange[TreeSumState]):
     # ------------------------------------------------------------------ neighbours
 
     def _get_status(self, name: str | None) -> Status | None:
-        """Return the status of a neighbour if it is in this round."""
+        """Return a neighbour's latest status, or None if it belongs to another round."""
         status = self.statuses[name][1] if name in self.statuses else None
         return status if status and status.round == self._number else None
 
@@ -319,9 +389,9 @@ class TreeSum(Exchange[TreeSumState]):
         return (is_overdue and self._waits_for(name)) or not self.twin.keys.knows(name)
 
     def _may_skip(self, name: str) -> bool:
-        """Return whether to go on at once without a neighbour that cannot be reached.
+        """Return whether an unreachable neighbour may be dropped before its timeout.
 
-        A batch of patients has one sum only, so there the whole deadline is waited for.
+        A batch of patients can enter only one sum, so cumulative sums always wait for the timeout.
         """
         is_calling = self._get_round().attempt.stage == CALLING
         return is_calling and not self.summand.is_cumulative and not self._has_left(name)
@@ -346,7 +416,7 @@ class TreeSum(Exchange[TreeSumState]):
         return tuple(sorted(filter(self._waits_for, self._get_round().heard_at)))
 
     def _drop(self, name: str) -> None:
-        """Go on without a neighbour; start anew if the twin's tree is broken."""
+        """Stop waiting for a neighbour, and rebuild the tree if the loss breaks it."""
         state = self._get_round()
         status = self._get_status(name)
         attempt = state.attempt
@@ -360,12 +430,16 @@ class TreeSum(Exchange[TreeSumState]):
             elif name == attempt.parent or is_child:
                 state.outcome = Outcome(wire.SILENT, (name,))
 
-    def _forgive_silence(self) -> None:
-        """Wait anew if the last timer is long overdue: this twin was off, not its neighbours."""
+    def _reset_timeouts_after_pause(self) -> None:
+        """Restart the neighbours' timeouts if this twin was itself suspended.
+
+        A timer that is long overdue shows that the silence was not the neighbours' fault.
+        """
         state = self.round
         if state and self._now > state.wake_at + self._deadline / BEATS_PER_DEADLINE:
             state.ends_at += self._now - state.wake_at
-            state.heard_at, state.wake_at = dict.fromkeys(state.heard_at, self._now), self._now
+            state.heard_at = dict.fromkeys(state.heard_at, self._now)
+            state.wake_at = self._now
 
     # ------------------------------------------------------------------ totals of neighbours
 
@@ -376,7 +450,7 @@ class TreeSum(Exchange[TreeSumState]):
         return is_open and oldest <= key[0] <= limit and self.contributor.lacks(key)
 
     def _choose_source(self) -> str | None:
-        """Return a neighbour with a total that this twin wants, unless its parent will send it."""
+        """Choose a neighbour to ask for a missing result that the parent is not about to send."""
         state = self._get_round()
         parent = state.attempt.parent
         roster = state.attempt.roster
@@ -394,9 +468,11 @@ class TreeSum(Exchange[TreeSumState]):
         return source
 
     def _serve(self, name: str) -> None:
-        """Send a neighbour that asks the totals that it lacks, each once."""
+        """Send a neighbour the secure-sum results that it lacks, if it has requested them."""
         (incarnation, _), status = self.statuses[name]
-        for total in self.contributor.state.totals if status.asks else ():
+        if not status.asks:
+            return
+        for total in self.contributor.state.totals:
             is_useful = self.summand.is_cumulative or total.roster.round >= status.round
             entry = name, total.roster.key, incarnation, status.round
             if is_useful and total.roster.key not in status.totals and entry not in self.served:
@@ -420,24 +496,27 @@ class TreeSum(Exchange[TreeSumState]):
         self.served = {entry for entry in self.served if entry[1] in keys}
 
     def _advance(self) -> None:
+        """Update the twin's position in the tree, and complete every stage that is ready."""
         self._catch_up()
         self._choose_wave()
         state = self._get_round()
         attempt = state.attempt
+        # The sum cannot complete if the parent, or a child that owes a subtotal, has left the
+        # round.
         for name in filter(self._has_left, (attempt.parent, *attempt.children)):
             status = self._get_status(name)
             if name not in attempt.subtotals:
                 state.outcome = status.outcome if status else Outcome(wire.SILENT)
                 return
         if attempt.stage == CALLING and attempt.wave[1] and not self._list_awaited():
-            self._answer_roll_call()
+            self._reply_to_roll_call()
         if attempt.stage == PRESENT:
-            self._answer_roster()
+            self._contribute_to_roster()
         if attempt.stage == SUMMING and not state.outcome and not self._list_awaited():
             self._pass_on_subtotal()
 
     def _catch_up(self) -> None:
-        """Join the latest round of a neighbour, unless this twin has answered a roll call."""
+        """Skip to a neighbour's later round, unless this twin has replied to the roll call."""
         twin = self.twin
         number = self._number
         if self._get_round().attempt.stage != CALLING:
@@ -455,7 +534,7 @@ class TreeSum(Exchange[TreeSumState]):
             self._begin()
 
     def _choose_wave(self) -> None:
-        """Join the best wave of a neighbour, or start one if no more central twin is there."""
+        """Join the best tree that a neighbour offers, or become a root if none is more central."""
         state = self._get_round()
         ranks = self._ranks
         attempt = state.attempt
@@ -464,6 +543,7 @@ class TreeSum(Exchange[TreeSumState]):
             return (-wave[0], ranks[wave[1]]) if wave[1] else (math.inf,)
 
         present = [name for name in state.heard_at if not self._has_left(name)]
+        # After replying to the roll call, follow only the parent or a later attempt.
         waves = {
             name: status.wave
             for name in present
@@ -481,11 +561,12 @@ class TreeSum(Exchange[TreeSumState]):
 
     def _join(self, wave: Wave, parent: str | None) -> None:
         state = self._get_round()
-        if wave[0] > state.attempt.wave[0]:  # neighbours that were not waited for get their time
+        if wave[0] > state.attempt.wave[0]:  # a new attempt restarts every neighbour's timeout
             state.heard_at = dict.fromkeys(state.heard_at, self._now)
         state.attempt = Attempt(wave, parent)
 
-    def _answer_roll_call(self) -> None:
+    def _reply_to_roll_call(self) -> None:
+        """Combine this twin's offer of an input with the offers from its children's subtrees."""
         state = self._get_round()
         contributor = self.contributor
         name = self.twin.name
@@ -497,7 +578,8 @@ class TreeSum(Exchange[TreeSumState]):
             if (status := self._get_status(child)) and status.is_child
             if status.wave == attempt.wave and not self._has_left(child)
         }
-        own = RollCall((name,) * contributor.offer(), present=1)
+        offers = (name,) if contributor.offer() else ()
+        own = RollCall(offers, present=1)
         if contribution:
             own = self._filter_call(RollCall((), contribution.roster, (name,), present=1))
         attempt.call = join_calls([own, *calls.values()])
@@ -509,11 +591,12 @@ class TreeSum(Exchange[TreeSumState]):
         }
 
     def _filter_call(self, call: RollCall) -> RollCall:
-        """Return an answer without its open roster, unless that can be summed in this round.
+        """Remove an unfinished roster from a roll-call reply if it cannot be summed this round.
 
-        The root repeats an open roster under its own name, so a false one would make honest twins
-        skip rounds or suspect each other. It is no proof of an attack: its sender may have been
-        restored to an earlier round, or not have heard yet of a member's removal.
+        The root repeats an open roster under its own signature, so a false roster would make honest
+        twins skip rounds or suspect each other. An invalid roster does not prove an attack. Its
+        sender may have been restored to an earlier round, or may not know yet of a member's
+        removal.
         """
         roster = call.open
         summand = self.summand
@@ -525,13 +608,13 @@ class TreeSum(Exchange[TreeSumState]):
             return call
         return replace(call, open=None, bound=())
 
-    def _answer_roster(self) -> None:
-        """Choose the roster as the root, or take the parent's, and mask the twin's value."""
+    def _contribute_to_roster(self) -> None:
+        """Get the roster from the parent, or choose it at the root, and mask the twin's input."""
         twin = self.twin
         state = self._get_round()
         attempt = state.attempt
         status = self._get_status(state.attempt.parent)
-        if attempt.parent is None and self._is_too_early(attempt.call):
+        if attempt.parent is None and self._should_postpone_sum(attempt.call):
             state.outcome = Outcome()
             return
         if attempt.parent is None:
@@ -552,11 +635,12 @@ class TreeSum(Exchange[TreeSumState]):
             else:
                 attempt.subtotals[twin.name] = words
 
-    def _is_too_early(self, call: RollCall) -> bool:
-        """Return whether no twin has a batch, or the batches can wait for a twin that is missing.
+    def _should_postpone_sum(self, call: RollCall) -> bool:
+        """Return whether to postpone a sum of statistics because twins or inputs are missing.
 
-        A twin that misses the sum finds no other until `k` sites have new patients. The last third
-        of the rounds is kept for repeating a sum that was aborted.
+        A twin that misses the sum cannot contribute until `k` sites have new patients, so the
+        others wait for it. They stop waiting in the last third of the rounds, which is reserved for
+        repeating an aborted sum.
         """
         settings = self.twin.settings
         if not self.summand.is_cumulative or call.open:
@@ -567,6 +651,7 @@ class TreeSum(Exchange[TreeSumState]):
         return not call.offers or (has_time and call.present < len([*members]))
 
     def _pass_on_subtotal(self) -> None:
+        """Add the subtree's masked values and send them to the parent, or decode at the root."""
         state = self._get_round()
         attempt = state.attempt
         roster = state.attempt.roster
@@ -576,11 +661,12 @@ class TreeSum(Exchange[TreeSumState]):
         attempt.stage = SENT
         if attempt.parent is not None:
             if words is not None:
-                status = state.told[attempt.parent] = self._write_status(attempt.parent)
+                status = state.told[attempt.parent] = self._build_status(attempt.parent)
                 payload = self._wire.pack_status(replace(status, roster=roster), words)
                 number = self.twin.send_message(self._now, attempt.parent, SUBTOTAL, payload)
                 self._unconfirmed[number] = attempt.parent, SUBTOTAL, 1, None
             return
+        # At the root all contributions are included, so the masks should have cancelled.
         values = None if words is None else decode_total(words)
         total = (
             None if values is None else Total(roster, self.summand.summarize(values, roster.round))
@@ -588,9 +674,10 @@ class TreeSum(Exchange[TreeSumState]):
         if total is None or not self.contributor.add_total(total):
             state.outcome = Outcome(wire.UNCANCELLED)
         else:
-            self._note_total(total)
+            self._announce_total(total)
 
     def _finish(self, outcome: Outcome) -> None:
+        """Notify the neighbours, apply the results received, and finish the round."""
         twin = self.twin
         state = self._get_round()
         number = self._number
@@ -601,7 +688,7 @@ class TreeSum(Exchange[TreeSumState]):
         has_total = any(one.roster.round == number for one in self.contributor.state.totals)
         for name in sorted(state.told.keys() | state.heard_at.keys()):
             status = self._get_status(name)
-            # The twins of its wave get the total from their parents.
+            # Neighbours in the same wave need no notice: they get the total from their parents.
             if not self._has_left(name) and not (has_total and status and status.wave == wave):
                 self._send_status(name, TRIES if name not in state.heard_at else 1)
         if self._is_abort(outcome, number):
@@ -613,10 +700,10 @@ class TreeSum(Exchange[TreeSumState]):
         twin.finish_round(now, len(weights))
 
     def _is_abort(self, outcome: Outcome, number: int) -> bool:
-        """Return whether a round without a sum is worth reporting.
+        """Return whether a round's outcome should be reported as an aborted secure sum.
 
-        Statistics can still find a sum in a later round. Without a last round it is the rule that
-        a site has a batch before the others have.
+        Statistics can still be summed in a later round, so only the end of a cycle is reported. In
+        an open-ended federation it is normal that too few sites have new patients.
         """
         settings = self.twin.settings
         if not (outcome.reason and self.summand.is_cumulative):
@@ -627,13 +714,15 @@ class TreeSum(Exchange[TreeSumState]):
     # ------------------------------------------------------------------ sending
 
     def _keep_waiting(self) -> None:
+        """Send changed statuses and any heartbeat that is due, and set the next timer."""
         state = self._get_round()
         now = self._now
         if now >= state.beat_at:
-            state.told, state.beat_at = {}, now + self._deadline / BEATS_PER_DEADLINE
+            state.told = {}
+            state.beat_at = now + self._deadline / BEATS_PER_DEADLINE
         for name in sorted(state.heard_at):
             is_needed = name == state.source or not self._has_left(name)
-            if is_needed and state.told.get(name) != self._write_status(name):
+            if is_needed and state.told.get(name) != self._build_status(name):
                 self._send_status(name)
         overdue = [state.heard_at[name] + self._deadline for name in self._list_awaited()]
         at = max(now, min([state.beat_at, *overdue]))
@@ -641,8 +730,11 @@ class TreeSum(Exchange[TreeSumState]):
             state.wake_at = at
             self.twin.emit(io.SetTimer(at, io.Deadline(self._number)))
 
-    def _write_status(self, name: str) -> Status:
-        """Return what concerns a neighbour, so that most changes are sent to few."""
+    def _build_status(self, name: str) -> Status:
+        """Build the status message for one neighbour.
+
+        It has only the fields relevant to that neighbour, so most state changes cause few messages.
+        """
         totals = tuple(total.roster.key for total in self.contributor.state.totals)
         state = None if self.twin.retired else self.round
         if state is None:
@@ -661,7 +753,7 @@ class TreeSum(Exchange[TreeSumState]):
         return status
 
     def _send_status(self, name: str, tries: int = 1) -> None:
-        status = self._write_status(name)
+        status = self._build_status(name)
         if self.round:
             self.round.told[name] = status
         number = self.twin.send_message(self._now, name, STATUS, self._wire.pack_status(status))
@@ -669,7 +761,7 @@ class TreeSum(Exchange[TreeSumState]):
 
     @property
     def _number(self) -> int:
-        """The round under way; between two rounds, the next one."""
+        """The number of the current round, or of the next round if none is in progress."""
         current = self.twin.current_round
         return current.number if current else self.twin.completed
 

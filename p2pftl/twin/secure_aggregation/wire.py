@@ -1,6 +1,8 @@
-"""Payloads of the secure sum: length of the head u32 | head, msgpack | words or values.
+"""Wire format of the secure-sum messages.
 
-Twins are written as their positions among the names of all twins.
+    header length u32 | header (msgpack) | masked values or total
+
+Twins are encoded as indices into the sorted list of all twin names.
 """
 
 from __future__ import annotations
@@ -24,43 +26,46 @@ MAX_ROUND = 2**31
 LAST_ATTEMPT = 3
 
 Wave = tuple[int, str]
-"""Attempt, from 0, and the name of its root; "" while a twin waits for a more central root."""
+"""Identifier of a tree: the zero-based attempt, and the root's name ("" if not yet known)."""
 NO_WAVE: Wave = (0, "")
 
 
-CALLING, PRESENT, SUMMING, SENT, OVER = range(5)
-"""Stages of an attempt, by what a twin waits for: its neighbours' answers to the roll call, the
-roster, its children's masked values, the total, and nothing."""
+# Stages of an attempt, in order.
+CALLING = 0  # waiting for the neighbours' replies to the roll call
+PRESENT = 1  # waiting for the roster
+SUMMING = 2  # waiting for the children's masked values
+SENT = 3  # waiting for the total
+OVER = 4  # finished
 
-FEW_SITES, SILENT, REFUSED, UNCANCELLED = REASONS = (
-    "too few sites have a value",
-    "a member fell silent",
-    "a member has no value for the roster",
-    "the masks did not cancel",
-)
+# Reasons for aborting a sum. Messages encode a reason by its position in REASONS.
+FEW_SITES = "too few sites have a value"
+SILENT = "a member fell silent"
+REFUSED = "a member has no value for the roster"
+UNCANCELLED = "the masks did not cancel"
+REASONS = (FEW_SITES, SILENT, REFUSED, UNCANCELLED)
 
 
 @dataclass(frozen=True)
 class Outcome:
-    """How a round ended: `reason` is one of `REASONS`, or "" if no sum was aborted."""
+    """The outcome of a secure sum. `reason` is one of `REASONS` if it was aborted, else ""."""
 
     reason: str = ""
     silent: tuple[str, ...] = ()
 
     def describe_abort(self, t: float, twin: str, round: int) -> SecureSumAborted:
-        """Return the event of a twin that gets no sum."""
+        """Build the event that reports an aborted secure sum."""
         return SecureSumAborted(t=t, twin=twin, round=round, reason=self.reason, silent=self.silent)
 
 
 @dataclass(frozen=True)
 class RollCall:
-    """The answer of a subtree to the roll call.
+    """A subtree's report of which twins can contribute to a secure sum.
 
     Attributes:
-        offers: twins with a value that was in no sum
-        open: a roster that some have answered, without getting its total
-        bound: the twins that have answered it
-        present: number of its twins, with or without a value
+        offers: twins with a value that no sum has used yet
+        open: a roster for which some twins have masked a value without receiving the total
+        bound: the twins that have masked a value for `open`
+        present: number of twins in the subtree, with or without a value
     """
 
     offers: tuple[str, ...] = ()
@@ -71,12 +76,12 @@ class RollCall:
 
 @dataclass(frozen=True)
 class Status:
-    """What a twin tells a neighbour about its place in the tree.
+    """A message that reports a twin's position and progress in the tree to a neighbour.
 
     Attributes:
-        is_child: whether the neighbour is its parent
-        asks: whether it wants from the neighbour the totals that it lacks
-        totals: keys of the totals that it has
+        is_child: whether the sender is a child of the receiver
+        asks: whether the sender requests the totals that it lacks
+        totals: keys of the totals that the sender has
     """
 
     round: int
@@ -91,7 +96,7 @@ class Status:
 
 
 class Wire:
-    """Pack and read payloads. Readers raise MessageError E414 for a malformed one.
+    """Serialiser for secure-sum messages. Malformed payloads raise `MessageError` E414.
 
     Args:
         everyone: names of all twins, sorted
@@ -102,7 +107,7 @@ class Wire:
         self._places = {name: place for place, name in self._names.items()}
 
     def pack_status(self, status: Status, body: npt.NDArray[Any] | None = None) -> Bytes:
-        """Return the payload of a status, followed by the masked values of a subtree, if any."""
+        """Serialise a status, optionally followed by the masked sum of a subtree."""
         call = status.call
         head = (
             status.round, status.wave[0], self._number(filter(None, status.wave[1:])),
@@ -113,23 +118,23 @@ class Wire:
         return _join(head, body)
 
     def read_status(self, payload: Bytes) -> tuple[Status, Bytes]:
-        """Return a status, and the bytes after it."""
+        """Parse a status from a payload, and return it with the remaining bytes."""
         return _split(payload, self._parse_status)
 
     def pack_roster(self, roster: Roster, body: npt.NDArray[Any] | None = None) -> Bytes:
-        """Return the payload of a roster, followed by masked values or a total, if any."""
+        """Serialise a roster, optionally followed by masked values or the sum's result."""
         return _join(self._number_roster(roster), body)
 
     def read_roster(self, payload: Bytes) -> tuple[Roster, Bytes]:
-        """Return a roster, and the bytes after it."""
+        """Parse a roster from a payload, and return it with the remaining bytes."""
         return _split(payload, self._parse_roster)
 
     def pack_outcome(self, outcome: Outcome) -> Bytes:
-        """Return the payload that says why a sum was aborted."""
+        """Serialise the reason why a secure sum was aborted."""
         return _join(self._number_outcome(outcome), None)
 
     def read_outcome(self, payload: Bytes) -> Outcome:
-        """Return what `pack_outcome` packed."""
+        """Parse the reason why a secure sum was aborted."""
         return _split(payload, self._parse_outcome)[0]
 
     def _number(self, names: Iterable[str]) -> list[int]:
@@ -180,9 +185,11 @@ class Wire:
 
 
 def read_array(body: Bytes, dtype: str, size: int) -> npt.NDArray[Any]:
-    """Return the bytes after a head as `size` numbers, or raise E414."""
+    """View a payload's body as `size` numbers, or raise E414 if its length is wrong."""
     if body.nbytes != size * np.dtype(dtype).itemsize:
-        raise MessageError(codes.INVALID_PAYLOAD, "values of another length than the sum's")
+        raise MessageError(
+            codes.INVALID_PAYLOAD, "the secure-sum message has the wrong number of values"
+        )
     return body.view(dtype)
 
 
@@ -207,5 +214,5 @@ def _split(payload: Bytes, parse: Callable[[Any], T]) -> tuple[T, Bytes]:
     try:
         head = parse(msgpack.unpackb(payload[4:end].tobytes(), use_list=False))
     except (TypeError, ValueError, LookupError, msgpack.UnpackException):
-        raise MessageError(codes.INVALID_PAYLOAD, "no message of a secure sum") from None
+        raise MessageError(codes.INVALID_PAYLOAD, "the secure-sum message is malformed") from None
     return head, payload[end + -end % 8 :]

@@ -5,7 +5,7 @@ encrypted payload: encrypted(payload)
 
 A payload is encrypted once for all its receivers, with a random key that is used for nothing else.
 That key and the head are encrypted for each receiver with a pairwise key and a random nonce. No
-nonce depends on a counter, so none repeats after a revival or when a run is resumed.
+nonce depends on a counter, so none repeats after a restart or when a run is resumed.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class MessageCipher:
         return Message(ENCRYPTED_MAGIC + nonce + head, payload)
 
     def open(self, message: Message, sender: str) -> Message:
-        """Return the content of a message from `sender`; one that is not encrypted stays as it is.
+        """Decrypt a message from `sender`. An unencrypted message is returned unchanged.
 
         Raises:
             MessageError: E411 if it was altered, or encrypted by or for somebody else or in another
@@ -73,7 +73,7 @@ class MessageCipher:
                 _PAYLOAD_NONCE, message.payload.data, None, payload.data
             )
         except (InvalidTag, ValueError, struct.error):
-            raise MessageError(codes.DECRYPTION_FAILED, "it cannot be decrypted") from None
+            raise MessageError(codes.DECRYPTION_FAILED, "the message cannot be decrypted") from None
         signed = content[_ENCRYPTED_PREFIX.size :]
         payload.flags.writeable = False
         return Message(signed[length:], payload, signed[:length])
@@ -89,7 +89,7 @@ class MessageCipher:
         return key, encrypted
 
     def _get_cipher(self, peer: str, sender: str) -> ChaCha20Poly1305:
-        """Return the cipher of the link to `peer`, in the direction in which `sender` sends."""
+        """Return the cipher for the messages that `sender` sends on the link with `peer`."""
         link = self._keys.ring.public[peer], sender
         if link not in self._ciphers:
             key = self._keys.derive_pairwise_key(peer, f"messages of {sender}".encode())

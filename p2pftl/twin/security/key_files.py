@@ -29,12 +29,12 @@ from p2pftl.twin.security.keys import (
 PRIVATE_SUFFIX = ".key"
 MAX_FILE_BYTES = 4096
 _PEM_BLOCK = re.compile(rb"-----BEGIN [A-Z ]+-----.+?-----END [A-Z ]+-----", re.DOTALL)
-_RESTORE = "restore the file; p2pftl site renew replaces any but keys/site/site*.key"
+_RESTORE = "restore the key file; p2pftl site renew can replace any key except keys/site/site*.key"
 
 
 @dataclass(frozen=True, kw_only=True)
 class KeyFolder(KeyStore):
-    """Keys from a folder. A private key is read only by the process of its participant.
+    """Key store that reads each participant's private keys from a folder on demand.
 
     Attributes:
         folder: the folder, at the same path on every machine
@@ -43,16 +43,17 @@ class KeyFolder(KeyStore):
     folder: Path
 
     def get_keys(self, name: str) -> ParticipantKeys:
-        """Return what the participant `name` may hold.
+        """Load the private keys of participant `name`, and pair them with all public keys.
 
         Raises:
-            UsageError: E608 if its private keys are missing, open to others or not its own
+            UsageError: E608 if the key file is missing, is accessible to other users or does not
+                match the participant's public keys
         """
         private = read_private_keys(self.folder, name)
         if private.derive_public_keys() != self.ring.public[name]:
             raise UsageError(
                 codes.INVALID_KEY_FILE,
-                f"does not belong to the public keys of {name} in the federation",
+                f"the key file does not match the public keys of {name} in the federation",
                 where=str(self.folder / f"{name}{PRIVATE_SUFFIX}"),
                 fix=_RESTORE,
             )
@@ -93,15 +94,15 @@ def read_private_keys(folder: Path, name: str) -> PrivateKeys:
 
 
 def check_permissions(path: Path) -> None:
-    """Check that others may neither read nor write a file with keys.
+    """Check that other users can neither read nor write a key file.
 
     Raises:
-        UsageError: E608 if they may
-        OSError: the file is not there
+        UsageError: E608 if the permissions are too broad
+        OSError: if the file does not exist
     """
     mode = stat.S_IMODE(os.stat(path).st_mode)
     if mode & 0o066:
-        problem = f"is open to other users (mode {mode:03o})"
+        problem = f"the key file is open to other users (mode {mode:03o})"
         raise UsageError(codes.INVALID_KEY_FILE, problem, where=str(path), fix=f"chmod 600 {path}")
 
 
@@ -118,5 +119,8 @@ def _read_blocks(path: Path, name: str) -> list[bytes]:
 
 
 def _build_format_error(path: Path) -> UsageError:
-    problem = "must hold an Ed25519 key and then an X25519 key, in PEM format without a password"
+    problem = (
+        "the key file must hold an Ed25519 key and then an X25519 key, in PEM format without a"
+        " password"
+    )
     return UsageError(codes.INVALID_KEY_FILE, problem, where=str(path), fix=_RESTORE)

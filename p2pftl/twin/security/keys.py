@@ -47,7 +47,7 @@ class PrivateKeys:
     exchange: bytes = field(default_factory=lambda: os.urandom(KEY_BYTES))
 
     def derive_public_keys(self) -> PublicKeys:
-        """Return the public keys that belong to these."""
+        """Derive the public keys from these private keys."""
         return PublicKeys(
             Ed25519PrivateKey.from_private_bytes(self.signing).public_key().public_bytes_raw(),
             X25519PrivateKey.from_private_bytes(self.exchange).public_key().public_bytes_raw(),
@@ -59,8 +59,8 @@ class KeyRing:
     """Public key material that all participants of a run share.
 
     Attributes:
-        run_nonce: random bytes of this run. They are part of every signature and every pairwise
-            key, so nothing of another run passes, even with the same scenario and the same keys.
+        run_nonce: random bytes that identify this run. Every signature and pairwise key includes
+            them, so messages from another run are rejected even if scenario and keys are the same.
         sites: the site of each participant; one that is not listed is a site of its own
     """
 
@@ -73,12 +73,12 @@ class KeyRing:
         return self.sites.get(name, name)
 
     def count_sites(self, names: Iterable[str]) -> int:
-        """Return the number of sites of those of the participants `names` that have keys."""
+        """Count the distinct sites of the participants `names`, ignoring any without keys."""
         return len({self.get_site(name) for name in names if name in self.public})
 
 
 class ParticipantKeys:
-    """A participant's own private keys, and the public keys of all."""
+    """One participant's private keys, together with every participant's public keys."""
 
     def __init__(self, name: str, private: PrivateKeys, ring: KeyRing) -> None:
         self.name = name
@@ -88,7 +88,7 @@ class ParticipantKeys:
         self._shared_secrets: dict[PublicKeys, bytes] = {}
 
     def knows(self, peer: str) -> bool:
-        """Return whether `peer` has keys; in live mode, `ring` changes with the members."""
+        """Return whether `peer` is a current member, meaning that its public keys are known."""
         return peer in self.ring.public
 
     def sign(self, content: bytes) -> bytes:
@@ -110,7 +110,7 @@ class ParticipantKeys:
         X25519 (RFC 7748), then HKDF-SHA256 (RFC 5869) with the run's nonce as salt.
 
         Args:
-            context: what the key is for; another context gives an unrelated key
+            context: the purpose of the key. Different contexts give independent keys.
         """
         keys = self.ring.public[peer]
         if keys not in self._shared_secrets:
@@ -140,5 +140,5 @@ class KeyStore:
         return cls(KeyRing(public), private)
 
     def get_keys(self, name: str) -> ParticipantKeys:
-        """Return what the participant `name` may hold."""
+        """Return the private keys of participant `name`, together with all public keys."""
         return ParticipantKeys(name, self.private[name], self.ring)

@@ -8,11 +8,11 @@ from typing import Literal
 
 @dataclass(frozen=True)
 class SecuritySection:
-    """Encryption of messages; no result depends on it.
+    """Settings for message encryption, which does not affect a run's results.
 
     Attributes:
-        encrypt: whether messages are encrypted for their receiver: "on", "off", or "auto" for on
-            where the run joins a Ray cluster (`--address`)
+        encrypt: whether to encrypt each message for its receiver: "on", "off" or "auto". "auto"
+            encrypts only when the run joins a Ray cluster (`--address`).
     """
 
     encrypt: Literal["auto", "on", "off"] = "auto"
@@ -22,7 +22,7 @@ class SecuritySection:
         return on_cluster if self.encrypt == "auto" else self.encrypt == "on"
 
     def describe(self) -> str:
-        """Say that messages are signed, and when they are encrypted."""
+        """Return a one-line description of the signing and encryption settings."""
         encryption = {
             "auto": "encrypted only on a cluster",
             "on": "encrypted",

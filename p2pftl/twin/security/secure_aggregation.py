@@ -23,14 +23,14 @@ class SecureAggregation(Component):
     It works with gossip_lda, gossip_exact and fedavg. A sum alone is not private: add `privacy`.
 
     Attributes:
-        k: least number of sites in a sum; in the simulator each twin is a site. With 2, each of
-            the two can subtract its own value
+        k: minimum number of sites in a sum. In the simulator, each twin is a site. With only 2,
+            each site can recover the other's value by subtracting its own.
     """
 
     k: Annotated[int, Ge(2)] = 3
 
     def find_conflicts(self, scenario: Any) -> Iterator[Conflict]:
-        """Yield the settings that need or give away single values."""
+        """Yield the scenario settings that are incompatible with secure aggregation."""
         if scenario.pooled or not scenario.exchanges:
             return
         yield from _check_method(scenario)
@@ -38,7 +38,7 @@ class SecureAggregation(Component):
             problem = "a secure sum sends every value in 64 bits, so a codec has no effect"
             yield Conflict("codec", problem)
         if not scenario.pace.lockstep:
-            problem = "a secure sum needs twins that answer in one round, but this pace never waits"
+            problem = "a secure sum needs twins to reply in one round, but this pace never waits"
             yield Conflict("pace", problem, "use pace: synchronous")
         if any(scripted.attack.rushes for scripted in scenario.attacks):
             problem = "this attack reads other twins' models, which a secure sum hides"
@@ -52,17 +52,22 @@ class SecureAggregation(Component):
             topology = scenario.topology.build(scenario.seed)
         except TopologyError:  # reported where the run builds it
             return
-        most = len(topology.names)
+        reachable = len(topology.names)
         if scenario.gossips and (topology.directed or not topology.static):
             problem = "a secure sum needs the same edges in every round, in both directions"
-            yield Conflict("topology", problem, "use one such as ring or exponential")
+            yield Conflict(
+                "topology", problem, "use a static, undirected topology such as ring or exponential"
+            )
             return
         if scenario.gossips:
-            most = min(map(len, nx.connected_components(topology.graph())))
-        left_out = int(scenario.data.folds == "sites")
-        if (most := most - left_out) < self.k:
-            problem = f"a sum needs {self.k} sites, but only {most} can reach each other"
-            problem += " when one is left out" * left_out
+            reachable = min(map(len, nx.connected_components(topology.graph())))
+        leaves_site_out = scenario.data.folds == "sites"
+        if leaves_site_out:
+            reachable -= 1
+        if reachable < self.k:
+            problem = f"a sum needs {self.k} sites, but only {reachable} can reach each other"
+            if leaves_site_out:
+                problem += " when one is left out"
             fix = "add twins or edges, or lower secure_aggregation.k"
             yield Conflict("secure_aggregation.k", problem, fix, codes.INVALID_SECURE_GROUP)
 
@@ -72,12 +77,14 @@ def _check_method(scenario: Any) -> Iterator[Conflict]:
     knowledge = scenario.knowledge
     cloud = scenario.cloud
     if scenario.gossips and not (exchange and exchange.has_secure_sum):
-        problem = "this method merges the single models of neighbours, which a secure sum hides"
+        problem = "this method merges the neighbours' individual models, which a secure sum hides"
         yield Conflict("secure_aggregation", problem, f"use method: {_METHODS}")
     elif cloud and not vars(type(cloud.coordinator)).get("needs_only_mean"):
         name = get_policy_name(cloud.coordinator)
         problem = f"{name} needs each twin's model, which a secure sum hides"
         yield Conflict("cloud", problem, "use fedavg, fedavgm or fedadam")
     elif knowledge and knowledge.has_closed_form_head and not scenario.sends_statistics_once:
-        problem = "it would add the same statistics to several sums, whose difference shows a site"
+        problem = (
+            "the same class statistics would enter several sums, whose difference reveals a site"
+        )
         yield Conflict("knowledge", problem, "use method: gossip_lda, or knowledge: null")

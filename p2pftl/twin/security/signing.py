@@ -2,8 +2,8 @@
 
 signature of a message: round u64 | Ed25519 signature | witnesses (see `pack_proofs`)
 
-What is signed is the run's nonce, the round, and the hash of head and witnesses. The head names
-sender, receiver, kind, round and incarnation, and holds the hash of the payload.
+The signature covers the run's nonce, the round, and a hash of the header and the witnesses. The
+header states the sender, receiver, kind, round and incarnation, and the hash of the payload.
 """
 
 from __future__ import annotations
@@ -35,10 +35,10 @@ class MessageSigner:
 
     Args:
         twins: names of all twins; only their rounds count, the cloud has none of its own
-        witnesses: number of other twins that must confirm the round that one claims
+        witnesses: number of other twins that must confirm the round that a twin claims
 
     Attributes:
-        proofs: how far the twins have come
+        proofs: signed evidence of the rounds that twins have reached
     """
 
     def __init__(self, keys: ParticipantKeys, twins: frozenset[str], witnesses: int = 1) -> None:
@@ -48,7 +48,7 @@ class MessageSigner:
         self.proofs = RoundProofs(witnesses)
 
     def sign(self, header: MessageHeader, payload: npt.NDArray[np.uint8]) -> Message:
-        """Return the message with this participant's signature, whatever name the header gives."""
+        """Sign a message with this participant's key, even if the header names another sender."""
         witnesses = pack_proofs(self.proofs.find_witnesses(self.keys.name))
         round = max(header.round, 0)  # a simulated attacker may write anything
         return self.sign_head(pack_message_header(header, payload), payload, round, witnesses)
@@ -56,7 +56,7 @@ class MessageSigner:
     def sign_head(
         self, head: bytes, payload: npt.NDArray[np.uint8], round: int, witnesses: bytes
     ) -> Message:
-        """Return a signed message.
+        """Sign an already serialised header, and return the complete message.
 
         Args:
             witnesses: packed proofs of the rounds of other twins
@@ -67,28 +67,29 @@ class MessageSigner:
         return Message(head, payload, _SIGNATURE.pack(round, signature) + witnesses)
 
     def verify(self, message: Message, sender: str) -> int:
-        """Check that `sender` signed the head of an opened message; return the round it signed for.
+        """Verify the sender's signature on a decrypted message, and return the signed round.
 
         Raises:
-            MessageError: E419 if it did not, or in another run
+            MessageError: E419 if the signature is missing, invalid or from another run
         """
         if len(message.signature) < _SIGNATURE.size:
-            raise MessageError(codes.INVALID_SIGNATURE, "it is not signed")
+            raise MessageError(codes.INVALID_SIGNATURE, "the message is not signed")
         round, signature = _SIGNATURE.unpack_from(message.signature)
         digest = _hash_head(message.head, message.signature[_SIGNATURE.size :])
         proof = RoundProof(sender, round, digest, signature)
         if not self.keys.is_signed_by(sender, proof.content, signature):
             raise MessageError(
-                codes.INVALID_SIGNATURE, "its signature is not that of its sender in this run"
+                codes.INVALID_SIGNATURE,
+                "the message's signature is not valid for its sender in this run",
             )
         self._add_proof(proof)
         return proof.round
 
     def verify_witnesses(self, message: Message) -> None:
-        """Note the rounds of a verified message's witnesses, if they show something new.
+        """Verify and store any new proofs of other twins' rounds that a message carries.
 
         Raises:
-            MessageError: E423 if one is forged or malformed
+            MessageError: E423 if a proof is forged or malformed
         """
         for proof in unpack_proofs(message.signature[_SIGNATURE.size :], self.proofs.witnesses):
             # The sender may know a member that this site has not confirmed yet.
@@ -98,7 +99,7 @@ class MessageSigner:
             if proof.signer not in self.twins or not self.keys.is_signed_by(
                 proof.signer, proof.content, proof.signature
             ):
-                raise MessageError(codes.INVALID_ROUND, "the proof of its round is forged")
+                raise MessageError(codes.INVALID_ROUND, "the proof of the sender's round is forged")
             self.proofs.add(proof)
 
     def _add_proof(self, proof: RoundProof) -> None:
@@ -107,5 +108,5 @@ class MessageSigner:
 
 
 def _hash_head(head: bytes, witnesses: bytes) -> bytes:
-    # with the length, so that no byte can be moved from one to the other
+    # The length prefix prevents moving bytes between the header and the witnesses.
     return hashlib.sha256(len(head).to_bytes(8, "big") + head + witnesses).digest()

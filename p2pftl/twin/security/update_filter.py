@@ -1,9 +1,18 @@
 """Update filter: reject anomalous updates before aggregation.
 
-It is coarse on purpose. It changes no bit of a run in which it refuses nothing, so it can be the
-default; an attacker that stays within its limits needs a robust aggregator. Directions are compared
-and not distances, because an honest twin with many images goes further than others, but the same
-way. The limits are design values.
+A received model is rejected if any of these holds:
+
+- Its *size*, the root mean square of one kind of tensor, is far above the median size. For example,
+  a twin whose weights have size 1 receives sizes 1.2 and 50. The limit is 10 * 1.2 = 12.
+- Its weights point in a very different direction from those of the majority.
+- Its weights point against the initial weights.
+
+The filter compares directions instead of distances, because an honest twin with many images moves
+further than the others, but in the same direction.
+
+The filter is deliberately coarse, and its thresholds are design choices. It has no effect on a run
+in which it rejects nothing, so it can be enabled by default. Only a robust aggregator helps against
+an attacker that stays within the thresholds.
 """
 
 from __future__ import annotations
@@ -23,9 +32,10 @@ OUTLYING = "weights unlike those of the majority"
 OPPOSED = "weights opposed to those of the majority"
 TOO_MANY_SAMPLES = "more training samples than the run lists for it"
 
-# Largest root mean square, as a multiple of the usual one. Statistics follow the scanner's images.
+# Maximum root mean square, as a multiple of the typical value. Normalisation statistics have a
+# wider limit because they depend on the scanner's images.
 MAX_SIZE: Mapping[TensorKind, float] = {"weight": 10.0, "norm": 10.0, "statistic": 100.0}
-# A single model has no majority to be compared with: its limit is this much wider.
+# With fewer than three models there is no majority, so the limit is wider by this factor.
 SINGLE_MODEL_MARGIN = 100.0
 MIN_INITIAL_COSINE = 0.25
 MAX_ANGLE = math.radians(60)
@@ -43,18 +53,20 @@ def filter_models(
     initial: Vector | None = None,
     may_disagree: bool = False,
 ) -> list[str]:
-    """Return for each received model why it is refused, or "".
+    """Return the reason for rejecting each model, or "" for a model that is accepted.
 
     Args:
         models: values of the shared elements, [n] each, one model for each sender
         ranges: the n shared elements
         own: the receiver's values, [n]; None for the cloud
         initial: values that all twins started from, [n]; None if unknown
-        may_disagree: whether a minority may point elsewhere, as for a cloud that forms clusters
+        may_disagree: whether to accept models whose direction differs from the majority's, as
+            clustered FL requires
     """
     reasons = [""] * len(models)
     positions = _locate_kinds(layout, ranges)
     with np.errstate(over="ignore", invalid="ignore"):  # an infinite size is too large
+        # First check the magnitude of each kind of tensor.
         for kind, places in positions.items():
             sizes = [_measure_size(gather_ranges(model, places)) for model in models]
             own_size = None if own is None else _measure_size(gather_ranges(own, places))
@@ -64,6 +76,7 @@ def filter_models(
                     reasons[index] = TOO_LARGE
         if "weight" not in positions or all(reasons):
             return reasons
+        # Then check the direction of the remaining models' weights.
         places = positions["weight"]
         weights = {
             index: gather_ranges(model, places)
@@ -82,7 +95,7 @@ def filter_models(
 
 @lru_cache(maxsize=16)
 def _locate_kinds(layout: ParameterLayout, ranges: Ranges) -> Mapping[TensorKind, Ranges]:
-    """Return where the tensors of each filtered kind lie in the vector of the shared elements."""
+    """Return the index ranges of each filtered tensor kind within the shared vector."""
     positions: dict[TensorKind, list[tuple[int, int]]] = {}
     offset = 0
     for first, last in ranges:
@@ -103,7 +116,7 @@ def _measure_size(values: Vector) -> float:
 
 
 def _find_usual_size(sizes: Sequence[float], own: float | None) -> float:
-    """Return the size that half of the models reach, and at least the receiver's own."""
+    """Return the reference magnitude: the models' median, but at least the receiver's."""
     known = [*sizes] if own is None else [*sizes, own]
     if len(known) < 3:
         return SINGLE_MODEL_MARGIN * max(own or 0.0, 1.0)
@@ -111,19 +124,19 @@ def _find_usual_size(sizes: Sequence[float], own: float | None) -> float:
 
 
 def _compute_cosine(first: Vector, second: Vector) -> float:
-    """Return the cosine of the angle between two vectors, 0 if one has no direction."""
+    """Return the cosine similarity of two vectors, or 0 if a norm is zero or not finite."""
     lengths = math.sqrt(float(first @ first) * float(second @ second))
     return max(-1.0, min(1.0, float(first @ second) / lengths)) if 0 < lengths < math.inf else 0.0
 
 
 def _find_central_model(weights: Mapping[int, Vector]) -> Vector:
-    """Return the model nearest to the mean direction, in which every sender has the same say."""
+    """Return the model whose direction is closest to the mean of the normalised models."""
     total = sum(model / np.float32(np.linalg.norm(model) or 1.0) for model in weights.values())
     return max(weights.values(), key=lambda model: _compute_cosine(model, np.asarray(total)))
 
 
 def _find_outliers(weights: Mapping[int, Vector], centre: Vector) -> dict[int, float]:
-    """Return the angles (rad) of models far from `centre`, if more than half of all are close."""
+    """Return the angle to `centre`, in radians, of each model that is a directional outlier."""
     if len(weights) < MIN_MODELS_FOR_OUTLIERS:
         return {}
     angles = {index: math.acos(_compute_cosine(model, centre)) for index, model in weights.items()}
@@ -132,9 +145,10 @@ def _find_outliers(weights: Mapping[int, Vector], centre: Vector) -> dict[int, f
 
 
 def _find_inverted(weights: Mapping[int, Vector], centre: Vector, initial: Vector) -> list[int]:
-    """Return the models opposed to the initial one, as long as `centre` still resembles it.
+    """Return the indices of the models whose weights point against the initial weights.
 
-    Training forgets the initial weights but does not invert them, so this needs no majority.
+    Training moves away from the initial weights but does not invert them, so this test needs no
+    majority. It is skipped once `centre` no longer resembles the initial weights.
     """
     if _compute_cosine(centre, initial) < MIN_INITIAL_COSINE:
         return []

@@ -45,13 +45,16 @@ class ReceivedUpdate:
 
     @property
     def sort_key(self) -> tuple[str, int, int, int]:
-        """Key that sorts updates in the same order, whatever order they arrived in."""
+        """A key that orders updates deterministically, regardless of when they arrived."""
         return self.header.sender, self.header.incarnation, self.header.round, self.header.seq
 
 
 @dataclass
 class SeenMessages:
-    """Numbers of the accepted messages of one sender: all up to `floor`, and those in `numbers`."""
+    """The sequence numbers already accepted from one sender, for detecting duplicates.
+
+    The set consists of `numbers` and every number up to `floor`.
+    """
 
     floor: int = -1
     numbers: set[int] = field(default_factory=set)
@@ -69,7 +72,7 @@ class SeenMessages:
 
 @dataclass(frozen=True)
 class MailboxState:
-    """Saved attributes of a `Mailbox`."""
+    """Checkpoint state of a `Mailbox`."""
 
     incarnations: dict[str, int]
     seen: dict[str, SeenMessages]
@@ -98,7 +101,7 @@ class Mailbox:
         payload_hash: bytes | None = None,
         signer: str | None = None,
     ) -> ReceivedUpdate:
-        """Return the update in a message, and remember the message if it is valid.
+        """Validate and decode a message, mark it as seen, and return its update.
 
         Args:
             arrived_at: virtual seconds
@@ -113,12 +116,14 @@ class Mailbox:
         header = read_message_header(head, payload, self.expectation, payload_hash, signer)
         known = self.incarnations.get(header.sender, 0)
         if header.incarnation < known:
-            raise MessageError(codes.OLD_INCARNATION, "from before the sender was revived")
+            raise MessageError(
+                codes.OLD_INCARNATION, "stale message: the sender has restarted since it was sent"
+            )
         seen = SeenMessages()
         if header.incarnation == known:
             seen = self.seen.get(header.sender, seen)
         if header.seq in seen:
-            raise MessageError(codes.DUPLICATE_MESSAGE, "duplicate")
+            raise MessageError(codes.DUPLICATE_MESSAGE, "duplicate message")
         if header.withheld:
             decoded = EMPTY_DECODED_PAYLOAD
         else:
@@ -133,11 +138,11 @@ class Mailbox:
         return ReceivedUpdate(header, decoded, arrived_at)
 
     def check_first_of_round(self, update: ReceivedUpdate) -> None:
-        """Check that no update of the same sender, incarnation and round is waiting.
+        """Reject a second update that a sender sends for one round without having restarted.
 
         Raises:
-            MessageError: E418 if one is; that one then counts as withheld, since either may be
-                false
+            MessageError: E418 if a first update is waiting. That update is then treated as
+                withheld, because either of the two may be false.
         """
         key = update.sort_key[:3]
         for position, first in enumerate(self.waiting):
@@ -146,7 +151,9 @@ class Mailbox:
                 self.waiting[position] = replace(
                     first, header=header, payload=EMPTY_DECODED_PAYLOAD
                 )
-                raise MessageError(codes.SECOND_UPDATE, "a second update for the same round")
+                raise MessageError(
+                    codes.SECOND_UPDATE, "the sender sent a second update for the same round"
+                )
 
     def store(self, update: ReceivedUpdate, *, keep_older: bool) -> None:
         """Keep `update` until it is merged.
@@ -174,12 +181,13 @@ class Mailbox:
         return taken
 
     def save_state(self) -> MailboxState:
-        """Return what `restore_state` needs."""
+        """Return the mailbox's state for a checkpoint."""
         return MailboxState(self.incarnations, self.seen, self.waiting)
 
     def restore_state(self, saved: MailboxState) -> None:
-        """Continue with a saved content."""
-        self.incarnations, self.seen = saved.incarnations, saved.seen
+        """Restore the mailbox from a checkpoint."""
+        self.incarnations = saved.incarnations
+        self.seen = saved.seen
         self.waiting = saved.waiting
 
 

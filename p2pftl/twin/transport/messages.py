@@ -40,8 +40,9 @@ TO_CLOUD = ("upload", "masked")
 MAX_FINGERPRINT_VALUE = 1e6
 """Upper limit for the magnitude of each number of a fingerprint; NaN fails the comparison too."""
 MAX_HEADER_NUMBER = 1e12
-"""Upper limit for ages, masses and virtual times: no run reaches it, and sums of such numbers do
-not overflow.
+"""Upper limit for push-sum masses and virtual times.
+
+No run reaches this limit, and sums of such numbers do not overflow.
 """
 HEADER_INTEGER_RANGES: Mapping[str, range] = {
     "incarnation": range(2**23),  # with `seq` it makes a message number of 63 bits
@@ -74,7 +75,7 @@ DISHONEST_CODES = frozenset(
         codes.INVALID_ROSTER,
     }
 )
-"""Refusals that an honest sender never causes, however bad its link: it signed what was refused.
+"""Error codes that prove misbehaviour: the sender signed content that no honest twin would send.
 
 Not among them: messages that are damaged or misdirected on their way (E401, E405, E406, E410, E411,
 E419), repeated or late (E407 to E409), or hold the huge values of a diverged model (E416).
@@ -83,7 +84,7 @@ E419), repeated or late (E407 to E409), or hold the huge values of a diverged mo
 
 @dataclass(frozen=True)
 class Message:
-    """The bytes of a message.
+    """A serialised message: header bytes, payload and signature.
 
     Attributes:
         signature: see `signing`; empty in an encrypted message, whose head contains it
@@ -101,22 +102,23 @@ class MessageHeader:
     Attributes:
         kind: "update" (twin to twin), "upload" (twin to cloud) or "answer" (cloud to twin), or a
             kind of the exchange (twin to twin)
-        incarnation: 1, and one more for each revival of the sender
+        incarnation: 1 at the sender's first start, increased by each restart
         round: round of the sender
-        seq: number of the message, counted by the sender from its incarnation on
+        seq: sequence number of the message within the sender's incarnation
         layout: `ParameterLayout.digest` of the model
         ranges: element ranges of the flat parameter vector that are sent
         samples: training samples of the sender
         mass: see `SharedModel`
         degree: number of partners of the sender in this round
         closes: time on the sender's clock until which it waits for this round's messages
-        last_merged: last round in which the sender merged an update of the receiver, else -1; in an
-            answer, the lower median of the rounds that the cloud's twins are in
+        last_merged: last round in which the sender merged an update from the receiver, or -1. In a
+            cloud reply, the lower median of the twins' current rounds.
         sent_at: seconds on the sender's clock
-        reply_to: in an answer, the `seq` of the upload it belongs to; else -1
-        device_status: status of the sender's device. A sender that withholds its update sends no
-            ranges, no payload and quality 0, so that no twin waits for it; such an upload only asks
-            for the cloud's answer.
+        reply_to: in a cloud reply, the message number of the upload (see `number_message`).
+            Otherwise -1.
+        device_status: status of the sender's scanner. A sender that withholds its update sends no
+            ranges, no payload and quality 0, so that no twin waits for it. An upload of this form
+            only requests the cloud's reply.
         sha256: SHA-256 of the payload
     """
 
@@ -176,11 +178,12 @@ class MessageExpectation:
 
 
 def pack_message_header(header: MessageHeader, payload: npt.NDArray[np.uint8]) -> bytes:
-    """Return prefix and header for `payload`, whose hash must be `header.sha256`."""
+    """Serialise the prefix and header for `payload`, whose hash must be `header.sha256`."""
     body: bytes = msgpack.packb(header_to_dict(header), use_bin_type=True)
     if len(body) > MAX_HEADER_BYTES:
         raise MessageError(
-            codes.MESSAGE_TOO_LARGE, f"header of {len(body)} bytes, at most {MAX_HEADER_BYTES}"
+            codes.MESSAGE_TOO_LARGE,
+            f"the message header has {len(body)} bytes, but the maximum is {MAX_HEADER_BYTES}",
         )
     return MESSAGE_PREFIX.pack(MESSAGE_MAGIC, MESSAGE_VERSION, len(body), payload.nbytes) + body
 
@@ -204,37 +207,41 @@ def read_message_header(
     payload_hash: bytes | None = None,
     signer: str | None = None,
 ) -> MessageHeader:
-    """Return the checked header of a message addressed to `expectation.me`.
+    """Parse and validate the header of a received message.
 
     Args:
         payload_hash: SHA-256 of the payload if this process has computed it already
         signer: participant whose signature the message has, None if that was not checked
 
     Raises:
-        MessageError: E401 too short, E402 not a message, E403 other version, E404 too long, E405
-            unknown sender, E406 wrong hash, E410 other run or receiver, E412 invalid header, E413
-            tensors do not fit the model, E414 other codec, E417 impossible number of samples,
-            E420 the name of another than its signer
+        MessageError: E401 wrong length, E402 not a p2pftl message, E403 wrong version, E404 too
+            long, E405 unknown sender, E406 wrong hash, E410 wrong run or receiver, E412 invalid
+            header, E413 tensors do not fit the model, E414 wrong codec, E417 impossible sample
+            count, E420 sender differs from signer
     """
-    # An exchange may list something about each peer.
+    # The last term leaves room for per-peer data, such as an inventory of records.
     payload_cap = 8 * expectation.layout.size + MAX_HEADER_BYTES + 128 * len(expectation.peers)
     header = _parse_message(head, payload, payload_cap)
     if signer is not None and header.sender != signer:
-        # only a known name is repeated: the header's text must not reach logs and terminals
-        name = header.sender if header.sender in expectation.peers else "no participant"
-        raise MessageError(codes.IMPERSONATION, f"{signer} signed it, but used the name of {name}")
-    if header.run != expectation.run or header.receiver != expectation.me:
-        raise MessageError(codes.WRONG_RECIPIENT, "addressed to another run or receiver")
-    if header.sender == expectation.me or header.sender not in expectation.peers:
-        raise MessageError(codes.UNKNOWN_SENDER, "sender is not a peer")
-    if header.kind not in expectation.codecs:
+        # Quote only known names: untrusted header text must not reach logs or terminals.
+        name = header.sender if header.sender in expectation.peers else "an unknown participant"
         raise MessageError(
-            codes.INVALID_MESSAGE_HEADER, "a kind of message that this run does not use"
+            codes.IMPERSONATION, f"{signer} signed the message, but used the name of {name}"
         )
+    if header.run != expectation.run or header.receiver != expectation.me:
+        raise MessageError(
+            codes.WRONG_RECIPIENT, "the message is addressed to another run or receiver"
+        )
+    if header.sender == expectation.me or header.sender not in expectation.peers:
+        raise MessageError(codes.UNKNOWN_SENDER, "the sender is not a peer")
+    if header.kind not in expectation.codecs:
+        raise MessageError(codes.INVALID_MESSAGE_HEADER, "the message kind is not used in this run")
     if header.codec != type(expectation.codecs[header.kind]).__name__:
-        raise MessageError(codes.INVALID_PAYLOAD, "another codec")
+        raise MessageError(
+            codes.INVALID_PAYLOAD, "the message was encoded with an unexpected codec"
+        )
     if header.layout != expectation.layout.digest:
-        raise MessageError(codes.MODEL_MISMATCH, "tensors of another model")
+        raise MessageError(codes.MODEL_MISMATCH, "the message contains tensors of another model")
     is_empty = header.device_status.quality == 0 and payload.nbytes == 0
     if not (header.withheld and header.kind != "answer" and is_empty):
         _check_ranges(header.ranges, expectation.layout.size)
@@ -246,17 +253,25 @@ def read_message_header(
 def _parse_message(head: bytes, payload: memoryview, payload_cap: int) -> MessageHeader:
     if len(head) < MESSAGE_PREFIX.size:
         raise MessageError(
-            codes.LENGTH_MISMATCH, f"{len(head)} bytes, at least {MESSAGE_PREFIX.size}"
+            codes.LENGTH_MISMATCH,
+            f"the message header has {len(head)} bytes, but needs at least {MESSAGE_PREFIX.size}",
         )
     magic, version, header_length, payload_length = MESSAGE_PREFIX.unpack_from(head)
     if magic != MESSAGE_MAGIC:
-        raise MessageError(codes.NOT_A_MESSAGE, "not a message")
+        raise MessageError(codes.NOT_A_MESSAGE, "the received bytes are not a p2pftl message")
     if version != MESSAGE_VERSION:
-        raise MessageError(codes.PROTOCOL_VERSION, f"version {version}, this is {MESSAGE_VERSION}")
+        raise MessageError(
+            codes.PROTOCOL_VERSION,
+            f"the message has protocol version {version}, expected {MESSAGE_VERSION}",
+        )
     if header_length > MAX_HEADER_BYTES or payload_length > payload_cap:
-        raise MessageError(codes.MESSAGE_TOO_LARGE, "longer than this model's messages can be")
+        raise MessageError(
+            codes.MESSAGE_TOO_LARGE, "the message exceeds the size limit for this model"
+        )
     if len(head) != MESSAGE_PREFIX.size + header_length or payload.nbytes != payload_length:
-        raise MessageError(codes.LENGTH_MISMATCH, "shorter or longer than it says")
+        raise MessageError(
+            codes.LENGTH_MISMATCH, "the message's length differs from its declared length"
+        )
     return _build_message_header(_unpack_header(head[MESSAGE_PREFIX.size :]))
 
 
@@ -302,16 +317,20 @@ def _build_message_header(content: Mapping[str, Any]) -> MessageHeader:
     device_status = _parse_device_status(content["device_status"])
     header = MessageHeader(**{**content, "device_status": device_status})
     if not all(content[name] in allowed for name, allowed in HEADER_INTEGER_RANGES.items()):
-        raise MessageError(codes.INVALID_MESSAGE_HEADER, "impossible value in the header")
+        raise MessageError(
+            codes.INVALID_MESSAGE_HEADER, "an integer in the message header is out of range"
+        )
     if not 1 <= header.samples <= 10**9:
-        raise MessageError(codes.INVALID_SAMPLE_COUNT, "impossible number of samples")
+        raise MessageError(
+            codes.INVALID_SAMPLE_COUNT, "the message claims an impossible number of samples"
+        )
     return header
 
 
 def _parse_device_status(values: tuple[Any, ...]) -> DeviceStatus:
-    """Return the device status; exactly four checked values.
+    """Parse and strictly validate the four fields of a header's scanner status.
 
-    So a sender has no room for serial numbers, dates, counts or free text.
+    The strict format leaves a sender no room for serial numbers, dates, counts or free text.
     """
     if len(values) != 4:
         raise MessageError(
@@ -352,7 +371,9 @@ def _check_ranges(ranges: Ranges, size: int) -> None:
             raise MessageError(codes.MODEL_MISMATCH, "tensor ranges are malformed")
         start, stop = pair
         if not previous_stop <= start < stop <= size:
-            raise MessageError(codes.MODEL_MISMATCH, "tensor ranges overlap or leave the model")
+            raise MessageError(
+                codes.MODEL_MISMATCH, "tensor ranges overlap or exceed the model's size"
+            )
         previous_stop = stop
     if count_elements(ranges) == 0:
-        raise MessageError(codes.MODEL_MISMATCH, "no tensors")
+        raise MessageError(codes.MODEL_MISMATCH, "the message contains no tensors")

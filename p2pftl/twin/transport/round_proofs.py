@@ -1,8 +1,13 @@
 """Signed proofs of a twin's round, so that a few attackers cannot make others skip rounds.
 
-In lockstep a twin that fell behind joins the round of its peers. A header alone cannot justify
-that, because its sender may be an attacker. So each message brings the signatures of other twins,
-its witnesses.
+In synchronous mode, a twin that has fallen behind skips to its peers' round. One header cannot
+justify that, because its sender may be an attacker. Each message therefore also carries signatures
+of other twins, its *witnesses*. A round is *confirmed* once `witnesses` + 1 different twins have
+signed that round or a later one.
+
+For example, with one witness, A is in round 2 and holds B's signature for round 5 and C's for round
+900. The confirmed round is 5. As long as there are at most `witnesses` attackers, an honest twin
+has reached the confirmed round.
 """
 
 from __future__ import annotations
@@ -38,38 +43,38 @@ class RoundProof:
         return b"p2pftl message" + self.round.to_bytes(8, "big") + self.digest
 
     def to_bytes(self) -> bytes:
-        """Return the proof as it is sent and saved."""
+        """Serialise the proof for sending or saving."""
         return _PROOF.pack(self.round, self.digest, self.signature) + self.signer.encode()
 
     @classmethod
     def from_bytes(cls, packed: bytes) -> RoundProof:
-        """Return the proof that `to_bytes` packed; its signature is not checked.
+        """Deserialise a proof without verifying its signature.
 
         Raises:
             MessageError: E423 if it is too short
         """
         if len(packed) <= _PROOF.size:
-            raise MessageError(codes.INVALID_ROUND, "the proof of its round is malformed")
+            raise MessageError(codes.INVALID_ROUND, "the proof of the sender's round is malformed")
         return cls(packed[_PROOF.size :].decode(errors="replace"), *_PROOF.unpack_from(packed))
 
 
 def pack_proofs(proofs: Iterable[RoundProof]) -> bytes:
-    """Return proofs as a message carries them: each after its length."""
+    """Serialise a sequence of proofs, each prefixed with its length."""
     parts = (proof.to_bytes() for proof in proofs)
     return b"".join(len(part).to_bytes(_LENGTH_BYTES, "big") + part for part in parts)
 
 
-def unpack_proofs(packed: bytes, most: int) -> list[RoundProof]:
-    """Return the proofs that `pack_proofs` packed; their signatures are not checked.
+def unpack_proofs(packed: bytes, max_proofs: int) -> list[RoundProof]:
+    """Deserialise the output of `pack_proofs` without verifying the signatures.
 
     Raises:
-        MessageError: E423 if they are malformed, or more than `most`
+        MessageError: E423 if the proofs are malformed or there are more than `max_proofs`
     """
     proofs: list[RoundProof] = []
     while packed:
         end = _LENGTH_BYTES + int.from_bytes(packed[:_LENGTH_BYTES], "big")
-        if end > len(packed) or len(proofs) == most:
-            raise MessageError(codes.INVALID_ROUND, "the proof of its round is malformed")
+        if end > len(packed) or len(proofs) == max_proofs:
+            raise MessageError(codes.INVALID_ROUND, "the proof of the sender's round is malformed")
         proofs.append(RoundProof.from_bytes(packed[_LENGTH_BYTES:end]))
         packed = packed[end:]
     return proofs
@@ -77,10 +82,10 @@ def unpack_proofs(packed: bytes, most: int) -> list[RoundProof]:
 
 @dataclass
 class RoundProofs:
-    """The checked proofs of the twins that are furthest ahead, as far as one participant knows.
+    """A participant's verified proofs of the latest rounds that twins have reached.
 
     Attributes:
-        witnesses: number of other twins that must confirm the round that one claims
+        witnesses: number of other twins that must confirm the round that a twin claims
         leaders: at most `witnesses` + 1 proofs by different twins, the latest round first
     """
 
@@ -94,11 +99,11 @@ class RoundProofs:
 
     @property
     def confirmed(self) -> int:
-        """Latest round that one twin and its witnesses have reached, -1 if there is none."""
+        """The latest round that at least `witnesses` + 1 twins have reached, or -1 if none."""
         return self.leaders[-1].round if len(self.leaders) > self.witnesses else -1
 
     def is_new(self, proof: RoundProof) -> bool:
-        """Return whether `proof` shows more than the known ones."""
+        """Return whether `proof` is later than the confirmed round and its signer's last proof."""
         return proof.round > self.confirmed and not any(
             known.signer == proof.signer and known.round >= proof.round for known in self.leaders
         )
@@ -111,13 +116,13 @@ class RoundProofs:
             self.leaders = ranked[: self.witnesses + 1]
 
     def find_witnesses(self, name: str) -> list[RoundProof]:
-        """Return the proofs of the twins besides `name` that are furthest ahead."""
+        """Return the proofs of the latest rounds, excluding any signed by `name`."""
         return [known for known in self.leaders if known.signer != name][: self.witnesses]
 
     def save_state(self) -> list[bytes]:
-        """Return what `restore_state` needs."""
+        """Return the serialised proofs for a checkpoint."""
         return [proof.to_bytes() for proof in self.leaders]
 
     def restore_state(self, saved: list[bytes]) -> None:
-        """Continue with saved proofs."""
+        """Restore the proofs from a checkpoint."""
         self.leaders = [RoundProof.from_bytes(packed) for packed in saved]

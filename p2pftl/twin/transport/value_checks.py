@@ -14,11 +14,11 @@ from p2pftl.twin.interfaces import DecodedPayload
 
 MAX_VALUE = 1e12
 """Upper limit for the magnitude of a value: squares of such values do not overflow float32."""
-CHECK_CHUNK = 65_536  # elements: they stay in the cache from the minimum to the maximum
+CHECK_CHUNK = 65_536  # elements per chunk, small enough to stay in the CPU cache for min and max
 
 
 def check_magnitudes(vector: Vector) -> None:
-    """Check that all values are finite and not huge.
+    """Check that all values are finite and at most `MAX_VALUE` in magnitude.
 
     Raises:
         MessageError: E415 not finite, E416 beyond MAX_VALUE
@@ -27,26 +27,31 @@ def check_magnitudes(vector: Vector) -> None:
         chunk = vector[start : start + CHECK_CHUNK]
         if not (chunk.min() >= -MAX_VALUE and chunk.max() <= MAX_VALUE):  # NaN fails, too
             if not np.isfinite(vector).all():
-                raise MessageError(codes.NON_FINITE_VALUES, "not a finite number among the values")
-            raise MessageError(codes.VALUES_TOO_LARGE, f"a value beyond {MAX_VALUE:g}")
+                raise MessageError(
+                    codes.NON_FINITE_VALUES, "the payload contains NaN or infinite values"
+                )
+            raise MessageError(
+                codes.VALUES_TOO_LARGE,
+                f"the payload contains a value of magnitude above {MAX_VALUE:g}",
+            )
 
 
 def check_variances(payload: DecodedPayload, layout: ParameterLayout, ranges: Ranges) -> None:
-    """Check the running variances among the values of the elements `ranges`.
+    """Check that no running variance of a normalisation layer in the payload is negative.
 
     Raises:
         MessageError: E424 if one is below zero
     """
     where = _find_variances(layout, ranges)
     if len(where) and len(payload.values) and payload.values[where].min() < 0:
-        raise MessageError(codes.NEGATIVE_VARIANCE, "a running variance below zero")
+        raise MessageError(codes.NEGATIVE_VARIANCE, "the model has a running variance below zero")
 
 
 def clip_variances(vector: Vector, layout: ParameterLayout, ranges: Ranges) -> Vector:
-    """Return the values of the elements `ranges` with 0 for running variances below zero.
+    """Return `vector`, which covers `ranges`, with negative running variances set to zero.
 
-    A merge that adds differences (clustered FL) can give such values. They would turn
-    the model's answers into NaN, and its twin into an attacker in the eyes of others.
+    A merge that adds differences, as in clustered FL, can produce negative variances. They would
+    make the model's predictions NaN, and other twins would treat this twin as an attacker.
     """
     where = _find_variances(layout, ranges)
     negative = where[vector[where] < 0]

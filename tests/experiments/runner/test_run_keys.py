@@ -37,7 +37,10 @@ def site_keys(tmp_path: Path) -> KeyFolder:
         (lambda keys: (keys / "ct-01.key").unlink(), "no such file"),
         (lambda keys: (keys / "ct-01.key").chmod(0o640), "chmod 600"),
         (lambda keys: (keys / "ct-01.key").write_text("x"), "must hold"),
-        (lambda keys: shutil.copy(keys / "ct-02.key", keys / "ct-01.key"), "does not belong"),
+        (
+            lambda keys: shutil.copy(keys / "ct-02.key", keys / "ct-01.key"),
+            "does not match the public keys",
+        ),
     ],
 )
 def test_missing_malformed_mismatched_or_group_readable_private_key_is_rejected(
