@@ -75,5 +75,5 @@ def test_twin_checkpoint_round_trips_optional_scanner_state() -> None:
         "arrived": 3,
     }
     for device_link in (kept, None):
-        state = TwinState(1, 0, "o", 0, (), EMPTY_VECTOR, (), 0.0, 1.0, {}, None, {}, device_link)
+        state = TwinState(1, 0, "o", 0, (), EMPTY_VECTOR, (), 1.0, {}, None, {}, device_link)
         assert TwinState.from_bytes(state.to_bytes()).device_link == device_link
