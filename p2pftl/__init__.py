@@ -4,14 +4,14 @@ import logging
 from importlib import import_module
 
 __version__ = "0.3.0"
-# and `open`, which must not hide Python's
+# `open` is public too, but a star import of it would shadow the built-in.
 __all__ = ["Comparison", "Model", "Run", "compare", "load_model", "run"]
 
 logging.getLogger(__name__).addHandler(logging.NullHandler())
 
 
 def __getattr__(name: str) -> object:
-    """Import the API at its first use: every command and worker imports this package."""
+    """Import the public API lazily, so that commands and workers start quickly."""
     if name in (*__all__, "open"):
         return getattr(import_module("p2pftl.experiments.api"), name)
     raise AttributeError(f"module 'p2pftl' has no attribute {name!r}")

@@ -59,11 +59,11 @@ class MessageError(P2pftlError):
 
 
 class CheckpointError(P2pftlError):
-    """A saved state is damaged or does not fit (E5xx)."""
+    """A checkpoint or model file is missing, damaged or incompatible (E5xx)."""
 
 
 class UsageError(P2pftlError):
-    """The command cannot be carried out here (E6xx)."""
+    """The command cannot run with these options or in this environment (E6xx)."""
 
 
 def suggest_name(found: str, allowed: Iterable[str]) -> str:

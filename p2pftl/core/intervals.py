@@ -1,9 +1,18 @@
-"""Estimate shares, means and AUROC with 95 % confidence intervals over patients.
+"""Estimate proportions, means and AUROC with 95 % confidence intervals over patients.
 
-The images of one patient are not independent, so the variance of an estimate is that of the sum of
-each patient's influence on it. A share then gets Wilson's interval for its effective sample size
-(Korn and Graubard 1998), which is not empty at 0 % or 100 % as that of a bootstrap is. The variance
-of the AUROC is DeLong's, for clustered data (Obuchowski 1997). Nothing is drawn at random.
+The images of one patient are not independent, so treating them as separate samples gives intervals
+that are too narrow. Each estimate therefore records every patient's influence, the amount by which
+the patient moves the value. The influences sum to 0, and the sum of their squares estimates the
+variance.
+
+For example, three patients have two images each, of which a model gets 2, 1 and 0 right. The
+accuracy is 1/2, and the influences are 1/6, 0 and -1/6. With the small-sample factor 3/2, the
+standard error is sqrt(3/2 * 2/36) = 0.29. Six independent images would give 0.22.
+
+A proportion gets Wilson's interval for its effective sample size (Korn and Graubard 1998). Unlike a
+bootstrap interval, it does not collapse at 0 % or 100 %. The variance of the AUROC follows DeLong
+et al. 1988 (https://doi.org/10.2307/2531595), extended to clustered data by Obuchowski 1997
+(https://doi.org/10.2307/2533958). All results are deterministic.
 
 Such an interval covers other test patients of the same sites, for the models as they were fitted.
 It does not cover other training patients, other hospitals or the choice of settings.
@@ -26,7 +35,7 @@ CONFIDENCE_LEVEL = 0.95
 DIGITS = 6
 JACKKNIFE_GROUPS = 20
 _PRIOR_ERRORS = 0.2  # chosen by simulation, for coverage with 10 to 100 patients
-_UNSEEN_PATIENTS = 0.5  # for whom only one of two models is right
+_UNSEEN_PATIENTS = 0.5  # pseudo-count of patients for whom only one of two models is right
 _Z = NormalDist().inv_cdf(0.5 + CONFIDENCE_LEVEL / 2)
 
 Key = TypeVar("Key")
@@ -39,15 +48,15 @@ Interval = tuple[float, float | None, float | None]
 
 @dataclass(frozen=True)
 class Estimate:
-    """A value measured on test patients.
+    """A value measured on test patients, with the data needed for its confidence interval.
 
     Attributes:
         influence: by how much each patient moves the value, [patients]; it sums to 0
-        sizes: of a share, the effective sample size if the images of a patient always agree, and
-            if they are independent; None for another quantity
-        lowest: the quantity cannot be less
-        added_variance: of a difference of shares, for disagreements that few patients do not show
-            (after Agresti and Min 2005)
+        sizes: for a proportion, the minimum and maximum effective sample size, which apply if a
+            patient's images always agree and if they are independent. None for other quantities.
+        lowest: lower bound of the quantity
+        added_variance: extra variance for a difference of proportions, to allow for disagreements
+            that a small sample does not show (after Agresti and Min 2005)
     """
 
     value: float
@@ -75,19 +84,21 @@ class Estimate:
 
     @property
     def standard_error(self) -> float:
-        """Without `added_variance`; 0 with fewer than two patients."""
+        """The standard error without `added_variance`, or 0 with fewer than two patients."""
         variance = float(self.influence @ self.influence)
         count = self.patients
         return math.sqrt(variance * count / (count - 1)) if count > 1 else 0.0
 
     @property
     def interval(self) -> Interval:
+        """The value and its 95 % confidence limits, which are None if they are undefined."""
         variance = float(self.influence @ self.influence)
         count = self.patients
         value = round(self.value, DIGITS)
         if count < 2 or (self.sizes is None and variance + self.added_variance < 1e-20):
             return value, None, None  # patients that all agree say nothing about the scatter
         stretch = _compute_t_quantile(count - 1) * math.sqrt(count / (count - 1))
+        # Means and differences get Student's t interval.
         if self.sizes is None:
             half_width = stretch * math.sqrt(variance + self.added_variance)
             low = max(self.lowest, value - half_width)
@@ -96,18 +107,21 @@ class Estimate:
                 low = max(-1.0, low)
                 high = min(1.0, high)
             return value, round(low, DIGITS), round(high, DIGITS)
-        least, most = self.sizes
-        size = least
-        if variance > 1e-20 and most > least:
-            size = min(most, self.value * (1 - self.value) / variance) * (_Z / stretch) ** 2
-            # Errors tell how alike a patient's images are; with few, assume that they agree.
+        # Proportions get Wilson's interval, with a sample size derived from the variance.
+        min_size, max_size = self.sizes
+        size = min_size
+        if variance > 1e-20 and max_size > min_size:
+            size = min(max_size, self.value * (1 - self.value) / variance) * (_Z / stretch) ** 2
+            # Only errors show how alike a patient's images are. With few, assume that they agree.
             errors = count * min(self.value, 1 - self.value)
-            size = (errors + _PRIOR_ERRORS) / (errors / max(size, least) + _PRIOR_ERRORS / least)
+            size = (errors + _PRIOR_ERRORS) / (
+                errors / max(size, min_size) + _PRIOR_ERRORS / min_size
+            )
         return value, *_compute_wilson_limits(self.value, size)
 
 
 def stack_influences(estimates: Sequence[Estimate]) -> Floats:
-    """Return the influences [estimates, patients]; 0 for patients that an estimate lacks."""
+    """Stack the estimates' per-patient influences as [estimates, patients], padded with 0."""
     stacked = np.zeros((len(estimates), max(len(one.influence) for one in estimates)))
     for row, one in zip(stacked, estimates, strict=True):
         row[: len(one.influence)] = one.influence
@@ -115,7 +129,10 @@ def stack_influences(estimates: Sequence[Estimate]) -> Floats:
 
 
 def estimate_mean(values: Floats, patients: Integers, counted: Bools) -> Estimate | None:
-    """Return the mean of the `counted` images' values, 0 or more; all [images]. None for none."""
+    """Estimate the mean of non-negative values over the images in the mask `counted`.
+
+    All arrays have the shape [images]. The result is None if the mask is empty.
+    """
     if not counted.any():
         return None
     mean = float(values[counted].mean())
@@ -124,7 +141,10 @@ def estimate_mean(values: Floats, patients: Integers, counted: Bools) -> Estimat
 
 
 def estimate_proportion(hits: Floats, trials: Floats, patients: Integers) -> Estimate | None:
-    """Return sum(hits) / sum(trials); all [images], from 0 to 1. None without any trial."""
+    """Estimate the proportion sum(hits) / sum(trials), or return None without any trials.
+
+    All arrays have the shape [images].
+    """
     total = float(trials.sum())
     own_trials = np.bincount(patients, trials)
     if not total:
@@ -144,13 +164,13 @@ def compute_auroc(positives: Floats, negatives: Floats) -> float:
         positives: scores of the positive cases, [P] with P >= 1
         negatives: scores of the negative cases, [N] with N >= 1
     """
-    return float(_find_share_below(positives, negatives).mean())
+    return float(_compute_fraction_below(positives, negatives).mean())
 
 
 def estimate_auroc(
     scores: Floats, is_positive: Bools, patients: Integers, folds: Integers | None = None
 ) -> Estimate | None:
-    """Return the mean AUROC of models with `scores` [models, images]; None if a class lacks.
+    """Estimate the mean AUROC for `scores` [models, images], or return None if a class is absent.
 
     Args:
         folds: only images of one fold are ranked against each other, because the scores of
@@ -158,22 +178,26 @@ def estimate_auroc(
     """
     folds = np.zeros(len(patients), np.int64) if folds is None else folds
     pairs = np.zeros(len(patients))  # images of the other class that an image is ranked against
-    placements = np.zeros(len(patients))  # share of these pairs that are in the right order
+    placements = np.zeros(len(patients))  # fraction of these pairs that are in the right order
     for fold in np.unique(folds):
         ill = (folds == fold) & is_positive
         well = (folds == fold) & ~is_positive
-        pairs[ill], pairs[well] = well.sum(), ill.sum()
-        for row in scores if ill.any() and well.any() else ():
-            placements[ill] += _find_share_below(row[ill], row[well]) / len(scores)
-            placements[well] += (1 - _find_share_below(row[well], row[ill])) / len(scores)
+        pairs[ill] = well.sum()
+        pairs[well] = ill.sum()
+        if not (ill.any() and well.any()):
+            continue
+        for row in scores:
+            placements[ill] += _compute_fraction_below(row[ill], row[well]) / len(scores)
+            placements[well] += (1 - _compute_fraction_below(row[well], row[ill])) / len(scores)
     if not pairs.any():
         return None
     area = min(1.0, float(np.average(placements[is_positive], weights=pairs[is_positive])))
     influence = (placements - area) * pairs / pairs[is_positive].sum()
     classes = [np.bincount(patients[rows & (pairs > 0)]) for rows in (is_positive, ~is_positive)]
     positive, negative = (int(images.sum()) for images in classes)
-    # The least is the bound of Birnbaum and Klose (1957). The most is about what Hanley and McNeil
-    # (1982) expect near 1, where the measured variance is often too small.
+    # The minimum effective size is the bound of Birnbaum and Klose (1957). The maximum is about
+    # what Hanley and McNeil (1982) expect near AUROC 1, where the measured variance is often too
+    # small.
     sizes = (
         min(map(_count_effective_patients, classes)),
         4 * positive * negative / (positive + negative),
@@ -230,7 +254,7 @@ def compute_log_odds(logits: Floats, label: int) -> Floats:
 def average_estimates(
     estimates: Sequence[Estimate | None], weights: Sequence[float] | None = None
 ) -> Estimate | None:
-    """Return the mean of those that are defined, such as one for each class or site."""
+    """Return the weighted mean of the estimates that are not None."""
     parts = [part for part in estimates if part is not None]
     if len(parts) < 2:
         return parts[0] if parts else None
@@ -241,16 +265,16 @@ def average_estimates(
     patients = max(int(np.count_nonzero(influence)), *(part.patients for part in parts))
     sizes = None
     if all(part.sizes for part in parts):
-        least, most = 1 / (shares**2 @ (1 / np.array([part.sizes for part in parts])))
+        min_size, max_size = 1 / (shares**2 @ (1 / np.array([part.sizes for part in parts])))
         # A patient can count for several parts, and is still one patient.
-        sizes = min(float(least), len(influence)), float(most)
+        sizes = min(float(min_size), len(influence)), float(max_size)
     return Estimate(value, influence, patients, sizes, min(part.lowest for part in parts))
 
 
 def average_sites(
     estimates: Sequence[Estimate | None], weights: Sequence[float]
 ) -> Estimate | None:
-    """Return the weighted mean over sites, whose patients have different numbers.
+    """Return the weighted mean of per-site estimates. Patient numbers must be unique across sites.
 
     Each site's influences scatter about its own value, so those of a small one are enlarged.
     """
@@ -263,16 +287,16 @@ def average_sites(
 
 
 def average_models(estimates: Sequence[Estimate | None]) -> Estimate | None:
-    """Return the mean over models that answered the same images, which adds no patients."""
+    """Average several models' estimates on the same images, without raising the sample size."""
     mean = average_estimates(estimates)
     if mean is None or mean.sizes is None:
         return mean
-    least, most = np.mean([part.sizes for part in estimates if part and part.sizes], axis=0)
-    return replace(mean, sizes=(float(least), float(most)))
+    min_size, max_size = np.mean([part.sizes for part in estimates if part and part.sizes], axis=0)
+    return replace(mean, sizes=(float(min_size), float(max_size)))
 
 
 def compute_confidence_interval(values: Sequence[float]) -> tuple[float, float] | None:
-    """Return the 95 % interval of the mean of independent values by Student's t; None for one."""
+    """Return the 95 % t interval for the mean, or None with fewer than two values."""
     if len(values) < 2:
         return None
     half_width = _compute_t_quantile(len(values) - 1) * stdev(values) / math.sqrt(len(values))
@@ -280,12 +304,12 @@ def compute_confidence_interval(values: Sequence[float]) -> tuple[float, float] 
 
 
 def _count_effective_patients(images: Floats | Integers) -> float:
-    """Return Kish's effective number of patients with so many images each."""
+    """Return Kish's effective sample size, given the number of images of each patient."""
     return min(float(images.sum()), float(images.sum() ** 2 / (images @ images)))
 
 
-def _find_share_below(values: Floats, others: Floats) -> Floats:
-    """Return the share of `others` below each value; ties count half."""
+def _compute_fraction_below(values: Floats, others: Floats) -> Floats:
+    """Return the fraction of `others` below each value, counting ties as one half."""
     ordered = np.sort(others)
     below = np.searchsorted(ordered, values, "left") + np.searchsorted(ordered, values, "right")
     return below / (2 * len(others))

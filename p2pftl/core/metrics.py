@@ -15,7 +15,7 @@ from typing import Any, ClassVar
 from p2pftl.core.plugins.requirements import Component
 
 HEADLINE_SIZE = 3  # the leading metric and the two that are shown beside it
-STANDARD_ERRORS = 1.96  # a difference beyond so many is significant, at 5 %
+STANDARD_ERRORS = 1.96  # critical z value for significance at 5 %
 SITE_TEST_TITLES = {"own": "{} at own site", "left_out": "{} at a site left out"}
 """Titles of a metric that is measured on another test set than that of all sites, by test set."""
 
@@ -25,11 +25,11 @@ class Metric:
     """Declaration of a metric.
 
     Attributes:
-        title: its name within a sentence; the words of the key if empty
+        title: display name, as written within a sentence. If empty, it is derived from `key`.
         higher_is_better: False for losses and errors
-        is_share: whether it is a share from 0 to 1, written in percent within sentences
+        is_share: whether the metric is a fraction from 0 to 1, shown as a percentage in sentences
         on_validation: whether it is also measured on validation images, so that `stop` can use it
-        description: what the title does not say
+        description: an explanation that adds to the title
         test: the test set, if it is not that of all sites: "own" patients of the twin's site, or
             patients of a site that is "left_out" of training
         chance: value of a model that has learnt nothing; None if that depends on the data
@@ -56,7 +56,7 @@ class Metric:
 
     @property
     def tested_key(self) -> str:
-        """Key of the same metric on any set of images."""
+        """The metric's key without its test-set prefix, such as "auroc" for "own_auroc"."""
         return self.key.removeprefix(f"{self.test}_") if self.test else self.key
 
     def improvement(self, before: float, after: float) -> float:
@@ -83,9 +83,9 @@ class Metric:
     def is_significantly_worse(self, value: float, reference: float, images: int) -> bool:
         """Check whether `value` is worse than `reference` by more than their sampling error.
 
-        Shares get the test of two proportions; no other mean of values from 0 to 1 scatters more.
-        An error is taken to scatter among images by its own size. Of other metrics the scatter is
-        unknown, so that any difference counts.
+        Fractions get the two-proportion z-test, which is conservative for any mean of values from 0
+        to 1. For a loss or error, the standard deviation per image is assumed to equal the mean.
+        For other metrics the variance is unknown, so any difference counts.
 
         Args:
             images: number of images that each was measured on; 0 if unknown: any difference counts
@@ -139,7 +139,7 @@ class MetricSet:
         return key in self._by_key
 
     def __getitem__(self, key: str) -> Metric:
-        """Return the metric `key`; one that is not declared has its key as title."""
+        """Return the metric `key`, or a default declaration if `key` is not declared."""
         return self._by_key.get(key) or Metric(key)
 
     @cached_property
@@ -163,7 +163,7 @@ class MetricSet:
 
     @property
     def leading_on_all_tests(self) -> tuple[Metric, ...]:
-        """The leading metric, and the same on the other test sets."""
+        """The main metric and its variants on the other test sets."""
         key = self.leading.tested_key
         return tuple(metric for metric in self.metrics if metric.tested_key == key)
 
@@ -172,11 +172,12 @@ class MetricSet:
         return replace(self, metrics=(*self.metrics, *more))
 
     def add_site_tests(self, tests: Sequence[str], lead: str) -> MetricSet:
-        """Return a set that also has the leading metric on other test sets, right after it.
+        """Return a copy that also declares the main metric on site-specific test sets.
 
         Args:
             tests: keys of SITE_TEST_TITLES
-            lead: the one of them whose metric is the leading one; else that of all sites is
+            lead: the test set whose metric becomes the main one. If it is not in `tests`, the main
+                metric stays that on all sites.
         """
         if not self.metrics:
             return self
@@ -197,7 +198,7 @@ class MetricSet:
         return replace(self, metrics=(*figures, *others))
 
     def add_undeclared(self, scores: Mapping[str, Any]) -> MetricSet:
-        """Return a set that also has the numbers in `scores` that are not declared.
+        """Return a copy with a default declaration for each undeclared number in `scores`.
 
         So metrics that a task does not declare still appear in summary and report.
         """
@@ -233,7 +234,7 @@ class ImageMetric(Component, ABC):
 
     Attributes:
         higher_is_better: False for errors
-        for_classifiers: whether it only understands the answers of classifiers
+        for_classifiers: whether the metric accepts only the predictions of classifiers
 
     Example:
         >>> from dataclasses import dataclass
@@ -256,7 +257,7 @@ class ImageMetric(Component, ABC):
     @property
     @abstractmethod
     def title(self) -> str:
-        """Its name within a sentence."""
+        """The metric's display name, as written within a sentence."""
         ...
 
     @abstractmethod
@@ -264,9 +265,9 @@ class ImageMetric(Component, ABC):
         """Compute the metric, None if it is undefined for these images.
 
         Args:
-            labels: the truth; of a classifier the class of each image, int64 [N], N at least 1
-            probabilities: the answers; of a classifier the probability of each class, float64
-                [N, classes], rows sum to 1
+            labels: the ground truth. For a classifier, the class of each image, int64 [N], N >= 1.
+            probabilities: the predictions. For a classifier, the class probabilities, float64 [N,
+                classes], whose rows sum to 1.
         """
         ...
 
@@ -275,7 +276,7 @@ def metric(function: Callable[[Any, Any], float | None]) -> type[ImageMetric]:
     """Turn a function into a metric that a scenario can name: `metrics: ["my_file:my_function"]`.
 
     Args:
-        function: called with the truth and the answers, see `ImageMetric.compute`
+        function: called with the ground truth and the predictions, see `ImageMetric.compute`
     """
     name = function.__name__
     members = {
@@ -289,10 +290,10 @@ def metric(function: Callable[[Any, Any], float | None]) -> type[ImageMetric]:
 
 
 def compute_metrics(
-    metrics: Mapping[str, ImageMetric], truth: Any, answers: Any
+    metrics: Mapping[str, ImageMetric], truth: Any, predictions: Any
 ) -> dict[str, float | None]:
-    """Compute each of `metrics`; None where one is undefined, or no finite number."""
-    values = {key: metric.compute(truth, answers) for key, metric in metrics.items()}
+    """Compute each of `metrics`, with None for results that are undefined or not finite."""
+    values = {key: metric.compute(truth, predictions) for key, metric in metrics.items()}
     return {
         key: round(float(value), 7) if value is not None and math.isfinite(value) else None
         for key, value in values.items()
@@ -300,5 +301,5 @@ def compute_metrics(
 
 
 def count_scored_images(scores: Mapping[str, Any], default: int) -> int:
-    """Return the number of images in the confusion matrix of `scores`; without one, `default`."""
+    """Return the number of images in the confusion matrix of `scores`, or `default` if absent."""
     return sum(map(sum, scores.get("confusion") or ())) or default

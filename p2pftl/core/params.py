@@ -105,7 +105,7 @@ class ParameterLayout:
         return replace(kept, frozen=self.frozen + self.size - kept.size, linear_maps=maps)
 
     def names_in_groups(self, first: int, last: int | None = None) -> tuple[str, ...]:
-        """Return the names in the layer groups first..last (inclusive); None: up to the head."""
+        """Return the tensor names in layer groups `first` to `last` (default: head), inclusive."""
         stop = self.depth - 1 if last is None else last
         return tuple(n for n, g in zip(self.names, self.groups, strict=True) if first <= g <= stop)
 
@@ -182,7 +182,7 @@ def merge_ranges(*range_sets: Ranges) -> Ranges:
 def weighted_sum(
     vectors: Sequence[Vector], weights: Sequence[float], reference: Vector | None = None
 ) -> Vector:
-    """Return reference + sum_k weights_k (vectors_k - reference), or the plain sum without it.
+    """Return reference + sum_k weights_k (vectors_k - reference). The reference defaults to 0.
 
     The terms are added in the given order, in float64, and rounded once. This is done chunk by
     chunk, so that each vector is read once and no temporary array is as long as the result.

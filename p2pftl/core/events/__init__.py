@@ -71,7 +71,7 @@ def pack_event(event: Event) -> bytes:
 
 
 def select_digest_bytes(event: Event, packed: bytes) -> bytes:
-    """Return what the run's digest covers of `event`, whose canonical bytes are `packed`."""
+    """Return the bytes of `event` that enter the run's digest, given its `packed` form."""
     names = _DIGEST_FIELDS[type(event)]
     return packed if names == _FIELDS[type(event)] else _pack_fields(event, names)
 

@@ -1,4 +1,4 @@
-"""Base class of the events, and the interface of those who take them."""
+"""Base classes of events and event sinks."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class Event:
     """Base class of all events of a run.
 
     Attributes:
-        t: virtual time at which it happened, seconds
+        t: virtual time of the event, in seconds
         twin: name of the participant; "" for facts about the whole run
     """
 
@@ -49,12 +49,12 @@ class SinkPolicy(Component, ABC):
 
     @abstractmethod
     def open(self, folder: Path) -> AbstractContextManager[Callable[[Event], None]]:
-        """Return a context manager that gives what is called with each event, in order.
+        """Return a context manager that yields a callback, which receives each event in order.
 
-        It is left after the last event. What raises ends the sink, not the run.
+        The context exits after the last event. An exception stops the sink, but not the run.
 
         Args:
-            folder: for what the sink writes, part of the run folder
+            folder: the sink's output folder, inside the run folder
         """
         ...
 
@@ -62,5 +62,5 @@ class SinkPolicy(Component, ABC):
         """Check before the run starts that the sink can work.
 
         Raises:
-            P2pftlError: it cannot, for example because a library is missing
+            P2pftlError: the sink cannot work, for example because a library is missing
         """

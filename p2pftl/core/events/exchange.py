@@ -47,7 +47,7 @@ class MessageRefused(Event):
     """A message was refused.
 
     Attributes:
-        sender: who really sent it over the link, whatever its header says
+        sender: the actual sender on the link, regardless of the message header
         round: round of the receiver
         code: error code E4xx (docs/reference/errors.md)
         reason: short text, such as "duplicate" or "late"
@@ -91,12 +91,12 @@ class Merged(Event):
 
 @dataclass(frozen=True, kw_only=True)
 class RecordsMerged(Event):
-    """A twin computed its head from the records of class statistics that it holds.
+    """A twin computed its head from the class statistics that it has collected from twins.
 
     Attributes:
         head: hash of the result; equal hashes are equal heads
-        temperature: by which calibration divides the logits
-        missing: members of which it has no record
+        temperature: the calibration temperature, by which the logits are divided
+        missing: twins from which no record of statistics has arrived
         silent: twins whose record is empty
         excluded: twins whose record is refused, with the reason
         suspects: twins without which the others predict each other much better
@@ -118,13 +118,13 @@ class RecordsMerged(Event):
 
 @dataclass(frozen=True, kw_only=True)
 class HeadChosen(Event):
-    """A twin chose the head that it answers with. Nothing of this leaves a site.
+    """A twin chose which head to predict with. This event never leaves the site.
 
     Attributes:
-        head: "shared", "blend" or "own", as is the `default`
+        head: the chosen head: "shared", "blend" or "own". `default` takes the same values.
         basis: "cross-validation" on its training patients, its "validation" patients, "too few"
             patients to compare the heads, or "fixed" by the scenario
-        patients: on how many the heads were compared
+        patients: number of patients on which the heads were compared
         aurocs: by head; empty if they were not compared
     """
 
@@ -138,7 +138,7 @@ class HeadChosen(Event):
 
 @dataclass(frozen=True, kw_only=True)
 class SecureSumCompleted(Event):
-    """A twin has got the secure sum of the values of `members` twins."""
+    """A twin obtained the result of secure aggregation over `members` twins."""
 
     round: int
     members: int
@@ -149,7 +149,7 @@ class SecureSumAborted(Event):
     """A secure sum was aborted; the twin keeps its own model.
 
     Attributes:
-        silent: the members for whose sake it was, as far as they are known
+        silent: the members that caused the abort, as far as they are known
     """
 
     round: int
@@ -159,7 +159,7 @@ class SecureSumAborted(Event):
 
 @dataclass(frozen=True, kw_only=True)
 class CloudMerged(Event):
-    """The cloud merged uploads and answered.
+    """The cloud merged the twins' uploads and replied.
 
     Attributes:
         samples: training samples behind the uploads
@@ -175,6 +175,6 @@ class CloudMerged(Event):
 
 @dataclass(frozen=True, kw_only=True)
 class CloudMissed(Event):
-    """A twin continued without the cloud's answer."""
+    """A twin continued without the cloud's reply."""
 
     round: int

@@ -13,7 +13,7 @@ class Cost(TypedDict):
 
     Attributes:
         message_bytes: size of a message with the shared elements, its `header_bytes` included
-        exchange: what travels with an exchange policy, in a few words
+        exchange: a short description of what the exchange policy sends
     """
 
     bytes: int
@@ -96,8 +96,8 @@ class DataFacts(TypedDict, total=False):
     Attributes:
         group: what counts as a patient if patients are unknown: "block" or "image"
         unit: what a label belongs to, such as "study", unless that is an image
-        cases: number of those
-        pooling: what each is judged by, in words
+        cases: number of such units
+        pooling: a description of how slices are pooled into one prediction per unit
         test: number of common test images, or of `unit`
         tests: "own" or "left_out" -> site -> number of test patients
         site_labels: site or scanner -> its cases of each class, if there are several
@@ -125,7 +125,9 @@ class DataFacts(TypedDict, total=False):
 
 
 class SourceFacts(TypedDict, total=False):
-    """The source task with its predicted cost; the keys from `digest` on exist once it has run.
+    """The pretraining (source) task and its predicted cost.
+
+    The keys from `digest` onwards exist only after it has run.
 
     Attributes:
         digest: digest of its run
@@ -152,13 +154,16 @@ class SourceFacts(TypedDict, total=False):
 
 
 class SecureAggregationFacts(TypedDict):
-    """The secure sum: `k` is the least number of sites in it."""
+    """The settings of secure aggregation: `k` is the minimum number of sites in a sum."""
 
     k: int
 
 
 class TwinPrivacyFacts(TypedDict):
-    """A twin's protected units, and the epsilon that its `steps` spend; a release is one step."""
+    """A twin's planned privacy cost: protected units, sampling rate, noise, steps and epsilon.
+
+    A release of statistics counts as one step.
+    """
 
     units: int
     sampling_rate: float
@@ -171,7 +176,7 @@ class ReleaseFacts(TypedDict):
     """The release of private class statistics.
 
     Attributes:
-        axes: of the projection
+        axes: number of dimensions of the projection
         has_public_images: False if the projection is made from synthetic CT
         is_shared: whether the sites share the noise under a secure sum
         total_noise: standard deviation in the sum of all twins, if each is a site
@@ -184,7 +189,10 @@ class ReleaseFacts(TypedDict):
 
 
 class PrivacySettings(TypedDict):
-    """The section `privacy` of a scenario; `budget` is its `epsilon`. DP-SGD has no `release`."""
+    """The scenario's privacy settings, with its `epsilon` stored as `budget`.
+
+    `release` is absent for DP-SGD.
+    """
 
     budget: float | None
     delta: float
@@ -201,10 +209,10 @@ class PrivacyFacts(PrivacySettings):
 
 
 class LiveFacts(TypedDict, total=False):
-    """A site and its own twins; empty in a rehearsal.
+    """A live site and the twins that it hosts. It is empty when a live run is only simulated.
 
     Attributes:
-        fingerprint: that of the federation's terms
+        fingerprint: the fingerprint of the federation terms
         new_studies: studies that start another cycle, in a federation without a last round
     """
 
@@ -215,7 +223,7 @@ class LiveFacts(TypedDict, total=False):
 
 
 class StoredFacts(TypedDict, total=False):
-    """What `Plan.facts` returns, and `PlanFacts` reads and describes."""
+    """The stored description of a run's plan, written by `Plan.facts` and read by `PlanFacts`."""
 
     twins: Mapping[str, Mapping[str, object]]
     edges: Sequence[tuple[str, str, Mapping[str, float]]]

@@ -16,7 +16,7 @@ class TwinReady(Event):
     """A twin has read its studies.
 
     Attributes:
-        incarnation: 1, and one more for each revival of the twin
+        incarnation: 1 at first, and one more after each restart of the twin
         patients: patients with training samples
         labels: samples of each class
         scanner: public configuration of the scanner (vendor, kernel, dose...)
@@ -59,7 +59,7 @@ class TrainingFinished(Event):
 
 @dataclass(frozen=True, kw_only=True)
 class MergeRejected(Event):
-    """A twin could not use all that it merged; no single sender can be named."""
+    """A twin could not use part of a merge result, and no single sender can be blamed."""
 
     round: int
     reason: str
@@ -78,9 +78,9 @@ class PrivacySpent(Event):
     """Local training with DP-SGD ended or was skipped, or private statistics were released.
 
     Attributes:
-        steps: noisy steps of the twin so far, with those that a crash may have taken; 1 for
-            statistics, which hold each patient once
-        epsilon: what they spend
+        steps: the twin's noisy steps so far, including any that may have been lost in a crash. It
+            is 1 for statistics, which include each patient once.
+        epsilon: the privacy budget spent so far
         exhausted: whether training was skipped, because the budget is too small for it
     """
 
@@ -155,7 +155,7 @@ class OwnPriorCompared(Event):
 
 
 def fits_prediction_limit(predictions: Mapping[str, bytes], twins: int) -> bool:
-    """Return whether all `twins` may record such predictions: up to MAX_PREDICTION_BYTES in all."""
+    """Return whether predictions of this size from all twins fit in MAX_PREDICTION_BYTES."""
     return twins * sum(map(len, predictions.values())) <= MAX_PREDICTION_BYTES
 
 

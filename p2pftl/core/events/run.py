@@ -13,14 +13,16 @@ from p2pftl.core.events.base import Event
 class RunPlanned(Event):
     """The plan of the whole run, before anything is trained.
 
+    The run's digest excludes `metrics`, `goal`, `data_notes` and `data_checksum`, because they are
+    not results.
+
     Attributes:
         synthetic: whether no patient data is used
         facts: `Plan.facts()`, see scenario/plan.py
-        metrics: what is measured, as `MetricSet.to_list` gives it; the digest does not cover it,
-            because how a metric is shown is no result
-        goal: what is learned, such as "to find nodule"; the digest does not cover it either
-        data_notes: what the reader left out, changed or guessed; nor does it cover their wording
-        data_checksum: `Catalogue.checksum`, for resuming; nor is it covered
+        metrics: the metric declarations, from `MetricSet.to_list`
+        goal: the learning goal, such as "to find nodule"
+        data_notes: notes on data that the reader left out, changed or guessed
+        data_checksum: `Catalogue.checksum`, for resuming
     """
 
     name: str
@@ -61,7 +63,7 @@ class Crashed(Event):
 
 @dataclass(frozen=True, kw_only=True)
 class Revived(Event):
-    """A twin was restored from its last saved state, with a higher incarnation."""
+    """A twin was restarted from its last checkpoint, with a higher incarnation number."""
 
     incarnation: int
     round: int
@@ -80,10 +82,10 @@ class TwinReported(Event):
     """In live mode, the status of a twin or the cloud changed.
 
     Attributes:
-        site: member that runs it; "" if its seat is vacant
+        site: the site that runs the participant, or "" if none does
         state: such as "starting", "training" or "alone"
         test: test samples; 0 unless its site shares scores
-        partners: whose updates it merged last
+        partners: the twins whose updates it merged last
     """
 
     site: str

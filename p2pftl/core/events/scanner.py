@@ -11,7 +11,7 @@ from p2pftl.core.events.base import Event
 
 @dataclass(frozen=True, kw_only=True)
 class DeviceLogged(Event):
-    """The log of a twin's device has new entries; a revived twin may repeat some.
+    """A twin's scanner log has new entries. A restarted twin may repeat some.
 
     Attributes:
         entries: n, t, kind, source, data, previous and hash of each entry

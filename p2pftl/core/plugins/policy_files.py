@@ -75,7 +75,7 @@ class PolicyFile(SourceLoader):
         return spec_from_loader(name, self) if name == self.module_name else None
 
     def import_module(self) -> ModuleType:
-        """Return the module; its code runs once per process, and its exceptions are passed on."""
+        """Import the file once per process and return its module. Exceptions propagate."""
         with _import_lock:
             sys.meta_path.append(self)  # last, so that no import in another thread skips a finder
             try:
@@ -85,7 +85,7 @@ class PolicyFile(SourceLoader):
 
 
 class NetworkFile(PolicyFile):
-    """Python file with a network, which is imported only where torch is.
+    """A user's Python file with torch code, imported only by the processes that need it.
 
     Unpickling it does not import the module.
     """
@@ -96,7 +96,7 @@ class NetworkFile(PolicyFile):
 
 @dataclass(frozen=True)
 class OwnFunction:
-    """Function in a Python file beside the scenario, imported only where it is used."""
+    """A reference to a user's function in a file next to the scenario, imported on first use."""
 
     file: NetworkFile
     name: str
@@ -105,7 +105,7 @@ class OwnFunction:
         return f"{self.file.stem}:{self.name}@sha256:{self.file.sha256}"
 
     def load(self) -> Callable[..., Any]:
-        """Return the function.
+        """Import the user's file and return the function.
 
         Raises:
             ScenarioError: E139 if the file cannot be imported, E126 if it has no such function
@@ -114,7 +114,7 @@ class OwnFunction:
         function = getattr(module, self.name, None)
         if not callable(function):
             names = [key for key, value in vars(module).items() if callable(value)]
-            fix = suggest_name(self.name, names) if names else "define it there"
+            fix = suggest_name(self.name, names) if names else "define the function in that file"
             raise ScenarioError(
                 codes.UNKNOWN_POLICY, f"no function {self.name} in {self.file.path}", fix=fix
             )
@@ -128,14 +128,14 @@ def _import_shipped_file(path: str, source: bytes) -> PolicyFile:
 
 
 def get_policy_file(module_name: str) -> PolicyFile | None:
-    """Return the policy file of a module; None for any other module."""
+    """Return the user's policy file that a module was loaded from, or None."""
     module = sys.modules.get(module_name)
     loader = module.__spec__.loader if module and module.__spec__ else None
     return loader if isinstance(loader, PolicyFile) else None
 
 
 def locate_error(error: BaseException) -> str:
-    """Return FILE:LINE of the innermost line that is in p2pftl or in a policy file."""
+    """Return FILE:LINE of the innermost traceback frame in p2pftl or a user's policy file."""
     places = [
         f"{Path(frame.f_code.co_filename).name}:{line}"
         for frame, line in traceback.walk_tb(error.__traceback__)
@@ -146,7 +146,7 @@ def locate_error(error: BaseException) -> str:
 
 
 def locate_own_error(error: BaseException) -> str:
-    """Return FILE:LINE of the innermost line that is in a policy file, "" if there is none."""
+    """Return FILE:LINE of the innermost traceback frame in a user's policy file, or ""."""
     places = [
         f"{Path(frame.f_code.co_filename).name}:{line}"
         for frame, line in traceback.walk_tb(error.__traceback__)
@@ -156,7 +156,7 @@ def locate_own_error(error: BaseException) -> str:
 
 
 def find_policy_files(value: object) -> frozenset[PolicyFile]:
-    """Return the policy files in `value`, and those that define a class of anything inside it."""
+    """Recursively collect the user's policy files that `value` holds or takes classes from."""
     if isinstance(value, PolicyFile):
         return frozenset([value])
     file = get_policy_file(type(value).__module__)
@@ -177,7 +177,7 @@ def format_reference(policy: object) -> str:
 
 
 def copy_policy_files(files: Iterable[PolicyFile], folder: Path) -> None:
-    """Copy policy files to where a scenario in `folder` finds them.
+    """Copy policy files into `folder`/code, where a scenario in `folder` finds them.
 
     Raises:
         OSError: if a copy cannot be written
@@ -191,21 +191,21 @@ def copy_policy_files(files: Iterable[PolicyFile], folder: Path) -> None:
 
 
 def find_policy_file(reference: str, folder: Path) -> tuple[PolicyFile, str]:
-    """Return the file that `reference` names, and the name in it.
+    """Resolve a FILE:NAME reference to the policy file and the class or function name.
 
     Args:
         reference: FILE:NAME, or FILE:NAME@sha256:HASH
         folder: folder of the scenario; the file is there, or in its folder `code`
 
     Raises:
-        ScenarioError: E126 if it is no such reference, E139 if the file is missing, cannot be read
-            or has another hash
+        ScenarioError: E126 if the reference is malformed, E139 if the file is missing, cannot be
+            read or has another hash
     """
     parts = re.fullmatch(REFERENCE_PATTERN, reference)
     if parts is None:
         raise ScenarioError(
             codes.UNKNOWN_POLICY,
-            "must be the name of a policy, or FILE:CLASS",
+            "the value must be the name of a policy, or FILE:CLASS",
             fix='for example use: "my_file:MyClass", for MyClass of my_file.py beside the scenario',
         )
     stem, name, sha256 = parts.groups()
@@ -239,7 +239,7 @@ def load_policy_class(reference: str, folder: Path, base: type) -> type:
         if isinstance(value, type) and value.__module__ == module.__name__
     }
     if name not in classes:
-        fix = suggest_name(name, classes) if classes else "define it there"
+        fix = suggest_name(name, classes) if classes else "define the class in that file"
         raise ScenarioError(codes.UNKNOWN_POLICY, f"no class {name} in {file.path}", fix=fix)
     check_policy_class(classes[name], base)
     return classes[name]
@@ -247,7 +247,7 @@ def load_policy_class(reference: str, folder: Path, base: type) -> type:
 
 @contextmanager
 def provide_policy_file(file: PolicyFile) -> Iterator[None]:
-    """Let scenarios find a file in memory, before any on disk, within the `with` block."""
+    """Temporarily make an in-memory policy file take priority over files on disk."""
     token = _provided_files.set((file, *_provided_files.get()))
     try:
         yield
@@ -288,6 +288,7 @@ def import_policy_file(file: PolicyFile) -> ModuleType:
     try:
         return file.import_module()
     except (Exception, SystemExit) as error:
+        # Find the failing line. A syntax error has no traceback frame in the file.
         lines = [
             frame.lineno
             for frame in traceback.extract_tb(error.__traceback__)
@@ -310,7 +311,7 @@ def import_policy_file(file: PolicyFile) -> ModuleType:
             fix = fix if is_neighbour else suggest_install(error) or fix
         raise ScenarioError(
             codes.USER_CODE_NOT_LOADED,
-            f"cannot be imported: {type(error).__name__} at {place}: {text}",
+            f"the Python file cannot be imported: {type(error).__name__} at {place}: {text}",
             fix=fix,
         ) from None
 
@@ -345,6 +346,6 @@ def check_policy_class(policy_class: type, base: type) -> None:
     if missing:
         raise ScenarioError(
             codes.UNKNOWN_POLICY,
-            f"{policy_class.__name__} lacks {', '.join(sorted(missing))}",
+            f"the policy class {policy_class.__name__} lacks {', '.join(sorted(missing))}",
             fix=f"see p2pftl.policies.{base.__name__}",
         )

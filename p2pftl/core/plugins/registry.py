@@ -39,7 +39,7 @@ class NestedPolicy:
 
 @dataclass(frozen=True)
 class FunctionOrName:
-    """Annotation for a field that holds a function of the user's own, or one of some names."""
+    """Annotation for a field that holds either a user's function or one of the given names."""
 
     names: tuple[str, ...] = ()
 

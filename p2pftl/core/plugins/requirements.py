@@ -16,13 +16,13 @@ LEAVE_OUT = "leave it out"
 
 
 class Conflict(NamedTuple):
-    """A key of a scenario that does not fit the others.
+    """A scenario setting that conflicts with other settings, with a message and a fix.
 
     Attributes:
         path: the key to report, dotted or as its parts: "training.lr" or ("attacks", 0, "use")
         where: place of the error if it is in another file, such as a topology file
         key: whether the key is wrong, not its value
-        cause: the key that it does not fit; reported if the user has not written `path`
+        cause: the other key in the conflict, which is reported if the user has not set `path`
     """
 
     path: str | tuple[str | int, ...]
@@ -41,9 +41,9 @@ class Requires:
     Attributes:
         key: dotted key, such as "training.optimizer"; the error points at it. If a section on the
             way is null, the condition holds.
-        value: the value that it must have, or a function that tells whether a value is allowed
+        value: the required value, or a function that returns whether a value is allowed
         fix: how to fix it; by default "use KEY: VALUE"
-        unless: tells of a whole scenario whether the condition does not apply to it
+        unless: a function of the scenario that returns True if the condition does not apply
     """
 
     key: str

@@ -1,4 +1,4 @@
-"""Small tools that know nothing of twins: files, random numbers, text and optional packages.
+"""General utilities for files, random numbers, text and optional packages.
 
 May import `errors` and `codes`.
 """

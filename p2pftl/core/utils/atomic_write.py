@@ -11,9 +11,9 @@ from pathlib import Path
 
 
 def make_private_folder(folder: Path) -> None:
-    """Create a folder that only its owner can read, whatever the umask, unless it exists.
+    """Create a folder that only its owner can read. An existing folder is left unchanged.
 
-    For what may show or reveal patients: pictures, models, saved states, logs of scanners.
+    Use this for anything that may reveal patients: images, models, checkpoints and scanner logs.
     """
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
 
@@ -57,7 +57,7 @@ def write_atomically(
 
 
 def sync_folder(folder: Path) -> None:
-    """Wait until the names in a folder are on the disk, where its file system can tell."""
+    """Flush a folder's entries to disk with fsync, if the file system supports that."""
     try:
         descriptor = os.open(folder, os.O_RDONLY)
         try:
@@ -71,6 +71,9 @@ def sync_folder(folder: Path) -> None:
 
 
 def remove_unfinished_files(folder: Path) -> None:
-    """Delete what a killed `write_atomically` has left in a folder that nobody else writes to."""
+    """Delete the temporary files of interrupted atomic writes.
+
+    No other process may be writing to the folder.
+    """
     for path in folder.glob(".*.????????.part"):
         path.unlink(missing_ok=True)

@@ -1,4 +1,4 @@
-"""Locate and create the folder in which p2pftl keeps what later runs can use again."""
+"""Locate and create p2pftl's cache folder."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from p2pftl.core.errors import DataError
 from p2pftl.core.utils.atomic_write import make_private_folder
 
 Part = Literal["decoded", "features", "datasets", "synthetic"]
-SITE_CACHE = "cache"  # in the folder of a site, which uses it instead
+SITE_CACHE = "cache"  # a live site keeps its cache in this subfolder of the site folder
 ORIGIN_FILE = "origin"  # in the folder of a decoded data set; holds its path
 
 
 def get_cache_folder(chosen: str = "") -> Path:
-    """Return the folder `chosen`, else $P2PFTL_CACHE, else ~/.cache/p2pftl.
+    """Return the cache folder: `chosen` if set, else $P2PFTL_CACHE, else ~/.cache/p2pftl.
 
     A user without a home to write to, as in many containers, gets one in the temporary folder.
     """
@@ -39,7 +39,7 @@ def get_cache_folder(chosen: str = "") -> Path:
 
 
 def make_cache_part(part: Part, chosen: str = "") -> Path:
-    """Return the folder of one part of the cache, created so that only its owner can read it.
+    """Create and return a subfolder of the cache that only its owner can read.
 
     Raises:
         OSError: it cannot be created, or belongs to another user
@@ -59,7 +59,11 @@ def translate_cache_errors(chosen: str = "", action: str = "written") -> Iterato
     except OSError as error:
         folder = get_cache_folder(chosen)
         is_full = error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
-        fix = "free some space (see p2pftl cache)" if is_full else "make it a folder of this user"
+        fix = (
+            "free some space (see p2pftl cache)"
+            if is_full
+            else "make the cache a folder that this user owns"
+        )
         raise DataError(
             codes.DISK_FULL if is_full else codes.PERMISSION_DENIED,
             f"the cache cannot be {action} ({os.strerror(error.errno or 0).lower()})",

@@ -1,4 +1,4 @@
-"""Limit the connections of unknown callers, which could otherwise use up the open files."""
+"""Limit unauthenticated connections, so that they cannot exhaust the file descriptors."""
 
 from __future__ import annotations
 
@@ -12,18 +12,19 @@ MAX_WAITING_CONNECTIONS = 128  # a node's ports together stay well below the usu
 
 
 class WaitingConnections:
-    """Connections whose callers have not shown yet who they are. Any thread may call it.
+    """A thread-safe, bounded set of connections that are not yet authenticated.
 
-    A newcomer is never refused, or a flood would shut out everybody. The address with the most
-    connections loses its oldest one instead.
+    A new connection is never refused, because a flood could then lock everybody out. Instead, the
+    address with the most connections loses its oldest one.
     """
 
     def __init__(self, limit: int = MAX_WAITING_CONNECTIONS) -> None:
-        self._limit, self._lock = limit, threading.Lock()
+        self._limit = limit
+        self._lock = threading.Lock()
         self._origins: dict[socket.socket, bytes | str] = {}  # the oldest first
 
     def add(self, connection: socket.socket, address: str) -> None:
-        """Add a connection from an IP address; beyond the limit, hang up another one."""
+        """Track a new connection, and shut down an older one if the limit is exceeded."""
         with self._lock:
             origins = {one: key for one, key in self._origins.items() if one.fileno() >= 0}
             origins[connection] = _find_origin(address)
@@ -35,7 +36,7 @@ class WaitingConnections:
             self._origins = origins
 
     def release(self, connection: socket.socket) -> bool:
-        """Count a connection no longer; return False if it has been hung up."""
+        """Stop tracking a connection, and return False if it was already dropped."""
         with self._lock:
             return self._origins.pop(connection, None) is not None
 
@@ -48,21 +49,21 @@ class WaitingConnections:
 
 
 def hang_up(connection: socket.socket) -> None:
-    """End a connection; the thread or task that reads from it closes it."""
+    """Shut down a socket, and leave closing it to the thread or task that reads from it."""
     with suppress(OSError):
         # Not the method of SSLSocket, after which its reader would go on without TLS.
         socket.socket.shutdown(connection, socket.SHUT_RDWR)
 
 
 def _find_origin(address: str) -> bytes | str:
-    """Return an IPv4 address, or the network of an IPv6 address: one host may use all of a /64."""
+    """Return the key for counting a host's connections: its IPv4 address or IPv6 /64 prefix."""
     if "." in address:
         return address
     return socket.inet_pton(socket.AF_INET6, address.partition("%")[0])[:8]
 
 
 def is_loopback(host: str) -> bool:
-    """Return whether a host name or address is of this machine only."""
+    """Return whether `host` is "localhost" or a loopback address."""
     with suppress(ValueError):
         return ipaddress.ip_address(host).is_loopback
     return host == "localhost"

@@ -24,7 +24,7 @@ def format_traceback(error: BaseException, later: tuple[BaseException, ...] = ()
     """Return the traceback of an error and its causes, without their messages."""
     cause = error.__cause__ or error.__context__
     later = (*later, error)
-    # Ray has `raise e from e`.
+    # Guard against cycles: Ray uses `raise e from e`.
     lines = [*format_traceback(cause, later), "\nthen\n"] if cause and cause not in later else []
     return [
         *lines,
@@ -44,15 +44,16 @@ def collect_versions() -> dict[str, str]:
 
 
 class LogFormatter(logging.Formatter):
-    """Leaves out `exc_info`, and indents further lines, so that no text can forge a record."""
+    """A formatter that omits `exc_info` and indents extra lines, to prevent log injection."""
 
     def format(self, record: logging.LogRecord) -> str:
-        record.message, record.asctime = record.getMessage(), self.formatTime(record, self.datefmt)
+        record.message = record.getMessage()
+        record.asctime = self.formatTime(record, self.datefmt)
         return escape_control_characters(self.formatMessage(record)).replace("\n", "\n    ")
 
 
 class LogFile(logging.Handler):
-    """Appends the log to LOG_FILE in `folder` within a `with` block, with the error that ends it.
+    """A context manager that appends log records, and any uncaught error, to a log file.
 
     Only its owner can read the file. At MAX_LOG_BYTES it replaces OLD_LOG_FILE. Unlike
     `RotatingFileHandler`, it opens the file for each record, so the nodes of a site can share it.
@@ -71,13 +72,13 @@ class LogFile(logging.Handler):
         self._attachment = ExitStack()
 
     def enable(self) -> None:
-        """Write the records so far, and all further ones."""
+        """Start writing to the log file, beginning with the buffered records."""
         self._enabled = True
         while self._waiting:
             self.handle(self._waiting.pop(0))
 
     def disable(self) -> None:
-        """Write nothing more, so that the file can be removed."""
+        """Stop writing to the log file, so that it can be removed."""
         self._enabled = False
 
     def emit(self, record: logging.LogRecord) -> None:

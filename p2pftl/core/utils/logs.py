@@ -18,7 +18,7 @@ notices = logging.getLogger("p2pftl.notices")
 
 @contextmanager
 def attach_handler(handler: logging.Handler) -> Iterator[None]:
-    """Pass the records of p2pftl to `handler`, down to its level, within a `with` block."""
+    """Temporarily send p2pftl's log records at or above the handler's level to `handler`."""
     level = package_logger.level
     propagates = package_logger.propagate
     effective = package_logger.getEffectiveLevel()
@@ -39,7 +39,7 @@ def attach_handler(handler: logging.Handler) -> Iterator[None]:
 
 @contextmanager
 def show_notices() -> Iterator[None]:
-    """Print the notices to standard output, within a `with` block or a decorated function."""
+    """Print user-facing log messages to standard output, as a context manager or decorator."""
     if any(isinstance(handler, _NoticeHandler) for handler in package_logger.handlers):
         yield
         return

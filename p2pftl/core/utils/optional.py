@@ -31,14 +31,14 @@ _FOR_DEVELOPERS = ("dev", "docs", "lidc")
 
 
 def list_extras() -> list[str]:
-    """Return the names of our extras, except those that only a clone of the repository uses."""
+    """Return the names of p2pftl's optional extras, except those for development."""
     extras = metadata("p2pftl").get_all("Provides-Extra") or ()
     return sorted(extra for extra in extras if extra not in _FOR_DEVELOPERS)
 
 
 @cache
 def list_extra_packages(extra: str) -> tuple[str, ...]:
-    """Return the names of the packages of one of our extras, from the installed metadata."""
+    """Return the packages in one of p2pftl's optional extras, from the installed metadata."""
     pattern = re.compile(rf"""([\w.-]+).*;.*extra == ["']{extra}["']""")
     return tuple(match[1] for line in requires("p2pftl") or () if (match := pattern.match(line)))
 
@@ -50,7 +50,7 @@ def list_missing_packages(extra: str) -> list[str]:
 
 
 def format_install_command(*packages: str) -> str:
-    """Return the command that installs packages; each may be named by its module."""
+    """Return the `pip install` command for the given package or module names."""
     return "pip install " + " ".join(_PACKAGES.get(name, name) for name in packages)
 
 

@@ -22,7 +22,7 @@ def count_usable_cores() -> int:
 
 
 def measure_usable_memory() -> int:
-    """Return the machine's memory in bytes, or the lower limit of a container or batch job."""
+    """Return the usable memory in bytes: the machine's total, capped by any cgroup limit."""
     limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
     for folder in _list_cgroups("memory"):
         for name in ("memory.max", "memory.limit_in_bytes"):  # versions 2 and 1
@@ -39,7 +39,7 @@ def _read_cgroup_quotas() -> Iterator[float]:
 
 
 def _list_cgroups(controller: str) -> Iterator[Path]:
-    """Yield the folders of this process's control groups and of those around them."""
+    """Yield the folders of this process's cgroups and of their ancestors."""
     with suppress(OSError):
         for line in CGROUP_LIST.read_text().splitlines():
             _, controllers, group = line.split(":", 2)
@@ -52,7 +52,7 @@ def _list_cgroups(controller: str) -> Iterator[Path]:
 
 
 def _read_quota(files: Sequence[Path]) -> Iterator[float]:
-    """Yield the quota that these files hold, in cores; nothing if there is none."""
+    """Yield the CPU quota in the given cgroup files, in cores, if one is set."""
     with suppress(OSError, ValueError):  # no such file; "max"
         quota, period = (int(word) for file in files for word in file.read_text().split())
         if quota > 0:

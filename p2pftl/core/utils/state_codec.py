@@ -38,14 +38,14 @@ class _ExtensionCode(IntEnum):
 
 
 def pack_state(value: Any) -> list[bytes | memoryview]:
-    """Return the pieces of a state file, to be written one after the other.
+    """Serialise a value to byte chunks that, written in order, form a state file.
 
     Args:
         value: numbers, texts, bytes, tuples, lists, sets, mappings, numpy arrays and dataclasses,
             in any combination; its arrays must not change until the pieces are written
 
     Raises:
-        TypeError: it contains something else
+        TypeError: `value` contains an unsupported type
     """
     arrays = _ArrayWriter()
     head = _pack(value, arrays)
@@ -101,7 +101,7 @@ def check_state_file(data: memoryview) -> None:
             if schema != STATE_SCHEMA:
                 raise CheckpointError(
                     codes.INCOMPATIBLE_VERSION,
-                    f"a saved state has schema {schema}, this is {STATE_SCHEMA}",
+                    f"a saved state has schema {schema}, but this version reads {STATE_SCHEMA}",
                     fix=VERSION_HINT,
                 )
             return
@@ -170,7 +170,7 @@ def _unpack(head: bytes | memoryview, arrays: _ArrayReader, types: Mapping[str, 
             case _ExtensionCode.DATACLASS:
                 name, values = content
                 return types[name](**values)
-        raise ValueError(code)
+        raise ValueError(f"unknown msgpack extension code {code}")
 
     return msgpack.unpackb(head, ext_hook=decode, strict_map_key=False)
 
@@ -185,11 +185,11 @@ class _ArrayWriter:
     def __init__(self) -> None:
         self.pieces: list[memoryview] = []
         self._size = 0
-        # The arrays are kept so that no other one gets the address of one that was stored.
+        # Keep each array alive, so that no other array can reuse its address as a key.
         self._stored: dict[Hashable, tuple[Any, dict[str, Any]]] = {}
 
     def add(self, array: npt.NDArray[Any] | np.generic) -> dict[str, Any]:
-        """Store an array and return where it is."""
+        """Store an array's bytes once, and return its offset, shape and type for the header."""
         key: Hashable = id(array)
         if isinstance(array, np.ndarray):  # the twins of a process each have a view of a message
             key = array.ctypes.data, array.shape, array.strides, array.dtype
@@ -211,7 +211,7 @@ class _ArrayWriter:
 
 
 class _ArrayReader:
-    """Restores arrays; one that was stored once is one object again."""
+    """Restores arrays from raw bytes. Arrays that were stored once share one object again."""
 
     def __init__(self, data: memoryview) -> None:
         self._data = data
@@ -237,7 +237,7 @@ class _ArrayReader:
 
 
 def _find_nonzero_bytes(raw: npt.NDArray[np.uint8]) -> tuple[int, int]:
-    """Return the start and the end of the part without zeros at both ends."""
+    """Return the start and stop of a byte array with leading and trailing zeros trimmed."""
     chunks = range(0, len(raw), ZERO_SCAN_CHUNK)
     first = next((start for start in chunks if raw[start : start + ZERO_SCAN_CHUNK].any()), None)
     if first is None:

@@ -24,7 +24,7 @@ def escape_control_characters(text: str) -> str:
 
 
 def quote_text(text: str) -> str:
-    """Return a foreign text so that it cannot pass for a part of the sentence around it.
+    """Quote untrusted text so that it cannot be mistaken for part of the surrounding message.
 
     A plain name stays. Anything else stands in double quotes, with escapes for all but letters,
     digits and printable ASCII.
@@ -39,7 +39,7 @@ def quote_text(text: str) -> str:
 
 
 def print_text(text: str, file: TextIO | None = None) -> None:
-    """Print text, which may have several lines, to `file` (standard output)."""
+    """Print text with control characters escaped, to `file` or standard output."""
     # in one write, so that no other thread comes between the text and its line end
     print(escape_control_characters(text) + "\n", end="", file=file, flush=True)
 
@@ -55,7 +55,7 @@ def pluralize(singular: str) -> str:
 
 
 def rename_patients(text: str, group: str) -> str:
-    """Return a sentence about patients in terms of `Catalogue.group`: "6 test blocks"."""
+    """Replace the word "patient" in a text with `group`, such as "block" or "image"."""
     return re.sub(r"\bpatient(?=s?\b)", group, text)
 
 
