@@ -21,9 +21,9 @@ Images = npt.NDArray[np.float32]
 def augment_images(
     images: Images, training_config: TrainingConfig, generator: np.random.Generator
 ) -> Images:
-    """Return the images [B, 1, H, W], each shifted and perhaps mirrored as the recipe says.
+    """Return the images [B, 1, H, W] with the random shifts and flips of `training_config`.
 
-    Where an image was shifted away from its border, the border is repeated.
+    The gap that a shift leaves is filled by repeating the edge pixels.
     """
     return ImageMoves.draw(len(images), training_config, generator).apply(images)
 
@@ -31,11 +31,11 @@ def augment_images(
 def call_augmentation(
     function: OwnFunction, images: Tensor, targets: Any, key: tuple[int, str, int], step: int
 ) -> tuple[Tensor, Any]:
-    """Return images and targets as a function of the user's own augments them.
+    """Apply the user's augmentation function to a batch of images and targets.
 
     Args:
         images: [B, 1, ...] float32 in [0, 1]
-        targets: what the loss compares the outputs with
+        targets: the labels, masks or values that the loss compares the outputs with
         key: seed, twin and round
     """
     seed, twin, round = key
@@ -46,11 +46,11 @@ def call_augmentation(
 
 @dataclass(frozen=True)
 class ImageMoves:
-    """Shift and flip of each of n images.
+    """The shift and flip to apply to each of n images.
 
     Attributes:
         offsets: pixels to shift down and to the right, [n, 2]
-        mirrored: whether it is mirrored left to right, [n]
+        mirrored: whether each image is mirrored left to right, [n]
         shift: largest offset, pixels
     """
 
@@ -62,7 +62,7 @@ class ImageMoves:
     def draw(
         cls, n: int, training_config: TrainingConfig, generator: np.random.Generator
     ) -> ImageMoves:
-        """Draw the moves of n images."""
+        """Draw a random shift and flip for each of n images."""
         offsets = generator.integers(-training_config.shift, training_config.shift + 1, (n, 2))
         return cls(
             offsets,
@@ -71,11 +71,11 @@ class ImageMoves:
         )
 
     def select(self, rows: npt.NDArray[np.int64] | slice) -> ImageMoves:
-        """Return the moves of some of the images."""
+        """Return the shifts and flips of the images at `rows`."""
         return ImageMoves(self.offsets[rows], self.mirrored[rows], self.shift)
 
     def apply(self, images: Images) -> Images:
-        """Return the images [n, 1, H, W], moved; all slices of a volume move alike."""
+        """Shift and flip the images [n, 1, H, W]. All slices of a volume move together."""
         border = [(0, 0)] * (images.ndim - 3) + [(self.shift, self.shift)] * 2
         height, width = images.shape[-2:]
         result = np.empty_like(images)

@@ -16,9 +16,9 @@ from p2pftl.learning.transfer import Phase, TrainingPlan
 
 
 def samples_seen(training_config: TrainingConfig, plan: TrainingPlan, n: int) -> int:
-    """Return how many images local training on `n` images sees, repeats counted.
+    """Return the number of images processed in local training on `n` images, with repeats.
 
-    Virtual compute time is proportional to it.
+    Simulated compute time is proportional to this number.
     """
     if plan.phase.epochs is not None:
         return n * plan.phase.epochs
@@ -38,10 +38,11 @@ def spread_shift(
     plan: TrainingPlan,
     n: int,
 ) -> Vector:
-    """Divide each element of `shift` by the steps that train it, on `n` images.
+    """Divide a round's drift correction by the number of training steps on `n` images.
 
     Args:
-        shift: see `CurrentData.shift`; elements behind those of `layout` are left out
+        shift: the drift correction, see `CurrentData.shift`. Elements beyond `layout` are dropped,
+            and those of untrained parameters become 0.
     """
     steps = np.zeros(layout.size, np.float32)
     count = sum(1 for _ in iterate_batches(n, training_config, plan.phase)) if n else 0
@@ -51,7 +52,7 @@ def spread_shift(
 
 
 def split_into_batches(n: int, batch: int) -> list[slice]:
-    """Divide n images into batches; a last batch of a single image joins the one before it."""
+    """Split n images into batches. A single leftover image joins the last full batch."""
     stops = list(range(batch, n, batch))
     if stops and batch > 1 and n - stops[-1] == 1:
         stops.pop()
@@ -61,10 +62,10 @@ def split_into_batches(n: int, batch: int) -> list[slice]:
 def iterate_batches(
     n: int, training_config: TrainingConfig, phase: Phase
 ) -> Iterator[tuple[int, slice]]:
-    """Yield (epoch, rows) for each batch; `rows` is a slice of that epoch's order of the images.
+    """Yield (epoch, rows) for each batch, where `rows` slices that epoch's image order.
 
-    The number of batches follows from the phase's epochs, else the recipe's steps, else the
-    recipe's epochs.
+    The number of batches comes from the first of these that is set: `phase.epochs`,
+    `training_config.steps`, `training_config.epochs`.
     """
     batches = split_into_batches(n, training_config.batch)
     if phase.epochs is None and training_config.steps is not None:

@@ -14,10 +14,12 @@ from p2pftl.core.metrics import ImageMetric
 
 @dataclass(frozen=True)
 class CalibrationError(ImageMetric):
-    """Expected calibration error: mean gap between confidence and accuracy (Guo et al. 2017).
+    """Expected calibration error: the mean gap between confidence and accuracy.
+
+    See Guo et al. 2017, https://arxiv.org/abs/1706.04599.
 
     Attributes:
-        bins: intervals of equal width within which both are averaged
+        bins: number of equally wide ranges of confidence into which the predictions are grouped
     """
 
     bins: Annotated[int, Interval(ge=1, le=1000)] = 15
@@ -27,9 +29,9 @@ class CalibrationError(ImageMetric):
     def compute(
         self, labels: npt.NDArray[np.int64], probabilities: npt.NDArray[np.float64]
     ) -> float:
-        """Return the mean over the images of |accuracy - probability| of their bin."""
-        sure = probabilities.max(1)
-        right = probabilities.argmax(1) == labels
-        place = np.minimum((sure * self.bins).astype(np.int64), self.bins - 1)
-        gaps = np.bincount(place, right - sure, self.bins)
+        """Return |accuracy - confidence| per bin, averaged with the bin sizes as weights."""
+        confidence = probabilities.max(1)
+        is_correct = probabilities.argmax(1) == labels
+        bin_index = np.minimum((confidence * self.bins).astype(np.int64), self.bins - 1)
+        gaps = np.bincount(bin_index, is_correct - confidence, self.bins)
         return float(np.abs(gaps).sum() / len(labels))

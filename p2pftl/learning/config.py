@@ -49,7 +49,7 @@ CLASSIFICATION_METRICS = MetricSet(
         Metric("loss", "cross-entropy", higher_is_better=False, is_share=False),
     )
 )
-"""What `learning/metrics.py` computes."""
+"""The metrics that `learning/metrics.py` computes."""
 
 
 @dataclass(frozen=True)
@@ -57,24 +57,24 @@ class ModelSpec:
     """A backbone and its initial weights.
 
     Attributes:
-        backbone: network from torchvision; `squeezenet1_1_linear`, which lacks the ReLU after its
-            last layer; or `compact`, our own small one
+        backbone: the network. `compact` is a small built-in CNN, and the others come from
+            torchvision. `squeezenet1_1_linear` omits the ReLU after SqueezeNet's last layer
         weights: initial weights: null (random, from the seed), a path ending in .safetensors, or
             the name of torchvision weights, such as DEFAULT, which are downloaded
-        head: whether to take the head from the weights too, if it has the right number of classes;
-            else it starts random
-        embedding: input of the head: `last` is the output of the last layer group before it; `all`
-            is the mean over the image of the output of every group, scaled to a root mean square of
-            1, and the head is one linear layer (Head2Toe, Evci et al. 2022)
-        windows: CT windows, one for each input channel: lung, soft_tissue, bone, brain, liver, or
-            [centre, width] in HU; empty: every channel gets `data.window`
-        crop: centre crop: share of an image's width and height that the network sees, enlarged to
-            the whole; 0.5 suits a small lesion in the middle
-        covariates: columns of `data.manifest` that the head gets beside the image, each with its
-            scale: `{range: [3, 30], log: true}` for numbers, or `{categories: [F, M]}`
-        sha256: SHA-256 of the file with the initial weights; other weights are refused. A run
-            writes it into its scenario
-        volume_slices: slices of an input if it is a volume, else 0; not a key of the file
+        head: whether to load the head from `weights` too, provided that the number of classes
+            matches. Otherwise the head is initialised randomly
+        embedding: the input of the head. `last` is the output of the last layer group before the
+            head. `all` concatenates the average-pooled outputs of all groups, each scaled to a root
+            mean square of 1, and uses a linear head (Head2Toe, Evci et al. 2022)
+        windows: one CT window per input channel: lung, soft_tissue, bone, brain, liver, or [centre,
+            width] in HU. If empty, every channel uses `data.window`
+        crop: fraction of the image's width and height kept by a centre crop, which is then enlarged
+            to full size. 0.5 suits a small, centred lesion
+        covariates: columns of `data.manifest` that the head receives in addition to the image, each
+            with its encoding: `{range: [3, 30], log: true}` for numbers, or `{categories: [F, M]}`
+        sha256: expected SHA-256 of the initial weights file. Any other file is refused. A run
+            records the hash in its saved scenario
+        volume_slices: number of slices of a 3D input, or 0 for 2D; not a key of the file
         image_size: side of the images in pixels; not a key of the file
     """
 
@@ -96,8 +96,9 @@ class ModelSpec:
         for name, covariate in self.covariates.items():
             covariate.check(name)
         if self.covariate_width > MAX_COVARIATE_INPUTS:
-            problem = f"covariates give more than {MAX_COVARIATE_INPUTS} inputs"
-            raise ScenarioError(codes.OUT_OF_RANGE, problem, fix="use fewer, or join categories")
+            problem = f"the covariates add more than {MAX_COVARIATE_INPUTS} inputs to the head"
+            fix = "use fewer covariates, or merge categories"
+            raise ScenarioError(codes.OUT_OF_RANGE, problem, fix=fix)
 
     @property
     def covariate_width(self) -> int:
@@ -106,7 +107,7 @@ class ModelSpec:
 
     @property
     def body(self) -> str:
-        """Name of the network whose weights fit this one."""
+        """Name of the base architecture whose pretrained weights this backbone can load."""
         return "squeezenet1_1" if self.backbone == "squeezenet1_1_linear" else self.backbone
 
     @property
@@ -122,7 +123,10 @@ class ModelSpec:
 
     @property
     def covering_window(self) -> tuple[float, float]:
-        """Centre and width of the smallest window that holds all `windows`; images come in it."""
+        """Centre and width of the narrowest CT window that covers all `windows`.
+
+        Images are loaded in this window.
+        """
         lows, highs = zip(*self.window_ranges, strict=True)
         return (min(lows) + max(highs)) / 2, max(highs) - min(lows)
 
@@ -131,7 +135,7 @@ class ModelSpec:
         return round(size * (1 - self.crop) / 2)
 
     def get_input_shape(self, size: int) -> tuple[int, ...]:
-        """Return the shape of a grey input whose slices are `size` pixels wide, without batch."""
+        """Return the shape of one greyscale input that is `size` pixels wide."""
         return (1, self.volume_slices, size, size) if self.volume_slices else (1, size, size)
 
 
@@ -143,20 +147,24 @@ class CustomModelSpec(ModelSpec):
         backbone: MODULE:NAME of a class or function that returns a `torch.nn.Module`; not a key of
             the file, which calls it `use`
         embedding: always `last`; not a key of the file
-        weights: .safetensors file with initial weights, null for those that the network is built
-            with
-        head: whether to take the head from the weights too; else it is as the network is built
-        layers: names of the modules that the layer groups begin with, input first; the last one is
-            the head. Empty: at most 6 groups, in the order in which the layers are used
-        mean: mean of the images that the network expects, from 0 to 1, per input channel; null:
-            that of its `pretrained_cfg` (timm), else ImageNet's for three channels, else 0.5
-        std: their standard deviation; null: likewise, and 0.35 at last
-        output: which output holds the logits if the network returns several, a number or a name
+        weights: .safetensors file with the initial weights. null keeps the weights that the network
+            is built with
+        head: whether to load the head from `weights` too. Otherwise the head keeps the values that
+            it is built with
+        layers: name of the first module of each layer group, from input to output. The last group
+            is the head. If empty, up to 6 groups are formed in execution order
+        mean: mean for input normalisation, per channel, from 0 to 1. null uses the network's
+            `pretrained_cfg` (timm) if present, ImageNet's mean for three channels, and otherwise
+            0.5
+        std: standard deviation for input normalisation. null chooses it like `mean`, with 0.35 as
+            the last resort
+        output: index or name of the output that holds the logits, if the network returns several
         arguments: arguments of the class or function, as a JSON object; not a key of the file,
             which has them beside the other keys
-        file: Python file that defines it, null for an installed package; not a key of the file
-        is_saved: whether a model file holds its weights, so that a package must fetch none; not a
-            key of the file
+        file: Python file that defines the network, or null for an installed package; not a key of
+            the file
+        is_saved: whether the weights come from a model file, so that the library must not download
+            any; not a key of the file
     """
 
     backbone: str = field(default="", metadata={"key": False})  # type: ignore[assignment]
@@ -175,37 +183,39 @@ class CustomModelSpec(ModelSpec):
 
     @property
     def is_pretrained(self) -> bool:
-        return True  # its own code may load them
+        return True  # the network's code may load pretrained weights
 
     @property
     def call(self) -> str:
-        """The network with its arguments, such as `my_file:MyNet(width=8)`."""
+        """The constructor call as text, such as `my_file:MyNet(width=8)`."""
         arguments = ", ".join(f"{key}={value}" for key, value in json.loads(self.arguments).items())
         return f"{self.backbone}({arguments})"
 
 
 @dataclass(frozen=True)
 class PretrainedSpec(ModelSpec):
-    """A backbone of timm, transformers or torchvision, under a new linear head.
+    """A backbone from timm, transformers or torchvision, with a new linear head.
 
     Attributes:
         backbone: OWNER/NAME on the Hugging Face Hub, or a name of torchvision; not a key of the
             file, which calls it `use`
-        weights: .safetensors file to take instead of the hub's; for torchvision also the name of
-            its weights, such as DEFAULT, or null for random ones
-        head: whether to take the head from the weights too, which must be a model of p2pftl
-        embedding: input of the head: `all` is the mean over the image at several depths, `last`
-            the backbone's own output
-        levels: number of depths, counted from the input, that the head sees; null for all. The
-            backbone ends there for `transfer` too. Class statistics grow with the square of the
-            embedding's width
-        revision: branch, tag or commit on the hub; a run writes the commit into its scenario
+        weights: .safetensors file to use instead of the hub's weights. For torchvision, this may
+            also be a weights name such as DEFAULT, or null for random weights
+        head: whether to load the head from `weights` too, which must then be a p2pftl model file
+        embedding: the input of the head. `all` concatenates average-pooled features from several
+            depths, and `last` is the backbone's final output
+        levels: number of depths, counted from the input, whose features the head receives, or null
+            for all. `transfer` also treats the backbone as ending there. Class statistics grow with
+            the square of the embedding's width
+        revision: branch, tag or commit on the hub. A run records the commit in its saved scenario
         config_file: config.json to take instead of the hub's
-        config_sha256: hash of the settings in config.json; others are refused. A run writes it into
-            its scenario
-        size: side in pixels to which images are resized; null: that of the model's configuration
-        mean: mean per input channel, from 0 to 1; null: that of the model's configuration
-        std: standard deviation per input channel; null: that of the model's configuration
+        config_sha256: expected hash of the settings in config.json. Any other settings are refused.
+            A run records the hash in its saved scenario
+        size: side length in pixels to which images are resized. null uses the model's configuration
+        mean: mean for input normalisation, per channel, from 0 to 1. null uses the model's
+            configuration
+        std: standard deviation for input normalisation, per channel. null uses the model's
+            configuration
         architecture: content of its config.json, once it is read; not a key of the file
         hub_files: config.json and weights in the hub's cache; not a key of the file
         sets_data_size: whether `data.size` is to become `size`; not a key of the file
@@ -230,7 +240,7 @@ class PretrainedSpec(ModelSpec):
 
     @property
     def is_torchvision(self) -> bool:
-        """Whether the name is one of torchvision, and not of a hub or a folder."""
+        """Whether `backbone` names a torchvision model rather than a hub model or a folder."""
         return "/" not in self.backbone
 
     @property
@@ -239,12 +249,12 @@ class PretrainedSpec(ModelSpec):
 
     @property
     def checkpoint(self) -> str | None:
-        """The weights: `weights`, else the hub's file; None before that is fetched."""
+        """`weights` if set, else the downloaded weights file, or None before the download."""
         return self.weights or (self.hub_files[1] if self.hub_files[1:] else None)
 
 
 def _check_normalisation(mean: tuple[float, ...] | None, std: tuple[float, ...] | None) -> None:
-    """Raise E118 unless `mean` and `std` are for the same channels."""
+    """Raise E118 if `mean` or `std` is empty, or if their channel counts do not match."""
     lengths = {len(values) for values in (mean, std) if values is not None}
     if 0 in lengths or len(lengths - {1}) > 1:
         raise ScenarioError(
@@ -259,10 +269,9 @@ class Compute:
     """Number format and device of the network's computations.
 
     Attributes:
-        precision: number format for the inputs of convolutions and matrix products, except in the
-            head: fp32 (32 bits), bf16 (bfloat16, 8 bits of mantissa), or auto (bf16 if it was
-            measured to be faster on this type of processor); parameters, gradients, normalisation,
-            logits and loss always have 32 bits
+        precision: number format for the inputs of convolutions and matrix products outside the
+            head: fp32, bf16 (bfloat16), or auto (bf16 if it was measured to be faster on this type
+            of processor). Parameters, gradients, normalisation, logits and loss always use fp32
         device: cpu, cuda (an NVIDIA GPU), or auto (the GPU if there is one)
     """
 
@@ -271,12 +280,12 @@ class Compute:
 
 
 def _require_for_drift(key: str, is_allowed: Callable[[Any], object], fix: str) -> Requires:
-    because = "training.drift_correction needs a merge that is a mean of whole, trained models"
+    because = "training.drift_correction requires merging by averaging whole, trained models"
     return Requires(key, is_allowed, because, f"use {fix}, or training.drift_correction: 0")
 
 
 def _is_mean(policy: object) -> bool:
-    return bool(vars(type(policy)).get("is_mean"))  # a subclass may do anything
+    return bool(vars(type(policy)).get("is_mean"))  # not inherited: a subclass may merge otherwise
 
 
 _DRIFT_REQUIREMENTS = (
@@ -295,41 +304,43 @@ class TrainingConfig(Component):
     """Hyperparameters of local training in one round.
 
     Attributes:
-        optimizer: sgd, adam, adamw, or the name of another class of torch.optim, in any case
+        optimizer: sgd, adam, adamw, or the name of another torch.optim class (case-insensitive)
         lr: learning rate in the first round after the warm-up
-        decay: factor on the learning rate from one round to the next, after the warm-up
-        momentum: momentum of an optimizer that has this argument; null: 0.9 for sgd, else
-            PyTorch's default
-        weight_decay: weight decay of all trained parameters, decoupled for adamw; null: PyTorch's
-            default, which is 0.01 for adamw and 0 for sgd and adam
+        decay: factor by which the learning rate is multiplied in each round after the warm-up
+        momentum: momentum, for optimizers that support it. null means 0.9 for sgd and PyTorch's
+            default otherwise
+        weight_decay: weight decay of all trained parameters, decoupled for adamw. null means
+            PyTorch's default, which is 0.01 for adamw and 0 for sgd and adam
         batch: images per step
         epochs: passes over the twin's training images
-        steps: number of batches, instead of `epochs`
+        steps: number of batches per round. If set, it replaces `epochs`
         reset_optimizer: whether to reset the optimizer's state, such as momentum, in each round
-        seconds_per_sample: virtual seconds for one image on a twin of speed 1
-        shift: largest random shift of an image in each direction, pixels; drawn anew each time the
-            image is used
+        seconds_per_sample: simulated training time per image on a twin of speed 1, in seconds
+        shift: maximum random shift of an image in each direction, in pixels. A new shift is drawn
+            each time the image is used
         flip: whether to mirror images left to right at random, half of the time
-        views: number of fixed augmentations per image, drawn once, instead of a new one each time;
-            epoch e of round r uses number (r + e) mod views, so frozen layers compute each only
-            once
-        loss: cross_entropy, or balanced: cross-entropy of the logits plus the log share of each
-            class among the twin's own images, which corrects for classes that the twin has many
-            images of (balanced softmax, Ren et al. 2020, eq. 4); or FILE:FUNCTION, called with the
-            outputs and the targets of a batch instead of the task's own loss
-        augment: FILE:FUNCTION, called with the images and the targets of a batch and a random
-            generator after `shift` and `flip`; returns other images and targets
-        own_prior: whether to add the log share of each class among the twin's own images to the
-            logits when a model is scored on patients of the twin's own site, so that a common model
-            expects the classes that are frequent there
-        optimizer_args: further arguments of the class of torch.optim, such as betas or nesterov
-        schedule: learning rate after the warm-up: constant (but for `decay`), or cosine, which
-            falls from round to round along half a cosine wave and would be 0 after the last round
+        views: number of fixed augmentations per image. Epoch e of round r uses number (r + e) mod
+            views, so the output of frozen layers can be cached. null draws a new augmentation each
+            time
+        loss: cross_entropy, balanced or FILE:FUNCTION. balanced corrects for class imbalance by
+            adding the log of the twin's class frequencies to the logits (balanced softmax, Ren et
+            al. 2020, eq. 4). FILE:FUNCTION replaces the task's loss, and is called with the outputs
+            and targets of a batch
+        augment: a custom augmentation as FILE:FUNCTION, applied after `shift` and `flip`. It
+            receives the images and targets of a batch and a random generator, and returns new
+            images and targets
+        own_prior: whether to add the log of the twin's class frequencies to the logits when scoring
+            a model on that twin's patients. This adapts a shared model to the local prevalence
+        optimizer_args: further arguments of the torch.optim class, such as betas or nesterov
+        schedule: learning rate schedule after the warm-up: constant (apart from `decay`), or
+            cosine, which anneals the rate round by round so that it would reach 0 after the last
+            round
         warmup: number of rounds at the start in which the learning rate rises linearly towards `lr`
-        max_gradient_norm: gradient clipping: largest L2 norm of the gradient of a step, over all
-            trained parameters; null: the task's own limit, if it has one
-        drift_correction: share of the gap between a twin's trained and merged model that its later
-            steps make up for, such as 0.5; it sends nothing. 0: no correction
+        max_gradient_norm: maximum L2 norm of the gradient over all trained parameters (gradient
+            clipping). null uses the task's default limit, if any
+        drift_correction: fraction, such as 0.5, of the difference between a twin's trained and
+            merged model that later training steps compensate for. It needs no extra messages. 0
+            turns the correction off
         proximal: the weight mu of the FedProx term, which keeps the trained parameters near their
             values at the start of the round. 0 turns the term off
         rounds: number of rounds of the run; not a key of the file
@@ -362,17 +373,17 @@ class TrainingConfig(Component):
     rounds: int = field(default=0, metadata={"key": False})
 
     def __post_init__(self) -> None:
-        """Write the optimizer's name in lower case."""
+        """Convert the optimizer's name to lower case."""
         object.__setattr__(self, "optimizer", self.optimizer.lower())
 
     @property
     def requires(self) -> tuple[Requires, ...]:
-        """What the other keys of a scenario must be."""
+        """The requirements that these settings place on other scenario keys."""
         return _DRIFT_REQUIREMENTS if self.drift_correction else ()
 
     @property
     def optimizer_arguments(self) -> dict[str, Any]:
-        """Keyword arguments of the class of torch.optim, without the learning rate."""
+        """Keyword arguments for the torch.optim class, except the learning rate."""
         keys = {"momentum": self.momentum, "weight_decay": self.weight_decay}
         defaults = {"sgd": {"momentum": 0.9}, "adamw": {"weight_decay": 0.01}}
         return {
@@ -382,7 +393,7 @@ class TrainingConfig(Component):
         }
 
     def at_round(self, round: int) -> TrainingConfig:
-        """Return the recipe for `round` (from 0), whose `lr` is the learning rate of that round.
+        """Return a copy whose `lr` is the scheduled learning rate of `round` (from 0).
 
         The rate depends on the round alone, so it is the same for twins with different numbers of
         steps, and constant within a round, as SCAFFOLD assumes. It is never 0.
@@ -401,44 +412,47 @@ class TrainingConfig(Component):
         return replace(self, lr=self.lr * factor, decay=1.0, schedule="constant", warmup=0)
 
     def find_conflicts(self, scenario: Any) -> Iterator[Conflict]:
-        """Yield the keys that would have no effect; `check_optimizer` does what needs torch."""
+        """Yield conflicts between training keys.
+
+        Checks that need torch are in `check_optimizer`.
+        """
         if self.augment is not None and self.views is not None:
-            problem = "`augment` makes new images each time, so none are fixed"
+            problem = "training.views needs fixed augmentations, but `augment` draws new ones"
             yield Conflict("training.views", problem)
         for key in sorted(self.optimizer_args.keys() & {"lr", "momentum", "weight_decay"}):
-            problem = f"{key} has a key of its own"
+            problem = f"{key} cannot be set in optimizer_args, because it has a separate key"
             yield Conflict("training.optimizer_args", problem, f"use training.{key}")
         if self.momentum is not None and self.optimizer in ("adam", "adamw"):
-            fix = "leave it out, or use optimizer_args: {betas: [0.9, 0.999]}"
+            fix = "remove training.momentum, or use optimizer_args: {betas: [0.9, 0.999]}"
             problem = f"{self.optimizer} has betas instead of momentum"
             yield Conflict("training.momentum", problem, fix)
         if self.decay < 1 and self.schedule == "cosine":
             problem = "decay and schedule: cosine both lower the learning rate"
             yield Conflict("training.decay", problem, "keep one of them")
         if self.warmup >= self.rounds:
-            problem = f"no round after the warm-up is left of {self.rounds}"
-            fix = "it counts rounds, not steps: use a smaller number, or more rounds"
+            problem = f"the warm-up must be shorter than the run (rounds: {self.rounds})"
+            fix = "training.warmup counts rounds, not steps: lower it, or add rounds"
             yield Conflict("training.warmup", problem, fix)
         rate_changes = self.decay < 1 or self.schedule != "constant" or self.warmup > 0
         if self.optimizer == "rprop" and rate_changes and not self.reset_optimizer:
-            problem = "rprop reads the learning rate only when it is reset"
-            fix = "use true, or leave out decay, schedule and warmup"
+            problem = "rprop reads the learning rate only when the optimizer is reset"
+            fix = "set training.reset_optimizer: true, or remove decay, schedule and warmup"
             yield Conflict("training.reset_optimizer", problem, fix)
 
 
 @dataclass(frozen=True)
 class FeatureCache:
-    """Cache for the output of frozen layers.
+    """Settings of the cache for the output of frozen layers.
 
-    It changes how long a run takes, and nothing else.
+    The cache affects only the speed of a run, never its results.
 
     Attributes:
         cache: whether to cache features
         memory: memory for cached features, MB per process
-        disk: whether to keep what a pretrained, frozen backbone makes of each image on disk, for
-            later runs, seeds and methods: in the folder `features` of $P2PFTL_CACHE, else of
-            ~/.cache/p2pftl. Features are patient data
-        site_folder: the folder to use instead at a site of a live run; not a key of the file
+        disk: whether to store the features from a pretrained, frozen backbone on disk, so that
+            later runs can reuse them. They go to the folder `features` in $P2PFTL_CACHE (default:
+            ~/.cache/p2pftl). Features are patient data
+        site_folder: the folder that a live site uses for its cache; not a key of the file
     """
 
     cache: bool = True
@@ -448,9 +462,9 @@ class FeatureCache:
 
 
 def find_feature_folder(model: ModelSpec, settings: FeatureCache) -> Path | None:
-    """Return where the features of a frozen backbone are kept on disk, None for nowhere.
+    """Return the folder for cached features, or None if they are not stored on disk.
 
-    Those of a random backbone would serve one seed only.
+    Features from a randomly initialised backbone are not stored, as they fit only one seed.
     """
     if not (model.is_pretrained and settings.cache and settings.disk):
         return None

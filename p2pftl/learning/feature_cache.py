@@ -1,9 +1,10 @@
 """Cache the output of frozen layers instead of computing it again.
 
-An image is recognised by its content. What a network returns for it depends on the size of its
-batch (torch chooses other kernels), but not on the other images in it or on its position. So frozen
-layers always see batches of the same size, and a cached feature is equal, bit for bit, to a newly
-computed one. The cache changes how long a run takes, and nothing else.
+The cache key of an image is a hash of its pixels. A network's output for an image depends on the
+batch size, because torch chooses its kernels by size. It does not depend on the other images in the
+batch or on the image's position. Frozen layers therefore always run on batches of one fixed size,
+padded if necessary, and a cached feature equals a newly computed one bit for bit. The cache affects
+only the speed of a run, never its results.
 """
 
 from __future__ import annotations
@@ -31,17 +32,17 @@ from p2pftl.learning.networks.trial import draw_noise
 Rows = npt.NDArray[np.int64]
 
 SMALL_IMAGE = 128  # pixels; larger images use a core well in small batches
-FILE_ROWS = 128  # images that are computed before they are stored
+FILE_ROWS = 128  # maximum number of images per cache file
 _MEGABYTE = 1_000_000
 
 
 @dataclass(frozen=True)
 class View:
-    """The images of a cohort, as they are or with one fixed augmentation.
+    """The images of a cohort, either unchanged or with one fixed augmentation.
 
     Attributes:
         moves: shift and flip of each image
-        name: identifies `moves` among those of the cohort
+        name: distinguishes this view from the cohort's other views
     """
 
     cohort: Cohort
@@ -55,11 +56,11 @@ class View:
 
 
 class CachedFeatures:
-    """The features of one network, shared by the twins of a process.
+    """A cache of one network's frozen-layer outputs, shared by the twins in a process.
 
     Args:
-        folder: where the input of the head is kept for later runs while the body has its present
-            values; None for nowhere
+        folder: folder of the disk cache, or None to disable it. Only the input of the head is
+            stored there, and only while the backbone has the values that it has now.
         code: identifies the code and the settings that build the network
     """
 
@@ -70,8 +71,10 @@ class CachedFeatures:
         folder: Path | None = None,
         code: str = "",
     ) -> None:
-        self.network, self.stats = network, CacheStats()
-        self.memory = MemoryStore(round(settings.memory * _MEGABYTE) * settings.cache, self.stats)
+        self.network = network
+        self.stats = CacheStats()
+        budget = round(settings.memory * _MEGABYTE) if settings.cache else 0
+        self.memory = MemoryStore(budget, self.stats)
         self._folder = folder
         self._code = code
         self._frozen: dict[int, tuple[Ranges, Vector, bytes]] = {}
@@ -82,9 +85,10 @@ class CachedFeatures:
         self._initial = (head, self._hash_frozen_values(head)) if self._folder else None
 
     def freeze(self, groups: int) -> FrozenLayers:
-        """Return as many of the first layer groups as can be run alone, with their present values.
+        """Return up to `groups` leading layer groups as a cached feature extractor.
 
-        They must stay in evaluation mode and unchanged while the result is used.
+        Fewer groups are used if the network cannot be cut at that point. They must stay in
+        evaluation mode and unchanged while the result is in use.
         """
         depth = self.network.nearest_cut(groups)
         values = self._hash_frozen_values(depth) if depth and self.is_enabled else b""
@@ -96,7 +100,7 @@ class CachedFeatures:
         return bool(self.memory.budget or self._folder)
 
     def list_keys(self, view: View) -> list[bytes]:
-        """Return the hash of each image of a view; they are kept as long as its cohort lives."""
+        """Return the hash of each image in a view, cached for the lifetime of the cohort."""
         key = id(view.cohort), view.name
         if key not in self._image_keys:
             rows = np.arange(len(view.cohort))
@@ -107,18 +111,19 @@ class CachedFeatures:
 
     @torch.no_grad()
     def probe(self, depth: int, shape: tuple[int, ...]) -> Tensor:
-        """Return the features of one image of noise, as they were at the first call."""
+        """Return the features of a fixed noise image, cached after the first call."""
         if (depth, shape) not in self._probes:
             noise = draw_noise(torch.empty(1, *shape))
             self._probes[depth, shape] = self.network.forward_until(noise, depth)[0].cpu()
         return self._probes[depth, shape]
 
     def open_disk(self, layers: FrozenLayers, shape: tuple[int, ...]) -> DiskStore | None:
-        """Return the store for inputs of a shape, None if these features are not kept on disk."""
+        """Return the disk cache for an input shape, or None if these features are not stored."""
         if self._folder is None or (layers.depth, layers.values) != self._initial:
             return None
         if shape not in self._disks:
-            # The answer to noise shows what `code` cannot: other libraries, another processor.
+            # The output for noise reveals changes that `code` misses, such as other library
+            # versions or another processor.
             with torch.no_grad():
                 noise = draw_noise(torch.empty(1, *shape))
                 probe = self.network.forward_until(noise, layers.depth).float().cpu()
@@ -130,9 +135,10 @@ class CachedFeatures:
         return self._disks[shape]
 
     def _hash_frozen_values(self, depth: int) -> bytes:
-        """Return the hash of the values that the first layer groups have in the vector.
+        """Return a hash of the parameters of the first `depth` layer groups.
 
-        They rarely change, and comparing them with the last ones is much faster than hashing.
+        The parameters rarely change, so they are first compared with those of the previous call,
+        which is much faster than hashing.
         """
         layout = self.network.layout
         last = self._frozen.get(depth)
@@ -145,13 +151,13 @@ class CachedFeatures:
 
 @dataclass(frozen=True)
 class FrozenLayers:
-    """The first layer groups of a network, with fixed values.
+    """The frozen leading layer groups of a network, used as a cached feature extractor.
 
-    All methods return the input of `FlatModule.forward_from` for `depth`; with depth 0 the images.
-    Covariates pass by the layers and the cache.
+    The features are the input of `FlatModule.forward_from` at `depth`. At depth 0 they are the
+    images themselves. Covariates bypass the layers and the cache.
 
     Attributes:
-        values: hash of their values in the vector
+        values: hash of the frozen parameters
     """
 
     cache: CachedFeatures
@@ -159,14 +165,14 @@ class FrozenLayers:
     values: bytes
 
     def compute(self, inputs: Tensor) -> Tensor:
-        """Return the features of inputs [B, ...] that will not come again."""
+        """Compute the features of inputs [B, ...] without caching them."""
         if not self.depth:
             return inputs
         images, covariates = split_covariates(inputs, self.cache.network.covariates)
         return attach_covariates(self._stack(self._run(images)), covariates)
 
     def look_up(self, inputs: Tensor) -> Tensor:
-        """Return the features of inputs [B, ...], from the cache where they are in it."""
+        """Return the features of inputs [B, ...], computing only those that are not cached."""
         if not (self.depth and self.cache.is_enabled):
             return self.compute(inputs)
         images, covariates = split_covariates(inputs, self.cache.network.covariates)
@@ -177,7 +183,7 @@ class FrozenLayers:
 
     @torch.no_grad()
     def look_up_batch(self, inputs: Tensor) -> Tensor:
-        """Return the features of inputs [B, ...] that always come together, such as probe images.
+        """Return the features of a fixed batch [B, ...], cached under one key for the batch.
 
         They are computed as one batch in the network's present precision, and kept in memory only.
         """
@@ -195,7 +201,7 @@ class FrozenLayers:
         return features.to(network.device, copy=True)  # the next layer may work in place
 
     def read(self, view: View, rows: Rows) -> Tensor:
-        """Return the features of some rows of a view; a cached image is not even read."""
+        """Return the features of the images at `rows`, loading only uncached images."""
         covariates = view.cohort.get_covariates(rows)
         if not (self.depth and self.cache.is_enabled):
             return self.compute(attach_covariates(view.read(rows), covariates))
@@ -218,7 +224,10 @@ class FrozenLayers:
     def _fetch(
         self, keys: Sequence[bytes], shape: tuple[int, ...], read: Callable[[list[int]], Tensor]
     ) -> list[Tensor]:
-        """Return the features for each key; `read` returns the inputs at positions of `keys`."""
+        """Return the features for each cache key, from memory, from disk or newly computed.
+
+        `read` loads the inputs at the given positions of `keys`.
+        """
         cache = self.cache
         prefix = (self.depth, self.values, shape)
         stored = ((key, cache.memory.get((prefix, key))) for key in keys)
@@ -238,6 +247,7 @@ class FrozenLayers:
         found = disk.load(rows.keys()) if disk else {}
         self.cache.stats.loaded += len(found)
         missing = [key for key in rows if key not in found]
+        # Volumes are computed and stored one at a time.
         count = FILE_ROWS if len(shape) < 4 else 1
         for keys in (missing[start : start + count] for start in range(0, len(missing), count)):
             new = dict(zip(keys, self._run(read([rows[key] for key in keys])), strict=True))
@@ -249,7 +259,7 @@ class FrozenLayers:
 
     @torch.no_grad()
     def _run(self, inputs: Tensor) -> list[Tensor]:
-        """Return the features of each input, on the CPU; the last batch is padded with copies."""
+        """Run the frozen layers in padded, fixed-size batches and return features on the CPU."""
         network = self.cache.network
         features = list[Tensor]()
         size = _choose_batch(network, inputs)
@@ -264,7 +274,7 @@ class FrozenLayers:
 
 
 def _choose_batch(network: FlatModule, inputs: Tensor) -> int:
-    """Return the number of inputs that frozen layers see at once."""
+    """Return the fixed batch size for running frozen layers on these inputs."""
     if inputs.dim() > 4:
         return 1
     side = getattr(network.module, "image_size", None)

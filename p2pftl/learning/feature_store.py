@@ -17,12 +17,12 @@ from torch import Tensor
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.core.utils.cache_folder import translate_cache_errors
 
-ENTRY_BYTES = 400  # what Python needs for a tensor and its key, beside the values
+ENTRY_BYTES = 400  # Python's memory overhead for one tensor and its key
 
 
 @dataclass
 class CacheStats:
-    """Statistics of a feature cache, in images.
+    """Usage counters of a feature cache.
 
     Attributes:
         computed: images that went through the frozen layers to be cached
@@ -35,7 +35,7 @@ class CacheStats:
 
 
 class MemoryStore:
-    """Tensors by key within a limit in bytes; the least recently used one is removed first."""
+    """A least-recently-used (LRU) cache of tensors with a size limit in bytes."""
 
     def __init__(self, budget: int, stats: CacheStats) -> None:
         self.budget = budget
@@ -58,7 +58,7 @@ class MemoryStore:
 
 
 class DiskStore:
-    """Features by the hash of their image, in a folder that only its owner can read.
+    """A disk cache of features, keyed by image hash, in a folder that only its owner can read.
 
     A file is written once and named after its own hash. So processes need no lock, and a damaged
     file is recognised; it is deleted, and its features are computed again.
@@ -69,7 +69,7 @@ class DiskStore:
         self._index: dict[Path, list[bytes]] = {}
 
     def load(self, wanted: Set[bytes]) -> dict[bytes, Tensor]:
-        """Return the features of those images that some file holds."""
+        """Return the cached features for the image hashes in `wanted`, omitting cache misses."""
         found: dict[bytes, Tensor] = {}
         for file in sorted(self._folder.glob("*.safetensors")):
             try:
@@ -107,6 +107,6 @@ class DiskStore:
 def _read_features(file: Path) -> Tensor:
     content = file.read_bytes()
     if hashlib.sha256(content).hexdigest() != file.stem:
-        raise ValueError("damaged")
+        raise ValueError("the feature cache file does not match its checksum")
     features: Tensor = load(content)["features"]
     return features

@@ -18,16 +18,16 @@ BUILDERS: dict[str, Callable[[int], nn.Module]] = {}
 
 
 def build(name: str, fingerprint: str, num_classes: int) -> nn.Module:
-    """Return a new network from the object that was passed as `model`.
+    """Build a new network from the Python object that the user passed as `model`.
 
     Raises:
-        ScenarioError: E139 if it was passed in another process
+        ScenarioError: E139 if the object was passed in another process
     """
     if fingerprint not in BUILDERS:
         raise ScenarioError(
             codes.USER_CODE_NOT_LOADED,
-            f"the network {name} was a Python object, which no file can rebuild",
-            fix="pass it again: p2pftl.load_model(file, model=...), or to continue its run"
+            f"the network {name} was passed as a Python object and cannot be rebuilt from a file",
+            fix="pass the object again: p2pftl.load_model(file, model=...), or to resume the run"
             " p2pftl.run(folder, model=...)",
         )
     return BUILDERS[fingerprint](num_classes)

@@ -23,9 +23,10 @@ class RoundWorkload:
 
     Attributes:
         shared: names of the parameters that are sent
-        samples: images that training sees, repeats counted
-        available_samples: training samples of the current data; 0 if there is no local training.
-            The update filter refuses a twin that names more than the data source lists for it.
+        samples: number of images processed in training, including repeats
+        available_samples: number of training samples in the current data, or 0 without local
+            training. The update filter rejects a twin that claims more samples than the data source
+            lists for it.
         receive_only: whether the twin only receives updates and sends none
     """
 
@@ -37,13 +38,13 @@ class RoundWorkload:
 
 @dataclass(frozen=True)
 class CurrentData:
-    """The data that a twin learns from now; by default the task's own studies.
+    """A twin's current training data, which by default is the data its learner started with.
 
     Attributes:
-        version: number that identifies this data among those of the twin
-        cohorts: cohorts that replace the task's own, by split, such as "train"
-        shift: the drift correction: what local training is to add to the parameters, in equal parts
-            after each step, float32 [size]; None for no correction
+        version: version number of the twin's data
+        cohorts: cohorts that replace the learner's initial ones, by split, such as "train"
+        shift: the drift correction, float32 [size], or None. Local training adds an equal part of
+            it to the parameters after each step.
         retracts: whether a twin that withholds its updates must also take back its earlier
             statistics, because they hold studies that it may no longer use
     """
@@ -77,8 +78,9 @@ class LocalTrainingResult:
 class Task(Protocol):
     """Interface of a learning task: local training and evaluation of a parameter vector.
 
-    With a method `compute_outputs(vector, images)`, which returns the outputs that its scores come
-    from as a list of tensors, its saved models are checked against it (`tasks/probes.py`).
+    A task may also define `compute_outputs(vector, images)`, which returns the raw outputs behind
+    its scores as a list of tensors. Saved models are then checked against these outputs
+    (`tasks/probes.py`).
 
     Attributes:
         samples: training samples that the twin starts with
@@ -95,7 +97,7 @@ class Task(Protocol):
         ...
 
     def workload(self, round: int, data: CurrentData) -> RoundWorkload:
-        """Return what `round` shares and how much it computes."""
+        """Return the parameters to send and the number of samples to train on in `round`."""
         ...
 
     def train_locally(
@@ -106,7 +108,7 @@ class Task(Protocol):
         optimizer_state: OptimizerState | None,
         teachers: Sequence[Teacher] = (),
     ) -> LocalTrainingResult:
-        """Train from `vector`, and learn from `teachers` as the knowledge policy says.
+        """Train for one round from `vector`, distilling from `teachers` if configured.
 
         Raises:
             TrainingDiverged: the loss or the parameters are not finite
@@ -124,7 +126,7 @@ class Task(Protocol):
 
 @runtime_checkable
 class LastRoundTask(Protocol):
-    """A task that does more in the last round, which early stopping can move."""
+    """A task that needs to know the last round, which early stopping can bring forward."""
 
     def with_last_round(self, round: int) -> Task:
         """Return the task for a run that ends with `round` (from 0)."""
@@ -132,7 +134,7 @@ class LastRoundTask(Protocol):
 
 
 class FinishedModel(NamedTuple):
-    """A twin's parameters at the end of a round, and what was wrong with the merge, if anything."""
+    """A twin's parameters at the end of a round, and a description of any merge problem."""
 
     vector: Vector
     problem: str = ""
@@ -140,12 +142,12 @@ class FinishedModel(NamedTuple):
 
 @runtime_checkable
 class FinishingTask(Protocol):
-    """A task that computes parameters from the merged ones. It is not asked under DP-SGD."""
+    """A task that post-processes the merged parameters after each round, except under DP-SGD."""
 
     def finish_round(
         self, vector: Vector, round: int, data: CurrentData, *, is_last: bool
     ) -> FinishedModel:
-        """Return the parameters that the twin is scored with, and goes on from.
+        """Return the post-processed parameters, used for scoring and for the next round.
 
         Args:
             is_last: whether the round ends the run, or a cycle of continuous learning
@@ -155,13 +157,13 @@ class FinishingTask(Protocol):
 
 @runtime_checkable
 class WrappingLearner(Protocol):
-    """A task whose vector is that of another task, followed by a knowledge policy's parameters."""
+    """A learner that wraps another and appends a knowledge policy's parameters to its vector."""
 
     @property
     def base(self) -> Task: ...
 
     def split_vector(self, vector: Vector) -> tuple[Vector, Vector]:
-        """Return the parameters of `base` and those of the policy."""
+        """Split a vector into the wrapped learner's parameters and the policy's parameters."""
         ...
 
 
@@ -224,7 +226,7 @@ class DistillationLoss(Protocol):
         ...
 
     def final_vector(self, vector: Vector) -> Vector:
-        """Return the twin's model after local training that ended with `vector`."""
+        """Return the parameters that the twin keeps, given the trained parameters `vector`."""
         ...
 
     def close(self) -> None:

@@ -1,6 +1,14 @@
-"""Low-rank adaptation, LoRA (Hu et al. 2022, arXiv:2106.09685), through peft.
+"""Low-rank adaptation (LoRA), implemented with peft.
 
-This module imports no torch until a network is changed.
+Fine-tuning a large backbone makes every message as large as the backbone. LoRA freezes each weight
+W [out, in] and trains two small matrices, A [rank, in] and B [out, rank]. The layer then uses W +
+(alpha / rank) B A. For a 768 x 768 layer and rank 8, twins send 12,288 values instead of 589,824.
+
+B starts at 0, so training starts from the pretrained network. Loading a saved model merges the
+update into W, so only layers for which merging preserves the output are adapted.
+
+See Hu et al. 2022, https://arxiv.org/abs/2106.09685. This module imports no torch until a network
+is changed.
 """
 
 from __future__ import annotations
@@ -34,8 +42,8 @@ class Lora(PartialTransfer):
         rank: rank of each update
         alpha: scale of the updates, null for twice the rank
         dropout: probability of dropout on the input of each update
-        targets: names of the layers to adapt, or their endings, such as q_proj; empty for all
-            linear and convolutional layers between the first layer and the head
+        targets: names or name suffixes of the layers to adapt, such as q_proj. If empty, all linear
+            and convolutional layers between the first layer and the head are adapted
     """
 
     rank: Annotated[int, Interval(ge=1, le=1024)] = 8
@@ -46,7 +54,9 @@ class Lora(PartialTransfer):
     def select(self, layout: ParameterLayout) -> Iterable[str]:
         names = [name for name in layout.names if ".lora_A." in name or ".lora_B." in name]
         if not names:
-            raise _make_error("the network of this task cannot have LoRA", "use transfer: full")
+            raise _make_error(
+                "the network of this task does not support LoRA", "use transfer: full"
+            )
         return names
 
     def add_layers(self, module: nn.Module, layout: ParameterLayout, example: Tensor) -> bool:
@@ -63,10 +73,10 @@ class Lora(PartialTransfer):
             target_modules="|".join(map(re.escape, targets)),  # a list would match endings
         )
         peft.inject_adapter_in_model(config, module)
-        for parameter in trainable:  # peft froze them; `select` decides that
+        for parameter in trainable:  # peft froze them, but `select` decides what is trained
             parameter.requires_grad_()
         for path in targets:
-            _complete_layer(module.get_submodule(path), alpha / self.rank)
+            _patch_wrapped_layer(module.get_submodule(path), alpha / self.rank)
         _check_updates(module, targets, example)
         return True
 
@@ -77,7 +87,9 @@ class Lora(PartialTransfer):
         for target in self.targets:
             if not any(f".{path}".endswith(f".{target}") for path in paths):
                 endings = sorted({path.rpartition(".")[2] for path in paths})
-                problem = f"targets: no linear or convolutional layer {target} can be adapted"
+                problem = (
+                    f"the LoRA target {target} matches no adaptable linear or convolutional layer"
+                )
                 raise _make_error(problem, suggest_name(target, endings))
         if self.targets:
             wanted = tuple(f".{target}" for target in self.targets)
@@ -91,9 +103,10 @@ class Lora(PartialTransfer):
 def _list_adaptable_layers(
     module: nn.Module, layout: ParameterLayout, example: Tensor
 ) -> list[str]:
-    """Return the layers below the head whose update takes effect and can be merged, in order.
+    """Return the paths of the backbone layers that LoRA can adapt, in execution order.
 
-    That leaves out layers whose weight is tied, or is used without calling them, and subclasses.
+    This excludes subclasses of torch's layers, and layers whose weight is tied or is used without
+    calling the layer. Their updates might have no effect, or could not be merged.
     """
     import torch
     from torch import nn
@@ -117,8 +130,8 @@ def _list_adaptable_layers(
         return list(filter(is_adaptable, list_used_modules(module, lambda: module(example))))
 
 
-def _complete_layer(layer: Any, scale: float) -> None:
-    """Let a layer that peft has wrapped stand for the original wherever a network uses it."""
+def _patch_wrapped_layer(layer: Any, scale: float) -> None:
+    """Make a layer wrapped by peft a drop-in replacement for the original layer."""
     import torch
 
     layer.register_buffer(LORA_SCALE, torch.tensor([scale]))  # a saved model merges without peft
@@ -130,7 +143,7 @@ def _complete_layer(layer: Any, scale: float) -> None:
 
 
 def _check_updates(module: nn.Module, targets: Sequence[str], example: Tensor) -> None:
-    """Raise E118 unless the network answers with updates as it does when they are merged."""
+    """Raise E118 if merging the LoRA updates into the weights changes the network's output."""
     import torch
 
     from p2pftl.learning.networks.structure import iterate_tensors
@@ -141,20 +154,21 @@ def _check_updates(module: nn.Module, targets: Sequence[str], example: Tensor) -
     weights = [layer.base_layer.weight.data for layer in layers]
     inputs = draw_noise(example[:1]) if example.is_floating_point() else example
 
-    def answer() -> Tensor:
+    def predict() -> Tensor:
         with torch.random.fork_rng(devices=[]):
             return torch.cat([part.flatten() for part in iterate_tensors(module.eval()(inputs))])
 
     with torch.no_grad():
         try:
-            plain = answer()
+            # Compare the outputs without updates, with random updates, and with these merged.
+            plain = predict()
             for update in updates:
                 update.copy_(0.01 * (draw_noise(update) - 0.5))
-            adapted = answer()
+            adapted = predict()
             for layer, weight, update in zip(layers, weights, updates, strict=True):
                 layer.base_layer.weight.data = weight + layer.get_delta_weight("default")
                 update.zero_()
-            merged = answer()
+            merged = predict()
         except (AttributeError, TypeError) as error:
             problem = f"the network fails with LoRA in its layers: {error}"
             raise _make_error(problem, "name other layers in targets") from None

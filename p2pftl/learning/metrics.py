@@ -42,8 +42,8 @@ class Score(TypedDict):
         auroc: binary, or one-vs-rest, macro average over the classes that occur
         loss: mean cross-entropy
         confusion: confusion matrix; rows are true classes, columns predicted ones
-        answers: predictions for the single images, if asked for
-        extra: metrics of the scenario's own, by key
+        answers: per-image predictions, if requested
+        extra: the scenario's additional metrics, by key
     """
 
     accuracy: float | None
@@ -77,7 +77,7 @@ def iterate_logits(
 def iterate_outputs(
     layers: FrozenLayers, cohort: Cohort, batches: Iterable[npt.NDArray[np.int64]] = ()
 ) -> Iterator[Tensor]:
-    """Yield the outputs of a network in evaluation mode with its present values, as above.
+    """Yield a loaded, frozen network's outputs for a cohort, batch by batch, on the CPU.
 
     Args:
         batches: the rows of each batch; by default all, in order
@@ -91,14 +91,14 @@ def iterate_outputs(
 
 
 def pool_outputs(outputs: Tensor, cohort: Cohort) -> Tensor:
-    """Return the outputs [bags, K] for those of a cohort's images; unchanged without bags."""
+    """Pool per-slice outputs into one row per bag (series or study), if the cohort has bags."""
     if cohort.bags is None:
         return outputs
     return torch.from_numpy(cohort.bags.pool(outputs.double().numpy()))
 
 
 def join_batches(batches: Iterable[Tensor], rows: int) -> Tensor:
-    """Concatenate batches with so many rows in all, at least one, without keeping any of them.
+    """Concatenate one or more batches into a preallocated tensor with `rows` rows.
 
     A small tensor that outlives a forward pass splits the free memory that the next pass needs, so
     `torch.cat` of a list would let the process grow by megabytes with each batch.
@@ -114,7 +114,7 @@ def join_batches(batches: Iterable[Tensor], rows: int) -> Tensor:
 
 
 def compute_log_priors(labels: npt.NDArray[np.int64], classes: int) -> npt.NDArray[np.float64]:
-    """Return the log of each class's share of `labels`, [classes].
+    """Return the log of each class's relative frequency in `labels`, [classes].
 
     Every class is counted once more than it occurs, so that none has probability 0.
     """
@@ -135,7 +135,7 @@ def score_logits(
 
     Args:
         logits: [N, classes], of each bag if the cohort has bags
-        log_priors: what is added to the logits of each class, [classes]
+        log_priors: offset added to the logits of each class, [classes]
     """
     labels = torch.from_numpy(cohort.labels[cohort.case_rows])
     classes = logits.shape[1]
@@ -150,7 +150,7 @@ def score_logits(
 
 
 def flatten_score(score: Score) -> dict[str, object]:
-    """All metrics of `score` in one mapping, the extra ones beside the others."""
+    """Return the standard and the extra metrics of `score` in one flat mapping."""
     flat: dict[str, object] = {key: value for key, value in score.items() if key != "extra"}
     return flat | score.get("extra", {})
 
@@ -160,7 +160,7 @@ def compute_extra_metrics(
 ) -> dict[str, float | None]:
     """Compute each of `metrics` from logits [N, classes] and labels [N].
 
-    None where one is undefined, or no finite number.
+    A metric that is undefined or not finite is None.
     """
     if not len(labels) or not bool(torch.isfinite(logits).all()):
         return dict.fromkeys(metrics)
@@ -169,7 +169,7 @@ def compute_extra_metrics(
 
 
 def encode_predictions(logits: Tensor) -> ImagePredictions:
-    """Return the predictions of logits [N, classes]; at most MAX_CLASSES classes."""
+    """Encode logits [N, classes] and predicted classes as bytes, for up to MAX_CLASSES classes."""
     return ImagePredictions(
         classes=logits.argmax(1).numpy().astype(np.uint8).tobytes(),
         logits=logits.float().nan_to_num(0.0, 0.0, 0.0).numpy().astype("<f4").tobytes(),
@@ -231,5 +231,5 @@ def _compute_macro_auroc(logits: Tensor, labels: Tensor) -> float | None:
 
 
 def _round_to_float32(number: Tensor) -> float | None:
-    """Return the number with the digits that float32 has; None if it is not finite."""
+    """Round a number to 7 decimal places, or return None if it is not finite."""
     return round(float(number), 7) if bool(torch.isfinite(number)) else None

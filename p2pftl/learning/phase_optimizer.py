@@ -31,7 +31,7 @@ class FlatParameters(Protocol):
 
 
 class PhaseOptimizer:
-    """Updates the parameters that a phase trains; norm statistics are left out."""
+    """An optimizer with gradient clipping and drift correction for the trained parameters."""
 
     def __init__(
         self,
@@ -41,12 +41,14 @@ class PhaseOptimizer:
         state: FlatOptimizerState | None = None,
         step_shift: Vector | None = None,
     ) -> None:
-        """Create the optimizer that the recipe names.
+        """Create the optimizer that `training_config` names.
 
         Args:
-            step_shift: what each step adds to the trained parameters, see `spread_shift`
+            step_shift: the drift correction added to the parameters after each step, see
+                `spread_shift`
         """
-        self._gradient, self._max_norm = network.grad, training_config.max_gradient_norm
+        self._gradient = network.grad
+        self._max_norm = training_config.max_gradient_norm
         layout = network.layout
         trained = network.parameters.keys() & set(phase.trained)
         self._shifts = [
@@ -61,7 +63,7 @@ class PhaseOptimizer:
         """Clip the gradient, and update the parameters with it.
 
         Args:
-            default_max_norm: largest norm of the gradient if the recipe sets none
+            default_max_norm: maximum gradient norm if the training configuration sets none
         """
         max_norm = self._max_norm or default_max_norm
         if max_norm < math.inf:
@@ -69,10 +71,11 @@ class PhaseOptimizer:
             if norm > max_norm:
                 self._gradient.mul_(max_norm / norm)
         self._optimizer.step()
-        # Not added to the gradient: momentum, Adam and clipping would scale it anew at each twin.
+        # Add the correction directly. As part of the gradient, momentum, Adam and clipping would
+        # scale it differently at each twin.
         for values, shift in self._shifts:
             values.detach().add_(shift)
 
     def collect_state(self) -> FlatOptimizerState:
-        """Return the state after the last phase, updated with that of this one."""
+        """Return the optimizer state to carry over to the next round."""
         return self._optimizer.collect_state()

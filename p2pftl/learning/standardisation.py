@@ -1,9 +1,12 @@
 """Standardise frozen features for a trained head. Imports no torch.
 
-Features share a large mean and differ in spread, so gradient descent on them is very slow. A twin
-measures their mean and variance once. These are part of its vector, like the statistics of
-BatchNorm, so any exchange that averages models turns them into the federation's mean and its
-variance within sites.
+Features share a large mean and differ in spread, so gradient descent on them is very slow. Each
+twin measures their mean and variance once. Like BatchNorm statistics, these are part of the
+parameter vector, so averaging models yields the federation's mean and its variance within sites.
+
+A twin that has not measured yet holds zeros. A third value, SHARE, corrects for that. If three
+twins hold the means 2, 4 and 0 with the shares 1, 1 and 0, averaging gives 2 and 2/3, and the
+feature's mean is 2 / (2/3) = 3.
 """
 
 from __future__ import annotations
@@ -16,10 +19,10 @@ import numpy as np
 from p2pftl.core.params import ParameterLayout, Vector
 
 STATISTICS = MEAN, VARIANCE, SHARE = "feature_mean", "feature_running_var", "feature_share"
-"""Names in the head. SHARE is 1 once measured; all are 0 before, which distorts no mean."""
+"""Names of the head's buffers. All start at 0, and SHARE becomes 1 once they are measured."""
 MIN_SHARE = 1e-4
-LENGTH = 6.0  # of a standardised vector, whatever its width: this suits the default learning rate
-VARIANCE_FLOOR = 0.01  # of the mean variance: a feature may hardly vary in a small sample
+LENGTH = 6.0  # norm of a standardised vector of any width; it suits the default learning rate
+VARIANCE_FLOOR = 0.01  # fraction of the mean variance; a feature may hardly vary in a small sample
 DISCLOSURE = (
     "the parameters of a trained head, however few its patients; and as statistics, the mean and"
     " variance of each feature of the training images"
@@ -27,12 +30,12 @@ DISCLOSURE = (
 
 
 def find_standardised_head(layout: ParameterLayout) -> str | None:
-    """Return the prefix of the names in a head that standardises its input, None for another."""
+    """Return the name prefix of a head that standardises its input, or None if there is none."""
     return next((name.removesuffix(SHARE) for name in layout.names if name.endswith(SHARE)), None)
 
 
 def compute_scaling(mean: Any, variance: Any, share: Any) -> tuple[Any, Any]:
-    """Return what is subtracted from each feature, and its factor; for arrays or tensors."""
+    """Return the offset and scale factor that standardise each feature, as arrays or tensors."""
     variance = variance.clip(min=0)
     if not (share[0] > MIN_SHARE and variance.any()):
         return 0 * mean, 0 * mean + 1
@@ -41,7 +44,7 @@ def compute_scaling(mean: Any, variance: Any, share: Any) -> tuple[Any, Any]:
 
 
 def fold_standardisation(tensors: Mapping[str, Vector], head: str) -> dict[str, Vector]:
-    """Return the tensors of a model with a plain linear head that gives the same answers."""
+    """Fold the feature standardisation into the head's weight and bias, preserving outputs."""
     folded = dict(tensors)
     mean, factor = compute_scaling(*(folded.pop(head + name) for name in STATISTICS))
     weight = folded[f"{head}weight"] = folded[f"{head}weight"].copy()

@@ -1,4 +1,4 @@
-"""Any optimizer class of torch.optim, by its name."""
+"""Create any torch.optim optimizer by name, and save and restore its state."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ CLASSES: Mapping[str, type[torch.optim.Optimizer]] = {
 }
 UNUSABLE = {
     "lbfgs": "LBFGS computes the loss of a batch several times in a step, which is not supported",
-    "sparseadam": "SparseAdam needs sparse gradients, and these are dense",
+    "sparseadam": "SparseAdam needs sparse gradients, but the network's gradients are dense",
 }
 
 
 class TorchOptimizer:
-    """Updates parameter tensors with the class of torch.optim that a recipe names.
+    """Wraps the torch.optim optimizer that a training configuration names.
 
     Muon takes only matrices; the other parameters get AdamW, as its documentation advises, with the
     same learning rate and weight decay.
@@ -68,7 +68,7 @@ class TorchOptimizer:
             optimizer.step()
 
     def collect_state(self) -> Mapping[str, Vector]:
-        """Return the state, updated: arrays such as "head.weight/exp_avg", in torch's shapes."""
+        """Return the optimizer state as arrays with keys such as "head.weight/exp_avg"."""
         return dict(self._state) | {
             f"{name}/{key}": value.cpu().numpy().copy()
             for optimizer in self._optimizers
@@ -104,14 +104,14 @@ def check_optimizer(training_config: TrainingConfig) -> None:
     except Exception as error:
         raise ScenarioError(
             codes.OUT_OF_RANGE,
-            f"it fails with these arguments: {' '.join(str(error).split())}",
+            f"the optimizer fails with these arguments: {' '.join(str(error).split())}",
             where=where,
             fix=f"see the documentation of torch.optim.{CLASSES[name].__name__}",
         ) from None
 
 
 def _is_standard(training_config: TrainingConfig) -> bool:
-    """Return whether it is SGD, Adam or AdamW, with only arguments that have keys of their own."""
+    """Return whether the optimizer is SGD, Adam or AdamW without any `optimizer_args`."""
     return (
         training_config.optimizer in ("sgd", "adam", "adamw") and not training_config.optimizer_args
     )
@@ -124,9 +124,9 @@ def _check_arguments(cls: type, arguments: Mapping[str, object], where: str) -> 
             problem = f"{cls.__name__} has no argument {key}"
             fix = suggest_name(key, [name for name in known if name not in ("params", "lr")])
             raise ScenarioError(codes.OUT_OF_RANGE, problem, where=where, fix=fix)
-        # torch would take any text, also "false", for true
+        # torch would treat any non-empty string, even "false", as true.
         if isinstance(known[key].default, bool) and not isinstance(value, bool):
-            problem = f"{key} is {value!r}"
+            problem = f"the optimizer argument {key} must be a boolean, but is {value!r}"
             raise ScenarioError(codes.OUT_OF_RANGE, problem, where=where, fix="use true or false")
 
 

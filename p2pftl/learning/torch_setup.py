@@ -11,13 +11,13 @@ _MALLOC_OPTIONS = {-1: 512 << 20, -2: 64 << 20, -3: 32 << 20}
 
 
 def prepare_torch() -> None:
-    """Make this process compute the same bits as every other one.
+    """Configure torch so that all processes compute bit-identical results.
 
-    Call it before the first tensor operation.
+    Call this before the first tensor operation. Calling it again is safe, and leaves a running
+    thread pool as it is.
 
-    One and two threads give different bits. May be called again at any time; a thread
-    pool that already runs is left as it is. On a GPU: no TensorFloat-32, and deterministic
-    algorithms; torch warns of an operation that has none.
+    torch gets one thread, because the number of threads affects rounding. On a GPU, TensorFloat-32
+    is disabled and deterministic algorithms are used, with a warning for operations that have none.
     """
     _keep_freed_memory()
     os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # read when the first GPU is used
@@ -26,8 +26,8 @@ def prepare_torch() -> None:
     torch.set_num_threads(1)
     with contextlib.suppress(RuntimeError):  # can be set once, before any parallel work
         torch.set_num_interop_threads(1)
-    # not use_deterministic_algorithms: that also imports the compiler, for a second
-    # not "error": on a GPU that refuses common layers, such as adaptive pooling
+    # `use_deterministic_algorithms` would import the compiler, which takes a second. The mode
+    # "error" would refuse common layers on a GPU, such as adaptive pooling.
     torch.set_deterministic_debug_mode("warn")
     torch.backends.cudnn.benchmark = False
     torch.backends.cuda.matmul.fp32_precision = "ieee"

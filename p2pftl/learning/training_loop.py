@@ -1,8 +1,8 @@
-"""The training loop of all tasks: from one flat vector of parameters to the next.
+"""The local training loop that all tasks share.
 
-A task gives its batches and its loss (`Objective`). Order of the data, phases of freezing,
-optimizer and its memory, the transfer policy's term, distillation, random state and the check for
-divergence are the same for all of them.
+A task supplies its batches and its loss (`Objective`). The loop handles shuffling, freezing, the
+optimizer and its state, regularisation, distillation, random state and the check for divergence. It
+takes one flat parameter vector and returns the next.
 """
 
 from __future__ import annotations
@@ -53,9 +53,9 @@ class Objective(Protocol):
     """Training objective: the batches of a task, and their loss.
 
     Attributes:
-        max_gradient_norm: longer gradients are scaled down to this norm, unless the recipe sets
-            another
-        random_purpose: name of the random numbers that torch draws (dropout, sampling)
+        max_gradient_norm: maximum L2 norm for gradient clipping, unless the training configuration
+            sets another
+        random_purpose: name of the random stream that seeds torch (dropout, sampling)
     """
 
     max_gradient_norm: float = math.inf
@@ -103,7 +103,7 @@ class TrainingResult:
         loss: mean task loss over the samples as they were seen
         samples: samples seen, repeats counted
         trained: names of the parameters that may differ from the start
-        optimizer_state: optimizer state for the next round; None if the recipe resets it
+        optimizer_state: optimizer state for the next round, or None with `reset_optimizer`
     """
 
     vector: Vector
@@ -126,7 +126,7 @@ def train_network(
     distillation: DistillationLoss | None = None,
     step_shift: Vector | None = None,
 ) -> TrainingResult:
-    """Train `network` from `start` to the data of `objective`.
+    """Train `network` on `objective` for one round, from the parameters `start`.
 
     The same arguments give the same bytes, and torch's own random state does not change. Parameters
     that no phase trains are returned bit-identical.
@@ -135,7 +135,7 @@ def train_network(
         network: network to compute with; its parameters are overwritten
         transfer: policy that may add a term to the loss
         key: seed, twin and round
-        step_shift: what each step adds to the trained parameters, see `spread_shift`
+        step_shift: the drift correction added to the parameters after each step, see `spread_shift`
 
     Raises:
         TrainingDiverged: E340 if the loss or the parameters are not finite
@@ -151,6 +151,7 @@ def train_network(
     network.load(start)
     trained = frozenset(plan.phase.trained)
     trained &= network.parameters.keys() | network.statistics
+    # Keep the starting values for regularisation terms such as FedProx.
     anchor = {
         name: tensor.detach().clone()
         for name, tensor in network.parameters.items()
@@ -183,7 +184,11 @@ def train_network(
 def add_proximal_term(
     loss: Tensor, parameters: Mapping[str, Tensor], start: Mapping[str, Tensor], mu: float
 ) -> Tensor:
-    """Add the FedProx term mu/2 ||parameters - start||^2 to a loss (Li et al. 2020, eq. 2)."""
+    """Add the FedProx term mu/2 ||parameters - start||^2 to a loss.
+
+    The term keeps twins with different data from drifting far apart within a round. See Li et al.
+    2020, eq. 2, https://arxiv.org/abs/1812.06127.
+    """
     if mu == 0:
         return loss
     distance = sum((tensor - start[name]).square().sum() for name, tensor in parameters.items())
@@ -201,7 +206,7 @@ def count_frozen_groups(layout: ParameterLayout, trained: Iterable[str]) -> int:
 
 @contextmanager
 def use_own_random_state(device: torch.device, seed: int) -> Iterator[None]:
-    """Let dropout draw from `seed`, then restore torch's random state."""
+    """Seed torch's generator for `device` within the context, and restore its state afterwards."""
     generator = (
         torch.default_generator
         if device.type == "cpu"
@@ -217,10 +222,10 @@ def use_own_random_state(device: torch.device, seed: int) -> Iterator[None]:
 
 @dataclass
 class BatchOrder:
-    """Draws the order of the training samples, anew for each pass over them.
+    """A batch sampler that reshuffles the training samples in each epoch.
 
     Attributes:
-        objective: is told when a pass begins
+        objective: the training objective, which is notified at the start of each epoch
         key: seed, twin and round
         epochs: passes begun so far
     """
@@ -232,8 +237,10 @@ class BatchOrder:
     epochs: int = 0
 
     def iterate(self, phase: Phase) -> Iterator[RowIndices]:
-        """Yield the samples of each batch of a phase."""
-        (seed, twin, round), n, current_epoch = self.key, len(self.objective), -1
+        """Yield the sample indices of each batch in a training phase."""
+        seed, twin, round = self.key
+        n = len(self.objective)
+        current_epoch = -1
         for epoch, rows in iterate_batches(n, self.training_config, phase):
             if epoch != current_epoch:
                 order = make_generator(seed, "order", twin, round, self.epochs).permutation(n)
@@ -275,7 +282,7 @@ class _Training:
         return self.order.steps
 
     def run_phase(self, phase: Phase, optimizer_state: FlatOptimizerState) -> FlatOptimizerState:
-        """Run one phase.
+        """Run all optimizer steps of a training phase.
 
         Returns:
             The optimizer state after the phase; empty if the optimizer is reset in each round.
@@ -289,12 +296,14 @@ class _Training:
         optimizer = PhaseOptimizer(
             network, phase, self.training_config, optimizer_state, self.step_shift
         )
+        # Teachers reuse the student's features, so cache only the layers equal in all models.
         frozen = count_frozen_groups(network.layout, phase.trained)
         if self.distillation:
             frozen = self.distillation.common_depth(frozen)
             self.distillation.begin_phase(phase)
         network.set_trainable(phase.trained)
         objective.begin_phase(phase, frozen)
+        # Zero the whole gradient once. Each step then zeroes only the trained range.
         network.grad.zero_()
         gradient = network.grad[_covering_slice(network.layout, phase.trained)]
         for rows in self.order.iterate(phase):
@@ -318,17 +327,20 @@ class _Training:
     def check_finite(self, finite: bool) -> None:
         """Raise TrainingDiverged unless `finite`."""
         if not finite:
-            (_, twin, round), rate = self.key, self.training_config.lr
+            _, twin, round = self.key
+            rate = self.training_config.lr
             problem = (
                 f"{twin}, round {round}: training diverged (loss or weights are not finite) at"
                 f" learning rate {rate:g}"
             )
             raise TrainingDiverged(
-                codes.TRAINING_DIVERGED, problem, fix=f"lower it, for example to {rate / 10:g}"
+                codes.TRAINING_DIVERGED,
+                problem,
+                fix=f"lower the learning rate, for example to {rate / 10:g}",
             )
 
 
 def _covering_slice(layout: ParameterLayout, trained: Iterable[str]) -> slice:
-    """Return the slice from the first element of the tensors in `trained` to their last."""
+    """Return the smallest slice of the parameter vector that covers all tensors in `trained`."""
     ranges = layout.ranges(trained) or ((0, 0),)
     return slice(ranges[0][0], ranges[-1][1])

@@ -1,10 +1,19 @@
-"""Transfer learning policies: the parameters that are trained and shared, and the loss.
+"""Transfer learning policies, which choose the parameters that are trained and shared.
 
-A parameter that is trained but not shared is private to its twin; one that is not trained does not
-change. Rounds count from 0. Groups are the layer groups of a layout: 0 is at the input, the last
-one is the head.
+A parameter that is trained but not shared is private to its twin. A parameter that is not trained
+never changes. Rounds count from 0. Layer groups count from 0 at the input, and the last one is the
+head. For a network with the groups stem, block and head, the defaults give:
 
-This module imports no torch.
+    policy           trained        shared
+    full             all            all
+    head             head           head
+    last_blocks      block, head    block, head
+    shared_blocks    block, head    block (BatchNorm is neither trained nor shared)
+    fedper           all            stem, block
+    fedbn            all            all except BatchNorm
+
+For FedPer see Arivazhagan et al. 2019, https://arxiv.org/abs/1912.00818, and for FedBN Li et al.
+2021, https://arxiv.org/abs/2102.07623. This module imports no torch.
 """
 
 from __future__ import annotations
@@ -27,10 +36,11 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Phase:
-    """One phase of local training.
+    """The parameters that local training updates, and the number of epochs.
 
     Attributes:
-        epochs: passes over the training images; None for the recipe's epochs or steps
+        epochs: passes over the training images. None uses the training configuration's epochs or
+            steps.
     """
 
     trained: tuple[str, ...]
@@ -92,11 +102,11 @@ class Transfer(Component, ABC):
     min_patients: int = 1
 
     def with_plain_head(self) -> Transfer:
-        """Return the policy whose head is not standardised, whatever the scenario allows."""
+        """Return the policy with standardisation of the head's input turned off."""
         return self
 
     def with_standardisation(self, *, is_allowed: bool) -> Transfer:
-        """Return the policy for a scenario that allows standardised features, or does not."""
+        """Return the policy with feature standardisation on, if requested and `is_allowed`."""
         return self
 
     @abstractmethod
@@ -114,7 +124,7 @@ class Transfer(Component, ABC):
         """Return the loss to minimise.
 
         Args:
-            start: their values before local training
+            start: the values of `params` before local training
         """
         return task_loss
 
@@ -130,13 +140,13 @@ class Full(Transfer):
 class PartialTransfer(Transfer):
     """Base class of the policies that train and share the same few parameters in every round.
 
-    The others are frozen for the whole run, so they are no part of a twin's vector: a process holds
-    them once, and so does a run folder. The head is always trained.
+    The other parameters are frozen for the whole run and are not part of a twin's vector. They are
+    stored once per process and once per run folder. The head is always trained.
     """
 
     @abstractmethod
     def select(self, layout: ParameterLayout) -> Iterable[str]:
-        """Return the names of the trained parameters below the head.
+        """Return the names of the backbone parameters to train in addition to the head.
 
         Raises:
             ScenarioError: E118 if the model does not have the layers that the policy needs
@@ -144,7 +154,7 @@ class PartialTransfer(Transfer):
         ...
 
     def add_layers(self, module: nn.Module, layout: ParameterLayout, example: Tensor) -> bool:
-        """Add the policy's own layers to a network that has its weights; return whether it did.
+        """Add layers such as adapters to a loaded network, and return whether any were added.
 
         Args:
             example: an input of the module
@@ -165,11 +175,13 @@ class Head(PartialTransfer):
     """Train and share only the head; the features do not change (linear probe).
 
     Attributes:
-        standardise: whether a trained linear head on a pretrained backbone gets features that are
-            standardised with the twins' mean and variance. Never with privacy, secure
-            aggregation or a given head
-        is_standardised: whether the scenario allows that; not a key of the file
-        min_patients: fewest patients in that mean, a live site's limit; not a key of the file
+        standardise: whether to standardise a pretrained backbone's features with the twins' mean
+            and variance before a trained linear head. This is skipped with privacy, with secure
+            aggregation, and for a head loaded from existing weights
+        is_standardised: whether standardisation is both requested and allowed; not a key of the
+            file
+        min_patients: minimum number of patients in the feature statistics, set by a live site; not
+            a key of the file
     """
 
     standardise: bool = True
@@ -192,8 +204,8 @@ class LastBlocks(PartialTransfer):
     """Train and share the head and the last blocks of the backbone.
 
     Attributes:
-        blocks: number of layer groups below the head; of a pretrained network each residual or
-            transformer block is one
+        blocks: number of layer groups before the head to train. In a pretrained network, each
+            residual or transformer block is one group
     """
 
     blocks: Annotated[int, Ge(1)] = 1
@@ -204,16 +216,16 @@ class LastBlocks(PartialTransfer):
                 codes.OUT_OF_RANGE,
                 f"the model has only {layout.depth - 1} layer groups below its head",
                 where=f"transfer.blocks = {self.blocks}",
-                fix="use fewer, or transfer: full",
+                fix="use fewer blocks, or transfer: full",
             )
         return layout.names_in_groups(layout.depth - 1 - self.blocks)
 
 
 @dataclass(frozen=True)
 class SharedBlocks(LastBlocks):
-    """Train and share the last blocks of the backbone, under a private head.
+    """Train and share the last blocks of the backbone, and train a private head for each twin.
 
-    BatchNorm stays frozen, since the statistics of unlike images have no useful mean.
+    BatchNorm stays frozen, because statistics of different kinds of images have no useful mean.
     """
 
     shares_head: ClassVar[bool] = False
@@ -249,7 +261,7 @@ class FedPer(Transfer):
 
 @dataclass(frozen=True)
 class FedBN(Transfer):
-    """Train all parameters, but keep those of BatchNorm private, statistics too (Li et al. 2021).
+    """Train all parameters, but keep BatchNorm's weights and statistics private (Li et al. 2021).
 
     They are found by module type, not by name. For a model without BatchNorm it equals `full`.
     """
@@ -262,7 +274,7 @@ class FedBN(Transfer):
 
 
 def _check_has_body(layout: ParameterLayout) -> None:
-    """Check that there is something to share beside a private head.
+    """Check that the model has layers besides the head, so that there is something to share.
 
     Raises:
         ScenarioError: E118 if the model is one layer
@@ -270,6 +282,6 @@ def _check_has_body(layout: ParameterLayout) -> None:
     if layout.depth == 1:
         raise ScenarioError(
             codes.OUT_OF_RANGE,
-            "transfer: the head stays private, and the model has nothing else",
+            "the transfer policy keeps the head private, but the model has no other layer to share",
             fix="use transfer: full, or a model with more layers",
         )

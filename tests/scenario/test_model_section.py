@@ -124,7 +124,7 @@ def test_custom_model_with_reserved_parameter_name_is_rejected(beside: Path, wri
         "    def forward(self, images):\n"
         "        return self.control(images)\n"
     )
-    with pytest.raises(ScenarioError, match=r"E140 .* reserved .*: control"):
+    with pytest.raises(ScenarioError, match=r"E140 .* control is reserved"):
         compile_plan(load_scenario(write(model="my_nets:Net", knowledge="scaffold")))
 
 

@@ -49,7 +49,7 @@ def test_pretraining_scenario_with_different_model_width_is_rejected(
         ({**SEGMENTATION, "model": "{embedding: all}"}, "requires classification"),
         ({**SEGMENTATION, "knowledge": "lda"}, "requires classification"),
         ({**SEGMENTATION, "metrics": "[calibration_error]"}, "for classifiers"),
-        ({**SEGMENTATION, "training": "{shift: 4}"}, "random places"),
+        ({**SEGMENTATION, "training": "{shift: 4}"}, "random positions"),
     ],
 )
 def test_scenario_rejects_settings_incompatible_with_task(

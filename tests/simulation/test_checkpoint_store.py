@@ -210,7 +210,9 @@ def test_twin_checkpoint_with_newer_schema_version_is_rejected() -> None:
     schema = STATE_SCHEMA + 1
     crc = zlib.crc32(STATE_PREFIX.pack(STATE_MAGIC, 0, schema, len(head)) + head)
     newer = STATE_PREFIX.pack(STATE_MAGIC, crc, schema, len(head)) + head
-    with pytest.raises(CheckpointError, match=f"E505 .* schema {schema}, this is {STATE_SCHEMA}"):
+    with pytest.raises(
+        CheckpointError, match=f"E505 .* schema {schema}, but this version reads {STATE_SCHEMA}"
+    ):
         TwinState.from_bytes(newer)
 
 

@@ -1,4 +1,4 @@
-"""Knowledge policies that append parameters of their own to the model. Imports no torch."""
+"""Knowledge policies that append extra parameters to the model. Imports no torch."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from p2pftl.learning.transfer import TrainingPlan, Transfer
 
 
 class ParameterExtension(DistillationPolicy):
-    """A knowledge policy whose own parameters follow those of the model in a twin's vector."""
+    """A knowledge policy that appends extra parameters to the model's parameter vector."""
 
     prefix: ClassVar[str]
     shares_sums: ClassVar[bool] = True
 
     @property
     def requires(self) -> tuple[Requires, ...]:
-        """Conditions on the scenario; by default those for parameters that are merged."""
+        """Requirements on the scenario. By default, the aggregator must merge updates."""
         name = get_policy_name(self)
         return (
             Requires(
@@ -36,16 +36,16 @@ class ParameterExtension(DistillationPolicy):
         )
 
     def relative_cost(self, teachers: int) -> float:
-        """Return 1; the cost is that of `equivalent_samples`."""
+        """Return 1, because `equivalent_samples` already accounts for the extra compute time."""
         return 1.0
 
     def build_loss(self, student: Student, teachers: Sequence[Teacher]) -> DistillationLoss:
-        """Return the loss of local training; by default it learns nothing from `teachers`."""
+        """Return the loss of local training. The default ignores `teachers`."""
         return NoDistillation(student.vector)
 
     @abstractmethod
     def extra_layout(self, spec: ModelSpec, layout: ParameterLayout) -> ParameterLayout:
-        """Return the layout of its parameters, with positions counted from the end of the model."""
+        """Return the layout of the extra parameters, with offsets from the end of the model."""
 
     @abstractmethod
     def extend_plan(self, plan: TrainingPlan, layout: ParameterLayout, round: int) -> TrainingPlan:
@@ -56,18 +56,19 @@ class ParameterExtension(DistillationPolicy):
         """
 
     def equivalent_samples(self, seen: int, held: int) -> int:
-        """Return the cost of local training, in images trained on without this policy.
+        """Return the cost of local training as an equivalent number of plain training images.
 
-        By default there is one more forward pass over all images, a third of a step each.
+        The default adds one forward pass over all `held` images, at a third of the cost of a
+        training step.
 
         Args:
-            seen: images that training sees, repeats counted
+            seen: number of images processed in training, including repeats
         """
         return seen + -(-held // 3)
 
     @abstractmethod
     def extend_task(self, task: Any, layout: ParameterLayout, setup: Any) -> Any:
-        """Return the `ExtendedLearner` of one twin.
+        """Wrap one twin's learner in an `ExtendedLearner` that handles the extra parameters.
 
         Args:
             task: `ClassificationLearner` of the model alone
@@ -76,16 +77,16 @@ class ParameterExtension(DistillationPolicy):
         """
 
     def set_head(self, model: Vector, statistics: Vector, layout: ParameterLayout) -> Vector:
-        """Return `model` with the head that it is scored with, given the policy's parameters."""
+        """Return `model` with a head computed from `statistics`. The default changes nothing."""
         return model
 
     def without_exchange(self, *, is_pooled: bool) -> ParameterExtension | None:
-        """Return what is left of the policy in a run in which nothing is sent."""
+        """Return the policy to use in a run without communication, or None to drop it."""
         return None
 
 
 def has_extra_parameters(knowledge: DistillationPolicy | None) -> TypeGuard[ParameterExtension]:
-    """Return whether a knowledge policy has parameters of its own; `knowledge` may be None."""
+    """Return whether a knowledge policy appends parameters to the model (False for None)."""
     return isinstance(knowledge, ParameterExtension)
 
 
@@ -116,7 +117,7 @@ def strip_extra_layout(layout: ParameterLayout) -> ParameterLayout:
 
 @dataclass(frozen=True)
 class ExtendedTransfer(Transfer):
-    """A transfer policy for the model, extended by a knowledge policy's own parameters."""
+    """A transfer policy whose plans also cover a knowledge policy's extra parameters."""
 
     transfer: Transfer
     extension: ParameterExtension
@@ -127,8 +128,5 @@ class ExtendedTransfer(Transfer):
 
 
 def extend_transfer(transfer: Transfer, knowledge: DistillationPolicy | None) -> Transfer:
-    """Return the transfer policy for the model and the knowledge policy's parameters.
-
-    It is `transfer` itself if the knowledge policy has none.
-    """
+    """Extend a transfer policy to the knowledge policy's extra parameters, if there are any."""
     return ExtendedTransfer(transfer, knowledge) if has_extra_parameters(knowledge) else transfer

@@ -28,11 +28,11 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Student:
-    """The model that learns, and its data.
+    """The student in knowledge distillation: a twin's model, data and training settings.
 
     Attributes:
-        model: network for the twin's model; holds no values yet
-        peer_model: second network, for another model
+        model: network for the twin's model. Its parameters are not loaded yet.
+        peer_model: a second network, for a teacher's or peer's parameters
         key: seed, twin and round
         make_objective: returns the batches and the loss of the task for one of the two networks
     """
@@ -61,13 +61,15 @@ class DistillationPolicy(Component, ABC):
     Entry-point group: `p2pftl.knowledge`.
 
     Attributes:
-        shares_sums: whether it sends sums over images, which add up over twins
-        has_closed_form_head: whether it computes the head instead of training it
+        shares_sums: whether the policy sends sums over images, which can be added across twins
+        has_closed_form_head: whether the policy solves for the head instead of training it
         uses_embeddings: whether the network must provide embeddings
-        needs_common_classes: False if it works between twins with different classes
-        disclosure: what its messages reveal, for the consent of a live site's operator
-        min_patients: fewest training patients of which it sends statistics, None if it sends none.
-            Override it with a field: a live site raises it to its own limit.
+        needs_common_classes: whether all twins must have the same classes
+        disclosure: a description of what the policy's messages reveal, shown to a live site's
+            operator for consent
+        min_patients: minimum number of training patients that a twin needs to send statistics, or
+            None if the policy sends no statistics. Override it with a dataclass field, so that a
+            live site can raise it to the site's limit.
 
     Example:
         >>> from dataclasses import dataclass
@@ -97,16 +99,18 @@ class DistillationPolicy(Component, ABC):
     def requires(self) -> tuple[Requires, ...]:
         """Conditions on the scenario. By default, the task must output class logits."""
         problem = f"{get_policy_name(self)} compares class logits, which this task does not output"
-        fix = "leave it out. A custom task with logits declares has_class_logits: ClassVar = True"
+        fix = (
+            "remove knowledge. A custom task with logits declares has_class_logits: ClassVar = True"
+        )
         return (require_task(lambda task: task.has_class_logits, problem, fix),)
 
     def with_privacy(self, privacy: Privacy | None) -> DistillationPolicy:
-        """Return the policy for an exchange that releases its statistics once, with `privacy`."""
+        """Return the policy adapted to a single differentially private release of statistics."""
         return self
 
     @abstractmethod
     def relative_cost(self, teachers: int) -> float:
-        """Return the training time with `teachers` teachers, relative to that with none.
+        """Return the training time with `teachers` teachers, relative to plain training.
 
         A forward pass is a third of a training step, a backward pass two thirds.
         """
@@ -114,7 +118,7 @@ class DistillationPolicy(Component, ABC):
 
     @abstractmethod
     def build_loss(self, student: Student, teachers: Sequence[Teacher]) -> DistillationLoss:
-        """Return the loss of the next local training; call its `close` after local training.
+        """Build the loss for the next local training. Call its `close` method afterwards.
 
         Args:
             teachers: at least one, sorted by name
@@ -123,7 +127,7 @@ class DistillationPolicy(Component, ABC):
 
 
 class NoDistillation:
-    """No distillation loss; training only starts from other parameters. Base of the losses."""
+    """Base class of distillation losses: sets the starting parameters and adds no loss term."""
 
     def __init__(self, start: Vector) -> None:
         self.start = start
@@ -147,7 +151,7 @@ class NoDistillation:
 def draw_teacher(student: Student, teachers: Sequence[Teacher]) -> Teacher:
     """Return one of the teachers at random."""
     seed, twin, round = student.key
-    # The key of a draw is part of every result: another word would give other models.
+    # The stream name "tutor" seeds the generator. Renaming it would change the trained models.
     return teachers[int(make_generator(seed, "tutor", twin, round).integers(len(teachers)))]
 
 

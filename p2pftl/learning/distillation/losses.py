@@ -27,7 +27,7 @@ from p2pftl.learning.transfer import Phase, TrainingPlan, Transfer
 def compute_kl_loss(teacher: Tensor, student: Tensor, temperature: float = 1.0) -> Tensor:
     """Return T^2 KL(softmax(teacher / T) || softmax(student / T)), mean over images or voxels.
 
-    No gradient flows to the teacher (Hinton 2015).
+    No gradient flows to the teacher (Hinton et al. 2015, https://arxiv.org/abs/1503.02531).
 
     Args:
         teacher: logits [B, classes, ...]
@@ -89,9 +89,9 @@ def train_with_distillation(
 
 
 class PeerModel:
-    """A second model that is trained on the same batches; each learns from the other's predictions.
+    """A second model trained alongside the student, each learning from the other's predictions.
 
-    Deep mutual learning (Zhang et al. 2018).
+    This is deep mutual learning (Zhang et al. 2018, https://arxiv.org/abs/1706.00384).
     """
 
     def __init__(
@@ -104,7 +104,8 @@ class PeerModel:
         """
         self.start = student.vector
         self.vector = vector
-        self.training_config, self.network = student.training_config, student.peer_model
+        self.training_config = student.training_config
+        self.network = student.peer_model
         self.objective = student.make_objective(self.network)
         self.kl_weight = kl_weight
         self.keep_peer = keep_peer
@@ -141,7 +142,7 @@ class PeerModel:
 
 
 class EmbeddingHook:
-    """Records the embeddings in a model: the input of its last layer with weights.
+    """A forward hook that records embeddings: the input of a model's last layer with weights.
 
     An input [B, C, H, W] is averaged over its pixels.
 
@@ -167,14 +168,14 @@ class EmbeddingHook:
 
 
 def pool_embeddings(values: Tensor) -> Tensor:
-    """Return features [B, C, H, W] averaged over their pixels, and others as they are."""
+    """Average feature maps [B, C, H, W] over their pixels. Other shapes are unchanged."""
     return values.flatten(2).mean(2) if values.dim() == 4 else values
 
 
 def compute_embeddings(
     features: CachedFeatures, vector: Vector, cohort: Cohort, frozen: int = 0
 ) -> npt.NDArray[np.float64]:
-    """Return the embeddings [images, width] of a cohort; the arguments as for `iterate_logits`."""
+    """Return the embeddings [images, width] of a cohort. See `iterate_logits` for the arguments."""
     hook = EmbeddingHook(features.network)
     try:
         batches = iterate_logits(features, vector, cohort, frozen)

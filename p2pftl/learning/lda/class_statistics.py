@@ -1,9 +1,28 @@
 """Additive class statistics of embeddings, and the closed-form head (LDA) from them.
 
-They are stored as one vector: [sum per class, classes x width | sum of outer products, upper
-triangle, width (width + 1) / 2 | images per class].
+Linear discriminant analysis (LDA) needs only the mean embedding of each class and the covariance
+within classes. Both follow from sums over images. Twins with the same frozen backbone can therefore
+add their sums and obtain the head that pooling their images would give, up to rounding.
 
-This module imports no torch.
+The statistics are one float32 vector with three parts:
+
+1. the sum of the embeddings of each class, classes x width values
+2. the upper triangle of the sum of all outer products, width (width + 1) / 2 values
+3. the number of images of each class
+
+For example, with embeddings of width 1 and two classes:
+
+    twin    class 0    class 1    sums     products    counts
+    A       0, 2                  2, 0     4           2, 0
+    B                  4          0, 4     16          0, 1
+    C                  6          0, 6     36          0, 1
+    total                         2, 10    56          2, 2
+
+The class means are 1 and 5, the variance is (56 - 2 * 1^2 - 2 * 5^2) / 4 = 1, and the decision
+boundary is at 3. No twin has both classes, so none could have found the boundary alone.
+
+See Fisher 1936, https://doi.org/10.1111/j.1469-1809.1936.tb02137.x, and for shrinkage Friedman
+1989, https://doi.org/10.1080/01621459.1989.10478752. This module imports no torch.
 """
 
 from __future__ import annotations
@@ -23,17 +42,18 @@ ABSENT_CLASS_BIAS = -1e6  # bias of a class without images
 INVERSE_TEMPERATURES = 2.0 ** (np.arange(-40, 5) / 4)
 """Factors on the logits that calibration chooses from."""
 CALIBRATION_FOLDS = 3
-SHRINK, FEW_IMAGES_SHRINK = 0.3, 0.9  # with many more images than features, and with fewer
+SHRINK = 0.3  # default shrinkage with many more images than features
+FEW_IMAGES_SHRINK = 0.9  # default shrinkage with fewer images than features
 Moments = tuple[npt.NDArray[np.float64], npt.NDArray[np.float64], npt.NDArray[np.float64]]
 """Sums [classes, width], outer products [width, width] and counts [classes]."""
 T = TypeVar("T")
-_CHUNK_ROWS = 4096  # whole studies have so many slices that a copy of all would count
+_CHUNK_ROWS = 4096  # limits the memory for copies, since whole studies have many slices
 _MAX_RESULTS = 1024
 _results: dict[Hashable, Any] = {}
 
 
 def get_statistics_shapes(classes: int, width: int) -> tuple[tuple[int, ...], ...]:
-    """Return the shapes of the three parts of the statistics."""
+    """Return the shapes of the class sums, the packed outer products and the class counts."""
     return (classes, width), (width * (width + 1) // 2,), (classes,)
 
 
@@ -43,10 +63,10 @@ def compute_class_statistics(
     classes: int,
     selected: npt.NDArray[np.bool_] | None = None,
 ) -> Vector:
-    """Return the statistics of images with embeddings [images, width] and labels [images].
+    """Compute the LDA statistics from embeddings [images, width] and labels [images].
 
     Args:
-        selected: which images count, [images]; by default all
+        selected: mask of the images to include, [images]. The default is all images.
     """
     rows = np.arange(len(labels)) if selected is None else np.flatnonzero(selected)
     counts = np.bincount(labels[rows], minlength=classes)
@@ -54,16 +74,16 @@ def compute_class_statistics(
     sums = np.zeros((classes, width))
     products = np.zeros((width, width))
     for part in np.split(rows, range(_CHUNK_ROWS, len(rows), _CHUNK_ROWS)):
-        own = embeddings[part]
-        own_labels = labels[part]
-        sums += np.stack([own[own_labels == label].sum(0) for label in range(classes)])
-        products += own.T @ own
+        chunk = embeddings[part]
+        chunk_labels = labels[part]
+        sums += np.stack([chunk[chunk_labels == label].sum(0) for label in range(classes)])
+        products += chunk.T @ chunk
     upper = products[_mask_upper(width)]
     return np.concatenate((sums.ravel(), upper, counts)).astype(np.float32)
 
 
 def get_class_counts(statistics: Vector, classes: int) -> Vector:
-    """Return the images per class [classes] in the statistics, weighted as they were merged."""
+    """Return the image count of each class, which merge weights may have scaled."""
     return statistics[-classes:]
 
 
@@ -79,14 +99,15 @@ def fit_linear_discriminant(
     (Schaefer and Strimmer 2005, target D). Given `shrink`, the statistics' scale is irrelevant.
 
     Args:
-        statistics: see the module
+        statistics: class statistics in the format given in the module docstring
         classes: number of classes; one without images is never predicted
-        shrink: shrinkage of the covariance, 0 to 1; None: the more, the fewer images there are
+        shrink: shrinkage of the covariance, 0 to 1. None shrinks more when there are fewer images.
     """
     _, products, counts = moments = unpack_statistics(statistics, classes)
     width = len(products)
     present = counts > 0
-    if shrink is None:  # by the rarest class: the negative slices of whole studies are much alike
+    if shrink is None:
+        # Count images by the rarest class: the many negative slices of a study are much alike.
         features_per_image = width / (counts[present].min() * present.sum())
         shrink = max(SHRINK, FEW_IMAGES_SHRINK * min(1.0, features_per_image))
     means, within = compute_scatter(moments)
@@ -95,11 +116,12 @@ def fit_linear_discriminant(
         target = get_shrinkage_target(within, towards)
         within *= 1 - shrink
         within[np.diag_indices(width)] += shrink * target
-    else:  # only rounding errors: the identity gives the nearest mean
+    else:  # The variance is only rounding error, so classify by the nearest class mean.
         within = np.eye(width)
     weight = np.linalg.solve(within, means.T).T
     bias = -0.5 * (weight * means).sum(1)
-    # What all classes have in common can be 1e5, and would leave float32 few digits for the rest.
+    # Centre weights and biases over the classes. Their common part does not affect the softmax, but
+    # can reach 1e5 and would use up the precision of float32.
     weight[present] -= weight[present].mean(0)
     bias = np.where(present, bias - bias[present].mean(), ABSENT_CLASS_BIAS)
     return weight.astype(np.float32), bias.astype(np.float32)
@@ -130,9 +152,9 @@ def sum_log_losses(
     These add up over sites. Images of a class that the head does not know are left out.
 
     Args:
-        logits: of held-out images, [images, classes]
-        smooth: whether a share of 2 / (n + 2) of the label of each of a class's n images goes to
-            all classes alike (Platt 1999), so that few images that are all right give no certainty
+        logits: logits of held-out images, [images, classes]
+        smooth: whether to apply label smoothing of 2 / (n + 2) to a class with n images (Platt
+            1999), so that a few correct predictions do not lead to full confidence
 
     Returns:
         [classes, 1 + len(INVERSE_TEMPERATURES)]
@@ -150,12 +172,14 @@ def sum_log_losses(
 
 
 def choose_temperature(losses: Sequence[Vector]) -> float:
-    """Return the temperature with the least log loss, all classes weighted alike (Guo et al. 2017).
+    """Return the softmax temperature that minimises the class-balanced log loss.
 
-    It is 1 unless two classes have held-out images.
+    The result is 1 unless at least two classes have held-out images. See Guo et al. 2017,
+    https://arxiv.org/abs/1706.04599.
 
     Args:
-        losses: of each site, see `sum_log_losses`; impossible ones are left out
+        losses: each site's result of `sum_log_losses`. Sites with negative or non-finite values are
+            ignored.
     """
     valid = [site for site in losses if np.isfinite(site).all() and (site >= 0).all()]
     total = np.array(valid, np.float64).sum(0) if valid else np.zeros((0, 1))
@@ -166,9 +190,9 @@ def choose_temperature(losses: Sequence[Vector]) -> float:
 
 
 def apply_temperature(statistics: Vector, classes: int, temperature: float) -> Vector:
-    """Return statistics whose LDA logits are those of `statistics` divided by `temperature`.
+    """Rescale class statistics so that their LDA logits are divided by `temperature`.
 
-    That is the same as a covariance within classes which is so many times as large.
+    This multiplies the covariance within classes by `temperature`.
     """
     if temperature == 1:
         return statistics
@@ -185,9 +209,9 @@ def set_head_from_statistics(
     shrink: float | None,
     towards: ShrinkageTarget = "identity",
 ) -> Vector:
-    """Return `model` [layout.size] with the classifier of the statistics as its last layer.
+    """Return `model` with its last layer replaced by the LDA head fitted to `statistics`.
 
-    The model does not change if `solve_statistics` finds none.
+    The model is returned unchanged if no head can be fitted, see `solve_statistics`.
 
     Args:
         statistics: class statistics, see the module
@@ -205,9 +229,9 @@ def set_head_from_statistics(
 def solve_statistics(
     statistics: Vector, classes: int, shrink: float | None, towards: ShrinkageTarget
 ) -> tuple[Vector, Vector] | None:
-    """Return the result of `fit_linear_discriminant`, or None if there is no classifier.
+    """Return the weight and bias of the LDA head, or None if no head can be fitted.
 
-    Statistics give none without a positive count, and those of an attacker need not give one.
+    Fitting fails if no class has a positive count, and may fail for an attacker's statistics.
     """
     if not (get_class_counts(statistics, classes) > 0).any():
         return None
@@ -221,7 +245,10 @@ def solve_statistics(
 
 
 def remember(key: Hashable, compute: Callable[..., T], *arguments: object) -> T:
-    """Return `compute(*arguments)`, once for each key: all twins hold the same statistics."""
+    """Return `compute(*arguments)`, memoised under `key`.
+
+    Twins in one process often hold the same statistics, and can then share the result.
+    """
     result: T | None = _results.get((compute, key))
     if result is None:
         if len(_results) >= _MAX_RESULTS:
@@ -231,7 +258,7 @@ def remember(key: Hashable, compute: Callable[..., T], *arguments: object) -> T:
 
 
 def unpack_statistics(statistics: npt.NDArray[np.floating], classes: int) -> Moments:
-    """Return the parts of the statistics in float64."""
+    """Split a statistics vector into class sums, outer products and counts, in float64."""
     values: npt.NDArray[np.float64] = statistics.astype(np.float64)
     width = _solve_width(len(values) - classes, classes)
     products = np.zeros((width, width))
@@ -241,12 +268,12 @@ def unpack_statistics(statistics: npt.NDArray[np.floating], classes: int) -> Mom
 
 
 def _mask_upper(width: int) -> npt.NDArray[np.bool_]:
-    """Return the upper triangle with the diagonal; a mask selects faster than indices do."""
+    """Return a mask of the upper triangle and diagonal, which selects faster than indices."""
     return ~np.tri(width, k=-1, dtype=np.bool_)
 
 
 def _solve_width(size: int, classes: int) -> int:
-    """Return the w for which classes w + w (w + 1) / 2 = size."""
+    """Return the embedding width w that solves classes * w + w (w + 1) / 2 = size."""
     half = classes + 0.5
     return round(math.sqrt(half * half + 2 * size) - half)
 

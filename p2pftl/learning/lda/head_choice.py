@@ -1,4 +1,4 @@
-"""Choose among the shared head, a site's own head and their blend, on the site's patients.
+"""Choose between the shared head, a site's local head and their blend by cross-validation.
 
 Nothing that is computed here leaves the site. This module imports no torch.
 """
@@ -28,7 +28,7 @@ BLEND = "blend"
 OWN = "own"
 FOLDS = 5
 MIN_PATIENTS = 5
-"""Of each class; a site with fewer keeps the default head."""
+"""Minimum number of patients per class. A site with fewer keeps the default head."""
 MIN_GAIN = 0.01
 MIN_STANDARD_ERRORS = 1.5
 """By how much another head must lead in AUROC to replace the default."""
@@ -36,7 +36,7 @@ MIN_STANDARD_ERRORS = 1.5
 
 @dataclass(frozen=True, eq=False)
 class EmbeddedImages:
-    """Images of one site: embeddings [N, width], labels [N], and a number for each patient [N]."""
+    """One site's images as embeddings [N, width], labels [N] and patient numbers [N]."""
 
     embeddings: Floats
     labels: Labels
@@ -46,7 +46,10 @@ class EmbeddedImages:
 
     @cached_property
     def is_fitted(self) -> Bools:
-        """The images that the site's own head learns from: finite ones, of bags the key slices."""
+        """Mask of the images used to fit the local head.
+
+        It excludes non-finite embeddings and, in positive bags, all but the key slices.
+        """
         selected = np.asarray(np.isfinite(self.embeddings).all(1))
         if self.bags and len(rows := np.flatnonzero(selected)):
             embeddings = self.embeddings if selected.all() else self.embeddings[rows]
@@ -60,14 +63,14 @@ class EmbeddedImages:
 
     @property
     def can_choose(self) -> bool:
-        """Whether each class has MIN_PATIENTS patients."""
+        """Whether every class has enough patients (MIN_PATIENTS) to compare heads."""
         patients = (np.unique(self.patients[self.labels == k]) for k in range(self.classes))
         return min(map(len, patients)) >= MIN_PATIENTS
 
     def fit_heads(
         self, shared: LinearHead | None, without: Bools | None = None
     ) -> dict[str, LinearHead]:
-        """Return those of the three heads that exist, scaled as by `blend_heads`.
+        """Return the shared, local and blended heads by name, omitting any that are unavailable.
 
         Args:
             without: images that are held out, [N]
@@ -92,7 +95,7 @@ class EmbeddedImages:
         return self.bags.pool(logits) if self.bags else logits
 
     def select_cases(self, values: Labels) -> Labels:
-        """Return one of `values` [N] for each image or bag."""
+        """Reduce per-image `values` [N] to one value per bag. Without bags, they are unchanged."""
         return values[self.bags.first_rows] if self.bags else values
 
     def estimate_aurocs(
@@ -111,7 +114,7 @@ class EmbeddedImages:
 def cross_validate_heads(
     train: EmbeddedImages, fit_shared_without: Callable[[Bools], LinearHead | None]
 ) -> tuple[dict[str, Estimate], dict[str, Floats]]:
-    """Return AUROC and held-out logits of the three heads, in FOLDS folds of training patients.
+    """Cross-validate the shared, local and blended heads, and return their AUROCs and logits.
 
     Args:
         fit_shared_without: returns the shared head as it would be without some images [N]
@@ -126,13 +129,13 @@ def cross_validate_heads(
 
 
 def assign_folds(patients: Labels, labels: Labels, count: int) -> Labels:
-    """Return the fold of each image, [N]; the patients of each class go to the folds in turn."""
+    """Return each image's cross-validation fold, grouped by patient and stratified by class."""
     _, first, inverse = np.unique(patients, return_index=True, return_inverse=True)
     return np.asarray(labels[first].argsort(kind="stable").argsort()[inverse] % count)
 
 
 def choose_head(aurocs: Mapping[str, Estimate], default: str) -> str:
-    """Return the best head if some head clearly leads the default, else the default.
+    """Return the head with the best AUROC, or `default` if no head clearly outperforms it.
 
     A small site that always took the best would mostly follow noise.
     """

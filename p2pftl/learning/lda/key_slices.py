@@ -1,8 +1,13 @@
 """Choose the slices of positive bags that a closed-form head (LDA) learns from.
 
-Start from all slices with the label of their bag. Then, repeatedly, take the key slices of each
-positive bag and all slices of the negative ones, and solve again (after MI-SVM, Andrews et al.
-2002).
+A bag is a series or study with one label for all its slices. In a positive bag, only a few slices
+may show the finding. The key slices are those that the head scores highest for the bag's class.
+
+Fitting starts with every slice labelled like its bag. It then alternates between selecting the key
+slices and refitting the head on them and on all slices of the negative bags. For example, if the
+slices of a positive bag score -2, 3 and -1 and one slice is kept, the next fit uses only the
+second. This follows MI-SVM (Andrews, Tsochantaridis and Hofmann 2002, "Support vector machines for
+multiple-instance learning").
 
 This module imports no torch.
 """
@@ -27,9 +32,10 @@ PASSES = 4
 
 
 def select_key_slices(logits: Floats, labels: Rows, bags: Bags) -> RowMask:
-    """Return which images stand for their bags, given a head's logits [N, classes].
+    """Return a mask of the slices to train on, given a head's logits [N, classes].
 
-    These are all images of negative bags, and of classes that the head does not know.
+    The mask holds the key slices of positive bags, all slices of negative bags, and all slices of
+    classes that the head was not fitted on.
     """
     negative = bags.pooling.negative
     selected = np.ones(len(labels), np.bool_)
@@ -50,18 +56,18 @@ def fit_key_slice_head(
     shrink: float | None,
     towards: ShrinkageTarget,
 ) -> tuple[Vector, Vector]:
-    """Return weight and bias of the head that makes the last of PASSES choices of key slices.
+    """Fit an LDA head by alternating key-slice selection and refitting. Return its weight and bias.
 
     Args:
         embeddings: [N, width], of one site
-        shrink: see `fit_linear_discriminant`, as `towards`
+        shrink: see `fit_linear_discriminant`, which also explains `towards`
     """
     is_negative = labels == bags.pooling.negative
     fixed = compute_class_statistics(embeddings, labels, classes, is_negative)
     selected = np.ones(len(labels), np.bool_)
     weight = np.zeros((classes, embeddings.shape[1]), np.float32)
     bias = np.full(classes, ABSENT_CLASS_BIAS, np.float32)
-    # A network that overflows gives no head, and so no choice.
+    # If the embeddings have overflowed and solving fails, keep the previous head.
     with suppress(np.linalg.LinAlgError), np.errstate(all="ignore"):
         for _ in range(PASSES):
             chosen = compute_class_statistics(embeddings, labels, classes, selected & ~is_negative)
@@ -71,11 +77,12 @@ def fit_key_slice_head(
 
 
 def measure_offsets(logits: Floats, labels: Rows, bags: Bags) -> tuple[float, ...]:
-    """Return the `Pooling.offsets` of a closed-form head with logits [N, classes]; maybe none.
+    """Return per-class logit offsets that adapt a slice-level LDA head to whole bags.
 
     The head's boundary lies midway between the key slices of positive bags and all slices of
-    negative ones. But a negative bag is judged by its key slices too, which rank higher. So the
-    boundary moves by half of that difference.
+    negative bags. But a negative bag is also predicted from its key slices, which score higher than
+    its average slice. The offsets (`Pooling.offsets`) move the boundary by half of that difference.
+    The result is empty without negative bags.
     """
     negative = bags.pooling.negative
     rows = np.flatnonzero(labels == negative)

@@ -1,12 +1,20 @@
-"""Class statistics with differential privacy for each patient, and the head from them.
+"""Class statistics with patient-level differential privacy, and the head fitted to them.
 
-Every image is projected and scaled to length 1: u. A patient's vector is
+Exact class statistics can reveal single patients. Noise hides a patient only if the patient's
+influence is bounded. So each embedding is projected (see `projection`) and scaled to a unit vector
+u, and each patient contributes the vector
 
-    [sums of u by class | upper triangle of the sum of u u^T | images by class],
+    [sums of u by class | upper triangle of the sum of u u^T | images by class].
 
-each part times the root of its share of the budget, and clipped to length 1. So adding or removing
-a patient changes the sum by at most 1, whatever the network and the projection are. A release is
-that sum with noise, followed by the variance of the noise. Releases add up.
+Each part is multiplied by the square root of its fraction of the privacy budget, and the whole
+vector is clipped to length 1. Adding or removing a patient therefore changes the sum over patients
+by at most 1 in L2 norm, whatever the network and the projection are. A release is that sum plus
+Gaussian noise (see `privacy.gaussian`), followed by the variance of the noise.
+
+For example, a patient with one image has the squared length 0.55 + 0.4 + 0.05 = 1 and is not
+clipped. A patient with two identical images has length 2 and is halved. If three twins each add
+noise with standard deviation 2, the sum of their releases ends with the variance 12, from which
+`fit_shared_head` chooses its regularisation.
 
 This module imports no torch.
 """
@@ -32,6 +40,7 @@ Labels = npt.NDArray[np.int64]
 LinearHead = tuple[Floats, Floats]
 """Weight [classes, width] and bias [classes]."""
 
+# Fractions of the privacy budget for the three parts. They add up to 1.
 SUM_SHARE = 0.55
 PRODUCT_SHARE = 0.4
 COUNT_SHARE = 0.05
@@ -40,14 +49,15 @@ RIDGE_PER_NOISE = 3.0  # times half the largest eigenvalue of the noise in the p
 
 
 def get_release_shapes(classes: int, axes: int) -> tuple[tuple[int, ...], ...]:
-    """Return the shapes of the four parts of a release."""
+    """Return the shapes of a release's class sums, outer products, counts and noise variance."""
     return *get_statistics_shapes(classes, axes), (1,)
 
 
 def project_to_sphere(embeddings: Floats, projection: Projection) -> Floats:
-    """Return u [images, axes], of length 1; 0 for an image that gives no finite numbers.
+    """Project embeddings and scale them to unit vectors [images, axes].
 
-    Weights can be chosen to overflow for one image, which would show through any noise.
+    An image with a non-finite result becomes the zero vector. An attacker could otherwise choose
+    weights that overflow for one particular image, which no noise would hide.
     """
     with np.errstate(all="ignore"):
         projected = projection.apply(embeddings)
@@ -57,20 +67,25 @@ def project_to_sphere(embeddings: Floats, projection: Projection) -> Floats:
 
 
 def sum_clipped(units: Floats, labels: Labels, patients: Labels, classes: int) -> Floats:
-    """Return the sum of the patients' clipped vectors; each argument has a row for each image."""
+    """Clip each patient's class statistics to L2 norm 1, and sum them over the patients.
+
+    Each array has one row per image.
+    """
     indicators = np.eye(classes)[labels]
     factors = np.ones(len(labels))
     for patient in np.unique(patients):
         rows = patients == patient
-        own = units[rows]
-        marks = indicators[rows]
-        square = (
-            SUM_SHARE * np.square(marks.T @ own).sum()
-            + PRODUCT_SHARE
-            * np.square(own.T @ own if len(own) > own.shape[1] else own @ own.T).sum()
-            + COUNT_SHARE * np.square(marks.sum(0)).sum()
+        images = units[rows]
+        one_hot = indicators[rows]
+        # U^T U and U U^T have the same Frobenius norm, so compute the smaller matrix.
+        gram = images.T @ images if len(images) > images.shape[1] else images @ images.T
+        squared_norm = (
+            SUM_SHARE * np.square(one_hot.T @ images).sum()
+            + PRODUCT_SHARE * np.square(gram).sum()
+            + COUNT_SHARE * np.square(one_hot.sum(0)).sum()
         )
-        factors[rows] = 1 / max(1.0, math.sqrt(square))
+        factors[rows] = 1 / max(1.0, math.sqrt(squared_norm))
+    # Sum over all images, each weighted by its patient's clipping factor.
     axes = units.shape[1]
     sums = (indicators.T * factors) @ units
     products = (units.T * factors) @ units
@@ -79,21 +94,21 @@ def sum_clipped(units: Floats, labels: Labels, patients: Labels, classes: int) -
 
 
 def make_release(clipped: Floats, noise: float, generator: np.random.Generator | None) -> Floats:
-    """Return the result of `sum_clipped` with noise, and its variance; see `add_noise`."""
+    """Add Gaussian noise to the clipped statistics, and append the noise variance."""
     return np.append(add_noise(clipped, noise, generator), noise**2)
 
 
 def unpack_release(total: Floats, classes: int, axes: int) -> Moments:
-    """Return the statistics of u in a sum of releases, without the factors of the budget."""
+    """Return the class sums, outer products and counts in a sum of releases, unscaled."""
     return unpack_statistics(total[:-1] / _compute_scales(classes, axes), classes)
 
 
 def fit_shared_head(total: Floats, classes: int, axes: int) -> LinearHead:
-    """Return the discriminant for u, with equal priors, from a sum of releases.
+    """Fit an LDA head with equal priors to a sum of noisy releases.
 
-    It uses the scatter of all images about their common mean, which the noise disturbs less than
-    that within classes. Negative eigenvalues are set to 0, and a ridge that grows with the noise
-    is added.
+    The head takes projected unit vectors as input. It uses the total scatter, which noise disturbs
+    less than the scatter within classes. Negative eigenvalues are set to 0, and a ridge that grows
+    with the noise is added.
     """
     sums, products, counts = unpack_release(total, classes, axes)
     counts = np.maximum(counts, 1.0)
@@ -108,7 +123,7 @@ def fit_shared_head(total: Floats, classes: int, axes: int) -> LinearHead:
 
 
 def unproject_head(head: LinearHead, projection: Projection, embeddings: Floats) -> LinearHead:
-    """Return a head for u as a linear layer on the embeddings.
+    """Convert a head for projected unit vectors into a linear layer on raw embeddings.
 
     A linear layer cannot scale each image to length 1, so all are divided by the mean length of
     the site's `embeddings` [images, width]; without any, by that of the public images.
@@ -121,10 +136,12 @@ def unproject_head(head: LinearHead, projection: Projection, embeddings: Floats)
 def fit_own_head(
     embeddings: Floats, labels: Labels, classes: int, selected: npt.NDArray[np.bool_] | None = None
 ) -> LinearHead | None:
-    """Return the site's own LDA, with logit 0 for classes that it lacks; None for one class.
+    """Fit an LDA head to one site's data, or return None with fewer than two classes.
+
+    Classes that the site lacks get logit 0.
 
     Args:
-        selected: which images count, [images]; by default all
+        selected: mask of the images to include, [images]. The default is all images.
     """
     counts = np.bincount(labels, selected, minlength=classes)
     if (is_present := counts > 0).sum() < 2:
@@ -140,10 +157,10 @@ def blend_heads(
     labels: Labels,
     selected: npt.NDArray[np.bool_] | slice = slice(None),
 ) -> LinearHead:
-    """Return the sum of heads, each divided by the spread of its logits on the site's images.
+    """Sum linear heads after scaling each to unit logit variance on the site's images.
 
-    If the site has all classes, their means give the bias: strong noise can shift that of the
-    shared head so far that one class is always predicted.
+    If the site has all classes, the bias is recomputed from the local class means. Strong noise can
+    shift the shared head's bias so far that it always predicts one class.
     """
     weight = np.zeros_like(heads[0][0])
     bias = np.zeros_like(heads[0][1])
@@ -160,7 +177,10 @@ def blend_heads(
 
 
 def _compute_scales(classes: int, axes: int) -> Floats:
-    """Return the factor on each element; one above the diagonal stands for two products."""
+    """Return the factor by which each element of the statistics is scaled in a release.
+
+    An off-diagonal element counts twice, because it stands for two entries of a symmetric matrix.
+    """
     rows, columns = np.triu_indices(axes)
     products = np.where(rows == columns, PRODUCT_SHARE, 2 * PRODUCT_SHARE)
     shares = (np.full(classes * axes, SUM_SHARE), products, np.full(classes, COUNT_SHARE))

@@ -1,4 +1,4 @@
-"""A projection of embeddings onto few axes, made from public images alone. Imports no torch."""
+"""Dimensionality reduction of embeddings, fitted to public images only. Imports no torch."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ import safetensors.numpy
 Floats = npt.NDArray[np.float64]
 
 MAX_AXES = 128
-WHITENING_POWER = 0.25  # of the eigenvalues; 0.5 would whiten fully, and amplify weak axes
-COVARIATE_LENGTH = 1.0  # of all covariates at the ends of their ranges; an image has about 1
+WHITENING_POWER = 0.25  # exponent on the eigenvalues; full whitening (0.5) amplifies weak axes
+COVARIATE_LENGTH = 1.0  # joint norm of the covariates at their extremes; an image's is about 1
 
 
 @dataclass(frozen=True, eq=False)
 class Projection:
-    """The map z = (x - mean) matrix, with `mean` [width] and `matrix` [width, axes]."""
+    """A linear projection (x - mean) @ matrix, with `mean` [width] and `matrix` [width, axes]."""
 
     mean: Floats
     matrix: Floats
 
     def apply(self, embeddings: Floats) -> Floats:
-        """Return z [images, axes] for embeddings [images, width]."""
+        """Project embeddings [images, width] to [images, axes]."""
         return (embeddings - self.mean) @ self.matrix
 
     def to_bytes(self) -> bytes:
@@ -35,17 +35,18 @@ class Projection:
 
 
 def count_axes(width: int) -> int:
-    """Return the number of axes of the projection of embeddings of this width."""
+    """Return the number of dimensions to which embeddings of this width are projected."""
     return min(width, MAX_AXES)
 
 
 def fit_projection(public: Floats, covariates: Sequence[str] = ()) -> Projection:
-    """Return the leading principal axes of the standardised embeddings [images, width].
+    """Fit a partly whitened PCA projection to the embeddings [images, width] of public images.
 
     The images are mapped to a root mean square length of 1.
 
     Args:
-        covariates: the column of each input that follows an embedding; each keeps an axis
+        covariates: the column name of each covariate input appended to the embedding. Each input
+            keeps a separate axis.
     """
     mean = public.mean(0)
     deviation = public.std(0)
@@ -56,6 +57,7 @@ def fit_projection(public: Floats, covariates: Sequence[str] = ()) -> Projection
     values = np.maximum(values[-axes:], 1e-6 * values[-1])
     matrix = vectors[:, -axes:] / values**WHITENING_POWER / deviation[:, None]
     length = np.sqrt(np.square((public - mean) @ matrix).sum(1).mean())
+    # Covariates bypass the PCA through a scaled identity block.
     count = len(covariates)
     matrix = np.pad(matrix / length, (0, count))
     matrix[len(mean) :, axes:] = (

@@ -1,6 +1,15 @@
-"""Byzantine checks of the class statistics that sites publish; see `class_statistics`.
+"""Detect impossible or poisoned class statistics from other sites.
 
-They read nothing but the statistics, so all twins that hold the same reach the same verdict.
+The shared head is fitted to the sum of all sites' statistics (see `class_statistics`), so one
+faulty or malicious site could ruin it. There are two defences:
+
+1. Statistics are refused if no real images could have produced them, or if their counts or scale
+   are implausible. For example, two embeddings of width 1 with the sum 10 have a sum of squares of
+   at least 50. A site that reports 40 claims a negative variance.
+2. A site is a suspect if the other sites predict each other much better without it. This can reveal
+   statistics that are possible but harmful, such as those of flipped labels.
+
+The checks use no local images, so twins that hold the same statistics reach the same result.
 """
 
 from __future__ import annotations
@@ -27,23 +36,23 @@ from p2pftl.learning.lda.class_statistics import (
 
 Array = npt.NDArray[np.float64]
 
-ROUNDING = 3e-7  # of float32 statistics, as a share of their trace
-LENGTH_RATIO = 16  # by which the mean square of a site's embeddings may differ from the median
-CAP_RATIO = 2
-LEAST_GAIN = 0.03  # of the others' balanced error, for each suspect
-LEAST_ERRORS = 8  # by which they must fall too: with few images, a share falls by chance
+ROUNDING = 3e-7  # rounding error of float32 statistics, as a fraction of their trace
+LENGTH_RATIO = 16  # maximum factor between a site's mean squared embedding and the median
+CAP_RATIO = 2  # maximum weight of a site, as a multiple of the median image count
+LEAST_GAIN = 0.03  # minimum drop in the other sites' balanced error, per suspect
+LEAST_ERRORS = 8  # minimum drop counted in images, since a small sample's rate drops by chance
 MAX_SUSPECTS = 2
 MAX_CANDIDATES = 10  # for pairs of suspects; all pairs would take n^3 / 6 solves
 
 
 @dataclass(frozen=True)
 class Checks:
-    """What honest statistics are like, and how a head follows from them.
+    """Settings for validating received class statistics.
 
     Attributes:
         shrink: see `fit_linear_discriminant`, also for `towards`
         is_normalised: whether the network scales each embedding to a mean square of 1
-        max_images: most images that a site may count; no limit for others
+        max_images: maximum image count by site. Sites that are not listed have no limit.
     """
 
     classes: int
@@ -55,12 +64,12 @@ class Checks:
 
 @dataclass(frozen=True)
 class StatisticsCheckResult:
-    """The result of the checks.
+    """The accepted, refused and suspect sites after validating their class statistics.
 
     Attributes:
         weights: factor on the statistics of each site that is used
-        shares: its share of the images that are used
-        refused: what is wrong with the statistics of each site that fails a check
+        shares: each accepted site's fraction of all images used
+        refused: the reason for each refused site
         suspects: see `find_suspects`
     """
 
@@ -76,16 +85,18 @@ def judge_statistics(
     checks: Checks,
     suspects: Literal["name", "drop"] | None,
 ) -> StatisticsCheckResult:
-    """Refuse impossible statistics, and look for suspects among the others.
+    """Refuse impossible class statistics, and look for poisoned ones among the rest.
 
     Args:
-        hashes: of each site's statistics; the twins of a process share results under them
-        suspects: "drop" also caps the other sites, see `cap_weights`; None to look for none
+        hashes: hash of each site's statistics, used as a cache key by all twins in a process
+        suspects: "name" only reports suspects. "drop" excludes them and caps the weights of the
+            other sites, see `cap_weights`. None skips the search.
     """
     classes = checks.classes
     refused = {}
     mean_squares = {}
     counts = {site: float(get_class_counts(s, classes).sum()) for site, s in statistics.items()}
+    # Check each site's statistics in isolation.
     for site, values in statistics.items():
         problem, mean_square = remember((hashes[site],), inspect_statistics, values, classes)
         if counts[site] > checks.max_images.get(site, math.inf):
@@ -94,6 +105,7 @@ def judge_statistics(
             refused[site] = problem
         else:
             mean_squares[site] = mean_square
+    # Compare the sites with each other: first their scale, then their effect on the head.
     wrong = find_wrong_lengths(mean_squares, is_normalised=checks.is_normalised)
     refused |= dict.fromkeys(wrong, "its trace does not fit its count")
     valid = {site: values for site, values in statistics.items() if site not in refused}
@@ -108,16 +120,17 @@ def judge_statistics(
 
 
 def inspect_statistics(statistics: Vector, classes: int) -> tuple[str, float]:
-    """Check that some images could have these statistics.
+    """Check that class statistics are mathematically possible.
 
     Returns:
-        What is impossible about them, or "", and the mean square of the embeddings' elements.
+        The problem ("" if there is none), and the mean square of the embeddings' elements.
     """
     if not np.isfinite(statistics).all():
         return "its values are not finite", 0.0
     sums, products, counts = moments = unpack_statistics(statistics, classes)
     if (counts < 0).any() or (counts % 1).any() or not counts.any() or sums[counts == 0].any():
         return "its counts are impossible", 0.0
+    # A real scatter matrix is positive semidefinite, up to rounding errors.
     trace = np.trace(products)
     scatter = compute_scatter(moments)[1]
     scatter[np.diag_indices(len(scatter))] += ROUNDING * abs(trace) + 1e-30
@@ -129,7 +142,7 @@ def inspect_statistics(statistics: Vector, classes: int) -> tuple[str, float]:
 
 
 def find_wrong_lengths(mean_squares: Mapping[str, float], *, is_normalised: bool) -> list[str]:
-    """Return the sites whose trace does not fit their count.
+    """Return the sites whose embeddings have an implausible mean squared length.
 
     Args:
         mean_squares: by site, see `inspect_statistics`
@@ -149,14 +162,14 @@ def find_wrong_lengths(mean_squares: Mapping[str, float], *, is_normalised: bool
 
 
 def cap_weights(statistics: Mapping[str, Vector], classes: int) -> dict[str, float]:
-    """Return factors with which no site has more than twice the median number of images."""
+    """Return site weights that cap each site's image count at twice the median."""
     counts = {site: float(get_class_counts(s, classes).sum()) for site, s in statistics.items()}
-    most = CAP_RATIO * float(np.median([*counts.values()])) if counts else 0.0
-    return {site: min(1.0, most / count) for site, count in counts.items()}
+    limit = CAP_RATIO * float(np.median([*counts.values()])) if counts else 0.0
+    return {site: min(1.0, limit / count) for site, count in counts.items()}
 
 
 def find_suspects(statistics: Mapping[str, Vector], checks: Checks) -> tuple[str, ...]:
-    """Return up to two sites without which the others predict each other much better.
+    """Return up to two sites whose removal clearly lowers the error on the other sites.
 
     Each other site is left out in turn, and its balanced error follows from its own statistics.
     The suspects are the set that lowers this error most, by more than LEAST_GAIN for each. Pairs
@@ -180,7 +193,7 @@ def find_suspects(statistics: Mapping[str, Vector], checks: Checks) -> tuple[str
 
 
 class _LeaveOut:
-    """Errors of LDA heads on the sites that they leave out.
+    """Leave-one-site-out errors of LDA heads, estimated from class statistics alone.
 
     The heads are solved in the span of S^-1 m, for S the pooled covariance and m each class mean of
     each site. It holds the pooled head, and has far fewer dimensions than an embedding.
@@ -190,16 +203,19 @@ class _LeaveOut:
         classes = checks.classes
         shrink = checks.shrink
         towards = checks.towards
+        # Pool the statistics with capped weights, so that no site dominates the covariance.
         weights = cap_weights({str(k): s for k, s in enumerate(statistics)}, classes).values()
         total = sum(w * s.astype(np.float64) for w, s in zip(weights, statistics, strict=True))
         pooled = unpack_statistics(np.asarray(total), classes)
         within = compute_scatter(pooled)[1] / pooled[2].sum()
         target = shrink * get_shrinkage_target(within, towards) + 1e-12
+        # Find an orthonormal basis of the subspace, and project each site's statistics onto it.
         width = len(within)
         sums = np.concatenate([s[: classes * width].reshape(classes, width) for s in statistics])
         directions = np.linalg.solve((1 - shrink) * within + np.diag(target), sums.T)
         basis = np.linalg.qr(directions[:, sums.any(1)])[0] if sums.any() else np.eye(width, 1)
-        self._shrink, self._target = shrink, (basis.T * target) @ basis
+        self._shrink = shrink
+        self._target = (basis.T * target) @ basis
         sites = [
             _project(unpack_statistics(s, classes), basis, w)
             for w, s in zip(weights, statistics, strict=True)
@@ -209,7 +225,7 @@ class _LeaveOut:
         self._errors = self._count_errors(())
 
     def measure_gain(self, suspects: tuple[int, ...]) -> float:
-        """Return the fall of the others' balanced error without the suspects, less the penalty."""
+        """Return how much removing `suspects` lowers the balanced error, minus a penalty."""
         fewer = np.delete(self._errors, suspects, 0) - self._count_errors(suspects)
         counts = np.delete(self._counts, suspects, 0).sum(0)
         gain = (fewer.sum(0)[counts > 0] / counts[counts > 0]).mean()
@@ -217,9 +233,10 @@ class _LeaveOut:
         return float(gain - least * len(suspects))
 
     def _count_errors(self, suspects: tuple[int, ...]) -> Array:
-        """Return the expected errors [other sites, classes], if embeddings are normal."""
+        """Return the expected errors [other sites, classes], assuming Gaussian embeddings."""
         from scipy.special import ndtr
 
+        # For each remaining site, fit a head to all the other remaining sites.
         others = np.delete(np.arange(len(self._counts)), suspects)
         sums, products, counts = (
             part[others].sum(0) - part[others]
@@ -231,6 +248,7 @@ class _LeaveOut:
         covariance = (1 - self._shrink) * within + self._target
         weight = np.linalg.solve(covariance, means.transpose(0, 2, 1))  # [sites, width, classes]
         bias = -0.5 * np.einsum("swc,scw->sc", weight, means)
+        # Compute the mean and variance of each logit margin on the site that was left out.
         logits = self._means[others] @ weight + bias[:, None]  # [sites, true class, class]
         margins = np.einsum("scc->sc", logits)[..., None] - logits
         spread = weight.transpose(0, 2, 1) @ self._scatter[others] @ weight
@@ -238,6 +256,7 @@ class _LeaveOut:
         variance = (own[..., None] + own[:, None] - 2 * spread) / (
             self._counts[others].sum(1)[:, None, None]
         )
+        # Bound a class's error rate by summing the probabilities of its pairwise confusions.
         confused = ndtr(-margins / np.sqrt(np.maximum(variance, 1e-12)))
         rivals = is_known[:, None] & ~np.eye(counts.shape[1], dtype=np.bool_)
         rates = np.where(is_known, np.minimum(1.0, (confused * rivals).sum(2)), 1.0)

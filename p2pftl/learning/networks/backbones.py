@@ -32,12 +32,12 @@ _BATCH_NORMS = {2: nn.BatchNorm2d, 3: nn.BatchNorm3d}
 
 
 class StagedNetwork(GroupedNetwork):
-    """A network whose modules are run one after the other, for images from 0 to 1.
+    """A sequential network, divided into layer groups, for images with values from 0 to 1.
 
     Args:
-        module: gives its children, which keep their names
+        module: the network whose child modules are adopted under their existing names
         groups: paths of the modules of each layer group, input first, head last
-        grey: whether it takes one channel; else three, normalised as ImageNet
+        grey: whether the network takes one channel instead of three with ImageNet normalisation
         flatten_after: path of the module after which [B, C, 1, 1] is flattened to [B, C]
         output_channels: output channels of each group except the head
 
@@ -55,8 +55,10 @@ class StagedNetwork(GroupedNetwork):
         output_channels: tuple[int, ...] = (),
     ) -> None:
         super().__init__()
-        mean, std = ((GREY_MEAN,), (GREY_STD,)) if grey else (IMAGENET_MEAN, IMAGENET_STD)
-        self.normalise = Normalise(mean, std)
+        if grey:
+            self.normalise = Normalise((GREY_MEAN,), (GREY_STD,))
+        else:
+            self.normalise = Normalise(IMAGENET_MEAN, IMAGENET_STD)
         for name, child in module.named_children():
             self.add_module(name, child)
         self.groups = groups
@@ -94,7 +96,10 @@ class StagedNetwork(GroupedNetwork):
 
 
 def build_backbone(spec: ModelSpec, classes: int) -> StagedNetwork:
-    """Return the network of `spec` with torch's initial values; for volumes it is `compact`."""
+    """Build a built-in network with torch's default initialisation.
+
+    Volumes always use a 3D version of `compact`.
+    """
     network = (
         _build_compact(classes, 3) if spec.volume_slices else BACKBONES[spec.backbone](classes)
     )
@@ -107,15 +112,16 @@ def build_backbone(spec: ModelSpec, classes: int) -> StagedNetwork:
 
 
 def build_empty_backbone(spec: ModelSpec, classes: int) -> StagedNetwork:
-    """Return the network of `spec` on the meta device, which draws nothing and takes no time."""
+    """Build a built-in network on the meta device, without initialising any weights."""
     with torch.device("meta"), _SkipNormalInit():
         return build_backbone(spec, classes)
 
 
 def build_seeded_backbone(spec: ModelSpec, classes: int, seed: int) -> StagedNetwork:
-    """Return the network of `spec` with values that depend on `seed` and their names alone.
+    """Build a built-in network whose weights depend only on `seed` and the parameter names.
 
-    Weights are drawn from N(0, 2 / fan_in) (He et al. 2015), the head from N(0, 0.01^2).
+    Weights are drawn from N(0, 2 / fan_in) (He et al. 2015, https://arxiv.org/abs/1502.01852), and
+    those of the head from N(0, 0.01^2).
     """
     network = build_empty_backbone(spec, classes)
     layout = read_structure(network).layout
@@ -127,7 +133,7 @@ def build_seeded_backbone(spec: ModelSpec, classes: int, seed: int) -> StagedNet
 def initialise_network(
     network: nn.Module, seed: int, choose_std: Callable[[str, float], float]
 ) -> None:
-    """Give a network, which may be on the meta device, new values; see `draw_initial_values`."""
+    """Initialise a network, which may be on the meta device, with `draw_initial_values`."""
     values = {
         name: torch.from_numpy(draw_initial_values(name, tensor.shape, seed, choose_std))
         if tensor.is_floating_point()
@@ -140,10 +146,14 @@ def initialise_network(
 def draw_initial_values(
     name: str, shape: tuple[int, ...], seed: int, choose_std: Callable[[str, float], float]
 ) -> Vector:
-    """Return normal numbers for a weight; a norm's scale and variance are 1, other vectors 0.
+    """Return the initial values of one named tensor.
+
+    Weights are normally distributed. A norm layer's scale and variance are 1, and all other vectors
+    are 0.
 
     Args:
-        choose_std: returns the standard deviation, given the name and that of He et al. 2015
+        choose_std: returns the standard deviation, given the tensor's name and the standard
+            deviation of He initialisation
     """
     if len(shape) == 1:
         return np.full(shape, name.endswith((".weight", ".running_var")), np.float32)
@@ -155,9 +165,9 @@ def draw_initial_values(
 
 
 class _SkipNormalInit(TorchFunctionMode):
-    """Skip the drawing of normal numbers.
+    """A torch function mode that turns `normal_` initialisation into a no-op.
 
-    It does nothing to a tensor on the meta device, but imports torch's compiler (0.9 s).
+    On the meta device, `normal_` has no effect but imports torch's compiler, which takes 0.9 s.
     """
 
     def __torch_function__(
@@ -179,10 +189,10 @@ class _ResidualBlock(nn.Module):
 
 
 class _MeanMaxPool(nn.Module):
-    """Concatenate mean and maximum over the image: ground glass changes the mean, a nodule the max.
+    """Global average pooling and global max pooling, concatenated.
 
-    Both are divided by 5, or the head would diverge at the learning rate that the body needs: peaks
-    of normalised features are 3 to 10.
+    Ground-glass opacity changes the mean, and a nodule the maximum. Both are divided by 5, because
+    normalised features peak at 3 to 10 and the head would diverge at the backbone's learning rate.
     """
 
     def forward(self, features: Tensor) -> Tensor:
@@ -206,7 +216,7 @@ def _conv_norm_relu(inputs: int, outputs: int, dimensions: int, kernel: int = 3)
 
 
 def _build_compact(classes: int, dimensions: int = 2) -> StagedNetwork:
-    """Build our own network (about 89,000 parameters) for small grey images and short training.
+    """Build the `compact` CNN (about 89,000 parameters) for small greyscale images.
 
     It uses BatchNorm, not GroupNorm: on synthetic CT slices (ground glass or not, 8 twins,
     Dirichlet 0.3, 60 steps each) BatchNorm reached AUROC 0.97, GroupNorm and no normalisation 0.65.
@@ -226,7 +236,7 @@ def _build_compact(classes: int, dimensions: int = 2) -> StagedNetwork:
 
 
 def _build_squeezenet(classes: int, linear: bool = False) -> StagedNetwork:
-    from torchvision.models import squeezenet1_1  # a second of imports, only where it is used
+    from torchvision.models import squeezenet1_1  # imported late, because it takes a second
 
     module = squeezenet1_1(num_classes=classes)
     if linear:  # torchvision ends in ReLU: with few classes all logits can fall to 0 for good

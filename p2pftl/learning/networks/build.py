@@ -1,4 +1,4 @@
-"""Build the network that the section `model` names, try it, and wrap it as a `FlatModule`."""
+"""Build the scenario's network, test that it runs, and wrap it as a `FlatModule`."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def build_model(
         if not isinstance(spec, CustomModelSpec):
             return builder.wrap(build_seeded_backbone(spec, classes, seed))
         choose = partial(_choose_logits, spec, classes)
-        return builder.build_custom(classes, choose, "data.size is the side of an image")
+        return builder.build_custom(classes, choose, "data.size sets the image size")
 
 
 def describe_normalisation(network: FlatModule) -> dict[str, list[float]]:
@@ -78,12 +78,15 @@ def describe_normalisation(network: FlatModule) -> dict[str, list[float]]:
 
 @dataclass(frozen=True)
 class NetworkBuilder:
-    """Makes any module the network of a run. It draws from torch's random state.
+    """Builds and checks networks, and wraps them as `FlatModule`.
+
+    It consumes torch's global random state.
 
     Attributes:
         spec: the section `model`
         example: an input with two samples, from 0 to 1
-        transfer: what a `PartialTransfer` does not train is frozen, and stays out of the vector
+        transfer: the transfer policy. Parameters that a `PartialTransfer` does not train are frozen
+            and left out of the parameter vector.
         needs_logits: whether the task applies a softmax or a sigmoid to the output
     """
 
@@ -93,32 +96,32 @@ class NetworkBuilder:
     transfer: Transfer = FULL_TRANSFER
     needs_logits: bool = False
 
-    def build_for_task(self, answer: Tensor) -> FlatModule:
-        """Return the network of `spec` for a task with outputs of its own, such as masks.
+    def build_for_task(self, expected: Tensor) -> FlatModule:
+        """Build the network of `spec` for a task with a specific output shape, such as masks.
 
-        Of several outputs that fit, the others help to train it, see `deep_supervision`.
+        If several outputs fit, the extra ones are auxiliary outputs, see `deep_supervision`.
 
         Args:
-            answer: what the task's own network returns for the example
+            expected: the output of the task's default network for `example`
 
         Raises:
-            ScenarioError: as `build_model`, also if it returns something else
+            ScenarioError: as for `build_model`, and if the output has another shape
         """
         if isinstance(self.spec, PretrainedSpec):
-            if answer.dim() != 2:
+            if expected.dim() != 2:
                 raise ScenarioError(
                     codes.CONFLICTING_SETTINGS,
-                    "it answers for the whole image, and the task needs an answer for each pixel",
+                    "the network makes one prediction per image, but the task needs one per pixel",
                     where=f"model.use = {self.spec.backbone}",
                     fix="leave `model` out, or name a network for this task as MODULE:NAME",
                 )
-            return self.build_pretrained(answer.shape[1])
+            return self.build_pretrained(expected.shape[1])
         assert isinstance(self.spec, CustomModelSpec)
-        choose = partial(_choose_answers, self.spec, answer)
-        return self.build_custom(answer.shape[1], choose, "larger or other sides may suit it")
+        choose = partial(_choose_predictions, self.spec, expected)
+        return self.build_custom(expected.shape[1], choose, "try a larger or different input size")
 
     def build_pretrained(self, outputs: int) -> FlatModule:
-        """Return a backbone of a library under a new head; for errors see `build_model`."""
+        """Build a pretrained backbone with a new head. See `build_model` for the errors."""
         assert isinstance(self.spec, PretrainedSpec)
         with explain_errors(self.spec, "choose another model.size, or another model"):
             module, lacks_weights = build_pretrained_network(self.spec, outputs)
@@ -128,10 +131,11 @@ class NetworkBuilder:
     def build_custom(
         self, outputs: int, choose: Callable[[nn.Module, Tensor], SelectOutputs], advice: str
     ) -> FlatModule:
-        """Return a network of one's own, which gets its images normalised.
+        """Build the user's custom network, with input normalisation in front of it.
 
         Args:
-            choose: checks the outputs of the module for an input, and returns what selects them
+            choose: checks the module's outputs for an input, and returns a function that selects
+                the prediction from them
             advice: how to fix a failing forward pass
         """
         assert isinstance(self.spec, CustomModelSpec)
@@ -148,9 +152,9 @@ class NetworkBuilder:
             if self.needs_logits and returns_probabilities(network, noise.example):
                 raise ScenarioError(
                     codes.USER_CODE_FAILED,
-                    "returns probabilities, but loss and scores need logits: a softmax or sigmoid"
-                    " would be applied twice",
-                    fix="remove the softmax or sigmoid at its end",
+                    "the network returns probabilities, but the loss and metrics need logits: a"
+                    " softmax or sigmoid would be applied twice",
+                    fix="remove the softmax or sigmoid at the end of the network",
                 )
         return network
 
@@ -161,10 +165,10 @@ class NetworkBuilder:
         select: SelectOutputs | None = None,
         name: str = "",
     ) -> FlatModule:
-        """Load `spec.weights` into a module and wrap it; see `FlatModule` for the arguments.
+        """Load `spec.weights` into a module, and wrap the module as a `FlatModule`.
 
         Args:
-            name: what an error calls the network; by default its backbone
+            name: the network's name in error messages. The default is `spec.backbone`.
 
         Raises:
             ScenarioError: E118, E127 or E138
@@ -180,6 +184,7 @@ class NetworkBuilder:
         network = FlatModule(module, structure, compute, preprocess, select)
         if isinstance(module, GroupedNetwork):
             return network
+        # The structure of any other network was traced, so verify it with a trial step.
         if compute.precision == "bf16":
             _keep_in_32_bits(network.head, network.device)
         try:
@@ -195,7 +200,7 @@ class NetworkBuilder:
         return network
 
     def _add_windows(self, module: nn.Module, preprocess: nn.Module | None) -> nn.Module | None:
-        """Return the preprocessing with the CT windows of `spec` before it."""
+        """Prepend the CT windows of `spec` to the preprocessing layers."""
         if not self.spec.windows:
             return preprocess
         layers = [] if preprocess is None else [preprocess]
@@ -204,7 +209,8 @@ class NetworkBuilder:
         if channels != len(self.spec.windows):
             raise ScenarioError(
                 codes.CONFLICTING_SETTINGS,
-                f"there are {len(self.spec.windows)}, but the network takes {channels} channels",
+                f"the number of CT windows is {len(self.spec.windows)}, but the network takes"
+                f" {channels} channels",
                 where="model.windows",
                 fix="give one window for each channel; a pretrained network has three",
             )
@@ -231,7 +237,7 @@ class NetworkBuilder:
         if self.spec.weights is not None:
             load_module_weights(module, structure.layout, self.spec, name)
         if isinstance(transfer, PartialTransfer):
-            # Libraries draw different numbers of values for their layers.
+            # Reseed, because libraries consume different amounts of random numbers.
             torch.default_generator.manual_seed(derive_seed(torch.initial_seed(), "added layers"))
             if transfer.add_layers(module, structure.layout, inputs):
                 structure = find_structure()
@@ -245,10 +251,11 @@ class NetworkBuilder:
 def _choose_logits(
     spec: CustomModelSpec, classes: int, module: nn.Module, inputs: Tensor
 ) -> SelectOutputs:
-    """Return what selects the logits [B, classes] among the outputs of a classifier.
+    """Return a function that selects the logits [B, classes] from a classifier's outputs.
 
     Raises:
-        ScenarioError: E140 if it returns none, or several outputs and `spec` chooses none
+        ScenarioError: E140 if the output has the wrong shape, or if there are several outputs and
+            `spec.output` is not set
     """
 
     def select(outputs: Any) -> Any:
@@ -262,44 +269,48 @@ def _choose_logits(
         first = next(iter(outputs)) if isinstance(outputs, Mapping) else 0
         raise ScenarioError(
             codes.USER_CODE_FAILED,
-            f"returns several outputs: {_list_shapes(outputs)}",
-            fix=f"choose the one with the scores of the classes, for example output: {first}",
+            f"the network returns several outputs: {_list_shapes(outputs)}",
+            fix=f"choose the output with the class logits, for example output: {first}",
         )
     shape = list(select(outputs).shape)
     expected = [len(inputs), classes]
     if shape != expected:
         raise ScenarioError(
             codes.USER_CODE_FAILED,
-            f"returns {shape} for {len(inputs)} images, but the data have {classes} classes, so it"
-            f" must be {expected}",
+            f"the network returns {shape} for {len(inputs)} images, but the data have {classes}"
+            f" classes, so the shape must be {expected}",
             fix=f"give the network {classes} outputs",
         )
     return select
 
 
-def _choose_answers(
-    spec: CustomModelSpec, answer: Tensor, module: nn.Module, inputs: Tensor
+def _choose_predictions(
+    spec: CustomModelSpec, expected: Tensor, module: nn.Module, inputs: Tensor
 ) -> SelectOutputs:
-    """Return what selects the outputs that are like `answer`; all of them in training.
+    """Return a function that selects the network outputs shaped like `expected`.
+
+    The function returns all matching outputs in training mode, and otherwise only the main one.
 
     Raises:
-        ScenarioError: E140 if there is none
+        ScenarioError: E140 if no output matches
     """
 
     def select(outputs: object) -> object:
-        found = choose_outputs(outputs, answer, spec.output)
-        return (found if module.training else found[0]) if found else outputs
+        found = choose_outputs(outputs, expected, spec.output)
+        if not found:
+            return outputs
+        return found if module.training else found[0]
 
     output = select(module(inputs))
-    if not isinstance(output, Tensor) or output.shape != answer.shape:
-        fix = f"give the network {answer.shape[1]} outputs"
-        if isinstance(output, Tensor) and output.dim() != answer.dim():
-            whole = "the whole image" if answer.dim() == 2 else "each pixel"
-            fix = f"choose a network that answers for {whole}"
+    if not isinstance(output, Tensor) or output.shape != expected.shape:
+        fix = f"give the network {expected.shape[1]} outputs"
+        if isinstance(output, Tensor) and output.dim() != expected.dim():
+            unit = "image" if expected.dim() == 2 else "pixel"
+            fix = f"choose a network that makes one prediction per {unit}"
         raise ScenarioError(
             codes.USER_CODE_FAILED,
-            f"returns {_list_shapes(output) or type(output).__name__} for images"
-            f" {list(inputs.shape)}, but the task needs {list(answer.shape)}",
+            f"the network returns {_list_shapes(output) or type(output).__name__} for images"
+            f" {list(inputs.shape)}, but the task needs {list(expected.shape)}",
             fix=fix,
         )
     return select
@@ -310,9 +321,9 @@ def _list_shapes(outputs: object) -> str:
 
 
 def _keep_in_32_bits(head: nn.Module, device: torch.device) -> None:
-    """Let a module compute in float32 also under autocast.
+    """Force a module to compute in float32, even under autocast.
 
-    Logits with 8 bits would tie, and spoil the AUROC.
+    bfloat16 logits have only 8 bits of precision, and their ties would distort the AUROC.
     """
     forward = head.forward
 

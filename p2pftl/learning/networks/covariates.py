@@ -1,7 +1,7 @@
-"""Give the head of a network further inputs, such as the age of a patient.
+"""Feed covariates, such as a patient's age, to the head of a network.
 
-They travel as constant channels behind those of the images or features. So a batch stays one
-tensor, for DP-SGD, distillation and every task.
+Covariates are appended to the images or features as constant channels. A batch thus remains a
+single tensor, as DP-SGD, distillation and all tasks expect.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ def attach_covariates(
 
 
 def split_covariates(values: Tensor, count: int) -> tuple[Tensor, Tensor | None]:
-    """Undo `attach_covariates` for `count` covariates."""
+    """Split a tensor into its images or features and its last `count` covariate channels."""
     if not count:
         return values, None
     return values[:, :-count], values[:, -count:, ..., None].flatten(2)[..., 0]
 
 
 def widen_head(network: nn.Module, count: int) -> None:
-    """Let the head take `count` covariates, whose weights start at 0.
+    """Add `count` covariate inputs to the head, with weights initialised to 0.
 
     Raises:
         ScenarioError: E128 unless the network declares a head that is one linear layer
@@ -44,8 +44,8 @@ def widen_head(network: nn.Module, count: int) -> None:
     paths = network.groups[-1] if isinstance(network, GroupedNetwork) else ()
     head = network.get_submodule(paths[0]) if len(paths) == 1 else None
     if not (isinstance(head, nn.Linear) and isinstance(network, GroupedNetwork)):
-        problem = "the head of this network takes no further inputs"
-        fix = "use a model of timm or the hub, or a built-in one with embedding: all"
+        problem = "the head of this network cannot take covariates"
+        fix = "use a model from timm or the hub, or a built-in backbone with embedding: all"
         raise ScenarioError(codes.CONFLICTING_SETTINGS, problem, where="model.covariates", fix=fix)
     head.weight = nn.Parameter(pad(head.weight.detach(), (0, count)))
     head.in_features += count
@@ -53,7 +53,7 @@ def widen_head(network: nn.Module, count: int) -> None:
 
 
 class WithCovariates(nn.Module):
-    """A saved network. It takes images and covariates [B, K], or both as one tensor."""
+    """An inference network that takes images and covariates [B, K], apart or in one tensor."""
 
     def __init__(self, preprocess: nn.Module | None, network: GroupedNetwork) -> None:
         super().__init__()

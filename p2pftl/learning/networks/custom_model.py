@@ -1,4 +1,4 @@
-"""Build a network of one's own, or one that a function of an installed package returns."""
+"""Build a custom network from the user's file or from an installed package."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ CLASSES_ARGUMENTS = ("num_classes", "classes", "n_classes", "out_features", "out
 
 
 def build_custom_module(spec: CustomModelSpec, classes: int) -> nn.Module:
-    """Call the class or function that `spec` names, with the number of classes if it wants it.
+    """Call the network constructor in `spec`, passing the number of classes if it accepts that.
 
     Raises:
         ScenarioError: E126, E139 or E140, see `_find_builder`; E140 if the arguments do not fit, or
@@ -43,25 +43,27 @@ def build_custom_module(spec: CustomModelSpec, classes: int) -> nn.Module:
     arguments = json.loads(spec.arguments)
     signature = inspect.signature(build)
     parameters = signature.parameters
+    # Pass the number of classes under a conventional name, unless the scenario sets it.
     wanted = next((key for key in CLASSES_ARGUMENTS if key in parameters), None)
     if wanted is None and any(item.kind is item.VAR_KEYWORD for item in parameters.values()):
         wanted = CLASSES_ARGUMENTS[0]
     if wanted is not None and not set(CLASSES_ARGUMENTS) & arguments.keys():
         arguments[wanted] = classes
+    # A saved model has all its weights, so the library must not download any.
     if spec.is_saved and spec.file is None and "pretrained" in {*parameters, *arguments}:
         arguments["pretrained"] = False
     try:
         signature.bind(**arguments)
     except TypeError as error:
         allowed = ", ".join(key for key in parameters if key not in ("args", "kwargs"))
-        fix = f"its arguments are: {allowed or 'none'}"
+        fix = f"the network's arguments are: {allowed or 'none'}"
         raise ScenarioError(codes.USER_CODE_FAILED, str(error), fix=fix) from None
     network = build(**arguments)
     if not isinstance(network, nn.Module):
         raise ScenarioError(
             codes.USER_CODE_FAILED,
-            f"returns {type(network).__name__}, not a torch.nn.Module",
-            fix="name a class of networks, or a function that returns one",
+            f"the network constructor returns {type(network).__name__}, not a torch.nn.Module",
+            fix="name a subclass of nn.Module, or a function that returns an nn.Module",
         )
     return network
 
@@ -70,8 +72,8 @@ def _find_builder(spec: CustomModelSpec) -> Callable[..., object]:
     """Return the class or function that `spec` names.
 
     Raises:
-        ScenarioError: E126 if there is none, E139 if its module cannot be imported, E140 if it is
-            one of a package that does not build networks
+        ScenarioError: E126 if the name does not exist, E139 if its module cannot be imported, E140
+            if it is in an installed package and is not declared to return a network
     """
     module_name, _, name = spec.backbone.rpartition(":")
     try:
@@ -80,14 +82,16 @@ def _find_builder(spec: CustomModelSpec) -> Callable[..., object]:
         text = " ".join(str(error).split())
         raise ScenarioError(
             codes.USER_CODE_NOT_LOADED,
-            f"cannot be imported: {text}",
-            fix=suggest_install(error) or "install the package that contains it",
+            f"the network's module cannot be imported: {text}",
+            fix=suggest_install(error) or "install the package that contains the network",
         ) from None
     found: object = getattr(module, name, None)
     if not callable(found):
         names = [key for key, value in vars(module).items() if callable(value) and key[0] != "_"]
         raise ScenarioError(
-            codes.UNKNOWN_POLICY, f"{module_name} has no {name}", fix=suggest_name(name, names)
+            codes.UNKNOWN_POLICY,
+            f"the module {module_name} has no class or function {name}",
+            fix=suggest_name(name, names),
         )
     if spec.file is None:
         # A scenario alone must not be able to run any function, such as torch.load.
@@ -95,14 +99,14 @@ def _find_builder(spec: CustomModelSpec) -> Callable[..., object]:
         if not (isinstance(result, type) and issubclass(result, nn.Module)):
             raise ScenarioError(
                 codes.USER_CODE_FAILED,
-                "neither a class of networks nor a function that says it returns one",
+                "model.use is neither an nn.Module subclass nor a function annotated to return one",
                 fix="annotate it with -> nn.Module, or call it in a file beside the scenario",
             )
     return found
 
 
 def choose_normalisation(spec: CustomModelSpec, module: nn.Module) -> Normalise:
-    """Return the normalisation of the scenario, else that of timm, else the usual one.
+    """Return the input normalisation from the scenario, timm's configuration or the defaults.
 
     A grey image is repeated to as many channels as the first convolution has.
     """
@@ -125,18 +129,21 @@ def choose_normalisation(spec: CustomModelSpec, module: nn.Module) -> Normalise:
 
 
 def describe_input(module: nn.Module, example: Tensor, advice: str) -> str:
-    """Say what a network gets, for an error; `advice` unless it is for other images altogether."""
+    """Return the input shape and a suggested fix, for the error of a failed forward pass.
+
+    The fix is `advice`, unless the network expects another number of spatial dimensions.
+    """
     first = next((part for part in module.modules() if isinstance(part, CONVOLUTIONS)), None)
     dimensions = len(first.kernel_size) if first is not None else 0
     given = example.dim() - 2
     if dimensions and dimensions != given:
-        advice = f"choose a network for {given} dimensions, for this one is for {dimensions}"
-    return f"it gets images {list(example.shape)}; {advice}"
+        advice = f"choose a {given}D network, because this one is {dimensions}D"
+    return f"the network gets images {list(example.shape)}; {advice}"
 
 
 @contextmanager
 def explain_errors(spec: ModelSpec, fix: str) -> Iterator[None]:
-    """Turn an exception of the network's code into one error that names the line.
+    """Convert exceptions from the network's code into a `ScenarioError` with file and line.
 
     Raises:
         ScenarioError: E140

@@ -17,11 +17,11 @@ class SeveralOutputs(tuple[Tensor, ...]):
 def choose_outputs(
     outputs: object, like: Tensor, chosen: str | int | None = None
 ) -> SeveralOutputs:
-    """Return the outputs that answer the task, the largest first; the others are enlarged to it.
+    """Return the outputs that fit the task, largest first, with the rest upsampled to match.
 
     Args:
         outputs: one tensor, or several in a tuple, list or mapping, or stacked along axis 1
-        like: an answer; an output must have as many axes and channels
+        like: an example prediction. An output must have as many axes and channels.
         chosen: number or name of the only output to use
     """
     if chosen is not None:
@@ -33,17 +33,18 @@ def choose_outputs(
     ]
     if not parts:
         return SeveralOutputs()
-    answer = max(parts, key=Tensor.numel)  # the first of the largest
-    others = (_enlarge(part, answer.shape) for part in parts if part is not answer)
-    return SeveralOutputs([answer, *(part for part in others if part.shape == answer.shape)])
+    main = max(parts, key=Tensor.numel)  # the first one wins a tie
+    others = (_enlarge(part, main.shape) for part in parts if part is not main)
+    return SeveralOutputs([main, *(part for part in others if part.shape == main.shape)])
 
 
 def compute_mean_loss(
     compute_loss: Callable[[Any, Any], Tensor], outputs: Any, targets: Any
 ) -> Tensor:
-    """Return the loss; of several outputs the mean, each with half the weight of the one before.
+    """Return the loss of one output, or the weighted mean loss of several outputs.
 
-    These are the weights of nnU-Net (Isensee et al. 2021).
+    Each output has half the weight of the previous one, as in nnU-Net (Isensee et al. 2021,
+    https://doi.org/10.1038/s41592-020-01008-z).
     """
     if not isinstance(outputs, SeveralOutputs):
         return compute_loss(outputs, targets)
@@ -54,7 +55,7 @@ def compute_mean_loss(
 
 
 def get_answer(outputs: Tensor | SeveralOutputs) -> Tensor:
-    """Return the output that answers the task."""
+    """Return the main output of a network, without the auxiliary outputs."""
     return outputs[0] if isinstance(outputs, SeveralOutputs) else outputs
 
 
@@ -64,7 +65,7 @@ def _split_stack(outputs: object, axes: int) -> Iterator[Tensor]:
 
 
 def _enlarge(part: Tensor, shape: Sequence[int]) -> Tensor:
-    """Repeat each value along the axes; unlike interpolation, it is deterministic on a GPU too."""
+    """Upsample by repeating values, which unlike interpolation is deterministic on a GPU."""
     for axis, side in enumerate(shape):
         part = part.repeat_interleave(side // part.shape[axis], axis)
     return part

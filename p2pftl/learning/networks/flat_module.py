@@ -29,11 +29,11 @@ _CHANNELS_LAST = {4: torch.channels_last, 5: torch.channels_last_3d}
 
 @dataclass(frozen=True)
 class ModuleEntry:
-    """A module, and what decides whether it runs in training mode.
+    """A submodule and the information needed to set its training or evaluation mode.
 
     Attributes:
-        own: names of its parameters and statistics, those of its children included
-        statistics: those of its own that a forward pass in training mode changes
+        own: names of the module's parameters and statistics, including those of its children
+        statistics: names of the module's running statistics, which training mode updates
         group: its layer group; -1 if it has children with parameters
         fixed_mode: the mode that the network's own `train()` keeps it in, else None
     """
@@ -46,7 +46,7 @@ class ModuleEntry:
 
 
 class Apply(nn.Module):
-    """A function without parameters as a layer."""
+    """A layer that applies a parameter-free function."""
 
     def __init__(self, function: Callable[[Any], Any]) -> None:
         super().__init__()
@@ -88,8 +88,8 @@ class FlatModule:
 
         Args:
             module: the network; it is changed in place
-            preprocess: turns inputs into what the module takes
-            select: picks from its outputs
+            preprocess: layers applied to the inputs before the module
+            select: selects the prediction from the module's outputs
         """
         self.module = module
         self.compute = compute
@@ -99,7 +99,8 @@ class FlatModule:
         self.head = module.get_submodule(structure.head)
         self.tail: nn.Sequential | None = None
         self.preprocess = None if preprocess is None else preprocess.to(self.device)
-        self._select, self._trainable = select, frozenset(structure.layout.names)
+        self._select = select
+        self._trainable = frozenset(structure.layout.names)
         self._bind_in_place()
         self._entries = tuple(_list_entries(module, structure))
         self.statistics = frozenset(self.layout.names) & {
@@ -138,14 +139,17 @@ class FlatModule:
         return features[0]
 
     def forward_from(self, values: Tensor, depth: int) -> Any:
-        """Return the output for features of `forward_until(inputs, depth)`, or inputs (depth 0)."""
+        """Run the network from layer group `depth` on, given the result of `forward_until`.
+
+        At depth 0, `values` are the raw inputs.
+        """
         values, covariates = split_covariates(values, self.covariates)
         values = values if depth else self.prepare_input(values)
         if isinstance(self.module, GroupedNetwork):
             head = self.layout.depth - 1
             with autocast_compute(self.compute):
                 values = self.module.forward_groups(values, depth, head)
-            # The head computes in 32 bits: logits with 8 bits would tie, and spoil the AUROC.
+            # The head computes in float32, because ties in bfloat16 would distort the AUROC.
             values = attach_covariates(values.float(), covariates)
             return self.module.forward_groups(values, head, head + 1)
         with autocast_compute(self.compute):
@@ -154,19 +158,19 @@ class FlatModule:
         return outputs.float() if self.compute.precision == "bf16" else outputs
 
     def prepare_input(self, inputs: Tensor) -> Tensor:
-        """Return inputs as the module takes them, on its device."""
+        """Move inputs to the network's device, and preprocess them."""
         inputs = inputs.to(self.device)
         return self.order_memory(inputs if self.preprocess is None else self.preprocess(inputs))
 
     def order_memory(self, values: Tensor) -> Tensor:
-        """Return a batch of images or features in the memory order that is fastest."""
+        """Convert a batch to the channels-last memory format if the network uses that format."""
         if not self.layout.channels_last or values.dim() not in _CHANNELS_LAST:
             return values
         return values.contiguous(memory_format=_CHANNELS_LAST[values.dim()])
 
     @contextmanager
     def use_32_bits(self) -> Iterator[None]:
-        """Compute as a saved model does, whatever the precision of the run."""
+        """Temporarily compute in float32, as saved models do."""
         compute = self.compute
         self.compute = replace(self.compute, precision="fp32")
         try:
@@ -183,13 +187,14 @@ class FlatModule:
             buffer.copy_(first)
 
     def to_module(self) -> nn.Module:
-        """Return a plain module in evaluation mode that answers as this one, which is spent."""
+        """Convert to a plain `nn.Module` in evaluation mode.
+
+        This `FlatModule` must not be used afterwards.
+        """
         for tensor in (*self.module.parameters(), *self.module.buffers()):
             # Exporters and optimizers expect every tensor to have memory of its own.
-            tensor.grad, tensor.data = (
-                None,
-                tensor.data.clone(memory_format=torch.contiguous_format),
-            )
+            tensor.grad = None
+            tensor.data = tensor.data.clone(memory_format=torch.contiguous_format)
         for parameter in self.parameters.values():
             parameter.requires_grad_()
         if self.covariates and isinstance(self.module, GroupedNetwork):
@@ -210,7 +215,7 @@ class FlatModule:
         }
 
     def share_constants(self, other: FlatModule) -> FlatModule:
-        """Use the memory of another network's constants where they are equal; return this one."""
+        """Share the memory of frozen tensors that are equal in `other`, and return `self`."""
         theirs = other.list_constants()
         for name, tensor in self.list_constants().items():
             if name in theirs and tensor.shape == theirs[name].shape and tensor.equal(theirs[name]):
@@ -219,7 +224,7 @@ class FlatModule:
 
     @cached_property
     def constants_digest(self) -> bytes:
-        """SHA-256 of the names and values of the constants."""
+        """SHA-256 of the names and values of the frozen parameters and constant buffers."""
         digest = hashlib.sha256()
         for name, tensor in self.list_constants().items():
             digest.update(name.encode())
@@ -232,11 +237,11 @@ class FlatModule:
         return vector.copy() if self.device.type == "cpu" else vector
 
     def view_vector(self) -> Vector:
-        """Return all parameters and statistics as one vector that may change with the model."""
+        """Return the parameter vector, which on the CPU shares memory with the model."""
         return self._numbers if self.device.type == "cpu" else self.flat.cpu().numpy()
 
     def named_views(self, flat: Tensor, depth: int = 0) -> dict[str, Tensor]:
-        """Return the tensors of layer groups depth.. by name, as views into `flat`.
+        """Return named views into `flat` for the tensors from layer group `depth` onwards.
 
         Args:
             flat: flat tensor that holds exactly the elements of these groups
@@ -255,15 +260,15 @@ class FlatModule:
         return views
 
     def leaf_modules(self, depth: int) -> tuple[nn.Module, ...]:
-        """Return the modules without children in layer groups depth.., input first."""
+        """Return the leaf modules from layer group `depth` onwards, in execution order."""
         return tuple(entry.module for entry in self._entries if entry.group >= depth)
 
     def set_trainable(self, trained: Iterable[str]) -> None:
         """Make exactly the parameters and statistics in `trained` trainable.
 
-        A module with none of its own in it runs in evaluation mode. A module without parameters
-        (dropout) follows its layer group. A norm module whose statistics are not in it keeps them
-        fixed. Where the network's own `train()` fixes a mode, that holds.
+        A module with no trained parameters runs in evaluation mode. A module without parameters,
+        such as dropout, follows its layer group. A norm layer updates its statistics only if they
+        are in `trained`. A mode that the network's `train()` method enforces takes priority.
         """
         chosen = frozenset(trained) & (self.parameters.keys() | self.statistics)
         for name, parameter in self.parameters.items():
@@ -281,7 +286,7 @@ class FlatModule:
                 entry.module.training = entry.group in active_groups
 
     def fix_statistics(self) -> None:
-        """Let norm modules use their running statistics until `set_trainable` is called again."""
+        """Freeze the running statistics of norm layers until the next `set_trainable` call."""
         for entry in self._entries:
             if entry.statistics:
                 entry.module.training = False
@@ -291,10 +296,10 @@ class FlatModule:
         self.set_trainable(())
 
     def _bind_in_place(self) -> None:
-        """Make the module's tensors views into new flat ones that hold their values.
+        """Turn the module's tensors and gradients into views of two new flat tensors.
 
-        The tensors stay the same objects, so that whatever refers to them stays right: tied
-        weights, the weight lists of recurrent layers.
+        The tensor objects keep their identity, so references to them remain valid. Tied weights and
+        the weight lists of recurrent layers rely on this.
         """
         tensors = dict(self.module.named_parameters()) | dict(self.module.named_buffers())
         first = {name: tensors[name].detach().cpu().numpy() for name in self.layout.names}
@@ -310,6 +315,7 @@ class FlatModule:
             for name, parameter in self.module.named_parameters()
             if name in gradients
         }
+        # Look the tensors up again, because moving a module to a device replaces its buffers.
         tensors = dict(self.module.named_parameters()) | dict(self.module.named_buffers())
         for name, view in self.named_views(self.flat).items():
             tensors[name].data = view
@@ -327,6 +333,7 @@ def _list_entries(module: nn.Module, structure: Structure) -> Iterable[ModuleEnt
     layout = structure.layout
     own: dict[str, set[str]] = {path: set() for path in structure.groups}
     statistics: dict[str, set[str]] = {path: set() for path in structure.groups}
+    # Assign each tensor to its module and to all ancestors of that module.
     for name, kind in zip(layout.names, layout.kinds, strict=True):
         parts = name.split(".")
         for path in (".".join(parts[:length]) for length in range(len(parts))):

@@ -1,4 +1,4 @@
-"""Layers that turn images from 0 to 1 into the input of a network."""
+"""Preprocessing layers: normalisation, centre crop and CT windows."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ GREY_STD = 0.35
 
 
 class Normalise(nn.Module):
-    """(images - mean) / std; a grey image is repeated to as many channels as they have."""
+    """Computes (images - mean) / std, broadcasting a greyscale image to all channels."""
 
     mean: Tensor
     std: Tensor
@@ -40,7 +40,7 @@ class Normalise(nn.Module):
 
 
 class CentreCrop(nn.Module):
-    """Cuts `margin` pixels from each edge of images or slices, and enlarges the rest again."""
+    """Crops `margin` pixels from each edge of an image, and resizes it to the original size."""
 
     def __init__(self, margin: int) -> None:
         super().__init__()
@@ -57,7 +57,8 @@ class Windows(nn.Module):
     """Turns a CT image [B, 1, ...] into one channel from 0 to 1 for each window.
 
     Args:
-        ranges: lowest and highest HU of each window; 0 and 1 in the input are the extremes of all
+        ranges: lowest and highest HU of each window. The input values 0 and 1 correspond to the
+            lowest and highest HU over all windows.
     """
 
     low: Tensor

@@ -13,11 +13,11 @@ from torch.overrides import TorchFunctionMode
 
 _FUNCTIONS = (functional.linear, functional.conv1d, functional.conv2d, functional.conv3d)
 _ARGUMENTS = ("input", "weight", "bias", "stride", "padding", "dilation", "groups")
-_CHUNK_ELEMENTS = 2**20  # of an input; its patches are many times as large
+_CHUNK_ELEMENTS = 2**20  # input elements per chunk; their patches take many times more memory
 
 
 class GramRecorder(TorchFunctionMode):
-    """Record X^T X for the inputs X that some weights are multiplied with, within its context.
+    """A context manager that accumulates the Gram matrix X^T X of each given weight's inputs.
 
     It watches functions and not modules, because libraries pad by hand (TensorFlow's "same") or
     use a layer's weight without calling the layer (Swin).
@@ -45,7 +45,7 @@ class GramRecorder(TorchFunctionMode):
 
 
 def _iterate_rows(call: Mapping[str, Any]) -> Iterator[Tensor]:
-    """Yield the vectors [groups, N, d] that a call multiplies with the rows of its weight."""
+    """Yield the input vectors [groups, N, d] of a linear or convolution call, in chunks."""
     inputs = call["input"].float()
     weight = call["weight"]
     for part in inputs.split(max(1, _CHUNK_ELEMENTS // inputs[0].numel())):
@@ -60,9 +60,10 @@ def _extract_patches(inputs: Tensor, kernel: Sequence[int], call: Mapping[str, A
     strides, dilations = (np.broadcast_to(call.get(k, 1), axes) for k in ("stride", "dilation"))
     reaches = dilations * (np.array(kernel) - 1)
     if isinstance(padding, str):
-        margins = reaches * (padding == "same")
+        margins = reaches if padding == "same" else np.zeros_like(reaches)
     else:
         margins = 2 * np.broadcast_to(padding, axes)
+    # `pad` takes the padding before and after each axis, starting with the last axis.
     sides = [side for both in margins[::-1].tolist() for side in (both // 2, both - both // 2)]
     patches = functional.pad(inputs, sides)
     for axis in range(axes):

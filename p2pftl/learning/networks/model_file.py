@@ -1,7 +1,8 @@
-"""Read and write the model files of a run: safetensors, with a card as their metadata.
+"""Read and write model files: safetensors files with a model card as metadata.
 
-A twin's file holds what it trained. Frozen layers of some size are in one file for all twins, which
-the card names by its digest. This module imports no torch.
+A twin's file holds the parameters that the twin trained. Large frozen layers are stored once for
+all twins, in a backbone file that the model card identifies by digest. This module imports no
+torch.
 """
 
 from __future__ import annotations
@@ -33,12 +34,12 @@ _READ_ERRORS = (OSError, SafetensorError, TypeError, ValueError, RecursionError)
 
 
 def encode_card(card: Mapping[str, object], tensors: Mapping[str, Vector]) -> dict[str, str]:
-    """Return the metadata of a safetensors file that holds `tensors`."""
+    """Encode a model card and the digest of `tensors` as safetensors metadata."""
     return {CARD_KEY: json.dumps({**card, "digest": hash_tensors(tensors)})}
 
 
 def hash_tensors(tensors: Mapping[str, Vector]) -> str:
-    """Return the SHA-256 of names and values, in the order of the names."""
+    """Return the SHA-256 of the tensors' names and values, sorted by name."""
     digest = hashlib.sha256()
     for name in sorted(tensors):
         digest.update(name.encode())
@@ -47,12 +48,12 @@ def hash_tensors(tensors: Mapping[str, Vector]) -> str:
 
 
 def name_backbone_file(digest: str) -> str:
-    """Return the name of the file with the frozen layers that have a digest."""
+    """Return the file name of the frozen backbone with the given digest."""
     return f"backbone-{digest[:12]}.safetensors"
 
 
 def read_card(path: Path) -> ModelCard | None:
-    """Return the card of a model file, None for any other file."""
+    """Return the model card in a file, or None if it is not a readable p2pftl model file."""
     with suppress(*_READ_ERRORS), safe_open(path, "np") as file:
         card = json.loads((file.metadata() or {}).get(CARD_KEY, "null"))
         return cast("ModelCard", card) if isinstance(card, dict) else None
@@ -60,22 +61,25 @@ def read_card(path: Path) -> ModelCard | None:
 
 
 def read_model_file(path: Path) -> tuple[ModelCard, dict[str, Vector]]:
-    """Return the card of a model file, and its tensors with the frozen ones, and LoRA merged.
+    """Return a file's model card and tensors, with frozen layers added and LoRA merged.
 
     Raises:
-        CheckpointError: E501 if it is no model file or its frozen layers are missing, E502 if it is
-            damaged, E505 if it is of another version
+        CheckpointError: E501 if the path is not a model file or the frozen layers are missing, E502
+            if the file is damaged, E505 if it has another format version
     """
     card = read_card(path) if path.is_file() else None
     if card is None:
         fix = "give a file such as RUN/models/ct-01.safetensors"
         raise CheckpointError(
-            codes.RUN_NOT_FOUND, "is no model file of p2pftl", where=str(path), fix=fix
+            codes.RUN_NOT_FOUND, "the path is not a p2pftl model file", where=str(path), fix=fix
         )
     if card.get("format") != CARD_FORMAT:
         fix = f"read it with p2pftl {card.get('version')}"
         raise CheckpointError(
-            codes.INCOMPATIBLE_VERSION, "is of another version", where=str(path), fix=fix
+            codes.INCOMPATIBLE_VERSION,
+            "the model file was written by an incompatible version of p2pftl",
+            where=str(path),
+            fix=fix,
         )
     tensors = _read_checked(path, card.get("digest"))
     if digest := card.get("backbone"):
@@ -83,13 +87,13 @@ def read_model_file(path: Path) -> tuple[ModelCard, dict[str, Vector]]:
     try:
         return card, merge_lora(tensors)
     except (LookupError, ValueError):
-        problem = "does not hold all parameters of its network"
+        problem = "the model file does not hold all parameters of its network"
         fix = "run with models: all"
         raise CheckpointError(codes.DAMAGED_STATE, problem, where=str(path), fix=fix) from None
 
 
 def merge_lora(tensors: Mapping[str, Vector]) -> dict[str, Vector]:
-    """Return the tensors of the network without LoRA that answers alike: W + scale B A.
+    """Return the tensors with each LoRA update merged into its weight: W + scale * B @ A.
 
     Raises:
         KeyError: if a part of an adapted layer is missing
@@ -113,12 +117,12 @@ def _read_checked(path: Path, digest: object) -> dict[str, Vector]:
         tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 (no mapping)
         if hash_tensors(tensors) == digest:
             return tensors
-    problem = "its parameters do not have the digest that the model names"
-    raise CheckpointError(codes.DAMAGED_STATE, problem, where=str(path), fix="copy it again")
+    problem = "the file's parameters do not match the digest in the model card"
+    raise CheckpointError(codes.DAMAGED_STATE, problem, where=str(path), fix="copy the file again")
 
 
 def find_backbone(path: Path, digest: str) -> Path:
-    """Return the file with the frozen layers: beside the model, or in the models of its run."""
+    """Find the frozen backbone file next to a model file or in the run's model folder."""
     name = name_backbone_file("".join(filter(str.isalnum, digest)))
     folder = path.absolute().parent
     # A best model and one of the local-only baseline lie up to three folders below their run.
@@ -128,7 +132,7 @@ def find_backbone(path: Path, digest: str) -> Path:
         return found
     raise CheckpointError(
         codes.RUN_NOT_FOUND,
-        f"holds only the trained layers, and the frozen ones are missing ({name})",
+        f"the model file holds only the trained layers, and the frozen ones are missing ({name})",
         where=str(path),
         fix=f"copy RUN/models/{BACKBONE_FOLDER}/{name} beside it, or make one complete file:"
         " p2pftl export RUN --format safetensors",

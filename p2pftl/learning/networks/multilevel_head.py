@@ -1,8 +1,10 @@
 """A head that sees the output of every layer group, not only of the last one.
 
-The last layers of a pretrained network are specific to the task it was trained for; for another
-task the middle layers are often more useful. So the head gets the mean over the image of every
-group's output (Head2Toe, Evci et al. 2022, without its feature selection).
+The last layers of a pretrained network are specific to its original task. For a new task, the
+middle layers are often more useful. So the head receives the average-pooled output of every group.
+For ResNet-18, that is 64 + 64 + 128 + 256 + 512 = 1,024 features instead of 512.
+
+This is Head2Toe without its feature selection (Evci et al. 2022, https://arxiv.org/abs/2201.03529).
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from torch import Tensor, nn
 def run_level(
     group: Callable[[Tensor], Tensor], values: Tensor, widths: Sequence[int], *, last: bool
 ) -> Tensor:
-    """Run a layer group; pass on its features, and a summary of them and of all earlier ones.
+    """Run a layer group, and return its features with the pooled features of all groups so far.
 
     Groups pass on one matrix [B, H x W x channels + summaries]. Its features are channels-last as
     before, so it can be cached and batched like other features. Images must be square.

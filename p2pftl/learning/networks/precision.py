@@ -38,7 +38,7 @@ def resolve_compute(compute: Compute, backbone: str) -> Compute:
 
 
 def choose_precision(compute: Compute, backbone: str) -> Precision:
-    """Return the precision of `compute`; `auto` becomes the faster one on this processor."""
+    """Return the precision of `compute`, resolving `auto` to the faster one on this machine."""
     if compute.precision != "auto":
         return compute.precision
     faster = FASTER_IN_BF16.get(detect_bf16_instructions(), ())

@@ -11,15 +11,13 @@ from p2pftl.learning.standardisation import STATISTICS, compute_scaling
 
 
 class StandardisedLinear(nn.Linear):
-    """Takes over a linear layer. Its last inputs, the covariates, have their scale already."""
+    """A replacement for a linear layer that standardises all inputs except the covariates."""
 
     def __init__(self, layer: nn.Linear, covariates: int) -> None:
         super().__init__(layer.in_features, layer.out_features, device="meta")
-        self.weight, self.bias, self.width = (
-            layer.weight,
-            layer.bias,
-            layer.in_features - covariates,
-        )
+        self.weight = layer.weight
+        self.bias = layer.bias
+        self.width = layer.in_features - covariates
         for name, size in zip(STATISTICS, (self.width, self.width, 1), strict=True):
             self.register_buffer(name, torch.zeros(size))
 
@@ -31,12 +29,13 @@ class StandardisedLinear(nn.Linear):
 
 @torch.no_grad()
 def standardise_head(network: nn.Module, layout: ParameterLayout, example: Tensor) -> bool:
-    """Replace a head that is one linear layer on a vector, and return whether it is one."""
+    """Replace a plain linear head with `StandardisedLinear`, and return whether that worked."""
     names = layout.names_in_groups(layout.depth - 1)
     path = names[0].rpartition(".")[0]
     head = network.get_submodule(path)
     if type(head) is not nn.Linear or names != (f"{path}.weight", f"{path}.bias"):
         return False
+    # The head must be called once, on one vector per image, and be registered under one name.
     shapes: list[object] = []
     with head.register_forward_pre_hook(lambda _, given: shapes.extend(x.shape for x in given)):
         network.eval()(example)

@@ -1,6 +1,8 @@
 """Find the layer groups of a network, and the layout of its parameters.
 
-A `GroupedNetwork` declares them. For any other module they follow from a trial pass.
+A layer group is a run of consecutive layers that transfer policies freeze or share together. The
+last group is the head. A `GroupedNetwork` declares its groups. For any other module, they are found
+by tracing a forward and a backward pass.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from p2pftl.core.params import ParameterLayout, TensorKind
 from p2pftl.learning.standardisation import STATISTICS
 
 MAX_GROUPS = 6
-"""Most layer groups that a network is divided into by itself."""
+"""Maximum number of layer groups when a network is divided automatically."""
 BATCH_NORMS = (
     nn.BatchNorm1d,
     nn.BatchNorm2d,
@@ -43,7 +45,7 @@ _KIND_ORDER: tuple[TensorKind, ...] = ("weight", "norm", "statistic")
 
 
 SelectOutputs = Callable[[object], object]
-"""Return those of a network's outputs that the task uses."""
+"""A function that selects the network outputs that the task uses."""
 
 
 class GroupedNetwork(nn.Module):
@@ -52,7 +54,8 @@ class GroupedNetwork(nn.Module):
     Attributes:
         groups: prefixes of the names in each layer group, input first, head last; the longest
             prefix of a name decides
-        covariates: number of further inputs of the head; `forward` is for trials, and gives it 0
+        covariates: number of covariate inputs of the head. `forward`, which serves for trial
+            passes, sets them to 0.
     """
 
     groups: tuple[tuple[str, ...], ...]
@@ -66,7 +69,7 @@ class GroupedNetwork(nn.Module):
         return self.forward_groups(features, end - 1, end)
 
     def forward_groups(self, values: Tensor, start: int, stop: int) -> Tensor:
-        """Run the layer groups start..stop-1; both must be cuts, see `nearest_cut`."""
+        """Run the layer groups start..stop-1. Both bounds must be allowed by `nearest_cut`."""
         raise NotImplementedError
 
     def nearest_cut(self, depth: int) -> int:
@@ -98,7 +101,7 @@ class Structure:
 def read_structure(
     network: GroupedNetwork, norms: tuple[type[nn.Module], ...] = BATCH_NORMS
 ) -> Structure:
-    """Return the structure that a network declares; it may be on the meta device.
+    """Return the layer groups and layout that a network declares, without running it.
 
     Args:
         norms: the layers whose parameters are of the kind "norm"
@@ -120,7 +123,7 @@ def read_structure(
 def trace_structure(
     module: nn.Module, example: Tensor, layers: Sequence[str], select: SelectOutputs
 ) -> Structure:
-    """Return the structure of any module, from a forward and a backward pass.
+    """Find the layer groups and layout of a module by tracing a forward and a backward pass.
 
     Args:
         example: input with at least two samples, on the CPU
@@ -140,12 +143,12 @@ def trace_structure(
     if not any(groups[name] == len(cuts) for name in trace.reached):
         raise ScenarioError(
             codes.OUT_OF_RANGE,
-            "the head gets no gradient: the output does not depend on a parameter of it",
+            "the head gets no gradient: the output does not depend on any of the head's parameters",
             fix="end `layers` with the module that computes the output"
             if layers
             else "do not detach the output, and let its last layer require gradients",
         )
-    # Weights before norms: whatever a policy shares is then a few stretches of the vector.
+    # Sort by kind within each group, so that shared parameters form few contiguous ranges.
     names = sorted(
         kinds, key=lambda name: (groups[name], _KIND_ORDER.index(kinds[name]), positions[name])
     )
@@ -165,8 +168,8 @@ def list_used_modules(
     """Return the paths of the modules that `run` calls, in the order of their first use.
 
     Args:
-        with_parameters: also list the parameters that are used without a call of a layer that has
-            nothing else, as in `F.linear(x, self.weight)`
+        with_parameters: whether to also list parameters that are used directly rather than by
+            calling a leaf module, as in `F.linear(x, self.weight)`
     """
     used: dict[str, None] = {}
 
@@ -183,7 +186,7 @@ def list_used_modules(
 
 
 class _ParameterRecorder(TorchFunctionMode):
-    """Adds the names of parameters to `used`; see `list_used_modules`."""
+    """Records the parameters that a forward pass uses directly, outside a leaf module."""
 
     def __init__(self, module: nn.Module, used: dict[str, None]) -> None:
         super().__init__()
@@ -199,7 +202,7 @@ class _ParameterRecorder(TorchFunctionMode):
         kwargs: dict[str, object] | None = None,
     ) -> object:
         result = func(*args, **(kwargs or {}))
-        if any(part.requires_grad for part in iterate_tensors(result)):  # not a look at a shape
+        if any(part.requires_grad for part in iterate_tensors(result)):  # skips shape queries
             for name in filter(
                 None, map(self._names.get, map(id, iterate_tensors((args, kwargs))))
             ):
@@ -245,6 +248,7 @@ class _Trace:
 
 
 def _trace_module(module: nn.Module, example: Tensor, select: SelectOutputs) -> _Trace:
+    # A module that ignores `eval()` or `train()` has a mode that the network enforces.
     module.eval()
     modes = {path: True for path, part in module.named_modules() if part.training}
     with torch.no_grad():
@@ -260,6 +264,7 @@ def _trace_module(module: nn.Module, example: Tensor, select: SelectOutputs) -> 
             with_parameters=True,
         )
     reached = _list_reached_parameters(module, losses[0])
+    # Give each module and tensor its position in the execution order.
     uses = {path: position for position, path in enumerate(used)}
     positions: dict[str, int] = {}
     for path, _ in module.named_modules():  # parents come first
@@ -290,7 +295,7 @@ def _list_reached_parameters(module: nn.Module, loss: Tensor) -> frozenset[str]:
 def _restore_buffers(
     module: nn.Module, before: Mapping[str, tuple[Tensor, Tensor]]
 ) -> frozenset[str]:
-    """Give the buffers their earlier values, and return the names of those that had changed."""
+    """Restore a module's buffers, and return the names of those that had changed."""
     changed = set()
     for name, buffer in module.named_buffers():
         same_object, value = before.get(name, (None, buffer))
@@ -319,7 +324,7 @@ def _cut_layers(module: nn.Module, trace: _Trace, layers: Sequence[str]) -> list
                 names = [path for path, _ in module.named_children()]
                 raise ScenarioError(
                     codes.OUT_OF_RANGE,
-                    f"layers: no module {name} in the network",
+                    f"model.layers names {name}, but the network has no such module",
                     fix=suggest_name(name, names),
                 )
         order = sorted(layers, key=positions.__getitem__)
@@ -327,7 +332,7 @@ def _cut_layers(module: nn.Module, trace: _Trace, layers: Sequence[str]) -> list
         if order != list(layers) or len(set(cuts)) < len(cuts):
             raise ScenarioError(
                 codes.OUT_OF_RANGE,
-                "layers: not in the order in which the forward pass uses them",
+                "model.layers must list the modules in the order of the forward pass",
                 fix=f"write [{', '.join(order)}]",
             )
         return cuts[1:]
@@ -343,7 +348,9 @@ def _cut_layers(module: nn.Module, trace: _Trace, layers: Sequence[str]) -> list
     # Frozen layers before the head are a group too: their statistics must not train with it.
     has_body = body or any(0 < position < head for position in trace.tensor_positions.values())
     cuts = [body[group * len(body) // count] for group in range(1, count)]
-    return cuts + [head] * bool(has_body)
+    if has_body:
+        cuts.append(head)
+    return cuts
 
 
 def _list_kinds(
@@ -352,7 +359,7 @@ def _list_kinds(
     fixed_modes: Mapping[str, bool],
     norm_classes: tuple[type[nn.Module], ...],
 ) -> dict[str, TensorKind]:
-    """Return the kind of each tensor that training can change.
+    """Classify each tensor that training can change as "weight", "norm" or "statistic".
 
     Args:
         changed: names of the buffers that a forward pass changes
@@ -364,8 +371,8 @@ def _list_kinds(
             if parameter.is_complex():
                 raise ScenarioError(
                     codes.OUT_OF_RANGE,
-                    f"the parameter {name} has complex numbers",
-                    fix="keep it as real ones, and use torch.view_as_complex in the forward pass",
+                    f"the parameter {name} is complex-valued, which is not supported",
+                    fix="store real numbers, and use torch.view_as_complex in the forward pass",
                 )
             kinds[name] = "norm" if name.rpartition(".")[0] in norms else "weight"
     if not kinds:
@@ -381,7 +388,7 @@ def _list_kinds(
 def _make_layout(
     module: nn.Module, entries: Mapping[str, tuple[TensorKind, int]]
 ) -> ParameterLayout:
-    """Return the layout of tensors, which are given in order with their kind and layer group."""
+    """Build a parameter layout from an ordered mapping of name -> (kind, layer group)."""
     tensors = dict(module.named_parameters()) | dict(module.named_buffers())
     return ParameterLayout(
         names=tuple(entries),

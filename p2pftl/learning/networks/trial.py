@@ -1,4 +1,4 @@
-"""Try a network on noise before a run, to find out what can be done with it."""
+"""Run a network on noise before training, to check that it works and where it can be split."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ def try_step(network: FlatModule, example: Tensor) -> None:
 
 @torch.no_grad()
 def find_tail(network: FlatModule, example: Tensor) -> nn.Sequential | None:
-    """Return the head and the layers behind it if they can be run apart from the body, else None.
+    """Return the head and any layers after it, or None if they cannot run on cached features.
 
-    They can if the answer is a vector that they alone compute, if the features of a sample do not
-    depend on its batch, and if training the head adds no dropout before it, and no outputs.
+    They can if they alone compute the output vector, if a sample's features do not depend on its
+    batch, and if training the head enables no dropout or extra outputs.
     """
     tail = _list_tail(network)
     layout = network.layout
@@ -46,6 +46,7 @@ def find_tail(network: FlatModule, example: Tensor) -> nn.Sequential | None:
         if not name.endswith(STATISTICS)
     ):
         return None
+    # Trace the network twice: with the head in training mode, and fully frozen.
     noise = draw_noise(example)
     with torch.random.fork_rng(devices=[]):
         random_state = torch.get_rng_state()
@@ -56,6 +57,8 @@ def find_tail(network: FlatModule, example: Tensor) -> nn.Sequential | None:
     frozen = _trace_tail(network, tail, noise)
     if draws or any(len(tensors) != 1 for tensors in (*in_training, *frozen)):
         return None
+    # Check that the features are independent of the batch, and that the tail alone reproduces the
+    # output in both modes.
     (features,), _, (output,) = frozen
     splits = (
         output.dim() <= 2
@@ -65,6 +68,7 @@ def find_tail(network: FlatModule, example: Tensor) -> nn.Sequential | None:
         and torch.equal(tail(features.clone()).flatten(), output.flatten())
         and _is_last_step(tail[-1], lambda: network(noise))
     )
+    # Reproduce any reshaping that the network applies after its last layer.
     if splits and tail(features).shape != output.shape:
         tail.extend([nn.Flatten(0), nn.Unflatten(0, (-1, *output.shape[1:]))])
     return tail if splits else None
@@ -74,8 +78,8 @@ def find_tail(network: FlatModule, example: Tensor) -> nn.Sequential | None:
 def returns_probabilities(network: FlatModule, example: Tensor) -> bool:
     """Return whether a network ends in a softmax or a sigmoid, in evaluation or in training.
 
-    Its outputs then stay between 0 and 1 even if its head answers extreme values. A head that is
-    not called as a module shows only a softmax, by outputs that add up to 1.
+    Its outputs then stay between 0 and 1 even if the head is forced to output extreme values. If
+    the head is not called as a module, only a softmax is detected, by outputs that add up to 1.
     """
     vector = network.to_vector()
     found = False
@@ -84,7 +88,7 @@ def returns_probabilities(network: FlatModule, example: Tensor) -> bool:
         usual = get_answer(network(example))
         with ExitStack() as hooks:
             for layer in _list_head_layers(network):
-                hooks.enter_context(layer.register_forward_hook(_answer_extremely))
+                hooks.enter_context(layer.register_forward_hook(_force_extreme_output))
             extreme = get_answer(network(example))
         adds_up = usual.shape[1] > 1 and bool((usual.sum(1) - 1).abs().max() < 1e-5)
         is_saturated = extreme.min() < 0.02 and extreme.max() > 0.98  # it may be clamped
@@ -97,7 +101,7 @@ def returns_probabilities(network: FlatModule, example: Tensor) -> bool:
 
 @torch.no_grad()
 def has_embeddings(network: FlatModule, example: Tensor) -> bool:
-    """Return whether the head is one linear layer, and the output of the network is its output."""
+    """Return whether the head is a single linear layer that produces the network's output."""
     if isinstance(network.module, GroupedNetwork):
         return True
     layers = _list_head_layers(network)
@@ -117,11 +121,11 @@ def draw_noise(like: Tensor) -> Tensor:
 
 
 def _is_last_step(layer: nn.Module, run_network: Callable[[], Tensor]) -> bool:
-    """Return whether the output of a network is that of `layer`, except for its shape.
+    """Return whether a network returns the output of `layer` unchanged, apart from reshaping.
 
-    The layer is made to answer extreme values: a ReLU or a limit may leave ordinary ones alone.
+    The layer is forced to output extreme values, since a ReLU or clamp may not affect normal ones.
     """
-    with layer.register_forward_hook(_answer_extremely):
+    with layer.register_forward_hook(_force_extreme_output):
         (output,) = iterate_tensors(run_network())
     return torch.equal(output, _make_extreme(output))
 
@@ -131,7 +135,7 @@ def _list_head_layers(network: FlatModule) -> list[nn.Module]:
     return [layer for layer in layers if any(True for _ in layer.parameters())]
 
 
-def _answer_extremely(layer: nn.Module, inputs: object, output: object) -> object:
+def _force_extreme_output(layer: nn.Module, inputs: object, output: object) -> object:
     return _make_extreme(output) if isinstance(output, Tensor) else output
 
 
@@ -141,7 +145,7 @@ def _make_extreme(like: Tensor) -> Tensor:
 
 
 def _list_tail(network: FlatModule) -> nn.Sequential:
-    """Return the head and, in a sequence, the layers behind it."""
+    """Return the head and any layers that follow it in the same `nn.Sequential`."""
     for parent in network.module.modules():
         layers = list(parent) if isinstance(parent, nn.Sequential) else []
         if network.head in layers:
@@ -152,7 +156,7 @@ def _list_tail(network: FlatModule) -> nn.Sequential:
 def _trace_tail(
     network: FlatModule, tail: nn.Sequential, inputs: Tensor
 ) -> tuple[list[Tensor], list[Tensor], list[Tensor]]:
-    """Run the network; return the inputs and the outputs of its tail, and its own outputs."""
+    """Run the network, and return the inputs and outputs of `tail` and the final outputs."""
     before: list[Tensor] = []
     after: list[Tensor] = []
     with (

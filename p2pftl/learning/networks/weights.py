@@ -35,10 +35,10 @@ class WeightsSource(Protocol):
 def load_module_weights(
     module: nn.Module, layout: ParameterLayout, spec: ModelSpec, name: str = ""
 ) -> None:
-    """Load `spec.weights`; tied weights and constants may be missing there.
+    """Load `spec.weights` into a module. The file may omit tied weights and constants.
 
     Args:
-        name: what an error calls the network; by default its backbone
+        name: the network's name in error messages. The default is `spec.backbone`.
 
     Raises:
         ScenarioError: E127
@@ -66,7 +66,7 @@ def load_pretrained_weights(
         body: name -> shape of the tensors to read
         head: names of the head's tensors, which are ignored in the source whatever their shape
         optional: names in `body` that the source may lack
-        network: what an error calls the network; by default its backbone
+        network: the network's name in error messages. The default is `spec.backbone`.
 
     Raises:
         ScenarioError: E127 if the source is missing, unreadable, not finite, or belongs to another
@@ -79,7 +79,7 @@ def load_pretrained_weights(
 
 
 def read_weights(spec: WeightsSource) -> dict[str, Tensor]:
-    """Return all tensors of `spec.weights`, a file or a name of torchvision; else raise E127."""
+    """Read the tensors of `spec.weights` from a file or from torchvision, or raise E127."""
     assert spec.weights is not None
     where = f"model.weights = {spec.weights}"
     if isinstance(spec, ModelSpec) and not spec.weights.endswith(".safetensors"):
@@ -102,7 +102,7 @@ def check_weights(
     if broken:
         raise ScenarioError(
             codes.INVALID_WEIGHTS,
-            f"values that are not finite: {shorten_names(broken)}",
+            f"the weights contain values that are not finite: {shorten_names(broken)}",
             where=where,
             fix="use an intact file",
         )
@@ -110,7 +110,7 @@ def check_weights(
 
 
 def read_weights_file(path: Path, where: str) -> dict[str, Tensor]:
-    """Return the tensors of a safetensors file; of a twin's model with its frozen layers.
+    """Read a safetensors file. For a p2pftl model file, the frozen layers are added.
 
     Raises:
         P2pftlError: E127 if it cannot be read; E501 if the frozen layers are missing
@@ -120,7 +120,9 @@ def read_weights_file(path: Path, where: str) -> dict[str, Tensor]:
     if not path.is_file():
         others = [other.name for other in path.parent.glob("*.safetensors")]
         fix = suggest_name(path.name, others) if others else "give the path of a .safetensors file"
-        raise ScenarioError(codes.INVALID_WEIGHTS, "no such file", where=where, fix=fix)
+        raise ScenarioError(
+            codes.INVALID_WEIGHTS, "the weights file does not exist", where=where, fix=fix
+        )
     if read_card(path) is not None:
         return {name: torch.from_numpy(part) for name, part in read_model_file(path)[1].items()}
     try:
@@ -129,7 +131,7 @@ def read_weights_file(path: Path, where: str) -> dict[str, Tensor]:
     except (OSError, SafetensorError):
         raise ScenarioError(
             codes.INVALID_WEIGHTS,
-            "not a readable safetensors file",
+            "the weights file is not a readable safetensors file",
             where=where,
             fix="save it again with safetensors",
         ) from None
@@ -150,7 +152,7 @@ def find_torchvision_weights(name: str, weights: str, where: str) -> Any:
     if weights not in members:
         raise ScenarioError(
             codes.INVALID_WEIGHTS,
-            f"neither a .safetensors file nor torchvision weights of {name}",
+            f"model.weights is neither a .safetensors file nor torchvision weights of {name}",
             where=where,
             fix=f"{suggest_name(weights, members)}; or {_FILE_HINT}",
         )
@@ -165,11 +167,11 @@ def download_torchvision_weights(spec: ModelSpec, where: str) -> dict[str, Tenso
     except (OSError, RuntimeError):
         raise ScenarioError(
             codes.INVALID_WEIGHTS,
-            "the download failed; is this machine offline?",
+            "the download of the torchvision weights failed; is this machine offline?",
             where=where,
             fix=f"copy {weights.url} to {get_dir()}/checkpoints, or {_FILE_HINT}",
         ) from None
-    # Its files for densenet are older than its names of the layers.
+    # torchvision's DenseNet files use outdated layer names, such as norm.1 for norm1.
     return {re.sub(_OLD_DENSENET_NAME, r"\1\2", name): state[name] for name in state}
 
 
@@ -203,9 +205,9 @@ def _check_weights_match(
     if complaints:
         raise ScenarioError(
             codes.INVALID_WEIGHTS,
-            f"not weights of {network}: {'; '.join(complaints)}",
+            f"the weights do not fit {network}: {'; '.join(complaints)}",
             where=where,
-            fix="choose the network that they belong to, or other weights",
+            fix="choose the network that the weights belong to, or other weights",
         )
 
 

@@ -1,5 +1,10 @@
 """Privacy accounting for DP-SGD with the Renyi accountant of Opacus.
 
+Every DP-SGD step spends some privacy. Its cost is expressed as a Renyi divergence at each of
+several orders. Divergences add up over steps, so 100 steps cost 100 times one step. Each order then
+gives a valid epsilon for the chosen delta, and the smallest is used. Epsilon is only ever rounded
+up. See Mironov et al. 2019, https://arxiv.org/abs/1908.10530.
+
 Opacus imports torch, which takes seconds, so it is imported when the first epsilon is computed.
 """
 
@@ -48,9 +53,9 @@ def compute_epsilon(
 
 @lru_cache(maxsize=4096)
 def find_noise(sampling_rate: float, epsilon: float, steps: int, delta: float) -> float | None:
-    """Return the least noise multiplier, to 0.1 %, with which `steps` steps spend at most epsilon.
+    """Return the smallest noise multiplier, to 0.1 %, that keeps `steps` steps within epsilon.
 
-    The arguments are those of `compute_epsilon`. None if even `MAX_NOISE` is too little.
+    The result is None if even `MAX_NOISE` is not enough. See `compute_epsilon` for the arguments.
     """
     low = MIN_NOISE
     high = MAX_NOISE
@@ -66,7 +71,7 @@ def find_noise(sampling_rate: float, epsilon: float, steps: int, delta: float) -
 
 
 def round_up(epsilon: float) -> float:
-    """Return an epsilon with three decimals, so that it is the same on every processor."""
+    """Round epsilon up to three decimals, so that it is the same on every processor."""
     return math.ceil(epsilon * 1000) / 1000
 
 

@@ -1,10 +1,22 @@
-"""DP-SGD for any task (Abadi et al. 2016; docs/how-to/privacy.md).
+"""Differentially private stochastic gradient descent (DP-SGD) for any task.
 
-In each step every unit, a patient or an image, is in the batch with the same probability,
-independently of the others. The network sees each unit alone, so no layer and no loss can mix two.
-The gradient of each is clipped, normal noise is added to their sum, and the result is divided by
-the expected number of units. An empty batch is noise alone. `training.max_gradient_norm` clips that
-result, which costs no privacy; the task's own limit, made for gradients without noise, does not.
+A trained model can reveal its training data. DP-SGD bounds the influence of each privacy unit, a
+patient or an image, and hides that influence in noise. One step:
+
+1. samples each unit independently with the same probability (Poisson sampling)
+2. computes each unit's gradient separately, so that no layer or loss can mix two units
+3. clips each gradient to the L2 norm `clip`
+4. adds Gaussian noise with standard deviation `noise * clip` to the sum
+5. divides by the expected number of units, since the actual number is private
+
+For example, with clip 1, three patients' gradients with the norms 0.5, 2 and 4 are scaled by 1, 1/2
+and 1/4. With 100 patients and a sampling rate of 0.04, the noisy sum is divided by 4.
+
+An empty batch still takes a step, of noise alone. Running statistics get no noise, so they must not
+change. `training.max_gradient_norm` clips the noisy gradient, which costs no privacy. The task's
+default limit is meant for gradients without noise and is not applied.
+
+See Abadi et al. 2016, https://arxiv.org/abs/1607.00133, and docs/how-to/privacy.md.
 """
 
 from __future__ import annotations
@@ -46,21 +58,21 @@ Unit = Sequence[int]
 
 
 class NoiseSource:
-    """Random numbers for batches and noise.
+    """The source of random numbers for DP-SGD's batch sampling and noise.
 
     Args:
-        key: seed and names that they depend on; None: every byte is from the operating system
+        key: seed, twin and round for reproducible numbers, or None to use `os.urandom`
     """
 
     def __init__(self, key: tuple[int, str, int] | None) -> None:
         self._read = os.urandom if key is None else make_generator(key[0], "dp", *key[1:]).bytes
 
     def draw_integers(self, count: int) -> npt.NDArray[np.uint64]:
-        """Return [count] integers below 2^52."""
+        """Draw `count` uniform random integers below 2^52."""
         return np.frombuffer(self._read(8 * count), "<u8") >> np.uint64(12)
 
     def draw_uniform(self, count: int) -> npt.NDArray[np.float64]:
-        """Return [count] numbers above 0 and below 1."""
+        """Draw `count` uniform random numbers from the open interval (0, 1)."""
         return (self.draw_integers(count).astype(np.float64) + 0.5) / 2.0**52
 
     def draw_normal(self, count: int) -> Tensor:
@@ -70,9 +82,9 @@ class NoiseSource:
 
 
 def sum_clipped_gradients(gradients: Tensor, clip: float) -> Tensor:
-    """Return the sum, float64, of gradients [units, n], each scaled to a length of at most `clip`.
+    """Clip each of the gradients [units, n] to L2 norm `clip`, and sum them in float64.
 
-    One that is not finite counts as 0: if it ended the local training, that would betray its unit.
+    A non-finite gradient counts as 0, because aborting the training would reveal its unit.
     """
     gradients = gradients.double()
     norms = torch.linalg.vector_norm(gradients, dim=1)
@@ -81,20 +93,21 @@ def sum_clipped_gradients(gradients: Tensor, clip: float) -> Tensor:
 
 
 def drop_statistics(phase: Phase, network: FlatNetwork) -> Phase:
-    """Return the phase without the norm statistics, which no noise covers."""
+    """Return the phase with running statistics frozen, since DP noise does not protect them."""
     return replace(phase, trained=tuple(n for n in phase.trained if n in network.parameters))
 
 
 @dataclass
 class PrivateTraining:
-    """Local training by DP-SGD. Norm statistics stay fixed, because no noise covers them.
+    """Local training with DP-SGD. Running statistics stay frozen, because they get no noise.
 
     Attributes:
         network: network to compute with; its parameters are overwritten
         transfer: policy that may add a term to the loss
         key: seed, twin and round
         source: random numbers, which no other training run may use
-        step_shift: see `spread_shift`; made of noisy models only, so it costs no privacy
+        step_shift: the drift correction, see `spread_shift`. It derives from noisy models only, so
+            it costs no privacy.
     """
 
     network: FlatNetwork
@@ -113,7 +126,7 @@ class PrivateTraining:
     def run(
         self, start: Vector, plan: TrainingPlan, optimizer_state: FlatOptimizerState | None = None
     ) -> TrainingResult:
-        """Train the network from `start`; the arguments are those of `train_network`.
+        """Train with DP-SGD from the parameters `start`. See `train_network` for the arguments.
 
         Raises:
             TrainingDiverged: E340 if the parameters are not finite
@@ -141,7 +154,7 @@ class PrivateTraining:
     def iterate_steps(
         self, phase: Phase, optimizer: PhaseOptimizer, anchor: Mapping[str, Tensor]
     ) -> Iterator[None]:
-        """Take the noisy steps of a phase, and pause after each.
+        """Run the DP-SGD steps of a phase, yielding after each step.
 
         The network and the objective must be ready for the phase.
 
@@ -159,11 +172,13 @@ class PrivateTraining:
         clip = mechanism.privacy.clip
         rate = mechanism.sampling_rate
         units = mechanism.units
+        # The ordinary batches only set the number of steps. The units are Poisson-sampled.
         for _, rows in iterate_batches(len(objective), self.training_config, phase):
             if rows.start == 0:
                 objective.begin_epoch(self._epochs)
                 self._epochs += 1
             chosen = [units[k] for k in np.flatnonzero(self.source.draw_uniform(len(units)) < rate)]
+            # Start from the noise, and add the clipped gradients.
             total = self.source.draw_normal(gradients.size).to(network.device)
             total *= mechanism.noise * clip
             for stack, loss in gradients.iterate(chosen):
@@ -189,7 +204,7 @@ class PrivateTraining:
     def _set_gradient(
         self, gradient: Tensor, parameters: dict[str, nn.Parameter], anchor: Mapping[str, Tensor]
     ) -> None:
-        """Give the network the noisy gradient, and that of the transfer policy's term."""
+        """Set the gradient to the noisy gradient plus that of the regularisation terms."""
         values = torch.cat([parameter.flatten() for parameter in parameters.values()])
         surrogate = values @ gradient.to(values)  # a task loss that has exactly this gradient
         self.network.grad.zero_()
@@ -198,33 +213,37 @@ class PrivateTraining:
         loss.backward()  # type: ignore[no-untyped-call]
 
     def _check_vector(self, vector: Vector, start: Vector, trained: Sequence[str]) -> None:
-        (_, twin, round), layout, rate = self.key, self.network.layout, self.training_config.lr
+        _, twin, round = self.key
+        layout = self.network.layout
+        rate = self.training_config.lr
         fixed = layout.ranges(set(layout.names) - set(trained))
         if gather_ranges(vector, fixed).tobytes() != gather_ranges(start, fixed).tobytes():
             raise ScenarioError(
                 codes.DP_UNSUPPORTED_NETWORK,
-                "the network changes a buffer even in evaluation mode, and no noise covers that",
+                "the network changes a buffer even in evaluation mode, which DP-SGD cannot protect",
                 where="privacy",
-                fix="let it change buffers only `if self.training`",
+                fix="change buffers only under `if self.training`",
             )
         if not np.isfinite(vector).all():
             problem = f"{twin}, round {round}: the weights are not finite at learning rate {rate:g}"
             raise TrainingDiverged(
-                codes.TRAINING_DIVERGED, problem, fix=f"lower it, for example to {rate / 10:g}"
+                codes.TRAINING_DIVERGED,
+                problem,
+                fix=f"lower the learning rate, for example to {rate / 10:g}",
             )
 
 
 class UnitGradients:
-    """Computes the gradient of the mean loss of each unit.
+    """Computes a separate gradient for each privacy unit (a patient or an image).
 
     Args:
         objective: batches and loss of the task, ready for the phase
-        batch: most images that the network sees at once
+        batch: maximum number of images per forward pass
         source: random numbers for the augmentation
 
     Attributes:
         size: number of trained elements
-        uses_vmap: whether units are computed together; ends when a task cannot be
+        uses_vmap: whether units are batched with vmap. It becomes False if vmap fails.
     """
 
     def __init__(
@@ -244,7 +263,8 @@ class UnitGradients:
         self.uses_vmap = isinstance(network, FlatModule)
 
     def iterate(self, units: Sequence[Unit]) -> Iterator[tuple[Tensor, float]]:
-        """Yield gradients [k, size] of some of the units, and the sum of their images' losses."""
+        """Yield per-unit gradients [k, size] in chunks, each with the sum of its images' losses."""
+        # vmap can batch only units with the same number of images.
         by_size: defaultdict[int, list[Unit]] = defaultdict(list)
         for unit in units:
             by_size[len(unit)].append(unit)
@@ -275,7 +295,7 @@ class UnitGradients:
         return gradient[None] / len(unit), total
 
     def _try_vmap(self, units: Sequence[Unit]) -> tuple[Tensor, float] | None:
-        """Compute units with as many images each at once; None if the task does not allow it."""
+        """Compute the gradients of equally sized units with vmap, or return None if that fails."""
         assert isinstance(self._network, FlatModule)
         batches = [self._make_batch(unit) for unit in units]
         module = _LossModule(self._network.module, self._compute_loss)
@@ -296,7 +316,7 @@ class UnitGradients:
             )
             # A network that keeps parameters elsewhere than in its modules used the originals.
             self.uses_vmap = not losses.requires_grad
-        except Exception:  # an error of the task itself comes again, unit by unit
+        except Exception:  # a real error in the task is raised again without vmap
             self.uses_vmap = False
         if not self.uses_vmap:
             return None

@@ -1,6 +1,15 @@
-"""The Gaussian mechanism for a single release of sensitivity 1.
+"""The Gaussian mechanism for a single release with L2 sensitivity 1.
 
-Opacus calibrates it, and OpenDP draws the noise. Both take seconds to import, so they are imported
+Sensitivity 1 means that adding or removing one patient moves the released vector by at most 1. The
+analytic Gaussian mechanism finds the least noise that makes such a release (epsilon,
+delta)-differentially private. For epsilon 1 and delta 1e-5, the standard deviation is 3.73, where
+the classical bound needs 4.84 (Balle and Wang 2018, https://arxiv.org/abs/1805.06530).
+
+The low bits of floating-point noise can reveal the value beneath it. Values are therefore rounded
+to a grid, and secret noise comes from a discrete Gaussian on that grid (Canonne et al. 2020,
+https://arxiv.org/abs/2004.00010).
+
+Opacus calibrates the noise, and OpenDP draws it. Both take seconds to import, so they are imported
 when they are needed.
 """
 
@@ -57,7 +66,7 @@ def compute_release_epsilon(noise: float, delta: float) -> float:
 def add_noise(
     values: npt.NDArray[np.float64], noise: float, generator: np.random.Generator | None = None
 ) -> npt.NDArray[np.float64]:
-    """Return values [n] on the grid, each with Gaussian noise of the standard deviation `noise`.
+    """Round values to multiples of GRID, and add Gaussian noise of standard deviation `noise`.
 
     Args:
         generator: for a simulation that can be repeated. With None the noise is secret: an exact

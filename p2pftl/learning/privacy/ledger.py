@@ -1,4 +1,4 @@
-"""The record of what a twin has released, which survives crashes. Imports no torch."""
+"""The crash-safe ledger of the statistics that a twin has released. Imports no torch."""
 
 from __future__ import annotations
 
@@ -22,41 +22,41 @@ RowMask = npt.NDArray[np.bool_]
 
 
 class ReleaseLedger(ABC):
-    """Books the releases of one twin in one federation.
+    """Records which patients one twin has included in its releases to one federation.
 
-    What a method has written is durable when it returns, so a release is booked before it is sent.
-    The `state` is the twin's own record of its releases, such as values that it may have to send
-    again; the ledger only stores it.
+    Every write is durable when the method returns, so a release is recorded before it is sent. The
+    ledger also stores an opaque `state` for the twin, such as noisy values that the twin may have
+    to resend.
     """
 
     @abstractmethod
     def find_unreleased(self, cohort: Cohort) -> RowMask:
-        """Return the images of patients who are in no batch yet, and have budget left."""
+        """Return a mask of the images of unreleased patients who have privacy budget left."""
 
     @abstractmethod
     def find_released(self, cohort: Cohort) -> RowMask:
-        """Return the images of patients who are in a batch of this federation."""
+        """Return a mask of the images of patients already released to this federation."""
 
     @abstractmethod
     def book(self, cohort: Cohort, rows: RowMask, state: bytes) -> bool:
-        """Charge the patients of `rows` one batch and store `state`, in one transaction.
+        """Atomically charge the patients of `rows` for one release, and store `state`.
 
         Returns:
-            False, and nothing is written, if one of them is no longer unreleased. Another twin of
-            the site may have the same patient.
+            False, with nothing written, if one of the patients can no longer be released. This
+            can happen when another twin of the site has the same patient.
         """
 
     @abstractmethod
     def write_state(self, state: bytes) -> None:
-        """Store `state` without charging any patient."""
+        """Store `state` without spending any patient's privacy budget."""
 
     @abstractmethod
     def read_state(self) -> bytes:
-        """Return the state that was stored last; empty if there is none."""
+        """Return the most recently stored state, or empty bytes if there is none."""
 
     @abstractmethod
     def select_exact(self, cohort: Cohort, allowed: RowMask, min_patients: int) -> RowMask:
-        """Return those `allowed` images that statistics without noise may hold, and record them.
+        """Select and record the `allowed` images that may enter statistics without noise.
 
         See `select_groups`. With `min_patients` 1 these are all key slices that are allowed.
         """
@@ -64,7 +64,10 @@ class ReleaseLedger(ABC):
 
 @dataclass(frozen=True)
 class LedgerContent:
-    """Content of a `SimulatedLedger`; `released` holds numbers of `Cohort.patients`."""
+    """The saved state of a `SimulatedLedger`.
+
+    `released` holds patient numbers from `Cohort.patients`.
+    """
 
     released: tuple[int, ...] = ()
     state: bytes = b""
@@ -76,7 +79,7 @@ LEDGER_TYPES = (LedgerContent, ReleasedPatient)
 
 
 class SimulatedLedger(ReleaseLedger):
-    """Ledger in memory. The simulator saves its `content` before the twin's messages leave."""
+    """An in-memory ledger, which the simulator saves before it sends the twin's messages."""
 
     def __init__(self) -> None:
         self.content = LedgerContent()

@@ -1,10 +1,17 @@
-"""Choose the patients of statistics without noise, so that no difference shows fewer than m.
+"""Protect statistics without noise against differencing attacks, by grouping patients.
 
-Released patients are partitioned into groups of at least m, and every version of the statistics is
-a union of whole groups. So is every linear combination of versions. A group is only ever split.
+A twin sends a new version of its statistics when its data change. Subtracting two versions reveals
+the patients in which they differ. So released patients are partitioned into groups of at least m
+(`min_patients`), and every version is a union of whole groups. Any linear combination of versions
+then also consists of whole groups. Groups can be split, but are never merged or extended.
 
-It is not enough that two versions differ by m patients: if m new ones replace one who withdraws,
-the difference of the outer products has one negative eigenvector, which shows that patient.
+For example, take m = 3 and a released group of 8 patients of one class. Two new patients wait for a
+third. If one of the 8 withdraws, two others are removed as cover, which splits the group into 5 and
+3.
+
+It is not enough that two versions differ by m patients. If m new patients replace one who
+withdraws, the difference of the outer products has a negative eigenvalue, whose eigenvector reveals
+that patient.
 """
 
 from __future__ import annotations
@@ -15,16 +22,17 @@ from collections.abc import Iterable, Sequence, Set
 from dataclasses import dataclass
 from typing import NamedTuple
 
-MIN_PER_CLASS = 3  # the sum of a class with fewer patients is nearly the embedding of one
+MIN_PER_CLASS = 3  # with fewer patients, a class's sum is close to one patient's embedding
 
 
 class OfferedImage(NamedTuple):
-    """An image that a twin would put into its statistics.
+    """A candidate image for a twin's class statistics.
 
     Attributes:
         image: hash of its pixels
-        is_key: False for a slice that is not chosen now. It counts only if it was released before:
-            another choice among a patient's slices would show single ones in the difference
+        is_key: whether the image is currently a key slice. Other slices count only if they were
+            released before, because changing a patient's slices would expose them in the
+            difference.
     """
 
     patient: int
@@ -40,7 +48,7 @@ class OfferedImage(NamedTuple):
 
 @dataclass(frozen=True)
 class ReleasedPatient:
-    """A patient as first released; `images` holds the sorted keys of `OfferedImage`."""
+    """A patient's image hashes and labels at the time of the first release."""
 
     patient: int
     images: tuple[bytes, ...]
@@ -52,14 +60,14 @@ PatientGroup = tuple[ReleasedPatient, ...]
 
 @dataclass(frozen=True)
 class Selection:
-    """Result of `select_groups`.
+    """The images selected for a release, the updated patient groups, and exclusion counts.
 
     Attributes:
         groups: the partition, which must be stored before the statistics are sent
-        is_used: for each offered image
-        waiting: number of new patients who are too few for a group, or whose class is
+        is_used: whether each offered image is selected
+        waiting: number of new patients who must wait for more patients, in all or of their class
         changed: number of patients who were released with other images or labels
-        covering: number of patients who are left out so that another one does not show
+        covering: number of patients who are left out to hide another patient's withdrawal
     """
 
     groups: tuple[PatientGroup, ...]
@@ -72,7 +80,7 @@ class Selection:
 def select_groups(
     groups: Sequence[PatientGroup], offered: Sequence[OfferedImage], min_patients: int
 ) -> Selection:
-    """Return the offered images that make up whole groups, after splitting and adding groups.
+    """Update the patient groups, and select the images of all groups that are complete.
 
     A patient counts as withdrawn while one of the images first released is missing or relabelled.
     The same offer gives the same selection again.
@@ -81,11 +89,12 @@ def select_groups(
     present = frozenset(keys)
     known = {member.patient for group in groups for member in group}
     new = _list_patients(one for one in offered if one.is_key and one.patient not in known)
+    # Split withdrawn patients off their groups, and form one group of the new patients.
     parts = [part for group in groups for part in _split_group(group, present, min_patients)]
     if len(fresh := _drop_rare_classes(new, min_patients)) >= min_patients:
         parts.append(fresh)
     used = [member for part in parts if _is_present(part, present) for member in part]
-    if len(used) < min_patients:  # their groups are of a time with a lower limit
+    if len(used) < min_patients:  # these groups were formed under a lower limit
         used = []
     # A copy of a file must not count twice, or the difference would be that image.
     row_of = {key: row for row, key in enumerate(keys)}
@@ -102,7 +111,7 @@ def select_groups(
 
 
 def _list_patients(offered: Iterable[OfferedImage]) -> PatientGroup:
-    """Return the patients in the order of their hashes, which says nothing about them."""
+    """Group images by patient, sorted by image hash so that the order reveals nothing."""
     by_patient: dict[int, list[OfferedImage]] = defaultdict(list)
     for image in offered:
         by_patient[image.patient].append(image)
@@ -124,7 +133,7 @@ def _count_classes(members: Iterable[ReleasedPatient]) -> Counter[str]:
 
 
 def _drop_rare_classes(members: Sequence[ReleasedPatient], min_patients: int) -> PatientGroup:
-    """Leave out patients until each class that remains has enough of them."""
+    """Drop the patients of classes that have too few patients, until no such class remains."""
     least = min(MIN_PER_CLASS, min_patients)
     while rare := {label for label, count in _count_classes(members).items() if count < least}:
         members = [member for member in members if rare.isdisjoint(member.labels)]
@@ -132,9 +141,10 @@ def _drop_rare_classes(members: Sequence[ReleasedPatient], min_patients: int) ->
 
 
 def _split_group(group: PatientGroup, present: Set[bytes], min_patients: int) -> list[PatientGroup]:
-    """Split off the withdrawn patients with their cover, if both parts are then large enough.
+    """Split withdrawn patients off a group, together with enough others to hide them.
 
-    The cover has patients of every class, so that its counts do not tell the withdrawn one's label.
+    The others, called the cover, come from every class, so that the class counts do not reveal a
+    withdrawn patient's label. The group stays whole if too few patients would remain.
     """
     staying = [member for member in group if _is_present([member], present)]
     if len(staying) == len(group):
@@ -149,6 +159,7 @@ def _split_group(group: PatientGroup, present: Set[bytes], min_patients: int) ->
             leaving.update(cover.labels)
         return cover is not None
 
+    # Take cover from every class first, then fill up from the largest class.
     for label in sorted(_count_classes(group)):
         while leaving[label] < min(MIN_PER_CLASS, cover_size) and add_cover(label):
             pass

@@ -33,18 +33,19 @@ class Privacy(Component):
     gossip_lda releases the statistics of each patient once, with noise; other methods use DP-SGD.
 
     Attributes:
-        epsilon: most that a twin may spend in the whole run; it stops training before it would
-            spend more. null for no limit
-        noise: standard deviation of the noise, relative to `clip`; null to find for each twin the
-            least with which all rounds spend `epsilon`
-        delta: probability that the guarantee fails; below 1 / (units of a twin)
-        clip: largest length of the gradient of one unit in DP-SGD
-        unit: what is protected: a "patient" with all images, or a single "image" (or volume)
-        randomness: source of noise and batches: the "seed", so that a simulation can be repeated,
-            or the operating "system", which real patients need
-        public: for gossip_lda, a folder of 500 to 2,000 unlabelled pictures or CT slices that are
-            like the patients' but public, or the projection that `p2pftl federate` made of them;
-            null for synthetic CT
+        epsilon: privacy budget of each twin for the whole run. A twin stops training before it
+            would exceed the budget. null means no limit
+        noise: noise multiplier: the standard deviation of the noise divided by `clip`. null
+            chooses, for each twin, the least noise that keeps all rounds within `epsilon`
+        delta: probability that the guarantee fails. Keep it below 1 / (a twin's number of patients
+            or images, depending on `unit`)
+        clip: maximum L2 norm of one patient's or image's gradient in DP-SGD
+        unit: the protected unit: a "patient" with all their images, or a single "image" (or volume)
+        randomness: source of the noise and batch sampling. "seed" makes a simulation reproducible.
+            "system" uses the operating system's generator, and is needed for real patients
+        public: for gossip_lda, a folder of 500 to 2,000 public, unlabelled images or CT slices
+            similar to the patients' images, or the projection that `p2pftl federate` computed from
+            them. null uses synthetic CT
     """
 
     epsilon: Annotated[float, Gt(0), Le(1e6)] | None = None
@@ -56,7 +57,7 @@ class Privacy(Component):
     public: str | None = None
 
     def __post_init__(self) -> None:
-        """Check that the amount of noise is given.
+        """Check that `epsilon` or `noise` is set.
 
         Raises:
             ScenarioError: E129
@@ -68,7 +69,7 @@ class Privacy(Component):
             )
 
     def find_conflicts(self, scenario: Any) -> Iterator[Conflict]:
-        """Yield the settings that would leak patient data past the noise."""
+        """Yield the settings that conflict with differential privacy, mostly by leaking data."""
         if scenario.sends_statistics_once:
             yield from self._check_release(scenario)
         else:
@@ -78,20 +79,20 @@ class Privacy(Component):
             yield report_leak("stop", leak, "use stop: null")
         if scenario.source is not None and scenario.source.overlap:
             leak = "the source task may train on the same patients"
-            fix = "give it other patients, and leave `overlap` out"
+            fix = "give the source task other patients, and remove `overlap`"
             yield report_leak("source.overlap", leak, fix)
 
     def plan_release(self) -> tuple[float, float]:
         """Return the noise of a single release, and the epsilon that it spends.
 
         Raises:
-            ScenarioError: E129 if no noise, or the given one, keeps `epsilon`
+            ScenarioError: E129 if the release would exceed `epsilon`
         """
         noise = self.noise or (self.epsilon and calibrate_noise(self.epsilon, self.delta))
         spent = compute_release_epsilon(noise, self.delta) if noise else math.inf
         if not noise or math.isinf(spent) or spent > (self.epsilon or spent):
-            problem = f"a release with noise {noise or MAX_NOISE:g} spends more"
-            fix = "leave noise out, or raise it" if self.noise else "raise it"
+            problem = f"a release with noise {noise or MAX_NOISE:g} exceeds the privacy budget"
+            fix = "remove or raise privacy.noise" if self.noise else "raise privacy.epsilon"
             raise ScenarioError(
                 codes.INVALID_PRIVACY_BUDGET, problem, where="privacy.epsilon", fix=fix
             )
@@ -105,18 +106,19 @@ class Privacy(Component):
         if self.public is not None:
             yield Conflict("privacy.public", "only gossip_lda uses public images")
         if scenario.knowledge is not None:
-            leak = "it computes statistics, weights or a second model from the patients"
+            leak = "the knowledge policy computes statistics, weights or a model from the patients"
             fix = "use knowledge: null, or method: gossip_lda"
             yield report_leak("knowledge", f"{leak} without noise", fix)
         if scenario.training.loss == "balanced":
-            leak = "it weighs every patient by the classes of all others"
-            fix = "use cross_entropy, or a loss of your own with fixed weights"
+            leak = "the balanced loss makes each patient's gradient depend on the others' classes"
+            fix = "use cross_entropy, or a custom loss with fixed weights"
             yield report_leak("training.loss", leak, fix)
+        # Metadata that changes with the target's mean or deviation is derived from the patients.
         one, other = map(scenario.task.describe_outputs, ((0.0, 1.0), (1.0, 2.0)))
         if measured := [key for key in one if one[key] != other[key]]:
-            leak = f"it takes {join_names(measured)} from the values of the patients"
+            leak = f"the task computes {join_names(measured)} from the patients' values"
             keys = join_names(f"task.{key}" for key in measured)
-            yield report_leak("task", leak, f"give {keys} from what is publicly known")
+            yield report_leak("task", leak, f"set {keys} from public knowledge")
         for key, leak in (
             ("device", "a twin with a device sends the status of its scanner"),
             ("arrivals", "the number of patients changes during the run"),
@@ -145,12 +147,12 @@ class GaussianMechanism:
         return compute_epsilon(self.sampling_rate, self.noise, steps, self.privacy.delta)
 
     def allows_steps(self, steps: int) -> bool:
-        """Return whether `steps` steps in all are within the budget."""
+        """Return whether a total of `steps` steps stays within the privacy budget."""
         return self.privacy.epsilon is None or self.compute_epsilon(steps) <= self.privacy.epsilon
 
 
 def group_privacy_units(samples: Sequence[Sample], unit: PrivacyUnit) -> UnitRows:
-    """Return the positions in `samples` of each unit, in the order of their first samples."""
+    """Group the indices of `samples` by patient or by image, in order of first appearance."""
     keys = [sample.patient for sample in samples] if unit == "patient" else range(len(samples))
     return tuple(tuple(rows.tolist()) for rows in group_rows(keys))
 
@@ -161,5 +163,5 @@ def count_steps(images: int, training_config: TrainingConfig, plan: TrainingPlan
 
 
 def report_leak(key: str, leak: str, fix: str) -> Conflict:
-    """Return the conflict of a key that reveals patient data although `privacy` is set."""
+    """Return a `Conflict` for a setting that leaks patient data despite `privacy`."""
     return Conflict(key, f"{leak}, and privacy does not cover that", fix, codes.PRIVACY_LEAK)

@@ -1,4 +1,4 @@
-"""Batches and loss for images whose labels belong to their bags."""
+"""Multiple-instance learning, where one label belongs to a bag of slices, such as a series."""
 
 from __future__ import annotations
 
@@ -19,24 +19,26 @@ from p2pftl.learning.tasks.network_objective import NetworkObjective
 from p2pftl.learning.training_loop import RowIndices
 from p2pftl.learning.transfer import Phase
 
-SLICES_PER_BAG = 4  # in one batch, at most: so that it has several bags however long they are
+SLICES_PER_BAG = 4  # maximum per draw of a bag, so that a batch holds several bags
 
 
 @dataclass
 class BagObjective(NetworkObjective):
-    """The loss of the mean output over each bag's key slices, which every epoch chooses anew.
+    """A multiple-instance loss on the mean output of each bag's top-scoring (key) slices.
 
-    A batch has as many images as without bags. They depend only on the model and on the bags that
-    were drawn, so DP-SGD protects a patient as before.
+    The key slices are selected again in each epoch. A batch has as many images as it would without
+    bags. These images depend only on the model and on the sampled bags, so DP-SGD's guarantee for a
+    patient still holds.
     """
 
     def __post_init__(self) -> None:
         super().__post_init__()
         self._bags: Bags = self.cohort.bags
-        self._key_rows = [self._bags.rows]  # for each output that has key slices of its own
+        self._key_rows = [self._bags.rows]  # one entry per output that has separate key slices
         self._trained: tuple[str, ...] = ()
         self._target_shape: tuple[int, ...] = ()
-        self._positions = np.zeros(len(self.cohort), np.int64)  # unlike rows, not moved by others
+        # Each image's position within its bag, which unlike its row is independent of other bags.
+        self._positions = np.zeros(len(self.cohort), np.int64)
         for rows in self._bags.rows:
             self._positions[rows] = np.arange(len(rows))
 
@@ -46,7 +48,7 @@ class BagObjective(NetworkObjective):
 
     def begin_epoch(self, epoch: int) -> None:
         super().begin_epoch(epoch)
-        is_first = not (epoch or self.key[2])  # a new head would choose by chance
+        is_first = not (epoch or self.key[2])  # an untrained head would select slices at random
         if is_first or self._bags.pooling.share == 1:
             return
         self.network.freeze()
@@ -56,7 +58,10 @@ class BagObjective(NetworkObjective):
         self._key_rows = [self._bags.find_key_rows(own) for own in scores.T]
 
     def _compute_image_outputs(self) -> Floats:
-        """Return the outputs [N, K]. Each bag runs alone, since a layer may mix its batch."""
+        """Return per-image outputs [N, K], running each bag separately.
+
+        A layer may mix the images of a batch.
+        """
         size = self.cohort.inference_batch
         bags = self._bags.rows
         parts = [part for rows in bags for part in np.split(rows, range(size, len(rows), size))]
@@ -64,7 +69,11 @@ class BagObjective(NetworkObjective):
         return outputs.double().numpy()[np.concatenate(bags).argsort()]
 
     def make_batch(self, rows: RowIndices, step: int) -> Batch:
-        """Return key slices of the bags of `rows`; a further column of the targets groups them."""
+        """Return a batch of key slices from the bags that contain `rows`.
+
+        An extra target column marks the slices to pool together.
+        """
+        # For each row, take evenly spaced key slices of its bag until the batch is full.
         chosen: list[tuple[int, int, int]] = []
         for group, row in enumerate(rows):
             first, column = divmod(self._positions[row], len(self._key_rows))
@@ -75,7 +84,7 @@ class BagObjective(NetworkObjective):
         key_rows, groups, columns = np.array(chosen).T
         batch = super().make_batch(key_rows, step)
         if not isinstance(batch.targets, Tensor) or len(batch.targets) != len(rows):
-            problem = "labels belong to several images, so a batch needs one target for each image"
+            problem = "with bag labels, the augmentation must return one target for each image"
             fix = "return as many images as were given, and one tensor of targets"
             raise ScenarioError(codes.USER_CODE_FAILED, problem, where="training.augment", fix=fix)
         self._target_shape = batch.targets.shape[1:]  # an augmentation may return soft labels
@@ -87,7 +96,7 @@ class BagObjective(NetworkObjective):
         return replace(batch, targets=torch.cat((targets, marks), 1))
 
     def list_drawn_labels(self) -> Rows:
-        """Return each image's label as often as its bag has slices in a batch."""
+        """Return the labels, repeated in proportion to how often they occur in batches."""
         counts = np.minimum([*map(len, self._key_rows[0])], SLICES_PER_BAG)
         return np.repeat(self.cohort.labels, counts[self._bags.numbers])
 

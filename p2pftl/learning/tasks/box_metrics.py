@@ -1,4 +1,4 @@
-"""Match detections with findings by pycocotools, for average precision and FROC analysis."""
+"""Match detected to annotated boxes with pycocotools, for average precision and FROC."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ import numpy.typing as npt
 
 from p2pftl.data.boxes import BoxCohort
 
-MAX_DETECTIONS = 100  # of an image, as in COCO
+MAX_DETECTIONS = 100  # per image, as in COCO
 MIN_SCORE = 0.001
-HIT_IOU = 0.3  # a box of six pixels that is one pixel off has little more than 0.5
+HIT_IOU = 0.3  # lenient, since a 6-pixel box that is one pixel off has an IoU of about 0.5
 IOUS = (HIT_IOU, *(round(0.5 + 0.05 * step, 2) for step in range(10)))
 PRECISION_IOUS = {"map_30": HIT_IOU, "map_50": 0.5, "map_75": 0.75}
 FROC_RATES = (0.25, 0.5, 1.0, 2.0, 4.0)  # false positives per image
@@ -28,15 +28,16 @@ Detections = Sequence[npt.NDArray[np.float32]]
 
 @dataclass(frozen=True)
 class Matches:
-    """The D detections in some images, best first, and their F findings, in order.
+    """The result of matching D detections, sorted by score, to F annotated findings.
 
     Attributes:
         rows: the image of each detection, [D]
         boxes: as in `Detections`, [D, 6]
-        is_hit: whether it is the best detection of a finding, for each of IOUS, [IOUS, D]
-        is_false: whether it is neither that nor in an ignored region, [IOUS, D]
+        is_hit: whether each detection is a true positive, at each of IOUS, [IOUS, D]
+        is_false: whether each detection is a false positive, [IOUS, D]. A detection in an ignored
+            region is neither.
         finding_rows: the image of each finding, [F]
-        finding_scores: the score of its hit at HIT_IOU, 0 without one, [F]
+        finding_scores: the score of each finding's matching detection at HIT_IOU, or 0, [F]
         precisions: mean average precision for each of IOUS; NaN without findings
     """
 
@@ -55,18 +56,18 @@ class Matches:
         return np.asarray(self.boxes[self.is_false[0], 4])
 
     def find_threshold(self, rate: float) -> float:
-        """Return the lowest score above which there are at most `rate` false positives an image."""
+        """Return the lowest score threshold with at most `rate` false positives per image."""
         allowed = int(rate * self.images)
         scores = self.false_scores
         return float(scores[allowed]) if allowed < len(scores) else 0.0
 
     def compute_sensitivity(self, rate: float) -> float:
-        """Return the share of the findings that are hit at `rate` false positives per image."""
+        """Return the fraction of findings detected at `rate` false positives per image."""
         return float((self.finding_scores > self.find_threshold(rate)).mean())
 
 
 def compute_detection_metrics(detections: Detections, truth: BoxCohort) -> dict[str, float | None]:
-    """Return the metrics that the task declares; all are None if no image has a finding."""
+    """Return the mAP values and the sensitivity, which are all None without any findings."""
     if not any(map(len, truth.kinds)):
         return dict.fromkeys((*PRECISION_IOUS, "map", "sensitivity"))
     matches = match_detections(detections, truth)
@@ -76,12 +77,13 @@ def compute_detection_metrics(detections: Detections, truth: BoxCohort) -> dict[
 
 
 def match_detections(detections: Detections, truth: BoxCohort) -> Matches:
-    """Give each finding the best detection of its class that overlaps it enough, as COCO does."""
+    """Match each annotated box to the best overlapping detection of its class, as COCO does."""
     boxes = np.concatenate([np.empty((0, 6)), *detections])
     scorer = _run_coco(list_coco_results(detections), list_coco_annotations(truth), len(truth))
     is_hit, is_false = np.zeros((2, len(IOUS), len(boxes)), np.bool_)
     finding_rows = _list_rows(truth.kinds)
     finding_scores = np.zeros(len(finding_rows))
+    # COCO's ids start at 1, and a match of 0 means that the detection is unmatched.
     for image in filter(None, scorer.evalImgs):
         own = np.array(image["dtIds"], int) - 1
         partners = image["dtMatches"].astype(int)
@@ -103,7 +105,7 @@ def match_detections(detections: Detections, truth: BoxCohort) -> Matches:
 
 
 def list_coco_results(detections: Detections) -> list[dict[str, Any]]:
-    """Return detections in COCO's format for results; images count from 0."""
+    """Convert detections to COCO's result format, with image ids starting at 0."""
     return [
         _describe_box(row, box, kind) | {"score": score}
         for row, found in enumerate(detections)
@@ -128,7 +130,7 @@ def list_coco_annotations(truth: BoxCohort) -> list[dict[str, Any]]:
 def build_coco_dataset(
     boxes: Sequence[dict[str, Any]], images: int, classes: Sequence[str]
 ) -> dict[str, Any]:
-    """Return the content of a COCO file; `classes` are without the background."""
+    """Return the content of a COCO annotation file. `classes` excludes the background."""
     return {
         "images": [{"id": row} for row in range(images)],
         "categories": [{"id": kind, "name": name} for kind, name in enumerate(classes, 1)],
@@ -160,7 +162,8 @@ def _run_coco(found: list[dict[str, Any]], annotated: list[dict[str, Any]], imag
             coco.dataset = build_coco_dataset(boxes, images, classes)
             coco.createIndex()
         scorer = COCOeval(*sets, "bbox")
-        scorer.params.iouThrs, scorer.params.areaRng = np.array(IOUS), [[0, np.inf]]
+        scorer.params.iouThrs = np.array(IOUS)
+        scorer.params.areaRng = [[0, np.inf]]
         scorer.params.maxDets = [MAX_DETECTIONS]
         scorer.evaluate()
         scorer.accumulate()

@@ -1,4 +1,4 @@
-"""Scores of a task with intervals over patients, for `p2pftl evaluate`."""
+"""Task metrics with patient-level confidence intervals, for `p2pftl evaluate`."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from p2pftl.core.intervals import (
 )
 
 Scores = dict[tuple[str, str], Estimate | None]
-"""(Key of a metric, label or structure) -> its estimate; the part "" is the whole."""
+"""(metric, label or structure) -> estimate. The second item is "" for the overall score."""
 
 
 class PredictedCases(NamedTuple):
-    """N images, bags or volumes that a model has answered.
+    """A model's predictions and the true targets for N images, series or volumes.
 
     Attributes:
         results: the pooled outputs [N, K] of a task that pools, else from its `measure_cases`
@@ -41,12 +41,12 @@ def resample_scores(score: Callable[[Bools], Mapping[str, Any]], patients: Integ
 
 
 def average_parts(scores: Scores, keys: Iterable[str], parts: Sequence[str]) -> Scores:
-    """Return the scores, with the mean over the `parts` as the whole of each of these metrics."""
+    """Add an overall score for each metric in `keys`: its mean over labels or structures."""
     return scores | {(key, ""): average_estimates([scores[key, p] for p in parts]) for key in keys}
 
 
 def _flatten_scores(scores: Mapping[str, Any]) -> dict[tuple[str, str], float]:
-    """Return the numbers among a task's scores, with the keys of `Scores`."""
+    """Flatten a task's finite scores into a mapping keyed by (metric, label or structure)."""
     return {
         (key.partition("_by_")[0] if part else key, part): float(value)
         for key, entry in scores.items()

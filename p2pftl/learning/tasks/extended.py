@@ -1,4 +1,4 @@
-"""Base class of the tasks whose knowledge policy appends parameters to those of the model."""
+"""Base class of the learners whose knowledge policy appends parameters to the model."""
 
 from __future__ import annotations
 
@@ -29,10 +29,12 @@ P = TypeVar("P", bound=ParameterExtension)
 
 @dataclass(frozen=True)
 class ExtendedLearner(Generic[P]):
-    """Classification with the vector [model | parameters of the policy, 0 at first].
+    """A learner whose vector holds the model followed by a knowledge policy's parameters.
+
+    The policy's parameters start at 0.
 
     Attributes:
-        base: task of the model alone; it computes the scores
+        base: the learner of the model alone, which computes the scores
         start: the initial vector if the twins of a process share one; None to make a new one
     """
 

@@ -15,10 +15,10 @@ from p2pftl.learning.networks.covariates import attach_covariates
 
 
 def build_image_network(spec: ModelSpec, outputs: int) -> nn.Module:
-    """Return the backbone of `spec` with `outputs` numbers for each grey image or volume.
+    """Build the backbone of `spec` with `outputs` outputs per image or volume.
 
-    Its initial values are torch's and torchvision's own. For a network that is not built in, it is
-    the smallest backbone, which only shows the shape of an answer.
+    It has torch's and torchvision's default initialisation. If `spec` is not a built-in network,
+    the smallest built-in one is returned, only to show the expected output shape.
     """
     if type(spec) is not ModelSpec:
         spec = ModelSpec(volume_slices=spec.volume_slices)
@@ -26,7 +26,7 @@ def build_image_network(spec: ModelSpec, outputs: int) -> nn.Module:
 
 
 def read_inputs(cohort: Cohort, rows: slice) -> Tensor:
-    """Return some images as a network takes them, with their covariates if they have any."""
+    """Return the images at `rows` as a network input, with any covariates attached."""
     return attach_covariates(torch.from_numpy(cohort.images(rows)), cohort.get_covariates(rows))
 
 
@@ -37,5 +37,5 @@ def compute_answers(network: Callable[[Tensor], Tensor], cohort: Cohort) -> Tens
 
 
 def compute_case_predictions(network: Callable[[Tensor], Tensor], cohort: Cohort) -> Tensor:
-    """Return the output of a network for each of a cohort's `case_rows`, pooled over its bag."""
+    """Return a network's output per case, pooled over the slices that share one label."""
     return pool_outputs(compute_answers(network, cohort), cohort)

@@ -39,25 +39,29 @@ AnswerKind = Literal["labels", "values", "boxes"]
 DataKind = Literal[
     "labels", "targets", "domains", "boxes", "masks", "volume_labels", "volume_targets"
 ]
-"""Images with a class; with other values; with a class, but with other classes at each twin; images
-with boxes; volumes with masks; with a class; with other values."""
+"""The kinds of data that a task can learn from.
+
+labels: images with a class. targets: images with other values. domains: images with different
+classes at each twin. boxes: images with boxes. masks: volumes with masks. volume_labels and
+volume_targets: volumes with a class or with other values.
+"""
 
 _FOR_CLASSIFIERS = "this setting requires classification"
 UNSUPPORTED_SETTINGS: Mapping[str, str] = {
     "model.backbone": "the built-in networks are classifiers",
     "model.embedding": _FOR_CLASSIFIERS,
-    "model.windows": "this task chooses the channels of its input itself",
-    "model.crop": "this task needs the whole image",
-    "model.covariates": "this task has no head for the whole image",
+    "model.windows": "the task defines its input channels itself",
+    "model.crop": "the task needs the whole image",
+    "model.covariates": "covariates need a head that makes one prediction per image",
     "evaluate.subgroups": _FOR_CLASSIFIERS,
-    "feature_cache.memory": "this task trains on ever new patches or regions, or all layers",
+    "feature_cache.memory": "random patches or fully trained layers leave no features to reuse",
     "training.views": _FOR_CLASSIFIERS,
     "training.loss=balanced": _FOR_CLASSIFIERS,
     "training.own_prior": _FOR_CLASSIFIERS,
     "data.permuted_labels": _FOR_CLASSIFIERS,
     "save_predictions=true": _FOR_CLASSIFIERS,
 }
-"""What most tasks do not support; see `TaskPolicy.unsupported`."""
+"""The settings that most tasks do not support, with reasons. See `TaskPolicy.unsupported`."""
 
 
 @dataclass(frozen=True)
@@ -67,7 +71,8 @@ class DataShape:
     Attributes:
         size: side of an image, pixels
         model: the section `model`; a network that it names is used instead of the task's own
-        transfer: decides what a run can change in the network; by default everything
+        transfer: the transfer policy, which decides the trainable parameters. The default trains
+            all.
     """
 
     classes: tuple[str, ...]
@@ -78,22 +83,22 @@ class DataShape:
 
 @dataclass(frozen=True)
 class TwinSetup:
-    """Inputs for building the task of one twin.
+    """The inputs for building one twin's learner.
 
     Attributes:
-        cohorts: what the data source read for it, by split ("train", "validation", "test")
-        preview_path: file for a picture of results in test images, None for no picture
-        make_once: returns what is stored under a key, and makes it if there is nothing yet; the
-            twins of a process share it
+        cohorts: the twin's data by split ("train", "validation", "test")
+        preview_path: file for a preview image of test results, or None for no preview
+        make_once: returns the object cached under a key, creating it on first use. All twins in a
+            process share the cache.
         target_scale: mean and standard deviation of the first target of all training images
         own_classes: names of the twin's own classes, empty if all twins have the same
         receive_only: whether the twin trains and sends nothing
-        knowledge: how it learns from received models, None for no distillation
+        knowledge: the policy for learning from received models, or None
         feature_cache: storage for the outputs of frozen layers
         own_test_rows: rows of the cohort "test" that make up "own_test", in its order
         exact_rounds: number of rounds, from the first, that end with the mean of all twins present
-        ledger: what the twin has released
-        projection: of the embeddings for private class statistics, None without those
+        ledger: the record of the twin's releases
+        projection: the projection of embeddings for private class statistics, or None
     """
 
     name: str
@@ -125,22 +130,23 @@ class TaskPolicy(Component, ABC):
     network on batches, and derive from `NetworkTask`. Entry-point group: `p2pftl.task`.
 
     Attributes:
-        unsupported: settings of the scenario that do not work with it, and the reason for each: KEY
-            for any value but the default, or KEY=VALUE, as for `--set`
-        initial_settings: its keys that determine the initial parameters, besides `weights`; None
-            for all; runs that differ in other keys start from the same parameters
+        unsupported: the scenario settings that the task refuses, each with a reason. KEY refuses
+            any value but the default, and KEY=VALUE (as for `--set`) refuses one value.
+        initial_settings: the task's keys that determine the initial parameters, besides `weights`,
+            or None for all keys. Runs that differ only in other keys start from the same
+            parameters.
         has_class_logits: whether the network's output is the logits of classes, [B, classes, ...],
             so that a knowledge policy can compare the predictions of twins
         answer_kind: whether `list_answers` gives probabilities of labels, estimates of values, or
             boxes; a node then tests them against chance. The learner of boxes has the methods
             `detect` and `choose_threshold`
-        is_classifier: whether it answers with one class for each image; its learner then has
-            `compute_logits`, and the policy `tabulate_probabilities`
+        is_classifier: whether the task predicts one class per image. The learner then has
+            `compute_logits`, and the policy has `tabulate_probabilities`.
         has_private_heads: whether each twin fits the last layer to its own classes, which are the
             first of its outputs
         checks_inputs: whether a saved model flags inputs that are unlike its training data
         supports_bf16: whether the task can train with `compute.precision: bf16`
-        output_names: what a saved network returns, in order; see `is_detector`
+        output_names: names of a saved network's outputs, in order. See `is_detector`.
         has_own_weights: whether its field `weights` names the initial weights, instead of
             `model.weights`
 
@@ -183,33 +189,36 @@ class TaskPolicy(Component, ABC):
 
     @property
     def needs_target_scale(self) -> bool:
-        """Whether it uses `TwinSetup.target_scale`, which no live site can compute."""
+        """Whether the task needs target statistics of all twins, which a live site lacks."""
         return False
 
     @property
     def keys_from_data(self) -> tuple[str, ...]:
-        """Its keys for which `fit_to_data` would read images, which no live site may do."""
+        """The task keys that `fit_to_data` would derive from images.
+
+        Live sites must set them explicitly.
+        """
         return ()
 
     @property
     def is_detector(self) -> bool:
-        """Whether a saved network returns boxes; its exported files take one image at a time."""
+        """Whether the network returns boxes. Exported detectors take one image at a time."""
         return self.output_names == ("boxes",)
 
     def accepts_metric(self, metric: ImageMetric) -> bool:
-        """Return whether an additional metric can judge the answers of this task."""
+        """Return whether an additional metric can evaluate this task's predictions."""
         return False
 
     def check_data(self, catalogue: Catalogue) -> None:
-        """Check, before any image is read, that the data have what the task learns.
+        """Check, before reading any image, that the data have the labels that the task needs.
 
         Raises:
-            DataError: they do not
+            DataError: the data do not suit the task
         """
         return
 
     def fit_to_data(self, size: int, read_examples: Callable[[], Any]) -> Self:
-        """Return the task with values for those of its keys that follow from the data.
+        """Return the task with its data-dependent settings filled in.
 
         Args:
             size: side of an image, pixels
@@ -218,13 +227,14 @@ class TaskPolicy(Component, ABC):
         return self
 
     def describe_settings(self) -> str:
-        """Return the keys that `fit_to_data` sets and their values, for the plan, or ""."""
+        """Describe the settings that `fit_to_data` chose, for the printed run plan."""
         return ""
 
     def choose_pooling(self, negative: int | None) -> Pooling | None:
-        """Return how outputs are pooled over a bag of images; None to give its label to each.
+        """Return how to pool the outputs of slices that share one label, such as a series.
 
-        A task that pools gets cohorts with `bags`, scores these, and defines `tabulate_outputs`.
+        None treats each slice as a separate sample with that label. A task that pools gets cohorts
+        with `bags`, scores the bags, and defines `tabulate_outputs`.
 
         Args:
             negative: the class without a finding, if one is known
@@ -232,26 +242,26 @@ class TaskPolicy(Component, ABC):
         return None
 
     def tabulate_outputs(self, outputs: Floats, card: ModelCard) -> dict[str, list[Any]]:
-        """Return the columns of `predict` for outputs [N, K] of the network."""
+        """Convert network outputs [N, K] to the table columns of `p2pftl predict`."""
         return {f"output {k}": values for k, values in enumerate(outputs.T.tolist(), 1)}
 
     def describe_network(self) -> str:
-        """Return a few words about the network, for the plan and the report.
+        """Return a short description of the network, for the run plan and the report.
 
-        "" if it is the one of the section `model`.
+        The description is "" if the task uses the network of the scenario's `model` section.
         """
         return f"network for {type(self).__name__}"
 
     def describe_source_network(self) -> str:
-        """Return the network that a source task must train, as `describe_network` of it says."""
+        """Return the `describe_network` text that a compatible pretraining task must have."""
         return self.describe_network()
 
     def describe_goal(self, classes: tuple[str, ...]) -> str:
-        """Return what is learned, such as "to segment the heart", for the report, or ""."""
+        """Return the learning goal for the report, such as "to segment the heart", or ""."""
         return ""
 
     def describe_outputs(self, target_scale: tuple[float, float]) -> Mapping[str, float]:
-        """Return what one must know to use a saved network; its file has it as metadata.
+        """Return the constants needed to interpret the outputs, for the model card.
 
         Args:
             target_scale: mean and standard deviation of the first target of all training images
@@ -259,13 +269,13 @@ class TaskPolicy(Component, ABC):
         return {}
 
     def make_example(self, data: DataShape) -> Tensor:
-        """Return an input of the network with two samples; by default grey images."""
+        """Return an example input with two samples, by default blank greyscale images."""
         import torch
 
         return torch.zeros(2, *data.model.get_input_shape(data.size))
 
     def build_inference_network(self, data: DataShape, seed: int) -> FlatModule | None:
-        """Return the network that a saved model is loaded into; None if it cannot answer alone.
+        """Build the network for loading a saved model, or return None if that is unsupported.
 
         Args:
             seed: seed of the run, from which the network's constants were drawn
@@ -275,7 +285,9 @@ class TaskPolicy(Component, ABC):
     def predict(
         self, network: Callable[[Tensor], Tensor], cohort: Any, card: ModelCard
     ) -> Mapping[str, Sequence[Any]]:
-        """Return column -> answer for each image, for `p2pftl predict`; by default the outputs.
+        """Return per-image predictions as table columns, for `p2pftl predict`.
+
+        The default is the raw outputs.
 
         A task on masks returns the column "mask", [D, H, W] uint8 for each volume; a detector the
         column "boxes", [k, 6] for each image: left, top, right, bottom, score and class.
@@ -283,7 +295,7 @@ class TaskPolicy(Component, ABC):
         Args:
             network: returns the output for a batch of inputs, without gradients
             cohort: the images; their labels mean nothing
-            card: what the model file says of itself, such as `classes` and `outputs`
+            card: the model card, with entries such as `classes` and `outputs`
         """
         from p2pftl.learning.tasks.image_network import compute_answers
 
@@ -315,7 +327,7 @@ class TaskPolicy(Component, ABC):
 
     @abstractmethod
     def build_task(self, setup: TwinSetup) -> Task:
-        """Return what one twin learns. Runs in the process of the twin."""
+        """Build one twin's learner. This runs in the twin's process."""
         ...
 
 
@@ -323,10 +335,9 @@ class NetworkPolicy(Protocol):
     """Interface of a task that trains a network on batches.
 
     Attributes:
-        metrics: what `score` returns
-        repeats_inputs: whether the network gets the same inputs again and again, so that it pays to
-            keep what frozen layers make of them
-        max_gradient_norm: longer gradients are scaled down to this norm
+        metrics: the metrics that `score` returns
+        repeats_inputs: whether inputs recur, so that caching the output of frozen layers pays off
+        max_gradient_norm: default maximum L2 norm for gradient clipping
         needs_logits: whether loss and scores apply a softmax or a sigmoid to the output
     """
 
@@ -352,7 +363,7 @@ class NetworkPolicy(Protocol):
 
     @abstractmethod
     def build_flat_network(self, data: DataShape, seed: int, compute: Compute) -> FlatModule:
-        """Return the network to train: that of `build_network`, or of the section `model`."""
+        """Build the `FlatModule` to train, from `build_network` or the scenario's `model`."""
         ...
 
     def make_batch(
@@ -364,7 +375,7 @@ class NetworkPolicy(Protocol):
     ) -> Batch:
         """Return a training batch.
 
-        By default: the images as the recipe augments them, and `get_targets`.
+        The default is the augmented images with the targets from `get_targets`.
         """
         import torch
 
@@ -374,7 +385,7 @@ class NetworkPolicy(Protocol):
         return Batch(torch.from_numpy(images), self.get_targets(cohort, rows))
 
     def get_targets(self, cohort: Any, rows: RowIndices) -> Tensor:
-        """Return the classes of some images, or their values if they have `targets`."""
+        """Return the target values of the images at `rows` if present, else their classes."""
         import torch
 
         return torch.from_numpy((cohort.targets if cohort.target_names else cohort.labels)[rows])
@@ -385,7 +396,7 @@ class NetworkPolicy(Protocol):
         ...
 
     def make_example_targets(self, outputs: Tensor) -> object:
-        """Return targets that go with outputs, to try a loss of the user's own; None if unknown."""
+        """Return example targets for testing a custom loss on `outputs`, or None if unknown."""
         return None
 
     @abstractmethod
@@ -402,7 +413,7 @@ class NetworkPolicy(Protocol):
         ...
 
     def list_answers(self, network: Callable[[Tensor], Tensor], cohort: Any) -> tuple[Any, Any]:
-        """Return what additional metrics compare: the truth, and the answers of a network.
+        """Return the ground truth and a network's predictions, for additional metrics.
 
         Args:
             network: returns the output for a batch of inputs, without gradients
@@ -411,5 +422,5 @@ class NetworkPolicy(Protocol):
         raise NotImplementedError
 
     def draw_results(self, network: Callable[[Tensor], Tensor], cohort: Any, path: Path) -> None:
-        """Write a picture of results in test data, a PNG; by default there is none."""
+        """Write a PNG preview of results on test data. The default writes nothing."""
         return

@@ -32,7 +32,7 @@ from p2pftl.learning.transfer import TrainingPlan, Transfer
 
 @dataclass(frozen=True)
 class Learner:
-    """Trains a network on a twin's own data; a kind of task adds `make_objective` and `score`.
+    """Trains a network on one twin's data. Subclasses add `make_objective` and `score`.
 
     Attributes:
         model: network; the twins of a process share it, and load their parameters when they need it
@@ -73,7 +73,7 @@ class Learner:
         optimizer_state: OptimizerState | None,
         teachers: Sequence[Teacher] = (),
     ) -> LocalTrainingResult:
-        """Train on the current data; `teachers` must be empty. The same input gives the same bytes.
+        """Train deterministically on the current data. `teachers` must be empty.
 
         Raises:
             TrainingDiverged: E340 if the loss or the parameters are not finite
@@ -138,7 +138,7 @@ class Learner:
         return spread_shift(data.shift, self.layout, self.training_config, plan, len(objective))
 
     def use_model(self) -> AbstractContextManager[None]:
-        """Return the context in which the shared network answers as this twin's."""
+        """Return a context manager that configures the process's shared network for this twin."""
         return nullcontext()
 
     @abstractmethod
@@ -153,7 +153,7 @@ class Learner:
         ...
 
     def summarise_training(self, result: TrainingResult) -> LocalTrainingResult:
-        """Return what a twin needs of the result of local training."""
+        """Convert the training loop's result to a `LocalTrainingResult`."""
         size = self.layout.size + self.layout.frozen
         trained_fraction = count_elements(self.layout.ranges(result.trained)) / size
         return LocalTrainingResult(
@@ -170,5 +170,5 @@ class Learner:
         return self.transfer.plan(round, self.layout)
 
     def cohort(self, split: str, data: CurrentData) -> Any:
-        """Return the data of `split`: the current ones, or else the task's own."""
+        """Return the current cohort of `split`, falling back to the learner's initial one."""
         return data.cohorts.get(split, self.cohorts[split])

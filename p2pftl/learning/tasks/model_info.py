@@ -50,16 +50,16 @@ def inspect_network(
     compute: Compute,
     training_config: TrainingConfig,
 ) -> NetworkFacts:
-    """Build the network of a run once, try it, and describe it. Imports torch (a second).
+    """Build and test a run's network once, and return its properties. Imports torch.
 
     Args:
         knowledge: knowledge policy, which may add parameters
-        training_config: how it is trained; functions of the user's own in it are tried
+        training_config: the training settings. A custom loss or augmentation is tested too.
 
     Raises:
-        ScenarioError: E127, if the weights do not fit the network; E126, E139 or E140, if a network
-            of one's own cannot be used; E128, if the knowledge policy does not work with it;
-            E118 or E126, if the optimizer cannot be used
+        ScenarioError: E127 if the weights do not fit the network; E126, E139 or E140 if a custom
+            network cannot be used; E128 if the knowledge policy does not work with the network;
+            E118 or E126 if the optimizer cannot be used
     """
     from p2pftl.learning.networks.build import describe_normalisation
     from p2pftl.learning.networks.precision import choose_precision, expect_device
@@ -79,9 +79,9 @@ def inspect_network(
     ):
         raise ScenarioError(
             codes.USER_CODE_FAILED,
-            f"the knowledge policy has reserved this name of a module: {knowledge.prefix[:-1]}",
+            f"the module name {knowledge.prefix[:-1]} is reserved by the knowledge policy",
             where=f"model.use = {data.model.backbone}",
-            fix="rename it",
+            fix="rename that module in the network",
         )
     if not task.supports_bf16:
         compute = replace(compute, precision="fp32")
@@ -103,7 +103,9 @@ def read_constants(task: TaskPolicy, data: DataShape, seed: int) -> dict[str, Ve
 
 
 def check_embeddings(network: FlatModule, spec: ModelSpec, key: str = "knowledge") -> None:
-    """Check that a network has the embeddings that the policy under `key` needs.
+    """Check that a network ends in a linear layer, whose input can serve as an embedding.
+
+    `key` is the scenario key to name in the error.
 
     Raises:
         ScenarioError: E128 if its head is not one linear layer
@@ -116,9 +118,9 @@ def check_embeddings(network: FlatModule, spec: ModelSpec, key: str = "knowledge
         problem = "squeezenet1_1 ends in a ReLU"
         fix = "use squeezenet1_1_linear"
     elif not has_embeddings(network, torch.zeros(2, *spec.get_input_shape(spec.image_size))):
-        problem = f"{spec.backbone} has another one"
+        problem = f"{spec.backbone} does not"
         fix = "use another policy, or let the network end in nn.Linear(width, classes)"
     else:
         return
-    problem = f"this policy needs a network whose output is that of a linear layer, and {problem}"
+    problem = f"this policy needs a network that ends in a linear layer, but {problem}"
     raise ScenarioError(codes.CONFLICTING_SETTINGS, problem, where=key, fix=fix)

@@ -81,7 +81,7 @@ def build_flat_network(
 
 @contextmanager
 def _explain_errors(policy: NetworkPolicy) -> Iterator[None]:
-    """Turn an exception of a task's own code into one error.
+    """Convert exceptions from a task's network code into a `ScenarioError`.
 
     Raises:
         ScenarioError: E140
@@ -94,7 +94,7 @@ def _explain_errors(policy: NetworkPolicy) -> Iterator[None]:
         text = " ".join(str(error).split())[:MAX_ERROR_LENGTH]
         raise ScenarioError(
             codes.USER_CODE_FAILED,
-            f"its network cannot be built or used: {type(error).__name__} at"
+            f"the task's network cannot be built or used: {type(error).__name__} at"
             f" {locate_error(error)}: {text}",
             where=f"task.use = {type(policy).__name__}",
             fix=suggest_install(error) or "the network must take what `make_example` returns",
@@ -102,7 +102,10 @@ def _explain_errors(policy: NetworkPolicy) -> Iterator[None]:
 
 
 def list_learner_fields(policy: NetworkPolicy, setup: TwinSetup) -> dict[str, Any]:
-    """Return the fields of one twin's `NetworkLearner`; a process has one network for all."""
+    """Return the constructor arguments of one twin's `NetworkLearner`.
+
+    All twins in a process share one network.
+    """
 
     def build() -> FlatModule:
         return policy.build_flat_network(setup.data, setup.seed, setup.compute)
@@ -112,7 +115,7 @@ def list_learner_fields(policy: NetworkPolicy, setup: TwinSetup) -> dict[str, An
         setup.knowledge, ParameterExtension
     )
     folder = find_feature_folder(setup.data.model, setup.feature_cache)
-    code = _identify_code(policy, setup.data.model)
+    code = _make_network_cache_key(policy, setup.data.model)
     return {
         "name": setup.name,
         "model": model,
@@ -139,12 +142,15 @@ def list_learner_fields(policy: NetworkPolicy, setup: TwinSetup) -> dict[str, An
     }
 
 
-def _identify_code(policy: NetworkPolicy, model: ModelSpec) -> str:
-    """Return all that builds a network, except for its weights and the places of files."""
+def _make_network_cache_key(policy: NetworkPolicy, model: ModelSpec) -> str:
+    """Return a cache key for the network's code and settings.
+
+    Weights and file paths are excluded.
+    """
     network_file = model.file if isinstance(model, CustomModelSpec) else None
     files = network_file, get_policy_file(type(policy).__module__)
     ignored = {"weights", "head", "sha256", "file", "config_file", "config_sha256", "revision"}
-    ignored.add("covariates")  # they pass by the frozen layers
+    ignored.add("covariates")  # they bypass the frozen layers
     names = (item.name for item in fields(model) if item.compare and item.name not in ignored)
     settings = [getattr(model, name) for name in names]
     return repr([__version__, settings, [file.sha256 for file in files if file]])
@@ -158,8 +164,8 @@ class NetworkLearner(Learner):
         features: cached outputs of frozen layers, shared by the twins of a process; None: no cache
         knowledge: how the twin learns from received models; needs `peer_model`
         peer_model: second network, for a received model; shared too
-        preview_path: file for a picture of results in test data, None for no picture
-        ledger: knows the patients of the statistics that the twin has released
+        preview_path: file for a preview image of test results, or None for no preview
+        ledger: the record of the patients whose statistics the twin has released
         receive_only: whether the twin trains and sends nothing
     """
 
@@ -177,7 +183,7 @@ class NetworkLearner(Learner):
 
     @cached_property
     def cache(self) -> CachedFeatures:
-        """`features`, or else a cache that stores nothing."""
+        """The feature cache, or a disabled cache if none was given."""
         return self.features or CachedFeatures(self.model, NO_CACHE)
 
     def workload(self, round: int, data: CurrentData) -> RoundWorkload:
@@ -194,7 +200,7 @@ class NetworkLearner(Learner):
         optimizer_state: OptimizerState | None,
         teachers: Sequence[Teacher] = (),
     ) -> LocalTrainingResult:
-        """Train on the current data, and learn from `teachers` as the knowledge policy says.
+        """Train on the current data, distilling from `teachers` if there is a knowledge policy.
 
         Raises:
             TrainingDiverged: E340 if the loss or the parameters are not finite
@@ -218,7 +224,7 @@ class NetworkLearner(Learner):
     def make_student(
         self, vector: Vector, round: int, data: CurrentData, peer_model: FlatModule
     ) -> Student:
-        """Return the input of a knowledge policy: this twin's model in `round`, and its data.
+        """Bundle this twin's model, data and settings as the student for distillation.
 
         Args:
             peer_model: second network, for another model
@@ -237,7 +243,7 @@ class NetworkLearner(Learner):
         return Student(self.model, peer_model, vector, cohort, training_config, key, make_objective)
 
     def measure_features(self, vector: Vector, round: int, data: CurrentData) -> Vector:
-        """Return `vector` with the twin's statistics, if its standardised head has none yet."""
+        """Return `vector` with the head's feature mean and variance filled in, if still unset."""
         head = find_standardised_head(self.layout)
         cohort = self.cohort("train", data)
         if head is None or not len(cohort):
@@ -245,6 +251,7 @@ class NetworkLearner(Learner):
         tensors = self.layout.unflatten(vector)
         if tensors[head + SHARE][0] > MIN_SHARE:
             return vector
+        # These statistics are sent without noise, so the ledger chooses the patients.
         everyone = np.ones(len(cohort), np.bool_)
         rows = self.ledger.select_exact(cohort, everyone, self.transfer.min_patients)
         if rows.sum() < 2:
@@ -273,19 +280,20 @@ class NetworkLearner(Learner):
         if lead.key not in scores and (lead.on_validation or split == "test"):
             raise ScenarioError(
                 codes.USER_CODE_FAILED,
-                f"`score` returns {join_names(scores) or 'nothing'}, but `metrics` has {lead.key}",
+                f"the task's `score` returns {join_names(scores) or 'nothing'}, but not its leading"
+                f" metric {lead.key}",
                 where=f"task.use = {type(self.policy).__name__}",
-                fix="use the same names",
+                fix="use the same names in `score` and `metrics`",
             )
         if self.extra_metrics:
-            truth, answers = self.policy.list_answers(predict, cohort)
-            scores |= compute_metrics(self.extra_metrics, truth, answers)
+            truth, predictions = self.policy.list_answers(predict, cohort)
+            scores |= compute_metrics(self.extra_metrics, truth, predictions)
         if self.preview_path is not None and split == "test" and round == self.last_round:
             self.policy.draw_results(predict, cohort, self.preview_path)
         return scores
 
     def make_predictor(self, vector: Vector, round: int) -> Callable[[Tensor], Tensor]:
-        """Return the model `vector` as a function, valid until the network is used otherwise."""
+        """Load `vector` and return an inference function, valid until the network is reused."""
         self.model.load(vector)
         self.model.freeze()
         layers = self.cache.freeze(self.count_frozen(round))
@@ -303,7 +311,7 @@ class NetworkLearner(Learner):
 
     @torch.no_grad()
     def compute_outputs(self, vector: Vector, images: Tensor) -> list[Tensor]:
-        """Return the output of the model `vector` for inputs, as `score` gets it in 32 bits."""
+        """Return the model's outputs for `images` by the same path as `score`, but in float32."""
         self.model.load(vector)
         self.model.freeze()
         layers = self.cache.freeze(self.count_frozen(self.last_round))
@@ -320,7 +328,7 @@ def _choose_objective(cohort: object) -> type[NetworkObjective]:
 
 
 def _convert_to_numbers(scores: Any) -> Any:
-    """Return the values of a mapping, and of those in it, as numbers of Python."""
+    """Recursively convert the tensor and NumPy scalars in a mapping to Python numbers."""
     if isinstance(scores, Mapping):
         return {key: _convert_to_numbers(value) for key, value in scores.items()}
     return scores.item() if isinstance(scores, Tensor | np.generic) else scores

@@ -41,7 +41,8 @@ class NetworkObjective(Objective):
     key: TrainingKey
 
     def __post_init__(self) -> None:
-        self.network, self.max_gradient_norm = self.features.network, self.policy.max_gradient_norm
+        self.network = self.features.network
+        self.max_gradient_norm = self.policy.max_gradient_norm
         self._augments = bool(
             self.training_config.shift or self.training_config.flip or self.training_config.augment
         )
@@ -59,6 +60,7 @@ class NetworkObjective(Objective):
     def begin_epoch(self, epoch: int) -> None:
         training_config = self.training_config
         (seed, twin, round) = self.key
+        # Features can be precomputed only if the images have fixed augmentations or none.
         if self._augments and training_config.views is not None:
             number = (round + epoch) % training_config.views
             generator = make_generator(seed, "view", twin, number)
@@ -93,7 +95,7 @@ class NetworkObjective(Objective):
         return Batch(inputs, move_tensors(targets, self.network.device), layers.depth)
 
     def compute_outputs(self, batch: Batch) -> Any:
-        # If one batch is a single image, all are; its statistics would remove its own brightness.
+        # With batch size 1, batch statistics would normalise away the image's brightness.
         if len(batch.inputs) == 1 and self._takes_images:
             self.network.fix_statistics()
         try:
@@ -105,12 +107,13 @@ class NetworkObjective(Objective):
             return self.network.forward_from(batch.inputs, batch.depth)
 
     def list_drawn_labels(self) -> npt.NDArray[np.int64]:
-        """Return labels in which each class has the share that it has in the batches."""
+        """Return labels whose class frequencies match those of the training batches."""
         labels: npt.NDArray[np.int64] = self.cohort.labels
         return labels
 
     def compute_loss(self, outputs: Tensor, targets: object) -> Tensor:
         loss = self.training_config.loss
+        # Balanced softmax (Ren et al. 2020, https://arxiv.org/abs/2007.10740).
         if loss == "balanced":
             log_priors = compute_log_priors(self.list_drawn_labels(), outputs.shape[1])
             outputs = outputs + torch.from_numpy(log_priors).to(outputs)
@@ -119,7 +122,7 @@ class NetworkObjective(Objective):
 
 
 def move_tensors(value: Any, device: torch.device) -> Any:
-    """Return `value` with the tensors in it on `device`: in sequences, mappings and dataclasses."""
+    """Move all tensors in a nested sequence, mapping or dataclass to `device`."""
     if isinstance(value, Tensor):
         return value.to(device)
     if isinstance(value, Mapping):

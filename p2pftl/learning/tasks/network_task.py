@@ -29,10 +29,11 @@ if TYPE_CHECKING:
 
 
 class NetworkTask(TaskPolicy, NetworkPolicy):
-    """A task that is a network, its batches, its loss and its metrics.
+    """Base class of tasks defined by a network, its batches, its loss and its metrics.
 
-    Define `metrics`, `build_network`, `compute_loss` and `score`; for other data than images with
-    a class also `make_batch`. Training, optimizer memory and exchange are the same for all of them.
+    Define `metrics`, `build_network`, `compute_loss` and `score`. For data other than labelled
+    images, also define `make_batch`. The training loop, optimizer state and model exchange are
+    provided.
     """
 
     data_kinds: ClassVar[tuple[DataKind, ...]] = (
@@ -51,21 +52,27 @@ class NetworkTask(TaskPolicy, NetworkPolicy):
         return type(self).build_task is NetworkTask.build_task
 
     def accepts_metric(self, metric: ImageMetric) -> bool:
-        lists_answers = type(self).list_answers is not NetworkPolicy.list_answers
-        return lists_answers and not metric.for_classifiers
+        lists_predictions = type(self).list_answers is not NetworkPolicy.list_answers
+        return lists_predictions and not metric.for_classifiers
 
     @property
     def has_estimates(self) -> bool:
-        """Whether `estimate_scores` fits `score`; a subclass may score in a way of its own."""
+        """Whether the class that defines `score` also defines a matching `estimate_scores`."""
         owner = next(kind for kind in type(self).__mro__ if "score" in vars(kind))
         return "estimate_scores" in vars(owner)
 
     def estimate_scores(self, cases: PredictedCases) -> Scores:
-        """Return the metrics of `score` with intervals; without this, `score` is resampled."""
+        """Return the metrics with confidence intervals.
+
+        If a task does not override this, the intervals come from resampling `score`.
+        """
         raise NotImplementedError
 
     def measure_cases(self, network: Callable[[Tensor], Tensor], cohort: Any) -> Floats:
-        """Return what `estimate_scores` needs of each case, [N, ...], unless the task pools."""
+        """Return the per-case measurements [N, ...] that `estimate_scores` aggregates.
+
+        Tasks that pool their outputs do not need this.
+        """
         raise NotImplementedError
 
     def get_layout(self, data: DataShape) -> ParameterLayout:

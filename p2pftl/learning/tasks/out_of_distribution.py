@@ -1,11 +1,16 @@
-"""Measure how far an image is from a twin's training images, in the features of its model.
+"""Detect out-of-distribution images by their distance from a twin's training features.
 
-The distance is that of Mahalanobis (Lee et al. 2018) with a diagonal covariance. Model files are
-handed on, so they get only the mean and the deviation of each feature over many patients.
+The distance is the Mahalanobis distance with a diagonal covariance, scaled to a root mean square
+(after Lee et al. 2018, https://arxiv.org/abs/1807.03888). For example, an image whose two features
+lie 1 and 7 standard deviations from the training mean has the distance sqrt((1 + 49) / 2) = 5. The
+limit for flagging an image comes from held-out training patients.
+
+Model files get shared, so they store only that limit and each feature's mean and standard deviation
+over many patients.
 
 A segmentation network sees only patches, so the features of a volume are its intensity histogram
-(Vasiliuk et al. 2023, Limitations of out-of-distribution detection in 3D medical image
-segmentation).
+(Vasiliuk et al. 2023, "Limitations of out-of-distribution detection in 3D medical image
+segmentation").
 """
 
 from __future__ import annotations
@@ -26,9 +31,9 @@ MAX_IMAGES = 256  # more would cost time, and hardly change a mean
 MAX_FEATURES = 8192  # more would bloat the card
 FOLDS = 5
 BINS = 32
-STRAY_SHARE = 0.005  # of the tissue on each side of a volume: a cable must not widen its box
-SHRINKAGE = 0.1  # of each variance towards their mean: a feature may never vary in a small sample
-LIMIT_DEVIATIONS = 3.0  # above the mean logarithm of the distances of held-out patients
+STRAY_SHARE = 0.005  # fraction of tissue cropped per side, so that a cable cannot widen the box
+SHRINKAGE = 0.1  # shrinks variances towards their mean; a feature may not vary in a small sample
+LIMIT_DEVIATIONS = 3.0  # standard deviations above the mean log distance of held-out patients
 
 Floats = npt.NDArray[np.float64]
 Integers = npt.NDArray[np.int64]
@@ -37,7 +42,9 @@ Integers = npt.NDArray[np.int64]
 def record_reference(
     min_patients: int, round: int, task: Task, vector: Vector, data: CurrentData
 ) -> dict[str, object] | None:
-    """Return `fit_reference` of a twin's training images. Runs in the process of the twin.
+    """Compute a twin's reference statistics for out-of-distribution detection.
+
+    This runs in the twin's process.
 
     Args:
         min_patients: the site's own limit; MIN_PATIENTS holds in any case
@@ -69,13 +76,13 @@ def record_reference(
     with torch.random.fork_rng(devices=[]):
         try:
             embeddings = task.embed_images(vector, sample, round)
-        except Exception:  # code of the user's own must not cost a finished run its models
+        except Exception:  # an error in user code must not keep a finished run from saving
             return None
     return fit_reference(embeddings, patients[rows])
 
 
 def compute_histogram(volume: Volume, window: tuple[float, float]) -> Floats:
-    """Return the square roots [BINS] of the shares of a volume's voxels in equal parts of a window.
+    """Return the square root of a volume's normalised HU histogram within a CT window, [BINS].
 
     Args:
         volume: [D, H, W] in HU; values beyond the window count for its ends, as for the network
@@ -89,7 +96,7 @@ def compute_histogram(volume: Volume, window: tuple[float, float]) -> Floats:
 
 
 def _crop_to_body(volume: Volume, floor: float) -> Volume:
-    """Return the box of the voxels above `floor`, HU, without STRAY_SHARE of them on each side."""
+    """Crop a volume to the bounding box of the voxels above `floor` HU, ignoring stray ones."""
     is_tissue = volume > floor
     box = []
     for axes in ((1, 2), (0, 2), (0, 1)):
@@ -100,7 +107,7 @@ def _crop_to_body(volume: Volume, floor: float) -> Volume:
 
 
 def fit_reference(embeddings: Floats, patients: Integers) -> dict[str, object] | None:
-    """Return `mean` and `std` of each feature, and the `limit` of a familiar image's distance.
+    """Return each feature's `mean` and `std`, and the distance `limit` for flagging an image.
 
     The limit is found by cross-validation by patient: images of one patient are alike.
 
@@ -134,7 +141,7 @@ def measure_distances(reference: Mapping[str, Any], embeddings: Floats) -> Float
 
 
 def _compute_moments(embeddings: Floats, patients: Integers) -> dict[str, Floats]:
-    """Weigh all patients alike, so that the mean is not that of one with many images."""
+    """Return each feature's mean and shrunk standard deviation, weighting patients equally."""
     weights = 1 / np.bincount(patients)[patients]
     mean = np.average(embeddings, 0, weights)
     variance = np.average(np.square(embeddings - mean), 0, weights)
@@ -142,7 +149,7 @@ def _compute_moments(embeddings: Floats, patients: Integers) -> dict[str, Floats
 
 
 def _choose_rows(patients: Integers, count: int) -> Integers:
-    """Return up to `count` random rows: first one of each patient, then any."""
+    """Sample up to `count` rows, taking one from every patient before any second one."""
     rows = make_generator(0, "familiarity").permutation(len(patients))
     first = np.sort(np.unique(patients[rows], return_index=True)[1])
     return np.sort(np.concatenate((rows[first], np.delete(rows, first)))[:count])

@@ -17,15 +17,15 @@ from p2pftl.learning.tasks.network_task import NetworkTask
 
 
 def try_functions(training_config: TrainingConfig, network: object, data: DataShape) -> None:
-    """Call the functions in `training_config` once, with a batch of noise.
+    """Test the custom loss and augmentation by calling each once on a batch of noise.
 
     Args:
-        training_config: `loss` and `augment` may be functions of the user's own
+        training_config: the training settings, whose `loss` and `augment` may be custom functions
         network: the task, or settings of a classifier
 
     Raises:
-        ScenarioError: E139 or E126 if one cannot be loaded, E140 if it fails, or returns something
-            else than it should
+        ScenarioError: E139 or E126 if a function cannot be loaded, E140 if it fails or returns an
+            invalid result
     """
     with torch.random.fork_rng(devices=[]):
         images, outputs, targets = _make_batch(network, data)
@@ -38,8 +38,9 @@ def try_functions(training_config: TrainingConfig, network: object, data: DataSh
                 raise _make_error(
                     training_config.loss,
                     "loss",
-                    f"returns {_describe(loss)}, not a number that depends on the outputs",
-                    "return one torch number, such as losses.mean()",
+                    f"the loss function returns {_describe(loss)}, not a scalar that depends on the"
+                    " outputs",
+                    "return a scalar tensor, such as losses.mean()",
                 )
         if training_config.augment is not None:
             result = _call(
@@ -54,13 +55,13 @@ def try_functions(training_config: TrainingConfig, network: object, data: DataSh
                 raise _make_error(
                     training_config.augment,
                     "augment",
-                    f"returns {_describe(result)}",
-                    f"return images of the shape they had, {list(images.shape)}, and the targets",
+                    f"the augmentation returns {_describe(result)}, not valid (images, targets)",
+                    f"return images of the original shape, {list(images.shape)}, and the targets",
                 )
 
 
 def _make_batch(network: object, data: DataShape) -> tuple[Tensor, Tensor, object]:
-    """Return images, outputs and targets; the targets are None if the task does not know them."""
+    """Return example images, outputs and targets, with None if the task offers no targets."""
     if isinstance(network, NetworkTask):
         images = torch.rand_like(network.make_example(data))
         outputs = network.build_network(data).eval()(images).detach()
@@ -71,7 +72,7 @@ def _make_batch(network: object, data: DataShape) -> tuple[Tensor, Tensor, objec
 
 
 def _call(function: OwnFunction, key: str, *arguments: object) -> object:
-    """Call a function; without targets only load it, because it would fail."""
+    """Load and call a custom function. The call is skipped if there are no example targets."""
     call: Callable[..., object] = function.load()
     if arguments[1] is None:
         return None
@@ -81,7 +82,10 @@ def _call(function: OwnFunction, key: str, *arguments: object) -> object:
         text = " ".join(str(error).split())[:MAX_ERROR_LENGTH]
         shapes = ", ".join(map(_describe, arguments))
         raise _make_error(
-            function, key, f"{type(error).__name__}: {text}", f"it is called with {shapes}"
+            function,
+            key,
+            f"{type(error).__name__}: {text}",
+            f"the function is called with {shapes}",
         ) from None
 
 

@@ -1,7 +1,7 @@
 """Record a twin's outputs on probe images, to verify a saved model against its run.
 
-No image of a patient takes part. The images belong to the format of the card: other images would
-make every saved model fail. This module imports torch only where it computes.
+The probes are synthetic and contain no patient data. They are part of the model card's format:
+changing them would make every saved model fail its check. This module imports torch lazily.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 PROBE_COUNT = 3
-TOLERANCE = 1e-4  # of the largest output, or absolute below 1: other processors round otherwise
-MAX_VALUES = 64  # of an output for one image: a segmentation has thousands
+TOLERANCE = 1e-4  # allows for rounding on other processors; see `measure_difference`
+MAX_VALUES = 64  # values recorded per output and image; a segmentation has thousands
 MAX_BOXES = 8
 _GOLDEN_RATIO = (1 + math.sqrt(5)) / 2
 
@@ -30,7 +30,7 @@ ScoredPredictions = list[list[float]]
 
 
 def draw_probes(policy: TaskPolicy, data: DataShape) -> Tensor:
-    """Return the probe images, [PROBE_COUNT, ...] from 0 to 1: a bright spot in noise each."""
+    """Return fixed synthetic test images [PROBE_COUNT, ...], each a bright spot in noise."""
     import torch
 
     from p2pftl.learning.networks.covariates import attach_covariates
@@ -51,13 +51,14 @@ def draw_probes(policy: TaskPolicy, data: DataShape) -> Tensor:
 def record_answers(
     policy: TaskPolicy, data: DataShape, task: Task, vector: Vector
 ) -> ScoredPredictions | None:
-    """Return what a twin's learner answers for the probe images. Runs in the process of the twin.
+    """Return a twin's predictions for the probe images. This runs in the twin's process.
 
     Args:
         task: the learner of the twin; its method `compute_outputs` is called
 
     Returns:
-        None if it has no such method, or its answers fail, are random or are not finite.
+        None if the learner lacks that method, or if its predictions fail, are random or are not
+        finite.
     """
     import torch
 
@@ -66,26 +67,29 @@ def record_answers(
             images = draw_probes(policy, data)
             random_state = torch.get_rng_state()
             outputs = task.compute_outputs(vector, images)  # type: ignore[attr-defined]
-            answers = select_answers(policy, outputs)
-        except Exception:  # code of the user's own must not cost a finished run its models
+            predictions = select_answers(policy, outputs)
+        except Exception:  # an error in user code must not keep a finished run from saving
             return None
-        if not torch.equal(random_state, torch.get_rng_state()) or not np.isfinite(answers).all():
+        if (
+            not torch.equal(random_state, torch.get_rng_state())
+            or not np.isfinite(predictions).all()
+        ):
             return None
-    return [[float(f"{value:.7g}") for value in row] for row in answers]
+    return [[float(f"{value:.7g}") for value in row] for row in predictions]
 
 
 def measure_difference(
     policy: TaskPolicy, data: DataShape, recorded: ScoredPredictions, outputs: Sequence[Tensor]
 ) -> float:
-    """Return how far outputs for the probe images are from recorded answers; see TOLERANCE.
+    """Return how much the outputs for the probe images differ from the recorded ones.
 
     Args:
         recorded: from `record_answers`
         outputs: of the network, [PROBE_COUNT, ...] each
 
     Returns:
-        The largest difference, as a share of the largest answer if that is above 1; for boxes see
-        `_compare_boxes`. Infinite if the numbers of outputs differ.
+        The largest difference, divided by the largest recorded magnitude if that is above 1. For
+        boxes, see `_compare_boxes`. The result is infinite if the numbers of outputs differ.
     """
     found = np.array(select_answers(policy, outputs))
     if [len(row) for row in recorded] != [len(row) for row in found]:
@@ -97,7 +101,7 @@ def measure_difference(
 
 
 def select_answers(policy: TaskPolicy, outputs: Sequence[Tensor]) -> ScoredPredictions:
-    """Return the best boxes of each image, or values from all over each of its outputs."""
+    """Select the values to record per probe image: the top boxes, or a sample of each output."""
     if policy.is_detector:
         return outputs[0][:, :MAX_BOXES].flatten(1).tolist()
     parts = []
@@ -107,20 +111,20 @@ def select_answers(policy: TaskPolicy, outputs: Sequence[Tensor]) -> ScoredPredi
             places = np.arange(MAX_VALUES) * _GOLDEN_RATIO % 1 * values.shape[1]
             values = values[:, places.astype(int)]
         parts.append(values)
-    answers: ScoredPredictions = np.concatenate(parts, 1).tolist()
-    return answers
+    predictions: ScoredPredictions = np.concatenate(parts, 1).tolist()
+    return predictions
 
 
 def _compare_boxes(recorded: np.ndarray, found: np.ndarray, size: int) -> float:
-    """Return the distance within which three quarters of the recorded boxes are found again.
+    """Return the 75th percentile of the distances from recorded boxes to their nearest match.
 
-    Not all, and not in order: rounding decides which of two nearly equal boxes is kept. If none
-    was recorded, it is the best score that is found.
+    Not all boxes need to match, because rounding decides which of two nearly equal boxes is kept.
+    If no box was recorded, the result is the highest score found.
 
     Args:
         recorded: [images, MAX_BOXES x 6]
         found: [images, boxes, 6]: left, top, right, bottom, score, class
-        size: side of an image in pixels; edges are compared as shares of it
+        size: side of an image in pixels. Coordinates are compared as fractions of it.
     """
     boxes = recorded.reshape(len(found), -1, 6)
     is_box = boxes[..., 4] > 0  # rows of zeros are padding, which any detector has

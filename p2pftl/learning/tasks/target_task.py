@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class TargetTask(NetworkTask):
-    """A task on images with `targets`, with any network that classifies images."""
+    """Base class of tasks that predict numeric targets per image with a classifier backbone."""
 
     data_kinds: ClassVar[tuple[DataKind, ...]] = ("targets", "volume_targets")
     initial_settings: ClassVar[tuple[str, ...] | None] = ()
@@ -27,7 +27,7 @@ class TargetTask(NetworkTask):
 
     def find_conflicts(self, scenario: Any) -> Iterator[Conflict]:
         if scenario.model.backbone == "squeezenet1_1":
-            problem = "it ends in a ReLU, and this task needs outputs below 0 too"
+            problem = "squeezenet1_1 ends in a ReLU, but this task needs negative outputs too"
             yield Conflict("model", problem, "use squeezenet1_1_linear")
 
     def describe_network(self) -> str:

@@ -17,9 +17,9 @@ from p2pftl.core.errors import ScenarioError, suggest_name
 RuleName = Literal["youden", "f1", "sensitivity", "fixed", "default"]
 DEFAULT_THRESHOLD = 0.5
 MIN_YOUDEN_IMAGES = 20
-"""Of each class, unless the scenario asks for Youden's index: with fewer it mostly fits noise."""
-MIN_FINDINGS = 10  # in the validation images, for the best F1 of a detector
-_WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])|^0$")  # also those of "CT_NonCOVID"
+"""Minimum images per class to use Youden's index by default. With fewer it mostly fits noise."""
+MIN_FINDINGS = 10  # minimum validation findings to choose a detector's threshold by F1
+_WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])|^0$")  # also splits names like "CT_NonCOVID"
 _NEGATIVE_WORD = re.compile(
     "normal|healthy|neg(ative)?|benign|controls?|absent|false|not?|non.*|without|0", re.IGNORECASE
 )
@@ -27,13 +27,13 @@ _NEGATIVE_WORD = re.compile(
 
 @dataclass(frozen=True)
 class Threshold:
-    """The probability of the positive class, or the score of a box, above which it is predicted.
+    """A decision threshold for a class probability or a box score, and how it was chosen.
 
     Attributes:
         rule: "youden", "f1" for boxes, "sensitivity", "fixed" by the scenario, or "default" where
             the validation data are too few or may not be used
-        positives: validation images of the positive class that chose it, as `negatives`; for boxes
-            the findings
+        positives: number of positive validation images, or for boxes of annotated findings.
+            `negatives` is the number of negative images.
     """
 
     value: float
@@ -44,7 +44,7 @@ class Threshold:
 
 @dataclass(frozen=True)
 class ThresholdRule:
-    """How a twin chooses its threshold; see the section `evaluate` for the last two attributes."""
+    """The rule for choosing a twin's decision threshold, from the scenario's `evaluate` section."""
 
     positive: int
     threshold: float | Literal["youden"] | None = None
@@ -72,6 +72,7 @@ class ThresholdRule:
             return Threshold(float(below + lowest) / 2, "sensitivity", *counts)
         if self.sensitivity or min(counts) < (1 if self.threshold else MIN_YOUDEN_IMAGES):
             return Threshold(DEFAULT_THRESHOLD, "default", *counts)
+        # Maximise Youden's index: sensitivity + specificity - 1.
         candidates = np.r_[DEFAULT_THRESHOLD, (ordered[1:-1] + ordered[2:]) / 2]
         missed, cleared = (
             np.searchsorted(own, candidates, "right") for own in (positives, negatives)
@@ -83,11 +84,11 @@ class ThresholdRule:
     def choose_for_boxes(
         self, findings: npt.NDArray[np.float64], false_positives: npt.NDArray[np.float64]
     ) -> Threshold:
-        """Return a detector's threshold: that of the best F1, unless the scenario says otherwise.
+        """Choose a detector's score threshold, by default the one with the best F1.
 
         Args:
-            findings: the score of the hit of each validation finding, 0 if it has none
-            false_positives: their scores
+            findings: the score of each validation finding's matching detection, or 0
+            false_positives: the scores of the false positives
         """
         if isinstance(self.threshold, float):
             return Threshold(self.threshold, "fixed")
@@ -107,12 +108,13 @@ class ThresholdRule:
 
 
 def find_positive_class(classes: Sequence[str], named: str | None) -> tuple[int, bool]:
-    """Return the number of the positive one of two classes, and whether it is a guess.
+    """Return the index of the positive class in a binary task, and whether it is a guess.
 
-    Unless `named`, it is the one beside a class like "normal" or "non-covid", else the second.
+    Without `named`, a class with a name like "normal" or "non-covid" is taken as negative. If the
+    names do not decide, the second class is guessed.
 
     Raises:
-        ScenarioError: E118 if `named` is no class
+        ScenarioError: E118 if `named` is not one of the classes
     """
     if named is None:
         is_negative = [*map(_sounds_negative, classes)]
@@ -127,13 +129,13 @@ def find_positive_class(classes: Sequence[str], named: str | None) -> tuple[int,
 
 
 def find_negative_class(classes: Sequence[str], positive: str | None, *, guess: bool) -> int | None:
-    """Return the number of the class without a finding, None if there is none.
+    """Return the index of the negative (no finding) class, or None if there is none.
 
-    Of two classes it is the other one than that of `find_positive_class`; of more, the only one
-    with a name like "normal".
+    With two classes, this is the class that `find_positive_class` does not return. With more, it is
+    the only class with a name like "normal".
 
     Args:
-        guess: whether the first of two classes counts if nothing tells them apart
+        guess: whether to take the first of two classes if their names do not decide
     """
     if len(classes) == 2:
         found, is_guess = find_positive_class(classes, positive)

@@ -193,7 +193,7 @@ def test_custom_network_errors_report_cause_and_source_line() -> None:
     )
     assert "output: features" in refusal(spec("Several"))
     assert "[2, 3]" in refusal(spec("Several", output="logits", extra=1))
-    assert "'widht'; its arguments are: classes" in refusal(spec("compact", widht=3))
+    assert "'widht'; the network's arguments are: classes" in refusal(spec("compact", widht=3))
     assert "compact?" in refusal(spec("compakt"))
     assert "not a torch.nn.Module" in refusal(spec("wrong"))
     assert "cannot be imported" in refusal(CustomModelSpec(backbone="p2pftl.nowhere:Net"))
@@ -205,4 +205,4 @@ def test_backbone_setting_cannot_call_arbitrary_functions(
 ) -> None:
     arguments = json.dumps({key: str(tmp_path / "pickled"), "model": "a"})
     assert "E140" in refusal(CustomModelSpec(backbone=name, arguments=arguments))
-    assert "returns one" in refusal(CustomModelSpec(backbone=name, arguments=arguments))
+    assert "annotated to return one" in refusal(CustomModelSpec(backbone=name, arguments=arguments))

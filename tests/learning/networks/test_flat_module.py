@@ -169,7 +169,7 @@ def test_user_defined_layer_groups_are_applied_and_validated() -> None:
         return flatten_module(module, torch.zeros(2, 4), layers)
 
     assert build("0", "1").layout.groups == (0, 0, 1, 1, 1, 1)
-    with pytest.raises(ScenarioError, match="no module 7"):
+    with pytest.raises(ScenarioError, match="names 7, but the network has no such module"):
         build("7")
     with pytest.raises(ScenarioError, match="order") as error:
         build("2", "1")

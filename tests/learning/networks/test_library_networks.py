@@ -62,7 +62,7 @@ def test_monai_networks_work_for_volume_segmentation(network: str) -> None:
 def test_swin_unetr_rejects_too_small_patches_with_explanation() -> None:
     pytest.importorskip("monai")
     spec = name("monai.networks.nets:SwinUNETR", in_channels=1, feature_size=12)
-    with pytest.raises(ScenarioError, match=r"E140.* sides"):
+    with pytest.raises(ScenarioError, match=r"E140.* input size"):
         build_task_network(spec, torch.rand(2, 1, 32, 32, 32), torch.zeros(2, 3, 32, 32, 32))
 
 
@@ -79,5 +79,5 @@ def test_segmentation_rejects_video_classification_network() -> None:
 
 
 def test_image_classification_rejects_video_network() -> None:
-    with pytest.raises(ScenarioError, match=r"E140.* for 3"):
+    with pytest.raises(ScenarioError, match=r"E140.* is 3D"):
         build_model(name("torchvision.models.video:r3d_18"), 2, 0)

@@ -76,7 +76,7 @@ def test_mismatched_weights_file_error_names_differing_keys(tmp_path: Path) -> N
         )
     )
     assert "stem.0.weight [16, 1, 3, 3] instead of [16, 1, 5, 5]" in wrong
-    assert "of resnet18" in refusal(ModelSpec("resnet18", str(tmp_path / "a.safetensors")))
+    assert "do not fit resnet18" in refusal(ModelSpec("resnet18", str(tmp_path / "a.safetensors")))
     integers = {"stem.0.weight": torch.zeros((16, 1, 5, 5), dtype=torch.int32)}
     assert "floating point stem.0.weight" in refusal(
         ModelSpec(weights=saved(tmp_path / "d.safetensors", {**integers}))
@@ -95,7 +95,9 @@ def test_missing_weights_file_error_suggests_similar_file_name(tmp_path: Path) -
     assert "stage-1.safetensors?" in refusal(
         ModelSpec(weights=str(tmp_path / "stage1.safetensors"))
     )
-    assert "no such file" in refusal(ModelSpec(weights="nowhere/at/all.safetensors"))
+    assert "the weights file does not exist" in refusal(
+        ModelSpec(weights="nowhere/at/all.safetensors")
+    )
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Backbones of timm, transformers and torchvision by name: their files, blocks and a new head.
+"""Load backbones from timm, transformers and torchvision by name, and add a new head.
 
 May import the rest of `learning.networks`, `learning.config` and `core`.
 """

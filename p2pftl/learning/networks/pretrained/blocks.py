@@ -1,4 +1,4 @@
-"""Divide any backbone into blocks, and choose the depths that a head looks at."""
+"""Divide a backbone into blocks, and choose the blocks whose outputs feed the head."""
 
 from __future__ import annotations
 
@@ -7,16 +7,17 @@ from collections.abc import Iterable, Iterator, Sequence
 import torch
 from torch import nn
 
-MIN_RESOLUTIONS = 3  # a backbone with fewer is looked at in even steps, as a transformer is
+MIN_RESOLUTIONS = 3  # with fewer, as in a transformer, evenly spaced blocks feed the head
 EVEN_STEPS = 4
 _CONTAINERS = (nn.Sequential, nn.ModuleList, nn.ModuleDict)
 
 
 def find_blocks(backbone: nn.Module, used: Sequence[str]) -> list[str]:
-    """Return the paths of the residual or transformer blocks, in the order of their use.
+    """Return the paths of the residual or transformer blocks, in execution order.
 
-    A block is an element with weights of a list of layers, unless it is a stage of several blocks.
-    In a backbone that repeats its blocks without a list (GoogLeNet), each child with weights is.
+    A block is an element of a layer container that has weights and is not itself a stage of several
+    blocks. If a backbone repeats blocks without a container (GoogLeNet), each child with weights is
+    a block.
 
     Args:
         used: paths of the modules that a forward pass calls, in order
@@ -43,12 +44,12 @@ def group_modules(blocks: Sequence[str], used: Sequence[str]) -> list[list[str]]
 
 
 def choose_levels(shapes: Sequence[torch.Size]) -> list[int]:
-    """Return the numbers of the blocks whose outputs the head sees.
+    """Return the indices of the blocks whose outputs feed the head.
 
-    They are the last block of each resolution, or else blocks in even steps.
+    These are the last block of each resolution or, with few resolutions, evenly spaced blocks.
 
     Args:
-        shapes: output of each block; vectors are left to the backbone's own embedding
+        shapes: output shape of each block. Blocks that output vectors are skipped.
     """
     maps = [number for number, shape in enumerate(shapes) if len(shape) in (3, 4)]
     last_by_resolution = {count_positions(shapes[number]): number for number in maps}
@@ -59,12 +60,15 @@ def choose_levels(shapes: Sequence[torch.Size]) -> list[int]:
 
 
 def count_positions(shape: torch.Size) -> int:
-    """Return the pixels or tokens of a square image; axis 2 is a side in either order."""
+    """Return the number of pixels or tokens in a square feature map of the given shape.
+
+    Axis 2 is spatial in both channel orders.
+    """
     return shape[2] ** 2 if len(shape) == 4 else shape[1]
 
 
 def has_channels_last(shapes: Iterable[torch.Size]) -> bool:
-    """Return whether a backbone's features of a square image are [B, H, W, C], as those of Swin."""
+    """Return whether a backbone's square feature maps are [B, H, W, C], as in Swin."""
     return any(len(shape) == 4 and shape[2] != shape[3] for shape in shapes)
 
 

@@ -1,4 +1,4 @@
-"""Fetch the files of a pretrained model once, and pin its revision, weights and input.
+"""Download a pretrained model's files once, and pin its revision, weights and preprocessing.
 
 Only config.json, preprocessor_config.json and model.safetensors are ever fetched: no pickle and no
 code. This module imports torch only for the names of torchvision.
@@ -32,11 +32,11 @@ _UNUSED_KEYS = ("id2label", "label2id", "label_names", "label_descriptions")
 
 
 def pin_model(spec: ModelSpec) -> ModelSpec:
-    """Return `spec` with all that its files say, and their hash; download them if need be.
+    """Complete `spec` with the model files' settings and hashes, downloading them if needed.
 
     Raises:
-        P2pftlError: E127 if the files cannot be had, or are not those that `spec` pins; E139 if a
-            package is missing
+        P2pftlError: E127 if the files are unavailable or do not match the hashes in `spec`, E139 if
+            a package is missing
     """
     if isinstance(spec, PretrainedSpec):
         spec = _read_torchvision(spec) if spec.is_torchvision else _read_files(spec)
@@ -45,7 +45,7 @@ def pin_model(spec: ModelSpec) -> ModelSpec:
     if spec.sha256 not in (None, found):
         raise ScenarioError(
             codes.INVALID_WEIGHTS,
-            f"these are not the pinned weights: their SHA-256 is {found or 'none'}",
+            f"the weights do not match model.sha256: their SHA-256 is {found or 'none'}",
             where=f"model.sha256 = {spec.sha256}",
             fix="restore the pinned weights; to use others, remove model.sha256",
         )
@@ -64,7 +64,7 @@ def _hash_weights(spec: ModelSpec, weights: str) -> str:
 
 @lru_cache
 def _hash_file(path: str, *stamp: int) -> str:
-    """Return the SHA-256 of a file; it is read again only if its `stamp` changes."""
+    """Return the SHA-256 of a file, cached until `stamp` (its size and timestamps) changes."""
     with open(path, "rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
@@ -91,10 +91,10 @@ def _read_files(spec: PretrainedSpec) -> PretrainedSpec:
     where = f"model.use = {spec.backbone}"
     require_extra("pretrained", where, code=codes.USER_CODE_NOT_LOADED)
     if None in (spec.config_file, spec.weights) and spec.backbone.startswith(f"{LOCAL_OWNER}/"):
-        problem = "it is a saved model, and its files are not given"
+        problem = "the weights or configuration file of the local model is not set"
         raise _make_error(spec, problem, "set model.weights and model.config_file")
     file = Path(spec.config_file or _fetch(spec, CONFIG))
-    if spec.config_file is None:  # from here on a commit, because a branch may move
+    if spec.config_file is None:  # pin the commit, because a branch may move
         spec = replace(spec, revision=file.parent.name)
     config = {key: part for key, part in _read_json(spec, file).items() if key not in _UNUSED_KEYS}
     spec = _read_input(_pin_architecture(spec, config), config, file)
@@ -105,36 +105,39 @@ def _read_files(spec: PretrainedSpec) -> PretrainedSpec:
 
 
 def _pin_architecture(spec: PretrainedSpec, config: Mapping[str, Any]) -> PretrainedSpec:
-    """Return `spec` with its configuration; the same weights can fit another one."""
+    """Store the model's configuration and its hash in `spec`, checking any pinned hash.
+
+    Pinning the weights is not enough, because the same weights can fit another configuration.
+    """
     text = json.dumps(config)
     found = hashlib.sha256(text.encode()).hexdigest()
     if spec.config_sha256 not in (None, found):
-        fix = "restore it; to use another, remove model.config_sha256"
-        raise _make_error(spec, f"its {CONFIG} is not the pinned one", fix)
+        fix = f"restore the pinned {CONFIG}, or remove model.config_sha256 to use another"
+        raise _make_error(spec, f"the model's {CONFIG} does not match model.config_sha256", fix)
     return replace(spec, architecture=text, config_sha256=found)
 
 
 def _read_input(spec: PretrainedSpec, config: Mapping[str, Any], file: Path) -> PretrainedSpec:
-    """Return `spec` with size, mean and standard deviation of its input; `file` has `config`."""
+    """Complete `spec` with the input size, mean and std from the model's configuration files."""
     if isinstance(preset := config.get("pretrained_cfg"), dict):  # timm
-        size = _find_number(preset.get("input_size"), -1)
+        size = _parse_image_size(preset.get("input_size"), -1)
         return _fill_input(spec, size, preset.get("mean"), preset.get("std"))
     if "model_type" not in config:
-        problem = f"its {CONFIG} is neither of timm nor of transformers"
-        raise _make_error(spec, problem, "name its class instead, as FILE:NAME")
+        problem = f"the model's {CONFIG} is not a timm or transformers configuration"
+        raise _make_error(spec, problem, "name the model's class instead, as FILE:NAME")
     preprocessor = file.with_name(PREPROCESSOR)
     if spec.config_file is None and not (spec.size and spec.mean and spec.std):
-        with suppress(ScenarioError):  # `_fill_input` says what is missing then
+        with suppress(ScenarioError):  # `_fill_input` reports any missing settings
             preprocessor = Path(_fetch(spec, PREPROCESSOR))
     preset = _read_json(spec, preprocessor) if preprocessor.is_file() else {}
     crop = preset.get("crop_size") if preset.get("do_center_crop", True) else None
     sizes = (crop, preset.get("size"), config.get("image_size"))
-    size = next(filter(None, (_find_number(part, 0) for part in sizes)), None)
+    size = next(filter(None, (_parse_image_size(part, 0) for part in sizes)), None)
     return _fill_input(spec, size, *_read_normalisation(preset))
 
 
 def _read_normalisation(preset: Mapping[str, Any]) -> tuple[Any, Any]:
-    """Return mean and std for images from 0 to 1 that do what an image processor does."""
+    """Convert a transformers image processor's settings to a mean and std for [0, 1] images."""
     mean = preset.get("image_mean")
     std = preset.get("image_std")
     # The processor of MobileViT, which flips the channels, has no such step.
@@ -146,7 +149,7 @@ def _read_normalisation(preset: Mapping[str, Any]) -> tuple[Any, Any]:
             preset.get("rescale_factor", 1 / 255) if preset.get("do_rescale", True) else 1
         )
         offset = bool(preset.get("rescale_offset"))
-        power = 2 if preset.get("include_top") else 1  # EfficientNet divides by it twice
+        power = 2 if preset.get("include_top") else 1  # EfficientNet divides by std twice
         return (
             [round((value + offset) / scale, 7) for value in mean or ()],
             [round(value**power / scale, 7) for value in std or ()],
@@ -155,8 +158,8 @@ def _read_normalisation(preset: Mapping[str, Any]) -> tuple[Any, Any]:
         return None, None
 
 
-def _find_number(value: object, index: int) -> int | None:
-    """Return the side of an image as configurations give it: a number, a list or a mapping."""
+def _parse_image_size(value: object, index: int) -> int | None:
+    """Extract the image size from a configuration value: a number, a list or a mapping."""
     parts = [*value.values()] if isinstance(value, Mapping) else value
     side = parts[index] if isinstance(parts, list) and parts else parts
     return side if isinstance(side, int) else None
@@ -165,7 +168,7 @@ def _find_number(value: object, index: int) -> int | None:
 def _fill_input(
     spec: PretrainedSpec, size: int | None, mean: object, std: object
 ) -> PretrainedSpec:
-    """Return `spec` with the input that the configuration gives, where it sets none itself."""
+    """Fill in the unset `size`, `mean` and `std` of `spec`, and raise if any is still missing."""
     numbers = {
         key: tuple(map(float, value))
         for key, value in (("mean", mean), ("std", std))
@@ -178,14 +181,16 @@ def _fill_input(
         std=spec.std or numbers.get("std"),
     )
     if missing := [f"model.{key}" for key in ("size", "mean", "std") if not getattr(spec, key)]:
-        problem = f"its configuration does not describe an input image ({', '.join(missing)})"
-        fix = f"if it is a model for images, set these keys, or add its {PREPROCESSOR}"
+        problem = (
+            f"the model's configuration does not describe an input image ({', '.join(missing)})"
+        )
+        fix = f"if this is an image model, set these keys or add its {PREPROCESSOR}"
         raise _make_error(spec, problem, fix)
     return spec
 
 
 def _fetch(spec: PretrainedSpec, name: str) -> str:
-    """Return the path of a file in the hub's cache; the network is used only if it is not there."""
+    """Return the path of a file in the Hugging Face cache, downloading it only if missing."""
     from huggingface_hub import hf_hub_download, try_to_load_from_cache
 
     try:
@@ -200,7 +205,7 @@ def _fetch(spec: PretrainedSpec, name: str) -> str:
 
 @contextmanager
 def _silence_retries() -> Iterator[None]:
-    """Hide the hub's log of retries, so that a failure is one error."""
+    """Suppress huggingface_hub's retry warnings, so that a failure prints a single error."""
     logger = logging.getLogger("huggingface_hub")
     level = logger.level
     logger.setLevel(logging.ERROR)
@@ -214,20 +219,24 @@ def _explain_failed_download(spec: PretrainedSpec, name: str, error: Exception) 
     from huggingface_hub import constants, errors
 
     if isinstance(error, errors.RemoteEntryNotFoundError):
-        problem = f"the hub has no {name} for it; pickled weights are never loaded"
-        return _make_error(spec, problem, "save it with save_pretrained(), and give that folder")
+        problem = f"the hub has no {name} for this model; pickled weights are never loaded"
+        return _make_error(
+            spec, problem, "save the model with save_pretrained(), and give that folder"
+        )
     if isinstance(error, errors.RevisionNotFoundError):
-        return _make_error(spec, f"the hub has no revision {spec.revision}", "leave it out")
+        return _make_error(
+            spec, f"the hub has no revision {spec.revision}", "remove model.revision"
+        )
     if isinstance(error, errors.RepositoryNotFoundError | errors.HFValidationError):
         fix = "check the name; a private or gated model needs hf auth login; a folder is ./NAME"
-        return _make_error(spec, "the hub has no such model for you", fix)
+        return _make_error(spec, "the hub has no such model, or you lack access to it", fix)
     if isinstance(error, OSError) and error.strerror:
-        problem = f"it cannot be stored in {constants.HF_HUB_CACHE} ({error.strerror})"
+        problem = f"the model cannot be stored in {constants.HF_HUB_CACHE} ({error.strerror})"
         return _make_error(spec, problem, "free some space, or set HF_HOME")
     revision = f" --revision {spec.revision}" if spec.revision else ""
     return _make_error(
         spec,
-        f"its {name} is not in the cache, and could not be downloaded",
+        f"the model's {name} is not in the cache, and could not be downloaded",
         f"check the name. If this machine is offline, run `hf download {spec.backbone}{revision}`"
         f" on another, and copy the folder models--{spec.backbone.replace('/', '--')} from its"
         f" ~/.cache/huggingface/hub to {constants.HF_HUB_CACHE}",
@@ -240,7 +249,7 @@ def _read_json(spec: PretrainedSpec, file: Path) -> dict[str, Any]:
     except (OSError, ValueError, RecursionError):
         content = None
     if not isinstance(content, dict):
-        raise _make_error(spec, f"{file} is missing, or no JSON object", "copy it again")
+        raise _make_error(spec, f"{file} is missing or is not a JSON object", "copy the file again")
     return content
 
 

@@ -35,7 +35,7 @@ class Backbone:
     """A network without its classifier.
 
     Attributes:
-        embed: returns its own embedding [B, width] of normalised images [B, C, H, W]
+        embed: returns the backbone's final embedding [B, width] for normalised images [B, C, H, W]
     """
 
     module: nn.Module
@@ -43,7 +43,7 @@ class Backbone:
 
 
 def build_library_backbone(spec: PretrainedSpec, weights: Weights) -> Backbone:
-    """Return the backbone of a pinned `spec`.
+    """Build the backbone described by `spec`, which `pin_model` must have completed.
 
     Args:
         weights: tensors under the library's names; None for random ones
@@ -69,6 +69,7 @@ def _build_torchvision(spec: PretrainedSpec, weights: Weights) -> Backbone:
     if spec.backbone in _WITH_AUXILIARY_HEADS:  # as torchvision builds them for their weights
         arguments = {"aux_logits": False, "transform_input": True, "init_weights": False}
     module = models.get_model(spec.backbone, **arguments)
+    # Remove the classifier, which is the last linear or convolutional layer.
     *_, classifier = (
         path for path, part in module.named_modules() if isinstance(part, nn.Linear | nn.Conv2d)
     )
@@ -87,7 +88,10 @@ def _build_timm(spec: PretrainedSpec, config: Mapping[str, Any], weights: Weight
     arguments = {key: config[key] for key in ("global_pool",) if key in config}
     arguments |= config.get("model_args", {})
     if refused := [key for key in arguments if key.startswith(_TIMM_LOADERS)]:
-        raise _make_error(f"its configuration sets {refused[0]}", "remove it from model_args")
+        raise _make_error(
+            f"the model's configuration sets {refused[0]}, which is not allowed",
+            "remove that key from model_args",
+        )
     overlay = {key: preset[key] for key in ("input_size", "fixed_input_size") if key in preset}
     channels, _, side = preset["input_size"]
     arguments |= {"num_classes": 0, "in_chans": channels, "pretrained_cfg_overlay": overlay}
@@ -110,8 +114,8 @@ def _build_transformers(
     kind = str(values.pop("model_type", None))
     if kind not in transformers.CONFIG_MAPPING:
         problem = f"transformers has no architecture {kind}, and remote code is never run"
-        raise _make_error(problem, "upgrade transformers, or name its class as FILE:NAME")
-    # Some configurations fetch another model as they are created, so only known ones are.
+        raise _make_error(problem, "upgrade transformers, or name the model's class as FILE:NAME")
+    # Creating some configurations downloads another model, so allow only known image encoders.
     lists = (
         transformers.MODEL_FOR_IMAGE_CLASSIFICATION_MAPPING,
         transformers.MODEL_FOR_BACKBONE_MAPPING,
@@ -120,7 +124,9 @@ def _build_transformers(
         transformers.CONFIG_MAPPING[kind] in part for part in lists
     )
     if not is_encoder or _names_other_model({"model_type": kind, **values}):
-        raise _make_error(f"{kind} is no plain image encoder", "name an image backbone")
+        raise _make_error(
+            f"the architecture {kind} is not a plain image encoder", "name an image backbone"
+        )
     with _silence_transformers():
         config = transformers.AutoConfig.for_model(kind, **values)
         config = getattr(config, "vision_config", config)  # CLIP, SigLIP
@@ -130,7 +136,9 @@ def _build_transformers(
         cls: Any = transformers.MODEL_MAPPING.get(type(config), None)
         # A few text models have a tuple of classes.
         if cls is None or isinstance(cls, tuple) or cls.main_input_name != "pixel_values":
-            raise _make_error(f"{kind} is no model for images", "choose an image encoder")
+            raise _make_error(
+                f"the architecture {kind} does not take images", "choose an image encoder"
+            )
         module = _load_transformers_model(cls, config, weights)
     can_resize = "interpolate_pos_encoding" in inspect.signature(module.forward).parameters
     is_resized = can_resize and getattr(config, "image_size", spec.size) != spec.size
@@ -140,10 +148,11 @@ def _build_transformers(
 
     def embed(module: nn.Module, images: Tensor) -> Tensor:
         inputs = {"pixel_values": images}
-        if is_masked_autoencoder:  # or it shuffles the patches, which changes the last bits
+        if is_masked_autoencoder:  # fix the patch order, since shuffling changes the rounding
             count = (images.shape[-1] // config.patch_size) ** 2
             inputs["noise"] = torch.arange(count).to(images).expand(images.shape[0], -1)
         outputs = module(**inputs, return_dict=True, **options)
+        # Prefer the model's pooled output, then the class token, then the mean over positions.
         if (pooled := outputs.get("pooler_output")) is not None:
             return pooled.flatten(1)  # type: ignore[no-any-return]
         hidden: Tensor = outputs["last_hidden_state"]
@@ -171,13 +180,13 @@ def _load_transformers_model(cls: Any, config: Any, weights: Weights) -> nn.Modu
     wrong = [*report["missing_keys"], *(entry[0] for entry in report["mismatched_keys"])]
     wrong += [name for name, part in module.state_dict().items() if not part.isfinite().all()]
     if wrong:
-        problem = f"its weights lack, or have unusable, {shorten_names(sorted(wrong))}"
-        raise _make_error(problem, "use the weights that belong to its configuration")
+        problem = f"the weights have missing or unusable tensors: {shorten_names(sorted(wrong))}"
+        raise _make_error(problem, "use the weights that belong to the model's configuration")
     return module  # type: ignore[no-any-return]
 
 
 def _names_other_model(values: Mapping[str, object]) -> bool:
-    """Return whether a configuration, or one inside it, stands for a model of another library."""
+    """Return whether a configuration, at any depth, refers to another model to be loaded."""
     return (
         str(values.get("model_type")).startswith("timm")
         or bool(values.keys() & {"backbone", "backbone_config", "decoder"})
@@ -196,7 +205,7 @@ def _drop_loader_settings(values: Mapping[str, object]) -> dict[str, object]:
 
 @contextmanager
 def _silence_transformers() -> Iterator[None]:
-    """Hide its report of the classifier that is left out, which every actor would print."""
+    """Suppress transformers' warnings and progress bars, which every actor would print."""
     import transformers
 
     logging: Any = transformers.logging
@@ -215,7 +224,7 @@ def _silence_transformers() -> Iterator[None]:
 def _load_weights(
     module: nn.Module, weights: Weights, classifiers: tuple[str, ...], spec: PretrainedSpec
 ) -> None:
-    """Load every float tensor of `module`; the weights may have classifiers besides."""
+    """Load all float tensors of `module` from `weights`, ignoring the original classifier."""
     if weights is None:
         return
     state = module.state_dict()

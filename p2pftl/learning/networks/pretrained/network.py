@@ -1,4 +1,4 @@
-"""A pretrained backbone under a new linear head, for CT slices and volumes."""
+"""A pretrained backbone with a new linear head, for CT slices and volumes."""
 
 from __future__ import annotations
 
@@ -37,19 +37,20 @@ from p2pftl.learning.networks.trial import draw_noise
 from p2pftl.learning.networks.weights import download_torchvision_weights, read_weights_file
 
 Level = tuple[str, bool]
-"""Path of a block in the backbone, and whether its input is meant; else its output."""
+"""Where features are read: a block's path, and True for its input or False for its output."""
 
 
 def build_pretrained_network(spec: PretrainedSpec, outputs: int) -> tuple[PretrainedNetwork, bool]:
-    """Return the result of `load_pretrained_backbone`, with a head on the backbone."""
+    """Return a backbone with a new head, and whether `spec.weights` must still be loaded."""
     backbone, lacks_weights = load_pretrained_backbone(spec)
     return PretrainedNetwork(backbone, spec, outputs), lacks_weights
 
 
 def load_pretrained_backbone(spec: PretrainedSpec) -> tuple[Backbone, bool]:
-    """Return the backbone of a pinned `spec`, and whether `spec.weights` is still to be loaded.
+    """Return the backbone of `spec`, and whether `spec.weights` must still be loaded.
 
-    That is so for a model of p2pftl; weights with the library's own names are loaded here.
+    Weights in the library's format are loaded here. Those from a p2pftl model file are left to the
+    caller. `pin_model` must have completed `spec`.
 
     Raises:
         P2pftlError: E127 if configuration or weights do not fit, E139 if a package is missing
@@ -66,8 +67,10 @@ def load_pretrained_backbone(spec: PretrainedSpec) -> tuple[Backbone, bool]:
         or any(n.startswith("backbone.") for n in weights or ())
     )
     if spec.head and not is_ours:
-        problem = "these weights have no head for your classes"
-        raise ScenarioError(codes.INVALID_WEIGHTS, problem, where="model.head", fix="leave it out")
+        problem = "the pretrained weights have no head for your classes"
+        raise ScenarioError(
+            codes.INVALID_WEIGHTS, problem, where="model.head", fix="remove model.head"
+        )
     return build_library_backbone(spec, None if is_ours else weights), is_ours
 
 
@@ -81,17 +84,18 @@ def build_normalisation(backbone: Backbone, spec: PretrainedSpec) -> Normalise:
 
 
 class _LevelsReached(Exception):
-    """Ends a forward pass of the backbone whose rest nobody needs."""
+    """Raised to stop a forward pass early, once all requested features are recorded."""
 
 
 class PretrainedNetwork(GroupedNetwork):
-    """Resize and normalise images from 0 to 1, embed them with a backbone, and apply a head.
+    """A network that resizes and normalises images, embeds them, and applies a linear head.
 
-    The embedding is the backbone's own, and with `embedding: all` also the mean over the image at
-    several depths (Head2Toe, Evci et al. 2022), each scaled to a root mean square of 1. That of a
-    volume is the mean and the maximum over its slices: a nodule shows in few of them.
+    The embedding is the backbone's final output. With `embedding: all`, it also includes
+    average-pooled features from several depths, called levels (see `multilevel_head`). Each part is
+    scaled to a root mean square of 1. A volume's embedding is the mean and the maximum over its
+    slices, because a nodule appears in only a few slices.
 
-    Its layer groups are the stem, each block, and the head. With `spec.levels` the blocks behind
+    The layer groups are the stem, each block, and the head. With `spec.levels`, the blocks after
     the last level have no effect and count as stem, and the input of a block can be cached.
 
     Attributes:
@@ -103,7 +107,8 @@ class PretrainedNetwork(GroupedNetwork):
         super().__init__()
         assert spec.size is not None
         self.normalise = build_normalisation(backbone, spec)
-        self.backbone, self._embed = backbone.module.eval(), backbone.embed
+        self.backbone = backbone.module.eval()
+        self._embed = backbone.embed
         self.image_size = spec.size
         self.levels: list[Level] = []
         self._has_own_embedding = True
@@ -112,13 +117,15 @@ class PretrainedNetwork(GroupedNetwork):
         if spec.levels is not None:
             width = self._keep_levels(spec.levels)
             last, is_input = self.levels[-1]
-            groups = groups[: [paths[:1] for paths in groups].index([last]) + 1 - is_input]
+            # Drop the groups after the last level. A block's input does not need the block itself.
+            index = [paths[:1] for paths in groups].index([last])
+            groups = groups[:index] if is_input else groups[: index + 1]
         self._blocks = [paths[0] for paths in groups[1:]]
         self._cuts: dict[int, torch.Size] = {}
         if spec.levels is not None and not spec.volume_slices:
             self._find_cuts()
         self.head = nn.Linear(width * (2 if spec.volume_slices else 1), outputs)
-        # A generator of its own: libraries draw different numbers of values for their layers.
+        # Use a separate generator: libraries consume different amounts of random numbers.
         generator = torch.Generator().manual_seed(torch.initial_seed())
         nn.init.normal_(self.head.weight, std=HEAD_STD, generator=generator)
         nn.init.zeros_(self.head.bias)
@@ -139,7 +146,7 @@ class PretrainedNetwork(GroupedNetwork):
         return self.head(values) if stop == len(self.groups) else values
 
     def compute_last_map(self, images: Tensor) -> Tensor:
-        """Return the features of the last level as [B, C, H, W]."""
+        """Return the deepest feature map that feeds the head, as [B, C, H, W]."""
         (features,) = self._read_levels(images, self.levels[-1:])
         if features.dim() == 3:  # class and register tokens come first
             side = math.isqrt(int(features.shape[1]))
@@ -148,26 +155,32 @@ class PretrainedNetwork(GroupedNetwork):
         return features if is_first else features.permute(0, 3, 1, 2)
 
     def _run_until(self, images: Tensor, depth: int) -> Tensor:
-        """Return the input of a layer group and the summaries of earlier levels, as one matrix."""
+        """Return the input of layer group `depth` and earlier pooled features, in one matrix."""
         later = self._blocks[depth - 1 :]
         levels = [level for level in self.levels if level[0] in self._blocks[: depth - 1]]
         *earlier, inputs = self._read_levels(images, [*levels, (later[0], True)])
         return torch.cat([inputs.flatten(1), *map(self._summarize_level, earlier)], 1)
 
     def _run_from(self, values: Tensor, depth: int, shape: torch.Size) -> Tensor:
-        """Return the embedding for a result of `_run_until` with features of `shape`."""
+        """Run the blocks from `depth` on a result of `_run_until`, and return the embedding."""
         features = values[:, : shape.numel()]
         parts = [values[:, shape.numel() :]]
         features = features.reshape(-1, *shape).clone()
         for block in self._blocks[depth - 1 :]:
-            parts += [self._summarize_level(features)] if (block, True) in self.levels else []
+            if (block, True) in self.levels:
+                parts.append(self._summarize_level(features))
             features = self.backbone.get_submodule(block)(features)
-            parts += [self._summarize_level(features)] if (block, False) in self.levels else []
+            if (block, False) in self.levels:
+                parts.append(self._summarize_level(features))
         return torch.cat(parts, 1)
 
     @torch.no_grad()
     def _find_cuts(self) -> None:
-        """Note the input's shape of the last blocks, as far as each feeds only the next one."""
+        """Record the blocks at which a forward pass can resume from cached features.
+
+        The search goes backwards, and stops at the first block that, run alone, does not reproduce
+        the input of the next block.
+        """
         levels = [(block, is_input) for block in self._blocks for is_input in (True, False)]
         if not levels or self.levels[-1] != levels[-1]:
             return
@@ -185,7 +198,7 @@ class PretrainedNetwork(GroupedNetwork):
             expected = inputs
 
     def _read_levels(self, images: Tensor, levels: Sequence[Level]) -> list[Tensor]:
-        """Return the features of levels, given in the order of use; later layers do not run."""
+        """Return the features at `levels`, given in execution order, and skip later layers."""
         found: list[Tensor] = []
 
         def keep(features: Tensor) -> Tensor:
@@ -210,14 +223,14 @@ class PretrainedNetwork(GroupedNetwork):
     def _run_backbone(
         self, images: Tensor, levels: Sequence[Level], reduce: Callable[[Tensor], Tensor]
     ) -> tuple[Tensor, list[Tensor]]:
-        """Return the backbone's own embedding of images, and the reduced features of each level."""
+        """Return the backbone's final embedding, and `reduce` of the features at each level."""
         if images.shape[-1] != self.image_size:
             shrinks = bool(images.shape[-1] > self.image_size)
             images = interpolate(images, self.image_size, mode="bilinear", antialias=shrinks)
         found: dict[Level, Tensor] = {}
 
         def record(level: Level, _: nn.Module, *values: object) -> None:
-            # The hook of an input gets arguments and keywords, that of an output the output too.
+            # A pre-hook receives (args, kwargs), and a forward hook (args, kwargs, output).
             found[level] = reduce(next(iter(iterate_tensors(values if level[1] else values[-1]))))
 
         with ExitStack() as hooks:
@@ -231,7 +244,7 @@ class PretrainedNetwork(GroupedNetwork):
 
     @torch.no_grad()
     def _inspect(self, *, multilevel: bool) -> tuple[list[list[str]], int]:
-        """Choose the levels; return the paths in each layer group, and the embedding's width."""
+        """Choose the depths that feed the head, and return the layer groups and embedding width."""
         size = (1, 1, self.image_size, self.image_size)
         noise = torch.rand(size, generator=torch.Generator().manual_seed(0))
         owns: list[Tensor] = []
@@ -240,6 +253,7 @@ class PretrainedNetwork(GroupedNetwork):
         (own,) = owns
         if not (multilevel and blocks):
             return group_modules(blocks, used), own.shape[1]
+        # Record the input and output of every block, and choose the levels by their shapes.
         candidates = [(block, is_input) for block in blocks for is_input in (True, False)]
         features = dict(
             zip(candidates, self._run_backbone(noise, candidates, torch.clone)[1], strict=True)
@@ -247,31 +261,38 @@ class PretrainedNetwork(GroupedNetwork):
         self._channels_last = has_channels_last(part.shape for part in features.values())
         numbers = choose_levels([features[block, False].shape for block in blocks])
         levels = [self._find_end(blocks, number) for number in numbers]
+        # Add the stem's output as a level if it is a feature map rather than the image itself.
         stem = features[blocks[0], True].shape
         if is_channels_first(stem, self._channels_last) and stem[1] > len(self.normalise.mean):
             levels.insert(0, (blocks[0], True))
         chosen = {level: features[level] for level in levels if features[level].dim() > 2}
-        self.levels, summaries = [*chosen], [*map(self._summarize_level, chosen.values())]
-        # The own embedding of a ResNet is the mean of its last level once more.
+        self.levels = [*chosen]
+        summaries = [*map(self._summarize_level, chosen.values())]
+        # Omit the final embedding if it duplicates a pooled level, as in a ResNet.
         self._has_own_embedding = not any(
             part.shape == own.shape and torch.allclose(part, own, atol=1e-3) for part in summaries
         )
-        width = sum(part.shape[1] for part in summaries) + self._has_own_embedding * own.shape[1]
+        width = sum(part.shape[1] for part in summaries)
+        if self._has_own_embedding:
+            width += own.shape[1]
         return group_modules(blocks, used), width
 
     @torch.no_grad()
     def _keep_levels(self, count: int) -> int:
-        """Let the head see only the first levels, and return the embedding's width."""
+        """Feed only the first `count` depths to the head, and return the embedding's width."""
         if count > len(self.levels):
-            problem = f"the head sees {len(self.levels)} depths of this network, not {count}"
-            fix = "use a smaller number with embedding: all, or leave it out"
+            problem = f"model.levels is {count}, but the network provides {len(self.levels)} depths"
+            fix = "use a smaller number with embedding: all, or remove model.levels"
             raise ScenarioError(codes.OUT_OF_RANGE, problem, where="model.levels", fix=fix)
         self.levels = self.levels[:count]
         self._has_own_embedding = False
         return self._embed_slices(torch.zeros(1, 1, self.image_size, self.image_size)).shape[1]
 
     def _find_end(self, blocks: Sequence[str], number: int) -> Level:
-        """Return the output of a block; a bare convolution has its norm and ReLU behind it."""
+        """Return the point at which to read the output of block `number`.
+
+        For a bare convolution this is the next block's input, to include the norm layer and ReLU.
+        """
         is_bare = isinstance(self.backbone.get_submodule(blocks[number]), CONVOLUTIONS)
         return (
             (blocks[number + 1], True)

@@ -39,8 +39,9 @@ class Classification(NetworkTask):
     """Classify images with the configured model.
 
     Attributes:
-        key_slices: where a label belongs to a series, study or patient: the share of a series'
-            slices that it is judged by, those most like a finding; 1 for the mean of all
+        key_slices: fraction of a series' slices used for its prediction when labels belong to a
+            series, study or patient. The slices that look most like a finding are used. 1 averages
+            all slices
     """
 
     key_slices: Annotated[float, Interval(gt=0, le=1)] = field(default=KEY_SHARE, kw_only=True)
@@ -57,7 +58,7 @@ class Classification(NetworkTask):
         return True
 
     def choose_pooling(self, negative: int | None) -> Pooling:
-        """Return the key slices against the negative class; without one the mean of all."""
+        """Return pooling over the top-scoring slices, or over all without a negative class."""
         is_whole = negative is None or self.key_slices == 1
         return Pooling() if is_whole else Pooling(self.key_slices, negative)
 
@@ -106,7 +107,7 @@ class Classification(NetworkTask):
         return cohort.labels[cohort.case_rows], logits.double().softmax(1).numpy()
 
     def tabulate_outputs(self, outputs: Floats, card: ModelCard) -> dict[str, list[Any]]:
-        """Return the predicted class, the probability of each, and that with a site's prior."""
+        """Convert logits to table columns with the predicted class and class probabilities."""
         import torch
 
         return self.tabulate_probabilities(torch.from_numpy(outputs).softmax(1).numpy(), card)
@@ -114,7 +115,7 @@ class Classification(NetworkTask):
     def tabulate_probabilities(
         self, probabilities: npt.NDArray[np.float64], card: ModelCard
     ) -> dict[str, list[Any]]:
-        """Return the columns of `predict` for probabilities [N, classes]."""
+        """Convert probabilities [N, classes] to the table columns of `p2pftl predict`."""
         names = card["classes"]
         columns = {"prediction": [names[k] for k in choose_classes(probabilities, card)]}
         columns |= {f"p({name})": probabilities[:, k].tolist() for k, name in enumerate(names)}
@@ -123,7 +124,7 @@ class Classification(NetworkTask):
         return columns
 
     def build_learner(self, setup: TwinSetup) -> ClassificationLearner:
-        """Return the task of one twin, without the parameters of a knowledge policy."""
+        """Build one twin's learner, without a knowledge policy's extra parameters."""
         from p2pftl.learning.tasks.classification.task import ClassificationLearner
         from p2pftl.learning.tasks.network_learner import list_learner_fields
 
@@ -137,7 +138,7 @@ class Classification(NetworkTask):
 def choose_classes(
     probabilities: npt.NDArray[np.float64], card: ModelCard
 ) -> npt.NDArray[np.int64]:
-    """Return the classes [N] for probabilities [N, classes], by the card's threshold, if any."""
+    """Convert probabilities to predicted classes, by the model card's threshold or by argmax."""
     if not (threshold := card.get("threshold")):
         return np.asarray(probabilities.argmax(1))
     positive = int(threshold["positive"])

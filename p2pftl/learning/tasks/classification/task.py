@@ -1,4 +1,4 @@
-"""Classification of images with one twin's studies."""
+"""The learner that trains and evaluates one twin's image classifier."""
 
 from __future__ import annotations
 
@@ -31,28 +31,28 @@ OWN_PATIENTS = ("validation", "own_test")
 
 @dataclass(frozen=True)
 class ClassificationLearner(NetworkLearner):
-    """A learner that also gives predictions, and scores with the site's class prior.
+    """A classifier's learner, with per-image predictions and an optional local class prior.
 
     Attributes:
-        own_test_rows: rows of the test cohort that are of the twin's own site
+        own_test_rows: rows of the test cohort that belong to the twin's site
     """
 
     classes: int
     own_test_rows: tuple[int, ...] = field(default=(), kw_only=True)
 
     def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:
-        """Return the metrics of `vector`; outputs of layers frozen in `round` may be cached.
+        """Return the metrics of the parameters `vector` on a split.
 
-        The test split also gives the predictions, and so does the own one where they differ.
-        With `own_test_rows` it holds the metrics of the own one too, as "own_test". Those of the
-        own site hold what the prior changes, as "own_prior".
+        The result includes per-image predictions for "test", and for "own_test" if the site's class
+        prior is used. With `own_test_rows`, the result for "test" holds the metrics on the site's
+        patients under "own_test". Those hold the effect of the class prior under "own_prior".
         """
         return self.score_outputs(self.compute_logits(vector, split, data, round)[0], split, data)
 
     def compute_logits(
         self, vector: Vector, split: str, data: CurrentData, round: int
     ) -> tuple[Tensor, npt.NDArray[np.int64]]:
-        """Return logits [N, classes] without the site's class prior, and labels [N], of `split`.
+        """Return a split's logits [N, classes], without the class prior, and its labels [N].
 
         A row stands for a bag if the images have bags.
         """
@@ -85,12 +85,12 @@ class ClassificationLearner(NetworkLearner):
         metrics = flatten_score(score)
         rows = list(self.own_test_rows) if split == "test" else []
         has_own_test = bool(rows) and len(self.cohort("own_test", data)) > 0
-        if has_own_test:  # so that no image is run twice
+        if has_own_test:  # reuse the test logits, so that no image is run twice
             bags = self.cohort(split, data).bags
             own = self.cohort("own_test", data)
             rows = rows if bags is None else bags.numbers[rows][own.case_rows].tolist()
             metrics["own_test"] = self.score_outputs(logits[rows], "own_test", data)
-        # At a site of a live run, all test images are its own.
+        # At a live site, all test images belong to that site.
         is_own = split == "own_test" or (rows and not has_own_test)
         if is_own and self.training_config.own_prior:
             own = self.cohort(split, data)
@@ -104,7 +104,10 @@ class ClassificationLearner(NetworkLearner):
     def _compare_priors(
         self, logits: Tensor, labels: npt.NDArray[np.int64], data: CurrentData
     ) -> dict[str, Any]:
-        """Return the fields of `OwnPriorCompared` for the test images of the own site."""
+        """Compare the site's test results with and without its class prior.
+
+        The result holds the fields of `OwnPriorCompared`.
+        """
         log_priors = self._compute_log_priors(data)
         scores = [
             compute_classification_metrics(logits + added, torch.from_numpy(labels))

@@ -1,4 +1,4 @@
-"""Cut the network of the section `model` behind the feature maps that a detector uses."""
+"""Truncate the scenario's backbone after the feature maps that a detector uses."""
 
 from __future__ import annotations
 
@@ -30,16 +30,16 @@ TRIAL_SIZE = 128  # pixels
 
 
 class _LastMapReachedError(Exception):
-    """Ends a forward pass; unlike torch.fx, this works with the networks of every library."""
+    """Raised to stop a forward pass early. Unlike torch.fx, this works with any library."""
 
 
 class FeatureExtractor(nn.Module):
-    """The first blocks of a convolutional classifier, for grey images of any size from 0 to 1.
+    """The first blocks of a CNN, which turn greyscale images of any size into feature maps.
 
     Attributes:
         levels: stride -> path of the module whose output is used: `stride`, and twice that if the
             network goes so deep
-        channels: of each level
+        channels: number of channels at each level
         groups: paths in `backbone` of the modules of each layer group
 
     Raises:
@@ -49,7 +49,8 @@ class FeatureExtractor(nn.Module):
     def __init__(self, spec: ModelSpec, stride: int) -> None:
         super().__init__()
         source, self.normalise, self._lacks_weights = _build_classifier(spec)
-        self.backbone, self._embed = source.module.eval(), source.embed
+        self.backbone = source.module.eval()
+        self._embed = source.embed
         image = torch.zeros(1, 1, TRIAL_SIZE, TRIAL_SIZE)
         with torch.no_grad():
             shapes = self._measure_outputs(image)
@@ -61,14 +62,14 @@ class FeatureExtractor(nn.Module):
         _remove_unused(self.backbone, "", used)
 
     def forward(self, images: Tensor) -> list[Tensor]:
-        """Return a map [B, channels, n / stride, n / stride] for each level."""
+        """Return a feature map [B, channels, n / stride, n / stride] for each stride."""
         maps: list[Tensor] = []
 
         def record(stride: int, _: nn.Module, __: object, output: Tensor) -> None:
             # Layers without padding lose a row, which would shift the levels against each other.
             lost = math.ceil(int(images.shape[-1]) / stride) - int(output.shape[-1])
             maps.append(pad(output, (0, lost, 0, lost)) if lost else output)
-            if torch.compiler.is_exporting():  # it cannot follow an exception
+            if torch.compiler.is_exporting():  # torch.export cannot trace an exception
                 maps[-1] = maps[-1].clone()  # what is left of the network may work in place
             elif len(maps) == len(self.levels):
                 raise _LastMapReachedError
@@ -82,7 +83,7 @@ class FeatureExtractor(nn.Module):
         return maps
 
     def load_weights(self, spec: ModelSpec) -> None:
-        """Load `spec.weights`, of a classifier or a detector; raise E127 if they do not fit."""
+        """Load backbone weights from a classifier or detector, or raise E127 on a mismatch."""
         if not self._lacks_weights:
             return
         state = self.backbone.state_dict()
@@ -111,7 +112,7 @@ class FeatureExtractor(nn.Module):
 
 
 def _build_classifier(spec: ModelSpec) -> tuple[Backbone, nn.Module, bool]:
-    """Return the network, what normalises its input, and whether it still lacks its weights."""
+    """Return the backbone, its input normalisation, and whether weights must still be loaded."""
     if isinstance(spec, PretrainedSpec):
         source, lacks_weights = load_pretrained_backbone(replace(spec, size=TRIAL_SIZE))
         return source, build_normalisation(source, spec), lacks_weights
@@ -134,7 +135,8 @@ def _choose_levels(
     if stride not in ends:
         raise ScenarioError(
             codes.CONFLICTING_SETTINGS,
-            f"has no convolutional feature map of stride {stride}, which the detector needs",
+            f"the network has no convolutional feature map of stride {stride}, which the detector"
+            " needs",
             fix=f"set task.stride to one of {sorted(ends)}"
             if ends
             else "use a convolutional network, such as timm/resnet18.a1_in1k",

@@ -1,4 +1,4 @@
-"""Draw the crops that a detector learns from: in a whole image, a small finding is too rare."""
+"""Sample training crops for a detector, since small findings are sparse in whole images."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from p2pftl.learning.tasks.detection.network import Target
 from p2pftl.learning.tasks.interfaces import Batch, RowIndices
 
 MAX_LOG_ZOOM = 0.2
-MAX_OFFSET, MAX_WHOLE_OFFSET = 0.3, 0.08  # of the side of a crop, and of a whole image
+MAX_OFFSET = 0.3  # fraction of the side of a crop
+MAX_WHOLE_OFFSET = 0.08  # fraction of the side of a whole image
 
 
 def draw_crops(
@@ -60,9 +61,10 @@ def _draw_centre(
 def _cut_crop(
     cohort: BoxCohort, row: int, corner: list[int], span: int, side: int, mirrored: list[int]
 ) -> tuple[Tensor, Target]:
-    """Cut a square of `span` pixels at (x, y); a finding that is mostly outside it is ignored."""
+    """Crop a square of `span` pixels with its boxes, ignoring boxes that lie mostly outside."""
     image = torch.from_numpy(cohort.images([row])[0])
     image = resized_crop(image, corner[1], corner[0], span, span, [side, side], antialias=False)
+    # Map the boxes and the ignored regions to the crop's coordinates.
     regions = cohort.get_ignored(row)[:, :4]
     whole = (np.concatenate((cohort.boxes[row], regions)) - corner * 2) * side / span
     for axis in mirrored:

@@ -1,4 +1,4 @@
-"""What a detector adds to the common learner: a loss that needs the targets, and a threshold."""
+"""The learner for object detection, with its training objective and score threshold."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ KnownBoxes = UserDict[bytes, np.ndarray]
 
 
 class DetectionObjective(NetworkObjective):
-    """Gives the network the targets too, by which it samples the regions to learn from."""
+    """A training objective that passes the targets to the detector, which samples regions."""
 
     def compute_outputs(self, batch: Batch) -> Tensor:
         assert isinstance(self.network.module, CascadeRcnn)
@@ -43,11 +43,11 @@ class DetectionObjective(NetworkObjective):
 
 @dataclass(frozen=True, kw_only=True)
 class DetectionLearner(NetworkLearner):
-    """A learner that remembers detections, since a whole image costs as much as many crops.
+    """A detector's learner, which caches detections because whole images are slow to run.
 
     Attributes:
-        known: by the hash of the model; the twins of a process share it
-        recent: keeps those of this twin's last and best model in `known`
+        known: cached detections by model hash, weakly referenced and shared by a process's twins
+        recent: strong references that keep this twin's two most recent models in `known`
     """
 
     known: WeakValueDictionary[bytes, KnownBoxes]
@@ -80,7 +80,7 @@ class DetectionLearner(NetworkLearner):
         return [known[key] for key in keys]
 
     def choose_threshold(self, rule: ThresholdRule, vector: Vector, data: CurrentData) -> Threshold:
-        """Return the score above which a box is reported, from the validation patients."""
+        """Choose the score threshold for reporting a box, using the validation patients."""
         cohort = self.cohort("validation", data)
         matches = match_detections(self.detect(vector, cohort), cohort)
         return rule.choose_for_boxes(matches.finding_scores, matches.false_scores)

@@ -1,4 +1,16 @@
-"""A Cascade R-CNN (Cai and Vasconcelos 2018) made of torchvision's parts."""
+"""A Cascade R-CNN detector built from torchvision's components.
+
+A region proposal network scores fixed boxes (anchors) on a feature map, and proposes the best ones.
+Up to three stages then classify and refine the proposals in turn. The stages count a box as
+positive from an intersection over union (IoU) of 0.5, 0.6 and 0.7. A proposal with IoU 0.55, for
+example, is positive for the first stage, and for the second only if the first has improved it. A
+detection has the box of the last stage and the mean probability of all stages.
+
+The output has a fixed shape, so that the network can be exported.
+
+See Cai and Vasconcelos 2018, https://arxiv.org/abs/1712.00726, and for the focal loss Lin et al.
+2017, https://arxiv.org/abs/1708.02002.
+"""
 
 from __future__ import annotations
 
@@ -29,18 +41,19 @@ STAGE_IOUS = (0.5, 0.6, 0.7)
 STAGE_WEIGHTS = (1.0, 0.5, 0.25)
 BOX_LOSS_WEIGHT = 0.5
 NMS_IOU = 0.2  # findings of one class seldom overlap
-CANDIDATES, PROPOSALS = 200, 64  # of a whole image, before and after non-maximum suppression
+CANDIDATES = 200  # proposals per whole image before non-maximum suppression
+PROPOSALS = 64  # and after it
 
 Target = Mapping[str, Tensor]
 """The findings of an image: `boxes` [k, 4] and `labels` [k], and `ignored` regions [m, 4]."""
 
 
 class CascadeRcnn(GroupedNetwork):
-    """Merges the levels of a backbone into one feature map, proposes regions, and refines them.
+    """A detector that builds one feature map, proposes regions, and refines them in stages.
 
-    It takes grey images [B, 1, size, size] from 0 to 1, and returns their best boxes whatever the
-    score, [B, MAX_DETECTIONS, 6]: left, top, right and bottom in pixels, score, and class from 1.
-    Rows of zeros fill that up. All layers behind the backbone are one layer group, the head.
+    The input is greyscale images [B, 1, size, size] from 0 to 1. The output is the top-scoring
+    boxes, [B, MAX_DETECTIONS, 6], padded with rows of zeros: left, top, right and bottom in pixels,
+    score, and class from 1. All layers after the backbone form one layer group, the head.
 
     Args:
         classes: number of classes, with the background
@@ -60,7 +73,9 @@ class CascadeRcnn(GroupedNetwork):
         hidden: int,
     ) -> None:
         super().__init__()
-        self.body, self.size, self.stride = body, size, min(body.levels)
+        self.body = body
+        self.size = size
+        self.stride = min(body.levels)
         # The statistics of GroupNorm would differ between a crop and a whole image.
         self.pyramid = ops.FeaturePyramidNetwork(body.channels, channels, norm_layer=nn.BatchNorm2d)
         del self.pyramid.layer_blocks[1:]  # only the finest map is used
@@ -92,6 +107,7 @@ class CascadeRcnn(GroupedNetwork):
         features = features.contiguous()
         losses = [loss]
         for stage, weight in zip(self.stages, STAGE_WEIGHTS, strict=False):
+            # Proposals in ignored regions count as neither findings nor background.
             boxes = [
                 own[~_find_ignored(own, target["ignored"])] if len(target["ignored"]) else own
                 for own, target in zip(boxes, targets, strict=True)
@@ -102,7 +118,8 @@ class CascadeRcnn(GroupedNetwork):
             logits, deltas = _run_stage(stage, features, boxes)
             class_loss, box_loss = fastrcnn_loss(logits, deltas, labels, wanted)
             losses.append(weight * (class_loss + BOX_LOSS_WEIGHT * box_loss))
-            moved = _move_boxes(stage, torch.cat(boxes), deltas.detach(), side)
+            # The next stage trains on this stage's refined boxes.
+            moved = _apply_box_deltas(stage, torch.cat(boxes), deltas.detach(), side)
             boxes = [*torch.split(_select_best_class(moved, logits), [*map(len, boxes)])]
         return torch.stack(losses)
 
@@ -132,6 +149,7 @@ class CascadeRcnn(GroupedNetwork):
         count = len(features)
         anchors, logits, deltas = self._score_anchors(features)
         kinds, matched = network.assign_targets_to_anchors([anchors] * count, targets)
+        # Exclude background anchors in ignored regions from the loss, with the label -1.
         for own, target in zip(kinds, targets, strict=True):
             if len(target["ignored"]):
                 own[(own == 0) & _find_ignored(anchors, target["ignored"])] = -1
@@ -147,11 +165,11 @@ class CascadeRcnn(GroupedNetwork):
         return kept, loss / found.sum().clamp(min=1)
 
     def _detect(self, image: Tensor) -> Tensor:
-        """Return the boxes of one image; every tensor has a fixed shape.
+        """Detect the boxes in one image, using fixed tensor shapes so that export works.
 
         torchvision's own filters drop rows by their values, which `torch.export` cannot follow.
         """
-        # a traced file has no check of the size but this
+        # In a traced model, this reshape is the only check of the image size.
         features = self.compute_features(image.reshape(1, image.shape[1], self.size, self.size))
         anchors, logits, deltas = self._score_anchors(features)
         logits, best = logits.topk(min(CANDIDATES, len(anchors)))
@@ -163,17 +181,18 @@ class CascadeRcnn(GroupedNetwork):
         proposals = self._suppress(boxes, scores, self.proposals.nms_thresh, PROPOSALS)
         features = features.contiguous()
         boxes = proposals[:, :4]
-        shares = []
+        # Refine the boxes stage by stage, and average the stages' probabilities.
+        probabilities = []
         for stage in self.stages:
             logits, deltas = _run_stage(stage, features, [boxes])
-            shares.append(logits.softmax(1)[:, 1:])
-            moved = _move_boxes(stage, boxes, deltas, self.size)
+            probabilities.append(logits.softmax(1)[:, 1:])
+            moved = _apply_box_deltas(stage, boxes, deltas, self.size)
             boxes = _select_best_class(moved, logits)
-        scores = torch.stack(shares).mean(0) * (proposals[:, 4:5] > 0)
+        scores = torch.stack(probabilities).mean(0) * (proposals[:, 4:5] > 0)
         return self._suppress(moved, scores, NMS_IOU, MAX_DETECTIONS)
 
     def _suppress(self, boxes: Tensor, scores: Tensor, iou: float, count: int) -> Tensor:
-        """Return [count, 6]: the boxes that no better one of their class overlaps, then zeros.
+        """Apply per-class non-maximum suppression, and return [count, 6], padded with zeros.
 
         Args:
             boxes: [n, classes, 4], with `scores` [n, classes]
@@ -181,6 +200,7 @@ class CascadeRcnn(GroupedNetwork):
         scores = scores * (boxes[..., 2:] > boxes[..., :2]).all(2)
         kinds = torch.arange(1, scores.shape[1] + 1).to(scores).expand_as(scores)
         rows = torch.cat((boxes, scores[..., None], kinds[..., None]), 2).flatten(0, 1)
+        # Offset the boxes by class, so that different classes never overlap.
         apart = rows[:, :4] + rows[:, 5:] * (self.size + 1)
         kept = torch.cat((rows[ops.nms(apart, rows[:, 4], iou)], rows.new_zeros(count, 6)))
         kept = kept[torch.arange(count)]
@@ -189,7 +209,7 @@ class CascadeRcnn(GroupedNetwork):
 
 @torch.inference_mode()
 def detect_boxes(network: Callable[[Tensor], Tensor], image: np.ndarray) -> np.ndarray:
-    """Return the rows [k, 6] of a detector's output for one image [1, 1, n, n] that count."""
+    """Run a detector on one image [1, 1, n, n], and return the boxes [k, 6] above MIN_SCORE."""
     rows = network(torch.from_numpy(image))[0].cpu()
     return rows[(rows[:, 4] > MIN_SCORE) & rows.isfinite().all(1)].numpy()
 
@@ -245,8 +265,8 @@ def _run_stage(stage: Any, features: Tensor, boxes: list[Tensor]) -> tuple[Tenso
     return logits, deltas
 
 
-def _move_boxes(stage: Any, boxes: Tensor, deltas: Tensor, side: int) -> Tensor:
-    """Return each box as each class but the background would have it, [n, classes - 1, 4]."""
+def _apply_box_deltas(stage: Any, boxes: Tensor, deltas: Tensor, side: int) -> Tensor:
+    """Apply each foreground class's regression deltas to the boxes, giving [n, classes - 1, 4]."""
     moved: Tensor = stage.box_coder.decode_single(deltas[:, 4:], boxes)
     return torch.unflatten(moved, 1, (-1, 4)).clamp(0, side)
 
@@ -256,7 +276,7 @@ def _select_best_class(boxes: Tensor, logits: Tensor) -> Tensor:
 
 
 def _find_ignored(boxes: Tensor, regions: Tensor) -> Tensor:
-    """Return which boxes lie in one of the regions with more than a quarter of their area."""
+    """Return a mask of the boxes with over a quarter of their area in one ignored region."""
     inside = boxes[:, None].clamp(regions[:, :2].repeat(1, 2), regions[:, 2:].repeat(1, 2))
     is_ignored: Tensor = (ops.box_area(inside) > ops.box_area(boxes)[:, None] / 4).any(1)
     return is_ignored

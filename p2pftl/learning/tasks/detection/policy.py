@@ -58,7 +58,8 @@ DETECTION_METRICS = MetricSet(
     ),
 )
 ANCHOR_QUANTILES = (0.2, 0.97)
-MIN_ANCHOR, MIN_CROP = 4, 64  # pixels
+MIN_ANCHOR = 4  # pixels
+MIN_CROP = 64  # pixels
 
 
 @dataclass(frozen=True)
@@ -68,16 +69,18 @@ class Detection(NetworkTask):
     It learns from crops, and is tested on whole images.
 
     Attributes:
-        stages: number of stages, each of which improves the boxes of the one before; 1 is Faster
-            R-CNN
-        anchors: sides of the anchor boxes in pixels of `data.size`; empty: from the 20th to the
-            97th percentile of the training boxes. Live mode and DP-SGD need them given
-        aspect_ratios: heights over widths of the anchors; empty: those of the training boxes, or 1
-            if `anchors` are given
-        stride: pixels from one anchor to the next; the backbone is cut behind twice this stride.
-            null: at most half of the middle anchor, and 4, 8 or 16
-        crop: side of the training crops in pixels; null: 2.5 times the largest anchor and at least
-            64, or the whole image if that is more than half of it
+        stages: number of cascade stages, each of which refines the previous stage's boxes. 1 gives
+            Faster R-CNN
+        anchors: side lengths of the anchor boxes, in pixels at `data.size`. If empty, they span the
+            20th to 97th percentile of the training boxes. Live mode and DP-SGD require explicit
+            values
+        aspect_ratios: height-to-width ratios of the anchors. If empty, they follow the training
+            boxes, or are 1 if `anchors` is set
+        stride: distance between anchors in pixels. The backbone is truncated after the feature map
+            of twice this stride. null chooses 4, 8 or 16, if possible at most half the median
+            anchor
+        crop: side length of the training crops in pixels. null uses 2.5 times the largest anchor
+            and at least 64, or the whole image if the crop would exceed half its side
         channels: channels of the feature map
         hidden: width of the hidden layers in the box heads
     """
@@ -103,13 +106,13 @@ class Detection(NetworkTask):
             for setting, reason in UNSUPPORTED_SETTINGS.items()
             if setting not in ("save_predictions=true", "model.backbone", "model.windows")
         },
-        "model.levels": "task.stride decides which depths a detector sees",
+        "model.levels": "task.stride selects the feature maps of a detector",
         "model.layers": "the layer groups of a detector are the blocks of its backbone",
         "source.head": "a detector takes only the backbone of a classifier",
         "arrivals": "new studies have no boxes, which a detector needs",
-        "training.shift": "crops are cut at random places anyway",
-        "training.loss": "a detector has its own losses",
-        "training.augment": "a detector has its own augmentation",
+        "training.shift": "the training crops are already taken at random positions",
+        "training.loss": "a detector uses built-in proposal, class and box losses",
+        "training.augment": "a detector uses a built-in augmentation that also moves the boxes",
     }
 
     @property
@@ -118,7 +121,7 @@ class Detection(NetworkTask):
 
     def find_conflicts(self, scenario: Any) -> Iterator[Conflict]:
         if scenario.uses_dp_sgd and not self.anchors:
-            problem = "no noise covers the training boxes, from which the anchors would follow"
+            problem = "the anchors would be fitted to the training boxes without privacy noise"
             fix = "give the expected sides of findings in pixels, such as task.anchors: [6, 11, 22]"
             yield Conflict("task.anchors", problem, fix)
         if scenario.evaluate.threshold == "youden":
@@ -126,11 +129,23 @@ class Detection(NetworkTask):
             yield Conflict("evaluate.threshold", problem)
 
     def fit_to_data(self, size: int, read_examples: Callable[[], BoxCohort]) -> Self:
-        """Return the task with anchors, stride and crop; raise E304 if no image has a box."""
-        anchors, ratios = (self.anchors, (1.0,)) if self.anchors else _fit_anchors(read_examples())
+        """Fill in the anchors, stride and crop size, or raise E304 without boxes to fit to."""
+        anchors = self.anchors
+        ratios: tuple[float, ...] = (1.0,)
+        if not anchors:
+            anchors, ratios = _fit_anchors(read_examples())
         ratios = self.aspect_ratios or ratios
-        middle = np.median(anchors)
-        stride = self.stride or (16 if middle >= 32 else 8 if middle >= 16 else 4)
+        median = np.median(anchors)
+        stride: Literal[4, 8, 16, 32]
+        if self.stride:
+            stride = self.stride
+        elif median >= 32:
+            stride = 16
+        elif median >= 16:
+            stride = 8
+        else:
+            stride = 4
+        # Round the crop up to a multiple of the coarser feature map's stride.
         crop = max(MIN_CROP, 2 * stride * math.ceil(2.5 * max(anchors) / (2 * stride)))
         crop = min(size, self.crop or (size if crop > size / 2 else crop))
         return replace(self, anchors=anchors, aspect_ratios=ratios, stride=stride, crop=crop)
@@ -163,7 +178,7 @@ class Detection(NetworkTask):
                 raise ValueError("task.stride is not set")
             body = FeatureExtractor(data.model, self.stride)
             body.load_weights(data.model)
-        # Libraries draw different numbers of values for their layers.
+        # Reseed, because libraries consume different amounts of random numbers.
         torch.default_generator.manual_seed(derive_seed(torch.initial_seed(), "detector"))
         keys = ("anchors", "aspect_ratios", "stages", "channels", "hidden")
         return CascadeRcnn(body, len(data.classes), data.size, **{k: vars(self)[k] for k in keys})
@@ -202,13 +217,13 @@ class Detection(NetworkTask):
     def list_answers(
         self, network: Callable[[Tensor], Tensor], cohort: BoxCohort
     ) -> tuple[Any, Any]:
-        """Return the cohort, which has the findings, and the boxes [k, 6] of each image."""
+        """Return the cohort as ground truth, and the detected boxes [k, 6] of each image."""
         return cohort, self._detect(network, cohort)
 
     def predict(
         self, network: Callable[[Tensor], Tensor], cohort: Cohort, card: ModelCard
     ) -> Mapping[str, Sequence[Any]]:
-        """Return the boxes that a run would score, also those below the model's threshold."""
+        """Return the detected boxes, including those below the model's score threshold."""
         return {"boxes": self._detect(network, cohort)}
 
     def _detect(self, network: Callable[[Tensor], Tensor], cohort: Cohort) -> list[Any]:
@@ -220,7 +235,7 @@ class Detection(NetworkTask):
     def list_source_parameters(
         self, data: DataShape, source: ParameterLayout, *, head: bool
     ) -> list[str]:
-        """Return the names of the backbone in a classifier."""
+        """Return the names of the source classifier's parameters, excluding its head."""
         last = source.names_in_groups(source.depth - 1)
         return [name for name in source.names if name not in last]
 
@@ -233,7 +248,7 @@ class Detection(NetworkTask):
 
 
 def _fit_anchors(examples: BoxCohort) -> tuple[tuple[int, ...], tuple[float, ...]]:
-    """Return sides and aspect ratios that cover the boxes, in steps of a factor of about 2."""
+    """Return anchor sizes and aspect ratios that cover the boxes, about a factor of 2 apart."""
     boxes = np.concatenate([np.empty((0, 4)), *examples.boxes])
     if not len(boxes):
         problem = "no training image has a box"

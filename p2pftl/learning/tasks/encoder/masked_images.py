@@ -1,4 +1,12 @@
-"""A common backbone whose head restores the image from the last feature map (Xie et al. 2022)."""
+"""The network for masked image modelling (SimMIM): a backbone and a reconstruction head.
+
+The backbone learns without labels, by predicting pixels that were hidden from it. With the
+defaults, a 64 x 64 image has 64 squares of 8 x 8 pixels, of which 38 are masked. A linear head
+predicts the pixels under each position of the last feature map. The loss is the mean absolute error
+over the masked pixels only.
+
+See Xie et al. 2022, https://arxiv.org/abs/2111.09886.
+"""
 
 from __future__ import annotations
 
@@ -22,9 +30,9 @@ from p2pftl.learning.training_loop import use_own_random_state
 
 
 class RestoringNetwork(GroupedNetwork):
-    """Map images [B, 1, H, W] to images; a linear head gives the pixels under each position.
+    """Reconstructs images [B, 1, H, W] with a linear head on the backbone's last feature map.
 
-    Its tensors have the names of the classifier's, so that each can start from the other.
+    The tensors are named as in the classifier, so either network can initialise the other.
 
     Attributes:
         lacks_weights: whether `model.weights` is still to be loaded
@@ -43,8 +51,11 @@ class RestoringNetwork(GroupedNetwork):
             classifier = build_backbone(spec, 1)
             self.lacks_weights = True
             _, channels, _, side = classifier.eval().compute_last_map(example).shape
-        self.groups, self._compute_map = classifier.groups, classifier.compute_last_map
-        self._size, self._stride = data.size, -(-data.size // side)
+        self.groups = classifier.groups
+        self._compute_map = classifier.compute_last_map
+        self._size = data.size
+        self._stride = -(-data.size // side)
+        # Adopt the classifier's layers, with a head that predicts stride x stride pixels.
         for name, child in classifier.named_children():
             self.add_module(name, child)
         head = nn.Linear(channels, self._stride**2)
@@ -68,7 +79,7 @@ class RestoringNetwork(GroupedNetwork):
 
 
 def build_restoring_network(data: DataShape, seed: int, compute: Compute) -> FlatModule:
-    """Return a `RestoringNetwork` with its initial weights; for errors see `build_model`."""
+    """Build and initialise the image reconstruction network. See `build_model` for errors."""
     with use_own_random_state(torch.device("cpu"), derive_seed(seed, "init")):
         network = RestoringNetwork(data)
         example = torch.zeros(2, 1, data.size, data.size)

@@ -62,14 +62,18 @@ class UniversalEncoder(Classification):
             problem = "every twin has its own classes, so the heads must not be shared"
             yield Conflict("transfer", problem, "use transfer: shared_blocks or fedper")
         if scenario.knowledge and scenario.knowledge.needs_common_classes:
-            problem = "every twin has its own classes, and this policy needs common ones"
-            yield Conflict("knowledge", problem, "use regmean, or leave it out")
+            problem = "every twin has its own classes, but this knowledge policy needs common ones"
+            yield Conflict("knowledge", problem, "use knowledge: regmean or null")
         source = scenario.data.source
         if scenario.privacy and isinstance(source, Domains) and source.left_out:
-            yield report_leak("data.left_out", "its twin fits a head without noise", "leave it out")
+            yield report_leak(
+                "data.left_out",
+                "the left-out twin fits a head without noise",
+                "remove data.left_out",
+            )
 
     def describe_goal(self, classes: tuple[str, ...]) -> str:
-        return "to answer a question of its own with a head of its own"
+        return "to tell apart its own classes with a private head"
 
     def build_flat_network(self, data: DataShape, seed: int, compute: Compute) -> FlatModule:
         from p2pftl.learning.tasks.model_info import check_embeddings
@@ -95,8 +99,8 @@ class MaskedImages(NetworkTask):
     """Train the backbone without labels, by masked image modelling (SimMIM, Xie et al. 2022).
 
     Attributes:
-        unit: side of a masked square, pixels
-        ratio: share of the squares that are masked
+        unit: side length of a masked square, in pixels
+        ratio: fraction of the squares that are masked
     """
 
     unit: Annotated[int, Interval(ge=4, le=64)] = 8
@@ -125,17 +129,17 @@ class MaskedImages(NetworkTask):
     unsupported: ClassVar[Mapping[str, str]] = {
         **{key: text for key, text in NetworkTask.unsupported.items() if key != "model.backbone"},
         **_UNSUPPORTED_SETTINGS,
-        "training.loss": "the error over masked pixels is the loss",
-        "training.augment": "masked images have their own augmentation",
+        "training.loss": "the loss is always the error over the masked pixels",
+        "training.augment": "the images are augmented by the built-in masking",
     }
 
     def find_conflicts(self, scenario: Any) -> Iterable[Conflict]:
         if isinstance(scenario.model, CustomModelSpec):
-            problem = "the feature maps of a network of your own are not known"
-            yield Conflict("model", problem, "use a built-in network, or one of the hub")
+            problem = "masked image modelling cannot locate the feature maps of a custom network"
+            yield Conflict("model", problem, "use a built-in network, or one from the hub")
         if 0 < scenario.data.source.size <= self.unit:
             yield Conflict(
-                "task.unit", "one square would hide the whole image", "use a smaller one"
+                "task.unit", "one square would hide the whole image", "use a smaller task.unit"
             )
 
     def describe_network(self) -> str:
@@ -166,7 +170,7 @@ class MaskedImages(NetworkTask):
         )
 
     def mask(self, images: Tensor, generator: np.random.Generator) -> Batch:
-        """Hide random squares of images [B, 1, H, W]; the targets are images and hidden pixels."""
+        """Mask random squares of images [B, 1, H, W]. The targets are the images and masks."""
         import torch
 
         side = images.shape[-1]
@@ -194,7 +198,10 @@ class MaskedImages(NetworkTask):
         return {"error": self._measure_errors(network, cohort)[:, 0].tolist()}
 
     def _measure_errors(self, network: Callable[[Tensor], Tensor], cohort: Cohort) -> Tensor:
-        """Return the errors [N, 2] of the network and of the visible mean, with fixed masks."""
+        """Return the reconstruction errors [N, 2] of the network and of a mean-pixel baseline.
+
+        The masks are the same in every call.
+        """
         import torch
 
         generator = make_generator(0, "mask")
@@ -203,11 +210,11 @@ class MaskedImages(NetworkTask):
             batch = self.mask(torch.from_numpy(cohort.images(rows)), generator)
             images, is_hidden = batch.targets
             plain = _average_pixels(images, ~is_hidden)[..., None, None].expand_as(images)
-            answers = torch.cat((network(batch.inputs), plain), 1)
-            errors.append(_average_pixels((answers - images).abs(), is_hidden))
+            predictions = torch.cat((network(batch.inputs), plain), 1)
+            errors.append(_average_pixels((predictions - images).abs(), is_hidden))
         return torch.cat(errors)
 
 
 def _average_pixels(values: Tensor, is_counted: Tensor) -> Tensor:
-    """Return the means [B, C] of values [B, C, H, W] over some pixels [B, 1, H, W]."""
+    """Average values [B, C, H, W] over the pixels in a mask [B, 1, H, W], giving [B, C]."""
     return (values * is_counted).sum((2, 3)) / is_counted.sum((2, 3))

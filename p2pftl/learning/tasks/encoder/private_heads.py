@@ -60,10 +60,11 @@ class PrivateHeadLearner(ClassificationLearner):
         optimizer_state: OptimizerState | None,
         teachers: Sequence[Teacher] = (),
     ) -> LocalTrainingResult:
-        """Train with logits that are centred in each batch; the bias takes over the last mean.
+        """Train with logits centred per batch, then fold the last batch's mean into the bias.
 
-        Pooled features have a large common part. Without centring, the first steps spend the
-        encoder on moving it (mean-only batch normalisation, Salimans and Kingma 2016).
+        Pooled features have a large common component. Without centring, the first steps would
+        distort the encoder just to shift that component. This is mean-only batch normalisation
+        (Salimans and Kingma 2016, https://arxiv.org/abs/1602.07868).
         """
         means = []
         has_bags = self.cohort("train", data).bags is not None

@@ -29,11 +29,11 @@ def compute_label_metrics(
     scores: dict[str, object] = {}
     for key, compute in METRICS.items():
         values: dict[str, float | None] = {}
-        for name, answers, truth in zip(names, logits.T, targets.T, strict=True):
+        for name, label_logits, truth in zip(names, logits.T, targets.T, strict=True):
             known = np.isfinite(truth)
             labels = truth[known] == 1
             has_both = labels.any() and not labels.all()
-            value = compute(answers[known].astype(np.float64), labels) if has_both else None
+            value = compute(label_logits[known].astype(np.float64), labels) if has_both else None
             values[name] = value if value is None else round(value, 7)
         defined = [value for value in values.values() if value is not None]
         scores[key] = round(float(np.mean(defined)), 7) if defined else None
@@ -42,7 +42,7 @@ def compute_label_metrics(
 
 
 def compute_average_precision(scores: Scores, labels: Labels) -> float:
-    """Return the precision at each threshold, weighted by the recall that is gained there."""
+    """Return the average precision: the sum over thresholds of precision times recall gained."""
     order = np.argsort(-scores, kind="stable")
     ends = np.flatnonzero(np.append(np.diff(scores[order]) != 0, True))  # tied scores are one
     found = labels[order].cumsum()[ends]
@@ -51,7 +51,7 @@ def compute_average_precision(scores: Scores, labels: Labels) -> float:
 
 
 def compute_f1(scores: Scores, labels: Labels) -> float:
-    """Return the harmonic mean of precision and recall where `scores` are above 0."""
+    """Return the F1 score, counting `scores` above 0 as positive predictions."""
     predicted = scores > 0
     return float(2 * (predicted & labels).sum() / (predicted.sum() + labels.sum()))
 

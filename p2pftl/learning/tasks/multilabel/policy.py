@@ -39,8 +39,9 @@ class Multilabel(TargetTask):
     and metrics.
 
     Attributes:
-        key_slices: where labels belong to a series, study or patient: the share of a series'
-            slices that each is judged by, those where it is most probable; 1 for the mean of all
+        key_slices: fraction of a series' slices used to predict each label when labels belong to a
+            series, study or patient. The slices where the label is most probable are used. 1
+            averages all slices
     """
 
     key_slices: Annotated[float, Interval(gt=0, le=1)] = field(default=KEY_SHARE, kw_only=True)
@@ -63,7 +64,7 @@ class Multilabel(TargetTask):
         if catalogue.amounts:
             raise DataError(
                 codes.INVALID_LABEL,
-                f"{catalogue.amounts[0]} has other values than 0 and 1",
+                f"the label column {catalogue.amounts[0]} has values other than 0 and 1",
                 where="data.targets",
                 fix="write 0, 1, or nothing if unknown; for other numbers use `task: regression`",
             )
@@ -92,7 +93,7 @@ class Multilabel(TargetTask):
         return compute_label_metrics(logits, cohort.targets[cohort.case_rows], cohort.target_names)
 
     def estimate_scores(self, cases: PredictedCases) -> Scores:
-        """Return the metrics of `score`, and sensitivity and specificity at one half."""
+        """Return the metrics with intervals, plus sensitivity and specificity at threshold 0.5."""
         from p2pftl.learning.tasks.multilabel.metrics import compute_label_metrics
 
         logits, truth, patients, names = cases
@@ -101,8 +102,8 @@ class Multilabel(TargetTask):
         )
         for name, own, labels in zip(names, logits.T, truth.T, strict=True):
             known = np.isfinite(labels)
-            has = 1.0 * (labels == 1)
-            lacks = 1.0 * (labels == 0)
+            has = (labels == 1).astype(np.float64)
+            lacks = (labels == 0).astype(np.float64)
             scores["auroc", name] = estimate_auroc(
                 own[None, known], has[known] > 0, patients[known]
             )
@@ -114,8 +115,10 @@ class Multilabel(TargetTask):
         """Return the probability of each label."""
         import torch
 
-        shares = torch.from_numpy(outputs).sigmoid()
-        return {f"p({name})": shares[:, k].tolist() for k, name in enumerate(card["classes"])}
+        probabilities = torch.from_numpy(outputs).sigmoid()
+        return {
+            f"p({name})": probabilities[:, k].tolist() for k, name in enumerate(card["classes"])
+        }
 
     def list_answers(
         self, network: Callable[[Tensor], Tensor], cohort: Cohort

@@ -36,14 +36,15 @@ Values = npt.NDArray[np.float64]
 class Regression(TargetTask):
     """Predict a continuous value for each image.
 
-    The network learns (value - mean) / deviation. All twins use the same two numbers, else what
-    they exchange would not fit.
+    The network learns (value - mean) / deviation. All twins use the same mean and deviation, so
+    that their models can be merged.
 
     Attributes:
-        mean: mean of the values; null: that of all training images, which the twins tell each other
-        deviation: standard deviation of the values; null: that of all training images
-        huber: errors beyond this many deviations count linearly, so that a few wrong values do
-            little harm (Huber 1964); null: the squared error
+        mean: mean of the target values. null computes it from the training images of all twins
+        deviation: standard deviation of the target values. null computes it from the training
+            images of all twins
+        huber: threshold of the Huber loss, in standard deviations. Larger errors count linearly,
+            which limits the effect of outliers (Huber 1964). null uses the squared error
     """
 
     mean: float | None = None
@@ -63,7 +64,7 @@ class Regression(TargetTask):
         return self.mean is None or self.deviation is None
 
     def check_data(self, catalogue: Catalogue) -> None:
-        """Check that there is one number for each image.
+        """Check that the data have a single target column.
 
         Raises:
             DataError: E333
@@ -71,20 +72,21 @@ class Regression(TargetTask):
         if len(catalogue.classes) > 1:
             raise DataError(
                 codes.INVALID_LABEL,
-                f"{len(catalogue.classes)} values for each image, and regression estimates one",
+                f"the data have {len(catalogue.classes)} values for each image, but regression"
+                " predicts only one",
                 where="data.targets",
                 fix=f"for example targets: [{catalogue.classes[0]}]",
             )
 
     def choose_pooling(self, negative: int | None) -> Pooling:
-        """Return the mean of all slices."""
+        """Return mean pooling over all slices."""
         return Pooling()
 
     def describe_goal(self, classes: tuple[str, ...]) -> str:
         return f"to estimate {classes[0]}"
 
     def describe_outputs(self, target_scale: tuple[float, float]) -> Mapping[str, float]:
-        """Return `mean` and `deviation`: an estimate is output * deviation + mean."""
+        """Return the constants for prediction = output * `deviation` + `mean`."""
         mean, deviation = target_scale
         return {
             "mean": mean if self.mean is None else self.mean,
@@ -96,7 +98,7 @@ class Regression(TargetTask):
         return super(Regression, chosen).build_learner(setup)
 
     def get_targets(self, cohort: Cohort, rows: RowIndices) -> Tensor:
-        """Return the values of some images as the network learns them."""
+        """Return the standardised target values of the images at `rows`."""
         assert self.mean is not None
         assert self.deviation is not None
         return (super().get_targets(cohort, rows) - self.mean) / self.deviation
@@ -119,28 +121,28 @@ class Regression(TargetTask):
         return compute_errors(*self.list_answers(network, cohort))
 
     def estimate_scores(self, cases: PredictedCases) -> Scores:
-        """Return the metrics of `score`, and the bias: the mean of estimate minus truth."""
+        """Return the metrics with intervals, plus the bias (mean of prediction minus truth)."""
         assert self.mean is not None
         assert self.deviation is not None
         known = np.isfinite(cases.targets[:, 0])
         values = cases.targets[known, 0]
-        answers = cases.results[known, 0] * self.deviation + self.mean
+        predictions = cases.results[known, 0] * self.deviation + self.mean
 
         def score(kept: Bools) -> Mapping[str, float | None]:
-            bias = (answers - values)[kept].mean() if kept.any() else None
-            return compute_errors(values[kept], answers[kept]) | {"bias": bias}
+            bias = (predictions - values)[kept].mean() if kept.any() else None
+            return compute_errors(values[kept], predictions[kept]) | {"bias": bias}
 
         return resample_scores(score, cases.patients[known])
 
     def tabulate_outputs(self, outputs: Values, card: ModelCard) -> dict[str, list[Any]]:
-        """Return the estimate, in the unit of the training values."""
+        """Return a table column of predictions, in the unit of the training values."""
         scale = card["outputs"]
         return {card["classes"][0]: (outputs[:, 0] * scale["deviation"] + scale["mean"]).tolist()}
 
     def list_answers(
         self, network: Callable[[Tensor], Tensor], cohort: Cohort
     ) -> tuple[Values, Values]:
-        """Return the values that are known, and their estimates, [N] each."""
+        """Return the known target values and their predictions, [N] each."""
         from p2pftl.learning.tasks.image_network import compute_case_predictions
 
         assert self.mean is not None
@@ -151,16 +153,16 @@ class Regression(TargetTask):
         return values[known], (outputs * self.deviation + self.mean)[known]
 
 
-def compute_errors(values: Values, answers: Values) -> dict[str, float | None]:
+def compute_errors(values: Values, predictions: Values) -> dict[str, float | None]:
     """Return mean absolute error, RMSE and R2; None where they are undefined.
 
     Args:
         values: true values, [N]
-        answers: estimated values, [N]
+        predictions: predicted values, [N]
     """
     if not len(values):
         return {"mae": None, "rmse": None, "r2": None}
-    errors = answers - values
+    errors = predictions - values
     spread = float(np.var(values))
     squared = float(np.mean(errors**2))
     return {

@@ -1,4 +1,13 @@
-"""Cross-entropy plus soft Dice loss for partially labelled volumes."""
+"""Cross-entropy plus soft Dice loss for partially labelled volumes.
+
+Sites may contour different structures. A site that contours only the heart labels the lungs as
+background, and an ordinary loss would teach the network that there are no lungs. The marginal loss
+instead merges uncontoured structures with the background. If the network gives a background voxel
+of that site the probabilities 0.2 (background), 0.1 (heart) and 0.7 (lung), the cross-entropy is
+-log(0.2 + 0.7). With all structures contoured, this is the ordinary loss.
+
+See Shi et al. 2021, https://arxiv.org/abs/2007.03868.
+"""
 
 from __future__ import annotations
 
@@ -13,11 +22,9 @@ LEAST_PROBABILITY = 1e-30  # its logarithm is finite
 
 
 def compute_partial_loss(logits: Tensor, targets: PatchTargets, balance: float = 0.0) -> Tensor:
-    """Return cross-entropy plus soft Dice of some patches.
+    """Return the marginal cross-entropy plus the soft Dice loss of a batch of patches.
 
-    A structure that was not contoured may be anywhere in the background. So its probability and
-    that of the background are added before the cross-entropy is computed (marginal loss, Shi et al.
-    2021), and its Dice is left out.
+    Structures that were not contoured count as background, and are left out of the Dice loss.
 
     Args:
         logits: output of the network, [B, 1 + structures, ...]
@@ -32,13 +39,14 @@ def compute_partial_loss(logits: Tensor, targets: PatchTargets, balance: float =
     is_true = one_hot(masks, classes).to(probabilities)
     counts = is_true.sum(1)
 
-    # row k: the classes that a voxel may have whose mask is k
+    # Row k marks the classes that are compatible with the mask value k.
     possible = torch.eye(classes, device=logits.device).repeat(len(logits), 1, 1)
     possible[:, 0, 1:] = 1 - contoured
     marginal = (probabilities * torch.bmm(is_true, possible)).sum(-1)
     weights = (counts.sum(0).clamp(min=1) ** -balance)[masks]
     cross_entropy = -(weights * marginal.clamp(min=LEAST_PROBABILITY).log()).sum() / weights.sum()
 
+    # Compute soft Dice over the batch, for the structures that are contoured and present.
     overlap = (torch.bmm(marginal[:, None], is_true)[:, 0, 1:] * contoured).sum(0)
     total = ((probabilities.sum(1) + counts)[:, 1:] * contoured).sum(0)
     dice = (2 * overlap + SMOOTHING) / (total + SMOOTHING)

@@ -18,22 +18,24 @@ from p2pftl.data.volumes.cohort import StructureMask, VolumeCohort, list_labels
 from p2pftl.data.volumes.geometry import Geometry
 from p2pftl.data.volumes.regions import Box, Mask, join_boxes
 
-MIN_IOU = 0.1  # of a lesion and its finding, as in the PI-CAI challenge (Saha et al. 2024)
-CUBES_MM, FEW_POINTS = (8, 3), 5000  # they change only how long HD95 takes
+MIN_IOU = 0.1  # between a true and a predicted lesion, as in PI-CAI (Saha et al. 2024)
+# These two affect only the speed of HD95, see `_find_percentile`.
+CUBES_MM = (8, 3)
+FEW_POINTS = 5000
 
 Points = npt.NDArray[np.float64]
 
 
 def compute_segmentation_metrics(
-    cohort: VolumeCohort, answers: Iterable[StructureMask]
+    cohort: VolumeCohort, predictions: Iterable[StructureMask]
 ) -> dict[str, object]:
-    """Return the metrics of the answers for some volumes.
+    """Return the Dice, HD95 and lesion-wise metrics of the predicted masks for a cohort.
 
-    A structure counts in the volumes where it was contoured. Where neither the mask nor the answer
-    has it, it has no Dice and no HD95, and counts as a scan without false positives.
+    A structure counts in the volumes where it was contoured. If it is in neither the true nor the
+    predicted mask, it has no Dice and no HD95, and counts as a scan without false positives.
 
     Args:
-        answers: class of each voxel of the training grid, for each volume
+        predictions: class of each voxel of the training grid, for each volume
 
     Returns:
         - dice, hd95, lesion_sensitivity, false_positives: mean over the structures
@@ -43,7 +45,7 @@ def compute_segmentation_metrics(
 
         A value without any voxel to judge is None.
     """
-    dice, distance, lesions, found, false = measure_volumes(cohort, answers)
+    dice, distance, lesions, found, false = measure_volumes(cohort, predictions)
     totals = np.nansum(lesions, 0)
     sensitivity = np.nansum(found, 0, keepdims=True) / np.where(totals, totals, np.nan)
     by_patient = {"dice": dice, "hd95": distance}
@@ -63,19 +65,19 @@ def compute_segmentation_metrics(
 
 
 def measure_volumes(
-    cohort: VolumeCohort, answers: Iterable[StructureMask]
+    cohort: VolumeCohort, predictions: Iterable[StructureMask]
 ) -> npt.NDArray[np.float64]:
     """Return Dice, HD95 in mm and the counts of `match_lesions`, [5, volumes, structures].
 
-    What cannot be judged is NaN.
+    Undefined values are NaN.
     """
     shape = len(cohort), len(cohort.structures)
     dice = np.full(shape, np.nan)
     distance = np.full(shape, np.nan)
     lesions, found, false = np.where(cohort.contoured, np.zeros((3, *shape)), np.nan)
-    for row, answer in zip(range(len(cohort)), answers, strict=True):
+    for row, prediction in zip(range(len(cohort)), predictions, strict=True):
         original = cohort.get_original(row)
-        for number, box, true, predicted in pair_masks(cohort, row, answer):
+        for number, box, true, predicted in pair_masks(cohort, row, prediction):
             at = row, number - 1
             dice[at] = compute_dice(true, predicted, original.geometry.thicknesses[box[0]])
             distance[at] = compute_hd95(true, predicted, original.geometry, box)
@@ -84,26 +86,28 @@ def measure_volumes(
 
 
 def pair_masks(
-    cohort: VolumeCohort, row: int, answer: StructureMask
+    cohort: VolumeCohort, row: int, prediction: StructureMask
 ) -> Iterator[tuple[int, Box, Mask, Mask]]:
-    """Yield the contoured structures that a patient's masks or answer have, on the original voxels.
+    """Yield the true and predicted mask of each contoured structure, at the original resolution.
+
+    Structures that are absent from both are skipped.
 
     The predicted mask is the one that `predict` writes: it includes the structures nested in it.
 
     Args:
-        answer: class of each voxel of the training grid
+        prediction: class of each voxel of the training grid
 
     Yields:
         The number of the structure, a box, and in it the true and the predicted mask.
     """
     original = cohort.get_original(row)
     labels = list_labels(cohort.nested, cohort.structures)
-    answer = original.restore(answer)
-    boxes = dict(enumerate(find_objects(answer), 1))
+    prediction = original.restore(prediction)
+    boxes = dict(enumerate(find_objects(prediction), 1))
     for number, region in original.regions.items():
         box = join_boxes([region.box, *filter(None, map(boxes.get, labels[number - 1]))])
         if (true := region.unpack(box)).size:
-            yield number, box, true, reduce(or_, (answer[box] == k for k in labels[number - 1]))
+            yield number, box, true, reduce(or_, (prediction[box] == k for k in labels[number - 1]))
 
 
 def compute_dice(true: Mask, predicted: Mask, thicknesses: Sequence[float]) -> float:
@@ -138,16 +142,17 @@ def compute_hd95(true: Mask, predicted: Mask, geometry: Geometry, box: Box) -> f
 
 
 def match_lesions(true: Mask, predicted: Mask) -> tuple[int, int, int]:
-    """Return the number of lesions, of those that were found, and of false findings.
+    """Return the numbers of true lesions, detected lesions and false positives.
 
-    Lesions and findings are sets of voxels that touch at a face, an edge or a corner. A lesion and
-    a finding match if their intersection is at least `MIN_IOU` of their union, one to one:
-    a finding that covers several lesions has found one. A further match of a lesion is not false.
+    Lesions are 26-connected components. A true and a predicted lesion match if their IoU is at
+    least `MIN_IOU`. Matching is one to one, so a prediction that covers several lesions detects
+    only one. An extra match of a detected lesion is not a false positive.
     """
     common = true & predicted
     (lesions, lesion_sizes), (findings, finding_sizes) = (
-        _number_parts(mask, common) for mask in (true, predicted)
+        _label_components(mask, common) for mask in (true, predicted)
     )
+    # Count the common voxels of each (true, predicted) pair, encoded as one integer.
     keys, overlaps = np.unique(lesions * len(finding_sizes) + findings, return_counts=True)
     lesion, finding = np.divmod(keys, max(len(finding_sizes), 1))
     unions = lesion_sizes[lesion] + finding_sizes[finding] - overlaps
@@ -158,14 +163,14 @@ def match_lesions(true: Mask, predicted: Mask) -> tuple[int, int, int]:
     return len(lesion_sizes), int((partners >= 0).sum()), len(finding_sizes) - len({*finding})
 
 
-def _number_parts(mask: Mask, at: Mask) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
-    """Return the connected part, from 0, of each voxel of `at`, and the size of each part."""
+def _label_components(mask: Mask, at: Mask) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
+    """Return the connected-component index of each voxel in `at`, and the component sizes."""
     parts, count = label(mask, np.ones((3, 3, 3)))
     return parts[at].astype(np.int64) - 1, np.bincount(parts[mask], minlength=count + 1)[1:]
 
 
 def _find_surface(mask: Mask, geometry: Geometry) -> Points:
-    """Return the centres [k, 3] in mm of the voxels that have a face towards the outside."""
+    """Return the coordinates [k, 3] of a mask's surface voxels, in mm."""
     inner = mask[1:-1, 1:-1, 1:-1].copy()
     for axis in range(3):
         for side in (slice(2, None), slice(-2)):  # many times as fast as binary_erosion
@@ -178,16 +183,18 @@ def _find_surface(mask: Mask, geometry: Geometry) -> Points:
 
 
 def _find_percentile(points: Points, others: Points) -> float:
-    """Return the 95th percentile of the distance from each point to the nearest of the others.
+    """Return the 95th percentile of the distances from `points` to their nearest in `others`.
 
-    The answer of an untrained network has millions of points. So one point of each cube is measured
-    first, which bounds the distances of the rest, and only those that may decide are measured too.
-    The result is exact.
+    An untrained network's prediction has millions of surface points. So one point per cube is
+    measured first, which bounds the distances of the rest. Only points that could affect the
+    percentile are then measured. The result is exact.
     """
     tree = KDTree(others, leafsize=64, balanced_tree=False, compact_nodes=False)
+    if len(points) <= FEW_POINTS:
+        return float(np.percentile(tree.query(points)[0], 95))
     distances, errors = np.zeros((2, len(points)))
     rows = np.arange(len(points))
-    for side in CUBES_MM if len(points) > FEW_POINTS else ():
+    for side in CUBES_MM:
         cubes = (points[rows] / side).astype(np.int64) @ [2**40, 2**20, 1]
         _, first, cube = np.unique(cubes, return_index=True, return_inverse=True)
         measured = points[rows[first]]
@@ -195,9 +202,10 @@ def _find_percentile(points: Points, others: Points) -> float:
         errors[rows] = np.linalg.norm(points[rows] - measured[cube], axis=1)
         low = distances - errors
         high = distances + errors
-        least = np.percentile(low, 95, method="lower")
-        most = np.percentile(high, 95, method="higher")
-        rows = np.flatnonzero((high >= least) & (low <= most))
+        # Keep the points whose bounds overlap the possible range of the percentile.
+        minimum = np.percentile(low, 95, method="lower")
+        maximum = np.percentile(high, 95, method="higher")
+        rows = np.flatnonzero((high >= minimum) & (low <= maximum))
     distances[rows] = tree.query(points[rows])[0]
     return float(np.percentile(distances, 95))
 

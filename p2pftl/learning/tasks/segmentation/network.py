@@ -1,4 +1,12 @@
-"""Compact U-Nets for slices and for volumes (Ronneberger, Fischer and Brox 2015)."""
+"""Compact U-Nets for slices and for volumes.
+
+The encoder halves the resolution level by level to gather context. The decoder doubles it again,
+and recovers detail through a skip connection at each level. With width 8 and 4 levels, a 64 x 64
+slice becomes maps of side 64, 32, 16 and 8 with 8, 16, 32 and 64 channels. The logits have the size
+of the input.
+
+See Ronneberger, Fischer and Brox 2015, https://arxiv.org/abs/1505.04597.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +15,7 @@ from itertools import pairwise
 import torch
 from torch import Tensor, nn
 
-GROUPS = 4  # of a group normalisation; a batch of few patches has no good statistics
+GROUPS = 4  # for GroupNorm; a batch of few patches is too small for BatchNorm
 
 
 class UNet(nn.Module):
@@ -51,17 +59,16 @@ class UNet(nn.Module):
             skipped.append(values)
         values = skipped.pop()
         for level in self.up:
-            values = level(torch.cat([_double(values), skipped.pop()], 1))
+            values = level(torch.cat([_upsample(values), skipped.pop()], 1))
         logits: Tensor = self.head(values)
         return logits
 
 
 class VolumeUNet(nn.Module):
-    """A U-Net for volumes that computes at half their resolution and below.
+    """A 3D U-Net whose first level runs at half the input resolution.
 
-    Most of the time of a U-Net goes into its first level. This one begins at half the resolution;
-    its head gives the logits of the eight voxels that one of its own stands for. What comes from
-    below is added to a level, not appended.
+    This saves the full-resolution level, which takes most of a U-Net's time. The head upsamples
+    each position to the logits of 2 x 2 x 2 voxels. Skip connections are added, not concatenated.
 
     Attributes:
         down: the levels from half the resolution to the lowest
@@ -103,12 +110,12 @@ class VolumeUNet(nn.Module):
             skipped.append(values)
         values = skipped.pop()
         for project, level in zip(reversed(self.project), reversed(self.up), strict=True):
-            values = level(_double(project(values)) + skipped.pop())
+            values = level(_upsample(project(values)) + skipped.pop())
         logits: Tensor = self.head(values)
         return logits
 
 
-MAX_FACTOR = 8  # of the channels of a level and those of the first
+MAX_FACTOR = 8  # maximum ratio of a level's channels to those of the first level
 
 
 def _build_layer(
@@ -119,8 +126,8 @@ def _build_layer(
     return nn.Sequential(convolution, nn.GroupNorm(GROUPS, after), nn.ReLU(inplace=True))
 
 
-def _double(values: Tensor) -> Tensor:
-    """Repeat each value along every spatial axis; the gradient is deterministic on a GPU too."""
+def _upsample(values: Tensor) -> Tensor:
+    """Upsample by 2 by repeating values, which has a deterministic gradient on a GPU too."""
     for axis in range(2, values.dim()):
         values = values.repeat_interleave(2, axis)
     return values

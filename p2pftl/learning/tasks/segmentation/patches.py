@@ -20,7 +20,7 @@ Scalar = TypeVar("Scalar", bound=np.generic)
 
 @dataclass(frozen=True)
 class PatchTargets:
-    """Masks of some patches.
+    """The segmentation targets for a batch of patches.
 
     Attributes:
         masks: [B, ...] int64: 0 background, k for structure k
@@ -79,7 +79,7 @@ def draw_patches(
 
 
 def scale_to_window(hu: npt.NDArray[np.int16], window: tuple[float, float]) -> Tensor:
-    """Return CT numbers as float32 from 0 to 1, limits of the window (centre, width)."""
+    """Scale HU values so that the CT window (centre, width) spans 0 to 1, and clip the rest."""
     centre, width = window
     values = (hu.astype(np.float32) - np.float32(centre - width / 2)) / np.float32(width)
     return torch.from_numpy(np.clip(values, 0, 1, out=values))
@@ -88,7 +88,7 @@ def scale_to_window(hu: npt.NDArray[np.int16], window: tuple[float, float]) -> T
 def cut_input(
     volume: npt.NDArray[np.int16], corner: Corner, window: tuple[int, ...], context: int = 0
 ) -> npt.NDArray[np.int16]:
-    """Return what the network sees of a volume, [1 + 2 context, ...].
+    """Extract one input patch [1 + 2 context, ...] from a volume.
 
     Args:
         volume: CT numbers, [D, H, W]

@@ -16,7 +16,7 @@ from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.learning.tasks.segmentation.metrics import compute_dice, pair_masks
 from p2pftl.learning.tasks.segmentation.patches import scale_to_window
 
-MIN_SIDE = 160  # pixels of a slice in the picture, at least
+MIN_SIDE = 160  # minimum size of a slice in the preview, in pixels
 CAPTION_HEIGHT = 15  # pixels
 COLOURS = (
     (80, 200, 255), (255, 150, 40), (255, 90, 120), (120, 220, 90), (220, 140, 255), (255, 225, 70),
@@ -26,20 +26,22 @@ COLOURS = (
 Labels = npt.NDArray[np.uint8]
 
 
-def draw_patients(cohort: VolumeCohort, answers: Sequence[Labels], path: Path) -> None:
-    """Draw the best, the median and the worst patient as a PNG.
+def draw_patients(cohort: VolumeCohort, predictions: Sequence[Labels], path: Path) -> None:
+    """Save a PNG preview of the patients with the best, median and worst Dice.
 
-    Each is a slice with the outlines of the masks, above the same slice with those of the answer.
+    Each column shows a slice with the true outlines above the same slice with the predicted ones.
 
     Args:
-        answers: class of each voxel, for each volume
+        predictions: class of each voxel, for each volume
     """
-    dice = [_compute_mean_dice(cohort, row, answer) for row, answer in enumerate(answers)]
+    dice = [
+        _compute_mean_dice(cohort, row, prediction) for row, prediction in enumerate(predictions)
+    ]
     scored = [row for row, value in enumerate(dice) if not math.isnan(value)]
     order = sorted(scored, key=lambda row: (-dice[row], row)) or [0]
     chosen = {"best": order[0], "median": order[len(order) // 2], "worst": order[-1]}
     columns = [
-        _draw_patient(cohort, row, answers[row], dice[row], f"{place} patient: contours")
+        _draw_patient(cohort, row, predictions[row], dice[row], f"{place} patient: contours")
         for place, row in chosen.items()
     ]
     height = max(map(len, columns))  # volumes may have different sizes
@@ -52,19 +54,19 @@ def draw_patients(cohort: VolumeCohort, answers: Sequence[Labels], path: Path) -
     )
 
 
-def _compute_mean_dice(cohort: VolumeCohort, row: int, answer: Labels) -> float:
+def _compute_mean_dice(cohort: VolumeCohort, row: int, prediction: Labels) -> float:
     original = cohort.get_original(row)
     values = [
         compute_dice(true, predicted, original.geometry.thicknesses[box[0]])
-        for _, box, true, predicted in pair_masks(cohort, row, answer)
+        for _, box, true, predicted in pair_masks(cohort, row, prediction)
     ]
     return float(np.mean(values)) if values else math.nan
 
 
 def _draw_patient(
-    cohort: VolumeCohort, row: int, answer: Labels, dice: float, caption: str
+    cohort: VolumeCohort, row: int, prediction: Labels, dice: float, caption: str
 ) -> npt.NDArray[np.uint8]:
-    """Draw the slice with most structures, and most voxels of them: masks above, answer below."""
+    """Draw the slice with the most structures, with true outlines above predicted ones."""
     mask = cohort.masks[row]
     level = max(
         range(len(mask)), key=lambda z: (len(np.unique(mask[z])), np.count_nonzero(mask[z]))
@@ -75,8 +77,8 @@ def _draw_patient(
     return np.vstack([
         _draw_text(caption, side),
         _draw_outlines(grey, mask[level], scale),
-        _draw_text("answer: nothing" if math.isnan(dice) else f"answer: Dice {dice:.2f}", side),
-        _draw_outlines(grey, answer[level], scale),
+        _draw_text("predicted: " + ("nothing" if math.isnan(dice) else f"Dice {dice:.2f}"), side),
+        _draw_outlines(grey, prediction[level], scale),
     ])  # fmt: skip
 
 

@@ -63,7 +63,7 @@ SEGMENTATION_METRICS = MetricSet(
             "false positives per scan",
             higher_is_better=False,
             is_share=False,
-            description="connected parts of the answer that match none; mean over the structures",
+            description="predicted lesions that match no true one; mean over the structures",
         ),
     )
 )
@@ -83,17 +83,17 @@ class Segmentation(NetworkTask):
 
     Attributes:
         dimensions: 2 to segment slice by slice, 3 for volumes
-        patch: sides of the patches that the network sees, voxels (z, y, x, or y, x); null for 64 x
-            64 or 32 x 32 x 32
-        patches: patches of each volume in a training step
-        focus: share of these patches that contain a voxel of a structure chosen at random; the
-            others are anywhere
-        balance: weight of small structures in the cross-entropy, from 0, where all voxels weigh the
-            same, to 1, where all classes of a batch do; more finds small structures earlier, but
-            twins that contoured different structures drift apart
-        width: channels of the first level; null for 8, or 16 for volumes
-        context: neighbouring slices on each side that the network also sees, as channels (2.5-D);
-            for `dimensions: 2`
+        patch: patch size in voxels, as (y, x) or (z, y, x). null means 64 x 64, or 32 x 32 x 32 for
+            volumes
+        patches: number of patches sampled from each volume in a training step
+        focus: fraction of the patches that are placed on a randomly chosen structure. The others
+            are placed anywhere
+        balance: class balancing of the cross-entropy, from 0 (all voxels weigh the same) to 1 (all
+            classes in a batch weigh the same). Higher values learn small structures sooner, but
+            make twins that contoured different structures drift apart
+        width: number of channels in the U-Net's first level. null means 8, or 16 for volumes
+        context: number of neighbouring slices on each side that are added as input channels (2.5D).
+            Requires `dimensions: 2`
     """
 
     dimensions: Literal[2, 3] = 2
@@ -108,7 +108,7 @@ class Segmentation(NetworkTask):
     initial_settings: ClassVar[tuple[str, ...] | None] = ("dimensions", "width", "context")
     unsupported: ClassVar[Mapping[str, str]] = {
         **UNSUPPORTED_SETTINGS,
-        "training.shift": "patches are cut at random places anyway",
+        "training.shift": "the training patches are already taken at random positions",
         "device": "simulated scanners act on single slices, and the data are volumes",
         "arrivals": "new studies are single slices without masks, and the data are volumes",
     }
@@ -118,10 +118,10 @@ class Segmentation(NetworkTask):
     repeats_inputs: ClassVar[bool] = False
 
     def __post_init__(self) -> None:
-        """Choose the width if it is null, and check the sides of the patches.
+        """Fill in the default width, and validate the patch size and context.
 
         Raises:
-            ScenarioError: E118 if there are not as many as dimensions, or volumes have a context
+            ScenarioError: E118 if `patch` does not match `dimensions`, or `context` is set in 3D
         """
         if self.width is None:  # so that it can be compared with that of a source task
             object.__setattr__(self, "width", DEFAULT_WIDTHS[self.dimensions])
@@ -135,13 +135,13 @@ class Segmentation(NetworkTask):
         if self.context and self.dimensions == 3:
             raise ScenarioError(
                 codes.OUT_OF_RANGE,
-                "context is for slices, but dimensions is 3: a volume has its neighbours in it",
+                "context adds neighbouring slices to a 2D network, but dimensions is 3",
                 fix="leave context out, or use dimensions: 2",
             )
 
     @property
     def window(self) -> tuple[int, ...]:
-        """Sides of a patch, voxels."""
+        """The patch size in voxels along each axis."""
         return DEFAULT_PATCHES[self.dimensions] if self.patch is None else self.patch
 
     def describe_network(self) -> str:
@@ -207,7 +207,7 @@ class Segmentation(NetworkTask):
         return compute_segmentation_metrics(cohort, self._segment(network, cohort))
 
     def measure_cases(self, network: Callable[[Tensor], Tensor], cohort: VolumeCohort) -> Floats:
-        """Return the quantities of `measure_volumes`, [volumes, 5, structures]."""
+        """Return Dice, HD95 and three lesion counts, as [volumes, 5, structures]."""
         from p2pftl.learning.tasks.segmentation.metrics import measure_volumes
 
         return measure_volumes(cohort, self._segment(network, cohort)).swapaxes(0, 1)
@@ -225,11 +225,13 @@ class Segmentation(NetworkTask):
     def list_answers(
         self, network: Callable[[Tensor], Tensor], cohort: VolumeCohort
     ) -> tuple[object, object]:
-        """Return the true label maps and those of the network, [D, H, W] of the original voxels."""
-        answers = list(self._segment(network, cohort))
+        """Return the true and predicted label maps [D, H, W], at the original resolution."""
+        predictions = list(self._segment(network, cohort))
         return (
-            _OnDemand(lambda row: cohort.get_original(row).paint(), len(cohort)),
-            _OnDemand(lambda row: cohort.get_original(row).restore(answers[row]), len(cohort)),
+            _LazySequence(lambda row: cohort.get_original(row).paint(), len(cohort)),
+            _LazySequence(
+                lambda row: cohort.get_original(row).restore(predictions[row]), len(cohort)
+            ),
         )
 
     def predict(
@@ -253,8 +255,8 @@ class Segmentation(NetworkTask):
 
 
 @dataclass(frozen=True)
-class _OnDemand(Sequence[Any]):
-    """A sequence whose items are made when they are used, as all would not fit in memory."""
+class _LazySequence(Sequence[Any]):
+    """A lazy sequence that computes each item on access, to save memory."""
 
     make: Callable[[int], Any]
     length: int

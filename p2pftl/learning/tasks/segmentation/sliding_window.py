@@ -14,8 +14,8 @@ from torch import Tensor
 from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.learning.tasks.segmentation.patches import cut_input, scale_to_window
 
-OVERLAP = 0.25  # least share of a window that the next one covers again
-BATCH_VOXELS = 2**17  # voxels in a batch: more take memory, not less time
+OVERLAP = 0.25  # minimum overlap of neighbouring windows, as a fraction of a window
+BATCH_VOXELS = 2**17  # voxels per batch; larger batches need more memory and are no faster
 
 
 def segment_volumes(
@@ -56,7 +56,7 @@ def segment_volumes(
 
 
 def _place_windows(size: int, side: int) -> list[int]:
-    """Return the first voxels of windows that cover an axis evenly."""
+    """Return the start indices of evenly spaced, overlapping windows that cover an axis."""
     if size <= side:
         return [0]
     step = max(1, int(side * (1 - OVERLAP)))

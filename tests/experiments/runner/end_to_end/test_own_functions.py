@@ -89,7 +89,7 @@ def test_segmentation_run_accepts_custom_loss_augmentation_and_metric(tmp_path: 
         (CLASSES, {"loss": "mine:haff"}, "half?"),
         (CLASSES, {"loss": "crossentropy"}, "cross_entropy?"),
         (CLASSES, {"augment": "mine:small"}, "shape"),
-        (CLASSES, {"augment": "mine:dark", "flip": True, "views": 2}, "none are fixed"),
+        (CLASSES, {"augment": "mine:dark", "flip": True, "views": 2}, "needs fixed augmentations"),
         (VOLUMES, {"loss": "mine:half"}, "called with"),
         ({**CLASSES, "task": "masked_images"}, {"loss": "mine:half"}, "masked pixels"),
     ],
