@@ -1,4 +1,4 @@
-"""Show an operator how a proposed experiment differs from the last one, and take the approval."""
+"""Show how a proposed experiment differs from the current one, and ask for approval."""
 
 from __future__ import annotations
 
@@ -19,24 +19,25 @@ Rows = Sequence[tuple[str, str]]
 
 
 def approve_proposal(site: Site, present: ConsentStore, ask: AskConsent) -> Admission:
-    """Admit a site to the experiment that is proposed after the `present` one, and switch to it.
+    """Ask the operator to approve the proposed next experiment, and switch the site to it.
 
-    The approval confirms no card: only those of the present members carry over.
+    The approval does not confirm new site cards. Only the cards confirmed in the `present`
+    federation carry over.
 
     Raises:
-        P2pftlError: E650 without a proposal, E641 if it is not what the organiser may propose, and
-            those of `admit`
+        P2pftlError: E650 if there is no proposal, E641 if the proposal is invalid, or any error of
+            `admit`
     """
     store = ProposalStore(site.folder, present.terms)
     members = present.load_members()
     if not store.is_pending():
         problem = f"no experiment is proposed after {present.terms.name}"
-        fix = "a proposal comes by the running node; keep it running with p2pftl run FILE --stay"
+        fix = "only a running node receives proposals; keep it running with p2pftl run FILE --stay"
         raise UsageError(codes.NO_PROPOSAL, problem, fix=fix)
     number, path = store.unpack()
     file = read_federation(path)
     if file.terms.sequel != Sequel(consortium=present.terms.consortium, number=number):
-        problem = "is not the experiment that was proposed"
+        problem = "the federation file is not the experiment that was proposed"
         fix = "tell the organiser"
         raise UsageError(codes.INVALID_FEDERATION, problem, where=str(path), fix=fix)
     organiser = _find_organiser(file, members)
@@ -53,7 +54,7 @@ def approve_proposal(site: Site, present: ConsentStore, ask: AskConsent) -> Admi
                 *_compare_settings(earlier.settings, list_settings(file)),
             ]
         )
-        fix = "to approve, type the one shown above, or give --accept FINGERPRINT"
+        fix = "to approve, type the fingerprint shown above, or give --accept FINGERPRINT"
         check_fingerprint(typed, fingerprint, "the proposal", fix)
         return typed
 
@@ -64,17 +65,20 @@ def approve_proposal(site: Site, present: ConsentStore, ask: AskConsent) -> Admi
 
 
 def _find_organiser(file: FederationFile, members: Members) -> Card:
-    """Return the confirmed card with the organiser's key, so that a replaced key proposes none."""
+    """Return the confirmed site card that contains the organiser's key, or raise E641.
+
+    This check prevents proposals under a key that has since been replaced.
+    """
     for card in members.cards.values():
         if card.key == file.terms.organiser:
             return card
-    problem = "the key of its organiser is in no card that this site has confirmed"
-    fix = "if the organiser has new keys, run p2pftl site confirm SITE; else do not use it"
+    problem = "the organiser's key is in no site card that this site has confirmed"
+    fix = "if the organiser has new keys, run p2pftl site confirm SITE; otherwise do not approve"
     raise UsageError(codes.INVALID_FEDERATION, problem, where=str(file.path), fix=fix)
 
 
 def _compare_rows(before: Rows, after: Rows) -> Iterator[tuple[str, str]]:
-    """Yield in full each subject whose text has changed, and then the titles of the others."""
+    """Yield the changed rows of the consent form, then one row naming the unchanged sections."""
     old = _group_rows(before)
     new = _group_rows(after)
     for title in new | old:

@@ -1,4 +1,4 @@
-"""Keep a site's gateway open between two experiments, without twins, data or Ray."""
+"""Keep a site's node reachable between two experiments, without twins, data or Ray."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ logger = logging.getLogger(__name__)
 
 
 def may_need_proposal(admission: Admission, error: P2pftlError) -> bool:
-    """Return whether a node should stand by after an error, as another experiment may be the cure.
+    """Return whether a node should wait for a new experiment after an error instead of exiting.
 
-    That is so after the end date, and if an approved experiment could not even begin.
+    The node waits if the federation has expired, or if an approved experiment failed to start.
     """
     has_begun = (admission.folder / EVENTS_FILE).exists()
     is_approved = admission.file.terms.sequel is not None
@@ -40,15 +40,16 @@ def may_need_proposal(admission: Admission, error: P2pftlError) -> bool:
 def stand_by(
     admission: Admission, *, view: RunDisplay, problem: str = "", time_limit: float | None = None
 ) -> RunOutcome:
-    """Pass on statuses, member lists and proposals, until the site has an experiment to run.
+    """Forward statuses, member lists and proposals until the site has an experiment to run.
 
-    That is an approved one, or the present one if a wrong clock had ended it.
+    Waiting ends when the operator approves a new experiment, or corrects a clock that made the
+    current experiment expire.
 
     Args:
-        problem: why the present experiment does not run, if it is not over
+        problem: why the current experiment cannot run, or "" if it has ended
 
     Raises:
-        P2pftlError: those of `Node.run`, E512 if the site's node is running
+        P2pftlError: E512 if the site's node is already running, or any error of `Node.run`
     """
     site = admission.site
     terms = admission.file.terms
@@ -81,20 +82,22 @@ def stand_by(
         )  # fmt: skip
         try:
             asyncio.run(node.run(watch))
-        finally:  # also the list that has removed this site
+        finally:  # save the member list even if it removes this site
             admission.save_members()
         return log_outcome(RunOutcome(admission.folder, stop_signal=interrupts.stop_signal))
 
 
 def _explain_waiting(admission: Admission, problem: str) -> str:
-    parts = [f"{admission.file.terms.name} does not run: {problem}"] * bool(problem)
+    parts = []
+    if problem:
+        parts.append(f"{admission.file.terms.name} does not run: {problem}")
     is_pending = admission.proposals.is_pending()
     return "; ".join([*parts, PROPOSED if is_pending else "standing by for the next experiment"])
 
 
 def _save_state(admission: Admission, node: Node, waiting: str) -> None:
     admission.save_members()
-    with suppress(OSError):  # a full disk only delays it
+    with suppress(OSError):  # if the disk is full, the next call tries again
         node.save_statuses()
         view = view_network(node, waiting, {})
         write_atomically(admission.folder / VIEW_FILE, view.model_dump_json())
