@@ -1,4 +1,4 @@
-"""Sites, their cards, the federation file and the operator's consent.
+"""Federation membership: sites, site cards, the federation file and the operator's consent.
 
 May import `scenario` and the packages below it.
 """

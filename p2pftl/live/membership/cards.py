@@ -1,4 +1,4 @@
-"""Cards, which hold the public keys of a site, and the signed list of all members' cards."""
+"""Site cards, which contain a site's address and public keys, and the signed member list."""
 
 from __future__ import annotations
 
@@ -23,12 +23,13 @@ URL_PATTERN = r"^https://([A-Za-z0-9][A-Za-z0-9.-]{0,252}|\[[0-9A-Fa-f:]{2,45}\]
 
 
 def _check_exchange_key(key: bytes) -> bytes:
-    X25519PrivateKey.generate().exchange(X25519PublicKey.from_public_bytes(key))  # small order
+    # A trial key exchange raises ValueError for an unsafe key of small order.
+    X25519PrivateKey.generate().exchange(X25519PublicKey.from_public_bytes(key))
     return key
 
 
 class Seat(StrictModel):
-    """Public keys of a twin or the cloud, and the most training samples that it may claim."""
+    """The public keys and maximum training sample count of one twin or the cloud."""
 
     signing: Key
     exchange: Annotated[Key, AfterValidator(_check_exchange_key)]
@@ -36,14 +37,16 @@ class Seat(StrictModel):
 
 
 class Card(StrictModel):
-    """Public description of a site. It holds no secret.
+    """A site card: the address and public keys of a site. It contains no secrets.
 
     Attributes:
-        url: where the site accepts connections; None if it only dials out
-        via: other sites that keep an inbox for it
-        certificate: its TLS certificate, DER
-        key: Ed25519 key that signs its status and, at the organiser, the member list
-        seats: its twins, and the cloud if it runs that, by name
+        url: address at which the site accepts connections, or None if it only makes outgoing
+            connections
+        via: relay sites that store messages for this site
+        certificate: the site's TLS certificate in DER format
+        key: public Ed25519 key that verifies the site's status and, for the organiser, the member
+            list
+        seats: the participants (twins and cloud) that the site runs, by name
     """
 
     site: Name
@@ -59,35 +62,36 @@ class Card(StrictModel):
 
     @property
     def inboxes(self) -> tuple[str, ...]:
-        """Sites that take messages for this one, in the order in which senders try them."""
+        """The sites that accept messages for this site, in the order that senders try them."""
         return (self.site, *self.via) if self.url else self.via
 
     def describe(self) -> str:
-        """Say what the site runs and how it is reached."""
+        """Return one line that lists the site's participants, URL and relays."""
         reached = [*([self.url] if self.url else []), *(f"via {name}" for name in self.via)]
         return f"{', '.join(self.seats) or 'relay'}; {', '.join(reached)}"
 
 
 class MemberList(StrictModel):
-    """The cards of all members. The organiser signs it; a higher version replaces a lower one."""
+    """The site cards of all members, signed by the organiser. The highest version applies."""
 
     version: Count
     cards: tuple[Card, ...]
 
 
 class Members:
-    """The members of a federation as one site knows them.
+    """One site's current view of the members of a federation.
 
-    A removal applies at once; a new or changed card only when the operator has confirmed it.
+    A removal takes effect immediately. A new or changed site card takes effect only after the
+    operator has confirmed it.
 
     Args:
         fingerprint: SHA-256 of the terms
-        organiser: key that signs the member list
+        organiser: public key that verifies the member list
         confirmed: fingerprints of the cards that the operator has confirmed
 
     Attributes:
         cards: the confirmed cards of the newest list, by site
-        pending: its other cards, by site
+        pending: the unconfirmed cards of the newest list, by site
 
     Raises:
         ValueError: if the organiser has not signed the list
@@ -103,8 +107,9 @@ class Members:
         self.confirm(confirmed)
 
     def confirm(self, confirmed: Collection[str]) -> None:
-        """Replace the fingerprints of the confirmed cards."""
-        self.confirmed, cards = frozenset(confirmed), self.listed.cards
+        """Set which site cards are confirmed, given their fingerprints."""
+        self.confirmed = frozenset(confirmed)
+        cards = self.listed.cards
         self.cards = {card.site: card for card in cards if card.fingerprint in self.confirmed}
         self.pending = {card.site: card for card in cards if card.site not in self.cards}
         self._by_certificate = {card.certificate: card for card in self.cards.values()}
@@ -129,16 +134,16 @@ class Members:
         return self._by_certificate.get(certificate or b"")
 
     def find_owner(self, participant: str) -> Card | None:
-        """Return the member that runs a twin or the cloud; None if the seat is vacant."""
+        """Return the card of the site that runs a twin or the cloud, or None if no site does."""
         return self._by_seat.get(participant)
 
     @property
     def seats(self) -> dict[str, Seat]:
-        """All seats that are taken, by the name of the twin or the cloud."""
+        """The keys and sample limit of each twin or cloud run by a confirmed member, by name."""
         return {name: card.seats[name] for name, card in self._by_seat.items()}
 
     def make_key_ring(self) -> KeyRing:
-        """Return the keys of all participants, bound to these terms."""
+        """Return the public keys of all participants, bound to this federation's fingerprint."""
         public = {
             name: PublicKeys(seat.signing, seat.exchange) for name, seat in self.seats.items()
         }
@@ -147,26 +152,27 @@ class Members:
 
 
 def read_card(path: Path) -> Card:
-    """Read a card that `p2pftl site init` wrote.
+    """Read a site card written by `p2pftl site init`.
 
     Raises:
-        UsageError: E641
+        UsageError: E641 if the file is missing or is not a valid site card
     """
     try:
         if path.is_file() and path.stat().st_size <= MAX_CARD_BYTES:
             return Card.model_validate_json(path.read_bytes())
-        problem = "is not a card" if path.exists() else "no such file"
+        problem = "the file is not a site card" if path.exists() else "the site card does not exist"
     except (OSError, ValueError):
-        problem = "is not a card, or is damaged"
+        problem = "the file is not a site card, or is damaged"
     fix = f"give the NAME{CARD_SUFFIX} that p2pftl site init wrote"
     raise UsageError(codes.INVALID_FEDERATION, problem, where=str(path), fix=fix)
 
 
 def check_cards(cards: Sequence[Card], seats: Collection[str]) -> None:
-    """Check that the cards fit each other and the participants `seats` of the scenario.
+    """Validate site cards against each other and the scenario's participant names (`seats`).
 
     Raises:
-        UsageError: E641
+        UsageError: E641 for a duplicate name or certificate, an unknown participant or an
+            unreachable site
     """
 
     def refuse(problem: str, fix: str) -> UsageError:
@@ -177,19 +183,26 @@ def check_cards(cards: Sequence[Card], seats: Collection[str]) -> None:
         "twin or cloud": [name for card in cards for name in card.seats],
     }.items():
         if twice := [value for value, count in Counter(values).items() if count > 1]:
-            raise refuse(f"two cards have the {kind} {twice[0]}", "keep one, or rename one")
+            raise refuse(
+                f"two site cards have the {kind} {twice[0]}", "remove or rename one of them"
+            )
     if len({card.certificate for card in cards}) < len(cards):
-        raise refuse("two cards have the same certificate", "run p2pftl site init at each site")
+        raise refuse(
+            "two site cards have the same certificate", "run p2pftl site init at each site"
+        )
     listening = [card.site for card in cards if card.url]
     for card in cards:
         for name in sorted(card.seats.keys() - set(seats)):
             problem = f"{card.site} runs {name}, which is not in the scenario"
             raise refuse(problem, suggest_name(name, seats))
         if not set(card.inboxes) & set(listening):
-            problem = f"{card.site} has no inbox: {', '.join(card.via)} is no member with a url"
+            relays = ", ".join(card.via)
+            problem = (
+                f"{card.site} has no inbox: none of its relays ({relays}) is a member with a url"
+            )
             raise refuse(problem, f"sites with a url: {', '.join(listening) or 'none'}")
 
 
 def announce_card(site: str) -> str:
-    """Tell the operator that a card of `site` waits for confirmation."""
+    """Return the notice that asks the operator to confirm a new site card."""
     return f"{site} has a new card; to admit it: p2pftl site confirm {site}"

@@ -13,14 +13,15 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from p2pftl.core.utils.atomic_write import write_atomically
 
-# So long that no wrong clock can lock a site out. A certificate ends with its site's removal.
+# The period is so long that a wrong clock cannot lock a site out. A certificate is revoked by
+# removing its site from the member list.
 VALIDITY = datetime(2000, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, tzinfo=UTC)
 
 
 def write_identity(file: Path, site: str) -> None:
     """Write a new P-256 key and its certificate to one PEM file, readable by its owner only."""
     key = ec.generate_private_key(ec.SECP256R1())
-    # OpenSSL finds a trusted certificate by its subject, so a new key needs a new one.
+    # OpenSSL looks up trusted certificates by subject, so each new key needs a unique subject.
     subject = f"{site[:40]} {os.urandom(8).hex()}"
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, subject)])
     certificate = (
@@ -47,19 +48,19 @@ def read_certificate(file: Path) -> bytes:
 
 
 def check_certificate(der: bytes) -> bytes:
-    """Return a certificate if OpenSSL can trust it and it cannot vouch for others.
+    """Validate that a DER certificate is usable and is not a CA certificate, and return it.
 
     Raises:
-        ValueError: otherwise
+        ValueError: if OpenSSL cannot load the certificate, or it could sign other certificates
     """
     try:
         extensions = x509.load_der_x509_certificate(der).extensions
         is_authority = extensions.get_extension_for_class(x509.BasicConstraints).value.ca
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=der)
     except (x509.ExtensionNotFound, x509.DuplicateExtension, x509.InvalidVersion, ssl.SSLError):
-        raise ValueError("unusable certificate") from None
+        raise ValueError("the TLS certificate is malformed or unsupported") from None
     if is_authority:
-        raise ValueError("certificate of an authority")
+        raise ValueError("a site's TLS certificate must not be a certificate authority")
     return der
 
 
@@ -68,7 +69,7 @@ def make_tls_context(identity: Path, trusted: bytes, *, is_server: bool) -> ssl.
 
     Args:
         identity: file from `write_identity`
-        trusted: the certificates that the other end may have, DER, one after the other
+        trusted: the accepted peer certificates in DER format, concatenated
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3

@@ -1,6 +1,7 @@
-"""Check the terms against a site's limits, show them, and keep the operator's consent.
+"""Check federation terms against a site's limits, display them and store the consent.
 
-All of this reads the scenario as plain values, because loading it would run its Python files.
+This module reads the scenario as unvalidated YAML values, because loading it would run its Python
+files.
 """
 
 from __future__ import annotations
@@ -41,18 +42,21 @@ from p2pftl.simulation.checkpoint_store import translate_disk_errors
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
 
 LOCAL_KEYS = ("sinks", "security", "source", "variants", "seeds", "tune")
-"""Keys that would write, read or load something at a site, so that no terms may have them."""
+"""Scenario keys that federation terms must not set, because they access a site's files."""
 _WEIGHTS_KEYS = (("model", "weights"), ("task", "weights"))
-_ASK_SENDER = "ask its sender for it by telephone, and type it or give --accept FINGERPRINT"
+_ASK_SENDER = (
+    "get the fingerprint from the sender by telephone; type it or give --accept FINGERPRINT"
+)
 
 
 class Consent(StrictModel):
     """The operator's consent to one federation, with the fingerprints of the confirmed `cards`.
 
     Attributes:
-        serial: number of consents before this one; a wrong clock would put them out of order
-        shown: what the operator was told, see `describe_terms`
-        settings: see `list_settings`
+        serial: number of earlier consents at this site, which orders them even if the clock is
+            wrong
+        shown: the consent form shown to the operator, see `describe_terms`
+        settings: the scenario's values by dotted key, see `list_settings`
     """
 
     given_at: datetime
@@ -64,7 +68,10 @@ class Consent(StrictModel):
 
 
 class ConsentStore:
-    """The consent to one federation and its newest member list, which a running node rereads."""
+    """Stores a site's consent to one federation and the newest member list on disk.
+
+    A running node rereads these files, so confirmations take effect without a restart.
+    """
 
     def __init__(self, site: Site, terms: Terms) -> None:
         self.terms = terms
@@ -80,7 +87,7 @@ class ConsentStore:
     def give(
         self, file: FederationFile, shown: Sequence[tuple[str, str]], cards: Iterable[Card]
     ) -> None:
-        """Record the consent to the terms in `file`, as they were `shown`, and to these cards."""
+        """Record the operator's consent, the form that was shown and the confirmed site cards."""
         consent = Consent(
             given_at=datetime.now(UTC),
             serial=len([*self._file.parent.glob("*.json")]),
@@ -92,7 +99,7 @@ class ConsentStore:
         self._write(self._file, consent)
 
     def read(self) -> Consent:
-        """Return the consent that was given.
+        """Return the stored consent.
 
         Raises:
             UsageError: E640 if it is missing or damaged
@@ -100,19 +107,19 @@ class ConsentStore:
         return _read_consent(self._file)
 
     def confirm(self, cards: Iterable[str], revoked: Iterable[str] = ()) -> None:
-        """Add and remove the fingerprints of confirmed cards."""
+        """Confirm and revoke site cards, given their fingerprints."""
         earlier = self.read()
         confirmed = tuple(sorted({*cards, *earlier.cards} - {*revoked}))
         self._write(self._file, earlier.model_copy(update={"cards": confirmed}))
 
     def hand_over(self, successor: Path) -> None:
-        """Let an approved federation file in the site's folder take the place of this one."""
+        """Record an approved federation file in the site folder as the next experiment."""
         with translate_disk_errors("the consent"):
             name = str(successor.relative_to(self._site_folder))  # the site may move
             write_atomically(self._next_file, name, durable=True)
 
     def find_successor(self) -> Path | None:
-        """Return the file of the experiment that was approved after this one, if there is one."""
+        """Return the federation file of the approved next experiment, or None."""
         try:
             return self._site_folder / self._next_file.read_text(encoding="ascii")
         except FileNotFoundError:
@@ -121,7 +128,9 @@ class ConsentStore:
             raise _refuse_damaged(self._next_file) from None
 
     def refresh(self, members: Members) -> None:
-        """Apply the saved confirmations to `members`; keep the newer of the two member lists.
+        """Synchronise `members` with the member list and confirmations stored on disk.
+
+        The newer of the two member lists is kept in both places.
 
         Raises:
             P2pftlError: E640 if a file is damaged, E509 if the disk is full
@@ -130,7 +139,8 @@ class ConsentStore:
         if saved:
             members.update(saved)
         if saved and saved != members.signed and self.is_given:
-            # A card that has left the list, maybe for its stolen keys, must be confirmed anew.
+            # A removed card may have had its keys stolen, so it needs a new confirmation if it
+            # returns.
             before = MemberList.model_validate_json(saved.content).cards
             self.confirm(
                 (), [card.fingerprint for card in before if card not in members.listed.cards]
@@ -172,7 +182,7 @@ def list_consents(site: Site) -> list[ConsentStore]:
 
 
 def find_current_file(site: Site, file: FederationFile) -> FederationFile:
-    """Return the last experiment that a site has approved after `file`; else `file` itself."""
+    """Return the most recently approved successor of a federation, or `file` if it has none."""
     while successor := ConsentStore(site, file.terms).find_successor():
         file = read_federation(successor)
     return file
@@ -192,33 +202,42 @@ def list_settings(file: FederationFile) -> dict[str, str]:
 
 
 def check_fingerprint(typed: str, expected: str, subject: str, fix: str = _ASK_SENDER) -> None:
-    """Raise E643 unless `typed` is `expected`; case, spaces and hyphens do not count."""
+    """Raise E643 unless the typed fingerprint matches, ignoring case, spaces and hyphens."""
     if re.sub(r"[\s-]", "", typed.lower()) != expected.replace("-", ""):
-        problem = f"{'this is not' if typed else 'consent needs'} the fingerprint of {subject}"
+        if typed:
+            problem = f"the value entered is not the fingerprint of {subject}"
+        else:
+            problem = f"consent needs the fingerprint of {subject}"
         raise UsageError(codes.NO_CONSENT, problem, fix=fix)
 
 
 def check_terms(file: FederationFile, site: Site) -> None:
-    """Check that the terms reach nothing outside their file, and respect the site's limits.
+    """Check that federation terms use only bundled files and respect the site's limits.
 
     Raises:
-        UsageError: E641 if they name a path or a sink, E644 if they exceed a limit
+        UsageError: E641 if the terms name a local path or a sink, E644 if they exceed a limit
     """
     scenario = file.scenario.value
     limits = site.config.limits
     for key in ("data", "compute", "checkpoint"):
         if not isinstance(_look_up(scenario, key), dict):
-            raise _refuse_terms(file, f"its scenario lacks {key}")
+            raise _refuse_terms(file, f"the federation's scenario lacks {key}")
     for key in scenario.keys() & {*LOCAL_KEYS}:
-        raise _refuse_terms(file, f"its scenario sets {key}, which only a site may choose")
+        raise _refuse_terms(
+            file, f"the federation's scenario sets {key}, which only a site may choose"
+        )
+    # Every path must name a bundled file, except for the source weights, which the site supplies.
     paths = dict(find_paths(scenario))
     if file.terms.source:
         weights = [paths.pop(key) for key in _WEIGHTS_KEYS if key in paths]
         if weights != [SOURCE_WEIGHTS]:
-            raise _refuse_terms(file, "its scenario starts from other weights than its terms state")
+            raise _refuse_terms(
+                file, "the scenario starts from other weights than the federation terms state"
+            )
     for path, text in paths.items():
         if text not in file.terms.files or path[0] == "data":
-            raise _refuse_terms(file, f"{'.'.join(map(str, path))} names a file at this site")
+            key = ".".join(map(str, path))
+            raise _refuse_terms(file, f"the scenario key {key} names a file at this site")
 
     def refuse(problem: str, fix: str) -> UsageError:
         return UsageError(codes.SITE_LIMIT, problem, where=str(site.folder / "site.yaml"), fix=fix)
@@ -228,8 +247,9 @@ def check_terms(file: FederationFile, site: Site) -> None:
             if approval not in limits.code:
                 problem = f"the federation runs the code {name}, which this site has not approved"
                 raise refuse(
-                    problem, f"review it (unzip the file), then add {approval} to limits.code"
+                    problem, f"review the code (unzip the file), then add {approval} to limits.code"
                 )
+    # The remaining limits protect patients, so they apply only to sites with twins.
     if not site.config.twins:
         return
     check_secure_sums(file.terms, site)
@@ -238,11 +258,14 @@ def check_terms(file: FederationFile, site: Site) -> None:
 
 
 def _check_batch_size(terms: Terms, site: Site) -> None:
-    """Raise E644 if the site's batches would bring more noise than the organiser has planned."""
+    """Raise E644 if the site releases smaller patient batches than the federation requires.
+
+    Each batch adds noise, so smaller batches would add more noise than the organiser planned.
+    """
     wanted = terms.outline.new_studies or 0
     own = site.config.limits.batch_patients
     if terms.outline.has_private_statistics and site.config.scanners and own < wanted:
-        problem = f"the federation asks for batches of {wanted} patients, and this site's are {own}"
+        problem = f"the federation asks for batches of {wanted} patients, but this site uses {own}"
         fix = (
             "raise limits.batch_patients to a number that you will keep: members see whether it is"
             " reached; or ask the organiser to lower live.new_studies"
@@ -251,7 +274,7 @@ def _check_batch_size(terms: Terms, site: Site) -> None:
 
 
 def check_secure_sums(terms: Terms, site: Site) -> None:
-    """Raise E644 if the site requires secure aggregation, and one site could see through it."""
+    """Raise E644 if the site requires secure aggregation but it is missing or too weak."""
     least = terms.outline.secure_sum
     wanted = SecureAggregation().k
     if not site.config.limits.require_secure_aggregation or (least or 0) >= wanted:
@@ -267,7 +290,7 @@ def check_secure_sums(terms: Terms, site: Site) -> None:
 
 
 def find_paths(scenario: object) -> Iterator[tuple[KeyPath, str]]:
-    """Yield key and value of each text in the plain values of a scenario that names a file."""
+    """Yield (key path, value) for each string in a scenario dict that refers to a file."""
     for path, text in iterate_texts(scenario):
         is_path_key = path[-1] in (*PATH_KEYS, "weights")
         if is_path_key or text.endswith(".safetensors") or DATA_PATTERN.match(text):
@@ -277,13 +300,14 @@ def find_paths(scenario: object) -> Iterator[tuple[KeyPath, str]]:
 def list_covered_cards(
     terms: Terms, members: Members, site: Site, known: Collection[str] | None
 ) -> list[Card]:
-    """Return the listed cards that a site confirms with the fingerprint of the terms.
+    """Return the site cards that the operator implicitly confirms by accepting the terms.
 
-    These are the first members and the site itself. The organiser has signed the others too.
+    These are the cards of the founding members and of the site itself. At the organiser's site all
+    cards are covered, because the organiser has signed them.
 
     Args:
-        known: for a proposal, whose fingerprint comes by no other channel and so vouches for no
-            card: the fingerprints of the cards that are confirmed already
+        known: for a proposal, the fingerprints of the cards confirmed so far. A proposal's
+            fingerprint is not verified over a second channel, so it cannot vouch for new cards.
     """
     if known is not None:
         cards = members.listed.cards
@@ -299,16 +323,20 @@ def list_covered_cards(
 def describe_terms(
     file: FederationFile, members: Members, site: Site, covered: Collection[Card]
 ) -> list[tuple[str, str]]:
-    """Return title and text of everything that the operator agrees to."""
+    """Return the consent form for a federation as (title, text) rows."""
     terms = file.terms
     cards = members.listed.cards
     rounds = f"{terms.outline.rounds} rounds"
     if terms.outline.new_studies:
         rounds += f" whenever a twin has {terms.outline.describe_news()}"
+    # A row with an empty title continues the section above it.
     rows = [("federation", f"{terms.name}: {rounds}, until {terms.ends}")]
     for index, card in enumerate(cards):
-        roles = " (organiser)" * (card.key == terms.organiser)
-        roles += " (this site)" * (card.site == site.config.name)
+        roles = ""
+        if card.key == terms.organiser:
+            roles += " (organiser)"
+        if card.site == site.config.name:
+            roles += " (this site)"
         text = f"{card.site}{roles}: {card.describe()}; card {card.fingerprint}"
         if card not in covered:
             text += f"; added later, NOT a member here until: p2pftl site confirm {card.site}"
@@ -327,10 +355,12 @@ def describe_terms(
     if knowledge := terms.outline.knowledge:
         rest = "" if terms.outline.disclosure else ", which may add statistics to the parameters"
         rows.append(("knowledge", knowledge + rest))
-    code = [
-        quote_text(name) + f" (SHA-256 {key})" * (name != key)
-        for name, key in _list_code(file).items()
-    ]
+    code = []
+    for name, approval in _list_code(file).items():
+        text = quote_text(name)
+        if approval != name:
+            text += f" (SHA-256 {approval})"
+        code.append(text)
     privacy = describe_privacy(file.scenario.value, site)
     if terms.source and _look_up(file.scenario.value, "privacy"):
         privacy += f"; this does NOT cover what {terms.source.name} has learnt of the same patients"
@@ -345,6 +375,7 @@ def describe_terms(
 
 
 def _list_risks(file: FederationFile, site: Site) -> Iterator[str]:
+    """Yield the remaining privacy risks of a federation, for the consent form."""
     outline = file.terms.outline
     if not has_meaningful_privacy(file.scenario.value):
         yield from list_reconstruction_risks(outline)
@@ -366,6 +397,7 @@ def _list_risks(file: FederationFile, site: Site) -> Iterator[str]:
 
 
 def _list_outgoing(file: FederationFile, cards: Iterable[Card], site: Site) -> Iterator[str]:
+    """Yield descriptions of all information that leaves the site, for the consent form."""
     outline = file.terms.outline
     seen = "encrypted for them"
     if outline.secure_sum:
@@ -390,7 +422,7 @@ def _list_outgoing(file: FederationFile, cards: Iterable[Card], site: Site) -> I
 
 
 def _list_code(file: FederationFile) -> dict[str, str]:
-    """Return each Python file and each network of a package, with the text that approves it."""
+    """Map each bundled Python file or imported network to its required `limits.code` entry."""
     files = file.terms.files
     code = {name: files[name] for name in files if name.startswith(f"{CODE_FOLDER}/")}
     for path, text in iterate_texts(file.scenario.value):
@@ -415,10 +447,12 @@ def _read_consent(file: Path) -> Consent:
 
 
 def _refuse_damaged(file: Path) -> UsageError:
-    fix = "remove it, and run the federation file again"
-    return UsageError(codes.INVALID_SITE, "cannot be read", where=str(file), fix=fix)
+    fix = "remove the record, and run the federation file again"
+    return UsageError(
+        codes.INVALID_SITE, "the consent record cannot be read", where=str(file), fix=fix
+    )
 
 
 def _refuse_terms(file: FederationFile, problem: str) -> UsageError:
-    fix = "p2pftl federate never writes that: do not use this file"
+    fix = "p2pftl federate never writes such terms: do not use this file"
     return UsageError(codes.INVALID_FEDERATION, problem, where=str(file.path), fix=fix)

@@ -1,7 +1,8 @@
-"""Describe what a loaded scenario really reads and builds, for the `Outline` of the terms.
+"""Describe the data that a scenario reads and the network it builds, for the federation terms.
 
-Organiser and sites must get the same texts, so they hold no path. Names that the organiser has
-chosen are quoted.
+Each site recomputes these texts and compares them with the organiser's `Outline`. They must
+therefore contain no paths, and rewording them invalidates existing federation files. Names chosen
+by the organiser are quoted.
 """
 
 from __future__ import annotations
@@ -48,14 +49,15 @@ _ORDERING_DATA: dict[type, str] = {
     CocoBoxes: "the list of images in your COCO file",
     Npz: "the names of your arrays",
 }
-# Other lines state them. The rest of a section is shown whole, so that no new key can be missed.
+# Other rows of the consent form show these keys. All remaining keys are listed, so that a newly
+# added key cannot be overlooked.
 _SHOWN_ELSEWHERE = frozenset(
     {*PATH_KEYS, "use", "backbone", "weights", "sha256", "config_sha256", "revision"}
 )
 
 
 def describe_data(federation: Federation) -> tuple[str, ...]:
-    """Return what is learnt from a site's data, what else is read, and all keys of `data`."""
+    """Return lines that describe which of a site's data are read, and the `data` settings."""
     source = federation.scenario.data.source
     names = _join(federation.catalogue.classes)
     lines = [f"learns from the pixels and {_describe_labels(source, names)}"]
@@ -122,7 +124,7 @@ def _describe_labels(source: DataSource, names: str) -> str:
 
 
 def _describe_architecture(scenario: Scenario) -> str:
-    """Name the network by the configuration that builds it; `model.use` can be any name."""
+    """Describe the architecture from its configuration, since `model.use` can be any name."""
     model = scenario.model
     if isinstance(model, CustomModelSpec):
         return quote_text(model.backbone)
@@ -141,7 +143,10 @@ def _describe_architecture(scenario: Scenario) -> str:
         keys = ["depths", "num_hidden_layers", "hidden_size", "hidden_sizes", "patch_size"]
         config = config.get("vision_config") or config
     settings = _list_settings({key: config.get(key) for key in keys})
-    return f"{quote_text(str(name))} of {library}" + f" ({settings})" * bool(settings)
+    description = f"{quote_text(str(name))} of {library}"
+    if settings:
+        description += f" ({settings})"
+    return description
 
 
 def _list_settings(section: Mapping[str, object], left_out: Collection[str] = ()) -> str:

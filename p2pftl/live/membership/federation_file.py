@@ -25,11 +25,11 @@ from p2pftl.scenario.parsing.yaml_text import MAX_BYTES, Document, parse_yaml
 
 FEDERATION_SUFFIX = ".federation"
 SCENARIO_ENTRY = "scenario.yaml"
-SOURCE_WEIGHTS = "source.safetensors"  # no entry can have this name: each site adds the file
-FINGERPRINT_FILE = "fingerprint"  # in a run folder, whose name holds only a part of it
+SOURCE_WEIGHTS = "source.safetensors"  # never a zip entry: each site supplies this file itself
+FINGERPRINT_FILE = "fingerprint"  # in the run folder, whose name has only a fingerprint prefix
 _TERMS_ENTRY = "terms.json"
 _MEMBERS_ENTRY = "members.json"
-ENDLESS_ROUNDS = 2**31 - 1  # the most that the header of a message can hold
+ENDLESS_ROUNDS = 2**31 - 1  # the largest round number that fits in a message header
 _MAX_RECORD_BYTES = 1 << 24
 # No dot in the name of a Python file: a scenario would take it for an installed module.
 _EntryName = Annotated[
@@ -39,22 +39,25 @@ _Sha256 = Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
 
 
 class Outline(StrictModel):
-    """Facts of the scenario that a site needs before it may load it, and checks afterwards.
+    """A summary of the scenario that a site can read without running the scenario's code.
+
+    After consent, the site loads the scenario and verifies that the summary is accurate.
 
     Attributes:
-        receivers: who may get the models of each twin, and of the cloud
-        shared: most parameters that a message holds
-        deadline: longest wait for a partner, s
+        receivers: for each twin and the cloud, the participants that may receive its models
+        shared: maximum number of parameters in a message
+        deadline: maximum time to wait for a partner, in seconds
         start_with: see `LiveSection`
-        data: what is read from a site's data, see `describe_data`
+        data: description of the data read at each site, see `describe_data`
         network: the network that is built, see `describe_network`
         shares_body: whether received parameters change the layers before the head
-        messages: kinds of message
-        has_private_statistics: whether only class statistics with noise leave, and no exact count
+        messages: the kinds of message that are sent
+        has_private_statistics: whether sites release only noisy class statistics, and no exact
+            counts
         knowledge: name of the knowledge policy, "" for none
-        disclosure: what the method reveals besides the models that neighbours see
-        new_studies: see `LiveSection`; with it, `rounds` are those of one cycle
-        secure_sum: least number of sites in a secure sum, None without secure aggregation
+        disclosure: information that the method reveals in addition to the exchanged models
+        new_studies: see `LiveSection`. If set, `rounds` is the number of rounds per cycle.
+        secure_sum: minimum number of sites in a secure sum, or None without secure aggregation
     """
 
     rounds: Count
@@ -75,7 +78,7 @@ class Outline(StrictModel):
 
     @property
     def cycle(self) -> int:
-        """Rounds between two pauses; 0 if the federation has a last round."""
+        """Number of rounds per cycle, or 0 if the federation runs a fixed number of rounds."""
         return self.rounds if self.new_studies else 0
 
     @property
@@ -85,27 +88,27 @@ class Outline(StrictModel):
 
     @property
     def absent_after(self) -> float:
-        """Seconds without a status after which a site is absent: one deadline, within bounds."""
+        """Seconds of silence until a site counts as absent: the deadline, clipped to 2-60."""
         return min(max(self.deadline, 2.0), 60.0)
 
     @property
     def message_bytes(self) -> int:
-        """Upper bound for a message: 8 bytes per value, with header, signatures and encryption."""
+        """Maximum message size: 8 bytes per value, plus header, signatures and encryption."""
         return 8 * self.shared + (1 << 16)
 
     def describe_news(self) -> str:
-        """Say what a twin needs to begin a cycle."""
+        """Describe how much new data a twin needs to start a cycle."""
         if self.has_private_statistics:
             return "a batch of new patients"
         return f"{self.new_studies} new labelled studies"
 
 
 class Sequel(StrictModel):
-    """Place of a further experiment in its consortium.
+    """The position of a follow-up experiment in a consortium's series of experiments.
 
     Attributes:
         consortium: fingerprint of the first federation
-        number: of its proposal, from 1
+        number: number of the experiment's proposal, starting at 1
     """
 
     consortium: Key
@@ -117,7 +120,7 @@ class SourceModel(StrictModel):
 
     Attributes:
         federation: fingerprint of that experiment
-        sha256: of the file SOURCE_WEIGHTS
+        sha256: hash of the weights file, SOURCE_WEIGHTS
     """
 
     name: Name
@@ -126,16 +129,17 @@ class SourceModel(StrictModel):
 
 
 class Terms(StrictModel):
-    """What the sites agree on. The SHA-256 of these terms is the federation's fingerprint.
+    """The immutable agreement between sites, whose SHA-256 is the federation's fingerprint.
 
     Attributes:
-        release: see `RELEASE`
-        organiser: key that signs the member list
+        release: required major and minor version of p2pftl
+        organiser: public key that verifies the member list
         ends: last day on which nodes run, UTC
         salt: random, so that no two federations have the same fingerprint
-        cards: fingerprints of the first members' cards; any other card needs a confirmation
+        cards: fingerprints of the founding members' site cards. Any other card must be confirmed
+            separately.
         files: SHA-256 of the scenario, of its Python files and of its weights, by entry
-        sequel: None unless the organiser has proposed it after another federation
+        sequel: position in a series of experiments, or None for a first federation
     """
 
     name: Name
@@ -151,18 +155,18 @@ class Terms(StrictModel):
 
     @property
     def fingerprint(self) -> bytes:
-        # Files and consents from before there were optional keys keep their fingerprints.
+        # Omit unset keys, so that adding an optional key does not change existing fingerprints.
         unset = {key for key, value in self if value is None}
         return hashlib.sha256(self.model_dump_json(exclude=unset).encode()).digest()
 
     @property
     def folder_name(self) -> str:
-        """Name of its run folder at each site."""
+        """Name of the federation's run folder at each site."""
         return f"{self.name}-{self.fingerprint.hex()[:8]}"
 
     @property
     def consortium(self) -> bytes:
-        """Fingerprint of the first federation of these sites."""
+        """Fingerprint of the first federation in this series of experiments."""
         return self.sequel.consortium if self.sequel else self.fingerprint
 
     @property
@@ -185,7 +189,7 @@ class FederationFile:
         return Members(self.terms.fingerprint, self.terms.organiser, self.members)
 
     def extract(self, folder: Path) -> None:
-        """Write the files of the terms to `folder`, and remove all others there.
+        """Extract the bundled files to `folder`, replacing all of its contents.
 
         Raises:
             UsageError: E641 if the file was changed since it was read
@@ -199,10 +203,10 @@ class FederationFile:
                     shutil.copyfileobj(source, copy)
                     copy.seek(0)
                     if hashlib.file_digest(copy, "sha256").hexdigest() != expected:
-                        raise _refuse(self.path, f"{entry} was altered")
+                        raise _refuse(self.path, f"the bundled file {entry} was altered")
 
     def replace_members(self, members: Signed) -> None:
-        """Write the file again with another member list."""
+        """Rewrite the federation file with a new member list."""
         with zipfile.ZipFile(self.path) as archive:
             files = {entry: archive.read(entry) for entry in self.terms.files}
         write_federation(self.path, self.terms, files, members)
@@ -212,7 +216,7 @@ def write_federation(path: Path, terms: Terms, files: Mapping[str, bytes], membe
     """Write a federation file.
 
     Raises:
-        UsageError: E510
+        UsageError: E510 if the file cannot be written
     """
     content = io.BytesIO()
     with zipfile.ZipFile(content, "w") as archive:
@@ -223,7 +227,7 @@ def write_federation(path: Path, terms: Terms, files: Mapping[str, bytes], membe
     try:
         write_atomically(path, content.getbuffer(), durable=True)
     except OSError as error:
-        problem = f"cannot be written: {os.strerror(error.errno or 0).lower()}"
+        problem = f"the federation file cannot be written: {os.strerror(error.errno or 0).lower()}"
         raise UsageError(codes.OUTPUT_NOT_WRITABLE, problem, where=str(path)) from None
 
 
@@ -234,27 +238,29 @@ def read_federation(path: Path) -> FederationFile:
         P2pftlError: E641 if it is damaged or altered, E647 if it is for another version of p2pftl
     """
     if not path.is_file():
-        raise _refuse(path, "no such file")
+        raise _refuse(path, "the federation file does not exist")
     try:
         with zipfile.ZipFile(path) as archive:
             # Without compression no entry is larger than the file, so none can fill the disk.
             infos = archive.infolist()
             is_stored = all(info.compress_type == zipfile.ZIP_STORED for info in infos)
             if not is_stored or sum(info.file_size for info in infos) > path.stat().st_size:
-                raise _refuse(path, "was packed again")
+                raise _refuse(path, "the federation file was packed again by another zip tool")
             terms = Terms.model_validate_json(_read_entry(archive, _TERMS_ENTRY, _MAX_RECORD_BYTES))
             members = _read_entry(archive, _MEMBERS_ENTRY, _MAX_RECORD_BYTES)
             signed = Signed.model_validate_json(members)
             _check_entries(path, archive, terms)
             text = _read_entry(archive, SCENARIO_ENTRY, MAX_BYTES).decode()
     except (OSError, ValueError, KeyError, EOFError, RuntimeError, zipfile.BadZipFile, zlib.error):
-        raise _refuse(path, "is not a federation file, or is damaged") from None
+        raise _refuse(path, "the file is not a federation file, or is damaged") from None
     try:
         cards = signed.open(MemberList, terms.organiser, terms.fingerprint).cards
     except ValueError:
-        raise _refuse(path, "terms or members are not those that the organiser signed") from None
+        raise _refuse(
+            path, "the federation terms or members are not those that the organiser signed"
+        ) from None
     if terms.release != RELEASE:
-        problem = f"is for p2pftl {terms.release}, and this is {RELEASE}"
+        problem = f"the federation is for p2pftl {terms.release}, but {RELEASE} is installed"
         fix = f"install version {terms.release}, or ask the organiser for a new federation"
         raise UsageError(codes.OTHER_FEDERATION, problem, where=str(path), fix=fix)
     check_cards(cards, terms.outline.receivers)
@@ -263,21 +269,21 @@ def read_federation(path: Path) -> FederationFile:
 
 def _read_entry(archive: zipfile.ZipFile, entry: str, limit: int) -> bytes:
     if archive.getinfo(entry).file_size > limit:
-        raise ValueError("too large")
+        raise ValueError("an entry of the federation file is too large")
     return archive.read(entry)
 
 
 def _check_entries(path: Path, archive: zipfile.ZipFile, terms: Terms) -> None:
     expected_entries = [_TERMS_ENTRY, _MEMBERS_ENTRY, *terms.files]
     if sorted(archive.namelist()) != sorted(expected_entries) or SCENARIO_ENTRY not in terms.files:
-        raise _refuse(path, "has other files than its terms list")
+        raise _refuse(path, "the federation file contains other files than its terms list")
     for entry, expected in terms.files.items():
         digest = hashlib.sha256()
         with archive.open(entry) as file:
             while piece := file.read(1 << 20):
                 digest.update(piece)
         if digest.hexdigest() != expected:
-            raise _refuse(path, f"{entry} was altered")
+            raise _refuse(path, f"the bundled file {entry} was altered")
 
 
 def _refuse(path: Path, problem: str) -> UsageError:

@@ -1,8 +1,8 @@
-"""Treat weights, configurations and arguments of a network as code.
+"""Require approval for a network's weights, configuration and arguments, as for code.
 
-Whoever chooses them can build a network that copies pixels into what a site sends. So a site takes
-only published ones, or those whose hash its operator has approved. The scenario is read as plain
-values, so that nothing is loaded before that.
+Whoever chooses these inputs can build a network that copies pixels into a site's outgoing messages.
+A site therefore accepts an input only if it is published or the operator has approved its hash. The
+scenario is read as unvalidated YAML values, so nothing is loaded before this check.
 """
 
 from __future__ import annotations
@@ -32,18 +32,18 @@ from p2pftl.scenario.load import iterate_texts
 from p2pftl.scenario.parsing.validation import list_form_keys
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 
-# The consent shows the graph, and differential privacy holds whatever its public file is.
+# The consent form shows the topology, and differential privacy holds for any public data file.
 _HARMLESS_SECTIONS = ("topology", "privacy")
 _PUBLISHED_FOLDER = "published"
 
 
 @dataclass(frozen=True)
 class ModelInput:
-    """A file or the arguments from which the network is built.
+    """A weights file, configuration file or set of arguments used to build the network.
 
     Attributes:
-        key: its key in the scenario
-        entry: its name in the federation file, "" for arguments
+        key: the scenario key of the input
+        entry: the entry name in the federation file, or "" for arguments
     """
 
     key: str
@@ -52,7 +52,7 @@ class ModelInput:
 
 
 def list_model_inputs(file: FederationFile) -> list[ModelInput]:
-    """Return all that the organiser has put into the network, under whichever key."""
+    """Return all files and arguments that the organiser supplies to build the network."""
     files = file.terms.files
     inputs = [
         ModelInput(".".join(quote_text(str(key)) for key in path), files[text], text)
@@ -68,16 +68,18 @@ def list_model_inputs(file: FederationFile) -> list[ModelInput]:
 
 
 def check_model_inputs(file: FederationFile, site: Site) -> None:
-    """Check that a site with patients has verified or approved each `ModelInput`.
+    """Check that the network's files and arguments are published or approved by the site.
 
     Raises:
-        P2pftlError: E641 for a file that no key names, E644 for an input that is neither published
-            nor approved, E509 if the disk is full
+        P2pftlError: E641 for a bundled file that the scenario does not use, E644 for an input that
+            is neither published nor approved, E509 if the disk is full
     """
     _check_files_are_named(file)
+    if not site.config.twins:  # the site has no patients to protect
+        return
     unknown = []
     commands = set()
-    for one in list_model_inputs(file) if site.config.twins else ():
+    for one in list_model_inputs(file):
         if one.sha256 in site.config.limits.code or _find_publisher(one, site):
             continue
         publication = _find_publication(one, file)
@@ -85,6 +87,7 @@ def check_model_inputs(file: FederationFile, site: Site) -> None:
             _remember_publisher(one, site, publication.name)
             continue
         unknown.append(one)
+        # The site has not downloaded the published file yet, so suggest the download command.
         if publication and publication.sha256 is None:
             commands.add(publication.command)
     if unknown:
@@ -92,18 +95,19 @@ def check_model_inputs(file: FederationFile, site: Site) -> None:
 
 
 def describe_model_inputs(file: FederationFile, site: Site) -> Iterator[str]:
-    """Yield hash and origin of each `ModelInput`, after `check_model_inputs`."""
+    """Yield the origin and hash of each `ModelInput`. Call `check_model_inputs` first."""
     for one in list_model_inputs(file):
         if publisher := _find_publisher(one, site):
             origin = f"as published in {publisher}"
         else:
-            is_approved = one.sha256 in site.config.limits.code
-            origin = "NOT known to be published" + "; approved in limits.code" * is_approved
+            origin = "NOT known to be published"
+            if one.sha256 in site.config.limits.code:
+                origin += "; approved in limits.code"
         yield f"{one.key}: {origin}; SHA-256 {one.sha256}"
 
 
 def list_approval_notes(file: FederationFile) -> list[str]:
-    """Return a note for the organiser on each input that sites do not accept by themselves."""
+    """Return a note for the organiser on each model input that sites must verify or approve."""
     return [
         f"{one.key} is not known as published: each site must download it itself, or add"
         f" {one.sha256} to limits.code"
@@ -113,7 +117,7 @@ def list_approval_notes(file: FederationFile) -> list[str]:
 
 
 def _read_model(file: FederationFile) -> tuple[str, dict[str, Any]]:
-    """Return the name that the scenario gives its network, and the arguments of MODULE:NAME."""
+    """Return the scenario's network name and, for a custom network, its arguments."""
     section = file.scenario.value.get("model")
     if not isinstance(section, dict):
         return str(section), {}
@@ -125,17 +129,22 @@ def _read_model(file: FederationFile) -> tuple[str, dict[str, Any]]:
 
 
 def _check_files_are_named(file: FederationFile) -> None:
-    """Refuse a stowaway: a loader may read a file just because it lies beside another one."""
+    """Raise E641 for a bundled file that the scenario does not refer to.
+
+    A model loader might read such a file merely because it is next to another file.
+    """
     named = {text for _, text in iterate_texts(file.scenario.value)}
     for entry in file.terms.files.keys() - named:
         if entry.startswith("files/"):
-            problem = f"holds {quote_text(entry)}, which its scenario does not name"
-            fix = "p2pftl federate never writes that: do not use this file"
+            problem = (
+                f"the federation bundles {quote_text(entry)}, which its scenario does not name"
+            )
+            fix = "p2pftl federate never bundles unused files: do not use this file"
             raise UsageError(codes.INVALID_FEDERATION, problem, where=str(file.path), fix=fix)
 
 
 def _find_publication(one: ModelInput, file: FederationFile) -> Publication | None:
-    """Return the published file that the organiser says this is."""
+    """Look up the published file that a model input claims to be, or return None."""
     network = _read_model(file)[0]
     if one.key == "model.config_file":
         return find_hub_file(network, CONFIG)
@@ -153,7 +162,10 @@ def _find_publisher(one: ModelInput, site: Site) -> str | None:
 
 
 def _remember_publisher(one: ModelInput, site: Site, name: str) -> None:
-    """Keep the result at the site, since its service does not see the operator's cache."""
+    """Record in the site folder that a model input matches a published file.
+
+    The node's service cannot repeat the check, because it cannot see the operator's download cache.
+    """
     record = _locate_record(one, site)
     with translate_disk_errors("the hashes of published weights"):
         make_private_folder(record.parent)

@@ -1,6 +1,7 @@
-"""Name every value that leaves a site beside the parameters or statistics, for the consent.
+"""Describe the metadata that leaves a site along with its updates, for the consent form.
 
-A test compares the tables with the records that are sent, so a new field needs its words here.
+A test compares these tables with the records that are sent, so every new field needs a description
+here.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ HEADER_VALUES = {
         "run", "kind", "sender", "receiver", "codec", "layout", "ranges", "sha256",
     ),
 }  # fmt: skip
-"""Words for the fields of `MessageHeader`."""
+"""Descriptions of the fields of `MessageHeader`."""
 STATUS_VALUES = {
     "the number of training images": ("train",),
     "progress and restarts": (
@@ -34,19 +35,19 @@ STATUS_VALUES = {
     "the privacy spent": ("steps", "epsilon"),
     "a hash of the final model": ("model",),
 }  # fmt: skip
-"""Words for the fields of `SiteStatus` and `TwinStatus`."""
+"""Descriptions of the fields of `SiteStatus` and `TwinStatus`."""
 SCANNER_VALUES = {
     "QA state": ("scanner", "lifecycle", "quality"),
     "noise, resolution and uniformity in phantom scans, slice thickness and kVp": ("fingerprint",),
     "kernel group": ("kernel_group",),
 }
-"""Words for `TwinStatus.scanner` and the fields of `DeviceStatus`."""
+"""Descriptions of `TwinStatus.scanner` and the fields of `DeviceStatus`."""
 SCORE_VALUES = {
     "test scores": ("metrics", "round"),
     "confusion matrix": ("confusion",),
     "number of test images": ("images",),
 }
-"""Words for the fields of `Scores`."""
+"""Descriptions of the fields of `Scores`."""
 PROFILE_VALUES = {
     "the number of patients": ("patients", "group", "suppressed_below"),
     "also by class, and by the kernel and slice thickness in headers or in your table": (
@@ -56,7 +57,7 @@ PROFILE_VALUES = {
     ),
     "a histogram of intensities": ("histogram", "unit"),
 }
-"""Words for the fields of `DataProfile`."""
+"""Descriptions of the fields of `DataProfile`."""
 MESSAGE_VALUES = {
     "the numbers above": ("update", "upload", "answer"),
     "sums and means of them, which travel on to all members": ("sum", "mean", "total"),
@@ -65,18 +66,18 @@ MESSAGE_VALUES = {
     "which twins take part": ("wave", "over", "status", "roster", "aborted"),
     "masked shares of a sum": ("subtotal", "masked"),
 }
-"""Words for the kinds of message."""
+"""Descriptions of the message kinds."""
 KEPT_AT_SITE = frozenset({"samples", "train", "busy_seconds", "model", "scores"})
-"""Fields that hold a constant if only statistics with noise may leave."""
+"""Fields that are replaced by constants if a site may release only noisy statistics."""
 
 
 def list_outgoing_values(
     outline: Outline, config: SiteConfig, *, has_privacy: bool
 ) -> Iterator[str]:
-    """Yield what the messages and the status of a site with twins tell others."""
+    """Yield lines that describe the information in a site's outgoing messages and status."""
     kinds = {*outline.messages}
     is_private = outline.has_private_statistics
-    if outline.secure_sum:  # these hold no values then
+    if outline.secure_sum:  # with secure aggregation, these kinds carry no values
         kinds -= {"update", "upload"}
 
     def join(table: Mapping[str, tuple[str, ...]]) -> str:
@@ -113,7 +114,7 @@ def list_outgoing_values(
 
 
 def list_reconstruction_risks(outline: Outline) -> Iterator[str]:
-    """Yield who can read images from what leaves, if there is no differential privacy."""
+    """Yield warnings about who could reconstruct images without differential privacy."""
     yield (
         "whoever made the weights or the network can have made them so that images and their labels"
         " can be reconstructed from what leaves"

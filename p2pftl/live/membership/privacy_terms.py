@@ -1,6 +1,6 @@
-"""Compare the section `privacy` of the terms with a site's limits, and put it into words.
+"""Check a federation's privacy settings against a site's limits, and describe them.
 
-Like the consent, this reads the scenario as plain values.
+Like the `consent` module, this module reads the scenario as unvalidated YAML values.
 """
 
 from __future__ import annotations
@@ -15,21 +15,24 @@ from p2pftl.live.membership.site import SITE_FILE, Site, SiteLimits, SiteTwin
 
 
 def check_privacy_terms(scenario: Mapping[str, Any], site: Site) -> None:
-    """Raise E644 if the site has a budget, and this federation alone would exceed it."""
+    """Raise E644 if this federation alone would exceed the site's privacy budget."""
     limits = site.config.limits
     privacy = scenario.get("privacy")
     data = scenario["data"]
     if math.isinf(limits.epsilon_budget):
         return
     privacy = privacy if isinstance(privacy, dict) else {}
-    # Blocks would divide the patients that DICOM names.
+    # With DICOM data, `data.block` would split one patient into several privacy units.
     is_per_patient = privacy.get("unit") == "patient" and (
         data.get("use") == "images" or not data.get("block")
     )
     if not (is_per_patient and _is_at_most(privacy.get("epsilon"), math.inf)):
         wanted = "sends nothing without differential privacy for each patient"
-        changes = ["limits.allow_non_private: true"] * (not limits.allow_non_private)
-        changes += ["limits.max_epsilon: null"] * (limits.max_epsilon is not None)
+        changes = []
+        if not limits.allow_non_private:
+            changes.append("limits.allow_non_private: true")
+        if limits.max_epsilon is not None:
+            changes.append("limits.max_epsilon: null")
         fix = (
             f"ask the organiser for privacy: {{epsilon: {min(3, limits.epsilon_budget):g}}};"
             f" or accept the risk, and set {' and '.join(changes)}"
@@ -58,7 +61,7 @@ def has_meaningful_privacy(scenario: Mapping[str, Any]) -> bool:
 
 
 def describe_privacy(scenario: Mapping[str, Any], site: Site) -> str:
-    """Return the guarantee of the terms, with the unit that it has for this site's data."""
+    """Describe the federation's privacy guarantee and the unit it protects at this site."""
     privacy = scenario.get("privacy")
     if not isinstance(privacy, dict):
         return "no differential privacy: model parameters can reveal information about patients"
@@ -72,7 +75,7 @@ def describe_privacy(scenario: Mapping[str, Any], site: Site) -> str:
 
 
 def _name_unit(data: Mapping[str, Any], twin: SiteTwin) -> str:
-    """Return what stands for a patient in a twin's data, as far as is known without reading it."""
+    """Return a twin's effective privacy unit (patient, block or image) from its settings."""
     use = data.get("use")
     block = data.get("block")
     if block and not (use == "images" and twin.files_per_patient):

@@ -1,4 +1,4 @@
-"""Keep the newest experiment that the organiser has proposed to a consortium.
+"""Store the newest experiment that the organiser has proposed to a consortium.
 
 A proposal is stored and sent as one line with the organiser's signatures, followed by a federation
 file. A node checks signature, size and hash. Only the operator's command opens the file.
@@ -37,13 +37,17 @@ class Proposal(StrictModel):
 
 
 class Head(StrictModel):
-    """A `Proposal`, signed with each key that the organiser has had: a site may know any one."""
+    """The header line of a proposal, which contains the organiser's signatures.
+
+    The `Proposal` is signed with all current and former keys of the organiser, because a site may
+    know only one of them.
+    """
 
     signed: tuple[Signed, ...]
 
 
 class ProposalStore:
-    """The proposal that a site holds for the consortium of the `terms` that it runs.
+    """A site's stored copy of the newest experiment proposed to its consortium.
 
     Args:
         site: folder of the site
@@ -55,24 +59,24 @@ class ProposalStore:
         self._senders: set[str] = set()
 
     def read_number(self) -> int:
-        """Return the number of the proposal that is held, 0 without a valid one."""
+        """Return the number of the stored proposal, or 0 if there is no valid proposal."""
         with suppress(OSError, ValueError), self.file.open("rb") as file:
             return self._open(file.readline(MAX_HEAD_BYTES)).number
         return 0
 
     def is_pending(self) -> bool:
-        """Return whether a proposal is held that is newer than the terms."""
+        """Return whether the stored proposal is newer than the current experiment."""
         return self.read_number() > self.terms.number
 
     def publish(self, number: int, content: bytes, keys: Iterable[bytes]) -> None:
-        """Sign a federation file with the organiser's private keys, for the node to spread.
+        """Sign a federation file and store it as a proposal for the node to distribute.
 
         Raises:
             P2pftlError: E645 if it is too large, E509 if the disk is full
         """
         if len(content) > MAX_FILE_BYTES:
-            problem = "a proposal can have at most 2 GB"
-            fix = "send the sites the file instead"
+            problem = "a proposed federation file can be at most 2 GB"
+            fix = "send the file to the sites yourself"
             raise UsageError(codes.NOT_FOR_LIVE_MODE, problem, fix=fix)
         digest = hashlib.sha256(content).digest()
         proposal = Proposal(number=number, size=len(content), sha256=digest)
@@ -83,14 +87,15 @@ class ProposalStore:
             write_atomically(self.file, pieces, durable=True)
 
     async def receive(self, sender: str, pieces: AsyncIterator[bytes]) -> None:
-        """Keep what the site `sender` sends, if it is a newer proposal of the organiser.
+        """Receive a proposal from another site, and store it if it is authentic and newer.
 
         Raises:
-            ValueError: if it is not; nothing is written before the signature is checked
-            OSError: if it cannot be written
+            ValueError: if the proposal is invalid or not newer. Nothing is written before the
+                signature is verified.
+            OSError: if the proposal cannot be written
         """
         if sender in self._senders:  # one transfer for each site bounds the disk space
-            raise ValueError("another transfer is under way")
+            raise ValueError("another transfer of a proposal from this site is under way")
         self._senders.add(sender)
         part = self.file.with_name(f".{self.file.name}.{sender}.part")
         try:
@@ -102,7 +107,7 @@ class ProposalStore:
             part.unlink(missing_ok=True)
 
     def unpack(self) -> tuple[int, Path]:
-        """Write the proposed federation file beside the proposal; return its number and path.
+        """Extract the proposed federation file and return its proposal number and path.
 
         Raises:
             P2pftlError: E641 if the proposal is damaged, E509 if the disk is full
@@ -112,13 +117,14 @@ class ProposalStore:
                 proposal = self._open(file.readline(MAX_HEAD_BYTES))
                 content = file.read()
             if hashlib.sha256(content).digest() != proposal.sha256:
-                raise ValueError("another hash")
+                raise ValueError("the proposed file does not match its signed hash")
         except (OSError, ValueError):
-            problem = "is damaged"
-            fix = "remove it; the node fetches it again"
+            problem = "the stored proposal is damaged"
+            fix = "remove the file; the node fetches it again"
             where = str(self.file)
             raise UsageError(codes.INVALID_FEDERATION, problem, where=where, fix=fix) from None
-        # Not by the consortium: any organiser can claim that, and so replace an approved file.
+        # Name the file after the current federation. Any organiser could claim the consortium's
+        # fingerprint, and so overwrite an approved file.
         name = f"after-{format_fingerprint(self.terms.fingerprint)}-{proposal.number}"
         path = self.file.with_name(f"{name}{FEDERATION_SUFFIX}")
         with translate_disk_errors("the proposal"):
@@ -126,6 +132,7 @@ class ProposalStore:
         return proposal.number, path
 
     async def _write_part(self, part: Path, pieces: AsyncIterator[bytes]) -> Proposal:
+        """Stream a proposal to a temporary file, verifying its signature, size and hash."""
         head, first = await _split_head(pieces)
         proposal = self._open(head)
         digest = hashlib.sha256(first)
@@ -136,28 +143,28 @@ class ProposalStore:
             file.write(head + first)
             async for piece in pieces:
                 if (size := size + len(piece)) > proposal.size:
-                    raise ValueError("longer than the organiser's")
+                    raise ValueError("the proposed file is longer than its signed size")
                 digest.update(piece)
                 file.write(piece)
             if digest.digest() != proposal.sha256:
-                raise ValueError("not the organiser's file")
+                raise ValueError("the proposed file does not match its signed hash")
             file.flush()
             os.fsync(file.fileno())
         return proposal
 
     def _check_newer(self, proposal: Proposal) -> None:
         if proposal.number <= self.read_number():
-            raise ValueError("not newer")
+            raise ValueError("the proposal is not newer than the stored proposal")
 
     def _open(self, head: bytes) -> Proposal:
         for signed in Head.model_validate_json(head).signed:
             with suppress(ValueError):
                 return signed.open(Proposal, self.terms.organiser, self.terms.consortium)
-        raise ValueError("not signed by the organiser")
+        raise ValueError("the proposal is not signed by the organiser")
 
 
 async def _split_head(pieces: AsyncIterator[bytes]) -> tuple[bytes, bytes]:
-    """Return the first line with its end, and what has come after it."""
+    """Read a stream's first line and return it, newline included, with any extra bytes read."""
     start = bytearray()
     async for piece in pieces:
         start += piece

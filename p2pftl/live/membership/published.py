@@ -1,6 +1,7 @@
-"""Tell whether a file is that of a published model, without trusting the organiser.
+"""Check whether a file belongs to a published model, without trusting the organiser.
 
-Nothing is downloaded here: a site knows a hash from this package, or from its own download.
+Nothing is downloaded here. Reference hashes come from `KNOWN_MODELS` or from the site's download
+cache.
 """
 
 from __future__ import annotations
@@ -45,11 +46,11 @@ _HUB_NAME = re.compile(rf"(?!{LOCAL_OWNER}/)\w[\w.-]{{0,95}}/\w[\w.-]{{0,95}}", 
 
 @dataclass(frozen=True)
 class Publication:
-    """A published file.
+    """A file of a published model, with the hash of the site's downloaded copy.
 
     Attributes:
-        command: downloads it into this user's cache
-        sha256: of this site's own download, None if it has none
+        command: shell command that downloads the file into the current user's cache
+        sha256: hash of the downloaded copy, or None if the file is not in the cache
     """
 
     name: str
@@ -63,9 +64,10 @@ def find_known_model(sha256: str) -> str | None:
 
 
 def find_hub_file(model: str, file: str) -> Publication | None:
-    """Return a file on the main branch of a model; None if `model` is no name on the hub.
+    """Look up a Hugging Face model file in the local cache, or return None for an invalid name.
 
-    The organiser's revision does not count: anybody can add a commit by a pull request.
+    Only the main branch is used. The organiser's revision is ignored, because anybody can create a
+    commit through a pull request. The result is also None if `huggingface_hub` is not installed.
     """
     if not (_HUB_NAME.fullmatch(model) and find_spec("huggingface_hub")):
         return None
@@ -83,7 +85,10 @@ def find_hub_file(model: str, file: str) -> Publication | None:
 
 
 def find_torchvision_file(model: str, weights: str) -> Publication | None:
-    """Return torchvision's `weights` as a federation holds them; None if it has no such ones."""
+    """Look up torchvision weights in the local cache, or return None for an unknown name.
+
+    The hash is computed after converting the weights to the format of federation files.
+    """
     if not re.fullmatch("DEFAULT|IMAGENET1K_[A-Z0-9_]+", weights):  # spares the import of torch
         return None
     from torch.hub import get_dir

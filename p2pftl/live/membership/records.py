@@ -12,7 +12,7 @@ from p2pftl import __version__
 from p2pftl.scenario.schema import NAME_PATTERN
 
 RELEASE = ".".join(__version__.split(".")[:2])
-"""Major and minor version of p2pftl; all members of a federation need the same."""
+"""Major and minor version of p2pftl, which must be the same for all members of a federation."""
 
 Name = Annotated[str, Field(pattern=f"^{NAME_PATTERN.pattern}$")]
 Key = Annotated[bytes, Field(min_length=32, max_length=32)]
@@ -21,7 +21,7 @@ Amount = Annotated[float, Field(ge=0, le=1e15)]
 
 
 class StrictModel(BaseModel):
-    """Immutable record with a closed set of keys. Invalid content raises a ValueError."""
+    """Immutable record that rejects unknown keys. Invalid content raises a ValueError."""
 
     model_config = ConfigDict(
         extra="forbid",
@@ -59,7 +59,7 @@ class Signed(StrictModel):
         try:
             key.verify(self.signature, _join(kind, fingerprint, self.content))
         except InvalidSignature:
-            raise ValueError("invalid signature") from None
+            raise ValueError("the record has an invalid signature") from None
         return kind.model_validate_json(self.content)
 
 

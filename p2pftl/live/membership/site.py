@@ -54,18 +54,20 @@ limits:                     # no federation can lift these
 
 @dataclass(frozen=True)
 class SiteTwin:
-    """Location of the data of one twin. The keys are those of the scenario's `data`.
+    """The data location of one twin. The path keys match the scenario's `data` section.
 
     Attributes:
-        path: folder or file with its images
-        manifest: table of its images and labels
+        path: folder or file that contains the twin's images
+        manifest: table that lists the images and their labels
         boxes: folder with Pascal VOC files
         annotations: COCO file
-        scanner: instead of files: the scanner whose studies it receives, see `pacs`. With `path`
-            and `boxes` it learns from those, and only answers the scanner's studies
-        max_samples: most training samples that it will ever have; others refuse a higher claim
-        files_per_patient: for data that name no patients: how many neighbouring files of a folder
-            are one patient
+        scanner: the scanner whose studies the twin receives by DICOM instead of reading files, see
+            `pacs`. If `path` and `boxes` are also set, the twin trains on those files and uses
+            received studies only for PACS results
+        max_samples: maximum number of training samples that the twin will ever have. Other sites
+            reject updates that claim more
+        files_per_patient: for data without patient IDs, the number of consecutive files in a folder
+            that belong to one patient
     """
 
     path: str | None = None
@@ -78,27 +80,35 @@ class SiteTwin:
 
     @property
     def learns_from_scanner(self) -> bool:
-        """Whether its data are received studies. These have no boxes, so a detector's are not."""
+        """Whether the twin trains on studies received by DICOM.
+
+        Received studies have no bounding boxes, so a detector trains on files instead.
+        """
         return self.scanner is not None and not (self.path and self.boxes)
 
 
 @dataclass(frozen=True)
 class SiteLimits:
-    """Limits that no federation can lift.
+    """A site's privacy and security limits, which no federation can override.
 
     Attributes:
-        code: SHA-256 of each Python file, or MODULE:NAME of each network, that may run here; also
-            that of weights, configurations and arguments of a network that are not published
-        allow_non_private: whether anything may leave without differential privacy per patient
-        max_epsilon: most privacy that a patient may lose in all federations together; null for 8,
-            or with `allow_non_private` for no limit. A number always demands differential privacy
-        max_delta: largest sum of a patient's deltas, while epsilon is limited
-        require_secure_aggregation: whether to refuse terms without a secure sum of three sites
-        min_patients: fewest patients in class statistics, and in the difference of two versions
-        batch_patients: with private statistics, a twin takes its received studies in groups of at
-            least so many new patients
+        code: approved code, given as the SHA-256 of a Python file or the MODULE:NAME of a network.
+            Unpublished weights, configurations and network arguments also need their SHA-256 here
+        allow_non_private: whether models or statistics may leave the site without patient-level
+            differential privacy
+        max_epsilon: maximum total epsilon per patient over all federations. null means 8, or no
+            limit with `allow_non_private`. Setting a number always makes differential privacy
+            mandatory
+        max_delta: maximum total delta per patient. It applies only while epsilon is limited
+        require_secure_aggregation: whether to reject federations without secure aggregation over at
+            least three sites
+        min_patients: minimum number of patients in shared class statistics, and in the difference
+            between two versions of them
+        batch_patients: with differentially private statistics, the minimum number of new patients
+            that a twin waits for before it uses received studies
         share_scores: whether the other sites see the test scores of this site
-        share_profile: whether they see a profile of its data, unless differential privacy applies
+        share_profile: whether the other sites see a summary of this site's data. It is never shared
+            when differential privacy applies
     """
 
     code: tuple[str, ...] = ()
@@ -113,44 +123,53 @@ class SiteLimits:
 
     @property
     def epsilon_budget(self) -> float:
-        """The epsilon that a patient may lose in all; inf if nothing limits it."""
+        """The maximum total epsilon per patient, or inf if there is no limit."""
         return self.max_epsilon or (math.inf if self.allow_non_private else DEFAULT_EPSILON_BUDGET)
 
     @property
     def profile_patients(self) -> int:
-        """The fewest patients of a count in a shared profile."""
+        """The smallest patient count that a shared data profile may show."""
         return max(self.min_patients, MIN_PROFILE_PATIENTS)
 
     def shares_profile(self, *, has_privacy: bool) -> bool:
-        """Return whether a profile may leave: no budget and no federation's epsilon covers it."""
+        """Return whether the site may share its data profile with other sites.
+
+        A profile is not differentially private, so it is withheld if the site has a privacy budget
+        or the federation uses differential privacy.
+        """
         return self.share_profile and math.isinf(self.epsilon_budget) and not has_privacy
 
     def find_min_patients(self, *, has_noise: bool) -> int:
-        """Return the fewest training patients of class statistics.
+        """Return the minimum number of training patients needed to release class statistics.
 
-        Within a budget the noise protects them. A threshold would show their number, since the
-        organiser chooses which classes and what share of them train.
+        The minimum is 1 if noise protects the patients within a privacy budget. A higher threshold
+        would leak the patient count, because the organiser chooses the classes and the training
+        fraction.
         """
         return 1 if has_noise and math.isfinite(self.epsilon_budget) else self.min_patients
 
 
 @dataclass(frozen=True)
 class SiteConfig:
-    """Settings of a site. After a change of the first six, the organiser needs a new card.
+    """The settings of a site, as stored in `site.yaml`.
+
+    After changing `name`, `url`, `via`, `cloud`, or a twin's name or `max_samples`, send the
+    organiser a new site card.
 
     Attributes:
         name: name of the site
-        url: where other sites reach this one, null if it only dials out
-        via: sites that keep an inbox for this one
-        twins: data of each twin
+        url: address at which other sites reach this site, or null if it only makes outgoing
+            connections
+        via: relay sites that store messages for this site
+        twins: data location of each twin
         cloud: whether this site runs the cloud
         listen: HOST:PORT to bind; null for the port of `url` on all interfaces
         proxy: HTTP proxy for all outgoing connections
         device: cpu, cuda, or auto for the GPU if there is one
         metrics_port: port of the Prometheus metrics on loopback; 0 for any, null for none
-        limits: limits that no federation can lift
+        limits: privacy and security limits that no federation can override
         pacs: DICOM receiver for the twins with a `scanner`, null for none
-        sinks: further outputs for the events, such as tensorboard
+        sinks: additional outputs for run events, such as tensorboard
 
     Raises:
         UsageError: E640 if the settings are malformed or contradict each other
@@ -179,7 +198,11 @@ class SiteConfig:
             n for n, t in self.twins.items() if t.learns_from_scanner and (t.path or t.manifest)
         ]
         for is_wrong, problem, fix in (
-            (odd, f"{odd[:1]} is no name", "use up to 64 letters, digits, '.', '_' and '-'"),
+            (
+                odd,
+                f"{odd[:1]} is not a valid name",
+                "use up to 64 letters, digits, '.', '_' and '-'",
+            ),
             (CLOUD in self.twins, f"a twin cannot be called {CLOUD}", "use --cloud"),
             (
                 self.url and not has_url,
@@ -200,8 +223,16 @@ class SiteConfig:
                 "for example http://proxy:3128",
             ),
             (not (self.url or self.seats), "the site would do nothing", "give --twin NAME=FOLDER"),
-            (rules and not self.pacs, "a twin has a scanner, but no receiver", "add pacs.callers"),
-            (self.pacs and not rules, "no twin receives studies", "give a twin a scanner"),
+            (
+                rules and not self.pacs,
+                "a twin has a scanner, but no receiver is set up in pacs",
+                "add pacs.callers",
+            ),
+            (
+                self.pacs and not rules,
+                "pacs is set, but no twin receives studies",
+                "give a twin a scanner",
+            ),
             (len({*rules}) < len(rules), "two twins have the same scanner", "keep one of them"),
             (mixed, f"{mixed[:1]} has both files and a scanner", "keep one of them"),
         ):
@@ -210,7 +241,7 @@ class SiteConfig:
 
     @property
     def seats(self) -> tuple[str, ...]:
-        """Names of the site's twins, and of the cloud if it runs that."""
+        """Names of the participants that the site runs: its twins and, if enabled, the cloud."""
         return (*self.twins, CLOUD) if self.cloud else tuple(self.twins)
 
     @property
@@ -229,7 +260,7 @@ class SiteConfig:
 
 @dataclass(frozen=True)
 class Site:
-    """A site folder, which only its owner can read."""
+    """A site's settings and its private folder of keys, consents and runs."""
 
     folder: Path
     config: SiteConfig
@@ -246,40 +277,44 @@ class Site:
 
     @property
     def secret_file(self) -> Path:
-        """File with `first_keys`. It is never replaced, so it also serves as a lock."""
+        """File with the site's original keys. It is never replaced, so it also serves as a lock."""
         return self.identity_file.with_name("site.key")
 
     @cached_property
     def first_keys(self) -> PrivateKeys:
-        """The keys that the site was made with; a renewal leaves them as they are."""
+        """The keys generated when the site was created, which key renewal does not change."""
         return read_private_keys(self.secret_file.parent, self.secret_file.stem)
 
     @property
     def secret(self) -> bytes:
-        """Key of the split, the ledger and the pseudonyms. Nothing of it is in the card."""
+        """The secret key for hashing patients in the data split, the ledger and pseudonyms.
+
+        The site card contains nothing derived from this key.
+        """
         return self.first_keys.exchange
 
     @property
     def keys(self) -> PrivateKeys:
-        """The newest key that signs the site's status, together with its `secret`."""
+        """The site's current signing key, paired with its permanent `secret`."""
         return replace(self.first_keys, signing=[*self.read_signing_keys().values()][-1])
 
     def read_signing_keys(self) -> dict[bytes, bytes]:
-        """Return each private signing key that the site has had by its public key, oldest first.
+        """Return the site's current and former private signing keys by public key, oldest first.
 
-        An organiser needs the former ones for the federations that it has made with them.
+        An organiser needs its former keys to manage the federations created with them.
         """
         folder = self.secret_file.parent
         renewed = [read_private_keys(folder, f"site-{n}") for n in self._list_renewals()]
         return {k.derive_public_keys().signing: k.signing for k in (self.first_keys, *renewed)}
 
     def renew_keys(self) -> None:
-        """Replace the certificate and all keys of the card; `secret` stays.
+        """Replace the TLS certificate and all keys in the site card, but keep `secret`.
 
         Raises:
-            UsageError: E512 while a node runs, E608 without the secret, E510 if it cannot write
+            UsageError: E512 if a node is running, E608 if the secret is missing, E510 if the keys
+                cannot be written
         """
-        self.read_signing_keys()  # without the secret, new keys would only hide its loss
+        self.read_signing_keys()  # fail if the secret is lost, which new keys would only hide
         number = max(self._list_renewals(), default=0) + 1
         try:
             with self.lock_keys(is_exclusive=True):
@@ -292,10 +327,12 @@ class Site:
 
     @contextmanager
     def lock_keys(self, *, is_exclusive: bool = False) -> Iterator[None]:
-        """Keep a renewal and running nodes apart.
+        """Lock the key folder, so that keys cannot be renewed while a node is running.
+
+        Nodes take a shared lock, and key renewal takes an exclusive lock.
 
         Raises:
-            UsageError: E512 if the other of the two holds the lock
+            UsageError: E512 if another process holds a conflicting lock
         """
         descriptor = os.open(self.keys_folder, os.O_RDONLY)
         try:
@@ -303,8 +340,8 @@ class Site:
                 kind = fcntl.LOCK_EX if is_exclusive else fcntl.LOCK_SH
                 fcntl.flock(descriptor, kind | fcntl.LOCK_NB)
             except BlockingIOError:
-                problem = "are in use"
-                fix = "stop this site's node, or let the renewal end"
+                problem = "the site's keys are in use"
+                fix = "stop this site's node, or wait for the key renewal to finish"
                 where = str(self.keys_folder)
                 raise UsageError(codes.FOLDER_LOCKED, problem, where=where, fix=fix) from None
             yield
@@ -321,24 +358,26 @@ class Site:
         return StudyStore(self.folder, self.secret)
 
     def make_card(self) -> Card:
-        """Return the site's card.
+        """Build the site card from the site's current settings and public keys.
 
         Raises:
-            UsageError: E608 if a key file is missing, damaged or open to others
+            UsageError: E608 if a key file is missing, damaged or accessible to other users
         """
         config = self.config
         file = self.identity_file
         seats = {}
         for name in config.seats:
             keys = read_private_keys(self.keys_folder, name).derive_public_keys()
-            most = config.twins[name].max_samples if name != CLOUD else 0
-            seats[name] = Seat(signing=keys.signing, exchange=keys.exchange, max_samples=most)
+            max_samples = config.twins[name].max_samples if name != CLOUD else 0
+            seats[name] = Seat(
+                signing=keys.signing, exchange=keys.exchange, max_samples=max_samples
+            )
         try:
             check_permissions(file)
             certificate = read_certificate(file)
             make_tls_context(file, certificate, is_server=True)
         except (OSError, ValueError):
-            problem = "is missing or damaged"
+            problem = "the site's TLS key file is missing or damaged"
             fix = "restore it, or run p2pftl site renew"
             raise UsageError(codes.INVALID_KEY_FILE, problem, where=str(file), fix=fix) from None
         key = self.keys.derive_public_keys().signing
@@ -348,7 +387,7 @@ class Site:
         )  # fmt: skip
 
     def add_missing_keys(self) -> None:
-        """Make keys for the twins of `site.yaml` that have none."""
+        """Generate keys for each twin or cloud in `site.yaml` that has no key file yet."""
         for name in self.config.seats:
             if not os.path.lexists(self.keys_folder / f"{name}.key"):
                 write_key_files(self.keys_folder, name, PrivateKeys())
@@ -382,8 +421,10 @@ def create_site(
     )
     try:
         if os.path.lexists(folder) and (not folder.is_dir() or any(folder.iterdir())):
-            fix = "keys are never written over: edit its site.yaml, or choose another --site"
-            raise UsageError(codes.OUTPUT_EXISTS, "is not empty", where=str(folder), fix=fix)
+            fix = "keys are never overwritten: edit the existing site.yaml, or use another --site"
+            raise UsageError(
+                codes.OUTPUT_EXISTS, "the site folder is not empty", where=str(folder), fix=fix
+            )
         make_private_folder(folder)
         folder.chmod(0o700)
         site.add_missing_keys()
@@ -403,12 +444,14 @@ def open_site(folder: Path) -> Site:
     """
     if not os.path.isfile(folder / SITE_FILE):
         fix = "run this where p2pftl site init ran, or name its folder with --site"
-        raise UsageError(codes.INVALID_SITE, "no site that can be read", where=str(folder), fix=fix)
+        raise UsageError(
+            codes.INVALID_SITE, "the folder has no readable site.yaml", where=str(folder), fix=fix
+        )
     return Site(folder.absolute(), _parse_config(read_document(folder / SITE_FILE), folder))
 
 
 def _refuse_unwritable(folder: Path, error: OSError) -> UsageError:
-    problem = f"cannot be written: {os.strerror(error.errno or 0).lower()}"
+    problem = f"the site folder cannot be written: {os.strerror(error.errno or 0).lower()}"
     return UsageError(codes.OUTPUT_NOT_WRITABLE, problem, where=str(folder))
 
 

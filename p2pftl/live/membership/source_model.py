@@ -1,7 +1,8 @@
-"""Start an experiment from the model of an earlier one: the key `source` in live mode.
+"""Start a live experiment from the model of an earlier experiment (scenario key `source`).
 
-The terms hold only a hash. Each site takes the weights from its own model of that experiment, so
-none are sent, and the organiser cannot pass off others as them.
+The federation terms contain only the hash of the weights. Each site takes the weights from the
+model that it saved in the earlier experiment. No weights are sent, so the organiser cannot
+substitute different ones.
 """
 
 from __future__ import annotations
@@ -34,14 +35,16 @@ from p2pftl.simulation.checkpoint_store import translate_disk_errors
 
 SOURCES_FOLDER = "sources"
 OMITTED_KEY: Final = "source_omits"
-"""Entry of a model's card with the result of `list_omitted_tensors`."""
+"""The model card key that stores the result of `list_omitted_tensors`."""
 EPSILON_CAVEAT = "epsilon does not cover what the source experiment has learnt of the same patients"
 
 
 def list_omitted_tensors(plan: Plan) -> list[str] | None:
-    """Return the tensors of the head; None unless the sites train all others to the same values.
+    """Return the head tensors to omit when a later experiment starts from this model.
 
-    A site decides this itself: an organiser who chose the tensors could test guesses of its head.
+    Returns None if the sites do not end with an identical trained backbone. Each site computes the
+    list itself, because an organiser who chose the tensors could use the hash to test guesses about
+    the site's head.
     """
     scenario = plan.scenario
     layout = strip_extra_layout(plan.layout)
@@ -55,34 +58,34 @@ def list_omitted_tensors(plan: Plan) -> list[str] | None:
 
 
 def list_source_caveats(plan: Plan) -> list[str]:
-    """Return what the models and the report of a site must add to their privacy guarantee."""
+    """Return a privacy caveat if a private run starts from an earlier experiment's model."""
     has_source = Path(plan.scenario.weights or "").name == SOURCE_WEIGHTS
     return [EPSILON_CAVEAT] if has_source and plan.scenario.privacy else []
 
 
 def choose_source_model(site: Site, name: str) -> tuple[SourceModel, Path]:
-    """Return the organiser's model of its newest experiment called `name`, and its weights.
+    """Return the model and weights file of the organiser's latest experiment called `name`.
 
     Raises:
-        P2pftlError: E619 without such a model, E645 if the sites have no common one
+        P2pftlError: E619 if there is no such model, E645 if the sites have no common backbone
     """
     runs = [store.terms for store in list_consents(site) if store.terms.name == name]
     if not (runs and _list_models(site, runs[-1])):
         problem = f"this site has no model of an experiment called {name}"
-        fix = "run that to its end first, with a twin at this site and models: all"
+        fix = "finish that experiment first, with a twin at this site and models: all"
         raise UsageError(codes.SOURCE_RUN_INCOMPLETE, problem, where="source", fix=fix)
     for weights in _pack_own_weights(site, runs[-1]):
         sha256 = hashlib.sha256(weights).hexdigest()
         source = SourceModel(name=name, federation=runs[-1].fingerprint, sha256=sha256)
         _keep_own_weights(site, source, weights)
         return source, _locate_weights(site, source)
-    problem = f"{name} has not trained one backbone that all sites hold"
+    problem = f"the experiment {name} has not trained one backbone that all sites share"
     fix = "run it with fedavg or gossip_exact, train and share more than the head, omit fine_tune"
     raise UsageError(codes.NOT_FOR_LIVE_MODE, problem, where="source", fix=fix)
 
 
 def read_source_weights(site: Site, source: SourceModel) -> bytes:
-    """Return the content of the safetensors file that the terms name by its hash.
+    """Return the source model's weights as safetensors bytes, after verifying their hash.
 
     Raises:
         P2pftlError: E644 if the site has neither such a model nor an approved copy, E502 if its
@@ -92,32 +95,36 @@ def read_source_weights(site: Site, source: SourceModel) -> bytes:
     is_own = _locate_proof(site, source).exists()
     is_trusted = is_own or source.sha256 in site.config.limits.code or not site.config.twins
     problem = f"this site has no model of {source.name}, from which the experiment starts"
+    # Prefer a stored copy, which the site extracted earlier or the operator has approved.
     if file.is_file():
         with translate_disk_errors("the source model"):
             weights = file.read_bytes()
         is_intact = hashlib.sha256(weights).hexdigest() == source.sha256
         if is_intact and is_trusted:
             return weights
-        fault = "is not approved" if is_intact else "has another hash than the terms state"
+        fault = "is not approved" if is_intact else "does not match the hash in the terms"
         problem = f"the copy of the model of {source.name} {fault}"
-    earlier = _find_consent(site, source)
-    for weights in _pack_own_weights(site, earlier.terms) if earlier else ():
-        if hashlib.sha256(weights).hexdigest() == source.sha256:
-            _keep_own_weights(site, source, weights)
-            return weights
-        problem = f"the experiment starts from other weights than {source.name} has left here"
-    # If a second site has them, they are neither forged by the organiser nor private to it.
+    # Otherwise, extract the weights from the site's models of the earlier experiment.
+    if earlier := _find_consent(site, source):
+        for weights in _pack_own_weights(site, earlier.terms):
+            if hashlib.sha256(weights).hexdigest() == source.sha256:
+                _keep_own_weights(site, source, weights)
+                return weights
+            problem = f"the experiment starts from other weights than {source.name} saved here"
+    # Weights that a second site also has are neither forged by the organiser nor private to it.
     fix = (
         f"copy {SOURCES_FOLDER}/{file.name} from the folder of a site that has agreed and is not"
-        " the organiser" + ", and add that hash to limits.code" * bool(site.config.twins)
+        " the organiser"
     )
+    if site.config.twins:
+        fix += ", and add that hash to limits.code"
     raise UsageError(codes.SITE_LIMIT, problem, where=str(site.folder), fix=fix)
 
 
 def describe_source(
     site: Site, source: SourceModel, cards: Iterable[Card]
 ) -> list[tuple[str, str]]:
-    """Return the rows of the consent on the source model, after `read_source_weights`."""
+    """Return the consent form's rows on the source model. Call `read_source_weights` first."""
     is_own = _locate_proof(site, source).exists()
     lines = [
         f"starts from the backbone of {source.name} (fingerprint"
@@ -138,7 +145,11 @@ def _find_consent(site: Site, source: SourceModel) -> ConsentStore | None:
 
 
 def _list_models(site: Site, terms: Terms) -> list[Path]:
-    """Return none from the folder of other terms: an organiser can make their names collide."""
+    """Return the model files that the site saved in a federation.
+
+    The run folder's full fingerprint is checked first, because a malicious organiser could give two
+    federations the same folder name.
+    """
     mark = site.folder / terms.folder_name / FINGERPRINT_FILE
     if not mark.is_file() or mark.read_text(errors="replace") != terms.fingerprint.hex():
         return []
@@ -146,7 +157,10 @@ def _list_models(site: Site, terms: Terms) -> list[Path]:
 
 
 def _pack_own_weights(site: Site, terms: Terms) -> Iterator[bytes]:
-    """Yield each twin's model without head and card, which hold statistics of its patients."""
+    """Yield each local twin's backbone weights as safetensors bytes.
+
+    The head and the model card are removed, because they contain patient statistics.
+    """
     for file in _list_models(site, terms):
         card = read_card(file)
         if card and (omitted := card.get(OMITTED_KEY)) is not None:
@@ -166,6 +180,9 @@ def _locate_weights(site: Site, source: SourceModel) -> Path:
 
 
 def _locate_proof(site: Site, source: SourceModel) -> Path:
-    """Return the mark that the site's own model had this hash; its run folder may be deleted."""
+    """Return the path of the marker file showing that a local model matched the source hash.
+
+    The marker remains valid after the earlier run folder is deleted.
+    """
     claim = hashlib.sha256(source.model_dump_json().encode()).hexdigest()
     return site.folder / "consents" / f"{claim}.source"

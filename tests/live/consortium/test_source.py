@@ -207,15 +207,15 @@ def test_site_rejects_tampered_warm_start_weights(finished_sites: Path) -> None:
     assert read_error(agree(finished_sites)).startswith(codes.INVALID_FEDERATION)
     save_file(model, file, encode_card(card, model))
     make(finished_sites, **SECOND)
-    assert "other weights than lung has left here" in read_error(agree(finished_sites))
+    assert "other weights than lung saved here" in read_error(agree(finished_sites))
     shutil.copytree(finished_sites / "north/site/sources", finished_sites / "south/site/sources")
-    assert "other weights than lung has left here" in read_error(agree(finished_sites))
+    assert "other weights than lung saved here" in read_error(agree(finished_sites))
 
 
 @pytest.mark.slow
 def test_warm_start_hash_check_cannot_confirm_guess_of_private_head(finished_sites: Path) -> None:
     claim_weights(finished_sites, save(load_file(find_model(finished_sites, "south"))))
-    assert "other weights than lung has left here" in read_error(agree(finished_sites))
+    assert "other weights than lung saved here" in read_error(agree(finished_sites))
 
 
 @pytest.mark.slow
@@ -231,7 +231,7 @@ def test_site_without_source_model_accepts_copy_approved_by_hash(finished_sites:
     approve(finished_sites / "south/site", original.stem)
     assert "NOT verified" in read_consent(finished_sites)["source"]
     save_file({name: part + 1 for name, part in load_file(original).items()}, copy)
-    assert "another hash" in read_error(agree(finished_sites))
+    assert "does not match the hash" in read_error(agree(finished_sites))
 
 
 @pytest.mark.slow
