@@ -1,7 +1,10 @@
-"""Accept the TLS connections of a site's server, in numbers that no caller can raise.
+"""Accept TLS connections for a site's server, with limits on the number of open connections.
 
-The servers of asyncio and aiohttp accept without a limit, and show a connection only after its
-handshake.
+The servers of asyncio and aiohttp accept any number of connections, and expose a connection only
+after its handshake. An attacker could therefore exhaust the file descriptors.
+
+Here a connection passes three stages, each with a separate limit: silent (no byte received yet), in
+the TLS handshake, and authenticated (counted per site).
 """
 
 from __future__ import annotations
@@ -24,10 +27,10 @@ ACCEPT_PAUSE_SECONDS = 0.1
 
 
 class Listener:
-    """Hand each connection that passes the handshake to an HTTP server.
+    """Accepts connections and passes them to an HTTP server after the TLS handshake.
 
-    Silent connections have a limit of their own, so that they displace no handshake even if all
-    callers come through one address.
+    Silent connections are limited separately, so that they cannot displace a handshake in progress,
+    even if all clients share one IP address.
     """
 
     def __init__(self, server: web.Server, tls: ssl.SSLContext) -> None:
@@ -35,8 +38,9 @@ class Listener:
         self._tls = tls
         self._ports: list[socket.socket] = []
         self._tasks: set[asyncio.Task[None]] = set()
-        self._silent, self._shaking_hands = WaitingConnections(), WaitingConnections()
-        # by certificate, the oldest first
+        self._silent = WaitingConnections()
+        self._shaking_hands = WaitingConnections()
+        # Authenticated connections by client certificate, oldest first.
         self._admitted: dict[bytes, dict[socket.socket, web.RequestHandler]] = defaultdict(dict)
 
     def listen(self, host: str | None, port: int) -> None:
@@ -78,10 +82,10 @@ class Listener:
 
     async def _accept_forever(self, port: socket.socket) -> None:
         while True:
-            await _wait_readable(port)  # one at a time, so that the rest of the node goes on
+            await _wait_readable(port)  # accept one at a time, so that other tasks keep running
             try:
                 connection, address = port.accept()
-            except OSError:  # no file is left, or the caller has gone
+            except OSError:  # out of file descriptors, or the client has disconnected
                 await asyncio.sleep(ACCEPT_PAUSE_SECONDS)
                 continue
             connection.setblocking(False)
@@ -101,7 +105,7 @@ class Listener:
             self._limit_site(certificate)
 
     async def _wait_for_greeting(self, connection: socket.socket, address: str) -> bool:
-        """Return whether the caller has sent anything; if not, the connection is closed."""
+        """Wait for the client's first byte, or close the connection and return False."""
         self._silent.add(connection, address)
         has_spoken = False
         try:
@@ -117,7 +121,7 @@ class Listener:
         return has_spoken
 
     def _limit_site(self, certificate: bytes) -> None:
-        """End the oldest connections of a site that has too many, also those that are closing."""
+        """Close a site's oldest connections above the limit, counting half-closed ones too."""
         held = [pair for pair in self._admitted[certificate].items() if pair[0].fileno() >= 0]
         for connection, handler in held[:-MAX_CONNECTIONS_PER_SITE]:
             hang_up(connection)
@@ -127,14 +131,14 @@ class Listener:
 
 
 def abort_transport(transport: asyncio.Transport) -> None:
-    """End a TLS connection at once, without waiting for the other end."""
-    # Python 3.11.2, that of Debian 12, raises this if the transport was closed twice.
+    """Abort a TLS connection immediately, without waiting for the peer."""
+    # Python 3.11.2 (Debian 12) raises AttributeError if the transport was closed twice.
     with suppress(AttributeError):
         transport.abort()
 
 
 def get_certificate(transport: asyncio.BaseTransport | None) -> bytes:
-    """Return the certificate of the other end in DER format, b"" if the connection is gone."""
+    """Return the peer's certificate in DER format, or b"" if the connection is closed."""
     tls = transport.get_extra_info("ssl_object") if transport else None
     return tls.getpeercert(binary_form=True) if tls else b""
 

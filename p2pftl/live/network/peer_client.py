@@ -1,4 +1,14 @@
-"""The client side of a site: deliver its messages, collect those held for it, and swap statuses."""
+"""The HTTPS client of a site: upload messages, fetch them from relays and exchange statuses.
+
+A hospital may be unable to accept incoming connections. Such a site names relays (`via`), which
+store its encrypted messages until it fetches them. For example, if only site B has a URL and C uses
+B as its relay, A uploads a message for C to B. C polls B, downloads the message and then deletes it
+there.
+
+Messages from one sender to one receiver are uploaded in order, in resumable chunks. A message stays
+in the outbox until an inbox accepts it, it becomes outdated, or its receiver leaves the federation.
+See `peer_server` for the endpoints.
+"""
 
 from __future__ import annotations
 
@@ -26,25 +36,25 @@ from p2pftl.live.network.transport_state import (
 )
 
 FIRST_PIECE_BYTES = 1 << 18
-QUICK_PIECE_SECONDS = 2.0  # pieces grow while they take less, so that none nears the time limit
+QUICK_PIECE_SECONDS = 2.0  # the chunk size doubles after a faster upload, and halves otherwise
 RETRY_SECONDS = 0.5
 MAX_UPLOADS_PER_SITE = 8
 MAX_LISTING_BYTES = 1 << 22
-COLLECT_SECONDS = 0.01  # least time for each listed message, so that no relay keeps the node busy
+COLLECT_SECONDS = 0.01  # minimum time per listed message, so that a relay cannot overload the node
 SWAP_SECONDS = 2.0
 MIN_SWAP_GAP = 0.1
 
 
 class PeerClient:
-    """Dial out to every member that listens.
+    """Maintains outgoing connections to every member site that has a URL.
 
     Args:
-        outbox: messages of this site's twins
-        tasks: group that runs its loops
+        outbox: the outgoing messages of this site's twins
+        tasks: task group that runs the client's background loops
 
     Attributes:
-        problems: why the last swap with a site failed; "" if it succeeded
-        urgent: notify it to swap statuses at once
+        problems: for each site, why the last status exchange failed, or "" if it succeeded
+        urgent: signal that triggers an immediate status exchange
     """
 
     def __init__(
@@ -71,12 +81,15 @@ class PeerClient:
 
     @property
     def is_cut_off(self) -> bool:
-        """Whether no site answers or calls; this shows before any of them counts as absent."""
+        """Whether this site has lost contact with all other sites.
+
+        This becomes true after half the time that it takes for a site to count as absent.
+        """
         board = self.transport_state.board
         return bool(self._remotes) and time.monotonic() - board.swapped_at > board.absent_after / 2
 
     def connect_members(self) -> None:
-        """Keep in touch with exactly the current members, and send what is in the outbox."""
+        """Connect to new members, disconnect from removed ones, and send queued messages."""
         transport_state = self.transport_state
         cards = {
             s: c
@@ -101,18 +114,18 @@ class PeerClient:
             self.send(message)
 
     def send(self, message: MessageId) -> None:
-        """Deliver a message that is in the outbox, after the earlier ones of its pair."""
+        """Schedule an outbox message for delivery, in order for each sender and receiver."""
         self.outbox.drop_outdated(message)
         sender = self._senders.get(message.pair)
         if sender is None or sender.done():
             self._senders[message.pair] = self._tasks.create_task(self._send_all(message.pair))
 
     async def swap_with_all(self) -> None:
-        """Swap statuses once with every member that listens."""
+        """Exchange statuses once with every member site that has a URL."""
         await asyncio.gather(*(self._swap(remote, 0) for remote in self._remotes.values()))
 
     def stop(self) -> None:
-        """End all loops and transfers."""
+        """Cancel all background loops and transfers."""
         for task in (*self._senders.values(), *(task for _, task in self._connections.values())):
             task.cancel()
 
@@ -133,14 +146,17 @@ class PeerClient:
         while True:
             since = self.urgent.event
             known_version = await self._swap(remote, known_version)
-            # With many listeners a status also arrives by way of the others.
+            # Exchange less often in a large federation, where other sites also forward statuses.
             seconds = max(SWAP_SECONDS, len(self._remotes) / 2)
             await asyncio.sleep(MIN_SWAP_GAP * len(self._remotes))
             await self.urgent.wait(min(seconds, self.transport_state.board.absent_after / 4), since)
             await asyncio.sleep(self._next_swaps.get(remote.card.site, 0.0) - time.monotonic())
 
     async def _swap(self, remote: Remote, known_version: int) -> int:
-        """Swap statuses; take and return the version of the other site's member list."""
+        """Exchange statuses with a site and return its member list version, or 0 on failure.
+
+        `known_version` is the result of the previous exchange.
+        """
         board = self.transport_state.board
         site = remote.card.site
         request = board.make_swap(known_version).model_dump_json().encode()
@@ -152,12 +168,12 @@ class PeerClient:
                 board.take_swap(reply)
         except RequestFailed as error:
             self.problems[site] = str(error)
-            # Its body may be the list from which this site was removed.
+            # The error reply may contain the signed member list that removed this site.
             with self._delay_next_swap(site), suppress(ValueError):
                 board.members.update(Signed.model_validate_json(error.body))
             return 0
         except ValueError:
-            self.problems[site] = "its reply is malformed"
+            self.problems[site] = "the remote site's reply is malformed"
             return 0
         self.problems[site] = ""
         self.transport_state.news.notify()
@@ -165,7 +181,10 @@ class PeerClient:
 
     @contextmanager
     def _delay_next_swap(self, site: str) -> Iterator[None]:
-        """Time the reading of a reply, so that no site keeps the node busy with large ones."""
+        """Delay the next status exchange in proportion to the CPU time spent in this block.
+
+        This stops a site from overloading the node with large replies.
+        """
         began = time.thread_time()
         try:
             yield
@@ -181,14 +200,14 @@ class PeerClient:
                 await asyncio.sleep(RETRY_SECONDS)
 
     async def _send(self, message: MessageId) -> bool:
-        """Try the receiver's inboxes in order; return whether the message is dealt with."""
+        """Try each of the receiver's inboxes, and return whether the message needs no retry."""
         transport_state = self.transport_state
         path = self.outbox.get_path(message)
         card = transport_state.members.find_owner(message.receiver)
         if card is None:
             return True
         inboxes = (transport_state.site,) if card.site == transport_state.site else card.inboxes
-        # One that does not answer would hold the message up for a whole time limit.
+        # Skip unreachable sites, each of which would delay the message by a full timeout.
         for site in (site for site in inboxes if not self.problems.get(site)):
             with suppress(RequestFailed, QuotaExceeded, OSError):
                 if site == transport_state.site:
@@ -203,12 +222,12 @@ class PeerClient:
         return False
 
     async def _upload(self, remote: Remote, message: MessageId, file: BinaryIO) -> None:
-        """Send a message in pieces, and resume it as long as each attempt gets further."""
+        """Upload a message in chunks, resuming after errors as long as there is progress."""
         site = remote.card.site
         size = file.seek(0, 2)
         failed_at = None
         offset = 0
-        # An empty piece asks how much of an earlier attempt has arrived.
+        # An empty chunk asks the server how many bytes it has from an earlier attempt.
         asks = size > FIRST_PIECE_BYTES
         while offset < size:
             file.seek(offset)
@@ -218,13 +237,15 @@ class PeerClient:
                 held = await _put_piece(remote, message, size, offset, piece)
             except RequestFailed as error:
                 self._piece_bytes[site] = FIRST_PIECE_BYTES
+                # Give up if the server refused the request, or if retrying made no progress.
                 if error.status or asks or offset == failed_at:
                     raise
                 asks = True
                 failed_at = offset
                 continue
             if piece and held < offset + len(piece):
-                raise RequestFailed("it does not keep the message")
+                raise RequestFailed("the remote site did not store the uploaded message")
+            # Adapt the chunk size to the link, so that each request stays well within its timeout.
             if len(piece) == self._piece_bytes[site]:
                 is_quick = time.monotonic() - sent_at < QUICK_PIECE_SECONDS
                 grown = 2 * len(piece) if is_quick else len(piece) // 2
@@ -247,7 +268,10 @@ class PeerClient:
                 await asyncio.sleep(RETRY_SECONDS)
 
     async def _collect(self, remote: Remote, line: str) -> bool:
-        """Fetch and delete the message in a line of a relay's list; return whether it is gone."""
+        """Download one message listed by a relay, delete it there, and return True on success.
+
+        Duplicate and invalid messages are deleted without being downloaded.
+        """
         transport_state = self.transport_state
         site = remote.card.site
         name, _, digits = line.partition(" ")
@@ -275,24 +299,24 @@ class PeerClient:
             headers = {"Range": f"bytes={held}-"}
             async with remote.open("GET", f"/messages/{message}", None, headers=headers) as reply:
                 if held and reply.status != HTTPStatus.PARTIAL_CONTENT:
-                    raise RequestFailed("it cannot resume")
+                    raise RequestFailed("the relay cannot resume the download")
                 with part.open("ab") as file:
                     async for piece in reply.content.iter_any():
                         if held + len(piece) > size:
-                            raise RequestFailed("its reply is too long")
+                            raise RequestFailed("the relay's reply is too long")
                         held += file.write(piece)
         if held < size:
-            raise RequestFailed("its reply is too short")
+            raise RequestFailed("the relay's reply is too short")
         self.transport_state.accept(remote.card.site, message, part)
 
 
 async def _put_piece(
     remote: Remote, message: MessageId, size: int, offset: int, piece: bytes
 ) -> int:
-    """Send bytes of a message from `offset` on; return how many the other site holds now."""
+    """Upload one chunk of a message and return how many bytes the remote site now has."""
     path = f"/messages/{message}?size={size}&offset={offset}"
     # aiohttp warns of large bodies unless they come as a file
     reply = await remote.call("PUT", path, STALL_SECONDS, 16, data=io.BytesIO(piece))
     if not reply.isdigit():
-        raise RequestFailed("its reply is malformed")
+        raise RequestFailed("the remote site's reply is malformed")
     return int(reply)

@@ -1,14 +1,14 @@
 """The HTTPS server of a site: the only port that other sites reach.
 
-PUT    /messages/ID?size=S&offset=N   a piece of a message; replies with the bytes held
-GET    /messages                      long poll for the messages of the caller's twins
-GET    /messages/ID                   one of them, with Range to resume
-DELETE /messages/ID
-POST   /status                        swap the newest statuses and member list
+PUT    /messages/ID?size=S&offset=N   upload a chunk; the reply is the number of bytes stored
+GET    /messages                      long poll for the messages addressed to the caller's twins
+GET    /messages/ID                   download a message; a Range header resumes the download
+DELETE /messages/ID                   delete a downloaded message
+POST   /status                        exchange the newest statuses and member list
 POST   /probe                         discard the body, to measure the bandwidth
-GET    /proposal/number               of the newest proposed experiment that this site holds
-GET    /proposal/file                 that proposal
-PUT    /proposal/file                 a newer one
+GET    /proposal/number               get the number of the stored experiment proposal
+GET    /proposal/file                 download the stored proposal
+PUT    /proposal/file                 upload a newer proposal
 """
 
 from __future__ import annotations
@@ -41,10 +41,10 @@ from p2pftl.live.network.transport_state import (
     TransportState,
 )
 
-MIN_SWAP_PAUSE = 0.05  # s between two swaps with one site; an honest one waits longer by itself
+MIN_SWAP_PAUSE = 0.05  # seconds between status exchanges per site; honest sites wait longer anyway
 _Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 # aiohttp would print a traceback for each malformed request, over the live view.
-_SILENT = logging.getLogger("aiohttp.p2pftl")  # not below ours: its records quote requests
+_SILENT = logging.getLogger("aiohttp.p2pftl")  # outside p2pftl's logger: records quote requests
 _SILENT.disabled = True
 
 
@@ -118,7 +118,7 @@ class PeerServer:
             abort_transport(transport)  # else TLS waits 30 s for a peer that may be gone
 
     def trust_members(self) -> None:
-        """Let new members pass the handshake. Removed ones are refused with each request."""
+        """Trust the current members' certificates. Removed members are rejected per request."""
         members = self.transport_state.members
         trusted = {card.certificate for card in members.cards.values()}
         self._removals |= dict.fromkeys(self._trusted - trusted, members.signed.model_dump_json())
@@ -128,12 +128,13 @@ class PeerServer:
     def _get_caller(self, request: web.Request) -> Card:
         certificate = get_certificate(request.transport)
         card = self.transport_state.members.identify(certificate)
-        if card is None:  # a removed site gets the organiser's word for it, and no later list
+        if card is None:  # a removed site gets the signed list that removed it, but no later list
             raise web.HTTPForbidden(text=self._removals.get(certificate))
         return card
 
     @web.middleware
     async def _admit(self, request: web.Request, handler: _Handler) -> web.StreamResponse:
+        """Authenticate a request, check its federation, and map errors to HTTP statuses."""
         self._get_caller(request)
         # Sites approve at different times, so a member may still be in an earlier experiment.
         is_same = request.headers.get(FEDERATION_HEADER) == self.transport_state.federation
@@ -155,7 +156,7 @@ class PeerServer:
             raise web.HTTPInsufficientStorage from None
 
     async def _read_body(self, request: web.Request, limit: int) -> AsyncGenerator[bytes, None]:
-        """Yield the pieces of a body whose announced size is at most `limit` bytes."""
+        """Yield a request body in chunks, rejecting bodies larger than `limit` bytes."""
         if request.body_exists and request.content_length is None:
             raise web.HTTPLengthRequired
         if (size := request.content_length or 0) > limit:
@@ -169,12 +170,14 @@ class PeerServer:
             yield piece
 
     async def _put_piece(self, request: web.Request) -> web.Response:
+        """Store one chunk of a message and reply with the number of bytes received so far."""
         transport_state = self.transport_state
         caller = self._get_caller(request)
         message = _parse_id(request)
         size = _parse_count(request, "size")
         offset = _parse_count(request, "offset")
         receiver = transport_state.members.find_owner(message.receiver)
+        # A site may upload only its participants' messages, for receivers whose inbox is here.
         if (
             message.sender not in caller.seats
             or not receiver
@@ -186,13 +189,16 @@ class PeerServer:
         if transport_state.inbox.has_completed(caller.site, message):
             return web.Response(text=str(size))
         part = transport_state.inbox.open_part(caller.site, message, size)
-        if offset == _measure(part):
+        # A chunk at the wrong offset is ignored. The reply tells the sender where to resume.
+        if offset == _read_file_size(part):
             async for piece in self._read_body(request, min(MAX_PIECE_BYTES, size - offset)):
-                if offset != _measure(part):  # the sender has gone on over another connection
+                if offset != _read_file_size(
+                    part
+                ):  # the sender has gone on over another connection
                     break
                 with part.open("ab") as file:
                     offset += file.write(piece)
-        held = _measure(part)
+        held = _read_file_size(part)
         if held == size:
             transport_state.accept(caller.site, message, part)
         return web.Response(text=str(max(held, 0)))
@@ -235,18 +241,19 @@ class PeerServer:
             self._swapping.remove(site)
         began = time.thread_time()
         try:
-            return web.json_response(text=self._answer_swap(body))
+            return web.json_response(text=self._reply_to_swap(body))
         finally:  # so that no member can keep the node busy with statuses
             pause = max(MIN_SWAP_PAUSE, SWAP_PAUSE_FACTOR * (time.thread_time() - began))
             self._next_swaps[site] = time.monotonic() + pause
 
-    def _answer_swap(self, body: bytes) -> str:
+    def _reply_to_swap(self, body: bytes) -> str:
         board = self.transport_state.board
         try:
             swap = Swap.model_validate_json(body)
         except ValueError:
             raise web.HTTPBadRequest from None
-        # Before the caller's new status replaces its old one, which it needs after a restore.
+        # Build the reply first: a caller restored from a backup needs its previous status, which
+        # its new status would replace.
         reply = board.make_swap(swap.members_version)
         board.take_swap(swap)
         self.transport_state.news.notify()
@@ -299,6 +306,6 @@ def _parse_count(request: web.Request, key: str) -> int:
     return int(text)
 
 
-def _measure(part: Path) -> int:
-    """Return the size of a file, -1 if it is gone."""
+def _read_file_size(part: Path) -> int:
+    """Return the size of a file, or -1 if it does not exist."""
     return part.stat().st_size if part.exists() else -1

@@ -1,4 +1,4 @@
-"""Spread the newest proposal: fetch it from a site that listens, or bring it there."""
+"""Distribute the newest experiment proposal between sites."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ from p2pftl.live.network.remote import Remote, RequestFailed
 from p2pftl.live.network.transport_state import STALL_SECONDS
 
 ASK_SECONDS = 3.0
-REFUSED_SECONDS = 60.0  # after a proposal that one of the two sites does not take
+REFUSED_SECONDS = 60.0  # pause after either site has rejected a proposal
 
 
 async def exchange_proposals_forever(store: ProposalStore, remote: Remote) -> None:
-    """Keep this site and another at the newer of their proposals."""
+    """Periodically synchronise the newest experiment proposal with another site."""
     while True:
         pause = ASK_SECONDS
         try:
             await exchange_proposal(store, remote)
-        except RequestFailed as error:  # the swap of statuses tells the operator of a dead link
+        except RequestFailed as error:  # the status exchange already reports broken links
             pause = REFUSED_SECONDS if error.status else ASK_SECONDS
         except (ValueError, OSError):
             pause = REFUSED_SECONDS
@@ -30,7 +30,7 @@ async def exchange_proposal(store: ProposalStore, remote: Remote) -> None:
 
     Raises:
         RequestFailed: if the other site cannot be reached, or refuses
-        ValueError: if it sends anything but a newer proposal of the organiser
+        ValueError: if the other site sends an invalid or outdated proposal
         OSError: if the proposal cannot be read or written
     """
     other = int(await remote.call("GET", "/proposal/number", STALL_SECONDS, 16))

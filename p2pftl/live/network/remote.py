@@ -1,4 +1,4 @@
-"""Requests to the server of another site, with failures in words that an operator can act on."""
+"""Send HTTPS requests to another site, and translate failures into actionable messages."""
 
 from __future__ import annotations
 
@@ -27,10 +27,12 @@ from p2pftl.live.network.transport_state import (
 )
 
 CLOSING_SECONDS = 1.0
-_NOT_A_MEMBER = "it does not accept this site, which was removed or is not confirmed there yet"
+_NOT_A_MEMBER = (
+    "the remote site does not accept this site, which was removed or is not confirmed there yet"
+)
 _REFUSALS: dict[int, str] = {
-    HTTPStatus.TOO_MANY_REQUESTS: "its inbox is full",
-    HTTPStatus.INSUFFICIENT_STORAGE: "its disk is full",
+    HTTPStatus.TOO_MANY_REQUESTS: "the remote inbox is full",
+    HTTPStatus.INSUFFICIENT_STORAGE: "the remote disk is full",
 }
 
 
@@ -39,7 +41,7 @@ class RequestFailed(Exception):
 
     Attributes:
         status: HTTP status of the reply, 0 without one
-        body: of a reply that refuses this site as no member
+        body: body of a 403 reply, which rejects this site as a non-member
     """
 
     def __init__(self, reason: str, status: int = 0, body: bytes = b"") -> None:
@@ -49,7 +51,7 @@ class RequestFailed(Exception):
 
 
 class Remote:
-    """Client for the server of one member; it accepts only the certificate in the card.
+    """HTTPS client for one member site, pinned to the certificate in its site card.
 
     Args:
         identity: file with this site's TLS key and certificate
@@ -61,8 +63,9 @@ class Remote:
         self._fingerprint = fingerprint
         self._has_proxy = bool(proxy)
         tls = make_tls_context(identity, card.certificate, is_server=False)
-        # aiohttp forgets a connection that it begins to close, as after a cancelled request. TLS
-        # then waits up to 30 s for the other site's goodbye, even longer than the event loop runs.
+        # aiohttp stops tracking a connection once it starts closing it, e.g. after a cancelled
+        # request. TLS then waits up to 30 s for the peer, possibly outliving the event loop.
+        # Tracking the sockets lets `close` end them.
         self._sockets: list[socket.socket] = []
         self._session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(ssl=tls, socket_factory=self._open_socket),
@@ -86,16 +89,16 @@ class Remote:
     async def open(
         self, method: str, path: str, seconds: float | None, **options: Any
     ) -> AsyncIterator[aiohttp.ClientResponse]:
-        """Send a request, and give its successful reply.
+        """Send a request and yield the response if its status indicates success.
 
         Args:
-            seconds: limit for the whole request; None for none while bytes arrive
+            seconds: timeout for the whole request, or None to continue as long as bytes arrive
 
         Raises:
-            RequestFailed: for any other reply, and for errors of the connection in the block
+            RequestFailed: for an error status, or a connection error inside the `with` block
         """
-        if self._session.closed:  # an upload can outlast the other site's card
-            raise RequestFailed("it is no member any more")
+        if self._session.closed:  # the site's card may be removed during an upload
+            raise RequestFailed("the remote site is no longer a member")
         timeout = aiohttp.ClientTimeout(seconds, connect=STALL_SECONDS, sock_read=STALL_SECONDS)
         try:
             async with self._session.request(
@@ -118,7 +121,7 @@ class Remote:
             return await _read_body(reply, limit)
 
     def _open_socket(self, address: aiohttp.AddrInfoType) -> socket.socket:
-        """Return a new socket, and end the oldest if the other site keeps too many open."""
+        """Create a socket, and close the oldest sockets if too many are open to this site."""
         self._sockets = [*self._list_open_sockets(), socket.socket(*address[:3])]
         for connection in self._sockets[:-MAX_CONNECTIONS_PER_SITE]:
             hang_up(connection)
@@ -131,12 +134,15 @@ class Remote:
         theirs = reply.headers.get(FEDERATION_HEADER, "")
         match = re.fullmatch(r"([0-9]{1,4}\.[0-9]{1,4}) ([0-9a-f]{64})", theirs)
         if reply.status != HTTPStatus.CONFLICT or not match:
-            return _REFUSALS.get(reply.status, f"it replies with HTTP status {reply.status}")
+            return _REFUSALS.get(
+                reply.status, f"the remote site replies with HTTP status {reply.status}"
+            )
         if match[1] != RELEASE:
-            return f"it runs p2pftl {match[1]}, and this site {RELEASE}; install the same version"
+            fix = "install the same version"
+            return f"the remote site runs p2pftl {match[1]}, and this site {RELEASE}; {fix}"
         other, own = map(format_fingerprint, (bytes.fromhex(match[2]), self._fingerprint))
         fix = "use the same file, or approve the same proposal"
-        return f"it runs the federation {other}, and this site {own}; {fix}"
+        return f"the remote site runs the federation {other}, and this site {own}; {fix}"
 
 
 async def _read_body(reply: aiohttp.ClientResponse, limit: int) -> bytes:
@@ -144,7 +150,7 @@ async def _read_body(reply: aiohttp.ClientResponse, limit: int) -> bytes:
     async for piece in reply.content.iter_any():
         body += piece
         if len(body) > limit:
-            raise RequestFailed("its reply is too long")
+            raise RequestFailed("the remote site's reply is too long")
     return bytes(body)
 
 
@@ -163,16 +169,16 @@ def _explain_error(error: Exception, has_proxy: bool) -> str:
             return "the proxy's host name is unknown; check proxy in site.yaml"
         case aiohttp.ClientConnectorCertificateError():
             return (
-                "its certificate is not the one in its card; if a proxy inspects TLS, exempt the"
-                f" host {error.host}"
+                "the remote site's certificate is not the one in its card; if a proxy inspects TLS,"
+                f" exempt the host {error.host}"
             )
         case aiohttp.ClientConnectorDNSError():
-            return "its host name is unknown"
+            return "the remote site's host name is unknown"
         case aiohttp.ClientConnectorSSLError():
-            return "something answers there, but not with TLS 1.3"
+            return "a server replies at that address, but not with TLS 1.3"
         case aiohttp.ClientConnectorError() if (error.errno or 0) > 0:
             return os.strerror(error.errno or 0).lower()
         case TimeoutError():
-            return "no answer in time"
-    # In TLS 1.3 a client learns only in this way that its certificate was refused.
-    return "it closed the connection, as it does for a site that it does not accept as a member"
+            return "the request timed out"
+    # In TLS 1.3, a closed connection is the client's only sign that its certificate was rejected.
+    return "the remote site closed the connection, so it may not accept this site as a member"

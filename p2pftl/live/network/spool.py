@@ -15,27 +15,29 @@ from p2pftl.core.utils.atomic_write import make_private_folder
 from p2pftl.scenario.schema import NAME_PATTERN
 
 KEPT_ROUNDS = 2
-QUOTA_MESSAGES = 4  # of the largest size, for each pair
+QUOTA_MESSAGES = 4  # disk quota per sender and receiver, in messages of the maximum size
 MAX_FILES_PER_PAIR = 64
-RESERVED_BYTES = 1 << 24  # left free, so that messages of others never crowd out a twin's state
+RESERVED_BYTES = 1 << 24  # kept free, so that incoming messages leave room for checkpoints
 REMEMBERED_MESSAGES = 4096
 _NAME = NAME_PATTERN.pattern
 _MESSAGE_ID = re.compile(rf"({_NAME})~({_NAME})~(0|[1-9][0-9]{{0,18}})~(0|[1-9][0-9]{{0,9}})")
 
 
 class QuotaExceeded(Exception):
-    """The receiver has not collected enough of its messages of this round yet."""
+    """A sender's inbox quota is full, and no message is old enough to be evicted."""
 
 
 @dataclass(frozen=True, order=True)
 class MessageId:
-    """Everything that a relay knows of a message besides its size; also its file name.
+    """Identifies a stored message and gives its file name.
+
+    A relay learns only these fields and the message size.
 
     Attributes:
-        number: see `Send`
+        number: the sender's message number, see `Send`
         round: round that the sender was in
-        relay: the site from which it was collected, "" if its sender has brought it. A relay can
-            invent all other fields, so its messages have files and a quota of their own
+        relay: the site from which the message was fetched, or "" if its sender uploaded it. A relay
+            can forge all other fields, so its messages get separate files and a separate quota.
     """
 
     receiver: str
@@ -46,7 +48,7 @@ class MessageId:
 
     @classmethod
     def parse(cls, text: str) -> MessageId | None:
-        """Return the identifier that another site gave; None if it is malformed."""
+        """Parse a message ID received from another site, or return None if it is malformed."""
         match = _MESSAGE_ID.fullmatch(text)
         return cls(match[1], match[2], int(match[3]), int(match[4])) if match else None
 
@@ -63,21 +65,21 @@ class MessageId:
 
 
 class Spool:
-    """A folder of messages. It is its own index, so that a restart loses none.
+    """A message queue on disk. The file names are the only index, so it survives restarts.
 
     Args:
-        message_bytes: size of the largest message
+        message_bytes: maximum size of a message
     """
 
     def __init__(self, folder: Path, message_bytes: int) -> None:
         self.folder = folder
         self.message_bytes = message_bytes
         self._parts = folder / "parts"
-        # so that a sender whose last reply was lost does not send everything again
+        # Remember completed uploads, so that a lost acknowledgement does not cause a second upload.
         self._completed: deque[tuple[str, MessageId]] = deque(maxlen=REMEMBERED_MESSAGES)
         make_private_folder(folder)
         make_private_folder(self._parts)
-        for unfinished in folder.glob(".*.part"):  # of a process that was killed
+        for unfinished in folder.glob(".*.part"):  # left behind by a killed process
             unfinished.unlink()
 
     def get_path(self, message: MessageId) -> Path:
@@ -85,7 +87,7 @@ class Spool:
         return self.folder / (f"{message}@{message.relay}" if message.relay else str(message))
 
     def list_messages(self) -> dict[MessageId, int]:
-        """Return the size of each complete message; those of one pair in the order of sending."""
+        """Return the size of each complete message, sorted by receiver, sender and number."""
         sizes = {}
         for file in self.folder.iterdir():
             name, _, relay = file.name.partition("@")
@@ -104,7 +106,7 @@ class Spool:
             self.remove(message)
 
     def drop_outdated(self, newest: MessageId) -> None:
-        """Remove the messages of the same route that are too old to be merged."""
+        """Remove outdated messages with the same sender, receiver and relay as `newest`."""
         last = newest.round - KEPT_ROUNDS
         self.remove_where(lambda other: other.route == newest.route and other.round <= last)
 
@@ -113,10 +115,10 @@ class Spool:
         return (source, message) in self._completed
 
     def open_part(self, source: str, message: MessageId, size: int) -> Path:
-        """Return the file that collects a message from the site `source`, and make room for it.
+        """Return the partial file for an incoming message, making room for it if it is new.
 
         Raises:
-            QuotaExceeded: if only messages that are no older could make room
+            QuotaExceeded: if evicting messages of earlier rounds does not free enough of the quota
             OSError: if the disk is full
         """
         prefix = f"{source}~{message.receiver}~{message.sender}~"
@@ -127,12 +129,12 @@ class Spool:
             abandoned.unlink()
         self.make_room(message, size)
         if shutil.disk_usage(self.folder).free < size + RESERVED_BYTES:
-            raise OSError(errno.ENOSPC, "no room for a message")
+            raise OSError(errno.ENOSPC, "not enough disk space for an incoming message")
         part.touch(0o600)
         return part
 
     def make_room(self, message: MessageId, size: int) -> None:
-        """Remove older messages of a route until a new one fits, or raise QuotaExceeded."""
+        """Evict older messages until a new message fits its quota, or raise QuotaExceeded."""
         self.drop_outdated(message)
         held = {m: n for m, n in self.list_messages().items() if m.route == message.route}
         quota = QUOTA_MESSAGES * self.message_bytes
@@ -144,6 +146,6 @@ class Spool:
             del held[oldest]
 
     def complete(self, source: str, message: MessageId, file: Path) -> None:
-        """Turn `file`, which holds a whole message and is on the same disk, into that message."""
+        """Move a fully received message file into the spool. It must be on the same disk."""
         file.replace(self.get_path(message))
         self._completed.append((source, message))

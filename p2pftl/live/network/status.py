@@ -1,4 +1,24 @@
-"""Signed statuses, which spread by gossip so that every site sees the whole network."""
+"""Signed site statuses, which spread by gossip so that every site sees the whole network.
+
+There is no central server, and some sites cannot connect to each other. Yet each site must know
+which twins are running. In a *swap*, two sites therefore exchange the newest status that they have
+of every member, and each keeps the higher versions.
+
+For example, A and C can reach only B. A sends its status to B. Three seconds later C swaps with B
+and receives A's status with an age of 3 s. C considers A present until that age exceeds
+`absent_after`.
+
+Invariants:
+
+- Each status is signed by its site, so a forwarding site cannot alter it.
+- Only ages are exchanged, so the sites' clocks need not agree.
+- Ages are not signed. The time at which a site was last heard therefore never moves backwards, and
+  never past the first arrival of its newest status.
+- A restarted node continues above the highest version of its status that it learns of.
+
+This is push-pull anti-entropy, from Demers et al., "Epidemic Algorithms for Replicated Database
+Maintenance" (1987), https://doi.org/10.1145/41840.41841.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +36,7 @@ from p2pftl.live.membership.records import Amount, Count, Name, Signed, StrictMo
 
 MAX_STATUS_BYTES = 1 << 18
 MAX_SWAP_BYTES = 1 << 24
-SWAP_PAUSE_FACTOR = 20  # between two swaps with one site, times the CPU time of the last
+SWAP_PAUSE_FACTOR = 20  # pause between swaps with a site, as a multiple of the last swap's CPU time
 MAX_PROCESSES = 16
 _Process = Annotated[bytes, Field(max_length=16)]
 _Processes = Annotated[tuple[_Process, ...], Field(max_length=MAX_PROCESSES)]
@@ -44,17 +64,17 @@ class TwinStatus(StrictModel):
 
     Attributes:
         round: number of completed rounds
-        goal: number of rounds at which it will pause next, if there is no last round
-        scanner: lifecycle state of its scanner, "" if it mirrors none
-        train: number of training samples, 0 if it stays at its site
+        goal: round count at which the twin will next pause, in a federation that runs in cycles
+        scanner: lifecycle state of the twin's scanner, or "" if it has no scanner
+        train: number of training samples, or 0 if the number is private
         busy_seconds: mean time per round for training and evaluation
-        partners: whose updates it merged last
+        partners: the participants whose updates were merged most recently
         heard: number of rounds in which it accepted a message, by sender
         refused: number of refused messages, by error code
         steps: steps of DP-SGD spent
         model: hash of its final parameters
         scores: its last evaluations, if the site shares them
-        profile: of its data, if the site shares it
+        profile: summary of the twin's data, if the site shares it
     """
 
     state: TwinState = "starting"
@@ -76,14 +96,15 @@ class TwinStatus(StrictModel):
 
 
 class SiteStatus(StrictModel):
-    """State of a site. It holds no time of day, so that no clock matters.
+    """The state of a site and its twins. It has no timestamps, so clocks need not agree.
 
     Attributes:
-        version: number of the node's start, and of this status since then
-        process: random, chosen at the node's start
+        version: the node's start count, and the number of statuses issued since that start
+        process: random ID chosen when the node starts
         leaving: whether the node needs nothing more from the others
         predecessors: other processes of this site whose statuses the node has seen
-        copies: those of them that had seen this one, and so ran at the same time; they must stop
+        copies: processes of this site that have seen this process and so ran concurrently. They
+            must stop.
     """
 
     version: tuple[Count, Count]
@@ -95,7 +116,7 @@ class SiteStatus(StrictModel):
 
 
 class RelayedStatus(StrictModel):
-    """A signed `SiteStatus`, and the seconds since it was made, as far as its carrier knows."""
+    """A signed `SiteStatus` with its age in seconds, as reported by the forwarding site."""
 
     status: Signed
     age: Amount
@@ -106,7 +127,7 @@ class Swap(StrictModel):
 
     Attributes:
         members_version: version of the sender's member list
-        members: that list, if the receiver's may be older
+        members: the sender's member list, included if the receiver's list may be older
     """
 
     statuses: dict[Name, RelayedStatus]
@@ -116,7 +137,7 @@ class Swap(StrictModel):
 
 @dataclass(frozen=True)
 class _Entry:
-    """A status, when its site was last heard, and when this status first came in."""
+    """A stored site status, with the times of the site's last activity and of first receipt."""
 
     signed: Signed
     status: SiteStatus
@@ -195,17 +216,20 @@ class StatusBoard:
         return time.monotonic() - entry.heard_at if entry else None
 
     def has_run_twice(self, site: str) -> bool:
-        """Return whether a site's present node has met another one with the same keys."""
+        """Return whether a site's node has detected a second node running with the same keys."""
         status = self.get_status(site)
         return bool(status and status.copies)
 
     def is_present(self, site: str) -> bool:
-        """Return whether a site was heard lately."""
+        """Return whether a site's newest status is recent enough for it to count as online."""
         age = self.measure_age(site)
         return age is not None and age <= self.absent_after
 
     def make_swap(self, known_members_version: int) -> Swap:
-        """Return all statuses, with a new one of this site, for a site with that member list."""
+        """Build a status exchange message from all known statuses and a fresh local status.
+
+        The member list is included if it is newer than `known_members_version`.
+        """
         self._counter += 1
         own = self.get_status(self.site)
         members = self.members
@@ -223,7 +247,7 @@ class StatusBoard:
         return Swap(statuses=statuses, members_version=version, members=listed)
 
     def take_swap(self, swap: Swap) -> None:
-        """Keep the newer statuses and the newer member list; ignore whatever is invalid."""
+        """Adopt newer statuses and a newer member list from a peer, ignoring invalid entries."""
         self.swapped_at = time.monotonic()
         if swap.members:
             self.members.update(swap.members)
@@ -239,8 +263,8 @@ class StatusBoard:
             entry = _Entry(relayed.status, status, now - relayed.age, now)
             known = self._entries.get(site, entry)
             newest = entry if status.version > known.status.version else known
-            # An age is only its carrier's word. It makes no site look absent, and a replay makes
-            # none look present.
+            # The age is not signed. Clamp it, so that a false age cannot make a site look absent
+            # and a replayed status cannot make it look present.
             heard_at = min(max(known.heard_at, entry.heard_at), newest.received_at)
             self._entries[site] = replace(newest, heard_at=heard_at)
 
@@ -259,15 +283,16 @@ class StatusBoard:
         return status if status.twins.keys() <= card.seats.keys() else None
 
     def _look_for_copy(self, status: SiteStatus) -> None:
-        """Tell a second node of this site from an earlier one, and decide which of the two stops.
+        """Detect a second node running with this site's keys, and decide which node must stop.
 
-        Only a status that knows of this process counts, so no replay of old ones stops a node.
+        Only a status that mentions this process is evidence, so replaying old statuses cannot stop
+        a node.
         """
         own = self._process
         other = status.process
         if other == own:  # a machine can be cloned with its memory
             self.is_copy |= status.version > (self._start, self._counter)
-        elif own in status.copies:  # if each has named the other, one must still go on
+        elif own in status.copies:  # if each reports the other, the lower process ID stops
             self.is_copy |= other not in self._copies or own < other
         elif own in status.predecessors:
             self._copies = _append_process(self._copies, other)
@@ -275,7 +300,10 @@ class StatusBoard:
             self._predecessors = _append_process(self._predecessors, other)
 
     def _continue_above(self, status: SiteStatus) -> None:
-        """Learn from an earlier status of this site, which may have been restored from a backup."""
+        """Remember a status from this site's earlier run, and continue with a higher version.
+
+        After a restore from a backup, only the other sites know the latest version.
+        """
         if status.process == self._process or self.is_copy:
             return
         self._start = max(self._start, status.version[0] + 1)

@@ -14,25 +14,29 @@ from p2pftl.live.membership.records import RELEASE
 from p2pftl.live.network.spool import MessageId, Spool
 from p2pftl.live.network.status import StatusBoard
 
-STALL_SECONDS = 30.0  # without a byte; a transfer never fails for its total time
+STALL_SECONDS = 30.0  # timeout without progress; a transfer has no limit on its total time
 POLL_SECONDS = 25.0
 MAX_PIECE_BYTES = 8 << 20
 FEDERATION_HEADER = "P2pftl-Federation"
 
 
 class Signal:
-    """Wake all tasks that wait for a change."""
+    """A reusable asyncio notification that wakes all waiting tasks."""
 
     def __init__(self) -> None:
         self.event = asyncio.Event()
 
     def notify(self) -> None:
-        """End all waits that have begun."""
+        """Wake all tasks that are currently waiting."""
         self.event.set()
         self.event = asyncio.Event()
 
     async def wait(self, seconds: float, since: asyncio.Event | None = None) -> None:
-        """Wait for a change, at most `seconds`; with an earlier `event`, one since then counts."""
+        """Wait for a notification, for at most `seconds`.
+
+        If `since` is an earlier value of `event`, a notification sent since then also ends the
+        wait.
+        """
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await (since or self.event).wait()
@@ -46,7 +50,7 @@ class TransportState:
         identity: file with the TLS key and certificate
         inbox: messages for this site's twins, and for the sites that it relays for
         deliver: called with each complete message for a twin of this site
-        proposals: None in a rehearsal, which has no further experiment
+        proposals: store of experiment proposals, or None in a rehearsal
         arrivals: notified when a message is complete in `inbox`
         news: notified when statuses have come in
     """
@@ -63,16 +67,16 @@ class TransportState:
 
     @property
     def federation(self) -> str:
-        """Version and fingerprint, which every request and reply carries."""
+        """The p2pftl version and federation fingerprint, as sent in every request's header."""
         return describe_federation(self.members.fingerprint)
 
     def is_own(self, participant: str) -> bool:
-        """Return whether this site runs a twin or the cloud."""
+        """Return whether the given twin or cloud runs at this site."""
         card = self.members.find_owner(participant)
         return card is not None and card.site == self.site
 
     def accept(self, source: str, message: MessageId, file: Path) -> None:
-        """Move a whole message from the site `source` into the inbox."""
+        """Move a fully received message into the inbox and notify its receiver."""
         self.inbox.complete(source, message, file)
         if self.is_own(message.receiver):
             self.deliver(message)
@@ -80,5 +84,5 @@ class TransportState:
 
 
 def describe_federation(fingerprint: bytes) -> str:
-    """Return the value of the header FEDERATION_HEADER."""
+    """Format the p2pftl version and the federation fingerprint as an HTTP header value."""
     return f"{RELEASE} {fingerprint.hex()}"
