@@ -1,4 +1,4 @@
-"""Keep the site's ledger: what each patient has lost in all federations, and in which statistics.
+"""The site's privacy ledger, which tracks each patient's privacy cost across federations.
 
 May import `live.membership` and `live.pacs`; knows nothing of the node or the network.
 """

@@ -1,4 +1,4 @@
-"""Check a site's plans against the budget of its patients, and describe that budget."""
+"""Check a planned run against the patients' privacy budgets, and summarise the spending."""
 
 from __future__ import annotations
 
@@ -19,13 +19,14 @@ from p2pftl.scenario.plan import Plan
 
 
 def plan_release(plan: Plan, twin: str, fingerprint: bytes) -> Release:
-    """Return what a federation takes from each training patient of a twin."""
+    """Return the privacy cost that a federation charges to each training patient of a twin."""
     scenario = plan.scenario
     privacy = plan.scenario.privacy
     release = Release(format_fingerprint(fingerprint), plan.catalogue.classes)
     if privacy is None:
         is_summed = scenario.secure_aggregation is not None
         return replace(release, is_batched=is_summed and scenario.sends_statistics_once)
+    # A guarantee per image or block does not protect a patient, whose epsilon then stays infinite.
     if privacy.unit == "patient" and plan.catalogue.group == "patient":
         release = replace(release, epsilon=privacy.epsilon or math.inf, delta=privacy.delta)
     if scenario.releases_private_statistics:
@@ -37,20 +38,23 @@ def plan_release(plan: Plan, twin: str, fingerprint: bytes) -> Release:
 def make_ledger_opener(
     site: Site, plan: Plan, twin: str, fingerprint: bytes
 ) -> Callable[[str], TwinLedger]:
-    """Return the `open_ledger` of a twin's factory. It holds no keys, as it goes to a process."""
+    """Return a callable that opens a twin's privacy ledger.
+
+    The callable contains no private keys, because it is sent to another process.
+    """
     plain_site = Site(site.folder, replace(site.config, sinks=()))
     training = TrainingPatients.of_shard(plan.catalogue, plan.shards[twin])
     return partial(TwinLedger, plain_site, plan_release(plan, twin, fingerprint), training)
 
 
 def check_budget(site: Site, plans: Mapping[str, Plan], fingerprint: bytes) -> int:
-    """Check that the patients of all twins can afford a federation; nothing is booked for it.
+    """Check that the patients have enough privacy budget for a federation, without charging it.
 
     Returns:
-        The number of patients who will be left out of its private batches for lack of budget.
+        The number of patients who will be left out of private batches for lack of budget.
 
     Raises:
-        P2pftlError: E644 if the site's limits forbid it, and the errors of `TwinLedger`
+        P2pftlError: E644 if the federation exceeds the site's limits, or any error of `TwinLedger`
     """
     twins = []
     for name, plan in plans.items():
@@ -61,12 +65,14 @@ def check_budget(site: Site, plans: Mapping[str, Plan], fingerprint: bytes) -> i
         twins.append((twin, release, training))
     if not twins:
         return 0
+    # This is a dry run: the transaction is never committed.
     with open_transaction(site, verify=True) as ledger:
         if not any(release.is_batched for _, release, _ in twins):
             for twin, _, training in twins:  # in one transaction, as they may share patients
                 twin.try_training(ledger, training)
             return 0
         counts = [twin.count_budgets(ledger, training) for twin, _, training in twins]
+    # Batches skip patients without budget, so fail only if none is eligible and none can arrive.
     gets_patients = any(twin.learns_from_scanner for twin in site.config.twins.values())
     if not any(left for left, _ in counts) and not gets_patients:
         raise twins[0][0].refuse_exhausted(counts[0][1])
@@ -74,10 +80,10 @@ def check_budget(site: Site, plans: Mapping[str, Plan], fingerprint: bytes) -> i
 
 
 def describe_budget(site: Site) -> str:
-    """Return one line on what the site's patients have spent, and may spend.
+    """Return a one-line summary of the site's privacy budget and the amount spent.
 
     Raises:
-        P2pftlError: those of `open_transaction`
+        P2pftlError: any error of `open_transaction`
     """
     spent: list[float] = []
     if has_ledger(site):
@@ -95,7 +101,7 @@ def describe_budget(site: Site) -> str:
 
 
 def _check_named_patients(site: Site, twin: str, plan: Plan) -> None:
-    """Raise E644 if a limit on patients applies, and the twin's data name none."""
+    """Raise E644 if a per-patient limit applies but the twin's data do not identify patients."""
     limits = site.config.limits
     knowledge = plan.scenario.knowledge
     if plan.catalogue.group == "patient":
@@ -108,7 +114,10 @@ def _check_named_patients(site: Site, twin: str, plan: Plan) -> None:
         limit = "limits.min_patients"
     else:
         return
-    problem = f"the data of {twin} are single {plan.catalogue.group}s, so {limit} cannot hold"
+    problem = (
+        f"the data of {twin} are single {plan.catalogue.group}s without patient IDs,"
+        f" so {limit} cannot be enforced"
+    )
     fix = (
         f"name the patients in a table, or set twins.{twin}.files_per_patient to the number of"
         " neighbouring files that are one patient; for DICOM, ask the organiser to drop data.block"

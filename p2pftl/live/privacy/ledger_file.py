@@ -1,11 +1,16 @@
-"""Store the site's ledger twice, so that neither a lost file nor an old backup resets it.
+"""Store the site's privacy ledger twice, so that a lost file or old backup cannot reset it.
 
     SITE/privacy/ledger.sqlite                    the ledger
-    SITE/keys/site/has-ledger                     tells a deleted ledger from one that never was
-    $XDG_STATE_HOME/p2pftl/KEY/ledger.sqlite      its copy; KEY is the site's first public key
+    SITE/keys/site/has-ledger                     marker that reveals a deleted ledger
+    $XDG_STATE_HOME/p2pftl/KEY/ledger.sqlite      the copy; KEY is the site's first public key
 
-Every transaction goes to both, with a random token. One that lacks the other's last transactions is
-brought up to date: the ledger after a restore, the copy after a crash or on a new machine.
+Every transaction is committed to the ledger and then to the copy, with a serial number and a random
+token. Before each transaction, the file that is behind is replaced by the other. That is the ledger
+after a restore, and the copy after a crash or on a new machine.
+
+For example, a site is restored from a backup taken at transaction 5, while the copy is at
+transaction 8. If both files have the same token for transaction 5, the copy replaces the ledger.
+Otherwise their histories have diverged, and E511 is raised.
 """
 
 from __future__ import annotations
@@ -57,7 +62,7 @@ CREATE TABLE states (twin TEXT PRIMARY KEY, state BLOB NOT NULL);  -- "FINGERPRI
 
 
 class Transaction:
-    """Statements on the ledger, which are lost unless `commit` is called."""
+    """A transaction on the ledger and its copy. Changes are discarded unless committed."""
 
     def __init__(self, ledger: sqlite3.Connection, copy: sqlite3.Connection) -> None:
         self._ledger = ledger
@@ -65,11 +70,11 @@ class Transaction:
         self._writes: list[tuple[str, list[Sequence[object]]]] = []
 
     def query(self, sql: str, *values: object) -> list[Any]:
-        """Return the rows of a statement that changes nothing."""
+        """Run a read-only SQL query and return its rows."""
         return self._ledger.execute(sql, values).fetchall()
 
     def write(self, sql: str, rows: Iterable[Sequence[object]]) -> None:
-        """Run a statement once for each of the `rows` of values."""
+        """Run a modifying SQL statement once for each row of parameters."""
         values = list(rows)
         if self._ledger.executemany(sql, values).rowcount > 0:
             self._writes.append((sql, values))
@@ -93,7 +98,7 @@ def get_state_home() -> Path:
 
 
 def make_copy_folder(site: Site) -> Path:
-    """Return the folder of the ledger's copy, and create it.
+    """Create and return the folder for the backup copy of the privacy ledger.
 
     Raises:
         UsageError: E640 if it lies in the site's folder or cannot be created
@@ -101,8 +106,10 @@ def make_copy_folder(site: Site) -> Path:
     folder = _find_copy_folder(site)
     fix = f"set {STATE_VARIABLE} to a folder of this user outside the site's folder"
     if folder.resolve().is_relative_to(site.folder.resolve()):
-        problem = "the copy of the privacy ledger would be restored with the site"
-        fix += "; p2pftl site service prints such a unit"
+        problem = (
+            "the copy of the privacy ledger is in the site folder, so a restore would reset it"
+        )
+        fix += "; p2pftl site service prints a suitable systemd unit"
         raise UsageError(codes.INVALID_SITE, problem, where=str(folder), fix=fix)
     try:
         make_private_folder(folder)
@@ -120,14 +127,14 @@ def has_ledger(site: Site) -> bool:
 
 @contextmanager
 def open_transaction(site: Site, *, verify: bool = False) -> Iterator[Transaction]:
-    """Lock the ledger against all other processes, and bring it and its copy to one state.
+    """Lock the ledger, synchronise it with its backup copy, and yield a transaction.
 
     Args:
-        verify: whether to check all of both files, which takes longer
+        verify: whether to run SQLite's integrity check on both files, which takes longer
 
     Raises:
         P2pftlError: E511 if the ledger or its copy is missing, damaged or replaced, E510 if they
-            cannot be written, and those of `make_copy_folder`
+            cannot be written, or any error of `make_copy_folder`
     """
     ledger = _find_ledger(site)
     if _has_old_accounts(site):  # ignoring them would give the patients their budget back
@@ -166,6 +173,7 @@ def _find_copy_folder(site: Site) -> Path:
 
 
 def _synchronise(site: Site, ledger: Path, copy: Path, verify: bool) -> None:
+    """Create the ledger if needed, and update whichever of ledger and copy is behind."""
     owner = hmac.digest(site.secret, b"ledger", "sha256")
     if not has_ledger(site):
         with closing(sqlite3.connect(":memory:")) as new:
@@ -173,24 +181,33 @@ def _synchronise(site: Site, ledger: Path, copy: Path, verify: bool) -> None:
             new.execute("INSERT INTO history VALUES (0, ?)", (owner,))
             new.commit()
             _replace_file(ledger, new)
-    own, other = (_read_last_write(file, owner, verify) for file in (ledger, copy))
+    own = _read_last_write(ledger, owner, verify)
+    other = _read_last_write(copy, owner, verify)
+    # A backup taken before the ledger was created has neither file, and may adopt the copy.
     is_older_than_ledgers = not ledger.exists() and not _find_marker(site).exists()
     if own is None and not (other and is_older_than_ledgers):
-        problem = "the privacy ledger is missing, damaged or of another site"
+        problem = "the privacy ledger is missing, damaged or from another site"
         fix = f"copy {copy} to this place" if other else "restore it from the newest backup"
         raise _refuse(ledger, problem, fix)
     if other is None and copy.exists():
-        problem = "the copy of the privacy ledger is damaged or of another site"
-        raise _refuse(copy, problem, "remove it, unless the site was just restored from a backup")
+        problem = "the copy of the privacy ledger is damaged or from another site"
+        raise _refuse(
+            copy, problem, "remove the copy, unless the site was just restored from a backup"
+        )
     if own != other:
-        newer, older = (ledger, copy) if (own or ()) > (other or ()) else (copy, ledger)
-        _update_older(newer, older, min(own or (), other or ()))
+        if (own or ()) > (other or ()):
+            _update_older(newer=ledger, older=copy, last_write=other or ())
+        else:
+            _update_older(newer=copy, older=ledger, last_write=own or ())
     if not _find_marker(site).exists():
         write_atomically(_find_marker(site), b"", durable=True)
 
 
 def _read_last_write(file: Path, owner: bytes, verify: bool) -> tuple[int, bytes] | None:
-    """Return serial and token of the last transaction; None unless it is a ledger of `owner`."""
+    """Return the serial number and token of a ledger file's last transaction.
+
+    Returns None if the file is missing, damaged or does not belong to `owner`.
+    """
     if not file.is_file():
         return None
     with _connect(file) as database:
@@ -209,12 +226,13 @@ def _read_last_write(file: Path, owner: bytes, verify: bool) -> tuple[int, bytes
 
 
 def _update_older(newer: Path, older: Path, last_write: tuple[object, ...]) -> None:
+    """Overwrite the older ledger file with the newer one, unless their histories diverged."""
     with _connect(newer) as database:
         shared = "SELECT 1 FROM history WHERE serial = ? AND token = ?"
         if last_write and not database.execute(shared, last_write).fetchone():
             problem = f"this ledger and {newer} each hold releases that the other lacks"
             fix = "the site ran in two places; copy one over the other, and lower max_epsilon"
-            raise _refuse(older, problem, f"{fix} by what is thereby forgotten")
+            raise _refuse(older, problem, f"{fix} by the epsilon of the overwritten releases")
         _replace_file(older, database)
     logger.info("the privacy ledger %s was brought up to date from %s", older, newer)
 
@@ -230,7 +248,8 @@ def _connect(file: Path) -> closing[sqlite3.Connection]:
 
 
 def _is_damage(error: Exception) -> bool:
-    kinds = sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR  # a table lacks
+    # SQLite reports a missing table as SQLITE_ERROR.
+    kinds = sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR
     return isinstance(error, sqlite3.Error) and error.sqlite_errorcode & 0xFF in kinds
 
 
@@ -245,8 +264,11 @@ def _translate_errors(ledger: Path, copy: Path) -> Iterator[None]:
     except (OSError, sqlite3.DatabaseError) as error:
         if _is_damage(error):
             problem = "the privacy ledger or its copy is damaged"
-            raise _refuse(ledger, problem, "p2pftl site status says which") from None
-        # Not E509: a node waits and goes on after that, but a twin cannot repeat half an input.
+            raise _refuse(
+                ledger, problem, "p2pftl site status shows which file is damaged"
+            ) from None
+        # Do not raise E509 (disk full): the node would wait and retry, but a twin cannot resume a
+        # half-processed input.
         problem = f"the privacy ledger or its copy {copy} cannot be written"
         fix = "free some space, check the permissions, and run the same command again"
         raise CheckpointError(

@@ -1,4 +1,4 @@
-"""Recognise patients in the ledger, and group the files of data that name no patients."""
+"""Match patients to their ledger entries, and group files that have no patient IDs."""
 
 from __future__ import annotations
 
@@ -17,14 +17,16 @@ from p2pftl.live.privacy.ledger_file import Transaction
 def recognise_patients(
     ledger: Transaction, key: bytes, patients: Sequence[Hashable], identities: Sequence[Identity]
 ) -> list[int]:
-    """Return the ledger's number of each sample's patient, and enter their new names and images.
+    """Return the ledger's patient number for each sample, registering new IDs and images.
 
-    Patients who share a name or an image are one, as in `split_site`, and inherit all charges.
+    Patients who share an ID or an image are merged, as in `split_site`. The merged patient inherits
+    the charges of all of them.
 
     Args:
         key: secret of the site
-        patients: key of each sample's patient among these samples
+        patients: the patient key of each sample, which need only be consistent within this call
     """
+    # A mark is a keyed hash of a patient ID or an image.
     known: dict[bytes, int] = dict(ledger.query("SELECT mark, patient FROM marks"))
     owners = []
     marks = []
@@ -32,19 +34,26 @@ def recognise_patients(
         own = _list_marks(key, identity)
         owners += [str(patient)] * len(own)
         marks += own
+    # Group patients who share a mark, or whose marks belong to the same ledger patient.
     roots = merge_keys(owners, [known.get(mark, mark) for mark in marks])
     linked: dict[str, set[bytes]] = defaultdict(set)
     for root, mark in zip(roots, marks, strict=True):
         linked[root].add(mark)
+    # Give each group its lowest existing number, or a new one, and merge its other entries.
     numbers = {}
     highest = max(known.values(), default=0)
     for root, group in linked.items():
         earlier = sorted({known[mark] for mark in group if mark in known})
-        highest += not earlier
-        numbers[root] = number = earlier[0] if earlier else highest
-        for table in ("marks", "charges", "members") if earlier[1:] else ():
-            sql = f"UPDATE OR REPLACE {table} SET patient = ? WHERE patient = ?"
-            ledger.write(sql, [(number, other) for other in earlier[1:]])
+        if earlier:
+            number = earlier[0]
+        else:
+            highest += 1
+            number = highest
+        numbers[root] = number
+        if len(earlier) > 1:
+            for table in ("marks", "charges", "members"):
+                sql = f"UPDATE OR REPLACE {table} SET patient = ? WHERE patient = ?"
+                ledger.write(sql, [(number, other) for other in earlier[1:]])
     new = {m: numbers[root] for root, m in zip(roots, marks, strict=True) if m not in known}
     ledger.write("INSERT INTO marks VALUES (?, ?)", new.items())
     root_of = dict(zip(owners, roots, strict=True))
@@ -54,7 +63,7 @@ def recognise_patients(
 def find_charges(
     ledger: Transaction, key: bytes, patients: Sequence[Hashable], identities: Sequence[Identity]
 ) -> dict[Hashable, set[str]]:
-    """Return the names of the releases that each patient's own ids and images were charged for.
+    """Return the names of the releases charged to each patient, matched by ID or image.
 
     Unlike `recognise_patients`, this lookup merges no patients. The result for one patient thus
     does not depend on the other `patients`.
@@ -79,12 +88,12 @@ def _list_marks(key: bytes, identity: Identity) -> list[bytes]:
 
 
 def sign(key: bytes, purpose: bytes, content: bytes) -> bytes:
-    """Return a keyed hash that nobody without the site's key can compare with a name or image."""
+    """Return a keyed hash (HMAC) that cannot be linked to a patient without the site's key."""
     return hmac.digest(key, b"ledger " + purpose + b" " + content, "sha256")[:16]
 
 
 def group_files(catalogue: Catalogue, files_per_patient: int) -> Catalogue:
-    """Return a catalogue of single images with so many neighbours in a folder as one patient."""
+    """Treat every `files_per_patient` consecutive images in a folder as one patient."""
     ranks: Counter[tuple[Path, str]] = Counter()
     blocks = []
     for sample in catalogue.samples:
@@ -98,7 +107,7 @@ def group_files(catalogue: Catalogue, files_per_patient: int) -> Catalogue:
 
 
 def confine_file_names(catalogue: Catalogue, twin: str) -> Catalogue:
-    """Let the paths that stand in for patients' names count within one twin only.
+    """Append the twin's name to the file paths that serve as patient IDs.
 
     Two scanners may each have a covid/0001.png; copies are still recognised by their pixels.
     """

@@ -1,8 +1,9 @@
-"""Make the profile of a twin's data that the other sites see (docs/how-to/compare-sites.md).
+"""Build the summary of a twin's data that other sites see (docs/how-to/compare-sites.md).
 
-Suppressing small counts is not enough: members know exact totals from elsewhere, and would subtract
-the other counts. So these get noise. The ledger keeps the result, or fresh noise could be averaged
-away over restarts and federations. This is disclosure control, not differential privacy.
+Suppressing small counts is not enough, because members may know the exact total. With 100 patients
+and class counts of 60 and 37, the suppressed third class must have 3 patients. The published counts
+therefore get Laplace noise. The ledger stores the noisy profile, because fresh noise could be
+averaged away over restarts and federations. This is disclosure control, not differential privacy.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ _STATE = "data profiles"  # in the ledger's table `states`
 
 
 def share_profile(site: Site, twin: str, federation: Federation) -> DataProfile | None:
-    """Return what a site's limits let it show of a twin's data, None for nothing.
+    """Return a twin's noisy data profile for other sites, or None if it may not be shared.
 
     Raises:
         P2pftlError: if the ledger or the images cannot be read
@@ -45,7 +46,12 @@ def share_profile(site: Site, twin: str, federation: Federation) -> DataProfile 
 def release_profile(
     site: Site, twin: str, source: DataSource, catalogue: Catalogue
 ) -> DataProfile | None:
-    """Return a twin's last profile; a new one if half of its patients have never been in any."""
+    """Return a twin's stored noisy data profile, renewing it if enough patients are new.
+
+    A new profile requires that at least half of the patients, and at least twice
+    `limits.profile_patients`, have never been in a profile. Returns None if there is no profile
+    that may be shared.
+    """
     if catalogue.group != "patient":
         return None
     least = site.config.limits.profile_patients
@@ -83,11 +89,12 @@ def protect_profile(exact: DataProfile, shares: Floats, least: int) -> DataProfi
     """Add noise to all counts, and drop the counts and bins of fewer than `least` patients.
 
     Args:
-        shares: from `measure_histograms`
+        shares: per-patient intensity histograms from `measure_histograms`
     """
     random = SystemRandom()
 
     def add_noise(count: int) -> int:
+        # The difference of two exponential variables has a Laplace distribution.
         noise = NOISE_PATIENTS * (random.expovariate(1) - random.expovariate(1))
         return max(least, round(count + noise))
 

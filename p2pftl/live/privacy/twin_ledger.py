@@ -1,4 +1,59 @@
-"""Book the releases of one twin in one federation in the ledger of its site."""
+"""Charge one twin's releases in one federation to the privacy ledger of its site.
+
+A hospital can join many federations with the same patients, and two of its twins can have a patient
+in common. Privacy losses add up, so a guarantee for a single run does not protect a patient. The
+site therefore keeps one ledger for all twins and federations, and refuses any release that would
+take a patient over budget.
+
+Terms:
+
+- A *release* is information computed from patients that leaves the site. It costs each of these
+  patients an (epsilon, delta). Without patient-level differential privacy, epsilon is infinite.
+- A *charge* records that a patient is in a release. Patients are recognised by keyed hashes of
+  their IDs and images, see `patients.py`.
+- The *budget* limits the sum of each patient's charges (`limits.max_epsilon` and
+  `limits.max_delta`).
+- A *batch* is a set of patients whose class statistics are released together, once. It is not a
+  minibatch.
+
+The ledger is used in three ways:
+
+1. Training, such as DP-SGD. `book_training` charges the whole planned epsilon in advance,
+   separately for each twin. If any patient lacks the budget, the run is refused. After the last
+   round, `settle` lowers the charge to the epsilon actually spent.
+2. Batches of noisy or securely summed statistics. `find_unreleased` skips patients who lack the
+   budget or are already in a batch of this federation, and `book` charges the chosen patients. The
+   batches are disjoint, so a patient pays once per federation (parallel composition).
+3. Statistics without noise. `select_exact` records which patients were released together, so that
+   subtracting two versions cannot isolate fewer than `min_patients` patients.
+
+Example: a site with a budget of epsilon 8 runs three twins. Twin A has the patients P and Q, twin B
+has Q and R, and twin C has S. The table shows each patient's total epsilon.
+
+    federation                         P     Q     R     S
+    1: DP-SGD, planned epsilon 3       3     6     3     3     A and B both train on Q
+       settled at epsilon 2.5          2.5   5     2.5   2.5
+    2: batches, epsilon 2              4.5   7     4.5   4.5   only one twin releases Q
+    3: batches, epsilon 2              6.5   7     6.5   6.5   Q would reach 9 and is left out
+    4: DP-SGD, planned epsilon 1       6.5   7     6.5   6.5   refused: Q would reach 7 + 1 + 1
+
+Invariants:
+
+- A charge is on disk before the release leaves the site. A crash can waste budget, but cannot hide
+  spending.
+- The budget check and the charge are one locked transaction, so two twins cannot both spend the
+  same remaining budget.
+- A patient who is removed from the data stays charged. Only `settle` lowers a cost.
+- The stored number of DP-SGD steps never decreases, and all steps of a release have the same
+  sampling rate and noise.
+
+References:
+
+- Basic composition: Dwork and Roth, "The Algorithmic Foundations of Differential Privacy" (2014),
+  Theorem 3.16, https://doi.org/10.1561/0400000042
+- Parallel composition: McSherry, "Privacy Integrated Queries" (2009),
+  https://doi.org/10.1145/1559845.1559850
+"""
 
 from __future__ import annotations
 
@@ -27,20 +82,22 @@ from p2pftl.live.membership.site import SITE_FILE, Site
 from p2pftl.live.privacy.ledger_file import Transaction, open_transaction
 from p2pftl.live.privacy.patients import find_charges, recognise_patients, sign
 
-ROUNDING = 1 + 1e-9  # three times 0.1 is within a limit of 0.3
+ROUNDING = 1 + 1e-9  # float tolerance, so that three charges of 0.1 fit a budget of 0.3
 
 
 @dataclass(frozen=True)
 class Release:
-    """What a federation takes from each training patient of a twin.
+    """The privacy cost (epsilon, delta) charged to each training patient for one federation.
 
     Attributes:
-        federation: its fingerprint
+        federation: the federation's fingerprint
         classes: names of the labels
-        epsilon: the most, crashes included; inf without differential privacy per patient
-        is_batched: whether patients are booked by `book`, once each, and not before the training
+        epsilon: maximum epsilon, including the allowance for crashes. It is inf without
+            patient-level differential privacy.
+        is_batched: whether each patient is charged once by `book`, instead of before training
         mechanism: sampling rate and noise of DP-SGD, "" without it
-        batch_epsilon: that of a batch with noise, whatever its unit is; None without such batches
+        batch_epsilon: epsilon of one noisy batch, even if the privacy unit is not the patient. None
+            if no noisy batches are released.
     """
 
     federation: str
@@ -54,28 +111,35 @@ class Release:
 
 @dataclass(frozen=True)
 class TrainingPatients:
-    """Key of the patient, and identity, of each training sample of a twin."""
+    """The patient key and the identifying hashes of each training sample of a twin."""
 
     keys: Sequence[object] = ()
     identities: Sequence[Identity] = ()
 
     @classmethod
     def of_shard(cls, catalogue: Catalogue, shard: Shard) -> TrainingPatients:
+        """Return the patients of a shard's training samples."""
         identities = catalogue.map_identities()
         return cls([s.patient for s in shard.train], [identities[s] for s in shard.train])
 
     @classmethod
     def of_cohort(cls, cohort: Cohort) -> TrainingPatients:
+        """Return the patients of a loaded cohort, which must include identities."""
         if len(cohort.identities) != len(cohort):
-            raise ValueError("the cohort has no identities; use ParticipantFactory.read_cohorts")
+            raise ValueError(
+                "the cohort has no identities for its samples; use ParticipantFactory.read_cohorts"
+            )
         return cls(cohort.get_patients().tolist(), cohort.identities)
 
 
 class TwinLedger(ReleaseLedger):
-    """The site's ledger as one twin uses it. All methods raise the errors of `open_transaction`.
+    """One twin's interface to the site's privacy ledger.
+
+    Methods that access the ledger can raise any error of `open_transaction`.
 
     Attributes:
-        unbooked: the patients for the next `book_training`, None if they are booked
+        unbooked: the patients that the next `book_training` will charge, or None if they are
+            already charged
         notes: lines for the operator that have not been shown yet
     """
 
@@ -86,9 +150,10 @@ class TwinLedger(ReleaseLedger):
         self.unbooked: TrainingPatients | None = training
         self.notes: deque[str] = deque()
         self._last_notes: dict[str, str] = {}  # by subject
-        self._waiting = 0  # patients who could be in a batch, and are in none
+        self._waiting = 0  # number of eligible patients who are not in a batch yet
         self._own_name = f"{release.federation} {twin}"
-        # A patient whom two twins have is in one batch, but in the training of both.
+        # A patient shared by two twins is in only one batch, but in both twins' training. So
+        # batches are charged per federation, and training per twin.
         self._name = release.federation if release.is_batched else self._own_name
 
     # ------------------------------------------------------------------ private batches
@@ -112,13 +177,14 @@ class TwinLedger(ReleaseLedger):
         training = TrainingPatients.of_cohort(cohort)
         chosen = {training.keys[int(row)] for row in np.flatnonzero(rows)}
         with open_transaction(self._site) as ledger:
+            # Check again under the lock: another twin may have charged these patients meanwhile.
             released, exhausted = self._find_ineligible(ledger, training)
             if chosen & (released | exhausted):
                 return False
             numbers = self._recognise(ledger, training)
             self._charge(ledger, {numbers[row] for row in np.flatnonzero(rows)})
             self._store_state(ledger, state)
-            # Nobody is charged with this row; it tells which of the site's twins have released.
+            # This zero-cost row only records that this twin has released a batch.
             sql = "INSERT OR IGNORE INTO releases (name, epsilon, delta) VALUES (?, 0, 0)"
             ledger.write(sql, [(self._own_name,)])
             ledger.commit()
@@ -126,11 +192,11 @@ class TwinLedger(ReleaseLedger):
         return True
 
     def note_waiting(self, reason: str) -> None:
-        """Add a note on the patients whom `find_unreleased` last found, and who are not booked."""
+        """Queue a notice with the number of eligible patients who are not in a batch yet."""
         self._note_held_back({reason: self._waiting})
 
     def read_batch_epsilon(self) -> float | None:
-        """Return the epsilon of the twin's batches; None unless it has booked one with noise."""
+        """Return the epsilon per patient batch, or None if no noisy batch has been released."""
         if self._release.batch_epsilon is None:
             return None
         with open_transaction(self._site) as ledger:
@@ -170,7 +236,7 @@ class TwinLedger(ReleaseLedger):
             if selection.groups != groups:
                 _write_groups(ledger, selection.groups)
             ledger.commit()
-        if min_patients == 1:  # the groups are kept all the same, for a later, higher limit
+        if min_patients == 1:  # the groups are still recorded, in case the limit is raised later
             return allowed & is_key
         self._note_selection(selection, min_patients)
         return np.isin(np.arange(len(cohort)), rows[np.array(selection.is_used, np.bool_)])
@@ -178,10 +244,12 @@ class TwinLedger(ReleaseLedger):
     # ------------------------------------------------------------------ training
 
     def book_training(self) -> None:
-        """Charge the `unbooked` patients this federation's whole epsilon, unless it is batched.
+        """Charge the federation's full epsilon to the training patients not yet charged.
+
+        Batched releases are skipped here, because `book` charges them.
 
         Raises:
-            UsageError: those of `try_training`
+            UsageError: any error of `try_training`
         """
         if self.unbooked is not None and not self._release.is_batched:
             with open_transaction(self._site) as ledger:
@@ -190,7 +258,7 @@ class TwinLedger(ReleaseLedger):
         self.unbooked = None
 
     def try_training(self, ledger: Transaction, training: TrainingPatients) -> None:
-        """Charge the training patients within a transaction of the caller.
+        """Check and charge the training patients' budgets, without committing the transaction.
 
         Raises:
             UsageError: E644 if a patient lacks the budget, E168 if the data have changed since
@@ -200,24 +268,25 @@ class TwinLedger(ReleaseLedger):
         # Only steps are counted, so all of them must have the same sampling rate and noise.
         if steps and mechanism != self._release.mechanism:
             problem = f"the number of training images of {self._twin} has changed"
-            fix = "with privacy the data are fixed: restore them, or start a new federation"
+            fix = "DP-SGD needs fixed data: restore the images, or start a new federation"
             raise UsageError(
-                codes.PRIVACY_BUDGET_CHANGED, f"{problem} since it spent privacy", fix=fix
+                codes.PRIVACY_BUDGET_CHANGED, f"{problem} since DP-SGD training began", fix=fix
             )
         patients = {*self._recognise(ledger, training)}
-        # Those who have left the data are still in this release, whose epsilon may rise again.
+        # Also check patients who were removed from the data. They are still in this release, and
+        # charging again can raise its settled epsilon.
         if exhausted := self._find_exhausted(ledger, patients | self._list_charged(ledger)):
             raise self.refuse_exhausted(len(exhausted))
         self._charge(ledger, patients)
 
     def count_budgets(self, ledger: Transaction, training: TrainingPatients) -> tuple[int, int]:
-        """Return how many patients can be in this federation, and how many lack the budget."""
+        """Return the numbers of patients with and without enough budget for this federation."""
         patients = {*self._recognise(ledger, training)}
         exhausted = self._find_exhausted(ledger, patients) - self._list_charged(ledger)
         return len(patients - exhausted), len(exhausted)
 
     def refuse_exhausted(self, count: int) -> UsageError:
-        """Return the error for so many patients who lack the budget."""
+        """Return the E644 error stating that `count` patients lack the privacy budget."""
         limits = self._site.config.limits
         release = self._release
         problem = (
@@ -233,20 +302,20 @@ class TwinLedger(ReleaseLedger):
         return UsageError(codes.SITE_LIMIT, problem, where=where, fix=fix)
 
     def read_steps(self) -> int:
-        """Return the steps of DP-SGD that the twin has spent, whatever its run folder holds."""
+        """Return the twin's DP-SGD step count from the ledger, which outlives the run folder."""
         with open_transaction(self._site) as ledger:
             return self._read_progress(ledger)[1]
 
     def write_steps(self, steps: int) -> None:
-        """Store the steps of DP-SGD, before a model that has them is sent."""
+        """Store the DP-SGD step count. Call this before sending the trained model."""
         with open_transaction(self._site) as ledger:
             sql = "UPDATE releases SET steps = ?1 WHERE name = ?2 AND steps < ?1"
             ledger.write(sql, [(steps, self._name)])
             ledger.commit()
 
     def settle(self, epsilon: float) -> None:
-        """Replace the planned epsilon by the lower one that DP-SGD has spent in the end."""
-        if not self._release.delta:  # the unit was not the patient
+        """Lower the charged epsilon to the amount that DP-SGD actually spent."""
+        if not self._release.delta:  # no patient-level guarantee, so the charge stays infinite
             return
         with open_transaction(self._site) as ledger:
             sql = "UPDATE releases SET epsilon = ?1 WHERE name = ?2 AND epsilon > ?1"
@@ -256,7 +325,7 @@ class TwinLedger(ReleaseLedger):
     # ------------------------------------------------------------------ statements
 
     def _recognise(self, ledger: Transaction, training: TrainingPatients) -> list[int]:
-        """Return the ledger's patient of each sample."""
+        """Return the ledger's patient number for each sample."""
         return recognise_patients(ledger, self._site.secret, training.keys, training.identities)
 
     def _find_ineligible(
@@ -278,7 +347,7 @@ class TwinLedger(ReleaseLedger):
         return released, exhausted
 
     def _find_exhausted(self, ledger: Transaction, patients: Iterable[int]) -> set[int]:
-        """Return the ledger's patients whose other releases leave too little for this one."""
+        """Return the patients whose remaining privacy budget is too small for this release."""
         sql = """SELECT patient, sum(epsilon), sum(delta) FROM charges JOIN releases
             ON release = name WHERE name != ? GROUP BY patient"""
         spent = {patient: sums for patient, *sums in ledger.query(sql, self._name)}
@@ -323,6 +392,7 @@ class TwinLedger(ReleaseLedger):
         )
 
     def _note_held_back(self, counts: dict[str, int]) -> None:
+        """Queue a notice that counts withheld patients by reason, unless it is unchanged."""
         reasons = "; ".join(f"{count} {reason}" for reason, count in counts.items() if count)
         total = format_count(sum(counts.values()), "patient")
         note = reasons and f"{self._twin} holds back {total}: {reasons}"
