@@ -1,4 +1,4 @@
-"""Admit a site to a federation: check the file and the limits, and ask the operator's consent."""
+"""Admit a site to a federation after validating the terms and getting the operator's consent."""
 
 from __future__ import annotations
 
@@ -33,12 +33,15 @@ from p2pftl.live.organiser import get_today
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 
 AskConsent = Callable[[list[tuple[str, str]]], str]
-"""Shows the terms, given as titles and texts, and returns the operator's fingerprint."""
+"""Callback that shows the terms as (title, text) rows and returns the fingerprint typed in."""
 
 
 @dataclass(frozen=True)
 class Admission:
-    """A site that has agreed to a federation; only now may its scenario be loaded."""
+    """A site together with a federation that its operator has consented to.
+
+    Loading a scenario can run code, so the federation's scenario is loaded only after admission.
+    """
 
     site: Site
     file: FederationFile
@@ -48,10 +51,14 @@ class Admission:
 
     @property
     def folder(self) -> Path:
+        """The site's run folder for this federation."""
         return find_run_folder(self.site, self.file.terms)
 
     def save_members(self) -> None:
-        """Save a newer member list, and reread the confirmations; a full disk only delays it."""
+        """Save the newest member list and reload the operator's confirmations of site cards.
+
+        If the disk is full, no error is raised, and a later call saves the list.
+        """
         try:
             self.consent.refresh(self.members)
         except P2pftlError as error:
@@ -68,25 +75,32 @@ class Admission:
             return RunFolder(self.folder, "", force=False, resume=True)
         except UsageError as error:
             is_locked = error.code == codes.FOLDER_LOCKED
-            fix = "p2pftl site status shows that node" if is_locked else "run as the site's owner"
+            fix = (
+                "p2pftl site status shows the running node"
+                if is_locked
+                else "run as the site's owner"
+            )
             raise UsageError(error.code, error.problem, where=error.where, fix=fix) from None
 
 
 def admit(
     site: Site, path: Path, ask: AskConsent, *, known_cards: Collection[str] | None = None
 ) -> Admission:
-    """Check a federation file for a site, and get the operator's consent unless it was given.
+    """Validate a federation file for a site and ask for consent if none is on record.
 
     Args:
-        known_cards: only for a proposal, see `list_covered_cards`
+        known_cards: fingerprints of the site cards confirmed so far. Given only for a proposed
+            experiment, see `list_covered_cards`.
 
     Raises:
-        P2pftlError: E641 altered file, E642 not a member, E643 no consent, E644 beyond the site's
-            limits, E647 other version, E648 ended
+        P2pftlError: E641 if the file was altered, E642 if the site is not a member, E643 if consent
+            is not given, E644 if the terms exceed the site's limits, E647 if the p2pftl version
+            differs, E648 if the federation has ended
     """
     file = read_federation(path)
     members = file.list_members()
     consent = ConsentStore(site, file.terms)
+    # These checks run at every start, even if consent is already on record.
     check_terms(file, site)
     check_model_inputs(file, site)
     if consent.is_given:
@@ -96,15 +110,19 @@ def admit(
         read_source_weights(site, source)
     if not consent.is_given:
         if get_today() > file.terms.ends:
-            problem = f"ended on {file.terms.ends} (this machine's date is {get_today()})"
+            problem = (
+                f"the federation ended on {file.terms.ends} (this machine's date is {get_today()})"
+            )
             fix = "correct the clock, or ask the organiser for a new federation"
             raise UsageError(codes.FEDERATION_ENDED, problem, where=str(path), fix=fix)
         covered = list_covered_cards(file.terms, members, site, known_cards)
         shown = describe_terms(file, members, site, covered)
-        shown += describe_source(site, source, members.listed.cards) if source else []
+        if source:
+            shown += describe_source(site, source, members.listed.cards)
         check_fingerprint(ask(shown), format_fingerprint(file.terms.fingerprint), path.name)
         consent.give(file, shown, covered)
     elif site.config.name in members.pending:
+        # The pending card is this site's, and `_check_own_card` has verified it.
         consent.confirm([site.make_card().fingerprint])
     consent.refresh(members)
     admission = Admission(site, file, members, consent, ProposalStore(site.folder, file.terms))
@@ -113,30 +131,35 @@ def admit(
 
 
 def find_run_folder(site: Site, terms: Terms) -> Path:
-    """Return the folder of a site's run in a federation."""
+    """Return the folder in which a site stores its run of a federation."""
     return site.folder / terms.folder_name
 
 
 def _claim_folder(folder: Path, fingerprint: str) -> None:
-    """Refuse the folder of other terms: an organiser can make their short names collide."""
+    """Mark a run folder with the federation's fingerprint, or verify the existing mark.
+
+    The folder name contains only a prefix of the fingerprint, so a malicious organiser could give
+    two federations the same folder name.
+    """
     file = folder / FINGERPRINT_FILE
     with translate_disk_errors("the run folder"):
         if not file.exists():
             make_private_folder(folder)
             write_atomically(file, fingerprint, durable=True)
         if file.read_text(errors="replace") != fingerprint:
-            problem = "belongs to another federation"
-            fix = "ask the organiser for a new file"
+            problem = "the run folder belongs to another federation"
+            fix = "ask the organiser for a new federation file"
             raise UsageError(codes.INVALID_FEDERATION, problem, where=str(folder), fix=fix)
 
 
 def _check_own_card(site: Site, members: Members, path: Path) -> None:
+    """Raise E642 unless the member list contains the site's current card."""
     name = site.config.name
     listed = {card.site: card for card in members.listed.cards}
     if listed.get(name) == site.make_card():
         return
     problem = f"{name} is not a member; the members are {', '.join(listed)}"
     if name in listed:
-        problem = f"the card of {name} has other keys, twins or addresses than {site.folder}"
-    fix = "send the organiser the file that p2pftl site card writes, and use the file that you get"
+        problem = f"the site card of {name} has other keys, twins or addresses than {site.folder}"
+    fix = "send the organiser the card from p2pftl site card, and use the updated federation file"
     raise UsageError(codes.NOT_A_MEMBER, problem, where=str(path), fix=fix)

@@ -1,4 +1,4 @@
-"""The parts that a rehearsal and a site's run share: hosts, events, models and the report."""
+"""Start the twins' hosts and collect results, for both real live runs and rehearsals."""
 
 from __future__ import annotations
 
@@ -45,18 +45,24 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class Hosts:
-    """The hosts of some twins and the cloud, and the URL of Ray's dashboard ("" without one)."""
+    """Handles to the processes or threads that run the twins and the cloud.
+
+    Attributes:
+        by_name: the host of each participant
+        dashboard: URL of the Ray dashboard, or "" if there is none
+    """
 
     by_name: dict[str, HostHandle]
     dashboard: str = ""
 
     def make_torch_runner(self, files: object, name: str = "") -> RunWithTorch:
-        """Return a `run_with_torch`, so that this process needs no torch.
+        """Return a callable that runs functions in a host, so the caller need not import torch.
 
-        Any thread but that of an event loop may call it; the calls run one after the other.
+        The callable may be used from any thread that is not running an event loop. Calls run one at
+        a time.
 
         Args:
-            name: the host to use, by default that of a twin
+            name: the host to use. The default is the first twin's host.
         """
         name = name or min(self.by_name, key=lambda name: name == CLOUD)
         host = self.by_name[name]
@@ -69,7 +75,7 @@ class Hosts:
                     return result
                 except HostDied:
                     host.replace()
-            problem = f"the process of {name} died while it computed"
+            problem = f"the process of {name} died during a computation"
             raise P2pftlError(codes.PROCESS_DIED, problem, fix="is there enough memory?")
 
         return run
@@ -79,7 +85,7 @@ class Hosts:
 def open_hosts(
     names: Iterable[str], executor: str, view: RunDisplay, interrupts: InterruptHandler
 ) -> Iterator[Hosts]:
-    """Start a host for each name: an actor on a private Ray cluster, or for "local" a thread."""
+    """Start one host per name, as a Ray actor or, with the "local" executor, in a thread."""
     names = list(names)
     if executor == "local" or not names:
         pool = ThreadPoolExecutor(1)
@@ -106,36 +112,42 @@ def open_hosts(
 
 
 class LiveResults:
-    """Collect the events of a live run in `folder`, and judge the run by them.
+    """Records the events and test predictions of a live run and determines its outcome.
 
     Args:
-        plan: None for a relay, which loads no scenario
+        plan: the run's plan, or None at a relay, which does not load the scenario
     """
 
     def __init__(
         self, folder: Path, plan: Plan | None, planned: RunPlanned, sinks: Sequence[EventSink]
     ) -> None:
-        self.folder, self.summary = folder, RunSummary()
+        self.folder = folder
+        self.summary = RunSummary()
         self._caveats = list_source_caveats(plan) if plan else []
-        self._answers = RunPredictionSet(describe_test_set(plan)) if plan and plan.shards else None
+        self._predictions = (
+            RunPredictionSet(describe_test_set(plan)) if plan and plan.shards else None
+        )
         self._flaws = RunFlaws(plan, self.summary.last_state) if plan else None
         own_sinks = [self.summary, *(self._flaws.sinks if self._flaws else ())]
         own_sinks.append(EventLogger(self.summary.last_state))
         self.journal = Journal(folder, planned, [*own_sinks, *sinks])
 
     def replace_test_set(self, name: str, whole: Plan) -> None:
-        """Forget the answers of a twin whose samples have changed to those in the plan `whole`."""
-        if self._answers:
-            self._answers = self._answers.without(name, describe_test_set(whole))
+        """Discard a twin's predictions after its data changed, and use the test set of `whole`."""
+        if self._predictions:
+            self._predictions = self._predictions.without(name, describe_test_set(whole))
 
     async def save_models(
         self, name: str, host: HostHandle, plan: Plan, min_patients: int = 1
     ) -> None:
-        """Let the host of a twin that is at rest write its models, and answer its test images."""
+        """Save a twin's models and collect its predictions on the test images.
+
+        The twin must not be in the middle of a round.
+        """
         state = self.summary.last_state
-        if self._answers and plan.collects_answers and is_evaluated(name, state):
-            answers = await host.call(Host.answer_tests, plan.scenario.files, plan)
-            self._answers.add(name, answers)
+        if self._predictions and plan.collects_answers and is_evaluated(name, state):
+            predictions = await host.call(Host.predict_test_set, plan.scenario.files, plan)
+            self._predictions.add(name, predictions)
         if plan.scenario.models == "none":
             return
         card = complete_cards(describe_models(plan), state)[name]
@@ -149,50 +161,57 @@ class LiveResults:
         logger.info("saved the models of %s", name)
 
     async def compare_with_local(
-        self, name: str, host: HostHandle, plan: Plan, goes_on: Callable[[int], bool]
+        self, name: str, host: HostHandle, plan: Plan, should_continue: Callable[[int], bool]
     ) -> None:
-        """Train and test the local baseline of a twin that is at rest, after `save_models`.
+        """Train and evaluate a twin's local-only baseline for comparison with its model.
+
+        Call this after `save_models`, while the twin is not in a round.
 
         Args:
-            goes_on: is told between rounds how many are left; False gives up
+            should_continue: called between baseline rounds with the number of rounds left.
+                Returning False cancels the comparison.
         """
         scenario = plan.scenario
-        known = self._answers
+        known = self._predictions
         is_trained = isinstance(scenario.task, NetworkTask) and not scenario.sends_statistics_once
         if not (known and is_trained and scenario.exchanges):
             return
         has_heads = name in known.twins and known.twins[name].heads
         if has_heads or not is_evaluated(name, self.summary.last_state):
             return
-        # That of an earlier cycle must not be paired with the present model.
+        # Discard the baseline predictions of an earlier cycle, which must not be compared with the
+        # current model.
         known.local = known.local and known.local.without(name, known.test)
         try:
-            while left := await host.call(Host.train_alone):
-                if not goes_on(left):
+            while left := await host.call(Host.train_baseline_round):
+                if not should_continue(left):
                     return
             files = scenario.files
-            estimates = await host.call(Host.estimate_both, files, plan)
-            own = None
+            estimates = await host.call(Host.score_model_and_baseline, files, plan)
+            baseline_predictions = None
             if plan.collects_answers:
-                own = await host.call(Host.answer_alone, files, plan)
-        except P2pftlError as error:  # the federation needs this node, and not its baseline
+                baseline_predictions = await host.call(
+                    Host.predict_test_set_with_baseline, files, plan
+                )
+        except P2pftlError as error:  # a failed baseline must not stop the node
             text = f"{name} has no comparison with local training: {error}"
             self.journal(Notice(t=self.summary.last_state.now, text=text))
             return
-        answers = self._answers or known  # another twin's test set may have changed meanwhile
-        local = answers.local = answers.local or RunPredictionSet(answers.test)
-        answers.at_sites[name], local.at_sites[name] = estimates
-        if own:
-            local.add(name, own)
+        predictions = self._predictions or known  # another twin's test set may have changed
+        local = predictions.local or RunPredictionSet(predictions.test)
+        predictions.local = local
+        predictions.at_sites[name], local.at_sites[name] = estimates
+        if baseline_predictions:
+            local.add(name, baseline_predictions)
 
     def judge(
         self, is_complete: bool, reasons: Sequence[str] = (), error: Exception | None = None
     ) -> PassOutcome:
-        """Return the outcome so far.
+        """Return the run's outcome so far: done, degraded, interrupted or failed.
 
         Args:
-            is_complete: whether the twins here have finished their rounds
-            reasons: why the run is degraded, besides what the events show
+            is_complete: whether the local twins have finished their rounds
+            reasons: reasons to mark the run as degraded, in addition to any found in the events
         """
         reasons = [*reasons, *(self._flaws.list_reasons() if self._flaws else ())]
         status = "degraded" if reasons else "done"
@@ -205,10 +224,12 @@ class LiveResults:
             reasons=summarize_reasons(reasons, error),
             notes=[*self.journal.failed_sinks, *self._caveats],
             error=error,
-            answers=self._answers if is_complete or self.summary.last_state.is_endless else None,
+            answers=self._predictions
+            if is_complete or self.summary.last_state.is_endless
+            else None,
         )
 
     def close(self, outcome: PassOutcome) -> None:
-        """Record the last event."""
+        """Record the `RunFinished` event and store the final event digest in `outcome`."""
         self.journal(RunFinished(t=self.summary.last_state.now, status=outcome.status))
         outcome.digest = self.journal.digest

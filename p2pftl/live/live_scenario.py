@@ -1,4 +1,8 @@
-"""Adapt a scenario to live mode: refuse what needs a central process, drop what is scripted."""
+"""Adapt a scenario to live mode.
+
+Settings that need a central process are rejected. Settings that only control the simulator, such as
+scripted incidents, are removed.
+"""
 
 from __future__ import annotations
 
@@ -30,32 +34,35 @@ from p2pftl.twin.messaging import find_round_partners
 from p2pftl.twin.security.keys import KeyStore
 
 SIMULATED_KEYS = ("incidents", "attacks", "links", "device", "arrivals", "local_baseline")
-ASYNCHRONOUS_DEADLINE = 60.0  # s; nobody waits, so it only says when a site counts as absent
+ASYNCHRONOUS_DEADLINE = 60.0  # seconds; twins do not wait, but absent sites must be detected
 ROUND_TRIPS_PER_DEADLINE = 6
 OUTLINED_ROUNDS = 1000
 
 
 def make_live_values(scenario: Scenario) -> tuple[dict[str, Any], list[str]]:
-    """Return the plain values of a scenario as it runs live, and notes on what was changed.
+    """Return a scenario's settings for live mode as a dict, with notes on the changes made.
 
     Raises:
-        ScenarioError: E645 if it cannot run live
+        ScenarioError: E645 if the scenario cannot run live
     """
-    for key, problem, fix in _find_obstacles(scenario):
+    for key, problem, fix in _find_unsupported_settings(scenario):
         raise ScenarioError(codes.NOT_FOR_LIVE_MODE, problem, where=key, fix=fix)
     scenario = pin_scenario(scenario)
     values = parse_yaml(dump_scenario(scenario), scenario.name).value
     ignored = [
         key for key in SIMULATED_KEYS if getattr(scenario, key) not in (None, (), False, Link())
     ]
-    ignored = [key for key in ignored if key != "local_baseline"]  # each site has one anyway
-    notes = [f"{', '.join(ignored)}: ignored, because only the simulator has them"] * bool(ignored)
+    ignored = [key for key in ignored if key != "local_baseline"]  # sites train a baseline anyway
+    notes = []
+    if ignored:
+        notes.append(f"{', '.join(ignored)}: ignored, because only the simulator has them")
     if scenario.privacy and scenario.privacy.randomness == "seed":
         notes.append("privacy.randomness: set to system, because every member knows the seed")
     for key in {*SIMULATED_KEYS, *LOCAL_KEYS}:
         del values[key]
     model = scenario.model
-    if isinstance(model, PretrainedSpec) and model.hub_files:  # no site asks the hub
+    # Refer to the downloaded files, so that no site needs to contact the Hugging Face Hub.
+    if isinstance(model, PretrainedSpec) and model.hub_files:
         config_file = model.config_file or model.hub_files[0]
         values["model"] |= {"config_file": config_file, "weights": model.checkpoint}
     force_safe_settings(values)
@@ -63,14 +70,16 @@ def make_live_values(scenario: Scenario) -> tuple[dict[str, Any], list[str]]:
 
 
 def force_safe_settings(values: dict[str, Any]) -> None:
-    """Set the keys that no terms may choose, in the plain values of a scenario."""
+    """Enforce system randomness for privacy noise and a checkpoint per round, in place."""
     if isinstance(values.get("privacy"), dict):
         values["privacy"]["randomness"] = "system"
     values["checkpoint"] = {"every": 1}
 
 
 def load_values(values: Mapping[str, object], path: Path) -> Scenario:
-    """Load plain values as if they stood in the file `path`, which runs the Python files there.
+    """Load a scenario from a dict, as if the dict were the content of the file `path`.
+
+    This runs any Python files that the scenario refers to.
 
     Raises:
         ScenarioError: E645 if the scenario cannot run live, and the errors of `load_scenario`
@@ -78,22 +87,24 @@ def load_values(values: Mapping[str, object], path: Path) -> Scenario:
     _check_model_files(values.get("model"))
     document = parse_yaml(dump_yaml(values), path.name, fixed_place=path.name)
     scenario = load_scenario(path, document=document)
-    for key, problem, fix in _find_obstacles(scenario):
+    for key, problem, fix in _find_unsupported_settings(scenario):
         raise ScenarioError(codes.NOT_FOR_LIVE_MODE, problem, where=key, fix=fix)
     return pin_scenario(scenario)
 
 
 def outline_plan(plan: Plan) -> Outline:
-    """Return the facts of a plan that sites need before they load its scenario."""
+    """Summarise a plan for the federation terms, which sites read before loading the scenario."""
     scenario = plan.scenario
     settings = plan.settings
     names = plan.topology.names
+    # Find every participant to which each twin may ever send.
     receivers: dict[str, set[str]] = {name: set() for name in names}
     total = ENDLESS_ROUNDS if scenario.live.new_studies else scenario.rounds
     for name in names:
         for round in range(min(total, OUTLINED_ROUNDS)):
             receivers[name].update(find_round_partners(plan.topology, settings, name, round)[0])
         if total > OUTLINED_ROUNDS and scenario.gossips:
+            # Later rounds are not enumerated, so assume that any possible partner gets chosen.
             receivers[name] |= (
                 {*names} - {name}
                 if not plan.topology.static
@@ -103,6 +114,7 @@ def outline_plan(plan: Plan) -> Outline:
         receivers = {name: others | {CLOUD} for name, others in receivers.items()} | {
             CLOUD: {*names}
         }
+    # The shared tensors can change from round to round. The largest set bounds the message size.
     rounds = {*range(min(total, OUTLINED_ROUNDS)), total - 1}
     shared = {plan.transfer.plan(round, plan.layout).shared for round in rounds}
     deadline = settings.pace.closing_time(0.0, all_received=False) or ASYNCHRONOUS_DEADLINE
@@ -129,7 +141,7 @@ def outline_plan(plan: Plan) -> Outline:
 
 
 def _describe_disclosure(plan: Plan) -> tuple[str, ...]:
-    """Return what the policies say that they reveal, for the operator's consent."""
+    """Return the policies' statements of the information they disclose, for the consent form."""
     scenario = plan.scenario
     is_plain = not (scenario.secure_aggregation or scenario.privacy)
     policies = scenario.knowledge, scenario.exchange if is_plain else None
@@ -145,11 +157,11 @@ def make_live_factory(
     site: Path | None = None,
     min_patients: int = 1,
 ) -> ParticipantFactory:
-    """Return the factory of a plan's participants, whose messages are always encrypted.
+    """Return a factory that builds a plan's twins and cloud with message encryption enabled.
 
     Args:
-        site: folder of the site, which then holds the cached features
-        min_patients: the site's own limit for statistics, see `SiteLimits`
+        site: the site folder, in which features are cached if it is given
+        min_patients: the site's minimum number of patients in shared statistics, see `SiteLimits`
     """
     knowledge: Any = plan.settings.knowledge
     if knowledge and knowledge.min_patients is not None and knowledge.min_patients < min_patients:
@@ -175,28 +187,31 @@ def _check_model_files(model: object) -> None:
     name = str(section.get("use", section.get("backbone", "compact")))
     is_named = ":" in name or name.isidentifier()
     if not (is_named or (section.get("weights") and section.get("config_file"))):
-        problem = "the federation does not hold its files"
-        fix = "make it with p2pftl federate"
+        problem = "the federation file does not contain the model's weights and configuration"
+        fix = "create the federation file with p2pftl federate"
         raise ScenarioError(codes.NOT_FOR_LIVE_MODE, problem, where=f"model = {name}", fix=fix)
 
 
-def _find_obstacles(scenario: Scenario) -> Iterator[tuple[str, str, str]]:
-    """Yield key, problem and fix of each setting that live mode cannot have."""
+def _find_unsupported_settings(scenario: Scenario) -> Iterator[tuple[str, str, str]]:
+    """Yield (key, problem, fix) for each setting that live mode does not support."""
     lockstep = scenario.pace.lockstep
-    unsure = "needs a sender that knows the fate of each message, and no real one does"
+    unsure = "requires senders to know whether each message arrived, which live mode cannot ensure"
     if scenario.pooled:
-        yield "pooled", "one process would read all sites' images", "choose another method"
+        problem = "pooled training needs one process to read all sites' images"
+        yield "pooled", problem, "choose another method"
     if scenario.stop:
-        yield "stop", "no process sees all sites' scores in live mode", "set stop: null"
+        problem = "early stopping needs all sites' scores, which no process sees in live mode"
+        yield "stop", problem, "set stop: null"
     if scenario.source:
         problem = "a rehearsal has no earlier experiment to start from"
         yield "source", problem, "rehearse with --set source=null"
     if scenario.releases_private_statistics and not scenario.exchanges:
-        yield "privacy", "without partners there is no release to protect", "choose partners"
+        problem = "privacy is set, but without partners there is no release to protect"
+        yield "privacy", problem, "choose partners"
     if scenario.aggregator.requires_every_update:
-        yield "aggregator", f"it {unsure}", "use weighted_mean"
+        yield "aggregator", f"the aggregator {unsure}", "use weighted_mean"
     if lockstep and not scenario.pace.catch_up:
-        yield "pace.catch_up", f"false {unsure}", "leave it out"
+        yield "pace.catch_up", f"catch_up: false {unsure}", "remove pace.catch_up"
     if not lockstep and not scenario.live.round_seconds:
         problem = "this pace never waits, so a fast site would end before the others begin"
         yield "pace", problem, "set live.round_seconds to about the slowest site's round"
@@ -206,4 +221,5 @@ def _find_obstacles(scenario: Scenario) -> Iterator[tuple[str, str, str]]:
         ("pace", not lockstep, "twins must begin and end each cycle together"),
     ):
         if is_used and scenario.live.new_studies:
-            yield key, f"not with live.new_studies: {reason}", "leave one of them out"
+            problem = f"this {key} setting cannot be combined with live.new_studies: {reason}"
+            yield key, problem, "remove one of the two settings"

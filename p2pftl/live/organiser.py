@@ -1,4 +1,4 @@
-"""Write a federation file from a scenario and the sites' cards, and change its members."""
+"""The organiser's tasks: create a federation file, propose experiments and change members."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ PROJECTION_ENTRY = "files/public-projection.safetensors"
 
 
 def load_without_data(path: Path, overrides: Sequence[str]) -> Scenario:
-    """Load a scenario that need not say where the data are; for errors see `load_scenario`."""
+    """Load a scenario like `load_scenario`, but allow the data paths to be missing."""
     document = apply_overrides(read_document(path), overrides)
     data = document.value.get("data")
     if isinstance(data, dict) and str(data.get("use")) in list_policies("data"):
@@ -81,26 +81,27 @@ def create_federation(
     """Write a federation file. No data are read.
 
     Args:
-        path: file of the scenario
-        site: the organiser's own site, whose key signs the member list
+        path: path of the scenario file
+        site: the organiser's site, whose key signs the member list
         days: number of days for which the federation lasts
 
     Returns:
         The file, and notes on settings that live mode ignores or that sites must approve.
 
     Raises:
-        P2pftlError: if the scenario cannot run live, or the cards do not fit it
+        P2pftlError: if the scenario cannot run live, or the site cards do not match it
     """
     scenario, source, source_notes = _resolve_source(scenario, site)
     values, notes = make_live_values(scenario)
-    notes += source_notes + _localise_data(values)
+    notes += source_notes + _remove_local_data_settings(values)
+    # Plan the run as a site would, but without data. Each site checks the outline later.
     plan = add_network(build_site_federation(load_site_scenario(values, path)))
     outline = outline_plan(plan)
     check_cards(cards, outline.receivers)
     _check_enough_sites(cards, outline)
     notes += _note_needed_patients(plan)
-    values["compute"]["precision"] = plan.compute.precision  # all sites need the same
-    if plan.projection:  # sites need the very same, and none of the public images
+    values["compute"]["precision"] = plan.compute.precision  # must be identical at all sites
+    if plan.projection:  # ship the computed projection instead of the public images
         values["privacy"]["public"] = None
     if source:
         values[scenario.weights_key[0]]["weights"] = SOURCE_WEIGHTS
@@ -109,6 +110,7 @@ def create_federation(
         values["privacy"]["public"] = PROJECTION_ENTRY
         files[PROJECTION_ENTRY] = plan.projection.to_bytes()
     files[SCENARIO_ENTRY] = dump_yaml(values).encode()
+    # The terms contain the hash of each bundled file, so the fingerprint covers the files too.
     terms = Terms(
         name=scenario.name,
         release=RELEASE,
@@ -130,19 +132,20 @@ def create_federation(
 def propose_experiment(
     scenario: Scenario, path: Path, present: FederationFile, site: Site, out: Path, days: int
 ) -> tuple[FederationFile, list[str]]:
-    """Write a federation of the `present` members, and give it to the site's node to spread.
+    """Create a follow-up federation for the current members and publish it as a proposal.
 
-    For arguments and result see `create_federation`.
+    The organiser's node distributes the proposal. See `create_federation` for the other arguments
+    and the return value.
 
     Raises:
-        P2pftlError: E642 if the site is not the organiser, and those of `create_federation`
+        P2pftlError: E642 if the site is not the organiser, or any error of `create_federation`
     """
     terms = present.terms
     members = present.list_members()
     find_organiser_key(site, terms)
     ConsentStore(site, terms).refresh(members)  # the file may be an old copy
     if site.make_card() not in members.listed.cards:
-        problem = f"the present card of {site.config.name} is not in {terms.name}"
+        problem = f"the current site card of {site.config.name} is not listed in {terms.name}"
         fix = f"first run p2pftl federate --update {present.path} --add {site.config.name}.card"
         raise UsageError(codes.NOT_A_MEMBER, problem, fix=fix)
     store = ProposalStore(site.folder, terms)
@@ -156,12 +159,13 @@ def propose_experiment(
 def change_members(
     file: FederationFile, site: Site, added: Sequence[Card], removed: Sequence[str]
 ) -> Members:
-    """Sign the next member list; write it to the file, and to the site for its node to spread.
+    """Add or remove members, and sign the new version of the member list.
 
-    An added card replaces one of the same site.
+    The list is written to the federation file and to the site folder, from which the node
+    distributes it. An added site card replaces any existing card of the same site.
 
     Raises:
-        UsageError: E642 if the site is not the organiser, E641 if the cards do not fit
+        UsageError: E642 if the site is not the organiser, E641 if the site cards are inconsistent
     """
     terms = file.terms
     members = file.list_members()
@@ -172,7 +176,9 @@ def change_members(
     for name in removed:
         if cards.pop(name, None) is None:
             raise UsageError(
-                codes.NOT_A_MEMBER, f"{name} is no member", fix=suggest_name(name, cards)
+                codes.NOT_A_MEMBER,
+                f"{name} is not a member of the federation",
+                fix=suggest_name(name, cards),
             )
     cards |= {card.site: card for card in added}
     check_cards(list(cards.values()), terms.outline.receivers)
@@ -186,10 +192,10 @@ def change_members(
 
 
 def find_organiser_key(site: Site, terms: Terms) -> bytes:
-    """Return the private key with which a site has made a federation.
+    """Return the private key with which the organiser's site created a federation.
 
     Raises:
-        UsageError: E642 if the site is not its organiser
+        UsageError: E642 if the site is not the federation's organiser
     """
     key = site.read_signing_keys().get(terms.organiser)
     if key is None:
@@ -199,23 +205,27 @@ def find_organiser_key(site: Site, terms: Terms) -> bytes:
 
 
 def get_today() -> date:
-    """Return the date in UTC; only the end of a federation depends on it."""
+    """Return today's date in UTC, for setting and checking a federation's end date."""
     return datetime.now(UTC).date()
 
 
 def _resolve_source(
     scenario: Scenario, site: Site
 ) -> tuple[Scenario, SourceModel | None, list[str]]:
-    """Return the scenario with weights in place of `source`, their origin, and notes on it.
+    """Replace the scenario's `source` section by the weights of that earlier experiment.
+
+    Returns:
+        The new scenario, the source model (None without `source`), and notes for the organiser.
 
     Raises:
-        P2pftlError: E128 if the scenarios do not fit, E165 for the head, see `choose_source_model`
+        P2pftlError: E128 if the two scenarios conflict, E165 if `source.head` is set, or any error
+            of `choose_source_model`
     """
     if (task := scenario.source) is None:
         return scenario, None, []
     if task.head:
-        problem = "a head may be a site's own, so live mode takes only the backbone"
-        raise UsageError(codes.PRIVACY_LEAK, problem, where="source.head", fix="leave it out")
+        problem = "live mode transfers only the backbone, because a head may be private to one site"
+        raise UsageError(codes.PRIVACY_LEAK, problem, where="source.head", fix="remove source.head")
     first = replace(load_without_data(Path(task.scenario), ()), source=None)  # it has run already
     for key, problem, fix in find_source_conflicts(first, scenario):
         raise UsageError(codes.CONFLICTING_SETTINGS, problem, where=".".join(key), fix=fix)
@@ -230,29 +240,35 @@ def _resolve_source(
 
 
 def _check_enough_sites(cards: Sequence[Card], outline: Outline) -> None:
-    """Raise E131 if there could be no secure sum, even with a new site in each vacant seat."""
+    """Raise E131 if the federation has too few sites for secure aggregation.
+
+    Each twin that no site runs yet counts as one additional site.
+    """
     owners = {seat: card.site for card in cards for seat in card.seats}
     sites = len({owners.get(name, (name,)) for name in outline.receivers if name != CLOUD})
     if outline.secure_sum and sites < outline.secure_sum:
-        problem = f"a sum needs {outline.secure_sum} sites, but the twins belong to {sites}"
+        problem = f"a secure sum needs {outline.secure_sum} sites, but the twins belong to {sites}"
         fix = "add a site; the twins of one site count once"
         raise UsageError(codes.INVALID_SECURE_GROUP, problem, where="secure_aggregation", fix=fix)
 
 
 def _note_needed_patients(plan: Plan) -> list[str]:
-    """Say how many patients private statistics need: no site can count those of all."""
+    """Return a note on how many patients differentially private statistics need to be useful.
+
+    The number cannot be checked automatically, because no site knows the total.
+    """
     if not plan.scenario.releases_private_statistics:
         return []
     facts = plan.facts()["privacy"]
-    when = " in each batch" * bool(plan.scenario.live.new_studies)
+    when = " in each batch" if plan.scenario.live.new_studies else ""
     return [
         f"privacy: the sites together need about {count_needed_patients(facts):,} training"
         f" {facts['unit']}s{when}; with fewer, joining may be worse than training alone"
     ]
 
 
-def _localise_data(values: dict[str, Any]) -> list[str]:
-    """Remove everything about the organiser's own files, and return notes on it."""
+def _remove_local_data_settings(values: dict[str, Any]) -> list[str]:
+    """Remove the organiser's data paths and simulated splits, and return a note listing them."""
     data = values["data"]
     always_set = ("split", "fold")
     keys = [key for key in (*DATA_KEYS, *SIMULATED_DATA_KEYS) if key not in always_set]
@@ -263,11 +279,16 @@ def _localise_data(values: dict[str, Any]) -> list[str]:
         if key not in SIMULATED_DATA_KEYS
     }
     values["evaluate"]["lead"] = "all"
-    return [f"{', '.join(ignored)}: ignored, because each site has its own data"] * bool(ignored)
+    if not ignored:
+        return []
+    return [f"{', '.join(ignored)}: ignored, because each site has its own data"]
 
 
 def _bundle_files(values: dict[str, Any], plan: Plan) -> dict[str, bytes]:
-    """Return the files that the values name, by entry, and make the values name the entries."""
+    """Return the contents of the files that a scenario refers to, keyed by zip entry name.
+
+    The paths in `values` are replaced by the entry names, in place.
+    """
     scenario = plan.scenario
     layout = strip_extra_layout(plan.layout)
     takes_head = scenario.model.head or scenario.task.has_own_weights
@@ -286,6 +307,7 @@ def _bundle_files(values: dict[str, Any], plan: Plan) -> dict[str, bytes]:
             values["model"]["sha256"] = hashlib.sha256(content).hexdigest()
         entry = f"files/{name}" if f"files/{name}" not in files else f"files/{number}-{name}"
         files[entry] = content
+        # Replace the path in the nested settings by the entry name.
         holder: Any = values
         for key in path[:-1]:
             holder = holder[key]
@@ -294,35 +316,37 @@ def _bundle_files(values: dict[str, Any], plan: Plan) -> dict[str, bytes]:
 
 
 def _read_file(path: Path, unused: Collection[str]) -> bytes:
-    """Return the content of a file; a twin's model gets the frozen layers that lie beside it.
+    """Read a file for bundling, removing private information if it is a saved twin model.
 
-    It loses an `unused` head, and its card, which holds statistics of the site's patients.
+    A twin's model is completed with the frozen layers stored next to it. The `unused` head tensors
+    are removed, and so is the model card, which contains statistics of the site's patients.
 
     Raises:
-        UsageError: E165 for a model that holds a site's own head, or whose head cannot be found
+        UsageError: E165 if the model contains a site's private head, or its head cannot be
+            identified
     """
     card = read_card(path)
     if not card:
         return path.read_bytes()
     if STAYS_AT_SITE in card.get("caveats", ()):
         problem = STAYS_AT_SITE
-        fix = "name the weights that its run started from"
+        fix = "use the initial weights of the run that trained this model"
         raise UsageError(codes.PRIVACY_LEAK, problem, where=str(path), fix=fix)
     tensors = read_model_file(path)[1]
     if unused and "head_tensors" in card:  # the head of another task has other names
         unused = card["head_tensors"]
     elif unused and tensors.keys().isdisjoint(unused):
-        problem = "does not say which tensors are its head, which would reach all members"
-        fix = "train it again with this version, or name the weights that its run started from"
+        problem = "the model file does not list its head tensors, so they would reach all members"
+        fix = "train the model again with this version, or use the initial weights of its run"
         raise UsageError(codes.PRIVACY_LEAK, problem, where=str(path), fix=fix)
     return safetensors.numpy.save({n: t for n, t in tensors.items() if n not in unused})
 
 
 def _download_weights(scenario: Scenario) -> bytes:
-    """Return the torchvision weights that a scenario names, so that no site downloads any."""
+    """Download a scenario's torchvision weights for bundling, so that sites need no download."""
     from p2pftl.learning.networks.weights import pack_torchvision_weights
 
     if scenario.weights_key != ("model", "weights") or scenario.weights is None:
-        problem = "a federation needs the first weights of this task as a file"
+        problem = "a federation needs the initial weights of this task as a file"
         raise UsageError(codes.NOT_FOR_LIVE_MODE, problem, fix="give a .safetensors file")
     return pack_torchvision_weights(scenario.model)

@@ -59,7 +59,7 @@ class CheckResult:
 
 
 def check_site(admission: Admission) -> Iterator[CheckResult]:
-    """Run all checks, and yield each result as soon as it is known. No model leaves the site.
+    """Run the pre-run checks of a site and yield each result. No model leaves the site.
 
     Raises:
         P2pftlError: if the disk, the data or the privacy budget do not allow a run
@@ -68,6 +68,7 @@ def check_site(admission: Admission) -> Iterator[CheckResult]:
     terms = admission.file.terms
     yield CheckResult("federation", f"signature, hashes, this site's keys and version {RELEASE}")
     yield CheckResult("disk", check_disk(admission))
+    # A relay has no plan, so it estimates the message size at 4 bytes per parameter.
     message_bytes = 4 * terms.outline.shared
     with closing(admission.lock_folder()):
         if site.config.seats:
@@ -90,24 +91,29 @@ def check_site(admission: Admission) -> Iterator[CheckResult]:
 
 
 def check_disk(admission: Admission) -> str:
-    """Check that there is room for a round's messages and states, and describe the room.
+    """Check the disk space for messages and checkpoints, and return a one-line summary.
 
     Raises:
-        CheckpointError: E509
+        CheckpointError: E509 if there is not enough free space
     """
     outline = admission.file.terms.outline
     name = admission.site.config.name
     cards = admission.members.cards.values()
     own = admission.site.config.seats
+    # Count the sender-receiver pairs whose messages are stored here, including relayed messages.
     kept = {seat for card in cards if name in card.inboxes for seat in card.seats} | {*own}
     pairs = sum(r in kept or s in own for s, others in outline.receivers.items() for r in others)
-    # A dense message has half the largest size; a state holds model, best model and optimiser.
+    # `message_bytes` is twice the size of a dense message. A checkpoint contains the model, the
+    # best model and the optimiser state.
     needed = RESERVED_BYTES + (pairs + QUOTA_MESSAGES * len(own)) * outline.message_bytes
     free = shutil.disk_usage(admission.site.folder).free
     text = f"{format_bytes(free)} free, about {format_bytes(needed)} needed"
     if free < needed:
         raise CheckpointError(
-            codes.DISK_FULL, text, where=str(admission.site.folder), fix="free some space"
+            codes.DISK_FULL,
+            f"not enough disk space: {text}",
+            where=str(admission.site.folder),
+            fix="free some space",
         )
     return text
 
@@ -116,12 +122,14 @@ def _check_budget(admission: Admission, plan: SitePlan) -> Iterator[CheckResult]
     site = admission.site
     exhausted = check_budget(site, plan.twins, admission.file.terms.fingerprint)
     if plan.twins:
-        left_out = f"; {exhausted:,} lack the budget for this federation, and are left out"
-        text = describe_budget(site) + left_out * bool(exhausted)
+        text = describe_budget(site)
+        if exhausted:
+            text += f"; {exhausted:,} lack the budget for this federation, and are left out"
         yield CheckResult("privacy budget", text, "note" if exhausted else "ok")
 
 
 def _check_twin(admission: Admission, name: str, plan: Plan) -> Iterator[CheckResult]:
+    """Summarise a twin's data and time one round of local training."""
     shard = plan.shards[name]
     classes = plan.catalogue.classes
     if not shard.train:
@@ -130,9 +138,12 @@ def _check_twin(admission: Admission, name: str, plan: Plan) -> Iterator[CheckRe
     parts = {"training": shard.train, "validation": shard.validation, "test": shard.test}
     counts = ", ".join(f"{len(samples):,} {part}" for part, samples in parts.items())
     groups = len({sample.patient for sample in plan.catalogue.samples})
-    owners = f" of {format_count(groups, plan.catalogue.group)}" * (plan.catalogue.group != "image")
+    owners = ""
+    if plan.catalogue.group != "image":
+        owners = f" of {format_count(groups, plan.catalogue.group)}"
     yield CheckResult(name, f"{counts} images{owners}; {', '.join(classes)}")
     yield from (CheckResult(name, note, "note") for note in plan.catalogue.notes)
+    # Build the real twin and train it for one round. Its outputs are discarded.
     keys = KeyFolder(admission.members.make_key_ring(), folder=admission.site.keys_folder)
     outline = admission.file.terms.outline
     folder = admission.site.folder
@@ -156,7 +167,7 @@ def _check_twin(admission: Admission, name: str, plan: Plan) -> Iterator[CheckRe
 
 
 def _compare_data(admission: Admission, plans: Mapping[str, Plan]) -> Iterator[CheckResult]:
-    """Swap data profiles with the nodes that run, and put them beside this site's."""
+    """Exchange data profiles with the running nodes and compare them with this site's data."""
     site = admission.site
     members = admission.members
     outline = admission.file.terms.outline
@@ -166,7 +177,7 @@ def _compare_data(admission: Admission, plans: Mapping[str, Plan]) -> Iterator[C
     )
     for card in [*members.cards.values()]:
         if card.url and card.site != site.config.name:
-            with suppress(RequestFailed, ValueError):  # the check of its link tells
+            with suppress(RequestFailed, ValueError):  # `_check_link` reports unreachable sites
                 asyncio.run(_swap_profiles(admission, card, board, own))
     profiles = board.list_profiles()
     missing = ", ".join(sorted(members.seats.keys() - {*profiles, CLOUD}))
@@ -188,7 +199,10 @@ def _compare_data(admission: Admission, plans: Mapping[str, Plan]) -> Iterator[C
 async def _swap_profiles(
     admission: Admission, card: Card, board: StatusBoard, own: Mapping[str, TwinStatus]
 ) -> None:
-    """Fetch a node's statuses. Leave this site's profiles there, unless that replaces a status."""
+    """Fetch the site statuses from another node and send this site's data profiles to it.
+
+    The profiles are not sent if this would overwrite an earlier status of this site.
+    """
     site = admission.site
     version = admission.members.listed.version
     remote = Remote(card, site.identity_file, admission.members.fingerprint, site.config.proxy)
@@ -212,6 +226,7 @@ async def _swap_profiles(
 
 
 def _check_pacs(settings: PacsSettings | None, plan: Plan) -> Iterator[CheckResult]:
+    """Check the DICOM port, the label table and the destination for PACS results."""
     if settings is None:
         return
     check_intake(settings, plan.scenario.data.source)
@@ -242,12 +257,14 @@ def _check_port(subject: str, address: tuple[str | None, int], users: str, key: 
 
 
 def _check_link(admission: Admission, card: Card, message_bytes: int) -> CheckResult:
+    """Check that the link to a site can carry one round's messages before the deadline."""
     site = admission.site
     outline = admission.file.terms.outline
     place = f"{card.url}{' through the proxy' if site.config.proxy else ''}"
     try:
         rate = asyncio.run(_measure_rate(admission, card))
     except RequestFailed as error:
+        # A reason that contains ";" already includes advice.
         hint = "" if error.status or ";" in str(error) else "; is its node running?"
         return CheckResult(card.site, f"{place}: {error}{hint}", "FAILED")
     # All messages of a round share this site's uplink.
@@ -263,7 +280,7 @@ def _check_link(admission: Admission, card: Card, message_bytes: int) -> CheckRe
 
 
 async def _measure_rate(admission: Admission, card: Card) -> float:
-    """Return the bytes per second that this site can send to another."""
+    """Measure the upload rate to another site, in bytes per second."""
     site = admission.site
     remote = Remote(card, site.identity_file, admission.members.fingerprint, site.config.proxy)
     try:

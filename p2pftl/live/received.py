@@ -33,14 +33,14 @@ NO_SAMPLES = Shard((), (), ())
 
 
 def locate_received(scenario: Scenario, site: Site, name: str) -> Scenario:
-    """Return the scenario of the terms with a twin's received studies as its data.
+    """Return the scenario with its data source set to a twin's received DICOM studies.
 
     Raises:
         UsageError: E640 if the federation cannot use received studies
     """
     check_source(scenario.data.source)
     if scenario.uses_dp_sgd:
-        problem = "the budget of DP-SGD is planned for fixed data"
+        problem = "DP-SGD cannot use received studies: its privacy budget is planned for fixed data"
         fix = "give the twin a path, or ask the organiser for method: gossip_lda"
         raise UsageError(codes.INVALID_SITE, problem, where=SITE_FILE, fix=fix)
     check_answers(scenario, site)
@@ -50,9 +50,9 @@ def locate_received(scenario: Scenario, site: Site, name: str) -> Scenario:
 
 
 def check_answers(scenario: Scenario, site: Site) -> None:
-    """Raise E640 if the site is to send answers, and the federation gives it no model for that."""
+    """Raise E640 if PACS results are enabled but the federation saves no complete models."""
     if site.config.pacs and site.config.pacs.answers and scenario.models != "all":
-        problem = "answers need whole models, and the federation saves none"
+        problem = "PACS results need complete models, but the federation saves none"
         fix = "ask the organiser for models: all, or remove pacs.answers"
         raise UsageError(codes.INVALID_SITE, problem, where=SITE_FILE, fix=fix)
 
@@ -65,13 +65,15 @@ def list_received(
     *,
     keep: bool = True,
 ) -> Studies:
-    """List and split the series of a twin, by default all that it may learn from now.
+    """List a twin's received series and split them into training, validation and test sets.
 
-    Data that cannot be used give no samples and a note, since better ones may still arrive.
+    Unusable data give an empty result with a note instead of an error, because usable studies may
+    still arrive.
 
     Args:
-        scenario: from `locate_received`
-        keep: see `split_patients`
+        scenario: the result of `locate_received`
+        series: the series to use. The default is all series that the twin may currently train on.
+        keep: whether to save the split, see `split_patients`
 
     Raises:
         P2pftlError: E509 if the disk is full, E502 if a record is damaged
@@ -85,7 +87,7 @@ def list_received(
         return Studies(empty, NO_SAMPLES)
     try:
         series, notes = _limit_series(series, scenario, site.config.twins[name].max_samples)
-        catalogue, more = _list_sound_series(scenario, name, series)
+        catalogue, more = _list_valid_series(scenario, name, series)
         shard = split_patients(site, scenario, catalogue, keep=keep)
         return Studies(catalogue, shard, (*notes, *more, *catalogue.notes))
     except DataError as error:
@@ -93,14 +95,14 @@ def list_received(
             raise
         if error.code == codes.TOO_FEW_PATIENTS:
             return Studies(empty, NO_SAMPLES, ("too few labelled patients so far to train on",))
-        note = f"its studies cannot be used so far: {error.code} {error.problem}"
+        note = f"the received studies cannot be used so far: {error.code} {error.problem}"
         return Studies(empty, NO_SAMPLES, (note,))
 
 
-def _list_sound_series(
+def _list_valid_series(
     scenario: Scenario, name: str, series: Sequence[LabelledSeries]
 ) -> tuple[Catalogue, tuple[str, ...]]:
-    """List series without those for whose labels all would be refused; a note counts these."""
+    """Build a catalogue that skips series with invalid labels, with notes that count them."""
     try:
         catalogue = list_series(scenario.data.source, name, series, scenario.seed)
         scenario.task.check_data(catalogue)
@@ -109,16 +111,16 @@ def _list_sound_series(
         if not 0 < len(odd) < len(series):
             raise
         sound = [one for one in series if one not in odd]
-        catalogue, notes = _list_sound_series(scenario, name, sound)
+        catalogue, notes = _list_valid_series(scenario, name, sound)
         note = f"{len(odd)} series left out for their labels: {error.code} {error.problem}"
         return catalogue, (note, *notes)
     return catalogue, ()
 
 
 def _limit_series(
-    series: Sequence[LabelledSeries], scenario: Scenario, most: int
+    series: Sequence[LabelledSeries], scenario: Scenario, max_samples: int
 ) -> tuple[Sequence[LabelledSeries], tuple[str, ...]]:
-    """Keep the newest series up to `most` samples, and return a note if any are left out.
+    """Keep the newest series up to `max_samples`, and return a note if any are left out.
 
     Peers refuse a twin that claims more samples than its card declares. A private release has no
     such claim, so there the limit applies to each patient. With a common limit, one long study
@@ -132,21 +134,27 @@ def _limit_series(
         scope = drop_issuer(one.patient) if is_private else ""
         is_newest = scope not in totals
         totals[scope] += 1 if source.has_masks or source.volume_slices else one.images
-        if is_newest or totals[scope] <= most:
+        if is_newest or totals[scope] <= max_samples:
             kept.append(one)
     if len(kept) == len(series):
         return kept, ()
-    limit = f"{most:,} samples of each patient" if is_private else f"{most:,} samples"
+    limit = f"{max_samples:,} samples"
+    if is_private:
+        limit += " of each patient"
     return kept, (f"uses only its newest {limit}; raise max_samples, and send a new card",)
 
 
 @dataclass(frozen=True)
 class ReceivingFactory:
-    """Create a twin without data, and link it to the site's store. Runs in the twin's process.
+    """Builds a twin that starts without data and reads studies from the site's DICOM store.
+
+    The factory is called in the twin's process.
 
     Attributes:
-        factory: of a plan whose scenario is from `locate_received`, with the site's ledger
-        site: must not hold its keys yet, as this object is sent between processes
+        factory: participant factory that uses the site's ledger and a scenario from
+            `locate_received`
+        site: the site. Its private keys must not be loaded yet, because this object is sent between
+            processes.
     """
 
     factory: ParticipantFactory

@@ -56,11 +56,12 @@ def rehearse(
     """Run a scenario live, with the data split as in the simulator, and write its run folder.
 
     Args:
-        path: file of the scenario
-        view: shows the progress; the other arguments are those of `run_scenario`
+        path: path of the scenario file
+        view: progress display. See `run_scenario` for the other arguments.
 
     Raises:
-        P2pftlError: E645 if the scenario cannot run live, and all that a user can correct
+        P2pftlError: E645 if the scenario cannot run live, or any other error that the user can
+            correct
     """
     values, notes = make_live_values(scenario)
     scenario = replace(load_values(values, path), sinks=scenario.sinks)
@@ -80,6 +81,7 @@ def rehearse(
             except BaseException:
                 folder.discard()
                 raise
+            # The temporary sites, including their private keys, are deleted after the run.
             stack.callback(shutil.rmtree, folder.path / NODES_FOLDER, ignore_errors=True)
             planned = create_planned_event(plan)
             planned = replace(planned, facts={**planned.facts, "live": {}})
@@ -100,7 +102,7 @@ def create_loopback_sites(
     """Create a site with new keys and a free port for each twin and the cloud.
 
     Returns:
-        The sites, their member list as the first one signs it, and a random fingerprint.
+        The sites, their member list signed by the first site, and a random federation fingerprint.
     """
     sites = {}
     with ExitStack() as stack:  # all ports are held at once, so that they differ
@@ -125,6 +127,7 @@ def _prepare(
     interrupts: InterruptHandler,
     stack: ExitStack,
 ) -> tuple[Plan, Hosts]:
+    """Load the data, start the hosts and build the run's plan."""
     with interrupts.allow_interrupts(), watch_progress(view.show_progress):
         view.show_status("reading the scenario's data")
         federation = build_federation(scenario)
@@ -138,6 +141,7 @@ def _prepare(
 async def _run_plan(
     plan: Plan, hosts: Hosts, results: LiveResults, must_stop: Callable[[], bool]
 ) -> PassOutcome:
+    """Run all nodes in one event loop until every twin's models are saved."""
     nodes = _build_nodes(plan, hosts, results)
     saved: set[str] = set()
 
@@ -150,7 +154,7 @@ async def _run_plan(
                     host = hosts.by_name[name]
                     await results.save_models(name, host, plan)
                     await results.compare_with_local(name, host, plan, lambda _: not must_stop())
-                except HostDied:  # its driver revives it
+                except HostDied:  # the driver restarts the host
                     continue
                 saved.add(name)
 

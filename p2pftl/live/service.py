@@ -50,7 +50,7 @@ WantedBy=multi-user.target
 
 
 def format_unit(admission: Admission) -> str:
-    """Return a unit that runs the node as the owner of the site folder, with read-only data."""
+    """Return a systemd unit that runs the node as the site's owner, with read-only data."""
     site = admission.site
     file = admission.file.path.absolute()
     twins = site.config.twins.values()
@@ -78,7 +78,10 @@ def format_unit(admission: Admission) -> str:
 
 
 def _format_state(site: Site) -> str:
-    """Return the lines that give the node the copy which its owner's own commands use."""
+    """Return the systemd settings that locate the backup copy of the privacy ledger.
+
+    If the current user owns the site, the service uses the same copy as that user's commands.
+    """
     if site.folder.stat().st_uid == os.geteuid():
         home = get_state_home()
         access = f"ReadWritePaths={_quote(make_copy_folder(site))}"
@@ -90,7 +93,7 @@ def _format_state(site: Site) -> str:
 
 
 def _quote(*words: str | Path) -> str:
-    """Join words as systemd.syntax(7) reads them."""
+    """Quote and join words according to systemd.syntax(7)."""
     texts = [str(word).replace("%", "%%") for word in words]
     escaped = [
         text.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n") for text in texts

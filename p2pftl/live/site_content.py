@@ -1,4 +1,4 @@
-"""The content of a site's page: what needs attention, and its tables and charts."""
+"""Build the alerts, tables and charts of a site's status page."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LATE_ANSWER_S = 300.0
 LISTED_MODELS = 6
 HASH_DIGITS = 12
 LogLine = tuple[float, str, str]
-"""POSIX time, text and tone."""
+"""One log entry: POSIX time, text and severity."""
 
 STUDY_TITLES = {
     "learnt": "learnt from",
@@ -45,12 +45,12 @@ _QA_TONES = {"pass": "good", "warn": "warn", "fail": "bad", "stale": "warn"}
 
 
 class Concern(NamedTuple):
-    """Something that needs attention.
+    """An alert on the site's status page that needs the operator's attention.
 
     Attributes:
-        tone: "bad" or "warn"
-        advice: what it means, and what to do
-        command: to be typed for it, "" for none
+        tone: severity, "bad" or "warn"
+        advice: explanation and recommended action
+        command: shell command for the operator to run, or "" if there is none
     """
 
     tone: str
@@ -62,7 +62,12 @@ class Concern(NamedTuple):
 def list_scanner_concerns(
     overview: SiteOverview, folder: str, only_answering: Collection[str]
 ) -> Iterator[Concern]:
-    """Yield the scanners that need attention; `folder` has their logs, quoted for a shell."""
+    """Yield an alert for each scanner that needs attention.
+
+    Args:
+        folder: shell-quoted path of the scanner logs
+        only_answering: twins that train on files and use received studies only for PACS results
+    """
     for name, twin in overview.twins.items():
         scanner = twin.scanner
         title = f"The scanner of {name} is {format_lifecycle(scanner.lifecycle)}"
@@ -89,7 +94,10 @@ def list_scanner_concerns(
 
 
 def list_answer_concerns(answers: AnswerCounts, now: float) -> Iterator[Concern]:
-    """Yield answers that are late, or were lost within a day before `now`, POSIX seconds."""
+    """Yield alerts for PACS results that are overdue or were lost in the last 24 hours.
+
+    `now` is a POSIX time in seconds.
+    """
     if answers.queued_since is not None and now - answers.queued_since > LATE_ANSWER_S:
         title = f"{format_count(answers.states['queued'], 'answer')} not delivered"
         since = f"The oldest has waited since {format_local_time(answers.queued_since)}."
@@ -101,14 +109,14 @@ def list_answer_concerns(answers: AnswerCounts, now: float) -> Iterator[Concern]
 
 
 def list_model_concerns(overview: SiteOverview) -> Iterator[Concern]:
-    """Yield the twins whose models may not answer."""
+    """Yield an alert for each twin that has no model eligible to produce PACS results."""
     for name, twin in overview.twins.items():
         if twin.obstacle and not twin.serving:
             yield Concern("warn", f"No model answers for {name}", f"The newest {twin.obstacle}.")
 
 
 def list_network_concerns(view: NetworkView, own: str) -> Iterator[Concern]:
-    """Yield what hinders the exchange of the site `own` with the others."""
+    """Yield alerts for problems that keep the site `own` from exchanging with other sites."""
     for name, site in view.sites.items():
         states = {twin.state for twin in site.twins.values()}
         if name == own and "disk full" in states:
@@ -128,7 +136,7 @@ def format_lifecycle(lifecycle: str) -> str:
 
 
 def build_scanner_table(overview: SiteOverview, links: Mapping[str, str]) -> Table:
-    """Return the health of each scanner; `links` has the address of each page that exists."""
+    """Return a table of scanner health. `links` maps twins to the URLs of their scanner pages."""
     rows = []
     for name, twin in overview.twins.items():
         qa = twin.scanner.qa
@@ -139,7 +147,7 @@ def build_scanner_table(overview: SiteOverview, links: Mapping[str, str]) -> Tab
 
 
 def build_study_table(overview: SiteOverview) -> Table:
-    """Return the studies of each twin, in rows that add up to the last."""
+    """Return a table of each twin's study counts by status, with the totals in the last row."""
     columns = [twin.studies for twin in overview.twins.values()]
     rows: list[Sequence[object]] = [
         (title, *(getattr(counts, field) for counts in columns))
@@ -152,7 +160,7 @@ def build_study_table(overview: SiteOverview) -> Table:
 
 
 def build_model_figure(name: str, twin: TwinOverview) -> Figure | None:
-    """Return the validation scores of a twin's models over time, None for fewer than two."""
+    """Plot a twin's validation scores over time, or return None for fewer than two scores."""
     new = []
     kept = []
     refused = []
@@ -161,6 +169,7 @@ def build_model_figure(name: str, twin: TwinOverview) -> Figure | None:
         if model.score is None or model.metric != twin.models[-1].metric:
             continue
         day = model.created / SECONDS_PER_DAY
+        # `after` is the score of the model in service after this promotion decision.
         after = model.present_score
         new.append((day, model.score))
         if model.is_promoted:
@@ -180,7 +189,7 @@ def build_model_figure(name: str, twin: TwinOverview) -> Figure | None:
 
 
 def build_model_table(twin: TwinOverview) -> Table:
-    """Return the newest models of a twin and the one that answers, newest first."""
+    """Return a table of a twin's recent models and its model in service, newest first."""
     rows = []
     for age, model in enumerate(reversed(twin.models)):
         result = Cell("promoted") if model.is_promoted else Cell("not promoted", style="dim")
@@ -195,7 +204,7 @@ def build_model_table(twin: TwinOverview) -> Table:
 
 
 def build_peer_table(view: NetworkView, own: str) -> Table:
-    """Return the twins of all sites, as the node of the site `own` sees them."""
+    """Return a table of all sites' twins, as seen by the node of the site `own`."""
     rows: list[Sequence[object]] = []
     for name, site in view.sites.items():
         heard = Cell("this site" if name == own else "present")
@@ -216,7 +225,7 @@ def build_peer_table(view: NetworkView, own: str) -> Table:
 
 
 def build_answer_table(answers: AnswerCounts) -> Table:
-    """Return the answers by state, and how many of them carry a flag."""
+    """Return a table that counts PACS results by delivery state and by warning flag."""
     rows = [(state, answers.states[state]) for state in ("sent", "queued", *_LOST_ANSWERS)]
     rows.append(("of all these, flagged for unusual input", answers.unusual))
     rows.append(("of all these, flagged for a quarantine", answers.in_quarantine))
@@ -224,7 +233,7 @@ def build_answer_table(answers: AnswerCounts) -> Table:
 
 
 def build_log_table(log: Sequence[LogLine]) -> Table:
-    """Return the lines of a log, newest first."""
+    """Return a table of log lines, newest first."""
     rows = [
         (Cell(_format_time(t, "%H:%M:%S"), style="dim"), Cell(text, style=tone))
         for t, text, tone in sorted(log, key=lambda line: line[0])

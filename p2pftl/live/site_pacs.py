@@ -1,4 +1,4 @@
-"""Run a node's DICOM side in threads: the receiver, the answers and the site's page."""
+"""Run a node's DICOM receiver, PACS result service and status page in background threads."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ STOP_SECONDS = 10.0
 
 
 class SitePacs(ExitStack):
-    """The DICOM side of a node, from when it is made until it is closed.
+    """The DICOM services of a node, which start on construction and stop on `close`.
 
     Args:
         dataless: the federation's plan without samples
-        run_with_torch: calls a function in the process that answers
+        run_with_torch: runs a function in the process that computes PACS results
 
     Attributes:
-        view: set it to the newest view of the network, for the page
+        view: the network view shown on the status page. The caller keeps it up to date.
 
     Raises:
         P2pftlError: if the receiver cannot listen, or its settings cannot be used
@@ -52,42 +52,55 @@ class SitePacs(ExitStack):
         settings = admission.site.config.pacs
         assert settings is not None
         self.view: NetworkView | None = None
-        self._site, self._name = site, admission.file.terms.name
+        self._site = site
+        self._name = admission.file.terms.name
         self._run_with_torch = run_with_torch
-        self._unsaid: deque[tuple[str, Tone]] = deque()
+        self._pending_notices: deque[tuple[str, Tone]] = deque()
         self._log: deque[tuple[float, str, str]] = deque(maxlen=SHOWN_LINES)
         self._offers: dict[str, tuple[Path, int, Plan]] = {}
-        self._stop, self._error = threading.Event(), list[Exception]()
+        self._stop = threading.Event()
+        self._error: list[Exception] = []
         self._answers: AnswerService | None = None
+        # If a service fails to start, the stack stops the services started before it.
         with ExitStack() as stack:
-            self._start_thread(stack, self._renew_page)
+            self._start_thread(stack, self._refresh_page)
             if settings.answers:
                 answers = AnswerService(
-                    settings, site.open_store, run_with_torch, self._say, site.config.device
+                    settings,
+                    site.open_store,
+                    run_with_torch,
+                    self._queue_notice,
+                    site.config.device,
                 )
                 self._answers = stack.enter_context(answers)
             source = dataless.scenario.data.source
             scanners = site.config.scanners
-            intake = Intake(settings, scanners, site.open_store, source, self._say, self._wake)
+            intake = Intake(
+                settings, scanners, site.open_store, source, self._queue_notice, self._wake
+            )
             self._intake = stack.enter_context(intake)
-            threading.Thread(target=self._guard, args=[self._judge_offers], daemon=True).start()
+            threading.Thread(
+                target=self._guard, args=[self._evaluate_queued_models], daemon=True
+            ).start()
             self.push(stack.pop_all())
         callers = ", ".join(settings.callers)
-        self._say(f"{settings.title} receives DICOM on {settings.listen} from {callers}", "info")
+        self._queue_notice(
+            f"{settings.title} receives DICOM on {settings.listen} from {callers}", "info"
+        )
 
     def offer_model(self, twin: str, file: Path, round: int, plan: Plan) -> None:
-        """Have a twin's saved model compared with the one that answers; do not wait for it."""
+        """Queue a twin's saved model for comparison with the model currently in service."""
         self._offers[twin] = file, round, plan
 
     def note(self, event: events.Event) -> None:
-        """Keep the node's log lines for the page."""
+        """Store `Notice` events as log lines for the status page."""
         if isinstance(event, events.Notice):
             self._log.append((time.time(), event.text, event.tone))
 
     def take_notices(self, t: float) -> Iterator[events.Notice]:
-        """Yield what the threads have to say, then raise the error that ended one of them."""
-        while self._unsaid:
-            text, tone = self._unsaid.popleft()
+        """Yield the background threads' queued notices, then re-raise any thread's error."""
+        while self._pending_notices:
+            text, tone = self._pending_notices.popleft()
             yield events.Notice(t=t, text=text, tone=tone)
         self._intake.check()
         if self._answers:
@@ -95,8 +108,8 @@ class SitePacs(ExitStack):
         if self._error:
             raise self._error[0]
 
-    def _say(self, text: str, tone: Tone) -> None:
-        self._unsaid.append((text, tone))
+    def _queue_notice(self, text: str, tone: Tone) -> None:
+        self._pending_notices.append((text, tone))
 
     def _wake(self) -> None:
         if self._answers:
@@ -114,7 +127,7 @@ class SitePacs(ExitStack):
         except Exception as error:
             self._error.append(error)
 
-    def _renew_page(self) -> None:
+    def _refresh_page(self) -> None:
         with closing(SitePage(self._site, self._name)) as page:
             is_last = False
             while not is_last:
@@ -122,8 +135,11 @@ class SitePacs(ExitStack):
                 if self.view:
                     page.update(self.view, [*self._log], self._intake.twins.logs, is_last)
 
-    def _judge_offers(self) -> None:
-        """Score the offered models; one that a stop cuts short is offered at the next start."""
+    def _evaluate_queued_models(self) -> None:
+        """Evaluate queued models for promotion until the node stops.
+
+        A model whose evaluation is interrupted is queued again at the next start.
+        """
         while not self._stop.wait(PAGE_SECONDS / 4):
             for twin in [*self._offers]:
                 file, round, plan = self._offers.pop(twin)
@@ -132,11 +148,13 @@ class SitePacs(ExitStack):
                 try:
                     offer_model(
                         self._site.open_store, twin, file, round, source, validation,
-                        self._run_with_torch, self._say, self._site.config.device,
+                        self._run_with_torch, self._queue_notice, self._site.config.device,
                     )  # fmt: skip
                 except P2pftlError as error:
                     if error.code == codes.DAMAGED_STATE:
                         raise
-                    # Such as a patient withdrawn meanwhile; the present model goes on answering.
-                    self._say(f"{twin}: the new model cannot be scored ({error.code})", "warn")
+                    # For example, a patient was just withdrawn. The current model stays in service.
+                    self._queue_notice(
+                        f"{twin}: the new model cannot be scored ({error.code})", "warn"
+                    )
                 self._wake()

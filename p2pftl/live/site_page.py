@@ -1,4 +1,4 @@
-"""Keep `site.html`, the page of a site that receives studies, and its scanners' pages current."""
+"""Update the status page (`site.html`) and scanner pages of a site that receives studies."""
 
 from __future__ import annotations
 
@@ -28,17 +28,17 @@ PAGE_FILE = "site.html"
 
 
 class SitePage:
-    """Write a site's page when something has changed; use it from one thread at a time.
+    """Rewrites a site's status page when its content changes. The class is not thread-safe.
 
     Args:
         federation: name of the federation
         clock: returns monotonic seconds
 
     Attributes:
-        path: file of the page
+        path: path of the HTML file
 
     Raises:
-        CheckpointError: as `StudyStore`
+        CheckpointError: if the `StudyStore` cannot be opened
     """
 
     def __init__(
@@ -64,19 +64,23 @@ class SitePage:
         scanners: Mapping[str, DeviceLog],
         is_last: bool = False,
     ) -> None:
-        """Write the page if it is due. After a failure, such as a full disk, a later call does.
+        """Rewrite the status page if an update is due.
+
+        Write errors such as a full disk are ignored, and a later call tries again.
 
         Args:
             log: the newest lines of the node's log
-            scanners: twin -> the log of its scanner
-            is_last: whether the node stops; the page is written at once, and says so
+            scanners: the scanner log of each twin
+            is_last: whether the node is stopping. The page is then written immediately and shows
+                the node as stopped.
         """
         if self._clock() < self._pause_until and not is_last:
             return
         with suppress(OSError, CheckpointError):
-            # first, so that the page does not link to an older verdict than its own
+            # Scanner pages come first, so that the site page never links to an outdated QA result.
             self._scanner_pages.update(scanners, is_last)
             start = self._clock()
+            # Timestamps change constantly, so they do not count as a change of content.
             timeless = view.model_dump(exclude={"taken_at": True, "sites": {"__all__": {"age"}}})
             state = self._store.version, timeless, [*log], self._scanner_pages.summary
             if state == self._shown and start < self._renew_at and not is_last:
@@ -86,6 +90,7 @@ class SitePage:
                 self._shown = state
                 self._renew_at = start + MAX_PAUSE_S
             finally:
+                # Pause longer after a slow write, to limit the fraction of time spent on the page.
                 pause = (self._clock() - start) / MAX_WRITING_SHARE
                 self._pause_until = start + min(MAX_PAUSE_S, max(MIN_PAUSE_S, pause))
 
@@ -149,16 +154,17 @@ class SitePage:
 
 
 class _ScannerPages:
-    """Update the pages of the scanners of these twins."""
+    """Keeps the scanner page of each of the given twins up to date."""
 
     def __init__(self, logs: Path, twins: Sequence[str]) -> None:
-        self.folder, self._twins = logs / watch_pages.PAGES_FOLDER, sorted(twins)
+        self.folder = logs / watch_pages.PAGES_FOLDER
+        self._twins = sorted(twins)
         self._lifecycles: dict[str, str] = {}
         self._updater = watch_pages.PageUpdater(self.folder, lambda line: None)
 
     @property
     def summary(self) -> tuple[list[str], str]:
-        """The twins that have a page, and what is wrong with the pages; "" if nothing is."""
+        """The twins that have a scanner page, and the page update error ("" if none)."""
         return [*self._lifecycles], self._updater.problem
 
     def update(self, scanners: Mapping[str, DeviceLog], is_last: bool) -> None:
@@ -172,10 +178,12 @@ class _ScannerPages:
 
 
 def format_overview(site: Site) -> list[str]:
-    """Return a few lines on a site's scanners, studies and answers; none without a receiver.
+    """Return lines that summarise a site's scanners, received studies and PACS results.
+
+    The list is empty if the site has no DICOM receiver.
 
     Raises:
-        CheckpointError: as `StudyStore`
+        CheckpointError: if the `StudyStore` cannot be read
     """
     if site.config.pacs is None:
         return []
@@ -187,7 +195,7 @@ def format_overview(site: Site) -> list[str]:
         parts = [f"{n:,} {content.STUDY_TITLES[field]}" for field, n in counts.items() if n]
         studies = ", ".join([f"{twin.studies.received:,} received", *parts])
         state = content.format_lifecycle(twin.scanner.lifecycle)
-        model = f"; model {twin.serving} answers" * bool(twin.serving)
+        model = f"; model {twin.serving} answers" if twin.serving else ""
         lines.append(f"{name}: scanner {state}{model}; studies: {studies}")
         if twin.obstacle and not twin.serving:
             lines.append(f"{name}: no model answers; the newest {twin.obstacle}")

@@ -1,4 +1,4 @@
-"""Plan the run of one site, which sees the whole graph but only its own data."""
+"""Plan the run of one site, which knows the whole topology but has only its local data."""
 
 from __future__ import annotations
 
@@ -38,16 +38,16 @@ DATA_KEYS = ("path", "manifest", "boxes", "annotations")
 SIMULATED_DATA_KEYS = ("split", "left_out_sites", "permuted_labels", "folds", "fold")
 TERMS_FOLDER = "terms"
 FEW_TEST_PATIENTS = 10
-LOW_TRAINING_SHARE = 0.8  # of the expected one
+LOW_TRAINING_SHARE = 0.8  # warn if the training set is below this fraction of its expected size
 
 
 @dataclass(frozen=True)
 class SitePlan:
-    """The plans of a site.
+    """The run plans of one site: one per local twin, and one without data.
 
     Attributes:
-        twins: with the source and the samples of one twin each
-        dataless: without any samples, for the cloud
+        twins: the plan of each twin, with that twin's data source and samples
+        dataless: the plan without samples, which the cloud uses
     """
 
     twins: Mapping[str, Plan]
@@ -73,7 +73,7 @@ class SitePlan:
         )
 
     def replace_samples(self, name: str, catalogue: Catalogue, shard: Shard) -> SitePlan:
-        """Return the plans with the samples that a twin has now."""
+        """Return a copy in which the samples of the twin `name` are replaced."""
         plan = replace(self.twins[name], catalogue=catalogue, acquired_shards={name: shard})
         return replace(self, twins={**self.twins, name: plan})
 
@@ -81,19 +81,20 @@ class SitePlan:
 def load_site_scenario(
     values: Mapping[str, Any], path: Path, files: Mapping[str, str] | None = None, cache: str = ""
 ) -> Scenario:
-    """Load the scenario of the terms for one site.
+    """Load the scenario from the federation terms, using one site's data paths.
 
     Args:
         path: see `load_values`
-        files: the site's values for DATA_KEYS; None to load it without data
+        files: the site's values for DATA_KEYS, or None to load the scenario without data
         cache: the site's folder for decoded images
 
     Raises:
-        P2pftlError: if it cannot be used at a site
+        P2pftlError: if the scenario cannot run at a site
     """
     values = {key: part for key, part in copy.deepcopy(values).items() if key not in SIMULATED_KEYS}
     data = {key: part for key, part in values["data"].items() if key not in SIMULATED_DATA_KEYS}
-    # A key that the source has stands in the terms as null; one that it needs is never read here.
+    # The terms store the data source's path keys as null. Without data, "." is a placeholder that
+    # satisfies required keys and is never read.
     values["data"] = data | (
         dict.fromkeys(data.keys() & {*DATA_KEYS}, ".") if files is None else {**files}
     )
@@ -102,11 +103,11 @@ def load_site_scenario(
     scenario = drop_unused_settings(load_values(values, path))
     get_declared_classes(scenario.data.source)
     if scenario.task.needs_target_scale:
-        problem = "no site sees all targets, so the scenario must give their scale"
+        problem = "the scenario must give the scale of the targets, as no site sees all targets"
         fix = "set task.mean and task.deviation"
         raise ScenarioError(codes.NOT_FOR_LIVE_MODE, problem, where="task", fix=fix)
     for key in scenario.task.keys_from_data:
-        problem = "all sites need the same, and no site sees all data"
+        problem = f"task.{key} must be set: all sites need the same value, and none sees all data"
         fix = "copy the line `task` of p2pftl plan, run on your own data, into the section task"
         raise ScenarioError(codes.NOT_FOR_LIVE_MODE, problem, where=f"task.{key}", fix=fix)
     source = replace(  # type: ignore[type-var]
@@ -123,7 +124,7 @@ def build_site_federation(
     catalogue: Catalogue | None = None,
     shards: Mapping[str, Shard] | None = None,
 ) -> Federation:
-    """Return the federation with the whole graph and only the given samples, by default none."""
+    """Build a federation with the full topology but only the given samples (default: none)."""
     topology = scenario.topology.build(scenario.seed)
     classes = get_declared_classes(scenario.data.source)
     federation = Federation(
@@ -137,13 +138,15 @@ def build_site_federation(
 
 
 def read_site_data(file: FederationFile, site: Site, folder: Path) -> dict[str, Federation]:
-    """Load the terms, which runs their code, and list and split the data of each twin.
+    """Load the federation's scenario, then list and split the data of each local twin.
+
+    This runs any Python code bundled in the federation file.
 
     Args:
         folder: the site's folder for this federation
 
     Returns:
-        The federation of each twin, and under "" one without data.
+        One `Federation` per twin name, and a `Federation` without data under the key "".
 
     Raises:
         P2pftlError: if the terms or the data cannot be used
@@ -157,13 +160,14 @@ def read_site_data(file: FederationFile, site: Site, folder: Path) -> dict[str, 
     values = file.scenario.value
     values = values | {"compute": values["compute"] | {"device": site.config.device}}
     federations = {"": build_site_federation(load_site_scenario(values, path))}
-    if describe_data(federations[""]) != file.terms.outline.data:  # before any of them is read
-        problem = "its scenario reads other data than its terms state"
+    # Verify the description that the operator consented to before reading any data.
+    if describe_data(federations[""]) != file.terms.outline.data:
+        problem = "the scenario reads other data than the federation terms state"
         fix = "do not use this file"
         raise UsageError(codes.INVALID_FEDERATION, problem, where=str(file.path), fix=fix)
     for name in site.config.twins:
         try:
-            federations[name] = _list_twin(values, path, site, name, keep=True)
+            federations[name] = _load_twin_data(values, path, site, name, keep=True)
         except P2pftlError as error:
             raise type(error)(
                 error.code,
@@ -179,16 +183,14 @@ def plan_site(
     federations: Mapping[str, Federation],
     run_with_torch: RunWithTorch,
 ) -> SitePlan:
-    """Add the network to the result of `read_site_data`, and check it against the terms.
+    """Build a site's plans from `read_site_data` and verify them against the federation terms.
 
     Raises:
-        P2pftlError: E641 if the scenario does not do what the operator was shown
+        P2pftlError: E641 if the scenario differs from the outline shown to the operator
     """
     dataless = add_network(federations[""], run_with_torch)
     if outline_plan(dataless) != file.terms.outline:
-        problem = (
-            "its scenario has another network, or other partners or times, than its terms state"
-        )
+        problem = "the scenario's network, partners or timing differ from the federation terms"
         fix = "check that all sites have the organiser's versions of torch and of the networks"
         raise UsageError(codes.INVALID_FEDERATION, problem, where=str(file.path), fix=fix)
     twins = {
@@ -202,18 +204,18 @@ def plan_site(
 
 
 def locate_data(twin: SiteTwin, data: Mapping[str, object]) -> dict[str, str]:
-    """Return a twin's values for DATA_KEYS, or raise E640 if the section `data` lacks one."""
+    """Return a twin's data paths by key, or raise E640 for a key that the data source lacks."""
     files = {key: value for key, value in asdict(twin).items() if key in DATA_KEYS and value}
     for key in files.keys() - data.keys():
         problem = f"the federation's data source has no key {key}"
-        raise UsageError(codes.INVALID_SITE, problem, where=SITE_FILE, fix="remove it there")
-    if "manifest" in files and "path" in data:  # the files of a table lie beside it by default
+        raise UsageError(codes.INVALID_SITE, problem, where=SITE_FILE, fix="remove the key")
+    if "manifest" in files and "path" in data:  # by default, images are in the manifest's folder
         files.setdefault("path", str(Path(files["manifest"]).parent))
     return files
 
 
 def restore_twin(run: Path, name: str) -> Federation:
-    """Return the data of a twin for a run folder of its site, without changing that site's files.
+    """Reload a twin's data for an existing run folder, without modifying the site's files.
 
     Raises:
         P2pftlError: if the site or its data cannot be read, E640 if it no longer has this twin
@@ -221,18 +223,18 @@ def restore_twin(run: Path, name: str) -> Federation:
     site = open_site(run.absolute().parent)
     path = run / TERMS_FOLDER / SCENARIO_ENTRY
     if name not in site.config.twins or not path.is_file():
-        problem = f"the site has no terms or data for {name}"
+        problem = f"the site has no federation terms or no data for the twin {name}"
         fix = "use p2pftl predict --explain"
         raise UsageError(codes.INVALID_SITE, problem, where=str(run), fix=fix)
     values = parse_yaml(path.read_text(encoding="utf-8"), str(path)).value
-    return _list_twin(values, path, site, name, keep=False)
+    return _load_twin_data(values, path, site, name, keep=False)
 
 
 def restore_source(run: Path) -> DataSource:
-    """Return the data source, without data, of the terms that a node or a check has left in `run`.
+    """Load the data source settings, without data, from the terms stored in a run folder.
 
     Raises:
-        P2pftlError: E640 if there are none, and as `load_site_scenario`
+        P2pftlError: E640 if the folder contains no terms, or any error of `load_site_scenario`
     """
     path = run / TERMS_FOLDER / SCENARIO_ENTRY
     if not path.is_file():
@@ -243,10 +245,10 @@ def restore_source(run: Path) -> DataSource:
     return load_site_scenario(values, path).data.source
 
 
-def _list_twin(
+def _load_twin_data(
     values: Mapping[str, Any], path: Path, site: Site, name: str, *, keep: bool
 ) -> Federation:
-    """Return the federation with the data of one twin; see `split_patients` for `keep`."""
+    """List and split one twin's data. `keep` saves the split, see `split_patients`."""
     twin = site.config.twins[name]
     cache = str(site.folder.absolute() / SITE_CACHE)
     if twin.learns_from_scanner:
@@ -254,7 +256,8 @@ def _list_twin(
         studies = list_received(scenario, site, name, keep=keep)
         return build_site_federation(scenario, studies.catalogue, {name: studies.shard})
     if twin.files_per_patient and values["data"].get("use") == "images":
-        values = {**values, "data": values["data"] | {"block": None}}  # the site knows better
+        # The site's files_per_patient takes precedence over the organiser's data.block.
+        values = {**values, "data": values["data"] | {"block": None}}
     scenario = load_site_scenario(values, path, locate_data(twin, values["data"]), cache)
     if twin.scanner:
         check_answers(scenario, site)
@@ -266,23 +269,26 @@ def _list_twin(
     shard = split_patients(site, scenario, catalogue, keep=keep)
     if not names_patients:
         catalogue = confine_file_names(catalogue, name)
-    if len(shard.train) > (most := twin.max_samples):
-        problem = f"has {len(shard.train):,} training images, and its card allows {most:,}"
+    if len(shard.train) > twin.max_samples:
+        problem = (
+            f"the twin has {len(shard.train):,} training images,"
+            f" but the site card allows {twin.max_samples:,}"
+        )
         fix = "raise max_samples in site.yaml, and send the organiser a new card (p2pftl site card)"
         raise UsageError(codes.INVALID_SITE, problem, fix=fix)
     notes = [
         str(DataWarning(codes.TOO_FEW_PATIENTS, one))
-        for one in _judge_split(scenario, catalogue, shard)
+        for one in _list_split_warnings(scenario, catalogue, shard)
     ]
     catalogue = replace(catalogue, notes=(*catalogue.notes, *notes))
     return build_site_federation(scenario, catalogue, {name: shard})
 
 
-def _judge_split(scenario: Scenario, catalogue: Catalogue, shard: Shard) -> Iterator[str]:
-    """Yield what an operator should know of the sizes of the parts."""
+def _list_split_warnings(scenario: Scenario, catalogue: Catalogue, shard: Shard) -> Iterator[str]:
+    """Yield warnings about a small test set or an unexpectedly small training set."""
     if (tested := len({sample.patient for sample in shard.test})) < FEW_TEST_PATIENTS:
         count = format_count(tested, f"test {catalogue.group}")
-        yield f"only {count}: its scores are very uncertain"
+        yield f"only {count}: the test scores are very uncertain"
     data = scenario.data
     total = len(catalogue.samples)
     expected = (1 - data.test) * (1 - data.validation) * total
@@ -290,5 +296,5 @@ def _judge_split(scenario: Scenario, catalogue: Catalogue, shard: Shard) -> Iter
     if is_drawn and len(shard.train) < LOW_TRAINING_SHARE * expected:
         yield (
             f"trains on only {len(shard.train):,} of {total:,} images, not about {expected:,.0f}:"
-            " each patient's part is drawn once, and kept"
+            " each patient is assigned to a split at random, and never moved"
         )

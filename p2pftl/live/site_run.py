@@ -84,10 +84,11 @@ def run_site(
         executor: "ray" for the twins as actors on a private cluster, "local" for this process
         view: shows the progress
         time_limit: seconds after which the node ends; None for no limit
-        stays: whether to wait for absent members even if none can need this site
+        stays: whether to keep running until absent members finish, even if they do not need this
+            site
 
     Raises:
-        P2pftlError: for everything that the operator can correct
+        P2pftlError: for any problem that the operator can correct
     """
     site = admission.site
     folder = admission.folder
@@ -107,6 +108,7 @@ def run_site(
                 plan, hosts = _prepare(admission, executor, view, interrupts, stack)
             except KeyboardInterrupt:
                 return log_outcome(RunOutcome(folder, stop_signal=interrupts.stop_signal))
+            # The results of an earlier start are outdated once the run continues.
             lock.remove_derived_files()
             (folder / EXPIRED_FILE).unlink(missing_ok=True)
             run = _SiteRun(admission, plan, hosts, view, executor, stays)
@@ -123,13 +125,17 @@ def run_site(
             outcome = run.run(interrupts)
         ended = run.finish(outcome)
         if not outcome.ran_to_end or (stays and interrupts.stop_requested):
-            ended.lines += ["the same command continues"] * (not run.is_replaced)
+            if not run.is_replaced:
+                ended.lines.append("the same command continues")
             ended.stop_signal = interrupts.stop_signal
         return log_outcome(ended)
 
 
 def is_over(site: Site, terms: Terms) -> bool:
-    """Return whether a site has written its last results; a corrected clock can undo that."""
+    """Return whether a site has written its final results for a federation.
+
+    A federation that expired only because the clock was wrong resumes once the clock is corrected.
+    """
     folder = find_run_folder(site, terms)
     is_late = get_today() > terms.ends
     return (folder / FINISHED_FILE).exists() or (is_late and (folder / EXPIRED_FILE).exists())
@@ -146,6 +152,7 @@ def _prepare(
     interrupts: InterruptHandler,
     stack: ExitStack,
 ) -> tuple[SitePlan | None, Hosts]:
+    """Load the site's data, start the hosts, build the plans and check the privacy budget."""
     site = admission.site
     file = admission.file
     with interrupts.allow_interrupts(), watch_progress(view.show_progress):
@@ -154,7 +161,9 @@ def _prepare(
             return None, Hosts({})
         view.show_status("reading this site's data")
         federations = read_site_data(file, site, admission.folder)
-    names = [*site.config.seats, *[ANSWER_HOST] * bool(site.config.pacs)]
+    names = list(site.config.seats)
+    if site.config.pacs:
+        names.append(ANSWER_HOST)
     hosts = stack.enter_context(open_hosts(names, executor, view, interrupts))
     with interrupts.allow_interrupts():
         view.show_status("importing torch")
@@ -164,12 +173,12 @@ def _prepare(
 
 
 class _SiteRun:
-    """A node with everything that its operator sees.
+    """Runs a site's node and keeps its progress display, status files and results up to date.
 
     Attributes:
-        plan: None for a relay
-        network: the newest view, which the metrics are made from in another thread
-        pacs: None at a site that receives no studies
+        plan: the site's plans, or None at a relay
+        network: the latest network view, which the metrics server reads from another thread
+        pacs: the DICOM services, or None if the site receives no studies
         is_replaced: whether the operator has approved the next experiment, which ends this one
     """
 
@@ -186,12 +195,14 @@ class _SiteRun:
         self.plan = plan
         self.hosts = hosts
         self.view = view
-        self.executor, self.folder, site = executor, admission.folder, admission.site
+        self.executor = executor
+        self.folder = admission.folder
+        site = admission.site
         self.links = {"dashboard": hosts.dashboard} if hosts.dashboard else {}
         self.network: NetworkView | None = None
         self.pacs: SitePacs | None = None
         file = self.folder / EVENTS_FILE
-        # Only differences of this site's own time of day count, so a wrong clock does no harm.
+        # The downtime is a difference of two local times, so a constant clock offset does no harm.
         downtime = max(0.0, time.time() - file.stat().st_mtime) if file.exists() else 0.0
         planned = self._make_planned_event()
         sinks = [OpenedSink(sink, self.folder / SINKS_FOLDER) for sink in site.config.sinks]
@@ -217,7 +228,7 @@ class _SiteRun:
         self._remote_events = RemoteEventFeed(self.node, planned, journal.earlier)
         self._sent_statuses = AppendLog(self.folder / SENT_STATUSES)
         self._last_status: object = None
-        self._saved_models: set[str] = set()  # of the twins that are done
+        self._saved_models: set[str] = set()  # finished twins whose models are saved
         self._saved_rounds: dict[str, int] = {}
         self._saved_at = -math.inf
         self._has_report = False
@@ -229,7 +240,7 @@ class _SiteRun:
         self._told_proposal = admission.file.terms.number
 
     def run(self, interrupts: InterruptHandler) -> PassOutcome:
-        """Run the node until nobody needs it, the federation ends, or a signal comes."""
+        """Run the node until no member needs it, the federation ends or a stop is requested."""
         self._interrupts = interrupts
 
         async def watch(node: Node) -> None:
@@ -245,7 +256,7 @@ class _SiteRun:
             asyncio.run(self.node.run(watch))
         except Exception as failure:
             error = failure
-        outcome = self._judge(error)
+        outcome = self._compute_outcome(error)
         self.results.close(outcome)
         return outcome
 
@@ -255,18 +266,20 @@ class _SiteRun:
         wall = self.results.journal.wall_seconds
         if outcome.error and not (self.plan and self.node.started.is_set()):
             raise outcome.error
-        if outcome.error and (self._is_removed or self.node.board.is_copy):  # one line says it all
+        # After a removal or a duplicate node, save the results and show only the error.
+        if outcome.error and (self._is_removed or self.node.board.is_copy):
             self.admission.consent.refresh(self.node.members)
             write_results(self.folder, outcome, None, self.executor, wall)
             raise outcome.error
         expiry = f"the federation {_describe_expiry(self.admission)}"
         if self._is_over and not self.node.started.is_set():
-            fix = "correct the clock, or ask the organiser for a new one"
+            fix = "correct the clock, or ask the organiser for a new federation"
             raise UsageError(codes.FEDERATION_ENDED, f"{expiry}, before a round began", fix=fix)
         if self.plan and self.node.started.is_set():
             ended = finish_run(self.folder, outcome, None, self.executor, wall, "")
         if (self.folder / MODELS_FOLDER).is_dir():
             ended.lines.append(f"models {self.folder / MODELS_FOLDER}")
+        # Leave a marker file, so that the next start knows that the federation is over.
         if self._is_over and not self.node.presence.list_unfinished():
             (self.folder / FINISHED_FILE).touch()
         elif self._is_over and get_today() > self.admission.file.terms.ends:
@@ -284,14 +297,16 @@ class _SiteRun:
             self.pacs.note(event)
 
     async def _tick(self) -> None:
+        """Do the periodic work: save results, update the status and decide whether to stop."""
         node = self.node
         if self._is_removed:  # the node is about to end
             return
         self._report_connection()
-        for notice in self.pacs.take_notices(node.clock()) if self.pacs else ():
-            self._record(notice)
+        if self.pacs:
+            for notice in self.pacs.take_notices(node.clock()):
+                self._record(notice)
         await self._save_results()
-        # Nothing is awaited from here on, so the report has what decides.
+        # There is no await below, so the report and the decision to stop see the same statuses.
         self._remote_events.update()
         unfinished = node.presence.list_unfinished()
         if self._has_report and not unfinished and not node.board.leaving:
@@ -314,7 +329,7 @@ class _SiteRun:
             self.node.record(events.Notice(t=self.node.clock(), text=PROPOSED))
 
     def _report_connection(self) -> None:
-        """Say once that this site reaches no other, and once that this is over."""
+        """Record a notice when this site loses or regains contact with the other sites."""
         node = self.node
         problems = self.node.client.problems
         is_cut_off = node.client.is_cut_off and bool(problems) and all(problems.values())
@@ -329,13 +344,14 @@ class _SiteRun:
             node.record(events.Notice(t=node.clock(), text="this site is back", tone="good"))
 
     def _may_leave(self, unfinished: Sequence[str]) -> bool:
-        """Return whether no member can need this node any more."""
+        """Return whether the node may stop because no other member needs it any more."""
         node = self.node
         board = self.node.board
         if not self._has_report or (self._stays and unfinished):
             return False
         if not node.site.config.url and not node.site.config.cloud:
-            # It keeps no inbox, and those who do pass on its last status and messages.
+            # This site stores no messages for others, and its relays forward its last status and
+            # messages.
             owners = filter(None, map(node.members.find_owner, unfinished))
             is_heard = "" in node.client.problems.values() or not unfinished
             return is_heard and not any(board.is_present(card.site) for card in owners)
@@ -343,7 +359,7 @@ class _SiteRun:
         return not unfinished and all(status.leaving for status in statuses)
 
     async def _save_results(self) -> None:
-        """Write each twin's models as soon as it is done, and a report when all of them are."""
+        """Save each finished twin's models, and write a report once all local twins finish."""
         try:
             for name in self.node.site.config.twins:
                 if name not in self._saved_models and self.node.drivers[name].state == "done":
@@ -354,12 +370,12 @@ class _SiteRun:
             if self._saved_models and self.node.presence.list_unfinished():
                 self._remote_events.update()
                 wall = self.results.journal.wall_seconds
-                outcome = self._judge(None)
+                outcome = self._compute_outcome(None)
                 write_results(self.folder, outcome, None, self.executor, wall, report=False)
-                # Its charts take seconds, in which the others must still be served.
+                # Drawing the charts takes seconds, and the node must keep serving meanwhile.
                 await asyncio.to_thread(write_run_report, self.folder)
             self._has_report = True
-        except HostDied:  # its driver revives it
+        except HostDied:  # the driver restarts the host
             return
         except P2pftlError as error:
             if error.code != codes.DISK_FULL:
@@ -367,10 +383,15 @@ class _SiteRun:
             self.view.show_status(f"waiting: {error}")
 
     async def _save_between_rounds(self, name: str, completed: int) -> None:
-        """Save a twin's models after each cycle; if they may answer, after each evaluation."""
+        """Save a twin's models if a periodic save is due after `completed` rounds.
+
+        Models are saved after each cycle. Without cycles, a twin with a scanner saves after each
+        evaluation, because its models may be used for PACS results.
+        """
         assert self.plan is not None
-        may_answer = name in self.node.site.config.scanners
-        period = self.node.outline.cycle or self.plan.dataless.settings.evaluate * may_answer
+        period = self.node.outline.cycle
+        if not period and name in self.node.site.config.scanners:
+            period = self.plan.dataless.settings.evaluate
         if not period or completed % period or completed == self._saved_rounds.get(name, 0):
             return
         try:
@@ -383,6 +404,7 @@ class _SiteRun:
             self._saved_rounds[name] = completed
 
     async def _save_models(self, name: str, completed: int) -> None:
+        """Save a twin's models, offer them for PACS results and update the local baseline."""
         assert self.plan is not None
         host = self.hosts.by_name[name]
         least = self.node.site.config.limits.min_patients
@@ -391,7 +413,7 @@ class _SiteRun:
             self.results.replace_test_set(name, self.plan.whole)
             await asyncio.to_thread(self._profile_data, name)
         plan = self.plan.twins[name]
-        if not plan.shards[name].train:  # nothing here could describe or judge its model
+        if not plan.shards[name].train:  # without data, the model cannot be described or evaluated
             return
         try:
             await self.results.save_models(name, host, plan, least)
@@ -406,7 +428,7 @@ class _SiteRun:
             await self.results.compare_with_local(name, host, plan, self._show_baseline)
 
     def _show_baseline(self, rounds: int) -> bool:
-        """Show the progress of a local baseline, and return whether it may go on."""
+        """Show the progress of local baseline training and return whether to continue."""
         self.view.show_status(
             f"training this site's own model for comparison; rounds left: {rounds}"
         )
@@ -415,14 +437,14 @@ class _SiteRun:
         return not self._interrupts.stop_requested
 
     def _profile_data(self, name: str) -> None:
-        """Profile a twin's data for this site, and for the others as far as the limits allow."""
+        """Compute a twin's exact data profile and, if the site allows it, the shared version."""
         assert self.plan is not None
         plan = self.plan.twins[name]
         site = self.admission.site
         try:
             self._own_profiles |= profile_twins(plan)
             self.node.hosted[name].accumulator.fields["profile"] = share_profile(site, name, plan)
-        except P2pftlError as error:  # as after a withdrawal just now; learning needs no profile
+        except P2pftlError as error:  # e.g. a patient was just withdrawn; training can continue
             logger.warning("the data profile of %s was not renewed: %s", name, error.code)
 
     def _explain_waiting(self) -> str:
@@ -443,7 +465,10 @@ class _SiteRun:
         return f"{name} ({reason})"
 
     def _save_state(self) -> None:
-        """Reread the consent, and write the view of the network; a full disk only delays it."""
+        """Reload the consent, and save the member list, statuses and network view.
+
+        If the disk is full, a later call writes the files.
+        """
         node = self.node
         self._saved_at = time.monotonic()
         self.network = view_network(node, self._explain_waiting(), self.links, self._own_profiles)
@@ -462,10 +487,10 @@ class _SiteRun:
                 write_profiles(self.folder, self.network.profiles)
                 self._saved_profiles = self.network.profiles
 
-    def _judge(self, error: Exception | None) -> PassOutcome:
-        reasons = list(self._find_rare_members())
+    def _compute_outcome(self, error: Exception | None) -> PassOutcome:
+        reasons = list(self._list_low_participation())
         unfinished = self.node.presence.list_unfinished()
-        if self.node.outline.cycle:  # nobody finishes, and the end date is its regular end
+        if self.node.outline.cycle:  # there is no last round, so the end date is the normal end
             return self.results.judge(self._is_over or self.is_replaced, reasons, error)
         if unfinished and get_today() > (ends := self.admission.file.terms.ends):
             reasons.append(
@@ -477,8 +502,11 @@ class _SiteRun:
             outcome.notes.append(f"{', '.join(unfinished)} had not finished{advice}")
         return outcome
 
-    def _find_rare_members(self) -> Iterator[str]:
-        """Name the twins that took part in under half of their rounds, once this site is done."""
+    def _list_low_participation(self) -> Iterator[str]:
+        """Yield a warning for each twin that took part in fewer than half of its rounds.
+
+        Nothing is yielded until all twins of this site have finished.
+        """
         if not (self.plan and self._saved_models == self.plan.twins.keys()):
             return
         plan = self.plan.whole
@@ -490,11 +518,14 @@ class _SiteRun:
         settings = plan.settings
         cloud = plan.settings.cloud
         for name in sorted(statuses.keys() - {CLOUD}):
+            # Count the rounds in which the twin should have sent to a member.
             rounds = sum(
                 bool({*find_round_partners(plan.topology, settings, name, round)[0]} & {*statuses})
                 or (CLOUD in statuses and cloud is not None and (round + 1) % cloud.every == 0)
                 for round in range(settings.rounds - settings.fine_tune)
             )
+            # Fixed partners all receive the same rounds, so use their maximum count. With changing
+            # partners, add up the counts.
             most = max((s.heard.get(name, 0) for s in statuses.values() if s), default=0)
             is_fixed = plan.topology.static and settings.partners.chooses_all
             if 2 * (count := most if is_fixed else heard[name]) < rounds:
@@ -522,6 +553,7 @@ class _SiteRun:
         return replace(planned, facts={**planned.facts, "live": live})
 
     def _make_hosted(self, name: str, earlier: Sequence[events.Event]) -> HostedParticipant:
+        """Prepare the factory and the status accumulator of a local twin or the cloud."""
         assert self.plan is not None
         site = self.admission.site
         plan = self.plan.twins.get(name, self.plan.dataless)
@@ -543,6 +575,8 @@ class _SiteRun:
             factory = replace(factory, open_ledger=opener, identities=identities)
         build: Callable[[str], Any] = factory
         if name in site.config.scanners and site.config.twins[name].learns_from_scanner:
+            # The factory is sent to another process, so it gets a site without loaded keys or
+            # sinks.
             plain_site = Site(site.folder, replace(site.config, sinks=()))
             build = ReceivingFactory(replace(factory, shards={}, identities={}), plain_site)
         return HostedParticipant(

@@ -1,4 +1,4 @@
-"""Split the patients of a twin, and keep the record of their parts in the site's folder."""
+"""Split a twin's patients into training, validation and test sets, and save the assignment."""
 
 from __future__ import annotations
 
@@ -15,25 +15,29 @@ from p2pftl.live.membership.site import Site
 from p2pftl.scenario.schema import Scenario
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 
-# One record for all twins and federations: a model may live on as another's first weights.
+# All twins and federations share one record, because a model may later provide the initial weights
+# of another federation.
 SPLIT_FILE = "split.json"
 
 
 def split_patients(site: Site, scenario: Scenario, catalogue: Catalogue, *, keep: bool) -> Shard:
-    """Divide a twin's samples as `split_site` does; with `keep`, new patients keep their parts.
+    """Split a twin's samples by patient, respecting the site's earlier assignments.
+
+    With `keep`, the assignments of new patients are saved too. See `split_site`.
 
     Raises:
-        P2pftlError: those of `split_site`, E502 if the record is damaged, E509 if the disk is full
+        P2pftlError: E502 if the saved split is damaged, E509 if the disk is full, or any error of
+            `split_site`
     """
     data = scenario.data
     file = site.folder / SPLIT_FILE
-    # The twins of a site run in processes of their own, and may share patients.
+    # Take a lock: the twins of a site run in separate processes and may share patients.
     with translate_disk_errors("the split"), site.secret_file.open() as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         try:
             earlier = dict(json.loads(file.read_text(encoding="ascii"))) if file.exists() else {}
         except (OSError, ValueError):
-            problem = "the record of trained patients cannot be read"
+            problem = "the saved assignment of patients to training and test sets cannot be read"
             raise CheckpointError(
                 codes.DAMAGED_STATE, problem, where=str(file), fix="restore it from a backup"
             ) from None

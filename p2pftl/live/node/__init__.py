@@ -1,4 +1,4 @@
-"""The node of a site: drive its twins by the wall clock, and record and show what happens.
+"""A site's node, which runs the twins in real time and records and displays their progress.
 
 May import `live.membership`, `live.network`, `pacs` and the packages below it.
 """

@@ -1,4 +1,4 @@
-"""Append to a file without losing or tearing an entry when the disk is full."""
+"""Append to a log file without losing or corrupting entries when the disk is full."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ SENT_STATUSES = Path(SENT_FOLDER, "statuses.jsonl")
 
 
 class AppendLog:
-    """A file that only grows. What does not fit on the disk waits in memory for `flush`."""
+    """An append-only file whose entries are buffered in memory until `flush` succeeds."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -33,7 +33,7 @@ class AppendLog:
         """Write the queued entries.
 
         Raises:
-            OSError: if some of them are still queued
+            OSError: if writing fails. The unwritten bytes stay queued.
         """
         if not self._backlog:
             return

@@ -1,10 +1,18 @@
-"""Decide when a twin works and when it idles, in a federation without a last round.
+"""Decide when a twin trains and when it idles, in a federation that learns continually.
 
-Rounds come in cycles of equal length. A twin with news begins one, and the others follow.
+Rounds are grouped into *cycles* of equal length. A twin with enough new data starts a cycle and
+publishes its *goal*, the round count at which it will pause again. The other twins follow. For
+example, with cycles of 5 rounds, twins A, B and C idle after 10 rounds. A receives new studies and
+publishes the goal 15. B and C see this goal, and all three train until they have completed 15
+rounds.
 
-Nobody can check a status, so a site gets one cycle on credit. It gets the next one after it has
-been heard in a message, and after this twin has reached the round that it claimed. A round that two
-sites claim is believed.
+A status cannot be verified, so a dishonest site could keep the others training for ever by claiming
+ever higher rounds. To prevent this:
+
+- Each site may request one cycle without evidence. This is its *credit*.
+- The credit is renewed once a message from the site has been received and this twin has reached the
+  round that the site claimed.
+- A round that two sites claim is trusted.
 """
 
 from __future__ import annotations
@@ -17,19 +25,21 @@ from typing import NamedTuple
 from p2pftl.live.network.status import TwinStatus
 from p2pftl.live.node.presence import Presence
 
-_Evidence = tuple[int, dict[tuple[str, str], int]]  # messages to this twin, and to others
+_Evidence = tuple[int, dict[tuple[str, str], int]]  # a site's message counts: here, and elsewhere
 
 
 def find_goal(completed: int, cycle: int, others: Sequence[TwinStatus], has_news: bool) -> int:
-    """Return the number of rounds after which a twin may pause; `completed` if it may now.
+    """Return the round count at which a twin may next pause, or `completed` to pause now.
 
     Args:
-        cycle: rounds of a cycle
+        cycle: number of rounds per cycle
         others: the other twins that are running
-        has_news: whether its data have changed enough, or a partner's update is waiting
+        has_news: whether the twin has enough new data, or a partner's update is waiting
     """
     ahead = max((other.round for other in others), default=0)
-    is_wanted = ahead > completed or any(_asks_for(completed, cycle, other) for other in others)
+    is_wanted = ahead > completed or any(
+        _requests_cycle(completed, cycle, other) for other in others
+    )
     if not (completed % cycle or is_wanted or has_news):
         return completed
     end = (completed // cycle + 1) * cycle
@@ -37,21 +47,22 @@ def find_goal(completed: int, cycle: int, others: Sequence[TwinStatus], has_news
     return (ahead // cycle + 1) * cycle if ahead > end else end
 
 
-def _asks_for(first: int, cycle: int, twin: TwinStatus) -> bool:
-    """Return whether a twin has begun the cycle from round `first`, or needs it to catch up.
+def _requests_cycle(first: int, cycle: int, twin: TwinStatus) -> bool:
+    """Return whether a twin's status requests the cycle that starts at round `first`.
 
-    Any other goal may be an honest twin's reply to a false round, which must not spread.
+    The twin has either begun that cycle or needs it to catch up. Other goals are ignored: they may
+    be an honest twin's reaction to a false claim, which must not spread.
     """
     return twin.goal == first + cycle and not first - cycle <= twin.round < first
 
 
 class CyclePlan(NamedTuple):
-    """What a twin does next.
+    """The decision whether a twin trains or idles next.
 
     Attributes:
-        goal: see `find_goal`
-        is_in_time: whether no twin that is believed has gone on without it
-        suspects: sites to name to the operator now
+        goal: round count at which the twin will next pause
+        is_in_time: whether no trusted twin is ahead of this twin
+        suspects: sites whose unsupported claims should now be reported to the operator
     """
 
     goal: int
@@ -61,13 +72,13 @@ class CyclePlan(NamedTuple):
 
 @dataclass
 class _Credit:
-    """The cycle that a site has asked for.
+    """Tracks the one cycle that a remote site may request without evidence of taking part.
 
     Attributes:
-        evidence: its messages before that
-        until: end of that cycle, 0 if it has asked for none
-        round: the round that it claimed
-        ignored: number of plans since then in which the twin idled against its claims
+        evidence: the site's message counts before the request
+        until: round count at which the requested cycle ends, or 0 if there is no request
+        round: the round that the site claimed
+        ignored: number of `plan` calls since then in which the twin idled despite the site's claims
     """
 
     evidence: _Evidence
@@ -77,10 +88,11 @@ class _Credit:
 
 
 class CyclePlanner:
-    """Plan the cycles of one twin, and keep account of the other sites' claims.
+    """Plans one twin's training cycles from the progress that other sites report.
 
     Args:
-        patience: number of plans that ignore a site before it is a suspect
+        patience: number of `plan` calls that ignore a site's claims before the site is reported as
+            suspect
     """
 
     def __init__(self, name: str, presence: Presence, patience: int) -> None:
@@ -96,16 +108,17 @@ class CyclePlanner:
             self._messages[card.site] += 1
 
     def plan(self, completed: int, has_news: bool) -> CyclePlan:
-        """Decide on the next round; call it before each one, and periodically while idle."""
+        """Decide whether the twin trains or idles. Call this before each round and while idle."""
         by_site = self._presence.group_others(self._name)
         rounds = sorted(max(twin.round for twin in twins) for twins in by_site.values())
+        # The second-highest round is confirmed, because two sites claim to have reached it.
         confirmed = rounds[-2] if len(rounds) > 1 else 0
         believed = [TwinStatus(round=confirmed), *by_site.pop(self._presence.board.site, ())]
         for site, twins in by_site.items():
             if self._grant_credit(site, twins, completed, confirmed):
                 believed += twins
         outline = self._presence.outline
-        # The goal goes into this site's status, which must hold it whatever others claim.
+        # Cap the goal, so that a false claim cannot make this site's status fail validation.
         goal = min(find_goal(completed, outline.cycle, believed, has_news), outline.max_rounds)
         is_in_time = all(twin.round <= completed for twin in believed)
         suspects = self._count_ignored(by_site, completed) if goal == completed else []
@@ -114,17 +127,18 @@ class CyclePlanner:
     def _grant_credit(
         self, site: str, twins: Sequence[TwinStatus], completed: int, confirmed: int
     ) -> bool:
-        """Return whether a site is believed, and book the cycle that it asks for."""
+        """Return whether to trust a site's reported progress, and record any cycle it requests."""
         cycle = self._presence.outline.cycle
         evidence = self._messages[site], self._presence.count_heard(site)
         credit = self._credits.setdefault(site, _Credit(evidence))
         claimed = max(twin.round for twin in twins)
         asks = not completed % cycle and (
             claimed > max(completed, confirmed)
-            or any(_asks_for(completed, cycle, twin) for twin in twins)
+            or any(_requests_cycle(completed, cycle, twin) for twin in twins)
         )
         if evidence != credit.evidence and completed >= credit.round and (credit.until or not asks):
-            # Not on a new claim: its first message may have overtaken it, and be its only one.
+            # Renew the credit, except on a new request: the cycle's first message may arrive before
+            # the request, and may be its only message.
             credit = self._credits[site] = _Credit(evidence)
         if asks and not credit.until:
             credit.until = completed + cycle
@@ -134,10 +148,11 @@ class CyclePlanner:
     def _count_ignored(
         self, by_site: Mapping[str, Sequence[TwinStatus]], completed: int
     ) -> list[str]:
-        """Return the sites whose claims have just outlasted the patience."""
+        """Count ignored claims per site and return the sites that just reached `patience`."""
         suspects = []
         for site, twins in by_site.items():
             if any(max(twin.round, twin.goal) > completed for twin in twins):
                 self._credits[site].ignored += 1
-                suspects += [site] * (self._credits[site].ignored == self._patience)
+                if self._credits[site].ignored == self._patience:
+                    suspects.append(site)
         return suspects

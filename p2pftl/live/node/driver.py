@@ -1,4 +1,10 @@
-"""Drive one twin or the cloud by the wall clock, and revive it when its process dies."""
+"""Run one twin or the cloud in real time, and restart it when its process dies.
+
+The driver keeps a queue of timers and received messages, and passes them to the `Host` in time
+order. Each start of the participant is an *incarnation*, with a number that is saved before any
+message is sent. A received message stays on disk while it waits in the twin's mailbox, so the next
+incarnation can read it again after a crash.
+"""
 
 from __future__ import annotations
 
@@ -32,20 +38,20 @@ from p2pftl.twin.transport.messages import DISHONEST_CODES
 
 T = TypeVar("T")
 
-IDLE_SECONDS = 1.0  # between two looks at the host, the partners and a full disk
-RECORDED_PER_ROUND = 100  # messages of one sender; its status counts all refused ones
-MAX_REVIVAL_PAUSE = 30.0
+IDLE_SECONDS = 1.0  # polling interval for the host, the partners and a full disk
+RECORDED_PER_ROUND = 100  # limit on logged messages per sender; the status counts all refusals
+MAX_RESTART_PAUSE = 30.0
 
 
 class RunClock:
-    """Seconds since the first round began. It stands at `base` until `start` is called."""
+    """A clock that counts seconds since the first round. It stays at `base` until started."""
 
     def __init__(self, base: float = 0.0) -> None:
         self._base = base
         self._origin: float | None = None
 
     def start(self) -> None:
-        """Let the clock run; a second call changes nothing."""
+        """Start the clock, unless it is already running."""
         self._origin = self._origin or time.monotonic()
 
     def __call__(self) -> float:
@@ -54,12 +60,13 @@ class RunClock:
 
 @dataclass(frozen=True)
 class HostedParticipant:
-    """A twin or the cloud at its node.
+    """The host, factory and callbacks that a node needs to run one twin or the cloud.
 
     Attributes:
-        factory: builds it, in its host
-        accumulator: has seen its events of earlier starts
-        between_rounds: gets the number of completed rounds, at a time when the twin is at rest
+        factory: builds the participant inside its host
+        accumulator: builds the participant's status, and already includes the events of earlier
+            starts
+        between_rounds: called between rounds with the number of completed rounds
     """
 
     host: HostHandle
@@ -70,7 +77,7 @@ class HostedParticipant:
 
 @dataclass(frozen=True)
 class Surroundings:
-    """The parts of a node that its drivers use.
+    """The node's shared services and state, as passed to each `Driver`.
 
     Attributes:
         started: set when the first round may start
@@ -86,26 +93,26 @@ class Surroundings:
 
 
 class _Superseded(Exception):
-    """Other sites know a later incarnation of this twin: the site was restored from a backup."""
+    """Other sites know of a later start of this twin, as happens after restoring a backup."""
 
 
 class Driver:
-    """Feed a host its inputs in the order of their times, and pass on its outputs.
+    """Passes timers and messages to a twin's host in time order, and dispatches its outputs.
 
     Attributes:
-        wake: notify it when statuses or members have changed
+        wake: signal to notify when statuses or members have changed
     """
 
     def __init__(self, name: str, hosted: HostedParticipant, node: Surroundings) -> None:
-        self.name, self.host, self.accumulator, self.node = (
-            name,
-            hosted.host,
-            hosted.accumulator,
-            node,
-        )
-        self._factory, self._between_rounds = hosted.factory, hosted.between_rounds
+        self.name = name
+        self.host = hosted.host
+        self.accumulator = hosted.accumulator
+        self.node = node
+        self._factory = hosted.factory
+        self._between_rounds = hosted.between_rounds
         self._goal = self._shown_goal = 0
-        outline = node.presence.outline  # an honest claim is followed by a message within this time
+        outline = node.presence.outline
+        # An honest site that claims a round sends a message within this time.
         patience = math.ceil((outline.deadline + outline.absent_after) / IDLE_SECONDS)
         self._planner = CyclePlanner(name, node.presence, patience)
         self._scanner = ""
@@ -130,15 +137,17 @@ class Driver:
             scanner=self._scanner,
             busy_seconds=round(self._busy_seconds / max(self._trainings, 1), 3),
         )
-        # The other sites keep only the newest status, and a restored site depends on these.
+        # These counters must never decrease: other sites keep only the newest status, and a site
+        # restored from a backup recovers the counters from it.
         earlier = self._recall_earlier()
         keys = ("incarnation", "steps", "epsilon")
         highest = {key: max(getattr(status, key), getattr(earlier, key)) for key in keys}
         return status.model_copy(update=highest)
 
     def deliver(self, message: MessageId) -> None:
-        """Queue a message that is complete in the inbox."""
-        # Newer messages have displaced some; a flood would leave a backlog without end.
+        """Queue a fully received inbox message for the twin."""
+        # Drop arrivals whose files were evicted, so that a flood cannot grow the queue without
+        # limit.
         self._queue = sorted(
             (at, order, event)
             for at, order, event in self._queue
@@ -148,7 +157,9 @@ class Driver:
         self._push(now, Arrival(message, self.node.transport_state.inbox.get_path(message), now))
 
     async def run(self) -> None:
-        """Run until cancelled; a twin that is done may still have to answer its partners.
+        """Run the participant until cancelled, restarting its host after a crash.
+
+        A finished twin keeps running, because it may still have to reply to its partners.
 
         Raises:
             P2pftlError: if the twin cannot be built or restored, or its code fails
@@ -157,26 +168,32 @@ class Driver:
             try:
                 await self._run_incarnation()
             except* HostDied:
-                self._tell(f"the process of {self.name} died; it is started again", "bad")
+                self._record_notice(f"the process of {self.name} died; it is started again", "bad")
             except* _Superseded:
                 board = self.node.transport_state.board
                 if not (board.is_copy or board.has_run_twice(board.site)):
-                    self._tell(f"{self.name} was restored from a backup, and continues from there")
+                    self._record_notice(
+                        f"{self.name} was restored from a backup, and continues from there"
+                    )
             self._set_state("starting")
-            await asyncio.sleep(min(MAX_REVIVAL_PAUSE, 0.5 * self._failures**2))
+            await asyncio.sleep(min(MAX_RESTART_PAUSE, 0.5 * self._failures**2))
             self._failures += 1
             self.host.replace()
 
     async def _run_incarnation(self) -> None:
+        """Build the participant, restore its checkpoint and process its inputs."""
         node = self.node
         await self.host.call(Host.build, self._factory, node.folder)
         self._set_state("ready")
         await node.started.wait()
-        self._incarnation = await self._wait_for_disk(self._raise_incarnation)
+        self._incarnation = await self._wait_for_disk(self._increment_incarnation)
         await self.host.call(Host.restore, self._incarnation)
-        self._queue, self._held, self._known_seats, self._known_steps = [], set(), None, 0
+        self._queue = []
+        self._held = set()
+        self._known_seats = None
+        self._known_steps = 0
         self._push(node.clock(), io.Start())
-        # Before the first round starts, so that the twin joins the round of its partners.
+        # Deliver stored messages first, so that the twin joins its partners' current round.
         for message in node.transport_state.inbox.list_messages():
             if message.receiver == self.name:
                 self.deliver(message)
@@ -188,6 +205,7 @@ class Driver:
                     tasks.create_task(self._train(step.training))
 
     async def _take_input(self) -> tuple[float, io.Input | Arrival]:
+        """Wait for the next due input and return it with its time."""
         while True:
             await self._follow_members()
             await self._follow_earlier_starts()
@@ -198,6 +216,7 @@ class Driver:
                     return at, event
                 if await self._prepare_round():
                     return self.node.clock(), event
+                # The round cannot start yet, so check again later.
                 self._push(now + IDLE_SECONDS / (1 if self.state == "idle" else 4), event)
                 continue
             pause = min(IDLE_SECONDS, self._queue[0][0] - now if self._queue else IDLE_SECONDS)
@@ -206,7 +225,7 @@ class Driver:
                 await self.host.call(Host.run, (), int)  # raises if the process has died
 
     async def _prepare_round(self) -> bool:
-        """Return whether the next round may start; the twin then has its newest studies."""
+        """Return whether the next round may start, and if so load the twin's newest studies."""
         presence = self.node.presence
         completed = self._completed
         if completed >= presence.outline.max_rounds:
@@ -217,7 +236,7 @@ class Driver:
         if cycle := presence.outline.cycle:
             self._goal, is_in_time, suspects = self._planner.plan(completed, has_news)
             for site in suspects:
-                self._tell(
+                self._record_notice(
                     f"{site} is suspect: it claims rounds that no message shows, so {self.name}"
                     " does not follow it; unless a relay drops its messages, tell the organiser,"
                     " who can remove it",
@@ -231,26 +250,30 @@ class Driver:
         else:
             others = chain.from_iterable(presence.group_others(self.name).values())
             is_in_time = all(other.round <= completed for other in others)
-        if not self._has_company():
+        if not self._check_partners():
             return False
-        # What a twin sends to partners that have gone on is lost, so it still counts as news.
+        # Updates sent to partners that are ahead are lost, so a late twin's data still count as
+        # new.
         begins_cycle = is_in_time and not completed % (cycle or 1)
         await self._wait_for_disk(lambda: self.host.call(Host.begin_round, begins_cycle))
         return True
 
-    def _has_company(self) -> bool:
-        """Hold a twin that is alone, so that it does not run ahead of all others."""
+    def _check_partners(self) -> bool:
+        """Return whether a partner is available, and otherwise set the twin's state to "alone".
+
+        A twin that is alone waits, so that it does not run ahead of the others.
+        """
         presence = self.node.presence
         if presence.has_company(self.name):
             return True
         if self.state != "alone":
-            # Not at once: after a restart the first statuses are still on their way.
+            # Delay the warning, because the first statuses take a moment to arrive after a restart.
             self._tell_alone_at = self.node.clock() + presence.outline.absent_after / 2
             self._set_state("alone")
         elif self.node.clock() >= self._tell_alone_at:
             self._tell_alone_at = math.inf
-            if not self.node.client.is_cut_off:  # else the node names the cause
-                self._tell(f"{self.name} waits: none of its partners is present")
+            if not self.node.client.is_cut_off:  # the node reports a lost connection itself
+                self._record_notice(f"{self.name} waits: none of its partners is present")
         return False
 
     async def _follow_members(self) -> None:
@@ -262,7 +285,10 @@ class Driver:
             self._push(self.node.clock(), io.MembersChanged())
 
     async def _follow_earlier_starts(self) -> None:
-        """Learn what a backup lacks; the other sites may tell it only after the start."""
+        """Catch up with DP-SGD steps and restarts that a restored backup does not contain.
+
+        The counts come from other sites, and may arrive only after the twin has started.
+        """
         while (steps := self._recall_earlier().steps) > self._known_steps:
             await self.host.call(Host.charge_earlier, steps)
             self._known_steps = steps
@@ -270,10 +296,11 @@ class Driver:
             raise _Superseded
 
     async def _handle(self, at: float, event: io.Input | Arrival) -> Step:
+        """Pass one input to the host, and dispatch the resulting messages, timers and events."""
         presence = self.node.presence
         began = time.monotonic()
         self._now = max(self._now, at)
-        # A twin that is done is waited for no longer, but its last update is still merged.
+        # Finished twins are no longer waited for, but their last updates are still merged.
         senders = {message.sender for message in self._held}
         reachable = presence.find_running() | (presence.find_done() & senders)
         serving = presence.find_serving()
@@ -296,7 +323,7 @@ class Driver:
         return step
 
     def _end_pause(self) -> None:
-        """Start the next round now: with `live.round_seconds` a late twin would stay late."""
+        """Skip the `live.round_seconds` pause, so that a late twin can catch up."""
         now = self.node.clock()
         self._queue = sorted(
             (min(at, now) if isinstance(event, io.RoundDue) else at, order, event)
@@ -304,7 +331,7 @@ class Driver:
         )
 
     def _release_messages(self, event: io.Input | Arrival, step: Step) -> None:
-        """Remove the files that the saved state covers; the others are read again after a crash."""
+        """Delete processed messages from the inbox. Pending ones stay for crash recovery."""
         if isinstance(event, Arrival):
             self._held.add(event.message)
         for message in [m for m in self._held if (m.sender, m.number) not in step.held]:
@@ -322,7 +349,8 @@ class Driver:
         elif isinstance(event, io.TrainingEnded | io.Start):
             self.state = "waiting"
         if isinstance(event, io.TrainingEnded) and self._goal != self._shown_goal:
-            # Only now, or the others' deadline would run while this twin reads and trains.
+            # Publish the goal only after training. Otherwise the partners' deadlines would run
+            # while this twin loads data and trains.
             self._shown_goal = self._goal
             self.node.client.urgent.notify()
 
@@ -336,14 +364,14 @@ class Driver:
         self._trainings += 1
         self._push(self.node.clock(), io.TrainingEnded(None))  # the outcome stays in the host
 
-    async def _raise_incarnation(self) -> int:
-        """Count this start durably, so that no message number is ever used twice."""
+    async def _increment_incarnation(self) -> int:
+        """Increment and save the twin's start counter, so message numbers are never reused."""
         file = self.node.folder / STATE_FOLDER / f"{self.name}.incarnation"
         try:
             saved = int(file.read_text(encoding="ascii")) if file.exists() else 0
         except (OSError, ValueError):
-            problem = "cannot be read"
-            fix = "remove it; the other sites know its number"
+            problem = "the twin's restart counter cannot be read"
+            fix = "remove the file; the counter is recovered from the other sites"
             raise CheckpointError(codes.DAMAGED_STATE, problem, where=str(file), fix=fix) from None
         incarnation = 1 + max(saved, self._recall_earlier().incarnation)
         with translate_disk_errors(f"the state of {self.name}"):
@@ -370,13 +398,13 @@ class Driver:
                 if error.code != codes.DISK_FULL:
                     raise
                 if self.state != "disk full":
-                    self._tell(f"{self.name} waits: {error}", "bad")
+                    self._record_notice(f"{self.name} waits: {error}", "bad")
                     self._set_state("disk full")
                 write = retry or write
                 await asyncio.sleep(IDLE_SECONDS)
                 continue
             if self.state == "disk full":
-                self._tell(f"{self.name} can write again", "good")
+                self._record_notice(f"{self.name} can write again", "good")
                 self._set_state(before)
             return result
 
@@ -387,27 +415,28 @@ class Driver:
     def _set_state(self, state: TwinState) -> None:
         is_routine = self.state == "waiting" and state == "training"
         self.state = state
-        if not is_routine:  # others wait for this, or must stop waiting
+        if not is_routine:  # publish at once, because other sites may be waiting for this twin
             self.node.client.urgent.notify()
             self.node.transport_state.news.notify()
 
     def _record(self, event: events.Event) -> None:
         self.accumulator(event)
-        if isinstance(event, events.PrivacySpent):  # after a restore, only the others know it
+        if isinstance(event, events.PrivacySpent):  # publish at once, in case a backup is restored
             self.node.client.urgent.notify()
         if isinstance(event, events.MessageReceived | events.MessageRefused):
             # A twin that has missed cycles can only send late messages.
             if isinstance(event, events.MessageReceived) or event.code == codes.LATE_MESSAGE:
                 self._planner.note_message(event.sender)
-            # Far more than any protocol sends; so a flood cannot fill the disk. What a relay can
-            # forge is counted apart, or it would crowd out what the sender has signed.
+            # Cap the logged messages far above normal traffic, so that a flood cannot fill the
+            # disk. Messages that a relay could forge are counted separately, so that they cannot
+            # crowd out authentic ones.
             key = event.sender, _may_be_forged(event)
             if self._recorded[key] >= RECORDED_PER_ROUND * (self._completed + 10):
                 return
             self._recorded[key] += 1
         self.node.record(event)
 
-    def _tell(self, text: str, tone: Tone = "warn") -> None:
+    def _record_notice(self, text: str, tone: Tone = "warn") -> None:
         self.node.record(events.Notice(t=self.node.clock(), twin=self.name, text=text, tone=tone))
 
 
@@ -416,7 +445,7 @@ def _may_be_forged(event: events.MessageReceived | events.MessageRefused) -> boo
 
 
 def _name_relay(event: events.Event, cause: io.Input | Arrival) -> events.Event:
-    """Add to a refusal the relay that may have caused it."""
+    """Add the relay's name to a `MessageRefused` event if the relay may be at fault."""
     relay = cause.message.relay if isinstance(cause, Arrival) else ""
     if relay and isinstance(event, events.MessageRefused) and _may_be_forged(event):
         return replace(event, reason=f"{event.reason}; it came through {relay}")

@@ -1,6 +1,7 @@
-"""Hold one twin or the cloud, in a Ray actor or a thread, and do its file I/O.
+"""Host one twin or the cloud in a Ray actor or a thread, and handle its file I/O.
 
-Messages pass between host and gateway as files, so the gateway never holds a model in memory.
+Messages pass between the host and the node's network code as files, so the network code never holds
+a model in memory.
 """
 
 from __future__ import annotations
@@ -48,8 +49,8 @@ from p2pftl.twin.transport.messages import Message
 from p2pftl.twin.twin import Twin
 
 OUTBOX_FOLDER = "outbox"
-MAX_WAITING_UPDATES = 8  # of one sender
-_LENGTH_BYTES = 4  # a message file: length of the encrypted head, head, encrypted payload
+MAX_WAITING_UPDATES = 8  # per sender
+_LENGTH_BYTES = 4  # file layout: header length, encrypted header, encrypted payload
 P = ParamSpec("P")
 T = TypeVar("T")
 
@@ -65,7 +66,7 @@ class Arrival:
 
 @dataclass
 class Step:
-    """What the driver has to do after one input.
+    """The events, timers, messages and training request that result from one input to a twin.
 
     Attributes:
         sent: messages that are in the outbox now
@@ -83,7 +84,11 @@ class Step:
 
 
 class Host:
-    """Give a peer its inputs, and write its privacy budget, messages and state, in this order."""
+    """Runs one twin or the cloud and saves its outputs to disk.
+
+    After each input, the spent privacy budget is written first, then outgoing messages, then the
+    checkpoint. A crash therefore cannot leave a sent message unaccounted for.
+    """
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -92,14 +97,18 @@ class Host:
         self._step = Step()
 
     def call(self, method: str, /, *args: Any, **kwargs: Any) -> Any:
-        """Call a method; return its error instead of raising it, without any patient data."""
+        """Call a method by name. Errors are stripped of patient data and returned, not raised."""
         try:
             return getattr(self, method)(*args, **kwargs)
         except Exception as error:
             return convert_error(self.name, error)
 
     def run(self, files: object, function: Callable[[], T]) -> T:
-        """Call `function`; the policy `files` come first, so that they are imported before it."""
+        """Call `function` in the host's process and return its result.
+
+        The policy `files` are the first argument so that they are imported before `function` is
+        unpickled.
+        """
         return function()
 
     def build(self, factory: Callable[[str], Any], folder: Path) -> None:
@@ -120,15 +129,15 @@ class Host:
             self._budget.restore(self._ledger.read_steps(), crashes=0)
 
     def find_news(self) -> tuple[bool, str]:
-        """Return whether the twin has a reason for a round, and the state of its scanner."""
+        """Return whether new data or updates call for a round, and the scanner's state."""
         peer = self.peer
         assert isinstance(peer, Twin)
-        # Its next cycle, and the later rounds that signatures prove.
+        # Consider updates for the next cycle, and for later rounds that signatures prove to exist.
         proven = peer.find_round_limit(peer.completed, in_step=False)
         rounds = range(peer.completed, max(peer.completed + peer.settings.cycle, proven + 1))
         is_called = any(update.header.round in rounds for update in peer.mailbox.waiting)
         if self._link:
-            # The others may have ended the cycle without a sum, for want of this twin.
+            # While this twin was down, the others may have been too few to complete a secure sum.
             is_back = peer.incarnation > 1 and not self._has_trained
             is_called |= is_back and peer.settings.secure_aggregation is not None
             return self._link.look() or is_called, self._link.scanner.lifecycle
@@ -136,7 +145,10 @@ class Host:
         return is_called or not self._has_trained, ""
 
     def begin_round(self, begins_cycle: bool) -> None:
-        """Give the twin its newest studies; in the first round of a cycle they are news no more."""
+        """Load the twin's newest studies and charge its training patients in the ledger.
+
+        If `begins_cycle` is true, these studies no longer count as a reason to start another cycle.
+        """
         self._has_trained |= begins_cycle
         if self._link:
             self._load_studies(self._link)
@@ -148,7 +160,7 @@ class Host:
         if link.load():
             assert isinstance(self.peer, Twin)
             self.peer.description = dict(link.studies.description)
-            self.peer.best_model = None  # its score was that of other validation patients
+            self.peer.best_model = None  # it was scored on a different validation set
 
     def get_samples(self) -> tuple[Catalogue, Shard] | None:
         """Return the received studies that the twin has now; None if its data are fixed."""
@@ -160,13 +172,13 @@ class Host:
         return self._link.studies.catalogue, self._link.studies.shard
 
     def set_members(self, ring: KeyRing, max_samples: Mapping[str, int]) -> None:
-        """Replace the public keys and the sample ceilings of the participants."""
+        """Update the public keys and maximum sample counts of all participants."""
         self.peer.keys.ring = ring
         settings = replace(self.peer.settings, max_samples=max_samples)
         self.peer.settings = self.peer.endpoint.settings = settings
 
     def restore(self, incarnation: int) -> None:
-        """Continue from the saved state."""
+        """Restore the participant from its checkpoint, if there is one."""
         peer = self.peer
         if self._store.has_state(self.name):
             peer.restore(self._store.load(self.name), incarnation)
@@ -175,7 +187,7 @@ class Host:
         self._earlier_steps = peer.privacy.steps if isinstance(peer, Twin) and peer.privacy else 0
 
     def charge_earlier(self, steps: int) -> None:
-        """Count the steps of DP-SGD that a status of an earlier start shows, and a backup lacks."""
+        """Charge DP-SGD steps that an earlier status reports but a restored backup lacks."""
         if isinstance(self.peer, Twin) and (privacy := self.peer.privacy):
             # That status may be one round old.
             missing = max(0, steps + privacy.steps_per_crash - self._earlier_steps)
@@ -183,17 +195,19 @@ class Host:
             self._earlier_steps += missing
 
     def train(self) -> None:
-        """Compute the local training; `handle` may run in another thread meanwhile."""
+        """Run one round of local training. `handle` may run in another thread meanwhile."""
         assert isinstance(self.peer, Twin)
         self._outcome = self.peer.train()
 
     def handle(
         self, now: float, first: io.Input | Arrival, reachable: Set[str], serving: Set[str]
     ) -> Step:
-        """Process one input. A message counts as delivered now if its receiver is `reachable`.
+        """Pass one input to the participant, write its outputs to disk and return them.
+
+        An outgoing message counts as delivered immediately if its receiver is in `reachable`.
 
         Args:
-            serving: twins that are done, and still answer the messages of an `exchange`
+            serving: finished twins that still reply to the messages of an `exchange`
 
         Raises:
             CheckpointError: E509 if the disk is full; call `flush` until it succeeds
@@ -213,6 +227,7 @@ class Host:
             step.events += _describe_again(peer, now)
         if isinstance(first, io.Start):
             step.events += self._recall_batches(now)
+        # Each sent message produces a receipt, which is fed back as a further input.
         inputs: deque[io.Input] = deque([first])
         while inputs:
             for output in peer.handle(now, inputs.popleft()):
@@ -229,6 +244,7 @@ class Host:
                         step.events.append(output)
         if self._ledger:
             self._update_ledger(self._ledger, step, now)
+        # The spent privacy budget is written before the messages, and the checkpoint after them.
         self._writes.appendleft(partial(self._store.save_privacy, peer, step.events))
         if peer.completed > completed or isinstance(first, io.Start):
             self._writes.append(partial(self._store.save, self.name, peer.snapshot()))
@@ -237,11 +253,15 @@ class Host:
         step.held = frozenset((h.sender, number_message(h.incarnation, h.seq)) for h in headers)
         if isinstance(peer, Twin) and peer.settings.pace.lockstep and not peer.current_round:
             step.is_behind = peer.endpoint.signer.proofs.highest >= peer.completed
-        step.completed, self._step = peer.completed, step
+        step.completed = peer.completed
+        self._step = step
         return self.flush()
 
     def _recall_batches(self, now: float) -> list[events.Event]:
-        """Report what the twin's batches have spent: a crash after a booking loses its event."""
+        """Recreate the `PrivacySpent` event for patient batches already in the ledger.
+
+        The original event is lost if the process crashes just after charging a batch.
+        """
         epsilon = self._ledger.read_batch_epsilon() if self._ledger else None
         if epsilon is None:
             return []
@@ -253,7 +273,7 @@ class Host:
         ]
 
     def _update_ledger(self, ledger: TwinLedger, step: Step, now: float) -> None:
-        """Book what DP-SGD has spent in a step, and add the ledger's notes to its events."""
+        """Record DP-SGD's privacy cost in the ledger, and add the ledger's notices to `step`."""
         kinds = {type(event) for event in step.events}
         budget = self._budget
         if budget and events.PrivacySpent in kinds:
@@ -268,7 +288,7 @@ class Host:
             step.events.append(events.Notice(t=now, twin=self.name, text=ledger.notes.popleft()))
 
     def flush(self) -> Step:
-        """Write the remaining files of the last input, and return its step; see `handle`."""
+        """Finish the pending file writes of the last `handle` call and return its result."""
         while self._writes:
             with translate_disk_errors(f"a message of {self.name}"):
                 self._writes[0]()
@@ -289,20 +309,22 @@ class Host:
         cards = {self.name: card}
         save_final_models(plan, [self.name], self, folder, cards, frozen, digest, min_patients)
 
-    def answer_tests(self, files: object, plan: Plan) -> TwinPredictions | DetectorPredictions:
-        """Return the answers of the twin's last model; see `run` and `ask_twin`."""
+    def predict_test_set(self, files: object, plan: Plan) -> TwinPredictions | DetectorPredictions:
+        """Return the test predictions of the twin's latest model. See `run` for `files`."""
         return ask_twin(plan, self.name, self)
 
-    def train_alone(self) -> int:
-        """Train the local baseline for a round, and return how many are left."""
+    def train_baseline_round(self) -> int:
+        """Train the local-only baseline for one round and return the number of rounds left."""
         return self._open_baseline().train_round()
 
-    def answer_alone(self, files: object, plan: Plan) -> TwinPredictions | DetectorPredictions:
-        """Return the answers of the local baseline, as `answer_tests` does."""
+    def predict_test_set_with_baseline(
+        self, files: object, plan: Plan
+    ) -> TwinPredictions | DetectorPredictions:
+        """Return the test predictions of the local-only baseline. See `run` for `files`."""
         return ask_twin(plan, self.name, self._open_baseline())
 
-    def estimate_both(self, files: object, plan: Plan) -> list[Estimate | None]:
-        """Return `estimate_at_site` of the twin's model and of the local baseline."""
+    def score_model_and_baseline(self, files: object, plan: Plan) -> list[Estimate | None]:
+        """Return the main test metric of the twin's model and of its local-only baseline."""
         return [estimate_at_site(plan, self.name, one) for one in (self, self._open_baseline())]
 
     def _open_baseline(self) -> LocalBaseline:
@@ -322,7 +344,7 @@ class Host:
         return query_twin_models(self.peer, query)
 
     def _queue_message(self, send: io.Send, step: Step, reachable: Set[str]) -> io.Receipt:
-        """Queue a message, also for an absent receiver, which needs it to catch up."""
+        """Queue an outgoing message, even if its receiver is offline and must catch up later."""
         header = send.header
         head = send.message.head
         payload = send.message.payload.data
@@ -340,6 +362,7 @@ class Host:
             bytes=sum(map(len, pieces)), sha256=digest.hexdigest(),
         )  # fmt: skip
         write = partial(write_atomically, self._outbox / str(message), pieces, mode=PRIVATE)
+        # Write the audit log entry first, so that no message leaves without a record.
         self._writes += (self._record.flush, write)
         arrives = header.sent_at if header.receiver in reachable else None
         sent = events.MessageSent(
@@ -356,7 +379,7 @@ class HostDied(Exception):
 
 
 class HostHandle(Protocol):
-    """Access to a host from the event loop."""
+    """Asynchronous interface to a `Host` that runs in another thread or process."""
 
     async def call(
         self, method: Callable[Concatenate[Host, P], T], /, *args: P.args, **kwargs: P.kwargs
@@ -372,16 +395,17 @@ class HostHandle(Protocol):
         ...
 
     def replace(self) -> None:
-        """Drop the host, and start an empty one."""
+        """Discard the host and start a new one with no participant loaded."""
         ...
 
 
 class ThreadHost:
-    """Host in this process, without Ray.
+    """Runs a `Host` in a worker thread of this process, without Ray.
 
     Args:
         pool: one thread for all hosts, because torch has one random generator per process
-        training_pool: threads for training that uses no such state; None for `pool`
+        training_pool: threads for training that does not use the global generator. The default is
+            `pool`.
     """
 
     def __init__(self, name: str, pool: Executor, training_pool: Executor | None = None) -> None:
@@ -418,14 +442,14 @@ def _limit_waiting(mailbox: Mailbox) -> None:
 
 
 def _explain_waiting(settings: ProtocolSettings) -> str:
-    """Say what the patients wait for who are in no batch at the end of a cycle."""
+    """Return the reason to show for patients who are still unreleased at the end of a cycle."""
     secure = settings.secure_aggregation
     who = f"each of {secure.k} sites has" if secure else "it has"
     return f"new, until {who} enough new training patients for a batch"
 
 
 def _describe_again(twin: Twin, now: float) -> list[events.Event]:
-    """Count the data of a revived twin that will use them: its site may have added patients."""
+    """Return a new `TwinReady` event for a restarted, unfinished twin, whose data may differ."""
     if twin.completed >= twin.settings.rounds:
         return []
     ready = events.TwinReady(
@@ -435,7 +459,7 @@ def _describe_again(twin: Twin, now: float) -> list[events.Event]:
 
 
 def _read_message(file: Path) -> Message:
-    """Split a file into head and payload; the peer refuses whatever is malformed."""
+    """Split a message file into header and payload, leaving validation to the receiver."""
     content = np.fromfile(file, np.uint8)
     end = _LENGTH_BYTES + int.from_bytes(content[:_LENGTH_BYTES].tobytes(), "big")
     return Message(content[_LENGTH_BYTES:end].tobytes(), content[end:])

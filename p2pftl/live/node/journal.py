@@ -17,10 +17,12 @@ from p2pftl.simulation.checkpoint_store import translate_disk_errors
 
 
 class Journal(SinkGroup):
-    """Event sink that continues `events.msgpack`. Its wall times count the node's running time.
+    """Event sink that appends to `events.msgpack` across restarts of the node.
+
+    Recorded wall times count only the time during which the node was running.
 
     Attributes:
-        earlier: the events of earlier starts, without the first and a final `RunFinished`
+        earlier: the events of earlier starts, except `RunPlanned` and `RunFinished`
 
     Raises:
         CheckpointError: E509 if the disk is full
@@ -37,9 +39,10 @@ class Journal(SinkGroup):
                 if not isinstance(entry[1], events.RunPlanned | events.RunFinished):
                     past.append(entry)  # noqa: PERF401
         self.earlier = [event for _, event in past]
-        self._digest, self._log = event_log.EventDigest(), AppendLog(file)
+        self._digest = event_log.EventDigest()
+        self._log = AppendLog(file)
         self._start = time.monotonic() - (past[-1][0] if past else 0.0)
-        # Written anew, because a node that was killed may have left half an event.
+        # Rewrite the file, because a killed node may have left a truncated event at its end.
         entries = [self._pack(event, wall) for wall, event in [(0.0, planned), *past]]
         with translate_disk_errors("the events"):
             write_atomically(file, entries, mode=0o600)

@@ -1,4 +1,4 @@
-"""Train a twin's model once more without any exchange. Nothing of it leaves the site."""
+"""Train a local-only baseline for comparison with a twin's model. It never leaves the site."""
 
 from __future__ import annotations
 
@@ -21,40 +21,47 @@ T = TypeVar("T")
 
 
 class LocalBaseline:
-    """The model that a twin would have alone: the same start, settings and rounds, and no noise.
+    """The model that a twin would get by training on its local data alone.
+
+    The baseline uses the twin's initial weights, settings and number of rounds, but no privacy
+    noise.
 
     Args:
-        file: keeps it from one cycle or start to the next
+        file: checkpoint that preserves the baseline across cycles and restarts
 
     Raises:
         CheckpointError: E502 if that file is damaged
     """
 
     def __init__(self, twin: Twin, file: Path) -> None:
-        self._twin, self._file, self._task = twin, file, _isolate(twin.task)
+        self._twin = twin
+        self._file = file
+        self._task = _isolate(twin.task)
         self._optimizer_state: OptimizerState | None = None
-        self._rounds, self._vector = 0, self._task.initial_parameters()
+        self._rounds = 0
+        self._vector = self._task.initial_parameters()
         if file.exists():
             try:
                 self._rounds, self._vector, self._optimizer_state = unpack_state(file.read_bytes())
             except CheckpointError as error:
-                fix = "delete it, and the baseline starts anew"
+                fix = "delete the file to restart the local baseline"
                 raise CheckpointError(
                     error.code, error.problem, where=f"{file.parent.name}/{file.name}", fix=fix
                 ) from None
 
     def train_round(self) -> int:
-        """Train for a round unless it has caught up with the twin; return how many are left."""
+        """Train one round if the baseline is behind the twin, and return the rounds left."""
         twin = self._twin
-        # A site that joins after years has not trained in the earlier cycles either.
+        # Catch up by at most one cycle: a twin that joined late also missed the earlier cycles.
         number = max(self._rounds, twin.completed - (twin.settings.cycle or twin.completed))
         if number >= twin.completed:
             return 0
-        with suppress(TrainingDiverged):  # like a twin, it then keeps its model
+        with suppress(TrainingDiverged):  # keep the previous model, as a twin does
             result = self._task.train_locally(
                 self._vector, number, twin.get_data(), self._optimizer_state
             )
-            self._vector, self._optimizer_state = result.vector, result.optimizer_state
+            self._vector = result.vector
+            self._optimizer_state = result.optimizer_state
         self._rounds = number + 1
         with translate_disk_errors("the local baseline"):
             make_private_folder(self._file.parent)
@@ -73,7 +80,7 @@ class LocalBaseline:
 
 
 def _isolate(task: Task) -> Task:
-    """Return the plain learner of a task, which books nothing in the site's ledger."""
+    """Return the task's base learner, detached from the site's privacy ledger."""
     from p2pftl.learning.tasks.network_learner import NetworkLearner  # it brings torch
 
     learner = task.base if isinstance(task, WrappingLearner) else task

@@ -1,4 +1,4 @@
-"""Take the view of the network from a running node."""
+"""Take a snapshot of all member sites as seen by a running node."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from p2pftl.reporting.results.profiles import Profiles
 def view_network(
     node: Node, waiting: str, links: dict[str, str], own_profiles: Profiles | None = None
 ) -> NetworkView:
-    """Return all members as a node sees them now; for the arguments see `NetworkView`."""
+    """Return a node's current view of all members. See `NetworkView` for the arguments."""
     names = {node.site.config.name: None, **node.members.cards}
     process = psutil.Process()
     return NetworkView(

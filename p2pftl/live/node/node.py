@@ -35,11 +35,11 @@ T = TypeVar("T")
 
 @dataclass
 class Node:
-    """One site in a federation.
+    """Runs one site's server, client and twins in a federation.
 
     Attributes:
-        folder: holds its messages, saved states and records
-        hosted: its twins and cloud, by name; none between two experiments
+        folder: folder for the node's messages, checkpoints and logs
+        hosted: the site's twins and cloud by name. Empty between two experiments.
         proposals: see `TransportState`
     """
 
@@ -61,7 +61,8 @@ class Node:
         absent_after = self.outline.absent_after
         self.board = StatusBoard(name, key, self.members, absent_after, self._describe_twins)
         self.presence = Presence(self.board, self.outline)
-        inbox, self._outbox = (Spool(self.folder / f, size) for f in (INBOX_FOLDER, OUTBOX_FOLDER))
+        inbox = Spool(self.folder / INBOX_FOLDER, size)
+        self._outbox = Spool(self.folder / OUTBOX_FOLDER, size)
         identity = self.site.identity_file
         self.transport_state = TransportState(
             name, identity, self.members, self.board, inbox, self._deliver, self.proposals
@@ -76,7 +77,7 @@ class Node:
         return all(name in self.drivers and self.drivers[name].state == "done" for name in twins)
 
     async def run(self, watch: Callable[[Node], Awaitable[T]]) -> T:
-        """Serve and learn until `watch` returns, and return its result.
+        """Run the server, client and twins until `watch` returns, and return its result.
 
         Raises:
             P2pftlError: if the port cannot be used, a twin fails, the site was removed, or another
@@ -98,6 +99,7 @@ class Node:
                 loops = [self._supervise(), *(driver.run() for driver in self.drivers.values())]
                 running = [tasks.create_task(loop) for loop in loops]
                 result = await watch(self)
+                # Publish the final status before shutting down.
                 with suppress(TimeoutError):
                     await asyncio.wait_for(self.client.swap_with_all(), LAST_SWAP_SECONDS)
                 for task in running:
@@ -110,17 +112,19 @@ class Node:
         return result
 
     def save_statuses(self) -> None:
-        """Save the newest statuses: those of sites that have left cannot be asked for again."""
+        """Save all sites' latest statuses, since a site that has left cannot resend its status."""
         swap = self.board.make_swap(self.members.listed.version)
         write_atomically(self.folder / STATUSES_FILE, swap.model_dump_json())
 
     def _load_statuses(self) -> None:
         with suppress(OSError, ValueError):  # the other sites have them too
             saved = Swap.model_validate_json((self.folder / STATUSES_FILE).read_bytes())
+            # Give saved statuses the maximum age, so that they do not make a site look present.
             old = {s: one.model_copy(update={"age": 1e9}) for s, one in saved.statuses.items()}
             self.board.take_swap(saved.model_copy(update={"statuses": old}))
 
     async def _supervise(self) -> None:
+        """Apply membership changes, start the first round, and stop if the node is a duplicate."""
         while True:
             if self.board.is_copy:
                 problem = f"another node runs with the same keys as {self.site.config.name}"
@@ -137,7 +141,7 @@ class Node:
         members = self.members
         name = self.site.config.name
         if name not in members.cards:
-            problem = f"{name} was removed from the federation, or its card was replaced"
+            problem = f"{name} was removed from the federation, or its site card was replaced"
             raise UsageError(codes.NOT_A_MEMBER, problem, fix="ask the organiser")
         self._known_cards = members.cards
         self.board.forget_others()
@@ -150,7 +154,8 @@ class Node:
     def _describe_twins(self) -> dict[str, TwinStatus]:
         if self.hosted or not self.board.earlier:
             return {name: driver.describe() for name, driver in self.drivers.items()}
-        # Between experiments. A late member must still learn who is done, and wait for no other.
+        # Between experiments, a late member must still learn which twins finished. Unfinished twins
+        # are shown as "starting", so that it does not wait for their updates.
         return {
             name: twin if twin.state == "done" else twin.model_copy(update={"state": "starting"})
             for name, twin in self.board.earlier.twins.items()

@@ -1,4 +1,4 @@
-"""Decide from the statuses who takes part, and so who is worth waiting for."""
+"""Determine from site statuses which participants are online and should be waited for."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ class Presence:
     outline: Outline
 
     def find_running(self, states: Container[str] = RUNNING) -> set[str]:
-        """Return the participants that can take a message and will send one."""
+        """Return the participants at online sites whose state is one of `states`."""
         sites = filter(self.board.is_present, self.board.members.cards)
         statuses = filter(None, map(self.board.get_status, sites))
         return {n for s in statuses for n, twin in s.twins.items() if twin.state in states}
 
     def find_serving(self) -> set[str]:
-        """Return the twins that are done, but whose site is present: they can still reply."""
+        """Return the finished twins whose site is still online, so that they can reply."""
         return self.find_running(("done",))
 
     def find_done(self) -> set[str]:
@@ -36,7 +36,7 @@ class Presence:
         return {n for s in statuses for n, twin in s.twins.items() if twin.state == "done"}
 
     def list_unfinished(self) -> list[str]:
-        """Return the twins of members that have rounds left."""
+        """Return the names of all twins that have not finished their rounds."""
         return sorted(self.board.members.seats.keys() - self.find_done() - {CLOUD})
 
     def group_others(self, name: str) -> dict[str, list[TwinStatus]]:
@@ -50,7 +50,7 @@ class Presence:
         return by_site
 
     def count_heard(self, site: str) -> dict[tuple[str, str], int]:
-        """Return how often other sites have heard a site, by receiver and sender."""
+        """Count the rounds in which others got messages from `site`, by (receiver, sender)."""
         cards = self.board.members.cards
         statuses = filter(None, map(self.board.get_status, cards.keys() - {site}))
         return {
@@ -62,13 +62,13 @@ class Presence:
         }
 
     def has_company(self, name: str) -> bool:
-        """Return whether a round of this twin has a point: a partner is there, or none will be."""
+        """Return whether a twin has a running or finished partner, or needs no partners."""
         receivers = self.outline.receivers
         partners = {*receivers[name], *(other for other in receivers if name in receivers[other])}
         return not partners or bool(partners & (self.find_running() | self.find_done()))
 
     def list_awaited(self) -> list[str]:
-        """Return the participants that the first round waits for; none if it may start."""
+        """Return the participants that must still come online before the first round starts."""
         seats = self.board.members.seats
         running = self.find_running()
         if self._is_enough(running) or self._has_begun():
@@ -82,11 +82,11 @@ class Presence:
         return names >= seats.keys() or len(names - {CLOUD}) >= (least or math.inf)
 
     def _has_begun(self) -> bool:
-        """Return whether the first round has started; one site's word alone does not show that."""
+        """Return whether the first round has started, without trusting a single remote site."""
         found = {site: self.board.get_status(site) for site in self.board.members.cards}
         twins = {site: status.twins for site, status in found.items() if status}
         begun = {site for site, own in twins.items() if any(t.incarnation for t in own.values())}
         if len(begun) == 1 and self.board.site not in begun:
-            # Then it has seen enough participants, and passes on their statuses.
+            # A site that really started has seen enough participants and forwards their statuses.
             return self._is_enough({name for own in twins.values() for name in own})
         return bool(begun)

@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 
 class TwinActor(Host):
-    """Host in a process of its own; the node decides what Ctrl-C means."""
+    """A `Host` that runs as a Ray actor. It ignores Ctrl-C, which the node handles."""
 
     def __init__(self, name: str) -> None:
         signal.signal(signal.SIGINT, signal.SIG_IGN)

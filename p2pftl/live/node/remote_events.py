@@ -1,4 +1,4 @@
-"""Turn the statuses of other sites into events, for the live view and the report of this one."""
+"""Convert other sites' statuses into events for this site's live display and report."""
 
 from __future__ import annotations
 
@@ -21,10 +21,11 @@ RAN_TWICE = "two nodes ran with the same keys, and one was told to stop; its ope
 
 
 class RemoteEventFeed:
-    """Report each change of the network once, also across restarts of the node.
+    """Records an event for each change at other sites, without repeating it after a restart.
 
     Args:
-        planned: first event of the run; only its metrics and classes are taken from others
+        planned: first event of the run. Remote scores are accepted only for the metrics and classes
+            that it lists.
         earlier: events of earlier starts
     """
 
@@ -49,7 +50,7 @@ class RemoteEventFeed:
             self._remember(event)
 
     def update(self) -> None:
-        """Record what has changed since the last call."""
+        """Record an event for each status or membership change since the last call."""
         node = self.node
         for event in self._list_changes(node.clock()):
             self._remember(event)
@@ -90,7 +91,10 @@ class RemoteEventFeed:
         yield from self._list_link_problems(t)
 
     def _is_due(self, name: str, status: TwinStatus) -> bool:
-        """Limit how often a status is recorded, so that no member can fill this site's disk."""
+        """Return whether a twin's status should be recorded now.
+
+        Remote statuses are rate-limited, so that no member can fill this site's disk.
+        """
         now = time.monotonic()
         has_finished = status.state == "done" and name not in (*self._done, CLOUD)
         is_urgent = name in self.node.drivers or has_finished
@@ -118,6 +122,7 @@ class RemoteEventFeed:
     def _check_presence(
         self, t: float, name: str, site: str, status: TwinStatus | None
     ) -> Iterator[events.Event]:
+        """Yield an event when a remote twin's outage begins or ends."""
         board = self.node.board
         if board.is_present(site):
             self._reported_absent.discard(name)
@@ -125,7 +130,7 @@ class RemoteEventFeed:
             if name in self._absent:
                 text = f"{name} is back" if board.is_present(site) else f"{name} has finished"
                 yield events.IncidentEnded(t=t, twin=name, kind=OUTAGE, text=text)
-        elif self.node.client.is_cut_off:  # then it cannot tell, and the node says so
+        elif self.node.client.is_cut_off:  # the fault may be local, and the node reports that
             return
         elif name not in self._absent and status and t - self._since > board.absent_after:
             if name in self._reported_absent:  # so that a flapping state cannot fill the log
@@ -137,17 +142,19 @@ class RemoteEventFeed:
     def _mirror_twin(
         self, t: float, name: str, site: str, status: TwinStatus
     ) -> Iterator[events.Event]:
+        """Yield events for the new scores and progress in a twin's status."""
         rounds = self.node.outline.max_rounds
         last = self._reported.get(name)
         is_own = name in self.node.drivers
         completed = min(status.round, rounds)
         partners = tuple(sorted(self.node.outline.receivers.keys() & {*status.partners}))
-        for scores in () if is_own or name == CLOUD else status.scores:
-            if self._scored.get(name, -1) < scores.round < rounds:
-                metrics = self._select_metrics(scores)
-                yield events.Scored(
-                    t=t, twin=name, round=scores.round, split="test", metrics=metrics
-                )
+        if not is_own and name != CLOUD:
+            for scores in status.scores:
+                if self._scored.get(name, -1) < scores.round < rounds:
+                    metrics = self._select_metrics(scores)
+                    yield events.Scored(
+                        t=t, twin=name, round=scores.round, split="test", metrics=metrics
+                    )
         yield from self._report(
             events.TwinReported(
                 t=t, twin=name, site=site, state=status.state, round=completed, train=status.train,
@@ -171,17 +178,19 @@ class RemoteEventFeed:
             yield event
 
     def _select_metrics(self, scores: Scores) -> dict[str, object]:
+        """Return the expected metrics from a remote evaluation, with None for invalid values."""
         metrics: dict[str, object] = {}
         for metric in self._metrics:
             value = scores.metrics.get(metric.key)
-            low, high = (0.0, 1.0) if metric.is_share else (-MAX_SCORE, MAX_SCORE)
+            low = 0.0 if metric.is_share else -MAX_SCORE
+            high = 1.0 if metric.is_share else MAX_SCORE
             metrics[metric.key] = value if value is not None and low <= value <= high else None
         if {len(scores.confusion), *map(len, scores.confusion)} == {self._classes}:
             metrics["confusion"] = scores.confusion
         return metrics
 
     def _list_link_problems(self, t: float) -> Iterator[events.Event]:
-        """Name each lasting failure to reach a site, unless an absent twin has explained it."""
+        """Yield a notice for each persistent link failure not already reported as an outage."""
         node = self.node
         problems = {} if node.client.is_cut_off else node.client.problems
         failing = {site: text for site, text in problems.items() if text}
@@ -198,7 +207,7 @@ class RemoteEventFeed:
 
 
 def explain_absence(node: Node, site: str) -> str:
-    """Say why a site is not heard, as far as a node can tell."""
+    """Return the most likely reason why a node receives no status from a site."""
     problems = node.client.problems
     cards = node.members.cards
     if problems.get(site):

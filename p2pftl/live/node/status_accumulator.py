@@ -1,4 +1,4 @@
-"""Sum up the events of one twin to the status that leaves its site."""
+"""Aggregate one twin's events into the status that is shared with other sites."""
 
 from __future__ import annotations
 
@@ -13,12 +13,14 @@ KEPT_SCORES = 4  # so that a site which misses a status misses no evaluation
 
 
 class StatusAccumulator:
-    """Event sink for one twin or the cloud. Nothing that it does not name can leave the site.
+    """Event sink that builds the shared status of one twin or the cloud.
+
+    Only the event fields that are explicitly copied here enter the status.
 
     Attributes:
-        scored_keys: metrics to share; none if the site keeps its scores to itself
-        is_private: whether nothing may leave that is computed from patients without noise: no
-            count, score, time of computation or hash of a model
+        scored_keys: metrics to share. Empty if the site does not share its scores.
+        is_private: whether to withhold all values computed from patient data without noise: counts,
+            scores, computation times and model hashes
     """
 
     def __init__(self, scored_keys: tuple[str, ...] = (), *, is_private: bool = False) -> None:
@@ -26,7 +28,7 @@ class StatusAccumulator:
         self.is_private = is_private
         self.fields: dict[str, Any] = {"round": 0, "bytes_sent": 0, "scores": ()}
         self._test_images = 0
-        self._head = ""  # stands for the model, which may hold what a site has not released
+        self._head = ""  # shared instead of the model hash, which may depend on unreleased data
         self._heard: Counter[str] = Counter()
         self._last_heard: dict[str, int] = {}
         self._refused: Counter[str] = Counter()
@@ -35,7 +37,8 @@ class StatusAccumulator:
         fields = self.fields
         match event:
             case events.TwinReady():
-                fields["train"], self._test_images = event.train, event.test
+                fields["train"] = event.train
+                self._test_images = event.test
             case events.MessageSent():
                 fields["bytes_sent"] += event.bytes
             case events.MessageReceived() if event.round > self._last_heard.get(event.sender, -1):
@@ -48,21 +51,23 @@ class StatusAccumulator:
             case events.RoundDone() | events.CloudMerged():
                 fields["round"] = event.round + 1
             case events.PrivacySpent():
-                fields["steps"], fields["epsilon"] = event.steps, min(float(event.epsilon), 1e15)
+                fields["steps"] = event.steps
+                fields["epsilon"] = min(float(event.epsilon), 1e15)  # the maximum of `Amount`
             case events.RecordsMerged():
                 self._head = event.head
             case events.TwinDone():
-                fields["round"], fields["model"] = event.rounds, self._head or event.model
+                fields["round"] = event.rounds
+                fields["model"] = self._head or event.model
             case events.Scored(split="test") if self.scored_keys:
                 fields["scores"] = (*fields["scores"], self._convert_scores(event))[-KEPT_SCORES:]
 
     @property
     def is_done(self) -> bool:
-        """Whether the twin has finished its rounds, in this or an earlier start."""
+        """Whether the twin has finished its rounds, possibly before the last restart."""
         return "model" in self.fields
 
     def make_status(self, **others: Any) -> TwinStatus:
-        """Return the status, with the `others` of its fields that no event gives."""
+        """Build the twin's status. `others` supplies the fields that do not come from events."""
         fields = self.fields | others
         if self.is_private:
             fields |= {"train": 0, "busy_seconds": 0.0, "model": "", "scores": (), "profile": None}

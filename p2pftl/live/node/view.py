@@ -38,7 +38,7 @@ _TWIN_GAUGES = {
 
 
 class SiteView(StrictModel):
-    """One member as this node sees it.
+    """The presence and twin statuses of one member site, as seen by this node.
 
     Attributes:
         age: seconds since its newest status, None if there is none
@@ -52,14 +52,14 @@ class SiteView(StrictModel):
 
 
 class NetworkView(StrictModel):
-    """All members as one node sees them.
+    """A snapshot of all member sites, as seen by one node.
 
     Attributes:
         process: id and start time of the node's process
-        waiting: what the node waits for; "" while it learns
+        waiting: why the node is waiting, or "" if it is not
         pending: sites whose cards the operator has not confirmed
         links: addresses of the dashboard and the metrics
-        profiles: by twin; exact for those of this site
+        profiles: data profile of each twin. Only the profiles of local twins are exact.
     """
 
     taken_at: datetime
@@ -78,10 +78,10 @@ class NetworkView(StrictModel):
 
 
 def read_view(folder: Path) -> NetworkView:
-    """Return the view that the node of a run folder wrote last.
+    """Read the latest network view that a node saved in its run folder.
 
     Raises:
-        UsageError: E501 if there is none
+        UsageError: E501 if the view is missing or damaged
     """
     try:
         return NetworkView.model_validate_json((folder / VIEW_FILE).read_bytes())
@@ -91,7 +91,7 @@ def read_view(folder: Path) -> NetworkView:
         raise UsageError(codes.RUN_NOT_FOUND, problem, where=str(folder), fix=fix) from None
     except OSError:
         problem = "the node has not written a status yet"
-        fix = "it does so once p2pftl run has read the data and started its twins"
+        fix = "wait until p2pftl run has read the data and started the twins"
         raise UsageError(codes.RUN_NOT_FOUND, problem, where=str(folder), fix=fix) from None
 
 
@@ -118,7 +118,8 @@ class _Collector:
         refused = CounterMetricFamily(
             "p2pftl_twin_refused", "Refused messages", labels=[*labels, "code"]
         )
-        for name, site in view.sites.items() if view else ():
+        sites = view.sites if view else {}
+        for name, site in sites.items():
             present.add_metric([name], site.present)
             if site.age is not None:
                 age.add_metric([name], site.age)
@@ -129,14 +130,15 @@ class _Collector:
                 sent.add_metric([name, twin], status.bytes_sent)
                 for code, count in status.refused.items():
                     refused.add_metric([name, twin, code], count)
-                for key, value in status.scores[-1].metrics.items() if status.scores else ():
+                latest_scores = status.scores[-1].metrics if status.scores else {}
+                for key, value in latest_scores.items():
                     if value is not None:
                         score.add_metric([name, twin, key], value)
         yield from (present, age, *gauges.values(), state, score, sent, refused)
 
 
 class _MetricsServer(ThreadingTCPServer):
-    """Replaces the server of prometheus_client, which keeps every silent connection for ever."""
+    """Prometheus server that, unlike prometheus_client's, closes idle connections."""
 
     allow_reuse_address = True
     request_queue_size = socket.SOMAXCONN
@@ -156,7 +158,7 @@ class _MetricsServer(ThreadingTCPServer):
 
 @contextmanager
 def serve_metrics(port: int, get_view: Callable[[], NetworkView | None]) -> Iterator[str]:
-    """Serve Prometheus metrics on loopback, and give their URL.
+    """Serve Prometheus metrics on the loopback interface and yield their URL.
 
     Raises:
         UsageError: E603 if the port is in use
@@ -166,7 +168,7 @@ def serve_metrics(port: int, get_view: Callable[[], NetworkView | None]) -> Iter
     try:
         server = _MetricsServer(port, registry)
     except OSError:
-        problem = f"cannot listen on 127.0.0.1:{port}"
+        problem = f"the metrics server cannot listen on 127.0.0.1:{port}"
         fix = "change metrics_port in site.yaml"
         raise UsageError(codes.PORT_UNAVAILABLE, problem, fix=fix) from None
     thread = threading.Thread(target=server.serve_forever, daemon=True)

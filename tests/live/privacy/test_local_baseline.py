@@ -70,12 +70,14 @@ def test_shared_status_does_not_reveal_that_site_selected_local_head(tmp_path: P
 def test_corrupt_local_baseline_checkpoint_does_not_crash_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def damage_and_train(host: Host, train: Any = Host.train_alone) -> int:
+    def damage_and_train(host: Host, train: Any = Host.train_baseline_round) -> int:
         for file in tmp_path.glob("live/**/local_baseline/west.state"):
             file.write_bytes(b"damaged")
         return train(host)
 
-    monkeypatch.setattr(Host, "train_alone", wraps(Host.train_alone)(damage_and_train))
+    monkeypatch.setattr(
+        Host, "train_baseline_round", wraps(Host.train_baseline_round)(damage_and_train)
+    )
     scenario = describe_scenario(write_sites(tmp_path, patients=12)) | {"method": "gossip"}
     (tmp_path / "s.yaml").write_text(yaml.safe_dump(scenario | {"training": {"steps": 1}}))
     result = p2pftl(tmp_path, "run", "s.yaml", "--executor=local", "--out=live", "--live")
