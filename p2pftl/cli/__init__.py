@@ -1,5 +1,5 @@
-"""The `p2pftl` command line: options, help and exit codes, without logic of its own.
+"""The `p2pftl` command line: options, help texts and exit codes.
 
-May import every other package. Slow imports stand inside the commands that need them.
+May import every other package. Slow imports are placed inside the commands that need them.
 Modules with commands do not postpone annotations, because typer would parse each several times.
 """

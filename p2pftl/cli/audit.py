@@ -20,13 +20,14 @@ def audit(
             min=0,
             max=256,
             metavar="N",
-            help="Shadow models; each takes half as long as the run. 0: attack by loss alone.",
+            help="Number of shadow models; each takes half as long as the run. With 0, models are"
+            " attacked by their loss only.",
         ),
     ] = 8,
 ) -> int:
-    """Run membership inference attacks against the models of a run, and the statistics it sent."""
+    """Run membership inference attacks against a run's models and shared statistics."""
     if shadows % 2 or shadows == 2:
-        problem = f"--shadows is {shadows}, and every patient is in half of them"
+        problem = f"--shadows is {shadows}, but each patient must be in half of 4 or more models"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix="use an even number from 4, or 0")
     from p2pftl.learning.torch_setup import prepare_torch
 

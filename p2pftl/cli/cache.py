@@ -36,7 +36,7 @@ def _list_by_default(context: typer.Context, site: SiteOption = None) -> None:
 
 @app.command("list")
 def show(context: typer.Context, site: SiteOption = None) -> None:
-    """Show where the cache is, and what it holds; the default."""
+    """Show the location and contents of the cache. This is the default command."""
     from p2pftl.data.cache.inventory import list_cache
     from p2pftl.reporting.results.formatting import format_bytes
 
@@ -47,7 +47,8 @@ def show(context: typer.Context, site: SiteOption = None) -> None:
     for item in items:
         day = time.strftime("%Y-%m-%d", time.localtime(item.written))
         content = item.origin or CONTENTS[item.part]
-        content += " (no longer there)" * bool(item.origin and not os.path.exists(item.origin))
+        if item.origin and not os.path.exists(item.origin):
+            content += " (no longer there)"
         print_text(f"  {item.part:<9}  {format_bytes(item.size):>7}  {day}  {content}")
     if any(item.part != "synthetic" for item in items):
         print_text("This is patient data, readable by you only. `p2pftl cache clear` deletes it.")
@@ -60,7 +61,8 @@ def clear(
         str | None,
         argument(
             metavar="[PART|DATA]",
-            help=f"Only one of {', '.join(CONTENTS)}; or the decoded files of this data set.",
+            help=f"Delete only one part ({', '.join(CONTENTS)}), or only the decoded files of the"
+            " data set at this path.",
         ),
     ] = None,
     site: SiteOption = None,
@@ -77,7 +79,7 @@ def clear(
         place = os.path.realpath(os.path.expanduser(what))
         items = [item for item in items if item.origin and os.path.realpath(item.origin) == place]
         if not items:
-            problem = "is neither a part nor a data set of the cache"
+            problem = "the argument is neither a part of the cache nor a cached data set"
             fix = "see p2pftl cache"
             raise UsageError(codes.INVALID_OPTIONS, problem, where=what, fix=fix)
     for item in items:

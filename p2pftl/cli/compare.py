@@ -11,13 +11,13 @@ from p2pftl.cli.outcomes import report_outcome
 
 Settings = Annotated[
     list[str] | None,
-    option("--set", metavar="KEY=VALUE", help="Change a key in every run. Repeatable."),
+    option("--set", metavar="KEY=VALUE", help="Override a scenario key in every run. Repeatable."),
 ]
 Seeds = Annotated[
     str | None,
     option(
         metavar="N|LIST",
-        help="Number of seeds, or a list: 5, or 1,4,9; the scenario's seeds if not given.",
+        help="Number of seeds (5), or a list of seeds (1,4,9). Default: the scenario's seeds.",
     ),
 ]
 Folds = Annotated[
@@ -33,7 +33,7 @@ Jobs = Annotated[
     option(
         min=1,
         metavar="N",
-        help="Runs at a time; if not given, one per core with the local executor, else one.",
+        help="Number of parallel runs. Default: one per core with the local executor, else one.",
         rich_help_panel=ADVANCED,
     ),
 ]
@@ -47,14 +47,14 @@ Baseline = Annotated[
     str | None,
     option(
         metavar="NAME",
-        help="Compare the others with this method or variant; the first if not given.",
+        help="The method or variant to compare the others with. Default: the first.",
     ),
 ]
 Target = Annotated[
     str | None,
     option(
         metavar="METRIC=VALUE",
-        help="Show when each variant reached this value: accuracy=0.9.",
+        help="Show when each variant reached this value, such as accuracy=0.9.",
         rich_help_panel=ADVANCED,
     ),
 ]
@@ -62,8 +62,7 @@ Out = Annotated[
     Path | None,
     option(
         metavar="DIR",
-        help="Folder for all runs and the report; runs/NAME-compare or runs/NAME-sweep if not"
-        " given.",
+        help="Folder for all runs and the report. Default: runs/NAME-compare or runs/NAME-sweep.",
     ),
 ]
 Bounds = Annotated[
@@ -79,7 +78,7 @@ Twins = Annotated[
     str | None,
     option(
         metavar="NAMES",
-        help="Count the results of these twins only: ct-02,ct-03.",
+        help="Include only the results of these twins, such as ct-02,ct-03.",
         rich_help_panel=ADVANCED,
     ),
 ]
@@ -88,7 +87,7 @@ ExcludedTwins = Annotated[
     option(
         "--except",
         metavar="NAMES",
-        help="Count the results of all twins except these.",
+        help="Exclude the results of these twins.",
         rich_help_panel=ADVANCED,
     ),
 ]
@@ -96,7 +95,7 @@ Variants = Annotated[
     str | None,
     option(
         metavar="NAMES",
-        help="Run only these variants of the file. The unchanged scenario has its method's name.",
+        help="Run only these variants. The base scenario is named after its method.",
     ),
 ]
 Methods = Annotated[
@@ -128,7 +127,7 @@ def compare(
 ) -> int:
     """Compare methods or variants of a scenario over several seeds.
 
-    After an interrupt, the same command continues.
+    To resume after an interruption, run the same command again.
     """
     from p2pftl.experiments.comparison.compare import ComparisonOptions, run_comparison
     from p2pftl.experiments.comparison.output.progress_view import ComparisonProgress
@@ -159,7 +158,9 @@ def sweep(
     file: ScenarioFile,
     grid: Annotated[
         list[str],
-        option(metavar="KEY=A,B,C", help="Values of a key. Repeatable: all combinations are run."),
+        option(
+            metavar="KEY=A,B,C", help="Values to try for a key. Repeat to run all combinations."
+        ),
     ],
     settings: Settings = None,
     seeds: Seeds = None,
@@ -176,7 +177,7 @@ def sweep(
 ) -> int:
     """Compare a scenario at every point of a parameter grid, over several seeds.
 
-    After an interrupt, the same command continues.
+    To resume after an interruption, run the same command again.
     """
     from p2pftl.experiments.comparison.compare import ComparisonOptions, run_comparison
     from p2pftl.experiments.comparison.output.progress_view import ComparisonProgress

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from p2pftl.core.utils.terminal_text import print_text
 
-WIDTH, LABEL_WIDTH = 80, 14  # columns
+WIDTH = 80  # terminal columns
+LABEL_WIDTH = 14
 
 
 def doctor() -> int:

@@ -1,4 +1,4 @@
-"""Report every error of a command in one line, and with an exit code."""
+"""Turn the exceptions of a command into one-line messages and exit codes."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def _hide_flag_types(command: Any, ctx: Any) -> None:
 
 
 def _share_verbose(group: TyperGroup) -> None:
-    """Give all commands of a group its option -v, so that it may stand anywhere."""
+    """Add the -v option to every subcommand, so that it is accepted in any position."""
     for command in group.commands.values():
         command.params += [
             one for one in group.params if one.name == "verbose" and one not in command.params
@@ -55,7 +55,7 @@ def _share_verbose(group: TyperGroup) -> None:
 
 @contextmanager
 def _show_reading() -> Iterator[None]:
-    """Show a progress bar while files are decoded, unless the command has a view of its own."""
+    """Show a progress bar while files are decoded, unless the command shows its own."""
     with ExitStack() as stack:
 
         @functools.cache
@@ -96,9 +96,10 @@ class ErrorHandlingGroup(TyperGroup):
                 if isinstance(error, typer.TyperException):
                     error.message = escape_control_characters(error.message)
                 raise  # usage errors and exits, which typer handles
+            # Problems that the user can fix exit with code 2. Anything else is unexpected.
             if isinstance(error, OSError) and error.errno in PATH_ERRNOS:
                 name = str(error.filename or "")[:MAX_NAME_LENGTH]
-                reason = f"cannot be used: {os.strerror(error.errno).lower()}"
+                reason = f"the path cannot be used: {os.strerror(error.errno).lower()}"
                 _print_error(
                     str(
                         UsageError(
@@ -133,10 +134,10 @@ def _print_error(line: str) -> None:
 
 
 def _log_unexpected_error(error: Exception) -> str:
-    """Write the traceback to a private log file, and return the line for the user.
+    """Write the traceback to a private log file, and return a one-line error message.
 
-    The log has no messages of exceptions, since they may hold patient data. With P2PFTL_DEBUG=1 the
-    whole traceback is printed instead.
+    Exception messages are omitted from the log, because they may contain patient data. With
+    P2PFTL_DEBUG=1, the full traceback is printed instead.
     """
     if os.environ.get(DEBUG_VARIABLE) == "1":
         print_text(traceback.format_exc(), sys.stderr)
@@ -159,6 +160,6 @@ def flush_stdout() -> None:
 
 
 def close_stdout() -> None:
-    """Discard buffered output, which would raise an error at exit if its reader has gone."""
+    """Redirect stdout to the null device, so that a broken pipe raises no error at exit."""
     with suppress(OSError, ValueError, AttributeError):
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

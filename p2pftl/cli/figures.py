@@ -25,23 +25,23 @@ def figures(
         ),
     ],
     out: Annotated[
-        Path | None, option(metavar="DIR", help="Folder of the files; RUN/figures if not given.")
+        Path | None, option(metavar="DIR", help="Output folder. Default: RUN/figures.")
     ] = None,
     formats: Annotated[
         list[str] | None,
-        option("--format", metavar="LIST", help="Some of pdf,svg,png,csv; all four if not given."),
+        option("--format", metavar="LIST", help="Formats to write. Default: pdf,svg,png,csv."),
     ] = None,
     only: Annotated[
         list[str] | None,
         option(
             metavar="NAMES",
-            help="Write these figures: accuracy,timeline. 'ct-01/*' are those of one twin, '*' all;"
-            " those of the whole run if not given.",
+            help="Figures to write, such as accuracy,timeline. 'ct-01/*' selects one twin's"
+            " figures, and '*' selects all. Default: the figures about the whole run.",
         ),
     ] = None,
     width: Annotated[
         float | None,
-        option(metavar="MM", help="Width in millimetres; 85 if not given, of timelines 175."),
+        option(metavar="MM", help="Width in millimetres. Default: 85, or 175 for timelines."),
     ] = None,
 ) -> int:
     """Write the charts of a run or comparison as PDF, SVG, PNG and CSV."""
@@ -66,7 +66,7 @@ def figures(
     print_text(f"wrote {format_count(len(names), 'figure')} as {', '.join(kinds)} to {out}")
     if not only and (others := [name for name in available if name not in names]):
         example = others[0].partition("/")[0]
-        print_text(f"{len(others)} more are of single twins: --only '{example}/*', or '*' for all")
+        print_text(f"{len(others)} more show single twins: --only '{example}/*', or '*' for all")
     return 0
 
 
@@ -83,7 +83,7 @@ def _list_figures(folder: Path) -> dict[str, Figure]:
         return list_figures(folder)
     if logs := sorted(folder.glob(f"*{DEVICE_LOG_SUFFIX}")):
         names = [log.name.removesuffix(DEVICE_LOG_SUFFIX) for log in logs]
-        run = folder.resolve().parent  # of RUN/twins, whose plan has their limits
+        run = folder.resolve().parent  # for RUN/twins, the run's plan has the scanners' limits
         planned = run if (run / EVENTS_FILE).exists() else None
         records = load_scanner_records(folder, names, planned, time.time(), CHART_DAYS)
         return list_watch_figures(records)
@@ -95,12 +95,12 @@ def _list_figures(folder: Path) -> dict[str, Figure]:
 
 
 def _split_lists(values: Sequence[str] | None) -> list[str]:
-    """Return the items of an option that is repeated, or has commas."""
+    """Flatten the values of a repeatable, comma-separated option into one list."""
     return [item.strip() for value in values or () for item in value.split(",")]
 
 
 def _select_names(names: Sequence[str], patterns: Sequence[str]) -> list[str]:
-    """Return the names that match a pattern; without patterns, those not of a single twin."""
+    """Return the figure names that match any pattern, by default all run-level figures."""
     of_run = [name for name in names if "/" not in name]
     for pattern in patterns:
         if not any(fnmatchcase(name, pattern) for name in names):

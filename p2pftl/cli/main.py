@@ -53,12 +53,12 @@ _DURATION = re.compile(r"(?:(\d+)d)?(?:(\d+)h)?(?:(\d+)m)?(?:(\d+(?:\.\d+)?)s?)?
 
 
 def _parse_duration(text: str) -> float:
-    """Return a time such as 3h50m, 90m or 45 in seconds."""
+    """Convert a duration such as 3h50m, 90m or 45 to seconds."""
     match = _DURATION.fullmatch(text.strip())
     parts = [float(part or 0) for part in match.groups()] if match else []
     seconds = sum(part * unit for part, unit in zip(parts, (86400, 3600, 60, 1), strict=False))
     if seconds <= 0:
-        raise typer.BadParameter(f"{text} is no time; for example 3h50m, 90m or 45s")
+        raise typer.BadParameter(f"{text} is not a duration; for example 3h50m, 90m or 45s")
     return seconds
 
 
@@ -81,7 +81,7 @@ def run(
         Path,
         argument(
             metavar="FILE",
-            help="A scenario (YAML) or a .federation file; with --resume also a run's folder.",
+            help="A scenario (YAML), a .federation file, or with --resume a run folder.",
         ),
     ],
     settings: Settings = None,
@@ -89,7 +89,7 @@ def run(
     variant: Variant = None,
     seed: Seed = None,
     out: Annotated[
-        Path | None, option(metavar="DIR", help="Run folder; runs/NAME-TIME if not given.")
+        Path | None, option(metavar="DIR", help="Run folder. Default: runs/NAME-TIME.")
     ] = None,
     executor: Annotated[
         Executor,
@@ -121,7 +121,7 @@ def run(
         bool,
         typer.Option(
             "--resume",
-            help="Continue a run that was stopped, or a finished one with more rounds:"
+            help="Continue a stopped run, or extend a finished run with more rounds:"
             " p2pftl run --resume RUN --set rounds=80.",
         ),
     ] = False,
@@ -138,7 +138,7 @@ def run(
         option(
             metavar="TIME",
             parser=_parse_duration,
-            help="Save the run and end it after this time, such as 3h50m; exit code 124.",
+            help="Save a checkpoint and exit with code 124 after this time, such as 3h50m.",
             rich_help_panel=ADVANCED,
         ),
     ] = None,
@@ -146,7 +146,7 @@ def run(
         bool,
         typer.Option(
             "--live",
-            help="Rehearse: one node per twin on this machine, over TLS, by the wall clock.",
+            help="Rehearse a live run on this machine: one node per twin, over TLS, in real time.",
             rich_help_panel=site.PANEL,
         ),
     ] = False,
@@ -156,12 +156,14 @@ def run(
         bool,
         typer.Option(
             "--stay",
-            help="Keep the node running after the end, for further experiments.",
+            help="Keep the node running after the experiment ends, to wait for the next one.",
             rich_help_panel=site.PANEL,
         ),
     ] = False,
 ) -> int:
-    """Simulate a scenario, or run this site's node of a federation; write the report."""
+    """Simulate a scenario or run this site's federation node, and write a report."""
+    # Reject options that do not apply to the chosen mode. An address that comes from the
+    # environment does not count as an option.
     simulator_only: dict[str, object] = {"--address": address != os.environ.get("RAY_ADDRESS")}
     simulator_only |= {
         "--workers": workers,
@@ -176,7 +178,9 @@ def run(
         {"--accept": accept, "--stay": stay, "--site": site_folder != site.DEFAULT_FOLDER},
         "a scenario",
     )
-    _refuse_options(simulator_only if live else {}, "--live")
+    if live:
+        _refuse_options(simulator_only, "--live")
+    # With an empty --out folder, --resume starts a new run.
     if resume and not (out and file.is_file() and _is_unused(out)):
         file, out, seed = _find_run_to_resume(file, out, seed)
     else:
@@ -288,7 +292,7 @@ def new(
         Path | None,
         option(
             metavar="FOLDER",
-            help="Your own pictures, DICOM or NIfTI files; without it, synthetic CT.",
+            help="Folder of your images, DICOM or NIfTI files. Default: synthetic CT.",
         ),
     ] = None,
     force: Annotated[bool, typer.Option("--force", help="Overwrite NAME.yaml.")] = False,
@@ -327,7 +331,7 @@ def report(
         typer.Option("--images", help="Also write cases.html: images with saliency maps or boxes."),
     ] = False,
 ) -> int:
-    """Write the report of a run again, from its events."""
+    """Regenerate the report of a run from its event log."""
     from p2pftl.reporting.report.pages.run_report import write_run_report
 
     if images:
@@ -368,9 +372,9 @@ app.add_typer(twin.app, name="twin", rich_help_panel="Monitor scanners")
 
 def main() -> None:
     """Run the command line and exit the process."""
-    # thread pools of numpy and torch gain nothing here, and their threads would take our signals
+    # The thread pools of numpy and torch give no speed-up here, and would intercept signals.
     os.environ.setdefault("OMP_NUM_THREADS", "1")
-    gc.freeze()  # what was imported lives to the end, so no collection needs to visit it
+    gc.freeze()  # imported objects live until exit, so the garbage collector can skip them
     code: int | str | None = 1
     try:
         app(prog_name="p2pftl")
@@ -411,7 +415,7 @@ def _load_scenario(
 
 
 def _refuse_options(options: dict[str, object], subject: str) -> None:
-    """Raise E613 for the first of the options that is given."""
+    """Raise E613 if any of the options is set, because it does not apply to `subject`."""
     for name, value in options.items():
         if value is not None and value is not False:
             raise UsageError(
@@ -422,7 +426,8 @@ def _refuse_options(options: dict[str, object], subject: str) -> None:
 def _is_unused(folder: Path) -> bool:
     """Return whether `folder` is empty or does not exist.
 
-    There `--resume` starts the run, so that a job script can use one command from the first job on.
+    In such a folder, `--resume` starts a new run. A batch script can therefore use the same command
+    for its first job and all later jobs.
     """
     return not folder.exists() or (folder.is_dir() and not any(folder.iterdir()))
 
@@ -443,8 +448,8 @@ def _find_run_to_resume(
         if out is not None and out.resolve() != file.resolve():
             raise UsageError(
                 codes.INVALID_OPTIONS,
-                "--out cannot be changed when a run continues",
-                fix="copy its folder first",
+                "--out cannot be changed when a run is resumed",
+                fix="copy the run folder first, and resume the copy",
             )
         return file / SCENARIO_FILE, file, seed
     if out is None:

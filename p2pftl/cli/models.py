@@ -1,4 +1,4 @@
-"""Define the `predict` and `export` commands."""
+"""Define the `predict`, `evaluate` and `export` commands."""
 
 import re
 from enum import StrEnum
@@ -23,7 +23,7 @@ Trust = Annotated[
 
 DeviceOption = Annotated[
     Literal["auto", "cpu", "cuda"],
-    typer.Option(help="Device to predict on. auto is the GPU if there is one."),
+    typer.Option(help="Device to predict on. auto uses the GPU if there is one."),
 ]
 
 
@@ -37,7 +37,7 @@ class ExportFormat(StrEnum):
 
 
 class Level(StrEnum):
-    """What a row of predictions stands for."""
+    """The level at which predictions are aggregated into table rows."""
 
     image = "image"
     series = "series"
@@ -56,17 +56,18 @@ class TrackerName(StrEnum):
 
 def predict(
     model: Annotated[
-        Path, typer.Argument(metavar="MODEL", help="Such as RUN/models/ct-01.safetensors.")
+        Path,
+        typer.Argument(metavar="MODEL", help="Model file, such as RUN/models/ct-01.safetensors."),
     ],
     files: Annotated[
         list[Path], typer.Argument(metavar="FILES", help="Images or volumes, or their folders.")
     ],
     out: Annotated[
-        Path, typer.Option(metavar="FILE", help="The table; masks go to a folder of its name.")
+        Path, typer.Option(metavar="FILE", help="Output table. Masks go to a folder beside it.")
     ] = Path("predictions.csv"),
     by: Annotated[
         Level | None,
-        typer.Option(help="What a line stands for; by default what the model's labels did."),
+        typer.Option(help="Write one row per this unit. Default: the unit of the training labels."),
     ] = None,
     table: Annotated[
         Path | None,
@@ -97,7 +98,8 @@ def predict(
         content = predictions.format_csv().encode(errors="surrogateescape")
         write_atomically(out, content, mode=0o600)
         written = {row.get(key) for row in predictions.rows for key in ("mask", "dicom_seg")}
-        for file in masks.glob("*"):  # of an earlier table: they would be taken for these patients'
+        # Delete masks from an earlier prediction, which could be mistaken for these patients'.
+        for file in masks.glob("*"):
             if re.fullmatch(r"\d{4,}\.(nii\.gz|dcm)", file.name) and str(file) not in written:
                 file.unlink()
     except OSError as error:
@@ -116,16 +118,19 @@ def predict(
 
 def evaluate(
     model: Annotated[
-        Path, typer.Argument(metavar="MODEL", help="Such as RUN/models/ct-01.safetensors.")
+        Path,
+        typer.Argument(metavar="MODEL", help="Model file, such as RUN/models/ct-01.safetensors."),
     ],
     data: Annotated[
         Path,
         typer.Argument(
-            metavar="DATA", help="A folder, table, COCO file or scenario; a run for its test set."
+            metavar="DATA",
+            help="A folder, table, COCO file or scenario, or a run folder to use its test set.",
         ),
     ],
     out: Annotated[
-        Path, typer.Option(metavar="FILE", help="The report; its figures go to a .json beside it.")
+        Path,
+        typer.Option(metavar="FILE", help="Output report. Metrics go to a .json file beside it."),
     ] = Path("evaluation.html"),
     subgroups: Annotated[
         list[str] | None,
@@ -160,24 +165,31 @@ def evaluate(
 def _check_are_free(outputs: list[Path], force: bool) -> None:
     if taken := [path for path in outputs if path.exists() and not force]:
         fix = "choose another --out, or --force"
-        raise UsageError(codes.OUTPUT_EXISTS, "exists", where=str(taken[0]), fix=fix)
+        raise UsageError(
+            codes.OUTPUT_EXISTS, "the output path exists", where=str(taken[0]), fix=fix
+        )
 
 
 def export(
     run: Annotated[Path, typer.Argument(metavar="RUN", help="A run's folder, or one model file.")],
     format: Annotated[
-        ExportFormat | None, option(help="torch, the default, is a program of torch.export.")
+        ExportFormat | None, option(help="File format. Default: torch, a torch.export program.")
     ] = None,
-    twin: Annotated[str | None, option(metavar="NAME", help="Only this twin.")] = None,
-    best: Annotated[bool, typer.Option("--best", help="The best models, not the last.")] = False,
+    twin: Annotated[
+        str | None, option(metavar="NAME", help="Export only this twin's model.")
+    ] = None,
+    best: Annotated[
+        bool, typer.Option("--best", help="Export the best models, not the last.")
+    ] = False,
     out: Annotated[
-        Path | None, option(metavar="DIR", help="Folder; beside the models if not given.")
+        Path | None, option(metavar="DIR", help="Output folder. Default: beside the models.")
     ] = None,
     to: Annotated[
-        TrackerName | None, option(help="Export the curves to this tracker, not the models.")
+        TrackerName | None,
+        option(help="Export the training curves to this tracker, instead of the models."),
     ] = None,
     uri: Annotated[
-        str, option(metavar="ADDRESS", help="Server or database of MLflow; else mlflow.db.")
+        str, option(metavar="ADDRESS", help="MLflow server or database. Default: mlflow.db.")
     ] = "",
     trust: Trust = False,
 ) -> int:
@@ -190,7 +202,7 @@ def export(
         _export_models(run, format or ExportFormat.torch, twin, best, out, trust)
     elif format or twin or best or out:
         problem = "--to exports curves; --format, --twin, --best and --out are for models"
-        raise UsageError(codes.INVALID_OPTIONS, problem, fix="export them with a command each")
+        raise UsageError(codes.INVALID_OPTIONS, problem, fix="use two separate export commands")
     else:
         from p2pftl.core.plugins.registry import find_policy
         from p2pftl.experiments.trackers.export import export_run

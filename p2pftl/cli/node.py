@@ -12,7 +12,7 @@ from p2pftl.cli.site import admit_site
 from p2pftl.core.errors import P2pftlError
 from p2pftl.core.utils.terminal_text import print_text
 
-LEAST_SECONDS = 0.01  # a time limit of 0 would be none
+MIN_TIME_LIMIT = 0.01  # seconds; a limit of 0 would mean no limit
 
 
 def run_node(
@@ -24,7 +24,10 @@ def run_node(
     time_limit: float | None,
     stays: bool,
 ) -> int:
-    """Run this site's node, after the operator's consent; with `stays`, also after the end."""
+    """Get the operator's consent, run this site's node, and return the exit code.
+
+    With `stays`, the node waits for the next experiment after the current one ends.
+    """
     environment = dict(os.environ)  # before Ray or a scenario's code adds to it
     from p2pftl.live.consortium.standby import may_need_proposal, stand_by
     from p2pftl.live.site_run import run_site
@@ -34,8 +37,8 @@ def run_node(
     problem = ""
     began = time.monotonic()
 
-    def measure_rest() -> float | None:
-        return time_limit and max(time_limit - (time.monotonic() - began), LEAST_SECONDS)
+    def remaining_time() -> float | None:
+        return time_limit and max(time_limit - (time.monotonic() - began), MIN_TIME_LIMIT)
 
     try:
         view = choose_display(quiet)
@@ -43,22 +46,25 @@ def run_node(
     except P2pftlError as error:
         if not (stays and may_need_proposal(admission, error)):
             raise
-        print_text(problem := str(error), sys.stderr)
+        problem = str(error)
+        print_text(problem, sys.stderr)
     else:
         exit_code = report_outcome(outcome)
         if outcome.interrupted or not (stays or admission.consent.find_successor()):
             return exit_code
+    # Wait until the next experiment is approved, then restart the process to run it.
     if not admission.consent.find_successor():
         view = choose_display(quiet)
-        outcome = stand_by(admission, view=view, problem=problem, time_limit=measure_rest())
+        outcome = stand_by(admission, view=view, problem=problem, time_limit=remaining_time())
         if outcome.interrupted:
             return report_outcome(outcome)
-    return _start_again(environment, measure_rest())
+    return _restart_process(environment, remaining_time())
 
 
-def _start_again(environment: Mapping[str, str], time_limit: float | None) -> NoReturn:
-    """Replace this process by the same command, so that no code of the last experiment stays."""
-    limit = ["--time-limit", f"{time_limit:.2f}s"] if time_limit else []  # the last one counts
+def _restart_process(environment: Mapping[str, str], time_limit: float | None) -> NoReturn:
+    """Re-execute the current command, so that the previous experiment's code is unloaded."""
+    # The appended --time-limit overrides the one in the original command.
+    limit = ["--time-limit", f"{time_limit:.2f}s"] if time_limit else []
     sys.stdout.flush()
     sys.stderr.flush()
     os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:], *limit], environment)

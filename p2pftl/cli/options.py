@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-# For values whose default is none, or is told better by the help text.
+# For parameters that have no default, or whose help text describes the default.
 option = partial(typer.Option, show_default=False)
 argument = partial(typer.Argument, show_default=False)
 
@@ -29,7 +29,11 @@ ScenarioFile = Annotated[Path, argument(metavar="FILE", help="The scenario, a YA
 RunFolderArgument = Annotated[Path, argument(metavar="RUN", help="The folder of a run.")]
 Settings = Annotated[
     list[str] | None,
-    option("--set", metavar="KEY=VALUE", help="Change a key: --set training.lr=0.01. Repeatable."),
+    option(
+        "--set",
+        metavar="KEY=VALUE",
+        help="Override a scenario key, such as training.lr=0.01. Repeatable.",
+    ),
 ]
 Variant = Annotated[str | None, option(metavar="NAME", help="Use this variant of the scenario.")]
 Method = Annotated[
@@ -39,4 +43,4 @@ Method = Annotated[
         help="Replace the scenario's method: gossip, fedavg, local, pooled and others.",
     ),
 ]
-Seed = Annotated[int | None, option(min=0, metavar="N", help="Change the seed.")]
+Seed = Annotated[int | None, option(min=0, metavar="N", help="Override the scenario's seed.")]

@@ -11,11 +11,11 @@ if TYPE_CHECKING:
     from p2pftl.experiments.runner.finalize import RunOutcome
 
 DEGRADED_EXIT_CODE = 3
-TIME_LIMIT_EXIT_CODE = 124  # as of timeout(1)
+TIME_LIMIT_EXIT_CODE = 124  # the same as timeout(1)
 
 
 def report_outcome(outcome: RunOutcome) -> int:
-    """Print the closing lines, and return the exit code."""
+    """Print the final summary of a run or comparison, and return the exit code."""
     for line in outcome.lines:
         print_text(line)
     if outcome.stop_signal == signal.SIGALRM:

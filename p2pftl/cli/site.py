@@ -33,12 +33,16 @@ SiteFolder = Annotated[
 ]
 Accept = Annotated[
     str | None,
-    option(metavar="FINGERPRINT", help="Give consent without being asked.", rich_help_panel=PANEL),
+    option(
+        metavar="FINGERPRINT",
+        help="Consent to this fingerprint without a prompt.",
+        rich_help_panel=PANEL,
+    ),
 ]
 FederationArgument = Annotated[Path, argument(metavar="FILE", help="The .federation file.")]
 Which = Annotated[
     Path | None,
-    option("--federation", metavar="FILE", help="If the site is in several; else the newest."),
+    option("--federation", metavar="FILE", help="The federation to use. Default: the newest."),
 ]
 
 
@@ -61,17 +65,21 @@ def init(
     ] = None,
     callers: Annotated[
         list[str] | None,
-        option("--caller", metavar="AE", help="With --scanner: who may send. Repeatable."),
+        option(
+            "--caller",
+            metavar="AE",
+            help="With --scanner: an AE title that may send studies. Repeatable.",
+        ),
     ] = None,
     url: Annotated[
-        str | None, option("--url", metavar="URL", help="Where other sites reach this one.")
+        str | None, option("--url", metavar="URL", help="URL at which other sites reach this site.")
     ] = None,
     via: Annotated[
         str | None,
-        option("--via", metavar="SITE,...", help="Sites that keep an inbox for this one."),
+        option("--via", metavar="SITE,...", help="Relay sites that hold messages for this site."),
     ] = None,
     proxy: Annotated[
-        str | None, option("--proxy", metavar="URL", help="HTTP proxy for dialling out.")
+        str | None, option("--proxy", metavar="URL", help="HTTP proxy for outgoing connections.")
     ] = None,
     listen: Annotated[
         str | None,
@@ -82,7 +90,8 @@ def init(
         bool, typer.Option("--share-scores", help="Show the other sites this site's test scores.")
     ] = False,
     share_profile: Annotated[
-        bool, typer.Option("--share-profile", help="Show them rough counts of its patients.")
+        bool,
+        typer.Option("--share-profile", help="Show the other sites approximate patient counts."),
     ] = False,
     allow_non_private: Annotated[
         bool,
@@ -90,11 +99,15 @@ def init(
     ] = False,
     files_per_patient: Annotated[
         int | None,
-        option(min=1, metavar="N", help="Data without patients: N neighbouring files are one."),
+        option(
+            min=1,
+            metavar="N",
+            help="For data without patient IDs: treat N consecutive files as one patient.",
+        ),
     ] = None,
     folder: SiteFolder = DEFAULT_FOLDER,
 ) -> int:
-    """Create this site's folder and keys, and write the card for the organiser."""
+    """Create this site's folder and keys, and write its site card for the organiser."""
     from p2pftl.live.membership.site import create_site
 
     settings: dict[str, object] = {
@@ -108,10 +121,11 @@ def init(
     }
     if bool(scanners) != bool(callers):
         fix = "for example --scanner ct-01=CT01 --caller PACS"
-        raise UsageError(codes.INVALID_OPTIONS, "--scanner and --caller need each other", fix=fix)
+        problem = "--scanner and --caller must be used together"
+        raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
     if share_profile and not allow_non_private:
-        problem = "a profile has no differential privacy"
-        fix = "it needs --allow-non-private"
+        problem = "a shared data profile has no differential privacy"
+        fix = "sharing it needs --allow-non-private"
         raise UsageError(codes.INVALID_OPTIONS, problem, where="--share-profile", fix=fix)
     if callers:
         settings["pacs"] = {"callers": callers, **DEFAULT_PACS}
@@ -122,6 +136,7 @@ def init(
         share_profile=share_profile,
         allow_non_private=allow_non_private,
     )
+    # Summarise the configuration and the next steps for the operator.
     print_text(f"wrote {folder}: the private keys, and site.yaml with this site's limits")
     if site.config.twins and not allow_non_private:
         budget = site.config.limits.epsilon_budget
@@ -133,7 +148,7 @@ def init(
             print_text(f"{twin} reads {files.manifest or files.path}")
     if pacs := site.config.pacs:
         print_text(f"DICOM: {pacs.title} on {pacs.listen}; labels from {pacs.labels}")
-        print_text("to receive from other machines, or to send answers, edit pacs in site.yaml")
+        print_text("to receive from other machines, or to send results, edit pacs in site.yaml")
     _write_card(site)
     if address := site.config.bind_address:
         print_text(f"firewall: let the other sites reach TCP port {address[1]} of this machine")
@@ -142,7 +157,7 @@ def init(
 
 @app.command()
 def card(folder: SiteFolder = DEFAULT_FOLDER) -> int:
-    """Write this site's card again, after a change of its twins or addresses in site.yaml."""
+    """Regenerate the site card after changing the twins or addresses in site.yaml."""
     from p2pftl.live.membership.site import open_site
 
     site = open_site(folder)
@@ -153,7 +168,7 @@ def card(folder: SiteFolder = DEFAULT_FOLDER) -> int:
 
 @app.command()
 def renew(folder: SiteFolder = DEFAULT_FOLDER) -> int:
-    """Replace this site's keys and certificate, and write its new card."""
+    """Replace this site's keys and certificate, and write a new site card."""
     from p2pftl.live.membership.site import open_site
 
     site = open_site(folder)
@@ -176,7 +191,8 @@ def check(
         print_text(f"{finding.verdict:<7}{finding.subject}: {finding.text}")
         for table in finding.tables:
             _print_table(table)
-        failed += [finding.subject] * (finding.verdict == "FAILED")
+        if finding.verdict == "FAILED":
+            failed.append(finding.subject)
     if failed:
         problem = f"{format_count(len(failed), 'check')} failed: {', '.join(failed)}"
         raise UsageError(codes.SITE_CHECK_FAILED, problem, fix="see the lines above")
@@ -189,7 +205,7 @@ def status(
     folder: SiteFolder = DEFAULT_FOLDER,
     federation: Which = None,
 ) -> int:
-    """Show all sites as this one knows them."""
+    """Show the last known status of every site in the federation."""
     from p2pftl.live.admission import find_run_folder
     from p2pftl.live.membership.proposals import PROPOSED, ProposalStore
     from p2pftl.live.membership.records import format_fingerprint
@@ -204,8 +220,10 @@ def status(
         f"{terms.name}, fingerprint {format_fingerprint(terms.fingerprint)}, until {terms.ends}"
     )
     _print_network(view, site.config.name, 0 if terms.outline.cycle else terms.outline.rounds)
-    for table in list_narrow_tables(view.profiles) if len(view.profiles) > 1 else ():
-        _print_table(table)
+    if len(view.profiles) > 1:
+        for table in list_narrow_tables(view.profiles):
+            _print_table(table)
+    # Mention a pending proposal, unless the node's status above has already done so.
     if ProposalStore(site.folder, terms).is_pending() and not (
         view.is_current and PROPOSED in view.waiting
     ):
@@ -224,12 +242,15 @@ def status(
 
 @app.command()
 def confirm(
-    name: Annotated[str, argument(metavar="SITE", help="Site with a new card.")],
+    name: Annotated[str, argument(metavar="SITE", help="Name of the site with a new site card.")],
     folder: SiteFolder = DEFAULT_FOLDER,
     federation: Which = None,
     accept: Accept = None,
 ) -> int:
-    """Admit a card that the organiser has added or replaced; a running node follows at once."""
+    """Accept a site card that the organiser has added or replaced.
+
+    A running node applies the change immediately.
+    """
     from p2pftl.live.membership.cards import check_cards
     from p2pftl.live.membership.consent import check_fingerprint
 
@@ -245,16 +266,19 @@ def confirm(
         fix = (
             suggest_name(name, members.pending)
             if members.pending
-            else "the list comes by a running node, or by --federation FILE"
+            else "get the new member list by running the node, or with --federation FILE"
         )
-        raise UsageError(codes.NOT_A_MEMBER, f"the organiser has not added {name}", fix=fix)
+        problem = f"the organiser has not added {name} to the federation"
+        raise UsageError(codes.NOT_A_MEMBER, problem, fix=fix)
     new = members.pending[name]
     check_cards(members.listed.cards, consent.terms.outline.receivers)
     rows = [
         ("new card", f"{name}: {new.describe()}"),
-        ("gets", "models and statuses as the terms say"),
+        ("gets", "models and statuses, as specified in the federation terms"),
     ]
-    check_fingerprint(_ask(rows, accept, f"{name}'s card"), new.fingerprint, f"the card of {name}")
+    check_fingerprint(
+        _ask_for_consent(rows, accept, f"{name}'s card"), new.fingerprint, f"the card of {name}"
+    )
     consent.confirm([new.fingerprint])
     print_text(f"{name} is a member now")
     return 0
@@ -264,7 +288,10 @@ def confirm(
 def approve(
     folder: SiteFolder = DEFAULT_FOLDER, federation: Which = None, accept: Accept = None
 ) -> int:
-    """Show how a proposed experiment differs, and agree to it; a running node follows at once."""
+    """Review the changes in a proposed experiment, and approve it.
+
+    A running node switches to the experiment immediately.
+    """
     from p2pftl.live.consortium.approval import approve_proposal
     from p2pftl.live.membership.cards import announce_card
     from p2pftl.live.membership.consent import ConsentStore, find_current_file
@@ -273,7 +300,9 @@ def approve(
     site, present = find_federation(folder, federation)
     if federation:
         present = ConsentStore(site, find_current_file(site, read_federation(federation)).terms)
-    admission = approve_proposal(site, present, lambda rows: _ask(rows, accept, "the proposal"))
+    admission = approve_proposal(
+        site, present, lambda rows: _ask_for_consent(rows, accept, "the proposal")
+    )
     name = admission.file.terms.name
     print_text(f"approved {name}; the node changes to it now, or when p2pftl run starts it")
     for pending in admission.members.pending:
@@ -298,17 +327,17 @@ def service(
 def federate(
     files: Annotated[
         list[Path] | None,
-        argument(metavar="SCENARIO CARD...", help="A scenario, and each site's card."),
+        argument(metavar="SCENARIO CARD...", help="A scenario, followed by all site cards."),
     ] = None,
     out: Annotated[
-        Path | None, option("--out", metavar="FILE", help="NAME.federation if not given.")
+        Path | None, option("--out", metavar="FILE", help="Output file. Default: NAME.federation.")
     ] = None,
     settings: Annotated[
         list[str] | None,
-        option("--set", metavar="KEY=VALUE", help="Change a key of the scenario. Repeatable."),
+        option("--set", metavar="KEY=VALUE", help="Override a scenario key. Repeatable."),
     ] = None,
     days: Annotated[
-        int, typer.Option(min=0, max=3650, metavar="N", help="Days until it ends.")
+        int, typer.Option(min=0, max=3650, metavar="N", help="Days until the federation expires.")
     ] = 90,
     force: Annotated[bool, typer.Option("--force", help="Overwrite FILE.")] = False,
     after: Annotated[
@@ -321,7 +350,7 @@ def federate(
     ] = None,
     add: Annotated[
         list[Path] | None,
-        option("--add", metavar="CARD", help="With --update: add or replace a card."),
+        option("--add", metavar="CARD", help="With --update: add or replace a site card."),
     ] = None,
     remove: Annotated[
         list[str] | None, option("--remove", metavar="SITE", help="With --update: remove a site.")
@@ -336,6 +365,7 @@ def federate(
     from p2pftl.live.membership.site import open_site
     from p2pftl.live.organiser import create_federation, load_without_data, propose_experiment
 
+    # The command has three forms: create a federation, propose a follow-up, or update the members.
     is_update = bool(update and (add or remove) and not (files or out or settings or after))
     has_members = len(files or ()) == 1 if after else len(files or ()) > 1
     if not is_update and (update or add or remove or not has_members):
@@ -343,7 +373,7 @@ def federate(
             "p2pftl federate SCENARIO CARD..., SCENARIO --after FILE, or --update FILE with"
             " --add CARD or --remove SITE"
         )
-        raise UsageError(codes.INVALID_OPTIONS, "these arguments do not fit together", fix=fix)
+        raise UsageError(codes.INVALID_OPTIONS, "invalid combination of arguments", fix=fix)
     site = open_site(folder)
     if update:
         _update_members(site, update, add or (), remove or ())
@@ -353,23 +383,24 @@ def federate(
     scenario = load_without_data(path, settings or ())
     out = out or Path(f"{scenario.name}{FEDERATION_SUFFIX}")
     if not is_federation(out):
-        problem = f"must end with {FEDERATION_SUFFIX}"
+        problem = f"the output file name must end with {FEDERATION_SUFFIX}"
         raise UsageError(codes.INVALID_OPTIONS, problem, where=str(out), fix="change --out")
     if after and out.resolve() == after.resolve():
         fix = "give the scenario another name, or choose another file with --out"
-        raise UsageError(codes.OUTPUT_EXISTS, "is the present federation", where=str(out), fix=fix)
+        problem = "the output file would overwrite the current federation file"
+        raise UsageError(codes.OUTPUT_EXISTS, problem, where=str(out), fix=fix)
     if os.path.lexists(out) and not force:
         fix = "--force makes a new federation; --update changes its members"
-        raise UsageError(codes.OUTPUT_EXISTS, "exists", where=str(out), fix=fix)
+        raise UsageError(codes.OUTPUT_EXISTS, "the output file exists", where=str(out), fix=fix)
     if after:
         present = find_current_file(site, read_federation(after))
         file, notes = propose_experiment(scenario, path, present, site, out, days)
     else:
         file, notes = create_federation(scenario, path, [*map(read_card, cards)], site, out, days)
     listed = file.list_members().listed.cards
-    if vacant := file.terms.outline.receivers.keys() - {
-        name for card in listed for name in card.seats
-    }:
+    # Point out participants of the scenario that no site hosts yet.
+    hosted = {name for card in listed for name in card.seats}
+    if vacant := file.terms.outline.receivers.keys() - hosted:
         notes.append(f"no card has {', '.join(sorted(vacant))}; add one later with --update")
     _print_rows([(card.site, f"{card.describe()}; card {card.fingerprint}") for card in listed])
     for note in notes:
@@ -377,7 +408,10 @@ def federate(
     print_text(f"wrote {out}, valid until {file.terms.ends}")
     print_text(f"fingerprint {format_fingerprint(file.terms.fingerprint)}")
     if after:
-        print_text("next: this site's node spreads it; every site, also this: p2pftl site approve")
+        print_text(
+            "next: this site's node distributes the proposal; then every site, including this one,"
+            " runs p2pftl site approve"
+        )
     else:
         print_text(
             f"next: send each site the file and tell it the fingerprint; then p2pftl run {out}"
@@ -386,6 +420,7 @@ def federate(
 
 
 def _update_members(site: "Site", path: Path, add: Sequence[Path], remove: Sequence[str]) -> None:
+    """Add or remove site cards in a federation file, and print the next steps."""
     from p2pftl.live.membership.cards import read_card
     from p2pftl.live.membership.consent import find_current_file
     from p2pftl.live.membership.federation_file import read_federation
@@ -409,7 +444,7 @@ def _update_members(site: "Site", path: Path, add: Sequence[Path], remove: Seque
             " tells the others, who run p2pftl site confirm SITE"
         )
     else:
-        print_text("this site's node spreads it")
+        print_text("this site's node distributes the new member list")
 
 
 def is_federation(file: Path) -> bool:
@@ -418,7 +453,7 @@ def is_federation(file: Path) -> bool:
 
 
 def admit_site(file: Path, folder: Path, accept: str | None) -> "Admission":
-    """Admit a site to a federation, or to the last experiment that it has approved after that."""
+    """Admit a site to a federation, or to the latest follow-up experiment that it approved."""
     from p2pftl.live.admission import admit
     from p2pftl.live.membership.consent import check_fingerprint, find_current_file
     from p2pftl.live.membership.federation_file import read_federation
@@ -428,17 +463,18 @@ def admit_site(file: Path, folder: Path, accept: str | None) -> "Admission":
     site = open_site(folder)
     named = read_federation(file)
     path = find_current_file(site, named).path
-    admission = admit(site, path, lambda rows: _ask(rows, accept, path.name))
+    admission = admit(site, path, lambda rows: _ask_for_consent(rows, accept, path.name))
     if accept:  # also if consent was given before: a script must not run another federation
         check_fingerprint(accept, format_fingerprint(named.terms.fingerprint), file.name)
     return admission
 
 
-def _ask(rows: Sequence[tuple[str, str]], accept: str | None, subject: str) -> str:
-    """Show what the operator agrees to, and return the fingerprint that they give.
+def _ask_for_consent(rows: Sequence[tuple[str, str]], accept: str | None, subject: str) -> str:
+    """Show the terms to the operator, and return the fingerprint entered as consent.
 
-    The true one is not shown, so that it has to come from the sender by another channel. Only that
-    of a proposal is, which a known key has signed: typing it ties the approval to what was shown.
+    The correct fingerprint is not shown, so the operator must get it from the sender through
+    another channel. Proposals are the exception, because a known key has signed them. Typing a
+    proposal's fingerprint ties the approval to the terms that were shown.
     """
     _print_rows(rows, stderr=True)
     if accept is not None or not (sys.stdin and sys.stdin.isatty()):
@@ -450,6 +486,7 @@ def _ask(rows: Sequence[tuple[str, str]], accept: str | None, subject: str) -> s
 def _parse_twins(
     options: Sequence[str], scanners: Sequence[str], files_per_patient: int | None
 ) -> dict[str, dict[str, object]]:
+    """Convert the --twin and --scanner options to the `twins` section of site.yaml."""
     twins: dict[str, dict[str, object]] = {}
     for given in scanners:
         name, _, station = given.partition("=")
@@ -486,14 +523,14 @@ def _write_card(site: "Site") -> None:
     except OSError:
         fix = "run p2pftl site card in a folder that you can write to"
         raise UsageError(
-            codes.OUTPUT_NOT_WRITABLE, "cannot be written", where=str(file), fix=fix
+            codes.OUTPUT_NOT_WRITABLE, "the site card cannot be written", where=str(file), fix=fix
         ) from None
     print_text(f"wrote {file}: public keys only; send it to the organiser")
     print_text(f"card {made.fingerprint}")
 
 
 def find_federation(folder: Path, file: Path | None) -> tuple["Site", "ConsentStore"]:
-    """Return a site and its consent to the federation in `file`, else to the newest one."""
+    """Open a site and its consent record for the federation in `file`, or the newest one."""
     from p2pftl.live.membership.consent import ConsentStore, list_consents
     from p2pftl.live.membership.federation_file import read_federation
     from p2pftl.live.membership.site import open_site
@@ -510,6 +547,7 @@ def find_federation(folder: Path, file: Path | None) -> tuple["Site", "ConsentSt
 
 
 def _print_network(view: "NetworkView", own: str, rounds: int) -> None:
+    """Print a status table with one row per twin, followed by any problems and notices."""
     from p2pftl.live.membership.cards import announce_card
     from p2pftl.live.pacs.store import OUT_OF_SERVICE
     from p2pftl.reporting.results.formatting import format_bytes, format_seconds
@@ -521,19 +559,19 @@ def _print_network(view: "NetworkView", own: str, rounds: int) -> None:
     for name, site in view.sites.items():
         heard = "never" if site.age is None else f"{format_seconds(site.age)} ago"
         place = (name, "this site" if name == own else heard)
-        rows += [
-            (
-                *place, twin,
-                (one.state if site.present or one.state == "done" else "absent")
-                + f", scanner {one.scanner}" * (one.scanner in OUT_OF_SERVICE),
-                f"{one.round}" + f"/{rounds}" * bool(rounds),
-                format_seconds(one.busy_seconds) if one.busy_seconds else "-",
-                format_bytes(one.bytes_sent),
-                ", ".join(f"{count} {code}" for code, count in one.refused.items()) or "0",
-            )
-            for twin, one in site.twins.items()
-        ] or [(*place, "", "relay" if site.present else "absent", "", "", "", "")]  # fmt: skip
-        notes += [f"{name}: {site.problem}"] * bool(site.problem)
+        for twin, status in site.twins.items():
+            state: str = status.state if site.present or status.state == "done" else "absent"
+            if status.scanner in OUT_OF_SERVICE:
+                state += f", scanner {status.scanner}"
+            progress = f"{status.round}/{rounds}" if rounds else f"{status.round}"
+            busy = format_seconds(status.busy_seconds) if status.busy_seconds else "-"
+            sent = format_bytes(status.bytes_sent)
+            refused = ", ".join(f"{count} {code}" for code, count in status.refused.items())
+            rows.append((*place, twin, state, progress, busy, sent, refused or "0"))
+        if not site.twins:
+            rows.append((*place, "", "relay" if site.present else "absent", "", "", "", ""))
+        if site.problem:
+            notes.append(f"{name}: {site.problem}")
     _print_rows(rows, has_header=True)
     notes += map(announce_card, view.pending)
     if view.is_current:

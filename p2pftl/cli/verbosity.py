@@ -20,14 +20,14 @@ class _StderrHandler(logging.Handler):
         self._file = None if sys.stderr.isatty() else sys.stderr
 
     def emit(self, record: logging.LogRecord) -> None:
-        if record.name != notices.name:  # these are on standard output
+        if record.name != notices.name:  # notices are already printed on standard output
             with suppress(OSError):
                 print_text(self.format(record), self._file or sys.stderr)
 
 
 def _show_log(ctx: typer.Context, count: int) -> None:
     if count and sys.stderr is not None:
-        # The option may stand both before and after the name of the command.
+        # The option may appear both before and after the command name.
         handler = ctx.meta.setdefault(__name__, _StderrHandler())
         handler.setLevel(logging.DEBUG if count > 1 or handler.level else logging.INFO)
         ctx.find_root().with_resource(attach_handler(handler))
@@ -43,6 +43,6 @@ Verbose = Annotated[
         expose_value=False,
         metavar="",
         show_default=False,
-        help="Show the log on standard error; -vv with details.",
+        help="Show the log on standard error. Use -vv for more detail.",
     ),
 ]

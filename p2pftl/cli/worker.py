@@ -1,4 +1,4 @@
-"""Run the commands that a comparison sends, so that its runs share one import of torch.
+"""Execute the runs of a comparison in one worker process, so that torch is imported once.
 
 Each line of the standard input is a JSON list: a log file, then the arguments of a command. The
 exit code is written to the standard output as one byte. The first failure ends the process.

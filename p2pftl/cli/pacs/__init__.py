@@ -1,4 +1,4 @@
-"""Commands for the DICOM side of a site.
+"""Commands that manage a site's PACS connection, received studies and serving models.
 
-May import what `cli` may.
+May import the same packages as `cli`.
 """

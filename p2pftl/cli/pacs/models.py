@@ -1,4 +1,4 @@
-"""Define the commands that show and choose the model that answers the PACS."""
+"""Define the commands that list and select the model that produces PACS results."""
 
 from __future__ import annotations
 
@@ -17,18 +17,20 @@ if TYPE_CHECKING:
     from p2pftl.live.membership.site import Site
     from p2pftl.live.pacs.store import StudyStore
 
-Twin = Annotated[str | None, option(metavar="NAME", help="The twin, if several have models.")]
+Twin = Annotated[
+    str | None, option(metavar="NAME", help="Twin name. Required if several twins have models.")
+]
 
 
 def models(folder: SiteFolder = DEFAULT_FOLDER) -> int:
-    """Show the kept models with their validation scores, and which one answers the PACS."""
+    """List the stored models, their validation scores, and which one serves the PACS."""
     from p2pftl.live.pacs.models import explain_obstacle, get_serving, is_at_chance, is_kept
     from p2pftl.reporting.report.terminal.console import TerminalConsole, format_table
     from p2pftl.reporting.results.table import Table
 
     headings = ["twin", "model", "time", "round", "score", "to match", "patients", "state"]
     rows = []
-    obstacles = {}  # of each twin's newest model
+    obstacles = {}  # why each twin's newest model cannot serve
     with _open_store(folder) as store:
         for row in store.query("SELECT * FROM models ORDER BY twin, rowid"):
             twin = row["twin"]
@@ -62,12 +64,16 @@ def models(folder: SiteFolder = DEFAULT_FOLDER) -> int:
 
 def pin(
     hash: Annotated[
-        str, argument(metavar="[HASH]", help="Its first digits; else the present model.")
+        str,
+        argument(metavar="[HASH]", help="Start of the model's hash. Default: the serving model."),
     ] = "",
     twin: Twin = None,
     folder: SiteFolder = DEFAULT_FOLDER,
 ) -> int:
-    """Let one model answer unless it is at chance; a running node follows at once."""
+    """Pin the model that produces PACS results.
+
+    A model that performs at chance level cannot be pinned. A running node switches immediately.
+    """
     from p2pftl.live.pacs.models import pin_model
 
     with _open_store(folder) as store:
@@ -77,7 +83,7 @@ def pin(
 
 
 def rollback(twin: Twin = None, folder: SiteFolder = DEFAULT_FOLDER) -> int:
-    """Go back to the model that answered before, and pin it."""
+    """Roll back to the model that previously served the PACS, and pin it."""
     from p2pftl.live.pacs.models import roll_back_model
 
     with _open_store(folder) as store:
@@ -87,13 +93,13 @@ def rollback(twin: Twin = None, folder: SiteFolder = DEFAULT_FOLDER) -> int:
 
 
 def unpin(twin: Twin = None, folder: SiteFolder = DEFAULT_FOLDER) -> int:
-    """Let new models answer again if they score no worse."""
+    """Unpin the serving model, so that a new model can replace it if it scores no worse."""
     from p2pftl.live.pacs.models import unpin_model
 
     with _open_store(folder) as store:
         twin = _choose_twin(store, twin)
         unpin_model(store, twin)
-    print_text(f"{twin}: the next model that scores no worse will answer")
+    print_text(f"{twin}: the next model that scores no worse will serve the PACS")
     return 0
 
 
@@ -101,12 +107,12 @@ COMMANDS = (models, pin, rollback, unpin)
 
 
 def open_receiving_site(folder: Path) -> Site:
-    """Return the site in a folder; raise E640 unless it receives studies."""
+    """Open the site in `folder`, and raise E640 if it has no PACS configuration."""
     from p2pftl.live.membership.site import open_site
 
     site = open_site(folder)
     if site.config.pacs is None:
-        problem = "this site receives no studies"
+        problem = "this site is not configured to receive studies"
         fix = "add the section pacs to site.yaml"
         raise UsageError(codes.INVALID_SITE, problem, where=str(folder), fix=fix)
     return site
@@ -128,4 +134,4 @@ def _choose_twin(store: StudyStore, named: str | None) -> str:
 
 
 def _print_pinned(twin: str, hash: str) -> None:
-    print_text(f"{twin}: model {hash} answers, and is pinned until p2pftl site unpin")
+    print_text(f"{twin}: model {hash} serves the PACS, and is pinned until p2pftl site unpin")

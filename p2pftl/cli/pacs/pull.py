@@ -32,17 +32,19 @@ def pull(
     ],
     folder: SiteFolder = DEFAULT_FOLDER,
     rate: Annotated[
-        float, option("--rate", metavar="N", help="Most studies to fetch in a minute.")
+        float, option("--rate", metavar="N", help="Maximum number of studies to fetch per minute.")
     ] = 30,
     twin: Annotated[
         str | None,
         option(
-            "--twin", metavar="NAME", help="Which of several twins gets other scanners' studies."
+            "--twin",
+            metavar="NAME",
+            help="The twin that receives studies from scanners without a twin.",
         ),
     ] = None,
     federation: Which = None,
 ) -> int:
-    """Fetch studies from the archive, to learn from them. The node may be running."""
+    """Fetch training studies from the PACS archive. Safe while the node is running."""
     from p2pftl.live.pacs.intake.service import check_writable
     from p2pftl.live.pacs.pull.cohort import read_cohort
     from p2pftl.live.pacs.pull.feeder import Feeder
@@ -50,16 +52,16 @@ def pull(
     from p2pftl.reporting.report.terminal.progress_bar import ProgressBar
 
     if not rate > 0:
-        raise UsageError(codes.INVALID_OPTIONS, "--rate is not above 0", fix="for example 30")
+        raise UsageError(codes.INVALID_OPTIONS, "--rate must be above 0", fix="for example 30")
     site, settings, source = _open_site(folder, federation)
     twin = _choose_twin(site, twin)
     lines = read_cohort(cohort, source)
     report = cohort.with_name(f"{cohort.stem}.missing.csv")
     check_writable(cohort.absolute().parent)
-    feeder = Feeder(settings, site.config.scanners, site.open_store, source, _say)
+    feeder = Feeder(settings, site.config.scanners, site.open_store, source, _print_unless_info)
     with feeder, closing(ProgressBar()) as bar:
         report.unlink(missing_ok=True)
-        puller = Puller(settings, source, feeder, twin, rate, _say)
+        puller = Puller(settings, source, feeder, twin, rate, _print_unless_info)
         problems = puller.pull(lines, lambda done: bar.show_progress("pulling", done, len(lines)))
     here = f"{len(lines) - len(problems)} of {format_count(len(lines), 'line')} of the cohort"
     print_text(f"{here} complete; studies fetched in this run: {puller.fetched}")
@@ -69,7 +71,7 @@ def pull(
 
 
 def _open_site(folder: Path, federation: Which) -> tuple[Site, PacsSettings, DicomSource]:
-    """Return a site that can pull, its settings for that, and the federation's data source."""
+    """Open a site with an archive, and return it with its PACS settings and data source."""
     from p2pftl.data.dicom.folder import DicomSource
     from p2pftl.live.admission import find_run_folder
     from p2pftl.live.pacs.intake.service import check_intake
@@ -78,20 +80,20 @@ def _open_site(folder: Path, federation: Which) -> tuple[Site, PacsSettings, Dic
     site, consent = find_federation(folder, federation)
     settings = site.config.pacs
     if settings is None or settings.archive is None:
-        problem = "this site has no archive"
+        problem = "this site has no archive configured to pull studies from"
         fix = "add to pacs: archive: {at: AE@HOST:PORT}"
         raise UsageError(codes.INVALID_SITE, problem, where=str(folder / "site.yaml"), fix=fix)
     source = restore_source(find_run_folder(site, consent.terms))
     check_intake(settings, source)
     assert isinstance(source, DicomSource)
-    # The node reads pacs.labels; here a missing table would look like a fault of the cohort.
+    # Only the node reads pacs.labels. Here, a missing table would look like a cohort error.
     return site, replace(settings, labels=None), source
 
 
 def _choose_twin(site: Site, named: str | None) -> str:
     twins = [*site.config.scanners]
     if named is not None and named not in twins:
-        problem = f"{named} is no twin with a scanner"
+        problem = f"{named} has no scanner in site.yaml"
         fix = f"allowed: {', '.join(twins)}"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
     return named or (twins[0] if len(twins) == 1 else "")
@@ -106,9 +108,9 @@ def _report_problems(report: Path, problems: Mapping[CohortLine, str], twin: str
     write_missing(report, {line: PROBLEMS[problem] for line, problem in problems.items()})
     print_text(f"{report} lists them; the same command tries them again")
     if not twin and "unusable" in problems.values():
-        print_text("studies of other scanners are dropped unless --twin says who gets them")
+        print_text("studies of other scanners are dropped unless --twin assigns them to a twin")
 
 
-def _say(line: str, tone: str) -> None:
+def _print_unless_info(line: str, tone: str) -> None:
     if tone != "info":
         print_text(line)

@@ -16,15 +16,17 @@ from p2pftl.core.utils.terminal_text import print_text
 
 def study(
     folder: SiteFolder = DEFAULT_FOLDER,
-    resend: Annotated[bool, option("--resend", help="Send its answers again.")] = False,
+    resend: Annotated[
+        bool, option("--resend", help="Send the study's PACS results again.")
+    ] = False,
 ) -> int:
-    """Ask for an accession number or a study's UID, and say what became of that study."""
+    """Prompt for an accession number or study UID, and show how that study was processed."""
     from p2pftl.live.pacs.study_history import describe_study, find_study_keys, resend_answers
 
     site = open_receiving_site(folder)
     are_answers_on = bool(site.config.pacs and site.config.pacs.answers)
     if resend and not are_answers_on:
-        problem = "this site sends no answers"
+        problem = "this site is not configured to send PACS results"
         fix = "set pacs.answers.to in site.yaml"
         raise UsageError(codes.INVALID_SITE, problem, where=str(folder), fix=fix)
     if not (name := ask_for_id("AccessionNumber or StudyInstanceUID").strip()):
@@ -34,10 +36,12 @@ def study(
     with closing(site.open_store()) as store:
         studies = find_study_keys(store, name)
         for number, key in enumerate(studies, 1):
-            lines = [f"study {number} of {len(studies)} with this number"] * (len(studies) > 1)
+            lines = []
+            if len(studies) > 1:
+                lines.append(f"study {number} of {len(studies)} with this number")
             lines += describe_study(store, key, are_answers_on=are_answers_on)
             if resend:
-                lines += resend_answers(store, key) or ["no series of it is to have an answer"]
+                lines += resend_answers(store, key) or ["no series qualifies for a PACS result"]
             for line in lines:
                 print_text(line)
     return 0

@@ -19,14 +19,14 @@ if TYPE_CHECKING:
 NOT_UNDONE = (
     "models that are trained or shared, and statistics that are sent, still contain the patient."
     " The twin stops using the images from its next round",
-    "gossip_lda with privacy: a patient who was released stays in the shared head, behind its"
-    " noise, and leaves this site's own head",
+    "gossip_lda with privacy: a patient whose statistics were released stays in the shared head,"
+    " protected by the noise, and is removed from this site's local head",
     "gossip_lda with only a secure sum: a patient who was in a sum stays in it, and in all later"
     " models of the federation",
-    "gossip_lda with neither: the patient leaves the next record, with a group of others as cover"
-    " unless limits.min_patients is 1",
+    "gossip_lda with neither: the patient is removed from the next record, together with other"
+    " patients as cover unless limits.min_patients is 1",
     "gradient methods: the weights keep the patient's influence",
-    "answers that are in the PACS stay there",
+    "results that were already sent to the PACS stay there",
     "the row in the hospital's table of labels stays, and is ignored",
     "the exposures stay in the scanner's log, without an identity",
     "keyed hashes stay in split.json, in the privacy ledger, and in the index so that later objects"
@@ -40,7 +40,7 @@ def withdraw(
         str | None,
         argument(
             metavar="[PATIENT_ID]",
-            help="Leave it out to be asked, so that it stays out of the shell's history.",
+            help="Omit the ID to be prompted for it, which keeps it out of the shell history.",
         ),
     ] = None,
     folder: SiteFolder = DEFAULT_FOLDER,
@@ -52,7 +52,10 @@ def withdraw(
         bool, option("--in-advance", help="Also withdraw a patient who has no study here yet.")
     ] = False,
 ) -> int:
-    """Delete a patient's received studies, and refuse later ones. The node may be running."""
+    """Delete a patient's received studies, and reject future ones.
+
+    Safe while the node is running.
+    """
     from p2pftl.data.dicom.patient_ids import names_nobody
     from p2pftl.live.membership.site import open_site
     from p2pftl.live.pacs.intake.withdrawal import withdraw_patient
@@ -60,8 +63,8 @@ def withdraw(
 
     site = open_site(folder)
     if site.config.pacs is None and not (folder / PACS_FOLDER).is_dir():
-        problem = "this site receives no studies"
-        fix = "delete the patient in the twins' folders"
+        problem = "this site is not configured to receive studies"
+        fix = "delete the patient's files from the twins' data folders"
         raise UsageError(codes.INVALID_SITE, problem, where=str(folder), fix=fix)
     patient = (ask_for_id("PatientID") if patient is None else patient).strip()
     if names_nobody(patient):
@@ -74,7 +77,7 @@ def withdraw(
 
 
 def _find_patient(store: StudyStore, patient_id: str, issuer: str, in_advance: bool) -> str:
-    """Return the key of the patient who is meant, or raise a UsageError."""
+    """Resolve a PatientID and issuer to one pseudonymous key, or raise `UsageError`."""
     from p2pftl.live.pacs.intake.withdrawal import find_namesakes
     from p2pftl.live.pacs.patient_keys import drop_issuer, may_be_same
 
@@ -85,8 +88,8 @@ def _find_patient(store: StudyStore, patient_id: str, issuer: str, in_advance: b
         problem = f"{len(with_issuer)} patients have this PatientID, and nothing was changed"
         fix = "name the IssuerOfPatientID with --issuer, as the PACS shows it"
     elif not (found or in_advance):
-        problem = f"this site has no study with this PatientID{' and issuer' * bool(issuer)},"
-        problem += " and nothing was changed"
+        searched = "PatientID and issuer" if issuer else "PatientID"
+        problem = f"this site has no study with this {searched}, and nothing was changed"
         fix = "check capitals and leading zeros; --in-advance refuses later studies"
     else:
         return with_issuer.pop() if with_issuer else named
@@ -94,7 +97,7 @@ def _find_patient(store: StudyStore, patient_id: str, issuer: str, in_advance: b
 
 
 def ask_for_id(name: str) -> str:
-    """Read one line, so that an id stays out of the shell's history."""
+    """Prompt for an identifier on stdin, which keeps it out of the shell history."""
     if sys.stdin.isatty():
         print_text(f"type the {name}:", sys.stderr)
     return sys.stdin.readline()
@@ -110,9 +113,9 @@ def _print_result(done: Withdrawal) -> None:
     print_text(
         f"deleted {done.series} series with {format_count(done.images, 'image')},"
         f" {format_count(done.masks, 'mask')}, {format_count(done.waiting, 'waiting object')} and"
-        f" {format_count(done.answers, 'unsent answer')}, with their originals and labels"
+        f" {format_count(done.answers, 'unsent PACS result')}, with their originals and labels"
     )
     print_text("cleared the caches of decoded images and features")
-    print_text("Objects of this patient are dropped from now on. This is not undone:")
+    print_text("Objects of this patient are dropped from now on. The withdrawal has these limits:")
     for line in NOT_UNDONE:
         print_text(f"  - {line}")

@@ -1,4 +1,4 @@
 """The `p2pftl twin` commands: inspect, watch and quality-check a scanner.
 
-May import what `cli` may import.
+May import the same packages as `cli`.
 """

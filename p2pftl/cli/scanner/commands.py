@@ -40,14 +40,14 @@ app = typer.Typer(
     no_args_is_help=True,
     rich_markup_mode="rich",
     help=(
-        "The scanner of a twin: state, log and quality assurance. Start with [bold]p2pftl"
+        "Inspect the state, log and quality assurance of scanners. Start with [bold]p2pftl"
         " twin simulate --out DIR[/bold]."
     ),
 )
 
 
 Place = Annotated[
-    Path, argument(metavar="RUN_OR_DIR", help="Folder of a run or of twins, or one device log.")
+    Path, argument(metavar="RUN_OR_DIR", help="A run folder, a folder of device logs, or one log.")
 ]
 Name = Annotated[str, argument(metavar="NAME", help="Name of the twin.")]
 AnyName = Annotated[
@@ -57,12 +57,12 @@ Local = Annotated[
     bool,
     typer.Option(
         "--local",
-        help="Include private values: hashed serial number, dates of the hardware.",
+        help="Include private values: the hashed serial number and hardware dates.",
     ),
 ]
-Out = Annotated[Path, typer.Option(metavar="DIR", help="Folder of the twins.")]
+Out = Annotated[Path, typer.Option(metavar="DIR", help="Output folder for the twins' logs.")]
 PollInterval = Annotated[
-    float, typer.Option(min=0.05, max=3600, metavar="S", help="Seconds between two checks.")
+    float, typer.Option(min=0.05, max=3600, metavar="S", help="Seconds between checks for files.")
 ]
 SeriesTimeout = Annotated[
     float,
@@ -80,13 +80,15 @@ PatientRule = Annotated[
     option(
         "--phantom-patient",
         metavar="PATTERN",
-        help='Pattern of the patient IDs of phantoms, such as "QA*".',
+        help='Treat scans whose patient ID matches this pattern as phantoms, such as "QA*".',
     ),
 ]
 ProtocolRule = Annotated[
     str,
     option(
-        "--phantom-protocol", metavar="PATTERN", help="Pattern of the protocol names of phantoms."
+        "--phantom-protocol",
+        metavar="PATTERN",
+        help="Treat scans whose protocol name matches this pattern as phantoms.",
     ),
 ]
 LimitsFile = Annotated[
@@ -99,23 +101,27 @@ LimitsFile = Annotated[
 ]
 KernelsFile = Annotated[
     Path | None,
-    option("--kernels", metavar="FILE", help="YAML file whose key `kernels` adds some."),
+    option(
+        "--kernels",
+        metavar="FILE",
+        help="YAML file that defines custom reconstruction kernels under `kernels`.",
+    ),
 ]
 ShownProtocols = Annotated[
     list[str] | None,
     option(
         "--show-protocol",
         metavar="PATTERN",
-        help="Protocol names that hold no patient data and are kept whole. Repeatable.",
+        help="Keep matching protocol names unredacted. They must hold no patient data. Repeatable.",
     ),
 ]
 
 
 @app.command()
 def show(place: Place, name: AnyName = None, local: Local = False) -> int:
-    """Show the known values of a scanner with their time and source.
+    """Show the current state of a scanner, with the time and source of each value.
 
-    Without NAME one line per twin.
+    Without NAME, print one line per twin.
     """
     from p2pftl.scanner.readers.header_text import describe_model
     from p2pftl.scanner.state import text_view
@@ -171,7 +177,7 @@ def history(
 
 @app.command()
 def dose(place: Place, name: AnyName = None) -> int:
-    """Show DLP and CTDIvol of each protocol of a watched scanner: median and quartiles."""
+    """Show the median and quartiles of a scanner's dose (DLP and CTDIvol) per protocol."""
     from p2pftl.scanner.state import text_view
 
     for twin in _list_twin_names(place, name):
@@ -187,13 +193,15 @@ def page(
         Path | None, option(metavar="DIR", help="Folder to write to; RUN_OR_DIR/pages by default.")
     ] = None,
     days: Annotated[
-        int, typer.Option(min=1, metavar="N", help="Days that the charts reach back.")
+        int, typer.Option(min=1, metavar="N", help="Number of past days to show in the charts.")
     ] = 180,
 ) -> int:
     """Write a web page for each scanner, an overview, and CSV of phantoms, doses and incidents."""
     if out is None and place.is_file():
         raise UsageError(
-            codes.INVALID_OPTIONS, "the page of one log has no folder", fix="give --out DIR"
+            codes.INVALID_OPTIONS,
+            "a single log file has no default output folder",
+            fix="give --out DIR",
         )
     names = _list_twin_names(place, None)
     run = _find_run_folder(place)
@@ -207,15 +215,17 @@ def verify(
     name: AnyName = None,
     head: Annotated[
         str,
-        option(metavar="HASH", help="Expected hash of the last entry, to detect a missing end."),
+        option(metavar="HASH", help="Expected hash of the last entry, to detect truncation."),
     ] = "",
 ) -> int:
-    """Check that no entry of a log was changed, removed or moved."""
+    """Verify that no entry of a scanner's log was changed, removed or reordered."""
     from p2pftl.scanner.state import text_view
 
     names = _list_twin_names(place, name)
     if head and len(names) > 1:
-        raise UsageError(codes.INVALID_OPTIONS, "--head belongs to one twin", fix="give its NAME")
+        raise UsageError(
+            codes.INVALID_OPTIONS, "--head requires a single twin", fix="give its NAME"
+        )
     for twin in names:
         print_text(text_view.verify_device_log(place, twin, expected=head.lower()))
     return 0
@@ -231,12 +241,15 @@ def simulate(
         list[str] | None,
         option(
             metavar="TEXT",
-            help='Such as "hu_drift twin=ct-02 at=60 rate=0.5" (day 60, HU per day). Repeatable.',
+            help='A fault to inject, such as "hu_drift twin=ct-02 at=60 rate=0.5" (day 60, HU per'
+            " day). Repeatable.",
         ),
     ] = None,
     phantoms: Annotated[
         int,
-        typer.Option(min=0, max=100, help="Write the phantoms of this many last days as DICOM."),
+        typer.Option(
+            min=0, max=100, help="Number of final days whose phantom scans are saved as DICOM."
+        ),
     ] = 0,
 ) -> int:
     """Simulate a few scanners over months and write their logs."""
@@ -257,27 +270,27 @@ def simulate(
 
 @app.command()
 def qa(
-    places: Annotated[list[Path], argument(metavar="FILES_OR_DIR", help="DICOM of a phantom.")],
+    places: Annotated[list[Path], argument(metavar="FILES_OR_DIR", help="DICOM phantom scans.")],
     limits: LimitsFile = None,
     kernels: KernelsFile = None,
     scanner: Annotated[str, option(metavar="NAME", help="Name of the scanner in --limits.")] = "",
     list_files: Annotated[
         bool,
         typer.Option(
-            "--list-files", help="Print the paths of files not measured; they can name patients."
+            "--list-files", help="Print the paths of skipped files. Paths may identify patients."
         ),
     ] = False,
 ) -> int:
-    """Measure water, CatPhan and ACR phantoms, and judge each protocol day by day.
+    """Measure water, CatPhan and ACR phantoms, and check the limits per protocol and day.
 
-    Exit code 1 if one fails.
+    Exits with code 1 if any check fails.
     """
     from p2pftl.scanner.monitor.external_phantoms import check_phantom_files
 
     for place in places:
         _require_path(place, "give files, or the folder that holds them")
     if scanner and not limits:
-        problem = "--scanner names an entry of --limits"
+        problem = "--scanner selects an entry of the limits file, so it requires --limits"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix="leave it out")
     policy = _load_limits(limits)
     report = check_phantom_files(places, policy, scanner, _load_site_rule(kernels))
@@ -288,13 +301,19 @@ def qa(
 
 
 def _print_refused_files(refused: Mapping[str, Sequence[Path]], list_files: bool) -> None:
-    """Print a count for each reason; paths only on request, as they can name patients."""
+    """Print how many files could not be measured, grouped by reason.
+
+    Paths are printed only with `list_files`, because they may identify patients.
+    """
     for code, paths in sorted(refused.items()):
         reason = _UNMEASURED_REASONS.get(code, "see docs/reference/errors.md")
         line = f"not measured: {code}, {format_count(len(paths), 'file')}: {reason}"
-        print_text(line if list_files else f"{line}; --list-files shows the paths")
-        for path in paths if list_files else ():
-            print_text(f"  {path}")
+        if list_files:
+            print_text(line)
+            for path in paths:
+                print_text(f"  {path}")
+        else:
+            print_text(f"{line}; --list-files shows the paths")
 
 
 @app.command()
@@ -302,7 +321,7 @@ def watch(
     folder: Annotated[Path, argument(metavar="DIR", help="Folder that DICOM files arrive in.")],
     out: Out = Path("twins"),
     once: Annotated[
-        bool, typer.Option("--once", help="Read the files that are there, then stop.")
+        bool, typer.Option("--once", help="Process the existing files, then exit.")
     ] = False,
     every: PollInterval = 1.0,
     series_timeout: SeriesTimeout = 5.0,
@@ -319,7 +338,7 @@ def watch(
 ) -> int:
     """Watch a folder and update one twin per scanner with its DICOM files, until Ctrl-C.
 
-    Alarms are printed and can be handed on. Exit code 1 if a scanner is in quarantine.
+    Alarms are printed and can be forwarded. Exits with code 1 if a scanner is in quarantine.
     """
     from p2pftl.scanner.monitor.watch import watch_folder
 
@@ -358,7 +377,7 @@ def service(
             " inspection or baseline.",
         ),
     ],
-    by: Annotated[str, option(metavar="ROLE", help="Role of who did it.")],
+    by: Annotated[str, option(metavar="ROLE", help="Role of the person who did the service.")],
     part: Annotated[str, option(metavar="TEXT", help="Part that was serviced.")] = "",
     note: Annotated[str, option(metavar="TEXT", help="Free text for the log.")] = "",
     hours: Annotated[
@@ -369,11 +388,15 @@ def service(
         option(
             formats=["%Y-%m-%dT%H:%M", "%Y-%m-%dT%H:%M%z"],
             metavar="TIME",
-            help="When it was done, if not now: 2025-03-01T14:30, in local time or with +0100.",
+            help="Time of the service, such as 2025-03-01T14:30, in local time or with an offset"
+            " like +0100. Default: now.",
         ),
     ] = None,
 ) -> int:
-    """Record a service of a watched scanner; one that was stopped must pass new phantoms."""
+    """Record maintenance on a watched scanner.
+
+    A scanner that was out of service must then pass new phantom scans.
+    """
     from p2pftl.scanner.monitor.service import record_service
 
     t = at.timestamp() if at else time.time()
@@ -397,7 +420,7 @@ def _load_limits(file: Path | None) -> "QaPolicy | None":
 def _load_site_rule(
     file: Path | None, patient: str = "", protocol: str = "", shown: Sequence[str] | None = None
 ) -> "SitePhantomRule":
-    """Return the patterns of a site, with the kernels that `file` adds."""
+    """Build the site's rules for recognising phantoms, with custom kernels from `file`."""
     from p2pftl.scanner.readers.headers import SitePhantomRule
 
     kernels = {}
@@ -426,7 +449,7 @@ def _list_twin_names(place: Path, name: str | None) -> list[str]:
 
 
 def _get_device_day(place: Path) -> float:
-    """Return the length of a device day in s, from the scenario if `place` belongs to a run."""
+    """Return the seconds per scanner day, taken from the scenario for a simulated run."""
     from p2pftl.scanner.state.tube import SECONDS_PER_DAY
 
     run = _find_run_folder(place)
@@ -456,7 +479,7 @@ def _refuse_file(out: Path) -> None:
     if out.is_file():
         raise UsageError(
             codes.OUTPUT_NOT_WRITABLE,
-            "is a file, not a folder",
+            "the output path is a file, not a folder",
             where=out.name,
             fix="choose another --out",
         )

@@ -18,8 +18,8 @@ AlarmCommand = Annotated[
     str,
     option(
         metavar="CMD",
-        help="Shell command to run for each alarm; it gets JSON on its input, and"
-        " $P2PFTL_ALARM_TEXT.",
+        help="Shell command to run for each alarm. It receives the alarm as JSON on stdin, and as"
+        " text in $P2PFTL_ALARM_TEXT.",
     ),
 ]
 AlarmFile = Annotated[
@@ -36,9 +36,9 @@ AlarmTimeout = Annotated[
 
 
 class Monitor:
-    """Raise the alarms of the twins in `out`, and keep their pages up to date.
+    """A context manager that sends scanner alarms and keeps the scanners' web pages current.
 
-    `once` says that there is one update only. For the other arguments see `create_alarm_channels`.
+    Set `once` if there will be only one update. See `create_alarm_channels` for the alarm options.
 
     Raises:
         UsageError: E613 if the file or the webhook cannot be used
@@ -75,7 +75,7 @@ class Monitor:
         return any(alarm.in_quarantine for alarm in self._dispatcher.alarms)
 
     def update(self, logs: Mapping[str, "DeviceLog"]) -> None:
-        """Take the logs of all twins after a poll."""
+        """Send new alarms and refresh the pages from the twins' latest logs."""
         has_news = self._dispatcher.update(logs)
         self._pages.update(logs, urgent=has_news)
 
@@ -87,9 +87,9 @@ def write_pages(
 
     Args:
         place: folder of a run or of twins, or one device log
-        run: folder of the run that they belong to, whose plan has their limits; None if none
+        run: the run folder whose plan has the scanners' limits, or None outside a run
         out: folder to write to, None for `pages` in `place`
-        days: days that the charts reach back
+        days: number of past days to show in the charts
     """
     from p2pftl.reporting.report.scanner.watch_pages import PAGES_FOLDER, write_watch_pages
 
@@ -101,7 +101,10 @@ def write_pages(
 def load_scanner_records(
     place: Path, names: Sequence[str], run: Path | None, now: float, days: int
 ) -> list["ScannerRecord"]:
-    """Read what the pages show at the time `now`, POSIX seconds; the rest as of `write_pages`."""
+    """Load the data for each scanner's web page from its device log.
+
+    `now` is a POSIX timestamp. See `write_pages` for the other arguments.
+    """
     from p2pftl.core.events import RunPlanned
     from p2pftl.reporting.results import event_log
     from p2pftl.reporting.results.plan_facts import PlanFacts

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from p2pftl.scanner.qa.limits import LimitRule
     from p2pftl.scanner.qa.verdicts import QaPolicy
 
-# value -> heading, digits
+# The column heading and number of decimals for each measurement.
 _WATER_COLUMNS = {
     "mean": ("water HU", 1),
     "sd": ("noise HU", 2),
@@ -28,7 +28,7 @@ _WATER_COLUMNS = {
 
 
 def print_phantom_checks(report: PhantomCheckReport, policy: QaPolicy | None) -> None:
-    """Print a table for each scanner and protocol, and what was not judged."""
+    """Print a table of QA results per scanner and protocol, and count the skipped images."""
     for number, (title, checks) in enumerate(report.checks.items()):
         print_text(("\n" if number else "") + title)
         _print_table(checks)
@@ -38,7 +38,7 @@ def print_phantom_checks(report: PhantomCheckReport, policy: QaPolicy | None) ->
 
 
 def print_unused_limits(policy: QaPolicy | None, out: Path) -> None:
-    """Print the entries of a file of limits that fit no phantom of the twins in `out`."""
+    """Print the entries of a limits file that match no phantom scan logged in `out`."""
     if policy is None:
         return
     from p2pftl.scanner.qa.limits import QaProtocol, find_rules
@@ -58,7 +58,9 @@ def print_unused_limits(policy: QaPolicy | None, out: Path) -> None:
 def _print_unused_rules(policy: QaPolicy | None, used: Sequence[LimitRule]) -> None:
     from p2pftl.scanner.qa.limits import SitePolicy
 
-    for rule in policy.rules if isinstance(policy, SitePolicy) else ():
+    if not isinstance(policy, SitePolicy):
+        return
+    for rule in policy.rules:
         kvp = rule.kvp and f"{rule.kvp:g} kV"
         slice_mm = rule.slice_mm and f"{rule.slice_mm:g} mm"
         subject = ", ".join(part for part in (rule.scanner, kvp, rule.kernel, slice_mm) if part)
@@ -67,6 +69,7 @@ def _print_unused_rules(policy: QaPolicy | None, used: Sequence[LimitRule]) -> N
 
 
 def _print_table(checks: Sequence[PhantomCheck]) -> None:
+    """Print one row per phantom check, followed by the allowed HU ranges of any inserts."""
     ranges = checks[0].ranges
     columns = _WATER_COLUMNS
     if ranges is not None:
