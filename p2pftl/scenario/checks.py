@@ -1,7 +1,7 @@
-"""Check the keys of a scenario against each other.
+"""Find conflicts between the keys of a scenario.
 
-What one policy or section needs is declared there; see `plugins.requirements`. Here are the checks
-that hold for every policy of a kind, and those of the plain keys.
+Each policy and section declares its own requirements (see `plugins.requirements`). This module
+evaluates them, and adds the checks that do not belong to a single policy.
 """
 
 from __future__ import annotations
@@ -39,18 +39,19 @@ from p2pftl.topology.graph import Topology
 from p2pftl.topology.incidents import Crash
 from p2pftl.topology.timeline import check_incidents
 
-# Their conflicts come first: no change of another policy would help against them.
+# Conflicts of these keys are reported first, because changing another policy cannot resolve them.
 _LEADING_KEYS = ("task", "data", "privacy", "secure_aggregation")
 _DATA_WORDS: dict[DataKind, str] = {
-    "labels": "images with a class",
-    "targets": "images with values, which data.targets names",
-    "domains": "images of another domain, with other classes, for each twin",
+    "labels": "images with class labels",
+    "targets": "images with target values (data.targets)",
+    "domains": "images with a different domain and different classes for each twin",
     "boxes": "images with boxes",
     "masks": "volumes with masks",
-    "volume_labels": "volumes with a class",
-    "volume_targets": "volumes with values",
+    "volume_labels": "volumes with class labels",
+    "volume_targets": "volumes with target values",
 }
-# Keys of an incident that an error may be about; the first that the file contains is reported.
+# For each error code, the incident keys that can cause it. The error points at the first of these
+# keys that the scenario file contains.
 _REPORTED_KEYS = {
     codes.UNKNOWN_TWIN: ("twin", "link", "groups"),
     codes.INVALID_INCIDENT_TIME: ("until", "revive_after", "at", "day"),
@@ -61,11 +62,14 @@ _REPORTED_KEYS = {
 
 
 def find_conflicts(scenario: Scenario, text: Mapping[str, Any]) -> Iterator[Conflict]:
-    """Yield the conflicts of a scenario, the most basic first; its topology may give E2xx.
+    """Yield the conflicts between a scenario's settings, the most fundamental first.
+
+    An invalid topology is reported as a conflict with a code E2xx.
 
     Args:
-        text: plain values of its file
+        text: the parsed YAML of the scenario, before defaults are filled in
     """
+    # Check that the data, task and model fit together.
     yield from _check_data_kind(scenario)
     yield from _check_volumes(scenario)
     yield from _caused_by("task", _check_unsupported(scenario))
@@ -73,6 +77,7 @@ def find_conflicts(scenario: Scenario, text: Mapping[str, Any]) -> Iterator[Conf
     yield from _check_columns(scenario)
     yield from _check_metrics(scenario)
     yield from _caused_by("task", _check_extension(scenario))
+    # Check the requirements that each policy and section declares.
     for key in dict.fromkeys((*_LEADING_KEYS, *vars(scenario))):
         for feature in _list_features(getattr(scenario, key)):
             if isinstance(feature, Component):
@@ -84,6 +89,7 @@ def find_conflicts(scenario: Scenario, text: Mapping[str, Any]) -> Iterator[Conf
     yield from _check_kernels(scenario)
     yield from find_fault_conflicts(scenario)
     yield from _check_crashes(scenario)
+    # The remaining checks need the topology and its twin names.
     try:
         topology = scenario.topology.build(scenario.seed)
     except P2pftlError as error:
@@ -101,15 +107,16 @@ def _caused_by(key: str, conflicts: Iterable[Conflict]) -> Iterator[Conflict]:
 
 
 def _list_features(value: object) -> Iterator[object]:
-    """Yield the value of a key, and the policies that it lists or holds."""
-    for item in value if isinstance(value, tuple) else (value,):
+    """Yield the value of a scenario key, followed by the policies nested in that value."""
+    items = value if isinstance(value, tuple) else (value,)
+    for item in items:
         yield item
         if isinstance(item, DataSection | CloudSection | ScriptedAttack):
             yield from vars(item).values()
 
 
 def _check_feature(scenario: Scenario, key: str, feature: Component) -> Iterator[Conflict]:
-    """Check what a policy or section declares in `requires` and `find_conflicts`."""
+    """Yield the conflicts from a policy's or section's `requires` and `find_conflicts`."""
     for wanted in feature.requires:
         try:
             if not wanted.is_met(scenario):
@@ -122,23 +129,26 @@ def _check_feature(scenario: Scenario, key: str, feature: Component) -> Iterator
 
 
 def _check_unsupported(scenario: Scenario) -> Iterator[Conflict]:
+    """Yield a conflict for each setting that the task does not support."""
     task_name = get_policy_name(scenario.task)
     if scenario.compute.precision == "bf16" and not scenario.task.supports_bf16:
         yield Conflict("compute.precision", f"the task {task_name} does not support bfloat16")
     for setting, reason in scenario.task.unsupported.items():
         key, _, refused = setting.partition("=")
         value, default = _read_setting(scenario, key)
-        if _format_value(value) == refused if refused else value != default:
+        # "KEY=VALUE" rules out one value. A bare "KEY" rules out everything but the default.
+        is_unsupported = _format_value(value) == refused if refused else value != default
+        if is_unsupported:
             is_policy = refused and is_dataclass(value)
             problem = f"{reason} (the task is {task_name})"
             yield Conflict(key, problem, "use another policy" if is_policy else LEAVE_OUT)
 
 
 def _check_volumes(scenario: Scenario) -> Iterator[Conflict]:
-    """Check that whole volumes meet nothing that is made for slices."""
+    """Yield a conflict for each setting that needs 2D slices when the data are volumes."""
     if not scenario.model.volume_slices:
         return
-    problem = "this is for slices, and the data are volumes"
+    problem = "this setting requires 2D slices, but the data are volumes"
     if _read_setting(scenario, "model.backbone")[0] not in (None, "compact"):
         fix = (
             f"use compact, {EXAMPLE_MODEL} on each slice, or a model for volumes such as"
@@ -153,29 +163,34 @@ def _check_volumes(scenario: Scenario) -> Iterator[Conflict]:
 
 
 def _check_columns(scenario: Scenario) -> Iterator[Conflict]:
+    """Yield a conflict for each covariate or subgroup column that cannot be used."""
     source = scenario.data.source
     columns = scenario.columns
     named = [("model.covariates", name) for name in columns.covariates]
     for key, name in (*named, *(("evaluate.subgroups", name) for name in columns.subgroups)):
         if not isinstance(source, Images | Dicom | LabelledVolumes):
-            problem = "these are columns of a table of labels, and this data source has none"
+            problem = "this key names columns of a label table, but the data source has no table"
             yield Conflict(key, problem, "use images, dicom or labelled_volumes with a manifest")
         elif is_reserved_column(name) or name.lower() in map(str.lower, source.targets):
-            yield Conflict(key, f"{name} holds the answer or the split, or identifies a patient")
+            problem = f"the column {name} holds the label or the split, or identifies a patient"
+            yield Conflict(key, problem)
 
 
 def _check_metrics(scenario: Scenario) -> Iterator[Conflict]:
+    """Yield a conflict for each extra metric that is a duplicate or does not fit the task."""
     for metric in scenario.metrics:
         if scenario.task.accepts_metric(metric):
             continue
         if metric.for_classifiers:
-            problem = f"{get_policy_name(metric)} is for classifiers, and the task is another one"
+            problem = (
+                f"{get_policy_name(metric)} requires classification, but the task is"
+                f" {get_policy_name(scenario.task)}"
+            )
             yield Conflict("metrics", problem)
         else:
-            problem = "this task gives additional metrics nothing to judge"
-            yield Conflict(
-                "metrics", problem, "leave them out, or define its method `list_answers`"
-            )
+            problem = "the task provides no predictions for additional metrics to score"
+            fix = "remove the metrics, or define the method `list_answers` on the task"
+            yield Conflict("metrics", problem, fix)
     if len(scenario.extra_metrics) < len(scenario.metrics):
         yield Conflict("metrics", "the same metric is listed twice", "list each metric once")
     for name in scenario.extra_metrics.keys() & {"confusion", *scenario.task.metrics.keys}:
@@ -193,21 +208,22 @@ def _check_extension(scenario: Scenario) -> Iterator[Conflict]:
 
 
 def _check_data_kind(scenario: Scenario) -> Iterator[Conflict]:
+    """Yield conflicts between the kind of labels in the data, the split and the task."""
     kind = _get_data_kind(scenario.data.source)
     task = scenario.task
     split = scenario.data.split
     if scenario.data.source.targets and vars(scenario.data.source).get("classes"):
-        problem = "data.targets is given too, and only its columns would be learnt"
+        problem = "data.classes would be ignored, because data.targets is also set"
         yield Conflict("data.classes", problem, "keep one of them")
     if kind in ("targets", "volume_targets", "masks") and split.needs_classes:
-        problem = f"{get_policy_name(split)} divides patients by class, and these have none"
+        problem = f"{get_policy_name(split)} splits patients by class, but the data have no classes"
         yield Conflict("data.split", problem, "use iid, quantity, scanner or site")
     if kind in task.data_kinds:
         return
     tasks = [name for name in list_policies("task") if kind in _list_data_kinds(name)]
     yield Conflict(
         "data.use",
-        f"these are {_DATA_WORDS[kind]}, and task: {get_policy_name(task)} learns from"
+        f"the data are {_DATA_WORDS[kind]}, but task: {get_policy_name(task)} learns from"
         f" {join_names(_DATA_WORDS[kind] for kind in task.data_kinds)}",
         f"use task: {' or '.join(tasks)}, or other data" if tasks else "use other data",
     )
@@ -232,7 +248,7 @@ def _list_data_kinds(task: str) -> tuple[DataKind, ...]:
 
 
 def _read_setting(scenario: Scenario, key: str) -> tuple[Any, Any]:
-    """Return the value of a key and its default, twice None where the scenario has no such key."""
+    """Return the value and default of a dotted key, or (None, None) for an unknown key."""
     owner: Any = None
     value: Any = scenario
     name = ""
@@ -246,30 +262,31 @@ def _read_setting(scenario: Scenario, key: str) -> tuple[Any, Any]:
 
 
 def _format_value(value: object) -> str:
-    """Return a value as in `--set KEY=VALUE`, a policy by its name."""
+    """Format a value as it is written in `--set KEY=VALUE`. A policy becomes its name."""
     if is_dataclass(value):
         return get_policy_name(value.coordinator if isinstance(value, CloudSection) else value)
     return str(value).lower()
 
 
 def _check_plain_keys(scenario: Scenario, text: Mapping[str, Any]) -> Iterator[Conflict]:
+    """Yield conflicts between keys that are not policies, such as `fine_tune` and `stop`."""
     training = text.get("training") or {}
     if training.get("steps") is not None and training.get("epochs") is not None:
         yield Conflict("training.steps", "epochs and steps are both given", "keep one of them")
     if scenario.fine_tune >= scenario.rounds:
-        problem = f"no round with exchange is left of {scenario.rounds}"
+        problem = f"fine-tuning would take all {scenario.rounds} rounds, leaving none for exchange"
         yield Conflict("fine_tune", problem, "use a smaller number, or more rounds")
     if scenario.fine_tune and scenario.stop is not None:
-        problem = "a run that stops early would leave out the rounds without exchange at its end"
+        problem = "early stopping would skip the fine-tuning rounds at the end of the run"
         yield Conflict("stop", problem, "leave out stop or fine_tune")
     for key in ("device", "arrivals"):
         if scenario.data.permuted_labels and getattr(scenario, key) is not None:
-            problem = "does not work with data.permuted_labels, which is for a fixed set of studies"
+            problem = f"{key} cannot be combined with data.permuted_labels, which needs fixed data"
             yield Conflict(key, problem, "leave one of them out")
 
 
 def _check_aggregator(scenario: Scenario) -> Iterator[Conflict]:
-    """Check what follows from an aggregator's `requires_every_update`."""
+    """Yield the settings that conflict with an aggregator that must receive every update."""
     name = get_policy_name(scenario.aggregator)
     if not scenario.aggregator.requires_every_update:
         return
@@ -280,7 +297,7 @@ def _check_aggregator(scenario: Scenario) -> Iterator[Conflict]:
         )
         yield Conflict("transfer", problem, "use another aggregator, or another transfer policy")
     if scenario.cloud is not None:
-        reason = "the cloud's answer replaces a model, and its mass would be lost"
+        reason = "the cloud's reply replaces a twin's model, so its push-sum mass would be lost"
         problem = f"{name} does not work with a cloud: {reason}"
         yield Conflict("cloud", problem, "use cloud: null, or another aggregator")
 
@@ -291,18 +308,18 @@ def _check_validation_metrics(scenario: Scenario) -> Iterator[Conflict]:
             continue
         known = [metric.key for metric in scenario.measured if metric.on_validation]
         if wanted not in known:
-            problem = f"{wanted} is not measured on validation images here"
+            problem = f"{wanted} is not measured on validation images in this scenario"
             yield Conflict(f"{key}.metric", problem, suggest_name(wanted, known))
 
 
 def check_kernel_names(names: Iterable[str]) -> Iterator[Conflict]:
-    """Check that added kernels hide no built-in one, and that DICOM can hold their names."""
+    """Check that custom CT kernel names are valid in DICOM and differ from built-in names."""
     for name in names:
         if name in BUILT_IN_KERNELS:
-            problem = "this kernel is built in"
+            problem = "a built-in kernel already has this name"
             fix = "choose another name"
         elif not re.fullmatch(r"[A-Za-z0-9_+-]{1,16}", name):
-            problem = "not a name of a kernel"
+            problem = "invalid kernel name"
             fix = "allowed: 1 to 16 letters, digits and _+-"
         else:
             continue
@@ -310,7 +327,7 @@ def check_kernel_names(names: Iterable[str]) -> Iterator[Conflict]:
 
 
 def _check_kernels(scenario: Scenario) -> Iterator[Conflict]:
-    """Check that twins and incidents name kernels that exist."""
+    """Check that twins and incidents only refer to known reconstruction kernels."""
     yield from check_kernel_names(scenario.kernels)
     known = (*BUILT_IN_KERNELS, *scenario.kernels)
     named: list[tuple[KeyPath, str]] = [
@@ -325,7 +342,8 @@ def _check_kernels(scenario: Scenario) -> Iterator[Conflict]:
         if kernel not in known:
             hint = suggest_name(kernel, known)
             fix = hint if hint.startswith("did") else "or add it under `kernels`"
-            yield Conflict(path, "must be one of " + ", ".join(known), fix, codes.UNKNOWN_POLICY)
+            problem = "the kernel must be one of " + ", ".join(known)
+            yield Conflict(path, problem, fix, codes.UNKNOWN_POLICY)
 
 
 def _check_crashes(scenario: Scenario) -> Iterator[Conflict]:
@@ -339,28 +357,30 @@ def _check_crashes(scenario: Scenario) -> Iterator[Conflict]:
         for down, up in crashes.get(name, []):
             if start < up and down < stop:
                 problem = f"{name} has already crashed, and is down from {down:g} s to {up:g} s"
-                fix = "let it crash again only after it is restarted"
+                fix = "schedule the next crash after the twin has restarted"
                 path = ("incidents", index, "at")
                 yield Conflict(path, problem, fix, codes.INVALID_INCIDENT_TIME)
         crashes.setdefault(name, []).append((start, stop))
 
 
 def _check_site_tests(scenario: Scenario, twins: Sequence[str]) -> Iterator[Conflict]:
+    """Check the held-out sites, the cross-validation folds and `evaluate.lead`."""
     for index, name in enumerate(scenario.data.left_out_sites):
         if name in twins:
-            problem = f"{name} is a twin, and would train"
-            fix = "name a further site, or use fewer twins"
+            problem = f"{name} is a twin that trains, so it cannot be left out"
+            fix = "name a site that is not a twin, or use fewer twins"
             yield Conflict(("data", "left_out_sites", index), problem, fix)
     data = scenario.data
-    if (count := len(twins) if data.folds == "sites" else data.folds) == 1:
-        yield Conflict("data.folds", "one fold leaves nobody to train on", "use two or more")
+    count = len(twins) if data.folds == "sites" else data.folds
+    if count == 1:
+        yield Conflict("data.folds", "a single fold leaves no training data", "use two or more")
     elif data.fold > max(count, 1):
         fix = f"use 1 to {count}" if count else "set data.folds"
-        yield Conflict("data.fold", f"there are {count} folds", fix)
+        yield Conflict("data.fold", f"this fold does not exist: there are {count} folds", fix)
     if scenario.evaluate.lead not in ("all", *(metric.test for metric in scenario.measured)):
         has_domains = _get_data_kind(scenario.data.source) == "domains"
         fix = "use all" if has_domains or data.folds else "name a site in data.left_out_sites"
-        yield Conflict("evaluate.lead", "the scenario has no such test", fix)
+        yield Conflict("evaluate.lead", "the scenario has no such test set", fix)
 
 
 def _check_twin_names(scenario: Scenario, twins: tuple[str, ...]) -> Iterator[Conflict]:

@@ -1,4 +1,4 @@
-"""Predict the bytes and the virtual time of a run."""
+"""Estimate the network traffic and the simulated duration of a run."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SAMPLED_ROUNDS = 16
 
 
 def predict_cost(federation: Federation, layout: ParameterLayout) -> Cost:
-    """Predict traffic and duration of the run, without incidents, losses and jitter."""
+    """Estimate a run's traffic and duration, ignoring incidents, message loss and jitter."""
     rounds = federation.scenario.rounds
     cloud = federation.settings.cloud
     exchanges = rounds - federation.scenario.fine_tune
@@ -30,6 +30,7 @@ def predict_cost(federation: Federation, layout: ParameterLayout) -> Cost:
     messages_per_round = _count_messages_per_round(federation)
     if federation.scenario.exchange and messages_per_round:
         return _predict_exchange_cost(federation, layout, federation.scenario.exchange, header_size)
+    # Gossip between twins. In lockstep, every round waits for the slowest twin and link.
     transit = 0.0
     if messages_per_round:
         transit = max(
@@ -40,6 +41,7 @@ def predict_cost(federation: Federation, layout: ParameterLayout) -> Cost:
     messages = messages_per_round * exchanges
     size = messages * message_size
     seconds = training * rounds + transit * (exchanges if lockstep else 1)
+    # Add the uploads to the cloud and the cloud's replies.
     if cloud:
         uploads = exchanges // cloud.every
         upload_size, _ = _measure_message(federation, layout, "upload")
@@ -69,6 +71,7 @@ def predict_cost(federation: Federation, layout: ParameterLayout) -> Cost:
 def _predict_exchange_cost(
     federation: Federation, layout: ParameterLayout, exchange: ExchangePolicy, header_size: int
 ) -> Cost:
+    """Estimate the traffic and duration of a run that uses an `exchange` policy."""
     rounds = federation.scenario.rounds
     values = np.zeros(count_shared(federation, layout, rounds - 1), np.float32)
     payload = federation.settings.codec.encode(values).nbytes
@@ -99,7 +102,10 @@ def _predict_exchange_cost(
 
 
 def _predict_secure_sum(graph: Graph, rounds: int, *, is_once: bool) -> ExchangeCost:
-    """Predict a secure sum along a tree; a message of masked values counts as two full ones."""
+    """Estimate the messages and hops of secure aggregation along a spanning tree.
+
+    Masked values have 64 bits, so a masked message counts as two full messages.
+    """
     tree = SpanningTree().predict_cost(graph, 1, 0)
     sums = 1 if is_once else rounds
     return ExchangeCost(
@@ -112,9 +118,9 @@ def _predict_secure_sum(graph: Graph, rounds: int, *, is_once: bool) -> Exchange
 
 
 def predict_evaluation_interval(federation: Federation, layout: ParameterLayout) -> float:
-    """Predict the shortest virtual time from one evaluation of all twins to the next, s.
+    """Estimate the minimum time between two evaluations of all twins, in virtual seconds.
 
-    It does not depend on the number of rounds.
+    The result does not depend on the number of rounds.
     """
     training = max(
         predict_training_time(federation, layout, name) for name in federation.topology.names
@@ -134,12 +140,13 @@ def _predict_transit(federation: Federation, a: str, b: str, size: int) -> float
 
 
 def _measure_message(federation: Federation, layout: ParameterLayout, kind: str) -> tuple[int, int]:
-    """Return the size of a message of the last round, and of its header alone, in bytes."""
+    """Return the total size and the header size of a last-round message, in bytes."""
     settings = federation.settings
     training_plan = federation.transfer.plan(federation.scenario.rounds - 1, layout)
     shared = layout.ranges(training_plan.shared)
     codec = settings.codec if settings.secure_aggregation else settings.codecs[kind]
     payload = codec.encode(np.zeros(count_elements(shared), np.float32))
+    # Pack a representative header in order to measure its length.
     first = federation.topology.names[0]
     header = MessageHeader(
         run=settings.run,
@@ -175,7 +182,7 @@ def _initial_device_status(federation: Federation, name: str) -> DeviceStatus:
 
 
 def _count_messages_per_round(federation: Federation) -> float:
-    """Return the number of messages between twins in a round with exchange, on average."""
+    """Return the mean number of twin-to-twin messages per communication round."""
     rounds = range(min(federation.scenario.rounds - federation.scenario.fine_tune, SAMPLED_ROUNDS))
     messages = sum(
         len(find_round_partners(federation.topology, federation.settings, name, round)[0])
@@ -186,7 +193,7 @@ def _count_messages_per_round(federation: Federation) -> float:
 
 
 def predict_training_time(federation: Federation, layout: ParameterLayout, name: str) -> float:
-    """Predict the virtual seconds of a twin's local training in the last round."""
+    """Estimate a twin's local training time in the last round, in virtual seconds."""
     last_round = federation.scenario.rounds - 1
     images = len(federation.shards[name].train)
     training_plan = federation.transfer.plan(last_round, layout)
@@ -197,7 +204,7 @@ def predict_training_time(federation: Federation, layout: ParameterLayout, name:
 
 
 def count_shared(federation: Federation, layout: ParameterLayout, round: int) -> int:
-    """Count the elements that a twin shares in a round."""
+    """Count the parameter values that a twin shares in a given round."""
     return count_elements(layout.ranges(federation.transfer.plan(round, layout).shared))
 
 

@@ -42,7 +42,9 @@ from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.twin.settings import CloudSettings, ProtocolSettings
 
 POOLED_TWIN = "pool"
-MAX_EXAMPLES, MAX_SYNTHETIC_EXAMPLES = 1000, 32  # images; synthetic ones must be rendered
+# Maximum number of images from which a task derives its settings.
+MAX_EXAMPLES = 1000
+MAX_SYNTHETIC_EXAMPLES = 32  # lower, because synthetic images must be rendered first
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,11 +53,11 @@ class Federation:
 
     Attributes:
         scenario: the scenario, without settings that the run does not use
-        acquired_shards: samples that each twin acquired; at a site, only its own twins
-        acquired_by: scanner that acquired them, by twin
-        left_out_shards: test samples of the sites that nobody trains on, by site
-        tested_site: the site without a twin whose patients are the common test set, or ""
-        source_facts: results of the source task, empty without one
+        acquired_shards: the samples that each twin acquired. A live site has only its local twins.
+        acquired_by: the scanner settings of each twin
+        left_out_shards: test samples of the held-out sites, by site name
+        tested_site: the site that cross-validation holds out as the common test set, or ""
+        source_facts: results of the source task, empty if the scenario has no source task
     """
 
     scenario: Scenario
@@ -68,29 +70,40 @@ class Federation:
     source_facts: SourceFacts = field(default_factory=SourceFacts)
 
     def check_operating_point(self) -> Self:
-        """Return itself; raise E118 or E128 if `evaluate` does not fit the classes."""
-        keys = () if self.threshold_rule else ("threshold", "sensitivity")
-        for key in () if self.positive_class else ("positive_class", *keys):
+        """Validate the positive class and threshold settings in `evaluate`, and return self.
+
+        Raises:
+            ScenarioError: E118 or E128 if the settings do not fit the classes of the data
+        """
+        inapplicable_keys = []
+        if not self.positive_class:
+            inapplicable_keys.append("positive_class")
+        if not self.threshold_rule:
+            inapplicable_keys += ["threshold", "sensitivity"]
+        for key in inapplicable_keys:
             if getattr(self.scenario.evaluate, key) is not None:
-                problem = "this is for a classifier with two classes, the same at all twins"
+                problem = f"{key} requires a classifier with two classes that all twins share"
                 raise ScenarioError(
                     codes.CONFLICTING_SETTINGS, problem, where=f"evaluate.{key}", fix="leave it out"
                 )
         return self
 
     def fit_task(self) -> Self:
-        """Return the federation with the settings of its task that follow from the data."""
+        """Return a copy of the federation whose task settings are fitted to the training data."""
         task = self.scenario.task.fit_to_data(self.scenario.data.source.size, self._read_examples)
         return replace(self, scenario=replace(self.scenario, task=task))
 
     def _read_examples(self) -> Cohort:
-        """Read an even sample of the training images that are not of class 0, if there are any."""
+        """Read an evenly spaced sample of the training images whose label is not 0.
+
+        If every label is 0, only the first image is read.
+        """
         source = self.scenario.data.source
         shards = self.acquired_shards
         found = [(name, sample) for name, shard in shards.items() for sample in shard.train]
         found = [(name, sample) for name, sample in found if sample.label] or found[:1]
-        most = MAX_SYNTHETIC_EXAMPLES if self.catalogue.synthetic else MAX_EXAMPLES
-        found = found[:: math.ceil(len(found) / most)]
+        limit = MAX_SYNTHETIC_EXAMPLES if self.catalogue.synthetic else MAX_EXAMPLES
+        found = found[:: math.ceil(len(found) / limit)]
         shards = {twin: Shard(tuple(s for n, s in found if n == twin), (), ()) for twin in shards}
         shards = source.prepare(shards, self.acquired_by, self.scenario.seed, lambda *_: None)
         return source.read([sample for shard in shards.values() for sample in shard.train])
@@ -105,9 +118,9 @@ class Federation:
 
     @cached_property
     def shards(self) -> Mapping[str, Shard]:
-        """Samples of each twin for training, validation and test.
+        """The training, validation and test samples of each twin.
 
-        These are the samples that it acquired; in a pooled run, a single twin has those of all.
+        Each twin has the samples that it acquired. In a pooled run, one twin has all samples.
         """
         if not self.scenario.pooled:
             return self.acquired_shards
@@ -121,7 +134,10 @@ class Federation:
 
     @cached_property
     def scanners(self) -> Mapping[str, AcquisitionSettings]:
-        """Scanner of each twin; the twin of a pooled run is as fast as all scanners together."""
+        """The scanner settings of each twin.
+
+        The single twin of a pooled run is as fast as all scanners together.
+        """
         if not self.scenario.pooled:
             return self.acquired_by
         speed = sum(scanner.speed for scanner in self.acquired_by.values())
@@ -129,7 +145,7 @@ class Federation:
 
     @property
     def test_samples(self) -> tuple[Sample, ...]:
-        """The common test samples of all twins, or those of each twin if they have none."""
+        """The common test set, or all twins' test samples together if there is no common set."""
         tests = [shard.test for shard in self.acquired_shards.values()]
         if not (self.catalogue.classes_by_twin or self.scenario.at_site):
             return tests[0]
@@ -137,7 +153,10 @@ class Federation:
 
     @property
     def test_cases(self) -> Sequence[Sample]:
-        """`list_cases` of the `test_samples`; each twin of a site numbers its own bags."""
+        """The test samples that are scored: every image, or one per bag of images.
+
+        At a live site, each twin numbers its bags separately, so they are grouped per twin.
+        """
         if not self.scenario.at_site:
             return self.list_cases(self.test_samples)
         return [
@@ -146,12 +165,12 @@ class Federation:
 
     @property
     def left_out_samples(self) -> tuple[Sample, ...]:
-        """The test samples of the sites that nobody trains on."""
+        """The test samples of the sites that are held out from training."""
         return tuple(sample for shard in self.left_out_shards.values() for sample in shard.test)
 
     @property
     def data_notes(self) -> tuple[str, ...]:
-        """What the reader left out, changed or guessed, and images that the split gave nobody."""
+        """Warnings from reading the data, and about images that the split assigned to no twin."""
         catalogue = self.catalogue
         shards = (*self.acquired_shards.values(), *self.left_out_shards.values())
         total = len(catalogue.samples)
@@ -162,7 +181,7 @@ class Federation:
             return catalogue.notes
         problem = (
             "left out: their patient belongs to the twin of another scanner; if these are"
-            " different people, tell them apart in a column patient of the table"
+            " different people, give them different ids in the table's `patient` column"
         )
         return *catalogue.notes, str(
             DataWarning(codes.PATIENT_IDENTITY, problem, lost, total, "images")
@@ -179,6 +198,7 @@ class Federation:
 
     @cached_property
     def settings(self) -> ProtocolSettings:
+        """The protocol settings that all participants of the run share."""
         scenario = self.scenario
         cloud = self.scenario.cloud
         studies = scenario.arrivals.keep if scenario.arrivals else 1  # of each patient
@@ -199,7 +219,7 @@ class Federation:
             seconds_per_sample=scenario.training.seconds_per_sample,
             save_predictions=self._saves_predictions(),
             metrics=scenario.measured,
-            # no noise covers the validation patients, which would choose the best model
+            # Choosing the best model would use validation patients, whom DP-SGD does not protect.
             keep_best=scenario.models != "none" and not scenario.uses_dp_sgd,
             fine_tune=scenario.fine_tune,
             secure_aggregation=scenario.secure_aggregation,
@@ -211,14 +231,14 @@ class Federation:
 
     @property
     def transfer(self) -> Transfer:
-        """The policy that selects the trained and the shared elements of a twin's parameters."""
+        """The transfer policy, which selects the parameters that a twin trains and shares."""
         return extend_transfer(self.scenario.transfer, self.scenario.knowledge)
 
     def pack_processes(self, cores: int) -> Packing:
-        """Distribute the participants to processes.
+        """Assign the twins and the cloud to worker processes.
 
-        The cloud, and every twin that the scenario lets crash, have a process of their own, because
-        a crash ends the whole process.
+        A crash ends a whole process. So the cloud and every twin with a scripted crash each get a
+        separate process.
         """
         separate = [
             name for name in self.names if name == CLOUD or self.simulated_network.crashes(name)
@@ -239,13 +259,13 @@ class Federation:
             progress: called with the number of finished images and their total
 
         Raises:
-            P2pftlError: the data cannot be used as the scenario says
+            P2pftlError: the data cannot be used as the scenario specifies
         """
         scenario = self.scenario
         source = self.scenario.data.source
         shards = dict(self.acquired_shards)
         scanners = dict(self.acquired_by)
-        if site := self.tested_site:  # its own scanner acquires the test images
+        if site := self.tested_site:  # the held-out site's scanner acquires the test images
             shards[site] = Shard((), (), self.test_samples, self.test_samples)
             scanners[site] = scenario.build_scanner(site)
         shards = source.prepare(shards, scanners, scenario.seed, progress)
@@ -260,7 +280,7 @@ class Federation:
 
     @property
     def data_shape(self) -> DataShape:
-        """All that determines the network of the run."""
+        """The classes, image size, model and transfer policy from which the network is built."""
         scenario = self.scenario
         size = scenario.data.source.size
         classes = self.catalogue.classes
@@ -269,19 +289,14 @@ class Federation:
     def _saves_predictions(self) -> bool:
         """Return whether to record the predictions for each test image.
 
-        For real patients only if the scenario asks for it or has folds, and only if all twins have
-        the same test images and classes.
+        By default, predictions are saved only for synthetic data and for cross-validation. They are
+        never saved unless all twins have the same test images and classes.
         """
         wanted = self.scenario.save_predictions
-        return (
-            (
-                self.catalogue.synthetic or bool(self.scenario.data.folds)
-                if wanted is None
-                else wanted
-            )
-            and self._has_common_classes
-            and (self.scenario.task.is_classifier or self.scenario.task.is_detector)
-        )
+        if wanted is None:
+            wanted = self.catalogue.synthetic or bool(self.scenario.data.folds)
+        task = self.scenario.task
+        return wanted and self._has_common_classes and (task.is_classifier or task.is_detector)
 
     @property
     def _has_common_classes(self) -> bool:
@@ -298,35 +313,35 @@ class Federation:
 
     @property
     def collects_answers(self) -> bool:
-        """Whether the twins are asked at the end for their answer to each test image."""
+        """Whether each twin's test predictions are collected at the end of the run."""
         return self.has_common_classifier or self.scenario.task.answer_kind == "boxes"
 
     @property
     def positive_class(self) -> tuple[int, bool] | None:
-        """Of a binary classifier, the result of `find_positive_class`; else None."""
+        """The positive class (see `find_positive_class`), or None unless the task is binary."""
         if not self.has_common_classifier or len(self.catalogue.classes) != 2:
             return None
         return find_positive_class(self.catalogue.classes, self.scenario.evaluate.positive_class)
 
     @property
     def label_unit(self) -> Unit:
-        """What is learnt and scored: an image, or a bag of images that share a label."""
+        """The unit of training and scoring: an image, or a bag of images that share a label."""
         is_pooled = self.scenario.choose_pooling(self.catalogue.classes) is not None
         return self.catalogue.label_unit if is_pooled else "image"
 
     def list_cases(self, samples: Sequence[Sample]) -> Sequence[Sample]:
-        """Return the samples that are scored: all, or the first of each bag."""
+        """Return one sample per scored case: every image, or the first image of each bag."""
         if self.label_unit == "image":
             return samples
         return [samples[rows[0]] for rows in self.group_cases(samples)]
 
     @staticmethod
     def group_cases(samples: Sequence[Sample]) -> Sequence[Rows]:
-        """Return the rows of each bag; an image that is in none stands alone."""
+        """Group sample indices by bag. An image outside any bag forms its own group."""
         return group_rows((s.patient, s.place.bag) if s.place else k for k, s in enumerate(samples))
 
     def find_origin(self, twin: str, sample: Sample) -> str:
-        """Return the site or scanner that a model could recognise in an image; "" if unknown."""
+        """Return the site or scanner that an image comes from, or "" if it is unknown."""
         if isinstance(self.scenario.data.split, ScannerSplit):
             return twin
         if self.catalogue.synthetic:  # twins without settings have equal scanners
@@ -334,9 +349,14 @@ class Federation:
         return sample.site or sample.scanner
 
     def count_labels_by_origin(self) -> dict[str, list[int]]:
-        """Return the twins' cases of each class by `find_origin`; empty for other tasks."""
+        """Count the cases of each class per site or scanner.
+
+        The result is empty unless all twins classify into the same classes.
+        """
         counts: dict[str, list[int]] = {}
-        for twin, shard in self.acquired_shards.items() if self.has_common_classifier else ():
+        if not self.has_common_classifier:
+            return counts
+        for twin, shard in self.acquired_shards.items():
             for case in self.list_cases((*shard.train, *shard.validation, *shard.own_test)):
                 origin = self.find_origin(twin, case)
                 counts.setdefault(origin, [0] * len(self.catalogue.classes))[case.label] += 1
@@ -344,11 +364,11 @@ class Federation:
 
     @property
     def threshold_rule(self) -> ThresholdRule | None:
-        """How the twins of a binary classifier or a detector choose their thresholds; else None."""
+        """The rule for the decision threshold of a binary classifier or detector, else None."""
         section = self.scenario.evaluate
         if self.positive_class is None and self.scenario.task.answer_kind != "boxes":
             return None
-        # no noise covers the validation patients
+        # DP-SGD does not protect validation patients, so they must not determine the threshold.
         threshold = section.threshold or (DEFAULT_THRESHOLD if self.scenario.uses_dp_sgd else None)
         positive = self.positive_class[0] if self.positive_class else 1
         return ThresholdRule(positive, threshold, section.sensitivity)
@@ -357,19 +377,20 @@ class Federation:
 def build_federation(scenario: Scenario) -> Federation:
     """List the studies of a scenario and distribute them to its twins.
 
-    It fetches a pretrained model that is not at hand. Else it is quick: it creates no images, but
-    for the few that a task takes its settings from.
+    A pretrained model is downloaded if it is not cached. Otherwise this function is fast, because
+    it only prepares the few images from which the task derives its settings.
 
     Raises:
         ScenarioError: the scenario cannot run as written
-        TopologyError: its topology cannot be built
-        DataError: its data cannot be used
+        TopologyError: the topology cannot be built
+        DataError: the data cannot be used
     """
     scenario = drop_unused_settings(pin_scenario(scenario))
     data = scenario.data
     cloud = scenario.cloud
     topology = scenario.topology.build(scenario.seed)
     scanners = {name: scenario.build_scanner(name) for name in topology.names}
+    # List the data, and run the checks that depend on it.
     catalogue = data.source.list_samples(scanners, scenario.seed)
     scenario.task.check_data(catalogue)
     check_backdoor_target(scenario, catalogue.classes)
@@ -387,13 +408,15 @@ def build_federation(scenario: Scenario) -> Federation:
         data.left_out_sites,
         data.test_fold,
     )
-    if tested_site := data.test_fold.find_site(topology.names) if data.test_fold else "":
+    # In cross-validation by site, the tested site does not take part in training.
+    tested_site = data.test_fold.find_site(topology.names) if data.test_fold else ""
+    if tested_site:
         topology = topology.without(tested_site)
         incidents = tuple(one for one in incidents if tested_site not in one.participants())
         del scanners[tested_site]
     left_out_shards = {site: shards.pop(site) for site in data.left_out_sites}
     if scenario.evaluate.subgroups and not catalogue.samples[0].subgroups:
-        problem = "these are columns of a table, and there is none"
+        problem = "subgroups are columns of a label table, but the data have no table"
         fix = "add data.manifest"
         raise DataError(codes.INVALID_MANIFEST, problem, where="evaluate.subgroups", fix=fix)
     if scenario.stop and not any(shard.validation for shard in shards.values()):
@@ -420,12 +443,13 @@ def build_federation(scenario: Scenario) -> Federation:
 
 
 def profile_twins(federation: Federation, *, with_pixels: bool = True) -> dict[str, DataProfile]:
-    """Return the exact profiles of the first PROFILED_TWINS twins that have data here.
+    """Return noise-free data statistics for up to `PROFILED_TWINS` twins with local data.
 
-    A simulation leaves its test patients out. A live site counts all, as in what it shares.
+    A simulation excludes the test patients. A live site counts all patients, as it does in the
+    profile that it shares.
 
     Args:
-        with_pixels: whether to read images, for which the data must have been prepared
+        with_pixels: whether to compute intensity histograms, which requires prepared data
     """
     source = federation.scenario.data.source
     catalogue = federation.catalogue
@@ -445,11 +469,11 @@ def profile_twins(federation: Federation, *, with_pixels: bool = True) -> dict[s
 
 
 def drop_unused_settings(scenario: Scenario) -> Scenario:
-    """Return the scenario without settings that its run does not use.
+    """Return the scenario without the settings that have no effect on the run.
 
-    A pooled run has a single twin, without exchange, incidents, attacks, device and key files. A
-    run without exchange needs no knowledge policy that adds shared parameters to the model, but it
-    keeps a closed-form head: what such a head gains must not count as a gain of exchange.
+    A pooled run has a single twin, and no exchange, incidents, attacks, device or arrivals. A run
+    without exchange drops a knowledge policy that adds shared parameters. It keeps a closed-form
+    head, so that the benefit of that head is not mistaken for a benefit of exchange.
     """
     if scenario.pooled:
         scenario = replace(

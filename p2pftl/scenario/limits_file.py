@@ -22,16 +22,16 @@ _VALUES = ("limits", "charts", "inserts")
 _SELECTORS = ("kvp", "kernel", "slice_mm")
 _MATERIALS = sorted({name for ranges in PUBLISHED_RANGES.values() for name in ranges} | {"noise"})
 _EXAMPLE = "write for example `limits: {mean_hu: 4}`"
-# the reader's own texts speak of scenarios
+# Replacements for the YAML reader's messages, which refer to scenarios.
 _FILE_PROBLEMS = {
-    codes.SCENARIO_NOT_FOUND: ("no such file of limits", "check the path"),
-    codes.EMPTY_FILE: ("the file of limits is empty", _EXAMPLE),
-    codes.NOT_A_MAPPING: ("a file of limits is a mapping (key: value)", _EXAMPLE),
+    codes.SCENARIO_NOT_FOUND: ("no such limits file", "check the path"),
+    codes.EMPTY_FILE: ("the limits file is empty", _EXAMPLE),
+    codes.NOT_A_MAPPING: ("the limits file must contain a mapping (key: value)", _EXAMPLE),
 }
 
 
 def load_limits(path: Path) -> SitePolicy:
-    """Read the limits of a site.
+    """Read a site's scanner QA limits from a YAML file.
 
     Raises:
         ScenarioError: E101 to E118 with file, line and column
@@ -49,7 +49,7 @@ def load_limits(path: Path) -> SitePolicy:
 def _read_rules(
     document: Document, path: KeyPath, value: object, scanner: str | None
 ) -> Iterator[LimitRule]:
-    """Yield the rules of the site or of one scanner, from the general to the particular."""
+    """Yield the QA limit rules of the site or one scanner, the most general first."""
     keys = (*_VALUES, "protocols") if path else (*_VALUES, "protocols", "scanners")
     section = _check_mapping(document, path, value, keys)
     yield LimitRule(scanner, **_read_values(document, path, section))
@@ -57,7 +57,7 @@ def _read_rules(
     if not isinstance(protocols, list):
         fix = "write `- {kvp: 80, limits: {mean_hu: 7}}`"
         raise make_scenario_error(
-            codes.WRONG_TYPE, (*path, "protocols"), "must be a list", fix, document
+            codes.WRONG_TYPE, (*path, "protocols"), "the protocols must be a list", fix, document
         )
     for number, item in enumerate(protocols):
         yield _read_protocol(document, (*path, "protocols", number), item, scanner)
@@ -68,30 +68,37 @@ def _read_rules(
 def _read_protocol(
     document: Document, path: KeyPath, value: object, scanner: str | None
 ) -> LimitRule:
+    """Read the QA limits of one scan protocol, selected by kVp, kernel or slice thickness."""
     section = _check_mapping(document, path, value, (*_SELECTORS, *_VALUES))
     selectors = {key: section[key] for key in _SELECTORS if key in section}
     if not selectors:
         fix = "add kvp, kernel or slice_mm"
-        raise make_scenario_error(codes.WRONG_TYPE, path, "names no protocol", fix, document)
+        problem = "the entry does not specify which scan protocol it applies to"
+        raise make_scenario_error(codes.WRONG_TYPE, path, problem, fix, document)
     for key, given in selectors.items():
         if key == "kernel" and not isinstance(given, str):
             raise make_scenario_error(
-                codes.AMBIGUOUS_TEXT, (*path, key), "must be text", "quote it", document
+                codes.AMBIGUOUS_TEXT,
+                (*path, key),
+                "the kernel name must be a string",
+                "quote it",
+                document,
             )
         if key != "kernel" and not (_is_number(given) and given > 0):
             raise make_scenario_error(
-                codes.WRONG_TYPE, (*path, key), "must be a number > 0", "", document
+                codes.WRONG_TYPE, (*path, key), "the value must be a number > 0", "", document
             )
     values = _read_values(document, path, section)
     if "stale_days" in values["limits"]:
         at = (*path, "limits", "stale_days")
-        problem = "holds for a scanner, not for a protocol"
-        raise make_scenario_error(codes.UNKNOWN_KEY, at, problem, "move it up", document, key=True)
+        problem = "stale_days applies to a whole scanner, not to one protocol"
+        fix = "move it to the limits of the scanner or the site"
+        raise make_scenario_error(codes.UNKNOWN_KEY, at, problem, fix, document, key=True)
     return LimitRule(scanner, **selectors, **values)
 
 
 def _read_values(document: Document, path: KeyPath, section: dict[str, Any]) -> dict[str, Any]:
-    """Return the checked limits, charts and inserts of a section."""
+    """Validate and return the `limits`, `charts` and `inserts` keys of a section."""
     values = {}
     for key, form in (("limits", QaLimits), ("charts", ChartPolicy)):
         values[key] = _check_mapping(document, (*path, key), section.get(key, {}))
@@ -102,13 +109,13 @@ def _read_values(document: Document, path: KeyPath, section: dict[str, Any]) -> 
     if values["limits"].get("sd_share", 0) >= 1:
         at = (*path, "limits", "sd_share")
         fix = "write 0.2 for 20 %"
-        raise make_scenario_error(codes.OUT_OF_RANGE, at, "must be < 1", fix, document)
+        raise make_scenario_error(codes.OUT_OF_RANGE, at, "the fraction must be < 1", fix, document)
     path = (*path, "inserts")
     values["inserts"] = _check_mapping(document, path, section.get("inserts", {}), _MATERIALS)
     for name, pair in values["inserts"].items():
         is_pair = isinstance(pair, list) and len(pair) == 2 and all(map(_is_number, pair))
         if not is_pair or pair[0] >= pair[1]:
-            problem = "must be [lowest, highest] in HU"
+            problem = "the range of a phantom insert must be [lowest, highest] in HU"
             fix = "write for example [941, 1060]"
             raise make_scenario_error(codes.WRONG_TYPE, (*path, name), problem, fix, document)
     return values
@@ -117,10 +124,10 @@ def _read_values(document: Document, path: KeyPath, section: dict[str, Any]) -> 
 def _check_mapping(
     document: Document, path: KeyPath, value: object, keys: tuple[str, ...] | list[str] = ()
 ) -> dict[str, Any]:
-    """Return `value` if it is a mapping, with none but `keys` if they are given."""
+    """Validate that `value` is a mapping, restricted to `keys` if given, and return it."""
     if not isinstance(value, dict):
         raise make_scenario_error(
-            codes.WRONG_TYPE, path, "must be a mapping (key: value)", "", document
+            codes.WRONG_TYPE, path, "the value must be a mapping (key: value)", "", document
         )
     for key in value:
         if keys and key not in keys:

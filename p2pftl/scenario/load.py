@@ -66,17 +66,18 @@ def load_scenario(
     skip_source_task: bool = False,
     document: Document | None = None,
 ) -> Scenario:
-    """Load and check a scenario file. No model is fetched yet, see `pin_scenario`.
+    """Load and validate a scenario file.
 
-    All variants are checked, not only the chosen one. Relative paths in the file start at its
-    folder, or at the working folder if the file exists only there.
+    All variants are validated, not only the chosen one. Relative paths are resolved against the
+    scenario's folder, or against the working folder if the file exists only there. No model is
+    downloaded yet (see `pin_scenario`).
 
     Args:
         overrides: changes such as "training.lr=0.1", applied after those of the variant
         variant: name of the variant to return, None for the scenario itself
-        method: name of a method that replaces that of the scenario, see `switch_method`
+        method: name of a method to use instead of the scenario's method (see `switch_method`)
         skip_source_task: do not load and check the source task of the scenario
-        document: content to take instead of the file's; the file need not exist then
+        document: parsed content to use instead of reading `path`, which then need not exist
 
     Raises:
         ScenarioError: E101 to E135
@@ -98,7 +99,8 @@ def load_scenario(
         return scenario
     if variant not in variants:
         fix = suggest_name(variant, variants) if variants else "the scenario has no variants"
-        raise ScenarioError(codes.UNKNOWN_KEY, f"no variant {variant}", where=str(path), fix=fix)
+        problem = f"there is no variant {variant}"
+        raise ScenarioError(codes.UNKNOWN_KEY, problem, where=str(path), fix=fix)
     return variants[variant]
 
 
@@ -110,17 +112,17 @@ def load_with_variants(
     skip_source_task: bool = False,
     document: Document | None = None,
 ) -> tuple[Scenario, dict[str, Scenario]]:
-    """Load and check a scenario file; return the scenario itself, and its variants by name.
+    """Load and validate a scenario file, and return the scenario and its variants by name.
 
-    For arguments and errors see `load_scenario`. An override of a key in a section does not bring
-    the section back in a variant that sets it to null, unless that is the chosen `variant`.
+    See `load_scenario` for arguments and errors. If a variant sets a section to null, overrides
+    inside that section are skipped for the variant, unless it is the chosen `variant`.
     """
     document = apply_overrides(document or read_document(path), overrides)
     base, changes = split_variants(document)
     if len(changes) > MAX_VARIANTS:
         raise ScenarioError(
             codes.OUT_OF_RANGE,
-            f"variants: has {len(changes):,} entries; allowed: up to {MAX_VARIANTS}",
+            f"the scenario has {len(changes):,} variants, but the maximum is {MAX_VARIANTS}",
             where=document.place(("variants",)),
             fix="divide them among several scenarios",
         )
@@ -140,14 +142,14 @@ def load_with_variants(
 def list_method_notes(
     scenario: Scenario, path: Path, overrides: Sequence[str], method: str | None
 ) -> list[str]:
-    """Return a line for each setting in which a method and the user's keys overrule each other.
+    """Return a note for each clash between the method's presets and the user's settings.
 
-    The other arguments are those from which `load_scenario` has made `scenario`.
+    `path`, `overrides` and `method` are the arguments with which `scenario` was loaded.
     """
     values = dump_method(scenario)
     notes = [f"warning {warning}"] if (warning := describe_overridden_method(values)) else []
     notes += [
-        f"note the method's own setting of {key} is left out, to avoid this conflict: {reason}"
+        f"note the method's default for {key} is left out, to avoid this conflict: {reason}"
         for key, reason in scenario.dropped_presets
     ]
     if method is not None:
@@ -158,7 +160,7 @@ def list_method_notes(
 
 
 def load_source_task(scenario: Scenario) -> Scenario:
-    """Load the source task of a scenario, with the settings that it is run with.
+    """Load the scenario of the source (pretraining) task, ready to run.
 
     Raises:
         P2pftlError: as `load_scenario`
@@ -176,13 +178,13 @@ def load_source_task(scenario: Scenario) -> Scenario:
 
 @dataclass(frozen=True)
 class _KernelFile:
-    """The key of a YAML file that holds added kernels."""
+    """The `kernels` section of a YAML file, which defines custom reconstruction kernels."""
 
     kernels: dict[str, Annotated[Kernel, Section()]]
 
 
 def load_kernels(path: Path) -> dict[str, Kernel]:
-    """Load the key `kernels` of a YAML file, such as a scenario; other keys are not read.
+    """Load custom reconstruction kernels from the `kernels` key of a YAML file.
 
     Raises:
         ScenarioError: E101 to E135
@@ -201,7 +203,11 @@ def load_kernels(path: Path) -> dict[str, Kernel]:
 def _apply_variant(
     document: Document, name: str, changes: Document, overrides: Sequence[str], *, is_chosen: bool
 ) -> Document:
-    """Apply a variant, then the overrides: all if it is the chosen one, else those that keep it."""
+    """Apply a variant's changes to a document, followed by the command-line overrides.
+
+    The chosen variant gets all overrides. Other variants skip any override that would change the
+    method they name or re-enable a section they disable.
+    """
     if not isinstance(changes.value, dict):
         raise ScenarioError(
             codes.WRONG_TYPE,
@@ -240,7 +246,7 @@ def _check_variant(
 def _check_scenario(
     document: Document, path: Path, suffix: str = "", *, skip_source_task: bool
 ) -> Scenario:
-    """Create the scenario of a document and check it; `suffix` is appended to its name."""
+    """Build and validate the scenario of a document, appending `suffix` to its name."""
     document = expand_method(_expand_data_paths(document))
     value = {"name": _derive_name(path), **document.value}
     if suffix:
@@ -259,10 +265,11 @@ def _check_scenario(
 
 
 def _resolve_conflicts(document: Document, folder: Path) -> Scenario:
-    """Create a scenario without those optional presets of its method that its keys rule out."""
+    """Build a scenario, dropping optional method presets that conflict with other keys."""
     scenario, conflict = _create_scenario(document, folder)
     if conflict is None:
         return scenario
+    # If removing a preset makes this conflict disappear, continue without that preset.
     for path in list_optional_presets(document):
         without = remove_value(document, path)
         if _create_scenario(without, folder)[1] != conflict:
@@ -285,7 +292,7 @@ def _create_scenario(document: Document, folder: Path) -> tuple[Scenario, Confli
 
 
 def _point_at_written_key(conflict: Conflict, document: Document) -> Conflict:
-    """Restate a conflict of a preset or a default as one of a key that the user has written."""
+    """Attribute a conflict in a preset or default to a key that the user actually wrote."""
     path = _split_path(conflict)
     cause = conflict.cause
     is_cause_written = cause in document.value and not is_preset(document, (cause,))
@@ -295,7 +302,7 @@ def _point_at_written_key(conflict: Conflict, document: Document) -> Conflict:
     method = document.value["method"]
     fix = "choose another method (docs/reference/methods.md)"
     if is_cause_written:
-        problem = f"does not work with method {method}: {conflict.problem}"
+        problem = f"this setting does not work with method {method}: {conflict.problem}"
         return Conflict(cause, problem, f"change {cause}, or {fix}", conflict.code, key=True)
     return Conflict(
         "method", f"{method} does not work here: {conflict.problem}", fix, conflict.code
@@ -322,7 +329,7 @@ def _expand_data_paths(document: Document) -> Document:
             document = set_value(document, path, value, document.place(path, key=True))
         if VARIABLE_PATTERN.search(text):
             problem = "environment variables are not replaced, except $P2PFTL_DATA in a path"
-            fix = "write the value itself; keep secrets out"
+            fix = "write the value itself, but never a secret"
             raise make_scenario_error(codes.ENVIRONMENT_VARIABLE, path, problem, fix, document)
     return document
 
@@ -349,7 +356,7 @@ def _derive_name(path: Path) -> str:
 def iterate_texts(
     value: object, path: tuple[str | int, ...] = ()
 ) -> Iterator[tuple[tuple[str | int, ...], str]]:
-    """Yield the path and the text of each text in a nested value."""
+    """Yield the key path and value of every string in nested mappings and lists."""
     if isinstance(value, str):
         yield path, value
     elif isinstance(value, Mapping):

@@ -1,4 +1,57 @@
-"""Named federated learning methods: presets for the keys of a scenario."""
+"""Define the named federated learning methods as presets for scenario keys.
+
+The twins know nothing about "FedAvg" or "gossip". They follow independent policies: whom to send to
+(`partners`), whether there is a server (`cloud`), how to merge models (`aggregator`), and so on.
+Users, however, choose and compare methods by name. This module translates in both directions.
+
+Terms:
+
+- A *preset* is a value that a method fills in when the user has not set the key.
+- A method's *keys* are the presets that make up the algorithm.
+- A method's *conditions* are presets that describe the experiment, such as a frozen backbone. They
+  carry over to the methods that it is compared with, so that the comparison is fair.
+- An *optional preset* is one that the method can run without. `load_scenario` drops it if it
+  conflicts with another key, and the command prints a note.
+
+For example, three twins train with this scenario:
+
+    method: gossip_lda
+    topology: {use: ring, twins: 3}
+
+1. `expand_method` adds the keys `partners: all`, `cloud: null` and `exchange: records`, and the
+   conditions `transfer: head`, `knowledge: lda` and `training.own_prior: true`. Each twin sends its
+   feature statistics to its two neighbours.
+2. `--method fedavg` calls `switch_method`, which removes the three keys and keeps the conditions.
+   Expanding again adds `partners: none` and `cloud: fedavg`. The three twins still fit an LDA head
+   on a frozen backbone, but now communicate only with the server.
+3. Adding `--set partners=all` enables gossip as well as the server. `identify_method` now returns
+   "hybrid", and `describe_overridden_method` warns that the run is no longer FedAvg.
+
+Invariants:
+
+- A preset never overwrites a value that the user wrote, so expanding twice changes nothing.
+  `switch_method`, in contrast, removes the user's values for the keys that make up a method.
+- A method is identified by the effective settings, never by the `method` key.
+- A preset stays recognisable (`is_preset`), and carries the file location of the `method` key. An
+  error about a preset can therefore point at a line that the user wrote.
+- `apply_within_method` never changes the result of `identify_method`.
+
+References:
+
+- `gossip`: Lian et al. 2017, https://arxiv.org/abs/1705.09056
+- `gossip_robust`: Allouah et al. 2023, https://arxiv.org/abs/2302.01772
+- `fedavg`: McMahan et al. 2017, https://arxiv.org/abs/1602.05629
+- `fedprox`: Li et al. 2020, https://arxiv.org/abs/1812.06127
+- `scaffold`: Karimireddy et al. 2020, https://arxiv.org/abs/1910.06378
+- `fedavgm`: Hsu, Qi and Brown 2019, https://arxiv.org/abs/1909.06335
+- `fedadam`: Reddi et al. 2021, https://arxiv.org/abs/2003.00295
+- `clustered`: Sattler et al. 2020, https://arxiv.org/abs/1910.01991
+- `universal`, `gossip_universal` (RegMean): Jin et al. 2023, https://arxiv.org/abs/2212.09849
+- `def_kt`: Li, Li and Varshney 2021, "Decentralized Federated Learning via Mutual Knowledge
+  Transfer"
+
+`gossip_lda` and `gossip_exact` are explained in `policies.exchanges`.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +70,7 @@ from p2pftl.scenario.parsing.yaml_text import Document, KeyPath
 
 POLICY_KEYS = ("partners", "cloud", "transfer", "knowledge", "exchange", "aggregator")
 DEFINING_KEYS = (*POLICY_KEYS, "pooled")
-"""Keys by which `identify_method` tells methods apart."""
+"""Keys that `identify_method` uses to distinguish methods."""
 
 _FEDPROX_MU = 0.01
 _GOSSIP_ONLY_KEYS = ("exchange", "aggregator")
@@ -27,7 +80,10 @@ _CLOUD_LINK_KEYS = ("wait", "deadline", "links")
 
 
 class _PresetPlace(str):
-    """The place of a value that a method has set; it stays with the value as a document changes."""
+    """A file location that marks a value as a method's preset rather than user input.
+
+    The marker stays with the value when the document is edited.
+    """
 
 
 @dataclass(frozen=True)
@@ -35,9 +91,9 @@ class Method:
     """A federated learning method.
 
     Attributes:
-        summary: description in a few words, with its source
+        summary: a short description, with the paper if there is one
         keys: values of scenario keys that make up the method; policies are given by name
-        conditions: values of further keys; they stay when another method is compared with it
+        conditions: further presets, which carry over to the methods that this one is compared with
     """
 
     summary: str
@@ -46,7 +102,7 @@ class Method:
 
     @property
     def presets(self) -> Mapping[str, object]:
-        """Values of all keys that it sets."""
+        """The values of all scenario keys that the method sets."""
         return {**self.keys, **self.conditions}
 
     @property
@@ -65,7 +121,7 @@ def _no_gossip(summary: str, cloud: str | None, **keys: object) -> Method:
 METHODS = {
     "gossip": _gossip("decentralised averaging with neighbours, no server"),
     "gossip_lda": Method(
-        "the head of the pooled data, on frozen features, without a server",
+        "the LDA head that pooled data would give, on frozen features, without a server",
         {"partners": "all", "cloud": None, "exchange": "records"},
         {"transfer": "head", "knowledge": "lda", "training": {"own_prior": True}},
     ),
@@ -75,7 +131,7 @@ METHODS = {
         training={"drift_correction": 0.5},
     ),
     "gossip_robust": Method(
-        "gossip that stands an attacker under label skew (Allouah 2023)",
+        "gossip that tolerates an attacker under label skew (Allouah 2023)",
         {"partners": "all", "cloud": None, "aggregator": "nnm"},
         {"training": {"steps": 5, "loss": "balanced"}},  # so that honest models stay alike
     ),
@@ -115,19 +171,21 @@ METHODS = {
 
 
 def find_method(name: object, where: str) -> Method:
-    """Return a method by name.
+    """Return the federated learning method with the given name.
 
     Raises:
-        ScenarioError: E126 if there is none
+        ScenarioError: E126 if there is no such method
     """
     if not isinstance(name, str) or name not in METHODS:
         fix = suggest_name(str(name), METHODS)
-        raise ScenarioError(codes.UNKNOWN_POLICY, f"no method {name}", where=where, fix=fix)
+        raise ScenarioError(
+            codes.UNKNOWN_POLICY, f"there is no method {name}", where=where, fix=fix
+        )
     return METHODS[name]
 
 
 def expand_method(document: Document) -> Document:
-    """Fill in the keys of the document's `method`; keys that the document gives are kept.
+    """Fill in the presets of the document's `method`, keeping values that are already set.
 
     A mapping without `use`, such as `cloud: {every: 2}`, configures the method's policy.
 
@@ -151,7 +209,7 @@ def expand_method(document: Document) -> Document:
 
 
 def _translate_fedprox_transfer(document: Document) -> Document:
-    """Rewrite `transfer: {use: fedprox, mu: X}`, the spelling of 0.3.0, as `training.proximal`.
+    """Rewrite the 0.3.0 syntax `transfer: {use: fedprox, mu: X}` as `training.proximal`.
 
     Raises:
         ScenarioError: E128 if the document also sets `training.proximal`
@@ -173,12 +231,12 @@ def _translate_fedprox_transfer(document: Document) -> Document:
 
 
 def is_preset(document: Document, path: KeyPath) -> bool:
-    """Return whether the value at `path` comes from a method, and not from the user."""
+    """Return whether the value at `path` is a method's preset rather than user input."""
     return isinstance(document.place(path), _PresetPlace)
 
 
 def list_optional_presets(document: Document) -> list[KeyPath]:
-    """Return the keys that a method has set, and that it also works without."""
+    """Return the key paths of the presets that the method can run without."""
     training = document.value.get("training") or {}
     paths: list[KeyPath] = [("training", key) for key in _OPTIONAL_TRAINING_KEYS if key in training]
     has_records = _get_name(document.value.get("exchange")) == "records"
@@ -188,10 +246,10 @@ def list_optional_presets(document: Document) -> list[KeyPath]:
 
 
 def identify_method(values: Mapping[str, object]) -> str:
-    """Return the name of the method that the plain values of a scenario amount to.
+    """Infer the name of the federated learning method from a scenario's settings.
 
-    The key `method` is not consulted, since other keys may override it. A server strategy that
-    belongs to no method gives its own name.
+    The `method` key is ignored, because other keys may override it. If the server strategy belongs
+    to no named method, the strategy's name is returned.
     """
     actual = {key: _get_name(values.get(key)) for key in DEFINING_KEYS}
     gossips = actual["partners"] != "none"
@@ -206,6 +264,7 @@ def identify_method(values: Mapping[str, object]) -> str:
         and all(actual[key] == value for key, value in _list_defining_keys(method))
     ]
     fallback = str(actual["cloud"]).rpartition(":")[2]
+    # Prefer the most specific match: the settings of scaffold also match fedavg, for example.
     best = max(
         matches, key=lambda name: len(METHODS[name].keys.keys() - {"training"}), default=fallback
     )
@@ -215,13 +274,13 @@ def identify_method(values: Mapping[str, object]) -> str:
 
 
 def switch_method(document: Document, name: object, place: str) -> Document:
-    """Replace the method of a scenario, and keep the conditions that methods share.
+    """Switch a scenario to another method while keeping the experimental conditions.
 
-    Data, model, head, training and links stay. Keys of the former method go, and so do keys that
-    have no meaning for the new one.
+    The data, model, head, training and link settings are kept. The keys of the old method are
+    removed, as are keys that do not apply to the new method.
 
     Args:
-        place: what asks for the new method, for error messages
+        place: the file location or option that requests the new method, for error messages
 
     Raises:
         ScenarioError: E126 if there is no such method
@@ -242,10 +301,10 @@ def switch_method(document: Document, name: object, place: str) -> Document:
 
 
 def apply_within_method(document: Document, overrides: Sequence[str]) -> Document:
-    """Apply those changes, given as KEY=VALUE, that leave the method of a scenario as it is.
+    """Apply only the KEY=VALUE overrides that do not change the scenario's method.
 
-    So one setting can serve all methods of a comparison: `cloud.every=2` is skipped where there is
-    no cloud, and `partners=all` does not turn FedAvg into gossip.
+    This lets one list of overrides serve all methods of a comparison: `cloud.every=2` is skipped if
+    there is no cloud, and `partners=all` does not add gossip to FedAvg.
     """
     document = expand_method(document)
     name = identify_method(document.value)
@@ -266,7 +325,7 @@ def apply_within_method(document: Document, overrides: Sequence[str]) -> Documen
 
 
 def describe_method(values: Mapping[str, object]) -> str:
-    """Describe the method of a scenario's plain values, with the keys that make it up."""
+    """Format the name of a scenario's method together with its defining settings."""
     name = identify_method(values)
     keys = [key for key in METHODS.get(name, METHODS["fedavg"]).keys if key in DEFINING_KEYS]
     return f"{name} ({', '.join(_format_key(values, key) for key in keys)})"
@@ -275,10 +334,10 @@ def describe_method(values: Mapping[str, object]) -> str:
 def list_unequal_settings(
     values: Mapping[str, object], other: Mapping[str, object]
 ) -> tuple[str, ...]:
-    """Describe settings in which two scenarios differ, apart from what makes up their methods.
+    """Describe the differences, other than the method, that could bias a comparison.
 
     Args:
-        values: plain values of a scenario with all defaults, as from `dump_method`
+        values: a scenario's settings including defaults, as returned by `dump_method`
     """
     own = _get_shared_settings(values)
     others = _get_shared_settings(other)
@@ -290,6 +349,7 @@ def list_unequal_settings(
 
 
 def _get_shared_settings(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings that should be equal when two methods are compared."""
     name = identify_method(values)
     method = METHODS.get(name, METHODS["fedavg"])
     settings = {
@@ -321,28 +381,32 @@ def describe_overridden_method(values: Mapping[str, Any]) -> str:
     if {name, actual} == {"fedavg", "fedprox"}:
         given = f"training.proximal: {_get_proximal(values)}"
     return (
-        f"method: {name} is overridden by {given}, so this is {actual}; leave such keys out"
-        " (the option --method drops those of the file)"
+        f"method: {name} is overridden by {given}, so this is {actual}; remove the overriding keys"
+        " (the option --method ignores those in the file)"
     )
 
 
 def _list_defining_keys(method: Method) -> Iterator[tuple[str, object]]:
-    """Yield the keys that identify a method; any choice of partners is gossip."""
+    """Yield the (key, value) pairs that identify a method.
+
+    `partners` is excluded, because any choice of partners counts as gossip.
+    """
     for key, value in method.keys.items():
         if key in DEFINING_KEYS and key != "partners":
             yield key, value
 
 
 def _list_replaced_keys(values: Mapping[str, object], new: Method) -> Iterator[KeyPath]:
-    """Yield the paths of the keys that must go when the method changes to `new`."""
+    """Yield the paths of the keys to remove when the method changes to `new`."""
     old = METHODS.get(identify_method(values), METHODS["fedavg"])
     exchanges = new.gossips or new.keys["cloud"] is not None
+    # First the top-level keys, which are removed whole.
     dropped = {"pooled", *new.keys}
-    if exchanges:  # the baselines keep head and trained layers of the method that they bound
+    if exchanges:  # `local` and `pooled` keep the head and trained layers of the old method
         dropped |= old.keys.keys()
     if not new.gossips:
         dropped |= set(_GOSSIP_ONLY_KEYS)
-        if not exchanges and old.conditions:  # its exchange also calibrates the head
+        if not exchanges and old.conditions:  # the old method's exchange also calibrates the head
             dropped.remove("exchange")
         if exchanges and _get_name(values.get("knowledge")) != "lda":
             dropped.add("knowledge")
@@ -350,6 +414,7 @@ def _list_replaced_keys(values: Mapping[str, object], new: Method) -> Iterator[K
         dropped.discard("partners")
     dropped |= {key for key, name in new.conditions.items() if _get_name(values.get(key)) != name}
     yield from ((key,) for key in dropped - {"training", "cloud"})
+    # In `training`, remove only the keys that belong to one of the two methods.
     required = new.keys.get("training", {}).keys() - _OPTIONAL_TRAINING_KEYS
     yield from (("training", key) for key in required)
     for key in ("drift_correction", "proximal"):
@@ -357,6 +422,7 @@ def _list_replaced_keys(values: Mapping[str, object], new: Method) -> Iterator[K
             yield ("training", key)
     if "optimizer" in new.keys.get("training", ()):
         yield ("training", "optimizer_args")
+    # If the new method also has a cloud, keep the cloud's connection settings.
     cloud = values.get("cloud")
     if new.keys["cloud"] is not None and isinstance(cloud, dict):
         # A hybrid uploads seldom because it also gossips; SCAFFOLD needs every round.
@@ -382,4 +448,8 @@ def _get_name(value: object) -> object:
 
 def _format_key(values: Mapping[str, object], key: str) -> str:
     name = _get_name(values.get(key))
-    return f"{key}: {'null' if name is None else 'true' if name is True else name}"
+    if name is None:
+        return f"{key}: null"
+    if name is True:
+        return f"{key}: true"
+    return f"{key}: {name}"

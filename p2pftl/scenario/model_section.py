@@ -1,4 +1,4 @@
-"""Read the section `model`: a built-in network, or any other that `use` names."""
+"""Parse a scenario's `model` section: a built-in, pretrained or custom network."""
 
 from __future__ import annotations
 
@@ -44,19 +44,19 @@ from p2pftl.scenario.parsing.validation import (
 from p2pftl.scenario.parsing.yaml_text import Document
 
 _REFERENCE = rf"{REFERENCE_PATTERN}|[A-Za-z_]\w*(\.\w+)+:[A-Za-z_]\w*"  # or MODULE:NAME
-_HUB_NAME = r"\w[\w.-]*/\w[\w.-]*|\w+"  # without an owner it is one of torchvision
+_HUB_NAME = r"\w[\w.-]*/\w[\w.-]*|\w+"  # a name without an owner is a torchvision model
 _WEIGHTS_SUFFIXES = (".safetensors", ".pt", ".pth", ".bin", ".ckpt")
 _EXAMPLE = '"my_file:MyNet" or "torchvision.models:densenet121"'
 
 
 @dataclass(frozen=True)
 class ModelSection(Section):
-    """Annotation of the field with the network.
+    """Pydantic annotation that parses the `model` field of a scenario.
 
-    `use` is the name of a built-in network or one of torchvision, OWNER/NAME on the Hugging Face
-    Hub, or the path of a saved model. Or it is FILE:NAME for a class or function in a Python file
-    beside the scenario, or MODULE:NAME for one of an installed package; the keys that are not ours
-    are then its arguments.
+    `use` is the name of a built-in or torchvision network, OWNER/NAME on the Hugging Face Hub, or
+    the path of a saved model. It can also name a class or function: FILE:NAME for a Python file
+    beside the scenario, or MODULE:NAME for an installed package. Keys that p2pftl does not know are
+    then passed to that class or function as arguments.
     """
 
     def __get_pydantic_core_schema__(
@@ -79,12 +79,12 @@ class ModelSection(Section):
             "type": "string",
             "pattern": "^[^:]+$",
             "examples": [*get_args(Backbone), "timm/resnet18.a1_in1k", "facebook/dinov2-small"],
-            "description": "built-in network, name of torchvision, OWNER/NAME on the Hugging Face"
-            " Hub, or folder of a saved model",
+            "description": "a built-in network, a torchvision model name, OWNER/NAME on the Hugging"
+            " Face Hub, or the folder of a saved model",
         }
         reference["description"] = (
-            "FILE:NAME of a class or function in a Python file beside the scenario, or MODULE:NAME"
-            " of one in an installed package"
+            "a class or function: FILE:NAME for a Python file beside the scenario, or MODULE:NAME"
+            " for an installed package"
         )
         sections = [
             {
@@ -100,6 +100,7 @@ class ModelSection(Section):
 
 
 def _read_model(spec_class: type, value: object, info: ValidationInfo) -> object:
+    """Parse the `model` section into a built-in, pretrained or custom model specification."""
     if isinstance(value, str):
         value = {"use": value}
     if not isinstance(value, dict):
@@ -107,7 +108,7 @@ def _read_model(spec_class: type, value: object, info: ValidationInfo) -> object
     if {"use", "backbone"} <= value.keys() and ":" not in str(value["use"]):
         raise make_validation_error(
             codes.CONFLICTING_SETTINGS,
-            "means the same as `use`",
+            "`backbone` means the same as `use`, and both are set",
             "keep one of them",
             at=("backbone",),
             key=True,
@@ -123,7 +124,8 @@ def _read_model(spec_class: type, value: object, info: ValidationInfo) -> object
     if isinstance(reference, str) and reference and ":" not in reference:
         return _read_pretrained(reference, settings, get_base_folder(info), key)
     if not isinstance(reference, str) or not re.fullmatch(_REFERENCE, reference):
-        raise _refuse_name(str(reference), key)
+        raise _make_unknown_model_error(str(reference), key)
+    # A custom network. Keys that `CustomModelSpec` does not define become its arguments.
     folder = get_base_folder(info)
     own_keys = list_form_keys(CustomModelSpec)
     spec = fill_form(
@@ -141,21 +143,21 @@ def _read_model(spec_class: type, value: object, info: ValidationInfo) -> object
 def _read_pretrained(
     reference: str, settings: dict[str, object], folder: Path | None, key: str
 ) -> PretrainedSpec:
-    """Return a model of torchvision or the hub by its name, or a saved one by its path."""
+    """Parse a torchvision name, Hugging Face name or local path into a `PretrainedSpec`."""
     path = resolve_path(Path(reference), folder)
     is_name = re.fullmatch(_HUB_NAME, reference) and not reference.endswith(_WEIGHTS_SUFFIXES)
-    # As in transformers, a folder goes before a model of the hub.
+    # As in transformers, a local folder takes precedence over a Hub model of the same name.
     if not is_name or (not reference.isidentifier() and os.path.isfile(path / CONFIG)):
         weights = path if reference.endswith(".safetensors") else path / WEIGHTS
         for file in (weights, weights.with_name(CONFIG)):
             if not os.path.isfile(file):
                 fix = (
                     "give a folder that save_pretrained() or timm's save_for_hf() wrote, or"
-                    " {use: NAME, weights: FILE.safetensors}; a model of the hub is OWNER/NAME,"
+                    " {use: NAME, weights: FILE.safetensors}; write a Hub model as OWNER/NAME,"
                     " such as timm/resnet18.a1_in1k"
                 )
                 raise make_validation_error(
-                    codes.INVALID_WEIGHTS, f"no file {file}", fix, at=(key,)
+                    codes.INVALID_WEIGHTS, f"the saved model has no file {file}", fix, at=(key,)
                 )
         name = re.sub(r"[^\w.-]", "_", weights.parent.name)
         reference = f"{LOCAL_OWNER}/{name}"
@@ -165,24 +167,24 @@ def _read_pretrained(
             **settings,
         }
     elif "/" not in reference and reference not in (names := list_torchvision_classifiers()):
-        raise _refuse_name(reference, key, names)
+        raise _make_unknown_model_error(reference, key, names)
     spec: PretrainedSpec = fill_form(PretrainedSpec, settings, folder)
     return replace(spec, backbone=reference)
 
 
-def _refuse_name(reference: str, key: str, more: Sequence[str] = ()) -> Exception:
+def _make_unknown_model_error(reference: str, key: str, more: Sequence[str] = ()) -> Exception:
     names = get_args(Backbone)
     return make_validation_error(
         codes.UNKNOWN_POLICY,
-        f"must be one of {', '.join(names)}, a name of torchvision, OWNER/NAME on the Hugging Face"
-        f" Hub, a folder, or MODULE:NAME such as {_EXAMPLE}",
+        f"the model must be one of {', '.join(names)}, a torchvision model name, OWNER/NAME on the"
+        f" Hugging Face Hub, a folder, or MODULE:NAME such as {_EXAMPLE}",
         suggest_name(reference, list(dict.fromkeys((*names, *more)))),
         at=(key,),
     )
 
 
 def _find_file(reference: str, folder: Path, key: str) -> NetworkFile | None:
-    """Return the Python file of a network, None for one of an installed package.
+    """Return the Python file that defines a network, or None for an installed package.
 
     Args:
         reference: FILE:NAME or MODULE:NAME
@@ -190,6 +192,7 @@ def _find_file(reference: str, folder: Path, key: str) -> NetworkFile | None:
     module = reference.partition(":")[0]
     package = module.partition(".")[0]
     command = "" if package in sys.stdlib_module_names else format_install_command(package)
+    # A dotted name must be a package. A simple name is tried as a file first.
     if "." in module.removesuffix(".py"):
         if _is_installed(package):
             return None
@@ -210,12 +213,12 @@ def _find_file(reference: str, folder: Path, key: str) -> NetworkFile | None:
 
 
 def _is_installed(package: str) -> bool:
-    """Return whether there is such a package; Python's own have no networks."""
+    """Return whether a package is installed and is not part of the standard library."""
     return package not in sys.stdlib_module_names and find_spec(package) is not None
 
 
 def describe_named_model(spec: CustomModelSpec | PretrainedSpec) -> dict[str, object]:
-    """Return `use` and the arguments of a network as a scenario has them."""
+    """Return a network's `use` key and arguments as they are written in a scenario."""
     if isinstance(spec, PretrainedSpec):
         return {"use": spec.backbone}
     use = spec.backbone if spec.file is None else f"{spec.backbone}@sha256:{spec.file.sha256}"
@@ -232,13 +235,13 @@ class _Architecture:
 def read_architecture(
     card: ModelCard, size: int, slices: int, folder: Path
 ) -> tuple[TaskPolicy, ModelSpec]:
-    """Check the two sections as those of a scenario are checked, and return task and model.
+    """Validate the `task` and `model` sections of a model card, and return both.
 
     Args:
         card: the model card, with the keys task, model and input
-        size: side of the images in pixels
-        slices: slices of an input if it is a volume, else 0
-        folder: where Python files of one's own are, itself or its folder `code`
+        size: side length of the images, in pixels
+        slices: number of slices per input volume, or 0 for 2D images
+        folder: the folder with custom Python files, either directly or in its subfolder `code`
 
     Raises:
         ScenarioError: E1xx
@@ -253,15 +256,15 @@ def read_architecture(
 
 
 def _detach_from_weights(model: ModelSpec, card: ModelCard) -> ModelSpec:
-    """Return the model as it is built for a file that holds its weights: nothing is fetched."""
+    """Adapt a model specification so that loading a saved model downloads no weights."""
     model = replace(model, weights=None, head=False)
     if isinstance(model, PretrainedSpec):
         if not (model.size and model.mean and model.std):
-            problem = "its card has no size, mean or std of its backbone"
-            raise ScenarioError(codes.DAMAGED_STATE, problem, fix="copy it again")
+            problem = "the model card lacks the size, mean or std of the backbone"
+            raise ScenarioError(codes.DAMAGED_STATE, problem, fix="copy the model file again")
         return replace(model, architecture=json.dumps(card.get("architecture") or {}))
     if isinstance(model, CustomModelSpec):
-        # Without its weights a network of timm may name another normalisation.
+        # Without pretrained weights, a timm network may report a different normalisation.
         mean = tuple(card["input"].get("mean") or ()) or None
         std = tuple(card["input"].get("std") or ()) or None
         return replace(model, is_saved=True, mean=mean, std=std)

@@ -18,22 +18,23 @@ from typing import Any
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
 
-_FIX = "put it into a Python file beside the scenario, and name it as FILE:NAME"
+_FIX = "put the code into a Python file beside the scenario, and refer to it as FILE:NAME"
 
 
 def write_module(objects: Mapping[str, object]) -> str:
-    """Return the text of a module that has these objects, and all that their source names.
+    """Return the source of a module that defines the given objects and their dependencies.
 
     Args:
         objects: name -> class or function
 
     Raises:
-        ScenarioError: E139 if the source of one is not known, or names a value that is no literal
+        ScenarioError: E139 if an object's source is unavailable, or uses a variable that is not a
+            literal
     """
     module = _Module()
     for name, value in objects.items():
         if not (inspect.isclass(value) or inspect.isfunction(value)) or not name.isidentifier():
-            problem = f"classes: {name} is no class or function with a name of Python"
+            problem = f"classes: {name} must be a class or function with a valid Python name"
             raise ScenarioError(
                 codes.USER_CODE_NOT_LOADED, problem, fix='write classes={"MyNet": MyNet}'
             )
@@ -42,14 +43,14 @@ def write_module(objects: Mapping[str, object]) -> str:
 
 
 class _Module:
-    """Statements of a module, each after those that it needs."""
+    """The statements of a generated Python module, in dependency order."""
 
     def __init__(self) -> None:
         self.statements: list[str] = []
         self._values: dict[str, object] = {}
 
     def add_definition(self, name: str, value: Any) -> None:
-        """Add the source of a class or function."""
+        """Add the source of a class or function, preceded by its dependencies."""
         own_name = value.__name__
         namespace = _find_namespace(value)
         if self._claim_name(own_name, value):
@@ -64,14 +65,14 @@ class _Module:
             self.statements.append(f"{name} = {own_name}")
 
     def _add_value(self, name: str, value: object, home: str) -> None:
-        """Add an import, a definition or a literal, whichever gives `name` its value."""
+        """Add the import, definition or literal assignment that binds `name` to `value`."""
         module = getattr(value, "__module__", None)
         own_name = getattr(value, "__name__", "")
         if module == home and (inspect.isclass(value) or inspect.isfunction(value)):
             self.add_definition(name, value)
             return
         self._claim_name(name, value)
-        alias = f" as {name}" * (name != own_name)
+        alias = f" as {name}" if name != own_name else ""
         if isinstance(value, ModuleType):
             self.statements.append(f"import {own_name}{alias}")
         elif module != home and getattr(sys.modules.get(module or ""), own_name, None) is value:
@@ -79,13 +80,15 @@ class _Module:
         elif _is_literal(value):
             self.statements.append(f"{name} = {value!r}")
         else:
-            problem = f"classes: the code uses {name}, a {type(value).__name__} of the notebook"
-            raise ScenarioError(
-                codes.USER_CODE_NOT_LOADED, problem, fix=f"make it inside the class, or {_FIX}"
+            problem = (
+                f"classes: the code uses {name}, a {type(value).__name__} that exists only in the"
+                " notebook"
             )
+            fix = f"create the value inside the class, or {_FIX}"
+            raise ScenarioError(codes.USER_CODE_NOT_LOADED, problem, fix=fix)
 
     def _claim_name(self, name: str, value: object) -> bool:
-        """Return whether the name is new; in one module it can mean only one object."""
+        """Reserve a module-level name for `value`, and return whether the name is new."""
         is_new = name not in self._values
         if self._values.setdefault(name, value) is not value:
             problem = f"classes: two different objects are called {name}"
@@ -96,7 +99,7 @@ class _Module:
 
 
 def _import_submodules(name: str, value: object, source: str) -> list[str]:
-    """Return imports for such as `PIL.Image`, which `import PIL` alone does not bring."""
+    """Return import statements for the submodules that `source` uses, such as `PIL.Image`."""
     if not (isinstance(value, ModuleType) and value.__name__ == name):
         return []
     paths = re.findall(rf"\b({name}(?:\.\w+)+)\.\w", source)
@@ -110,14 +113,14 @@ def _is_literal(value: object) -> bool:
 
 
 def _list_functions(value: Any) -> list[Any]:
-    """Return a function itself, or the methods that were written in a class."""
+    """Return the methods of a class, or a function itself, if their source is available."""
     members = vars(value).values() if inspect.isclass(value) else [value]
     functions = [inspect.unwrap(member) for member in members if inspect.isfunction(member)]
     return [f for f in functions if linecache.getlines(f.__code__.co_filename)]
 
 
 def _find_namespace(value: Any) -> dict[str, Any]:
-    """Return the variables that the source of a class or function sees."""
+    """Return the global and closure variables that are visible to a class or function."""
     namespace = dict(vars(sys.modules.get(value.__module__, builtins)))
     for function in _list_functions(value):
         if function.__globals__.get("__name__") == value.__module__:
@@ -126,10 +129,10 @@ def _find_namespace(value: Any) -> dict[str, Any]:
 
 
 def _read_source(value: Any, namespace: Mapping[str, Any]) -> str:
-    """Return the definition of a class or function.
+    """Return the source code of a class or function.
 
-    `inspect` knows no class of a notebook, but it knows the cell of each of its methods. A class
-    without methods is the last one of its name in IPython's history.
+    `inspect` cannot find a class defined in a notebook, but each method records its cell. For a
+    class without methods, the latest definition of that name in IPython's history is used.
     """
     with suppress(OSError, TypeError):
         if value.__name__.isidentifier():
@@ -144,7 +147,7 @@ def _read_source(value: Any, namespace: Mapping[str, Any]) -> str:
                     return textwrap.dedent("\n".join(lines)).rstrip()
     raise ScenarioError(
         codes.USER_CODE_NOT_LOADED,
-        f"classes: the source of {value.__name__} is not known",
+        f"classes: the source code of {value.__name__} is not available",
         fix=_FIX,
     )
 

@@ -51,17 +51,17 @@ from p2pftl.twin.settings import ProtocolSettings
 from p2pftl.twin.twin import Twin
 from p2pftl.twin.twin_parts import AttackHooks, Exchange
 
-if TYPE_CHECKING:  # it brings torch
+if TYPE_CHECKING:  # importing these at run time would load torch
     from p2pftl.learning.interfaces import Task
     from p2pftl.twin.scanner_link import SimulatedScannerLink
 
 RESULTS_SUFFIX = "-found"
-"""Appended to the name of a twin in the name of the picture with its results in test images."""
+"""File name suffix of the preview that shows a twin's predictions on test images."""
 
 
 @dataclass(frozen=True)
 class ParticipantFactory:
-    """Creates a participant; called with its name in the participant's own process.
+    """A picklable factory that builds a twin or the cloud inside its worker process.
 
     Models and the common test set are created once per process.
 
@@ -69,21 +69,22 @@ class ParticipantFactory:
         files: Python files of the user's policies. This is the first field, so that the files are
             imported before the other fields, which may use their classes, are unpickled.
         scenario: the scenario, with the precision and device of the plan, and without sinks
-        keys: keys of the participants; each is given only its own private keys
-        shards: samples of each twin; at a site only those of one twin, and none for its cloud
+        keys: cryptographic keys. Each participant receives only its own private keys.
+        shards: samples of each twin. At a live site, a twin's factory holds only that twin's
+            samples, and the cloud's factory holds none.
         simulated: whether the studies are simulated with the scanners of the twins
-        previews: folder for pictures of each twin's studies, None for no pictures
-        own_classes: class names of each twin, empty if all twins have the same classes; with
-            classes of its own, a twin also has test images of its own
-        left_out_samples: test samples of the sites that nobody trains on
-        held_out_twins: twins that receive models but train and send none
+        previews: folder for preview images of each twin's studies, or None for no previews
+        own_classes: class names of each twin, empty if all twins have the same classes. Twins with
+            different classes also have separate test sets.
+        left_out_samples: test samples of the sites that are held out from training
+        held_out_twins: twins that receive models, but neither train nor send
         target_scale: mean and standard deviation of the first target of all training images
         privacy: noise and steps of each twin, empty without DP-SGD
         projection: see `TwinSetup`
-        round_trip: longest time for a small message to a twin and back, s; None for that of the
-            simulated links
-        open_ledger: returns the ledger of a twin at a live site; None for one in memory
-        identities: what that ledger recognises the samples by; empty elsewhere
+        round_trip: maximum round-trip time of a small message, in seconds, or None to derive it
+            from the simulated links
+        open_ledger: opens a twin's privacy ledger at a live site. None uses an in-memory ledger.
+        identities: the identity under which the ledger records each sample; empty in a simulation
     """
 
     files: frozenset[PolicyFile]
@@ -113,7 +114,7 @@ class ParticipantFactory:
 
     @property
     def source(self) -> DataSource:
-        """Where the studies come from."""
+        """The data source of the scenario."""
         return self.scenario.data.source
 
     def get_speed(self, name: str) -> float:
@@ -125,7 +126,8 @@ class ParticipantFactory:
         coordinator = self.scenario.cloud.coordinator
         task = self._build_cloud_task() if self._can_score_cloud() else None
         initial = None
-        # Where a minority may disagree, only the initial model tells an inverted one from it.
+        # Clustering lets a minority disagree, so the cloud needs the initial model to distinguish
+        # an inverted model from an honest minority.
         if coordinator.forms_clusters and self.shards and not self.own_classes:
             initial = (task or self._build_cloud_task()).initial_parameters()
         topology = self.simulated_network.topology
@@ -134,7 +136,7 @@ class ParticipantFactory:
         return build(coordinator, self.settings, topology, keys, self.layout, task, initial)
 
     def _can_score_cloud(self) -> bool:
-        """Return whether the cloud's model is complete, and all twins have one test."""
+        """Return whether the cloud receives all trained layers and has a common test set."""
         if self.own_classes or self.scenario.data.permuted_labels or not self.shards:
             return False
         transfer = extend_transfer(self.scenario.transfer, self.settings.knowledge)
@@ -144,7 +146,7 @@ class ParticipantFactory:
         )
 
     def _build_cloud_task(self) -> Task:
-        """Return a task without training data, which scores the cloud's model."""
+        """Build a learner without training data, for evaluating the cloud's model."""
         from p2pftl.learning.torch_setup import prepare_torch
 
         prepare_torch()  # must be called before torch is imported
@@ -178,7 +180,7 @@ class ParticipantFactory:
         )
 
     def describe(self, name: str, cohorts: Mapping[str, Cohort]) -> dict[str, Any]:
-        """Return the fields of a twin's event TwinReady; see `describe_twin`."""
+        """Return the fields of a twin's `TwinReady` event (see `describe_twin`)."""
         from p2pftl.learning.networks.precision import expect_device  # imports torch
 
         description = describe_twin(
@@ -191,12 +193,12 @@ class ParticipantFactory:
         description["compute_device"] = expect_device(self.scenario.compute.device)
         if isinstance(cohorts["train"], VolumeCohort):
             description["labels"] = cohorts["train"].count_contours()
-        elif isinstance(test := cohorts["test"], Cohort):  # what its scores are weighted by
+        elif isinstance(test := cohorts["test"], Cohort):  # scores are weighted by test cases
             description["test"] = len(test.case_rows)
         return description
 
     def read_cohorts(self, name: str) -> dict[str, Cohort]:
-        """Return the images of a twin, by split."""
+        """Read a twin's training, validation and test images, keyed by split name."""
         shard = self.shards[name]
         train = self.read_samples(name, shard.train)
         if isinstance(train, Cohort | VolumeCohort):
@@ -207,6 +209,7 @@ class ParticipantFactory:
         if isinstance(validation, Cohort):
             validation = replace(validation, patients=number_patients(shard.validation))
         cohorts = {"train": train, "validation": validation}
+        # Twins in one process share a test cohort if they use the same images and labels.
         shared_test = "permuted" if name in self.scenario.data.permuted_labels else "common"
         test_set = name if self.own_classes else shared_test
         cohorts["test"] = self._make_once(
@@ -225,22 +228,22 @@ class ParticipantFactory:
         return cohorts
 
     def _build_privacy_budget(self, name: str, task: Task) -> PrivacyBudget | None:
-        """Return what trains a twin by DP-SGD, None without differential privacy.
+        """Return the DP-SGD privacy budget of a twin, or None if it does not use DP-SGD.
 
         Raises:
-            ScenarioError: E166 if the task trains in a way of its own
+            ScenarioError: E166 if the task has a custom training loop
         """
         from p2pftl.learning.tasks.learner import Learner
 
         if name not in self.privacy:
             return None
         if not isinstance(task, Learner) or not task.train_locally.__module__.startswith("p2pftl."):
-            problem = "the task has a `training` of its own, to which no noise can be added"
+            problem = "the task has a custom training loop, to which DP-SGD cannot add noise"
             raise ScenarioError(
                 codes.DP_UNSUPPORTED_TASK,
                 problem,
                 where="privacy",
-                fix="derive it from NetworkTask",
+                fix="derive the task from NetworkTask",
             )
         planned = self.privacy[name]
         return PrivacyBudget(task, planned.mechanism, planned.steps_per_crash)
@@ -263,7 +266,7 @@ class ParticipantFactory:
     def build_task(
         self, name: str, cohorts: Mapping[str, Cohort], ledger: ReleaseLedger | None = None
     ) -> Task:
-        """Return what a twin learns from its cohorts, by split. Needs torch."""
+        """Build the learner that trains and evaluates a twin's model. This requires torch."""
         scenario = self.scenario
         is_exact = scenario.exchange is not None and scenario.exchange.is_exact_mean
         setup = TwinSetup(
@@ -297,7 +300,7 @@ class ParticipantFactory:
     def _build_device_link(
         self, name: str, cohorts: Mapping[str, Cohort]
     ) -> SimulatedScannerLink | None:
-        """Return the link of a twin to its scanner, None without devices and arriving studies."""
+        """Build a twin's link to its simulated scanner, if `device` or `arrivals` is set."""
         scenario = self.scenario
         if scenario.device is None and scenario.arrivals is None:
             return None
@@ -330,7 +333,7 @@ class ParticipantFactory:
         return SimulatedScannerLink(name, device, archive, quarantine=quarantine)
 
     def read_samples(self, name: str, samples: tuple[Sample, ...]) -> Cohort:
-        """Read samples into their bags, if any, with the classes numbered as a twin does."""
+        """Read samples into a cohort, applying the twin's label order and grouping bags."""
         cohort = self._read_samples(samples)
         last = len(self.class_names) - 1
         pooling = self.scenario.choose_pooling(self.class_names)
@@ -341,7 +344,7 @@ class ParticipantFactory:
         return attach_bags(cohort, samples, pooling)
 
     def _read_samples(self, samples: tuple[Sample, ...]) -> Cohort:
-        """Read samples, of which there may be none: an empty cohort has the shape of others."""
+        """Read samples into a cohort, which has the right image shape even if it is empty."""
         if samples or self.source.has_masks:
             return self.source.read(samples)
         example = self.source.read(next(iter(self.shards.values())).train[:1])
@@ -355,7 +358,7 @@ class ParticipantFactory:
         return self._cache[key]
 
     def __getstate__(self) -> dict[str, object]:
-        """Return all fields but with an empty cache, which belongs to one process."""
+        """Return the fields to pickle, leaving the per-process cache empty."""
         return {item.name: getattr(self, item.name) for item in fields(self)} | {"_cache": {}}
 
 
@@ -367,7 +370,7 @@ def describe_twin(
     simulated: bool,
     permuted: bool = False,
 ) -> dict[str, Any]:
-    """Describe a twin by numbers and settings, without anything that identifies a patient.
+    """Return a twin's sample counts and scanner settings, without patient identifiers.
 
     Args:
         simulated: whether the studies are simulated with `scanner`. For other studies, the

@@ -65,14 +65,14 @@ class Plan(Federation):
     Attributes:
         layout: parameter layout of a twin: its model, followed by the extra parameters of the
             knowledge policy
-        compute: settings of the computation; "auto" is replaced by a precision, because all
-            processes of a run must use the same one
+        compute: precision and device settings. The precision "auto" is already resolved, because
+            all processes of a run must use the same precision.
         normalisation: `mean` and `std` of the network's input per channel, if it has any
         has_constants: whether the network has frozen parameters or constant buffers
         compute_device: the device that `compute` selects on the machine that made the plan
-        devices: facts about the device of each twin, empty without devices
-        projection: of the embeddings for private class statistics; None without those, and in a
-            preview
+        devices: description of each twin's simulated scanner, empty if `device` is not set
+        projection: the projection applied to embeddings for private class statistics. None without
+            private statistics, and in a preview.
     """
 
     layout: ParameterLayout
@@ -85,7 +85,7 @@ class Plan(Federation):
 
     @cached_property
     def privacy(self) -> Mapping[str, TwinPrivacy]:
-        """Noise and steps of each twin that trains; empty without DP-SGD."""
+        """The DP-SGD noise and step count of each training twin, empty without DP-SGD."""
         shards = {name: s for name, s in self.shards.items() if name not in self.held_out_twins}
         check_privacy_unit(self.scenario, self.label_unit)
         return plan_privacy(self.scenario, self.layout, shards, self.simulated_network)
@@ -102,10 +102,10 @@ class Plan(Federation):
 
         Args:
             previews: folder for the previews of the report, None for no previews
-            keys: keys of the participants, None for new ones
+            keys: cryptographic keys of the participants, or None to generate new keys
             on_cluster: whether messages may leave this machine
         """
-        # Sinks stay in this process; the files travel in a field of their own.
+        # Sinks stay in this process. The policy files are pickled as a separate field.
         scenario = replace(self.scenario, compute=self.compute, sinks=(), files=frozenset())
         # Real images are shown only if the scenario asks for it.
         with_previews = self.catalogue.synthetic if scenario.previews is None else scenario.previews
@@ -139,7 +139,7 @@ class Plan(Federation):
 
     @property
     def simulated(self) -> bool:
-        """Whether the studies are simulated with the scanners of the twins that train on them."""
+        """Whether each twin trains on synthetic studies from its own simulated scanner."""
         return self.catalogue.synthetic and not self.scenario.pooled
 
     def without_exchange(self) -> Plan:
@@ -156,7 +156,7 @@ class Plan(Federation):
         has_common_classes = (
             scenario.task.is_classifier
             and not self.catalogue.classes_by_twin
-            and not scenario.at_site  # it knows only its own
+            and not scenario.at_site  # a live site knows only its own class counts
         )
         source: StoredFacts = {"source": self.source_facts} if self.source_facts else {}
         secure: StoredFacts = {}
@@ -227,7 +227,8 @@ class Plan(Federation):
         if self.catalogue.group != "patient":
             facts["group"] = self.catalogue.group
         if self.label_unit != "image":
-            facts["unit"], facts["cases"] = self.label_unit, len(self.list_cases(samples))
+            facts["unit"] = self.label_unit
+            facts["cases"] = len(self.list_cases(samples))
             facts["pooling"] = self.describe_pooling()
         facts["test"] = len(self.test_cases)
         if has_common_test:
@@ -239,7 +240,7 @@ class Plan(Federation):
         return facts | self._describe_test_images()
 
     def describe_pooling(self) -> str:
-        """Say what a bag of images is judged by; "" if labels belong to single images."""
+        """Describe how a bag's image predictions are pooled, or return "" without bags."""
         pooling = self.scenario.choose_pooling(self.catalogue.classes)
         if pooling is None or self.label_unit == "image":
             return ""
@@ -247,11 +248,11 @@ class Plan(Federation):
         if pooling.negative is not None and self.positive_class and self.positive_class[1]:
             return f"{text} (a guess: set evaluate.positive_class)"
         if self.scenario.task.choose_pooling(0) != pooling and pooling.negative is None:
-            return f'{text}; to find what few slices show, name one class like "normal"'
+            return f'{text}; to detect findings on only a few slices, name one class like "normal"'
         return text
 
     def _count_test_patients(self) -> dict[str, dict[str, int]]:
-        """Return the number of test patients of each twin's own site, and of each left-out site."""
+        """Count the test patients of each twin's site and of each held-out site."""
         own = {name: shard.own_test for name, shard in self.acquired_shards.items()}
         left_out = {site: shard.test for site, shard in self.left_out_shards.items()}
         return {
@@ -282,7 +283,7 @@ class Plan(Federation):
         }
 
     def _describe_domain(self, name: str) -> dict[str, object]:
-        """Return domain and class names of a twin if each twin has a domain of its own."""
+        """Return a twin's domain and class names, if the data source is `domains`."""
         source = self.scenario.data.source
         if not isinstance(source, Domains) or self.scenario.pooled:
             return {}
@@ -293,18 +294,19 @@ class Plan(Federation):
         }
 
     def _describe_test_images(self) -> DataFacts:
-        """Return class, patient and site of each common test image.
+        """Return the class, patient number and site number of each common test image.
 
-        Patients are numbered from 0 in the order of the images, so nothing identifies them; sites
-        in the order of the twins. All folds of a cross-validation number their patients alike.
+        Patients are numbered from 0 in image order, so the numbers do not identify them. Sites are
+        numbered in twin order. All folds of a cross-validation use the same patient numbers.
         """
         folds = self.scenario.data.folds
         if not (self.settings.save_predictions or folds):
             return {}
         test = self.test_cases
         numbers = dict[str, int]()
-        for sample in self.catalogue.samples if folds else ():
-            numbers.setdefault(sample.patient, len(numbers))
+        if folds:
+            for sample in self.catalogue.samples:
+                numbers.setdefault(sample.patient, len(numbers))
         patients = [numbers.setdefault(sample.patient, len(numbers)) for sample in test]
         if not self.settings.save_predictions:
             return {"test_patients": patients}
@@ -366,13 +368,13 @@ class Plan(Federation):
         ]
 
     def _note_short_wait(self) -> list[str]:
-        """Return a note if twins may stop waiting before the cloud answers."""
+        """Return a warning if twins may time out before the cloud replies."""
         cloud = self.scenario.cloud
         if cloud is None or cloud.wait > cloud.deadline:
             return []
         return [
             f"cloud.deadline {cloud.deadline:g} s is not below cloud.wait {cloud.wait:g} s: if one"
-            " upload is lost, the other twins stop waiting before the cloud answers"
+            " upload is lost, the other twins stop waiting before the cloud replies"
         ]
 
     def _note_invisible_faults(self) -> list[str]:
@@ -387,12 +389,12 @@ class Plan(Federation):
 
 
 def compile_plan(scenario: Scenario) -> Plan:
-    """Make the plan of a scenario in this process, which imports torch (about one second).
+    """Build the run plan of a scenario. This imports torch, which takes about a second.
 
     Raises:
         ScenarioError: the scenario cannot run as written
-        TopologyError: its topology cannot be built
-        DataError: its data cannot be used
+        TopologyError: the topology cannot be built
+        DataError: the data cannot be used
     """
     return add_network(build_federation(scenario))
 
@@ -403,15 +405,15 @@ def add_network(
     *,
     is_preview: bool = False,
 ) -> Plan:
-    """Make the plan of a federation by adding the layout of its network, which needs torch.
+    """Turn a federation into a run plan by inspecting its neural network with torch.
 
     Args:
-        federation: participants, world and studies of the run
-        run_with_torch: calls a function in a process that has torch, by default in this one
+        federation: participants, simulated network and studies of the run
+        run_with_torch: calls a function in a process that has torch, by default the current one
         is_preview: whether the plan is only shown, so that public images are checked but not used
 
     Raises:
-        P2pftlError: the network cannot be trained as the scenario says
+        P2pftlError: the network cannot be trained as the scenario specifies
     """
     scenario = federation.scenario
     network: NetworkFacts = run_with_torch(
@@ -431,6 +433,7 @@ def add_network(
     )
     known = {item.name: getattr(federation, item.name) for item in fields(Federation)}
     plan = Plan(**known, **vars(network), devices=devices)
+    # Fail now, rather than during training, if the transfer policy does not fit the network.
     plan.transfer.plan(scenario.rounds - 1, plan.layout)
     if not scenario.releases_private_statistics:
         return plan
@@ -440,6 +443,7 @@ def add_network(
 def _make_projection(
     plan: Plan, run_with_torch: Callable[[Callable[[], Any]], Any], *, is_preview: bool
 ) -> Projection | None:
+    """Load or compute the embedding projection for private class statistics."""
     scenario = plan.scenario
     assert scenario.privacy is not None
     if public := scenario.privacy.public:

@@ -1,4 +1,4 @@
-"""Fit the data of a scenario to its pretrained model, pin the weights, and describe both."""
+"""Adapt a scenario's data settings to its pretrained model, and pin the model's weights."""
 
 from __future__ import annotations
 
@@ -35,15 +35,15 @@ _TORCHVISION_WEIGHTS = (
 
 
 def fit_data_to_model(scenario: Scenario, given: Mapping[str, Any]) -> Scenario:
-    """Return the scenario with the keys of `data` that follow from its model.
+    """Return the scenario with `data.size` and `data.window` set to follow the model.
 
     Args:
-        given: the section `data` as it was written; its keys stay
+        given: the `data` section as the user wrote it. Its keys are never overridden.
     """
     model = scenario.model
-    # The size of a volume or a phantom is its field of view, or one of a few.
+    # A volume's size is its field of view, and phantoms come in only a few sizes.
     has_free_size = isinstance(scenario.data.source, SiteSource) and not model.volume_slices
-    has_free_size &= not scenario.task.is_detector  # it takes images of any size
+    has_free_size &= not scenario.task.is_detector  # detectors accept images of any size
     if isinstance(model, PretrainedSpec) and "size" not in given and has_free_size:
         scenario = replace(scenario, model=replace(model, sets_data_size=True))
     if model.windows and "window" not in given and scenario.data.source.has_ct_window:
@@ -52,20 +52,20 @@ def fit_data_to_model(scenario: Scenario, given: Mapping[str, Any]) -> Scenario:
 
 
 def find_window_conflicts(scenario: Scenario) -> Iterator[Conflict]:
-    """Yield what keeps the network from getting the CT windows of `model.windows`."""
+    """Yield conflicts between the CT windows in `model.windows` and the data source."""
     model = scenario.model
     if not model.windows:
         return
     if not scenario.data.source.has_ct_window:
-        problem = "windows need CT numbers, and these data are grey values"
+        problem = "CT windows need Hounsfield units, but these data are grey values"
         yield Conflict("model.windows", problem, "leave them out, or use DICOM or NIfTI")
     elif tuple(vars(scenario.data.source)["window"]) != model.covering_window:
-        problem = "model.windows decides which CT numbers the network sees"
+        problem = "data.window conflicts with model.windows, which already sets the CT windows"
         yield Conflict("data.window", problem, "leave data.window out")
 
 
 def find_weights_conflicts(scenario: Scenario) -> Iterator[Conflict]:
-    """Yield why the initial weights are no .safetensors file or name of torchvision that fits."""
+    """Yield conflicts for initial weights that are missing, unsafe or unfit for the model."""
     model = scenario.model
     weights = scenario.weights
     refuse = partial(Conflict, scenario.weights_key, code=codes.INVALID_WEIGHTS)
@@ -87,7 +87,7 @@ def find_weights_conflicts(scenario: Scenario) -> Iterator[Conflict]:
     if weights.endswith((".pt", ".pth", ".bin", ".pkl", ".ckpt")):
         yield refuse("pickled weights are never loaded", "save them as .safetensors")
     elif not weights.endswith(".safetensors"):
-        problem = "must be null, a .safetensors file or a torchvision name"
+        problem = "the weights must be null, a .safetensors file or a torchvision name"
         yield refuse(problem, suggest_name(weights, _TORCHVISION_WEIGHTS))
     elif not Path(weights).is_file():
         yield refuse("no such file", _suggest_weights_file(Path(weights)))
@@ -102,7 +102,7 @@ def _suggest_weights_file(file: Path) -> str:
 
 
 def pin_scenario(scenario: Scenario) -> Scenario:
-    """Return the scenario with its model's files at hand and pinned; see `pin_model`."""
+    """Fetch the pretrained model if needed, and pin its version in the returned scenario."""
     model = pin_model(scenario.model)
     scenario = replace(scenario, model=model)
     if isinstance(model, PretrainedSpec) and model.sets_data_size:
@@ -111,13 +111,13 @@ def pin_scenario(scenario: Scenario) -> Scenario:
 
 
 def measure_backbone(model: ModelSpec) -> int:
-    """Return the bytes in the file of a pretrained backbone's weights, 0 if it has none."""
+    """Return the size of a pretrained backbone's weights file in bytes, or 0 without one."""
     file = Path(model.checkpoint or "") if isinstance(model, PretrainedSpec) else Path()
     return file.stat().st_size if file.suffix == ".safetensors" and file.is_file() else 0
 
 
 def describe_pretraining(scenario: Scenario, layout: ParameterLayout) -> ModelFacts:
-    """Return the facts `weights`, where the initial weights come from, and any `notes` on them."""
+    """Describe where the initial weights come from, with any warnings about the model."""
     model = scenario.model
     weights = scenario.weights and Path(scenario.weights).name
     if isinstance(model, CustomModelSpec) and scenario.source is None:
@@ -129,20 +129,24 @@ def describe_pretraining(scenario: Scenario, layout: ParameterLayout) -> ModelFa
 
 
 def describe_cache(scenario: Scenario, layout: ParameterLayout) -> str:
-    """Return what a run keeps of the images in the cache, and where; "" for nothing."""
+    """Describe which patient data the run caches and where, or return "" if it caches none."""
     source = scenario.data.source
     sources = (
         [d.source for d in source.domains.values()] if isinstance(source, Domains) else [source]
     )
-    kept = ["decoded images"] * any(isinstance(one, SiteSource | MedMnist) for one in sources)
+    kept = []
+    if any(isinstance(one, SiteSource | MedMnist) for one in sources):
+        kept.append("decoded images")
     trained = set(scenario.transfer.plan(0, layout).phase.trained)
-    if trained <= {*layout.names_in_groups(layout.depth - 1)}:
-        kept += ["features"] * bool(find_feature_folder(scenario.model, scenario.feature_cache))
+    trains_only_head = trained <= {*layout.names_in_groups(layout.depth - 1)}
+    if trains_only_head and find_feature_folder(scenario.model, scenario.feature_cache):
+        kept.append("features")
     place = f"are kept in {get_cache_folder()} (patient data; see p2pftl cache)"
     return f"{' and '.join(kept)} {place}" if kept else ""
 
 
 def _list_notes(scenario: Scenario, layout: ParameterLayout) -> Iterator[str]:
+    """Yield warnings about random weights, unstandardised features and enlarged images."""
     model = scenario.model
     size = scenario.data.source.size
     is_random = not (model.is_pretrained or scenario.weights or scenario.source)

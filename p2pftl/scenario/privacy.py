@@ -32,9 +32,9 @@ class TwinPrivacy:
     """Planned privacy budget and noise mechanism of one twin.
 
     Attributes:
-        mechanism: its units, sampling rate and noise
-        steps: steps of all rounds, and of those that are repeated after scripted crashes
-        steps_per_crash: most steps that it can take after its last saved state
+        mechanism: the twin's privacy units, sampling rate and noise multiplier
+        steps: total number of DP-SGD steps, including steps repeated after scripted crashes
+        steps_per_crash: maximum number of steps between two checkpoints
     """
 
     mechanism: GaussianMechanism
@@ -43,17 +43,20 @@ class TwinPrivacy:
 
     @property
     def epsilon(self) -> float:
-        """Most that the planned steps spend."""
+        """An upper bound on the epsilon that the planned steps spend."""
         budget = self.mechanism.privacy.epsilon
         planned = self.mechanism.compute_epsilon(self.steps)
         return round_up(min(planned, budget or planned))
 
 
 def check_privacy_unit(scenario: Scenario, label_unit: str) -> None:
-    """Raise a ScenarioError if DP-SGD is to protect single images that are learnt from together."""
+    """Reject image-level DP-SGD when several images share a label and train as one bag."""
     privacy = scenario.privacy
     if privacy and scenario.uses_dp_sgd and privacy.unit == "image" != label_unit:
-        problem = f"labels belong to a {label_unit}, so one image decides what its others add"
+        problem = (
+            f"DP-SGD cannot protect single images: labels belong to a {label_unit}, so one image"
+            " affects the gradients of the others"
+        )
         raise ScenarioError(codes.PRIVACY_LEAK, problem, where="privacy.unit", fix="use patient")
 
 
@@ -63,7 +66,7 @@ def plan_privacy(
     shards: Mapping[str, Shard],
     simulated_network: SimulatedNetwork,
 ) -> dict[str, TwinPrivacy]:
-    """Return the noise and the steps of each twin; empty without DP-SGD.
+    """Calibrate each twin's DP-SGD noise and step count. The result is empty without DP-SGD.
 
     Raises:
         ScenarioError: E129 if delta is too large for a twin, or epsilon too small
@@ -74,13 +77,17 @@ def plan_privacy(
     planned = {}
     for name, shard in shards.items():
         by_round = [count_steps(len(shard.train), scenario.training, plan) for plan in plans]
+        # Steps that a crash undoes have still spent privacy budget.
         per_crash = scenario.checkpoint.every * max(by_round)
         steps = sum(by_round) + per_crash * len(simulated_network.crashes(name))
         mechanism = _choose_mechanism(scenario.privacy, name, shard, scenario.training.batch, steps)
         if not mechanism.allows_steps(by_round[0]):
             first = mechanism.compute_epsilon(by_round[0])
-            problem = f"{name} would spend epsilon {first:.3g} in its first round, and never train"
-            fix = "leave noise out, or raise it"
+            problem = (
+                f"{name} would spend epsilon {first:.3g} in its first round, which exceeds the"
+                " budget, so it would never train"
+            )
+            fix = "leave privacy.noise out, or increase it"
             raise ScenarioError(
                 codes.INVALID_PRIVACY_BUDGET, problem, where="privacy.epsilon", fix=fix
             )
@@ -91,18 +98,21 @@ def plan_privacy(
 def _choose_mechanism(
     privacy: Privacy, name: str, shard: Shard, batch: int, steps: int
 ) -> GaussianMechanism:
-    """Return the mechanism whose steps have `batch` images on average."""
+    """Calibrate a subsampled Gaussian mechanism with `batch` images per step on average."""
     units = group_privacy_units(shard.train, privacy.unit)
     rate = min(1.0, batch / len(shard.train))
     _check_delta(privacy, name, len(units))
     noise = privacy.noise or find_noise(rate, privacy.epsilon, steps, privacy.delta)
     if noise is None:
-        problem = f"{name} cannot stay below it in {steps} steps even with noise {MAX_NOISE:g}"
+        problem = (
+            f"{name} cannot stay below the epsilon budget for {steps} steps, even with noise"
+            f" {MAX_NOISE:g}"
+        )
         raise ScenarioError(
             codes.INVALID_PRIVACY_BUDGET,
             problem,
             where="privacy.epsilon",
-            fix="raise it, or train less",
+            fix="increase epsilon, or train for fewer steps",
         )
     return GaussianMechanism(privacy, units, rate, noise)
 
@@ -111,7 +121,7 @@ def _check_delta(privacy: Privacy, name: str, units: int) -> None:
     if units and privacy.delta >= 1 / units:
         raise ScenarioError(
             codes.INVALID_PRIVACY_BUDGET,
-            f"{privacy.delta:g} would allow {name} to publish one of its {units}"
+            f"a delta of {privacy.delta:g} would allow {name} to publish one of its {units}"
             f" {privacy.unit}s outright",
             where="privacy.delta",
             fix=f"use at most {0.1 / units:.0e}",
@@ -119,7 +129,7 @@ def _check_delta(privacy: Privacy, name: str, units: int) -> None:
 
 
 def describe_release(federation: Federation, layout: ParameterLayout) -> StoredFacts:
-    """Return the entry for the facts of the plan; empty without private class statistics.
+    """Summarise the privacy guarantee of the noisy class statistics, if the run sends any.
 
     Raises:
         ScenarioError: E129 if delta is too large for a twin, or epsilon too small
@@ -128,13 +138,16 @@ def describe_release(federation: Federation, layout: ParameterLayout) -> StoredF
     privacy = federation.scenario.privacy
     if privacy is None or not scenario.releases_private_statistics:
         return {}
-    (noise, epsilon), twins = privacy.plan_release(), dict[str, TwinPrivacyFacts]()
+    noise, epsilon = privacy.plan_release()
+    twins: dict[str, TwinPrivacyFacts] = {}
     for name, shard in federation.shards.items():
         units = len(group_privacy_units(shard.train, privacy.unit))
         _check_delta(privacy, name, units)
         twins[name] = {
             "units": units, "sampling_rate": 1.0, "noise": noise, "steps": 1, "epsilon": epsilon,
         }  # fmt: skip
+    # With secure aggregation, the honest sites together supply the required noise. Without it,
+    # every site adds the full amount.
     sites = len(federation.topology.names)
     honest = max(1, sites - count_colluders(sites)) if scenario.secure_aggregation else 1
     release: ReleaseFacts = {
@@ -147,10 +160,11 @@ def describe_release(federation: Federation, layout: ParameterLayout) -> StoredF
 
 
 def describe_privacy(planned: Mapping[str, TwinPrivacy], group: str) -> StoredFacts:
-    """Return the entry for the facts of the plan; empty without DP-SGD.
+    """Summarise each twin's DP-SGD parameters for the plan, or return {} without DP-SGD.
 
     Args:
-        group: `Catalogue.group`; where patients are not known, only that is protected
+        group: the unit that is protected in place of patients if these are unknown (see
+            `Catalogue.group`)
     """
     if not planned:
         return {}

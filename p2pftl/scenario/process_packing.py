@@ -16,19 +16,19 @@ from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.topology.graph import CLOUD, Topology
 
 MAX_SINGLE_ACTORS = 16
-"""Number of twins up to which each has its own actor, also on fewer cores.
+"""Up to this many twins, each twin gets its own Ray actor, even if there are fewer cores.
 
-More processes are not faster, and each needs some seconds of a core to start.
+More processes are not faster, and each takes a few seconds of CPU time to start.
 """
 
 PROCESS_BYTES = 0.5e9
 """Memory of a torch process without data.
 
-All processes together may need half of the machine's memory; the rest is for data and other uses.
+The processes may use up to half of the machine's memory. The rest is for data and other uses.
 """
 
 BACKBONE_COPIES = 3
-"""Copies of a pretrained backbone in a process at its peak: the file, the network, one to save."""
+"""Peak number of backbone copies per process: the file, the network and a copy for saving."""
 
 
 @dataclass(frozen=True)
@@ -63,15 +63,18 @@ def pack_participants(
         processes, why = _count_processes(count, len(isolated), cores, backbone_bytes)
     else:
         processes = math.ceil(count / twins_per_process)
-        why = "as --workers or twins_per_actor asks"
+        why = "as set by --workers or twins_per_actor"
     workers = [tuple(sorted(names)) for names in _distribute_twins(speeds, processes)]
     workers += [(name,) for name in isolated]
     reason = format_count(len(workers), "actor")
     if processes == count:
-        reason += ", one for each twin" + " and the cloud" * (CLOUD in isolated)
+        reason += ", one for each twin"
+        if CLOUD in isolated:
+            reason += " and the cloud"
     else:
         reason += f", shared by up to {math.ceil(count / processes)} twins, {why}"
-        reason += f"; {len(isolated)} for the cloud or scripted crashes" if isolated else ""
+        if isolated:
+            reason += f"; {len(isolated)} for the cloud or scripted crashes"
     return Packing(tuple(workers), reason)
 
 
@@ -95,6 +98,7 @@ def _distribute_twins(speeds: Mapping[str, float], processes: int) -> list[list[
     for name, speed in speeds.items():
         names_by_speed.setdefault(speed, []).append(name)
     for speed, names in sorted(names_by_speed.items(), reverse=True):
+        # Count how many twins of this speed each process gets, filling the least loaded first.
         loads = [
             (len(worker), sum(speeds[name] for name in worker), index)
             for index, worker in enumerate(workers)
@@ -105,6 +109,7 @@ def _distribute_twins(speeds: Mapping[str, float], processes: int) -> list[list[
             size, total_speed, index = loads[0]
             heapq.heapreplace(loads, (size + 1, total_speed + speed, index))
             group_sizes[index] += 1
+        # Then hand out the twins in consecutive runs of those sizes.
         remaining = iter(names)
         for worker, group_size in zip(workers, group_sizes, strict=True):
             worker.extend(islice(remaining, group_size))
@@ -112,8 +117,8 @@ def _distribute_twins(speeds: Mapping[str, float], processes: int) -> list[list[
 
 
 def _count_processes(twins: int, isolated: int, cores: int, backbone_bytes: int) -> tuple[int, str]:
-    """Return the number of processes for `twins`, and the reason if they have to share."""
-    machines = math.ceil(cores / count_usable_cores())  # of a cluster, taken to be alike
+    """Choose the number of worker processes, with the reason to show if twins share them."""
+    machines = math.ceil(cores / count_usable_cores())  # assumes identical cluster machines
     memory = measure_usable_memory()
     each = PROCESS_BYTES + BACKBONE_COPIES * backbone_bytes
     fitting = max(1, int(memory / 2 / each) * machines - isolated)

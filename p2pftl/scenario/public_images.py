@@ -1,4 +1,8 @@
-"""Make the projection of a private `gossip_lda` from public images, or read it from a file."""
+"""Fit the embedding projection for private `gossip_lda` on public images, or load it.
+
+The projection is not protected by noise, so it must not depend on any patient of the run. If
+`privacy.public` is not set, crops of synthetic CT serve as the public images.
+"""
 
 from __future__ import annotations
 
@@ -33,11 +37,11 @@ MIN_IMAGES = 200
 MAX_IMAGES = 2000
 SYNTHETIC = SyntheticCT(task="lesion_type", patients=24, slices=4, size=256)
 CROPS_PER_SLICE = 10
-SMALLEST_CROP = 1 / 12  # of a slice's side: about the patch around a nodule
+SMALLEST_CROP = 1 / 12  # fraction of a slice's width, roughly the patch around a nodule
 
 
 def check_public_path(public: str) -> None:
-    """Raise E301 unless `privacy.public` names a folder with files, or a projection's file."""
+    """Raise E301 unless `privacy.public` is a non-empty folder or a saved projection."""
     if public.endswith(".safetensors"):
         kind = "file"
         exists = os.path.isfile(public)
@@ -49,26 +53,27 @@ def check_public_path(public: str) -> None:
             "correct the path (a relative one is looked up beside the scenario file, then in the"
             " working folder), or leave it out to use synthetic CT"
         )
-        raise DataError(codes.DATA_NOT_FOUND, f"{public} is no {kind}", where=KEY, fix=fix)
+        raise DataError(codes.DATA_NOT_FOUND, f"{public} is not a {kind}", where=KEY, fix=fix)
     if kind == "folder" and not list_unfolded_files(public, KEY):
         raise _make_no_images_error(public)
 
 
 def _make_no_images_error(folder: str) -> DataError:
-    problem = f"{folder} holds neither pictures nor DICOM files"
-    fix = "name a folder of PNG, JPEG or DICOM files, or leave it out to use synthetic CT"
+    problem = f"{folder} contains neither images nor DICOM files"
+    fix = "name a folder of PNG, JPEG or DICOM files, or remove the key to use synthetic CT"
     return DataError(codes.DATA_NOT_FOUND, problem, where=KEY, fix=fix)
 
 
 def read_public_images(folder: str | None, source: DataSource, private: Collection[str]) -> Cohort:
-    """Return up to `MAX_IMAGES` pictures or CT slices of a folder, prepared like those of `source`.
+    """Read up to `MAX_IMAGES` public images, preprocessed like the images of `source`.
 
     Args:
-        folder: None for crops of synthetic CT, of all sizes
+        folder: the folder to read, or None to use crops of synthetic CT
         private: the files of the run's patients
 
     Raises:
-        DataError: E304 for too few images, E306 if one is a patient's, E3xx if one cannot be read
+        DataError: E304 for too few images, E306 if a file is also in `private`, E3xx if a file
+            cannot be read
     """
     cohort = _read_folder(folder, source, private) if folder else _crop_synthetic(source.size)
     if source.has_ct_window:
@@ -79,7 +84,7 @@ def read_public_images(folder: str | None, source: DataSource, private: Collecti
 
 
 def compute_projection(task: TaskPolicy, data: DataShape, seed: int, public: Cohort) -> Projection:
-    """Return the projection for the initial network of a run. Imports torch.
+    """Fit a projection to the initial network's embeddings of public images. Imports torch.
 
     Raises:
         DataError: E304 if the network gives all public images the same embedding
@@ -94,17 +99,17 @@ def compute_projection(task: TaskPolicy, data: DataShape, seed: int, public: Coh
         public = replace(public, covariates=np.zeros((len(public), len(inputs)), np.float32))
     embeddings = compute_embeddings(CachedFeatures(network, NO_CACHE), network.to_vector(), public)
     if not (np.isfinite(embeddings).all() and np.ptp(embeddings, axis=0).any()):
-        problem = "the network cannot tell the public images apart"
+        problem = "the network gives the public images identical or non-finite embeddings"
         fix = "use varied images"
         raise DataError(codes.TOO_FEW_PATIENTS, problem, where=KEY, fix=fix)
     return fit_projection(embeddings[:, : -len(inputs) or None], inputs)
 
 
 def read_projection(file: str, width: int) -> Projection:
-    """Read what `Projection.to_bytes` wrote for embeddings of this width.
+    """Load a saved projection, and check that it fits embeddings of the given width.
 
     Raises:
-        DataError: E127 if the file holds something else
+        DataError: E127 if the file does not contain such a projection
     """
     shapes = {"mean": (width,), "matrix": (width, count_axes(width))}
     try:
@@ -114,7 +119,7 @@ def read_projection(file: str, width: int) -> Projection:
     if {name: part.shape for name, part in parts.items()} != shapes or not all(
         np.isfinite(part).all() for part in parts.values()
     ):
-        problem = f"is no projection of embeddings of width {width}"
+        problem = f"the file does not contain a projection for embeddings of width {width}"
         raise DataError(codes.INVALID_WEIGHTS, problem, where=KEY, fix="name a folder of images")
     return Projection(**{name: part.astype(np.float64) for name, part in parts.items()})
 
@@ -122,15 +127,18 @@ def read_projection(file: str, width: int) -> Projection:
 def _read_folder(folder: str, source: DataSource, private: Collection[str]) -> Cohort:
     found = list_unfolded_files(Path(folder))
     if common := len({str(file.resolve()) for file in found}.intersection(private)):
-        problem = f"{common} of its files belong to the patients, and no noise would cover them"
+        problem = (
+            f"{common} files in the public folder belong to the run's patients, and no noise would"
+            " protect them"
+        )
         raise DataError(codes.PATIENT_IDENTITY, problem, where=KEY, fix="use other people's images")
     if pictures := select_images(found, folder, Notes()):
         cohort = _read_pictures(pictures, folder, source)
     else:
         cohort = _read_slices(folder, source.size)
     if len(cohort) < MIN_IMAGES:
-        problem = f"has {len(cohort)} usable images, and at least {MIN_IMAGES} are needed"
-        fix = "add images, 500 or more are best; or leave it out to use synthetic CT"
+        problem = f"the public folder has {len(cohort)} usable images, but needs {MIN_IMAGES}"
+        fix = "add images (500 or more are best), or remove the key to use synthetic CT"
         raise DataError(codes.TOO_FEW_PATIENTS, problem, where=KEY, fix=fix)
     return cohort
 
@@ -166,7 +174,7 @@ def _spread_rows(count: int) -> list[int]:
 
 
 def _crop_synthetic(size: int) -> Cohort:
-    """Return square crops about the middle of synthetic slices; they do not depend on the seed."""
+    """Return square crops from near the centre of synthetic slices, the same in every run."""
     scanners = {"public": AcquisitionSettings()}
     shards = {"public": Shard(SYNTHETIC.list_samples(scanners, 0).samples, (), ())}
     samples = SYNTHETIC.prepare(shards, scanners, 0, lambda done, total: None)["public"].train

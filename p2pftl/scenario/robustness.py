@@ -1,4 +1,4 @@
-"""Compare the robust rules of a scenario with its graph, its attackers and its label skew."""
+"""Check a scenario's robust aggregation rules against its graph, attackers and label skew."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from p2pftl.scenario.schema import Scenario
 from p2pftl.topology.graph import CLOUD, Topology
 
 CHECKED_ROUNDS = 16
-NEARLY_ALL = 0.9  # of the training images of a class
-SKEWED = 0.25  # mean total variation distance of a twin's classes from those of all twins
+NEARLY_ALL = 0.9  # fraction of the training images of a class
+SKEWED = 0.25  # mean total variation distance between a twin's and the overall class distribution
 Senders = Mapping[str, Set[str]]
 """The twins whose updates each twin receives in one round."""
 Labels = Mapping[str, Mapping[str, int]]
@@ -28,7 +28,7 @@ Labels = Mapping[str, Mapping[str, int]]
 
 
 def find_rule_conflicts(scenario: Scenario, topology: Topology) -> Iterator[Conflict]:
-    """Yield E130 for a robust rule that has too few inputs to ever merge."""
+    """Yield E130 for a robust aggregator that would never receive enough updates to merge."""
     rule, cloud_rule = _get_rules(scenario)
     if rule:
         rounds = _list_senders(scenario, topology)
@@ -47,20 +47,21 @@ def find_rule_conflicts(scenario: Scenario, topology: Topology) -> Iterator[Conf
 def describe_robustness(
     scenario: Scenario, topology: Topology, labels: Labels | None = None
 ) -> StoredFacts:
-    """Return the fact `robustness` of a plan, none without attacks and robust rules.
+    """Summarise how many attackers the scenario tolerates, with warnings about weak points.
 
-    It has the sentences `tolerates`, on the tolerated attackers, and `warnings`.
+    The result has one entry, `robustness`, with the sentence lists `tolerates` and `warnings`. It
+    is empty if the scenario has neither attacks nor robust aggregators.
 
     Args:
-        labels: classes of the twins, None if they are not known or not the same for all
+        labels: class counts of each twin, or None if they are unknown or the classes differ
     """
     rule, cloud_rule = _get_rules(scenario)
     if not (rule or cloud_rule or scenario.attacks):
         return {}
     rounds = _list_senders(scenario, topology)
     twins = topology.names
-    # An exchange merges by no aggregator, and has a note of its own.
     tolerated = []
+    # An exchange policy bypasses the aggregator, and gives its own warning about attacks.
     risks = [] if scenario.exchange else [*_warn_of_attackers(scenario, rounds)]
     if rule:
         fewest = {name: min(len(senders[name]) for senders in rounds) for name in twins}
@@ -70,7 +71,7 @@ def describe_robustness(
             tolerated.append(f"{_describe_rule(rule, count)} ({who})")
         risks += _warn_of_absences(rule, rounds)
         if scenario.knowledge:
-            risks.append("`knowledge` learns from received models that the rule leaves out")
+            risks.append("`knowledge` learns from received models that the robust rule rejects")
     if cloud_rule:
         tolerated.append(f"{_describe_rule(cloud_rule, len(twins), cloud=True)} (cloud)")
     if labels and (used := rule or cloud_rule):
@@ -81,7 +82,7 @@ def describe_robustness(
 
 
 def _get_rules(scenario: Scenario) -> list[RobustAggregator | None]:
-    """Return the robust rule of the twins and that of the cloud, each None if there is none."""
+    """Return the robust aggregators of the twins and of the cloud. Either may be None."""
     gossips = not (isinstance(scenario.partners, NoPartners) or scenario.pooled)
     of_cloud = scenario.cloud.coordinator.robust_rule if scenario.cloud else None
     rules = (scenario.aggregator if gossips else None, of_cloud)
@@ -89,7 +90,7 @@ def _get_rules(scenario: Scenario) -> list[RobustAggregator | None]:
 
 
 def _list_senders(scenario: Scenario, topology: Topology) -> list[Senders]:
-    """Return who receives from whom in each of the first rounds, as `find_round_partners` does."""
+    """Return each twin's senders in the first rounds, matching `find_round_partners`."""
     partners = scenario.partners
     names = topology.names
     both_ways = scenario.pace.lockstep and not (partners.directed or topology.directed)
@@ -107,7 +108,7 @@ def _list_senders(scenario: Scenario, topology: Topology) -> list[Senders]:
 
 
 def _list_colluding(scenario: Scenario) -> list[frozenset[str]]:
-    """Return the twins that attack at the start of each attack."""
+    """Return, for each attack, all attackers that are active when that attack starts."""
     attacks = scenario.attacks
     return [
         list_attackers(item for item in attacks if item.is_active(first.at)) for first in attacks
@@ -115,7 +116,7 @@ def _list_colluding(scenario: Scenario) -> list[frozenset[str]]:
 
 
 def _describe_rule(rule: object, inputs: int, *, cloud: bool = False) -> str:
-    """Say how many attackers an aggregator tolerates among so many neighbours, or uploads."""
+    """Describe how many attackers an aggregator tolerates among `inputs` senders."""
     name = get_policy_name(rule)
     among = format_count(inputs, "upload" if cloud else "neighbour")
     if not isinstance(rule, RobustAggregator):
@@ -141,6 +142,7 @@ def _warn_of_attackers(scenario: Scenario, rounds: Sequence[Senders]) -> Iterato
 
 
 def _warn_of_absences(rule: RobustAggregator, rounds: Sequence[Senders]) -> Iterator[str]:
+    """Yield a warning if twins receive too few updates to merge in some rounds."""
     names = {name for senders in rounds for name in senders if len(senders[name]) < rule.needed}
     if names:
         yield (
@@ -150,7 +152,7 @@ def _warn_of_absences(rule: RobustAggregator, rounds: Sequence[Senders]) -> Iter
 
 
 def _warn_of_skew(scenario: Scenario, rule: RobustAggregator, labels: Labels) -> Iterator[str]:
-    """Yield warnings if the rule may take honest twins for attackers because of their classes."""
+    """Yield warnings if label skew may make the rule mistake honest twins for attackers."""
     twins = [name for name, counts in labels.items() if any(counts.values())]
     if len(twins) < 2 or not rule.attackers + rule.tolerates_more:
         return
@@ -173,6 +175,7 @@ def _warn_of_skew(scenario: Scenario, rule: RobustAggregator, labels: Labels) ->
 
 
 def _warn_of_cloud(scenario: Scenario, twins: int) -> Iterator[str]:
+    """Yield a warning if attackers can corrupt every model through the cloud."""
     if scenario.cloud is None:
         return
     gossip_rule, rule = _get_rules(scenario)
@@ -180,7 +183,7 @@ def _warn_of_cloud(scenario: Scenario, twins: int) -> Iterator[str]:
     if attackers > count_tolerated(rule, twins - 1) or (gossip_rule and not rule):
         claim = _describe_rule(rule or scenario.cloud.coordinator, twins, cloud=True)
         fix = f"there are {attackers}" if rule else "use cloud: robust"
-        yield f"the cloud's answer replaces every model, and {claim}: {fix}"
+        yield f"the cloud's reply replaces every model, and {claim}: {fix}"
 
 
 def _warn_of_cut(scenario: Scenario, rounds: Sequence[Senders]) -> Iterator[str]:
@@ -195,7 +198,9 @@ def _warn_of_cut(scenario: Scenario, rounds: Sequence[Senders]) -> Iterator[str]
     graph.remove_nodes_from(list_attackers(scenario.attacks))
     parts = sorted(sorted(part) for part in nx.connected_components(graph))
     if len(parts) > before:
-        listed = " | ".join(join_names(part) for part in parts[:5]) + " | ..." * (len(parts) > 5)
+        listed = " | ".join(join_names(part) for part in parts[:5])
+        if len(parts) > 5:
+            listed += " | ..."
         yield (
             f"{codes.HONEST_TWINS_DISCONNECTED} the attackers cut the honest twins into"
             f" {len(parts)} groups: {listed}"

@@ -1,4 +1,7 @@
-"""Define the keys of a scenario file. The `Attributes:` are the help of `p2pftl schema`."""
+"""Define the keys of a scenario file.
+
+The `Attributes:` sections are shown to users by `p2pftl schema`.
+"""
 
 from __future__ import annotations
 
@@ -74,7 +77,7 @@ def _check_name(name: str) -> str:
     if not NAME_PATTERN.fullmatch(name):
         raise make_validation_error(
             codes.INVALID_NAME,
-            "cannot be the name of a folder",
+            "the scenario name is not a valid folder name",
             "use at most 64 letters, digits, '.', '_' and '-', starting with a letter or digit",
         )
     return name
@@ -84,7 +87,7 @@ def _check_version(version: int) -> int:
     if version > SCHEMA_VERSION:
         raise make_validation_error(
             codes.NEWER_FORMAT,
-            f"written for a newer p2pftl; this one reads up to version {SCHEMA_VERSION}",
+            f"the scenario needs a newer p2pftl; this release reads up to version {SCHEMA_VERSION}",
             "upgrade p2pftl",
         )
     return version
@@ -95,7 +98,7 @@ def _check_distinct_seeds(seeds: tuple[int, ...]) -> tuple[int, ...]:
     if twice:
         raise make_validation_error(
             codes.OUT_OF_RANGE,
-            f"{twice[0]} is listed twice",
+            f"seed {twice[0]} is listed twice",
             "list each seed once",
             show_value=False,
         )
@@ -107,68 +110,75 @@ class Scenario:
     """A scenario of federated transfer learning between digital twins of CT scanners.
 
     Attributes:
-        name: name of the scenario and of its run folder, by default the name of the file
-        rounds: number of rounds; in each, every twin trains, sends its model and merges others
+        name: name of the scenario and its run folder. Defaults to the file name
+        rounds: number of rounds. In each round, every twin trains, sends its model and merges the
+            models it receives
         topology: which twins are neighbours and can exchange models
         data: the studies, and how they are distributed to the twins
-        seed: seed of all random numbers; by default one is chosen and printed
-        method: federated learning method, such as gossip, fedavg, local or pooled; it sets the keys
-            that make up the method, unless they are given
-        model: the network that classifies images, and its initial weights: built in, or pretrained,
-            such as timm/resnet18.a1_in1k; a network of one's own can also replace that of another
-            task
-        source: another scenario that is run first and whose final model is the initial model of
-            this one, null for none
-        task: what the twins learn, such as classification or segmentation
-        training: local training of a twin in each round
-        fine_tune: number of rounds at the end in which twins train without exchange, so that each
-            adapts the last merged model to its own patients
-        privacy: differential privacy for the patients that twins train on, null for none
-        compute: precision and device of the computation
-        feature_cache: storage for the outputs of frozen layers, so that they are computed once
+        seed: random seed of the run. By default, a seed is chosen and printed
+        method: federated learning method, such as gossip, fedavg, local or pooled. A method fills
+            in defaults for other keys, and keys that you set take precedence
+        model: the image network and its initial weights: built-in, custom, or pretrained, such as
+            timm/resnet18.a1_in1k. A custom network can also replace the default network of tasks
+            other than classification
+        source: a pretraining scenario that runs first and supplies the initial model, or null for
+            none
+        task: the learning task, such as classification or segmentation
+        training: settings for each twin's local training
+        fine_tune: number of final rounds without communication, in which each twin adapts the last
+            merged model to its own patients
+        privacy: differential privacy for the training patients, or null to disable it
+        compute: numerical precision and compute device
+        feature_cache: cache for the outputs of frozen layers, so that they are computed only once
         transfer: which layers are trained and which are shared
-        knowledge: how a twin learns from the predictions or features of received models, null for
-            no distillation
-        exchange: how values travel beyond the neighbours; null to merge only their models
+        knowledge: an addition to parameter averaging, such as distillation, an LDA head or
+            SCAFFOLD, or null for none
+        exchange: protocol that spreads models or statistics beyond direct neighbours, or null to
+            merge only the neighbours' models
         aggregator: how a twin merges received models into its own
         codec: how the parameters of a model are encoded for sending
         partners: which neighbours a twin sends its model to in a round
         pace: how long a twin waits for the models of its neighbours
         mixing: weight of each neighbour when models are merged
-        update_filter: whether twins and cloud reject anomalous updates before aggregation,
-            such as inverted or huge ones
-        cloud: an optional server that merges the models of the twins, null for none
-        secure_aggregation: reveal only the sum of the sites' values, null for none
+        update_filter: whether the twins and the cloud reject anomalous updates, such as inverted or
+            very large ones, before aggregation
+        cloud: a central server that merges the twins' models, or null for no server
+        secure_aggregation: mask the sites' values so that only their sum is revealed, or null to
+            disable masking
         links: latency, bandwidth and faults of the links between twins
-        live: when a live run starts, and the least duration of a round
+        live: when a live run starts, and the minimum duration of a round
         security: whether messages are encrypted
-        twins: settings of the scanners that differ from the standard scanner, by twin
-        kernels: reconstruction kernels besides soft, standard, lung and bone, by name
+        twins: scanner settings by twin name, for scanners that differ from the default
+        kernels: custom CT reconstruction kernels by name, in addition to soft, standard, lung and
+            bone
         incidents: events that disturb the run, such as crashes and link failures, with their times
-        attacks: Byzantine twins and their attacks; mean scores are then those of the other twins
-        evaluate: how often the models are evaluated, and which test leads
-        stop: ends the run early when a metric does not improve any more, null for never
-        metrics: additional metrics for classifiers
-        checkpoint: how often the run is saved, to revive a twin or to resume the run
-        device: a simulated scanner for every twin, null for none
-        arrivals: new studies acquired during the run, null for a fixed set
+        attacks: Byzantine twins and their attacks. Mean scores then cover only the honest twins
+        evaluate: how often the models are evaluated, and which test set is the primary one
+        stop: early stopping when a validation metric no longer improves, or null to run all rounds
+        metrics: metrics to compute in addition to the task's standard metrics
+        checkpoint: how often checkpoints are saved, for restarting a twin or resuming the run
+        device: a simulated CT scanner for every twin, or null for no scanner simulation
+        arrivals: new studies that arrive during the run, or null for a fixed data set
         local_baseline: also run the local-only baseline, without any exchange, and report the
             difference
         pooled: train a single twin on the training data of all twins, as an upper bound
-        previews: whether the report shows one slice per twin, null for synthetic data only
-        save_predictions: whether to record the predictions of each final model for every test
-            image, for statistics over patients; null for synthetic data and `data.folds` only
-        models: parameters of the last and the best model of each twin to write to the run folder,
-            "all", "trained" (those that were ever trained or shared) or "none"
-        twins_per_actor: number of twins that share a Ray actor. "auto" gives each twin its own, up
-            to 16 twins and while the memory allows; otherwise each core gets one actor
-        variants: changes of this scenario to compare, by name; up to 1000
-        seeds: seeds of a comparison
-        tune: settings that a comparison searches for each variant first, null for none
-        sinks: further outputs for the events of the run, such as tensorboard, mlflow or wandb
+        previews: whether the report shows one slice per twin. With null, only synthetic data are
+            shown
+        save_predictions: whether to save each final model's prediction for every test image, for
+            patient-level statistics. With null, they are saved only for synthetic data and with
+            `data.folds`
+        models: which parameters of each twin's last and best model to save in the run folder:
+            "all", "trained" (parameters that were ever trained or shared) or "none"
+        twins_per_actor: number of twins that share a Ray actor. "auto" uses one actor per twin for
+            up to 16 twins if memory allows, and otherwise at most one actor per core
+        variants: named sets of changes to this scenario, for `p2pftl compare` (at most 1000)
+        seeds: the seeds with which `p2pftl compare` repeats each variant
+        tune: hyperparameter search that `p2pftl compare` first runs for each variant, or null for
+            none
+        sinks: additional destinations for the run's events, such as tensorboard, mlflow or wandb
         version: version of the file format
-        dropped_presets: keys that its method would set, but that its other keys rule out, each
-            with the conflict
+        dropped_presets: the method's presets that were dropped because of a conflict, as (key,
+            reason) pairs; not a key of the file
         seed_chosen: whether the seed was chosen because the file gives none; not a key of the file
         files: Python files with classes that the scenario or a variant uses; not a key of the file
     """
@@ -251,7 +261,7 @@ class Scenario:
     )
 
     def __post_init__(self) -> None:
-        """Pass on to each section what it must know of the others."""
+        """Copy settings between sections that depend on each other, such as the image size."""
         source = self.data.source
         if isinstance(source, SiteSource) and source.columns != self.columns:
             source = replace(source, columns=self.columns)
@@ -263,16 +273,17 @@ class Scenario:
             privacy = self.privacy if self.sends_statistics_once else None
             object.__setattr__(self, "knowledge", self.knowledge.with_privacy(privacy))
         if self.transfer.trains_only_head:
-            # No noise would cover the statistics, and a given head expects the plain features.
+            # Decide whether features may be standardised. The feature statistics would be sent
+            # without noise, and a pretrained head expects unstandardised features.
             is_barred = self.privacy or self.model.head or (self.source and self.source.head)
-            # A secure sum would show those of a site that is late, or alone in having any.
+            # A secure sum would reveal the statistics of a late site, or of a sole contributor.
             is_allowed = self.trains_linear_probe and not (is_barred or self.secure_aggregation)
             transfer = self.transfer.with_standardisation(is_allowed=is_allowed)
             object.__setattr__(self, "transfer", transfer)
 
     @property
     def trains_linear_probe(self) -> bool:
-        """Whether only a head for whole images is trained, by gradients, on pretrained features."""
+        """Whether the run trains only an image-level head on pretrained features, by gradients."""
         return (
             self.transfer.trains_only_head
             and (self.model.is_pretrained or self.source is not None)
@@ -282,12 +293,12 @@ class Scenario:
         )
 
     def build_scanner(self, twin: str) -> AcquisitionSettings:
-        """Return the scanner of a twin, which knows the added kernels."""
+        """Return a twin's scanner settings, including the scenario's custom kernels."""
         return replace(self.twins.get(twin, AcquisitionSettings()), kernels=self.kernels)
 
     @property
     def columns(self) -> Columns:
-        """The further columns that are read from the table of the data."""
+        """The covariate and subgroup columns to read from the label table."""
         return Columns(self.model.covariates, self.evaluate.subgroups)
 
     @property
@@ -302,38 +313,44 @@ class Scenario:
 
     @property
     def sends_statistics_once(self) -> bool:
-        """Whether the exchange releases the statistics of each patient once, and no model."""
+        """Whether twins share each patient's statistics once, instead of sharing models."""
         return self.exchange is not None and self.exchange.releases_once
 
     def choose_pooling(self, classes: Sequence[str], *, guess: bool = True) -> Pooling | None:
-        """Return how the task pools a bag of images; see `find_negative_class` for `guess`."""
+        """Return how the task combines the predictions for a bag of images.
+
+        See `find_negative_class` for `guess`.
+        """
         positive = self.evaluate.positive_class
         return self.task.choose_pooling(find_negative_class(classes, positive, guess=guess))
 
     @property
     def uses_dp_sgd(self) -> bool:
-        """Whether twins train with noise, so that their models are private."""
+        """Whether the twins train with DP-SGD."""
         return self.privacy is not None and not self.sends_statistics_once
 
     @property
     def releases_private_statistics(self) -> bool:
-        """Whether only statistics with noise leave a twin; its model is not private."""
+        """Whether twins share only differentially private statistics.
+
+        A twin's local model is not private in this case.
+        """
         return self.privacy is not None and self.sends_statistics_once
 
     @property
     def day_s(self) -> float:
-        """Length of a device day, virtual s."""
+        """The length of a simulated scanner day, in virtual seconds."""
         return self.device.day_s if self.device else SECONDS_PER_DAY
 
     @property
     def filters_updates(self) -> bool:
-        """Whether the update filter is on, and gets to see single models."""
+        """Whether the update filter is enabled and can inspect individual models."""
         sees_models = self.exchange is None or self.exchange.filters_updates
         return self.update_filter and sees_models and not self.secure_aggregation
 
     @property
     def network(self) -> str:
-        """The network that the twins train, in a few words."""
+        """A short description of the network that the twins train."""
         if self.task.is_detector:
             return f"{self.task.describe_network()} on {self.source_network}"
         if isinstance(self.model, CustomModelSpec):
@@ -342,7 +359,7 @@ class Scenario:
 
     @property
     def source_network(self) -> str:
-        """The network that a source task must train."""
+        """A short description of the network that a pretraining scenario must supply."""
         if isinstance(self.model, CustomModelSpec):
             return self.model.call
         return self.task.describe_source_network() or self._backbone
@@ -353,12 +370,12 @@ class Scenario:
 
     @property
     def weights_key(self) -> tuple[str, str]:
-        """Path of the key with the initial weights."""
+        """The path of the scenario key that sets the initial weights."""
         return ("task" if self.task.has_own_weights else "model", "weights")
 
     @property
     def weights(self) -> str | None:
-        """The initial weights, None for random ones."""
+        """The file or torchvision name of the initial weights, or None if not set."""
         weights: str | None = getattr(self, self.weights_key[0]).weights
         return weights
 
@@ -384,12 +401,12 @@ class Scenario:
 
     @property
     def at_site(self) -> bool:
-        """Whether this is the scenario of one site, whose twins have only their own test set."""
+        """Whether the scenario runs at a live site, where twins have no common test set."""
         return self.data.source.at_site
 
     @property
     def measured(self) -> MetricSet:
-        """All metrics of the run: those of the task on each test set, and the additional ones."""
+        """All metrics of the run: the task's metrics on each test set, plus any extra metrics."""
         has_one_test = self.at_site or self.data.folds == "sites"
         tests = () if isinstance(self.data.source, Domains) or has_one_test else ("own",)
         if self.data.left_out_sites:

@@ -1,4 +1,7 @@
-"""The small sections of a scenario. The `Attributes:` are the help of `p2pftl schema`."""
+"""Define the smaller sections of a scenario, such as `data`, `cloud` and `evaluate`.
+
+The `Attributes:` sections are shown to users by `p2pftl schema`.
+"""
 
 from __future__ import annotations
 
@@ -32,15 +35,16 @@ class DataSection:
     Attributes:
         source: where the studies come from
         split: how patients are distributed to the twins
-        test: share of each site's patients for the test set, which no twin trains on
-        validation: share of each twin's own patients for validation, which it does not train on
-        folds: number of folds of a cross-validation by patient, or "sites" to leave out one site;
-            0 for none. It replaces `test`, and a test part of the data. See `compare --folds`
-        fold: the fold that a single run tests, from 1; sites are in alphabetical order
-        left_out_sites: names of further sites, which have patients but no twin: nobody trains on
-            them, and every model is also tested there
-        permuted_labels: names of twins that number the classes in reverse order, in their training,
-            validation and test images; with two classes, the labels are swapped
+        test: fraction of each site's patients that is held out for testing
+        validation: fraction of each twin's patients that is held out for validation
+        folds: number of folds for cross-validation by patient, "sites" for leave-one-site-out, or 0
+            for no cross-validation. Folds replace `test` and any predefined test split. See
+            `compare --folds`
+        fold: the fold that a single run tests, counted from 1. Sites are in alphabetical order
+        left_out_sites: names of external test sites, which have patients but no twin. Every model
+            is tested on these sites, and none is trained on them
+        permuted_labels: names of twins whose class numbers are reversed in their training,
+            validation and test images. With two classes, this swaps the labels
     """
 
     source: DataSource
@@ -66,11 +70,11 @@ class CloudSection:
 
     Attributes:
         coordinator: how the cloud merges the models
-        every: number of rounds from one upload of a twin to the next
-        wait: how long a twin waits for the answer of the cloud, virtual seconds
-        deadline: time from the first upload to the answer if some uploads are missing, virtual
-            seconds
-        links: links between the cloud and the twins, null for the same as between twins
+        every: number of rounds between a twin's uploads
+        wait: how long a twin waits for the cloud's reply, in virtual seconds
+        deadline: how long the cloud waits for missing uploads after the first one arrives, in
+            virtual seconds
+        links: the links between the cloud and the twins, or null to use the top-level `links`
     """
 
     coordinator: Coordinator
@@ -85,19 +89,19 @@ class EvaluateSection(Component):
     """Evaluation frequency, primary test set, and the operating point of a classifier or detector.
 
     Attributes:
-        every: number of rounds from one evaluation to the next
-        lead: patients whose test result comes first and chooses the weakest twin: those of "all"
-            sites, each site's "own", or those of a site that is "left_out" of training
-        positive_class: of two classes the one to be found; null for the one beside a class like
-            "normal", else the second
-        threshold: probability above which a model predicts the positive class, or "youden" for the
-            one with the best Youden index on the twin's validation images; null for "youden" where
-            a twin has 20 of each class, else 0.5. For a detector, the score of a box; null for the
-            best F1
-        sensitivity: choose the threshold so that this share of the positive validation images, or
-            of their findings, is found
-        subgroups: columns of `data.manifest` by which the report of a classifier also gives its
-            results; numbers are cut near their quartiles
+        every: number of rounds between evaluations
+        lead: the primary test set, which is reported first and determines the weakest twin: the
+            test patients of "all" sites, each site's "own" test patients, or the "left_out" sites
+        positive_class: the class that a binary classifier should detect. With null, if one class
+            has a name like "normal", the other class is positive; otherwise the second class is
+        threshold: probability above which a model predicts the positive class, or "youden" to
+            maximise the Youden index on each twin's validation images. null means "youden" if a
+            twin has 20 validation images of each class, and 0.5 otherwise. For a detector, this is
+            the minimum box score, and null maximises F1
+        sensitivity: target sensitivity. The threshold is chosen to detect this fraction of the
+            positive validation images (for a detector, of the findings)
+        subgroups: columns of `data.manifest` by which the report breaks down a classifier's
+            results. Numeric columns are binned near their quartiles
     """
 
     every: Annotated[int, Ge(1)] = 1
@@ -109,10 +113,11 @@ class EvaluateSection(Component):
 
     def find_conflicts(self, scenario: Any) -> Iterator[Conflict]:
         if self.threshold is not None and self.sensitivity is not None:
-            yield Conflict("evaluate.sensitivity", "evaluate.threshold is given too", "keep one")
+            problem = "evaluate.sensitivity and evaluate.threshold are both set"
+            yield Conflict("evaluate.sensitivity", problem, "keep one")
         if scenario.uses_dp_sgd and (self.sensitivity or self.threshold == "youden"):
             key = "evaluate.sensitivity" if self.sensitivity else "evaluate.threshold"
-            problem = "no noise covers the validation patients, which would choose the threshold"
+            problem = "the threshold would depend on validation patients, whom no noise protects"
             yield Conflict(key, problem, "give a number as evaluate.threshold")
 
 
@@ -121,10 +126,9 @@ class StopSection:
     """Early stopping on a validation metric.
 
     Attributes:
-        metric: metric on the validation data of the twins; their mean decides
+        metric: the validation metric to monitor, averaged over the twins
         patience: number of evaluations without an improvement after which the run ends
-        min_delta: a change counts as an improvement if it is larger than this, in units of the
-            metric
+        min_delta: the amount by which the metric must improve to count as an improvement
     """
 
     metric: str
@@ -137,11 +141,11 @@ class CheckpointSection:
     """Checkpoint frequency.
 
     Attributes:
-        every: number of rounds from one saved state of a twin to the next; after a crash it is
-            revived from the last one
-        seconds: shortest time between two checkpoints of the whole run, from which `p2pftl run
-            --resume` continues, in real seconds; they are rarer if they would take more than 2 % of
-            the run's time. null for none
+        every: number of rounds between a twin's checkpoints. After a crash, the twin restarts from
+            its latest checkpoint
+        seconds: minimum wall-clock seconds between checkpoints of the whole run, which `p2pftl run
+            --resume` uses. The interval grows if saving would take more than 2 % of the run time.
+            null disables these checkpoints
     """
 
     every: Annotated[int, Ge(1)] = 1
@@ -153,13 +157,14 @@ class LiveSection:
     """Pacing of a live run (docs/tutorials/three-hospitals.md).
 
     Attributes:
-        start_with: number of twins that must be ready for the first round of a live run, null for
+        start_with: number of twins that must be ready before a live run starts, or null to wait for
             all members
-        round_seconds: least time from the start of one round of a twin to the next, seconds; the
-            simulator obeys it too
-        new_studies: null to end after `rounds`; else a federation has no last round: its twins
-            idle, and run `rounds` more whenever one has received so many new labelled studies.
-            With privacy each site's `limits.batch_patients` decides, which must be no lower
+        round_seconds: minimum time between the starts of a twin's rounds, in seconds. Also applies
+            to simulations
+        new_studies: keeps the federation running. The twins wait until any twin has received this
+            many new labelled studies, and then train for another `rounds` rounds. With `privacy`,
+            each site's `limits.batch_patients` applies instead, and must be at least this number.
+            With null, the run ends after `rounds`
     """
 
     start_with: Annotated[int, Ge(1)] | None = None
@@ -169,16 +174,16 @@ class LiveSection:
 
 @dataclass(frozen=True)
 class TuningSection:
-    """Hyperparameter search of `p2pftl compare`, for each variant on validation data.
+    """The hyperparameter search that `p2pftl compare` runs per variant, on validation data.
 
     Attributes:
-        values: values to try by key, such as `training.lr: [0.01, 0.1]`
-        trials: number of trials of each variant: combinations of the values, drawn at random if
-            there are more
-        variants: further keys with values for single variants, by name
-        seed: seed of the trials; the comparison itself should use others
-        metric: metric on the validation data that chooses the best trial, null for the leading
-            one; with few patients `loss` depends less on chance than accuracy
+        values: the values to try for each scenario key, such as `training.lr: [0.01, 0.1]`
+        trials: number of value combinations to try per variant. If there are more combinations, a
+            random sample is tried
+        variants: additional keys and values to try for individual variants, by variant name
+        seed: seed of the trials. It should differ from the seeds of the comparison
+        metric: the validation metric that selects the best trial, or null for the primary metric.
+            With few patients, `loss` is less noisy than accuracy
     """
 
     values: dict[str, list[Any]]

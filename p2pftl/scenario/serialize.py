@@ -38,7 +38,7 @@ def dump_scenario(scenario: Scenario) -> str:
 
 
 def dump_sections(scenario: Scenario, keys: Sequence[str]) -> dict[str, Any]:
-    """Return some sections of a scenario as plain values, with all defaults.
+    """Return the given scenario sections as dicts, lists and scalars, including defaults.
 
     Raises:
         ScenarioError: E126 if a policy is not registered under any name
@@ -48,7 +48,7 @@ def dump_sections(scenario: Scenario, keys: Sequence[str]) -> dict[str, Any]:
 
 
 def dump_method(scenario: Scenario) -> dict[str, Any]:
-    """Return `method` and the keys that a method may set or drop, as plain values."""
+    """Serialise the `method` key and all scenario keys that a method can change."""
     return dump_sections(scenario, ("method", *DEFINING_KEYS, "training", "secure_aggregation"))
 
 
@@ -76,7 +76,7 @@ def _dump_fields(value: Any) -> dict[str, Any]:
 
 
 def _convert_value(value: object, policy: Policy | None) -> object:
-    """Return a value as it is written in a scenario.
+    """Convert a field's value to the dicts, lists and scalars of a scenario file.
 
     Args:
         policy: annotation of the field if it contains a policy, or several
@@ -86,6 +86,7 @@ def _convert_value(value: object, policy: Policy | None) -> object:
     if isinstance(value, tuple | list | set | frozenset):
         parts = sorted(value) if isinstance(value, set | frozenset) else value
         return [_convert_value(part, policy) for part in parts]
+    # A section such as `cloud` shares one mapping with the policy that it contains.
     if policy and policy.slot and value is not None:
         other_fields = _dump_fields(value)
         del other_fields[policy.slot]
@@ -130,7 +131,7 @@ def _require_policy_name(interface: str, policy: object) -> str:
 
 
 class _ScenarioDumper(yaml.SafeDumper):
-    """Quotes texts that `parse_scalar` would read as something else, and writes no aliases."""
+    """A YAML dumper that quotes ambiguous strings and never writes aliases."""
 
     def ignore_aliases(self, data: object) -> bool:
         return True

@@ -1,4 +1,4 @@
-"""The `source` of a scenario: another one that is run first to give the initial model."""
+"""Define the source task: a pretraining scenario that supplies the initial model."""
 
 from __future__ import annotations
 
@@ -19,13 +19,14 @@ class SourceTask:
     """The pretraining task of two-stage transfer learning.
 
     Attributes:
-        scenario: file of the scenario that is run first; live sites must have run it before
-        model: which of its final models to start from, "mean" for the mean over its twins, or the
-            name of a twin
-        head: also start with the head of that model; both scenarios must have the same classes
-        overlap: allow the source task to train on studies that this scenario trains on, and give it
-            the same seed; studies that this scenario is tested on are never allowed
-        folder: folder of a finished run of the source task, null to run it first
+        scenario: path of the pretraining scenario. Live sites must already have run it
+        model: the final model to start from: "mean" for the average over the source task's twins,
+            or the name of one twin
+        head: whether to keep the pretrained head too. Both scenarios must then have the same
+            classes
+        overlap: whether the source task may use this scenario's training studies. Both scenarios
+            then use the same seed. This scenario's test studies are never allowed
+        folder: folder of a finished run of the source task, or null to run the source task first
         baseline: also run this scenario without the source task, and report the difference
     """
 
@@ -38,12 +39,12 @@ class SourceTask:
 
 
 def prepare_source_scenario(source: S, target: Any) -> S:
-    """Return the scenario `source` with the settings for a run as the source task of `target`.
+    """Configure the scenario `source` to run as the pretraining stage of `target`.
 
-    It runs without local-only baseline and variants, and saves all models. Its seed is derived from
-    that of the target, because with the same seed simulated patients would be the same. With
-    `overlap` the seeds are equal, so that both scenarios distribute the studies in the same way and
-    have the same test set. A domain that the target leaves out is left out here, too.
+    The source task runs without a local-only baseline or variants, and saves all models. Its seed
+    is derived from the target's seed, because equal seeds would generate the same synthetic
+    patients. With `overlap`, the seeds are equal, so that both scenarios split the studies in the
+    same way and have the same test set. A domain that the target holds out is also held out here.
     """
     assert target.source is not None
     seed = target.seed if target.source.overlap else derive_seed(target.seed, "source")
@@ -82,13 +83,13 @@ def find_source_conflicts(source: Any, target: Any) -> Iterator[tuple[tuple[str,
         )
     # the last ReLU of squeezenet1_1 has no weights
     if source.network.removesuffix("_linear") != target.source_network.removesuffix("_linear"):
-        problem = f"{source.name} trains {source.network}, this scenario needs"
+        problem = f"{source.name} trains {source.network}, but this scenario needs"
         yield path, f"{problem} {target.source_network}", "use the same network in both"
     for key in target.task.initial_settings or ():
         before = getattr(source.task, key, None)
         after = getattr(target.task, key)
         if before not in (None, after):
-            problem = f"{source.name} has task.{key} {before}, this scenario {after}"
+            problem = f"{source.name} has task.{key} {before}, but this scenario has {after}"
             yield path, problem, "use the same value in both"
     is_saved_model = target.model.backbone.startswith(f"{LOCAL_OWNER}/")  # its folder has weights
     if target.weights is not None and not is_saved_model:

@@ -164,7 +164,11 @@ def test_extra_metric_is_none_for_nan_result_or_empty_input() -> None:
     [
         ("metrics: [calibration_eror]\n", "E126", "metrics.0 .*calibration_error"),
         ("metrics: [calibration_error, calibration_error]\n", "E128", "metrics: .*twice"),
-        ("task: masked_images\nmetrics: [calibration_error]\n", "E128", "metrics: .*classifiers"),
+        (
+            "task: masked_images\nmetrics: [calibration_error]\n",
+            "E128",
+            "metrics: .*classification",
+        ),
     ],
 )
 def test_scenario_rejects_unknown_duplicate_or_inapplicable_metric(

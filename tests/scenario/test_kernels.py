@@ -38,7 +38,7 @@ def test_daily_phantom_scan_reflects_temporary_switch_to_user_defined_kernel(tmp
     [
         (KERNELS + "twins: {ct-01: {kernel: Sharp6}}", "E126.*Sharp6.*did you mean Sharp60"),
         ("incidents: [{kind: software_upgrade, twin: ct-01, at: 1, kernel: X}]", "E126.*`kernels`"),
-        ("kernels: {bone: {group: bone}}", "E118.*built in"),
+        ("kernels: {bone: {group: bone}}", "E118.*a built-in kernel"),
         ("kernels: {a b: {group: bone}}", "E118.*16 letters"),
         ("kernels: {A: {group: bone, mtf: [[4.2, 0.5], [6.8, 0.1]]}}", "E118.*lp/cm"),
         ("kernels: {A: {group: bone, mtf: [[0.4, 0.5]]}}", "E118.*ends above"),

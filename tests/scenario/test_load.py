@@ -80,7 +80,7 @@ def test_minimal_scenario_loads_with_defaults(write: Write) -> None:
         ("rounds", "^true", "E110", "must be a whole number"),
         ("rounds", None, "E110", "rounds is missing"),
         ("topology", None, "E110", "topology is missing"),
-        ("topology", "^8", "E110", "must be a mapping like {use: clusters}"),
+        ("topology", "^8", "E110", "must be a name or a mapping like {use: clusters}"),
         ("topology", "^{twins: 8}", "E110", "`use` is missing"),
         ("topology", "^{use: grid, rows: 2}", "E110", "topology.columns is missing"),
         ("seed", "^1.5", "E110", "must be a whole number"),
@@ -100,7 +100,7 @@ def test_minimal_scenario_loads_with_defaults(write: Write) -> None:
         ("local_baseline", "^yes", "E112", "write true"),
         ("local_baseline", "^off", "E112", "write false"),
         ("name", "^2026-01-02", "E112", "date"),
-        ("topology", "{use: ^8}", "E112", "must be text"),
+        ("topology", "{use: ^8}", "E112", "must be a string"),
         ("links", "{latency: ^.nan}", "E113", "finite"),
         ("training", "{lr: ^.inf}", "E113", "finite"),
         ("rounds", "^0", "E118", "must be >= 1"),
@@ -179,7 +179,7 @@ def test_minimal_scenario_loads_with_defaults(write: Write) -> None:
         ("topology", "^{use: ring, names: [a, a]}", "E124", "occurs twice"),
         ("topology", "^{use: ring, names: [../a, b]}", "E125", "not allowed"),
         ("topology", "^{use: ring, names: [ct, CT]}", "E125", "case"),
-        ("name", "^../up", "E125", "cannot be the name of a folder"),
+        ("name", "^../up", "E125", "is not a valid folder name"),
         ("name", "^" + "x" * 65, "E125", "at most 64"),
         ("topology", "^rng", "E126", "no such topology; did you mean ring?"),
         ("topology", "{use: ^rng}", "E126", "did you mean ring?"),
@@ -381,7 +381,7 @@ def test_load_scenario_rejects_invalid_path(write: Write, name: str) -> None:
 def test_scenario_rejects_too_many_variants_before_validating_them(write: Write) -> None:
     # each would be refused by itself: that none is shows that they are counted first
     variants = ", ".join(f"v{i}: {i}" for i in range(10_000))
-    with pytest.raises(ScenarioError, match=r"E118 .*variants: has 10,000 entries"):
+    with pytest.raises(ScenarioError, match=r"E118 .*the scenario has 10,000 variants"):
         load_scenario(write(), [f"variants={{{variants}}}"])
 
 

@@ -36,7 +36,7 @@ def test_pretraining_scenario_with_different_model_width_is_rejected(
     (tmp_path / "first.yaml").write_text(text)
     source = "{scenario: first.yaml}"
     error = refusal(**VOLUMES, task="{use: segmentation, width: 16}", source=source)
-    assert "first has task.width 8, this scenario 16" in error.problem
+    assert "first has task.width 8, but this scenario has 16" in error.problem
 
 
 @pytest.mark.parametrize(
@@ -45,10 +45,13 @@ def test_pretraining_scenario_with_different_model_width_is_rejected(
         (VOLUMES, "use task: segmentation"),
         ({"task": "segmentation"}, "learns from volumes with masks"),
         ({**SEGMENTATION, "device": "{}"}, "single slices"),
-        ({**SEGMENTATION, "data": "{use: synthetic_volumes, split: dirichlet}"}, "these have none"),
+        (
+            {**SEGMENTATION, "data": "{use: synthetic_volumes, split: dirichlet}"},
+            "the data have no classes",
+        ),
         ({**SEGMENTATION, "model": "{embedding: all}"}, "requires classification"),
         ({**SEGMENTATION, "knowledge": "lda"}, "requires classification"),
-        ({**SEGMENTATION, "metrics": "[calibration_error]"}, "for classifiers"),
+        ({**SEGMENTATION, "metrics": "[calibration_error]"}, "requires classification"),
         ({**SEGMENTATION, "training": "{shift: 4}"}, "random positions"),
     ],
 )

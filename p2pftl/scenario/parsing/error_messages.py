@@ -1,4 +1,4 @@
-"""Convert the errors of pydantic to error messages with code, place, key, value and fix."""
+"""Convert pydantic errors to messages with an error code, location, key, value and fix."""
 
 from __future__ import annotations
 
@@ -46,9 +46,9 @@ _SWITCHES = frozenset({"yes", "no", "on", "off", "y", "n"})
 def explain_validation_error(
     error: ValidationError, document: Document, at: KeyPath = ()
 ) -> ScenarioError:
-    """Return the first mistake of `error` as a ScenarioError (E109 to E133) with its place.
+    """Convert the first problem in a pydantic error to a `ScenarioError` (E109 to E133).
 
-    `at` is the path of the value that was checked, if that was not the whole document.
+    `at` is the key path of the validated value, if only part of the document was validated.
     """
     details: list[Any] = [
         {**detail, "loc": (*at, *detail["loc"])} for detail in error.errors(include_url=False)
@@ -82,11 +82,12 @@ def explain_validation_error(
         if _locate_value(detail["loc"], document.value) == path
     ]
     found_codes = {code for code, _, _ in explanations}
-    code = (
-        explanations[0][0]
-        if len(found_codes) == 1
-        else (codes.OUT_OF_RANGE if codes.OUT_OF_RANGE in found_codes else codes.WRONG_TYPE)
-    )
+    if len(found_codes) == 1:
+        code = explanations[0][0]
+    elif codes.OUT_OF_RANGE in found_codes:
+        code = codes.OUT_OF_RANGE
+    else:
+        code = codes.WRONG_TYPE
     requirements = dict.fromkeys(requirement for _, requirement, _ in explanations)
     problem = "must " + " or ".join(requirements).replace(" or be ", " or ")
     fix = next((fix for _, _, fix in explanations if fix), "")
@@ -103,7 +104,7 @@ def make_scenario_error(
     key: bool = False,
     show_value: bool = True,
 ) -> ScenarioError:
-    """Return an error about the value at `path`, with its place in the file.
+    """Return an error about the value at `path`, with its location in the file.
 
     Args:
         key: whether the key is wrong, not its value
@@ -116,12 +117,12 @@ def make_scenario_error(
 
 
 def format_key_path(path: KeyPath) -> str:
-    """Return a path as the option --set takes it, such as "training.lr"."""
+    """Format a key path with dots, such as "training.lr"."""
     return ".".join(str(part) for part in path)
 
 
 def format_value(value: object) -> str:
-    """Return a short text for a value, at most 60 characters."""
+    """Format a value for an error message, in at most 60 characters."""
     if isinstance(value, Mapping):
         return "a mapping"
     if isinstance(value, list | tuple):
@@ -131,7 +132,7 @@ def format_value(value: object) -> str:
 
 
 def _explain_detail(detail: Mapping[str, Any], value: Any) -> tuple[str, str, str]:
-    """Return code, requirement ("be > 0") and fix for one error of pydantic."""
+    """Return the error code, requirement (such as "be > 0") and fix for a pydantic error."""
     kind = detail["type"]
     ctx = detail.get("ctx", {})
     if kind == "missing":
@@ -164,6 +165,7 @@ def _explain_choice(expected: str, value: object) -> tuple[str, str, str]:
 
 
 def _explain_type(kind: str, value: object) -> tuple[str, str, str]:
+    """Return the error code, requirement and fix for a value of the wrong type."""
     wanted = (
         kind.removesuffix("_type")
         .removesuffix("_parsing")
@@ -192,9 +194,9 @@ def _is_numeric(text: str) -> bool:
 
 
 def _locate_value(loc: Sequence[str | int], value: object) -> KeyPath:
-    """Return the part of pydantic's location that exists in the file.
+    """Return the prefix of a pydantic error location that is a key path in the document.
 
-    The rest names the types that pydantic tried.
+    The remaining parts name the types that pydantic tried.
     """
     path: list[str | int] = []
     for part in loc:

@@ -1,6 +1,6 @@
-"""Change the values of a scenario file from the command line (`--set`) or by a variant.
+"""Override the values of a scenario file with `--set` options or with a variant.
 
-The place of a changed value, for error messages, is the option or the variant that changed it.
+An error about an overridden value points at the option or variant that set it.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ def apply_overrides(document: Document, overrides: Sequence[str]) -> Document:
     "incidents.0.at=5".
 
     Raises:
-        ScenarioError: E105 if it is not KEY=VALUE, E109 if there is no such key, and the errors of
-            `parse_yaml`
+        ScenarioError: E105 if an override is not KEY=VALUE, E109 if there is no such key, and the
+            errors of `parse_yaml`
     """
     for text in overrides:
         shown = " ".join(text.split())
@@ -31,7 +31,7 @@ def apply_overrides(document: Document, overrides: Sequence[str]) -> Document:
         if not equals or not all(path):
             raise ScenarioError(
                 codes.SYNTAX_ERROR,
-                "must be KEY=VALUE",
+                "an override must be KEY=VALUE",
                 where=place,
                 fix="for example --set training.lr=0.01",
             )
@@ -40,7 +40,7 @@ def apply_overrides(document: Document, overrides: Sequence[str]) -> Document:
 
 
 def select_overrides(overrides: Sequence[str], changes: Document) -> list[str]:
-    """Return the overrides that are not inside a section that a variant's `changes` set to null."""
+    """Return the overrides, except those inside a section that the variant sets to null."""
 
     def is_switched_off(text: str) -> bool:
         value = changes.value
@@ -52,7 +52,7 @@ def select_overrides(overrides: Sequence[str], changes: Document) -> list[str]:
 
 
 def split_variants(document: Document) -> tuple[Document, dict[str, Document]]:
-    """Return the document without its variants, and what each of them changes."""
+    """Split a document into the base scenario and the changes of each variant."""
     variants = document.value.get("variants")
     if not isinstance(variants, dict):
         return document, {}
@@ -71,7 +71,7 @@ def split_variants(document: Document) -> tuple[Document, dict[str, Document]]:
 def _select_part(
     path: KeyPath, base: Document, changes: dict[str, Document]
 ) -> tuple[Document, KeyPath]:
-    """Return the part of a split document that holds `path`, and the path there."""
+    """Return the base or variant document that contains `path`, and the relative path."""
     if path[:1] == ("variants",) and len(path) > 1:
         return changes[str(path[1])], path[2:]
     return base, path
@@ -87,7 +87,7 @@ def merge_variant(document: Document, changes: Document) -> Document:
 
 
 def drop_cloud_incidents(document: Document) -> Document:
-    """Remove the incidents of the cloud if the document has no cloud."""
+    """Remove the incidents that involve the cloud if the scenario has no cloud."""
     incidents = document.value.get("incidents")
     if not isinstance(incidents, list) or document.value.get("cloud") is not None:
         return document
@@ -96,6 +96,7 @@ def drop_cloud_incidents(document: Document) -> Document:
         for index, incident in enumerate(incidents)
         if not _concerns_cloud(incident)
     ]
+    # Renumber the file locations to match the shorter list.
     place = document.place(("incidents",))
     remaining = Document([incident.value for incident in kept], {(): place}, {})
     for index, incident in enumerate(kept):
@@ -126,7 +127,7 @@ def _merge_value(
 
 
 def _extract_document(document: Document, at: KeyPath, value: object) -> Document:
-    """Return the part `value` at path `at` as a document of its own."""
+    """Return the subtree `value` at key path `at` as a separate document."""
     return Document(value, _shift_paths(document.places, at), _shift_paths(document.keys, at))
 
 
@@ -135,16 +136,17 @@ def _shift_paths(places: dict[KeyPath, str], at: KeyPath) -> dict[KeyPath, str]:
 
 
 def set_value(document: Document, path: KeyPath, new: Document, place: str) -> Document:
-    """Return the document with another value at `path`; missing mappings are created.
+    """Return a copy of the document with `new` at `path`, creating missing mappings.
 
     Args:
-        place: what changed it, for error messages
+        place: the file location or option that makes the change, for error messages
 
     Raises:
-        ScenarioError: E109 if a value on the path has no keys
+        ScenarioError: E109 if the path leads through a scalar or past the end of a list
     """
     path = _number_list_keys(document.value, path)
     value = _set_nested(document.value, path, new.value, (), place)
+    # Replace the file locations of the old subtree with those of the new one.
     places = _drop_places(document.places, path)
     places |= {path + below: where for below, where in new.places.items()}
     keys = _drop_places(document.keys, path)
@@ -172,7 +174,10 @@ def remove_value(document: Document, path: KeyPath) -> Document:
 
 
 def _set_nested(value: object, path: KeyPath, new: object, parents: KeyPath, place: str) -> object:
-    """Return a copy of `value`, which is at path `parents`, with `new` at `path` below it."""
+    """Return a copy of the nested `value` with the entry at `path` set to `new`.
+
+    `parents` is the key path of `value` itself, for error messages.
+    """
     if not path:
         return new
     key = path[0]
@@ -182,7 +187,7 @@ def _set_nested(value: object, path: KeyPath, new: object, parents: KeyPath, pla
         if not isinstance(key, int) or key >= len(value):
             raise ScenarioError(
                 codes.UNKNOWN_KEY,
-                f"{here}.{key}: {here} has {len(value)} entries",
+                f"{here}.{key} does not exist: the list {here} has {len(value)} entries",
                 where=place,
                 fix="the first entry has the number 0",
             )
@@ -193,7 +198,7 @@ def _set_nested(value: object, path: KeyPath, new: object, parents: KeyPath, pla
     if value is not None and not isinstance(value, dict):
         raise ScenarioError(
             codes.UNKNOWN_KEY,
-            f"{here} = {value}: has no key {key}",
+            f"{here} = {value}: this value is not a mapping, so it has no key {key}",
             where=place,
             fix=f"set {here} itself",
         )
@@ -202,7 +207,7 @@ def _set_nested(value: object, path: KeyPath, new: object, parents: KeyPath, pla
 
 
 def _number_list_keys(value: object, path: KeyPath) -> KeyPath:
-    """Convert the parts of `path` that are indices of lists from text to numbers."""
+    """Convert the list indices in a key path from strings to integers."""
     numbered: list[str | int] = []
     for part in path:
         key = int(part) if isinstance(value, list) and str(part).isdecimal() else part

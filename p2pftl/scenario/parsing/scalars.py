@@ -1,4 +1,4 @@
-"""Read YAML scalars strictly: texts that YAML 1.1 and 1.2 read differently are refused."""
+"""Parse YAML scalars strictly, rejecting ambiguous numbers and dates."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class ScalarError(Exception):
 
 
 def parse_scalar(text: str) -> Scalar:
-    """Return the value of an unquoted text.
+    """Parse an unquoted YAML scalar into None, a bool, a number or a string.
 
     Raises:
         ScalarError: E111 (010, 1:30), E112 (a date), E113 (not finite), E118 (too many digits)
@@ -45,7 +45,8 @@ def parse_scalar(text: str) -> Scalar:
             codes.NON_FINITE_NUMBER, f"{text}: a number must be finite", "write a finite number"
         )
     if _DATE.fullmatch(text):
-        raise ScalarError(codes.AMBIGUOUS_TEXT, f"{text}: looks like a date", f'quote it: "{text}"')
+        problem = f"{text}: the unquoted value looks like a date"
+        raise ScalarError(codes.AMBIGUOUS_TEXT, problem, f'quote it: "{text}"')
     if _OCTAL.fullmatch(text) and text.strip("+-_0123456789") == "":
         plain = text.replace("_", "").lstrip("+-").lstrip("0") or "0"
         raise ScalarError(
@@ -56,7 +57,7 @@ def parse_scalar(text: str) -> Scalar:
     if _CLOCK.fullmatch(text):
         raise ScalarError(
             codes.AMBIGUOUS_NUMBER,
-            f"{text}: some programs read this as a number of base 60",
+            f"{text}: some YAML parsers read digits with colons as a number in base 60",
             f'write seconds as one number, or "{text}" for text',
         )
     return _parse_number(text)
@@ -77,7 +78,7 @@ def _parse_number(text: str) -> Scalar:
     if abs(number) == float("inf"):
         raise ScalarError(
             codes.NON_FINITE_NUMBER,
-            f"{text}: too large, a number must be finite",
+            f"{text}: the number is too large for a finite float",
             "write a number below 1.8e308",
         )
     is_whole = "." not in text and number.is_integer()  # 1e3 is allowed where 1000 is

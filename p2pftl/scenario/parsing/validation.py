@@ -1,8 +1,8 @@
-"""Validate plain YAML values with pydantic and convert them to dataclasses.
+"""Validate parsed YAML values with pydantic and convert them to dataclasses.
 
-The fields of a dataclass are the allowed keys, its annotations the rules, its docstring the help.
-Values are checked strictly by pydantic: the text "3" is not a number. A policy is imported only
-when a scenario names it.
+A dataclass defines a section of a scenario: its fields are the allowed keys, its annotations are
+the validation rules, and its docstring is the help text. Validation is strict, so the string "3" is
+not a number. A policy is imported only when a scenario names it.
 """
 
 from __future__ import annotations
@@ -74,11 +74,11 @@ def make_validation_error(
     key: bool = False,
     show_value: bool = True,
 ) -> ValidationError:
-    """Return an error that keeps its error code on the way through pydantic.
+    """Return a pydantic `ValidationError` that carries a p2pftl error code and fix.
 
     Args:
         code: code of the error, such as E118
-        at: path from the checked value to the wrong part of it
+        at: key path of the invalid part, relative to the validated value
         key: whether the key is wrong, not its value
     """
     custom = PydanticCustomError(
@@ -93,10 +93,11 @@ def make_validation_error(
 
 @cache
 def build_form(cls: type, **options: Any) -> TypeAdapter[dict[str, Any]]:
-    """Return the validator of the keys of a dataclass; `options` as for `_list_key_types`.
+    """Return a pydantic validator for the scenario keys of a dataclass.
 
-    It adapts a TypedDict, not the dataclass: some fields are no keys, a policy shares its mapping
-    with its holder, and paths must be absolute before `__post_init__` runs.
+    The validator wraps a TypedDict instead of the dataclass, for three reasons: some fields are not
+    keys, a policy can share a mapping with its enclosing section, and paths must be absolute before
+    `__post_init__` runs. See `_list_key_types` for `options`.
     """
     name = options.get("use") or cls.__name__
     form = cast(Any, TypedDict)(name, _list_key_types(cls, **options))
@@ -108,12 +109,12 @@ def build_form(cls: type, **options: Any) -> TypeAdapter[dict[str, Any]]:
 def _list_key_types(
     cls: type, use: str = "", key: str = "use", holder: type | None = None, slot: str = ""
 ) -> dict[str, object]:
-    """Return the annotation of each key of a dataclass.
+    """Return the type annotation of each scenario key that a dataclass defines.
 
     Args:
-        use: name of the policy if `cls` is one
-        holder: a dataclass that contains the policy and whose other fields are keys of the same
-            mapping, None without one
+        use: the policy's name, if `cls` is a policy
+        holder: the enclosing dataclass, if its other fields are written in the same mapping as the
+            policy's keys
         slot: field of `holder` that contains the policy
     """
     fields: dict[str, object] = {}
@@ -130,14 +131,14 @@ def _list_key_types(
 
 
 def fill_form(cls: type, value: Mapping[str, object], folder: Path | None, **options: Any) -> Any:
-    """Check a mapping against the form of a dataclass and return an instance of the dataclass.
+    """Validate a mapping against the fields of a dataclass, and return an instance.
 
     Args:
         folder: folder for relative paths, None to leave them as they are
         options: further arguments of `build_form`
 
     Raises:
-        ValidationError: the mapping does not fit the form, or the class refused its values
+        ValidationError: the mapping does not match the fields, or the class rejected the values
     """
     allowed = list_form_keys(cls, **options)
     for key in value:
@@ -156,7 +157,7 @@ def fill_form(cls: type, value: Mapping[str, object], folder: Path | None, **opt
 
 
 def make_instance(cls: type[T], given: Mapping[str, object], folder: Path | None) -> T:
-    """Create an instance of `cls` from checked values, with absolute paths."""
+    """Create an instance of `cls` from validated values, making paths absolute."""
     values = {name: _resolve_value(name, value, folder) for name, value in given.items()}
     try:
         return cls(**values)
@@ -186,7 +187,7 @@ class DefaultPolicy:
 
 @dataclass(frozen=True)
 class Policy:
-    """Annotation of a field that contains a policy.
+    """Pydantic annotation for a dataclass field that contains a policy.
 
     In a scenario it is written as `{use: NAME, ...}` or NAME, where NAME is an installed policy, or
     FILE:CLASS for a class in a Python file beside the scenario.
@@ -204,7 +205,7 @@ class Policy:
 
     @staticmethod
     def from_nested(nested: NestedPolicy) -> Policy:
-        """Convert the annotation of a policy within a policy."""
+        """Create a `Policy` annotation from a `NestedPolicy` marker."""
         return Policy(nested.interface, slot=nested.slot, excluded=nested.excluded)
 
     def __get_pydantic_core_schema__(
@@ -247,26 +248,30 @@ class Policy:
     def _read_policy(
         self, holder: dict[str, object], base: type, value: object, info: ValidationInfo
     ) -> object:
+        """Look up the policy class that `value` names, and instantiate it with the other keys."""
         known = self._list_allowed() or ["my_file:MyClass"]
         if isinstance(value, str):
             value = {self.key: value}
         if not isinstance(value, dict):
             raise make_validation_error(
                 codes.WRONG_TYPE,
-                f"must be a mapping like {{{self.key}: {known[0]}}}",
+                f"the policy must be a name or a mapping like {{{self.key}: {known[0]}}}",
                 "allowed: " + ", ".join(known),
             )
         name = value.get(self.key)
         if name is None:
             raise make_validation_error(
                 codes.WRONG_TYPE,
-                f"`{self.key}` is missing",
+                f"the key `{self.key}` is missing",
                 "allowed: " + ", ".join(known),
                 show_value=False,
             )
         if not isinstance(name, str):
             raise make_validation_error(
-                codes.AMBIGUOUS_TEXT, "must be text", f'quote it: "{name}"', at=(self.key,)
+                codes.AMBIGUOUS_TEXT,
+                "the policy name must be a string",
+                f'quote it: "{name}"',
+                at=(self.key,),
             )
         folder = get_base_folder(info)
         if ":" in name:
@@ -280,11 +285,11 @@ class Policy:
                 suggest_name(name, known),
                 at=(self.key,),
             )
-        self._check_own_keys(cls, holder.get("holder"))
+        self._check_field_names(cls, holder.get("holder"))
         return fill_form(cls, value, folder, use=name, key=self.key, **holder)
 
-    def _check_own_keys(self, cls: type, holder: object) -> None:
-        """Refuse a field with the name of a key of its section: one value would set both."""
+    def _check_field_names(self, cls: type, holder: object) -> None:
+        """Reject a policy whose field has the same name as a key of the enclosing section."""
         section_keys = list_form_keys(holder) if isinstance(holder, type) else []
         reserved = {self.key, *section_keys} - {self.slot}
         if taken := sorted(reserved.intersection(list_form_keys(cls))):
@@ -302,9 +307,9 @@ class Policy:
 
 @dataclass(frozen=True)
 class FunctionField:
-    """Annotation of a field that holds FILE:FUNCTION, or one of `names`.
+    """Pydantic annotation for a field that holds FILE:FUNCTION or one of `names`.
 
-    The file is read, but not imported: that takes torch.
+    The file is read but not imported, because importing it would load torch.
     """
 
     names: tuple[str, ...] = ()
@@ -326,7 +331,7 @@ class FunctionField:
         if not isinstance(value, str) or ":" not in value:
             choices = ", ".join([*self.names, 'FILE:FUNCTION such as "my_file:my_function"'])
             fix = suggest_name(str(value), self.names) if self.names else ""
-            raise make_validation_error(codes.AMBIGUOUS_TEXT, f"must be {choices}", fix)
+            raise make_validation_error(codes.AMBIGUOUS_TEXT, f"the value must be {choices}", fix)
         try:
             file, name = find_policy_file(value, get_base_folder(info) or Path())
         except P2pftlError as error:
@@ -336,7 +341,7 @@ class FunctionField:
 
 @dataclass(frozen=True)
 class Section:
-    """Annotation of a field that contains a dataclass, written as a mapping."""
+    """Pydantic annotation for a field that contains a dataclass, written as a mapping."""
 
     def __get_pydantic_core_schema__(
         self, source: type, handler: GetCoreSchemaHandler
@@ -352,11 +357,11 @@ class Section:
 
 
 def fill_section(cls: type, value: object, info: ValidationInfo) -> Any:
-    """Return an instance of `cls` for the mapping `value`; for errors see `fill_form`."""
+    """Validate a scenario section and return it as an instance of the dataclass `cls`."""
     if not isinstance(value, dict):
         raise make_validation_error(
             codes.WRONG_TYPE,
-            "must be a mapping (key: value)",
+            "the section must be a mapping (key: value)",
             "allowed: " + ", ".join(list_form_keys(cls)),
         )
     return fill_form(cls, value, get_base_folder(info))
@@ -368,7 +373,7 @@ def _get_schema_metadata(schema: CoreSchema) -> dict[str, Any]:
 
 
 def list_form_keys(cls: type, **options: Any) -> list[str]:
-    """Return the allowed keys of a dataclass; `options` as for `build_form`."""
+    """Return the scenario keys that a dataclass accepts. See `build_form` for `options`."""
     return list(_list_key_types(cls, **options))
 
 
@@ -385,7 +390,7 @@ def find_registered_name(interface: str, policy: object) -> str:
 
 
 def get_base_folder(info: ValidationInfo) -> Path | None:
-    """Return the folder for relative paths that `fill_form` was called with."""
+    """Return the base folder for relative paths from pydantic's validation context."""
     folder: Path | None = (info.context or {}).get("folder")
     return folder
 
@@ -393,8 +398,8 @@ def get_base_folder(info: ValidationInfo) -> Path | None:
 def resolve_path(path: Path, folder: Path | None) -> Path:
     """Make a path absolute.
 
-    A relative path starts at the scenario's `folder`, or at the working folder if the file exists
-    only there.
+    A relative path is resolved against the scenario's `folder`, or against the working folder if
+    the file exists only there.
     """
     path = Path(os.path.expanduser(path))
     if not path.is_absolute() and folder is not None:
@@ -473,7 +478,10 @@ def _select_fields(cls: type, given: Mapping[str, object]) -> dict[str, object]:
 
 
 def _build_field(owner: type, item: dataclasses.Field[object]) -> object:
-    """Return the annotation of a key. Its default is only shown; the dataclass applies it."""
+    """Return the pydantic annotation of a scenario key, with its description.
+
+    The default only appears in the JSON Schema. The dataclass is what applies it.
+    """
     factory = item.default_factory
     default = factory.name if isinstance(factory, DefaultPolicy) else item.default
 
@@ -520,7 +528,7 @@ def _wrap_annotation(annotation: object) -> object:
 
 
 def _summarize_docstring(cls: type) -> str:
-    """Return the first paragraph of a docstring, "" for the one that `dataclass` generates."""
+    """Return the first paragraph of a class docstring, or "" if it is auto-generated."""
     text = cls.__doc__ or ""
     if text.startswith(f"{cls.__name__}("):
         return ""
@@ -529,7 +537,7 @@ def _summarize_docstring(cls: type) -> str:
 
 @cache
 def _describe_fields(cls: type) -> dict[str, str]:
-    """Return the text for each field from the `Attributes:` of a class and its base classes."""
+    """Return each field's description from the docstrings of a class and its bases."""
     descriptions: dict[str, str] = {}
     for base in reversed(cls.__mro__):
         _, _, section = inspect.cleandoc(base.__doc__ or "").partition("\nAttributes:\n")

@@ -1,4 +1,4 @@
-"""Read YAML strictly, and remember the place of each value for error messages.
+"""Parse YAML strictly, and record the file location of each value for error messages.
 
 Scalars are read as in YAML 1.2: `1e-3` and `5e7` are numbers, `no` and `off` are text. Everything
 that could be misunderstood is an error with file, line and column (E103 to E117): duplicate keys,
@@ -33,12 +33,12 @@ MAX_VALUES = 100_000
 
 @dataclass(frozen=True)
 class Document:
-    """The plain values of a YAML document, and their places.
+    """The parsed values of a YAML document, with their locations in the file.
 
     Attributes:
         value: dicts, lists and scalars
-        places: place of each value, "file:line:column", by its path
-        keys: place of the key of each mapping entry, by the path of the entry
+        places: location of each value as "file:line:column", by key path
+        keys: location of each mapping key, by key path
     """
 
     value: Any
@@ -46,7 +46,7 @@ class Document:
     keys: dict[KeyPath, str]
 
     def place(self, path: KeyPath, *, key: bool = False) -> str:
-        """Return the place of the value at `path`, or of the nearest value that contains it."""
+        """Return the file location of the value at `path`, or of its nearest parent."""
         if key and path in self.keys:
             return self.keys[path]
         while path and path not in self.places:
@@ -58,8 +58,8 @@ def parse_yaml(text: str, name: str, *, fixed_place: str | None = None) -> Docum
     """Parse one YAML document.
 
     Args:
-        name: name of the file in places, such as "quickstart.yaml" in "quickstart.yaml:12:3"
-        fixed_place: a single place for all values, instead of file, line and column
+        name: the file name to show in locations, as in "quickstart.yaml:12:3"
+        fixed_place: a single location for all values, instead of file, line and column
 
     Raises:
         ScenarioError: E105 (syntax), E106 (two documents), E107 (control character), E108
@@ -72,7 +72,8 @@ def parse_yaml(text: str, name: str, *, fixed_place: str | None = None) -> Docum
         column = error.position - (text.rfind("\n", 0, error.position) + 1) + 1
         place = fixed_place or f"{name}:{line}:{column}"
         problem = (
-            f"a control character (U+{ord(text[error.position]):04X}) at character {error.position}"
+            f"the YAML contains a control character (U+{ord(text[error.position]):04X}) at"
+            f" character {error.position}"
         )
         raise ScenarioError(
             codes.INVALID_ENCODING, problem, where=place, fix="save the file as plain UTF-8 text"
@@ -86,7 +87,7 @@ _provided: ContextVar[tuple[File, Document] | None] = ContextVar("provided_docum
 
 @contextmanager
 def provide_document(path: File, document: Document) -> Iterator[None]:
-    """Let `read_document` return this for `path`, which need not exist, within the `with` block."""
+    """Make `read_document(path)` return `document` inside the `with` block."""
     token = _provided.set((path, document))
     try:
         yield
@@ -95,7 +96,7 @@ def provide_document(path: File, document: Document) -> Iterator[None]:
 
 
 def read_document(path: File) -> Document:
-    """Read a YAML file with a mapping.
+    """Read a YAML file whose top level is a mapping.
 
     Raises:
         ScenarioError: E101 to E104, E117, and the errors of `parse_yaml`
@@ -108,13 +109,13 @@ def read_document(path: File) -> Document:
             codes.EMPTY_FILE,
             "the scenario is empty",
             where=str(path),
-            fix="`p2pftl new NAME` writes a starter",
+            fix="`p2pftl new NAME` writes a starter scenario",
         )
     if not isinstance(document.value, dict):
         kind = "a list" if isinstance(document.value, list) else "a single value"
         raise ScenarioError(
             codes.NOT_A_MAPPING,
-            f"the file contains {kind}; a scenario is a mapping (key: value)",
+            f"the file contains {kind}, but a scenario must be a mapping (key: value)",
             where=document.place(()),
             fix="start with a line such as `name: my-scenario`",
         )
@@ -122,12 +123,13 @@ def read_document(path: File) -> Document:
 
 
 def _read_text(path: File) -> str:
+    """Read a UTF-8 file of at most `MAX_BYTES`, raising `ScenarioError` on any failure."""
     try:
         if path.exists() and not path.is_file():
             kind = "a folder" if path.is_dir() else "not a regular file"
             raise ScenarioError(
                 codes.FILE_NOT_ACCESSIBLE,
-                f"{kind}, a YAML file is needed",
+                f"the path is {kind}, but a YAML file is needed",
                 where=str(path),
                 fix=_suggest_file_inside(path),
             )
@@ -145,14 +147,14 @@ def _read_text(path: File) -> str:
         name = errno.errorcode.get(number or 0, "EINVAL")
         raise ScenarioError(
             codes.FILE_NOT_ACCESSIBLE,
-            f"cannot be read ({name})",
+            f"the file cannot be read ({name})",
             where=str(path),
             fix="check the name and its permissions",
         ) from None
     if len(data) > MAX_BYTES:
         raise ScenarioError(
             codes.FILE_TOO_LARGE,
-            "larger than 1 MB",
+            "the YAML file is larger than 1 MB",
             where=str(path),
             fix="put data into other files, and write their names into the scenario",
         )
@@ -161,7 +163,7 @@ def _read_text(path: File) -> str:
     except UnicodeDecodeError as error:
         raise ScenarioError(
             codes.INVALID_ENCODING,
-            f"not UTF-8 at byte {error.start}",
+            f"the file is not UTF-8 at byte {error.start}",
             where=str(path),
             fix="save the file as plain UTF-8 text",
         ) from None
@@ -169,7 +171,7 @@ def _read_text(path: File) -> str:
 
 def _suggest_scenario(path: File) -> str:
     """Suggest a scenario with a similar name, in the same folder or in `scenarios/`."""
-    folders = [File("scenarios"), path.parent]  # a file in the same folder replaces the other
+    folders = [File("scenarios"), path.parent]  # for equal names, the second folder wins
     by_name = {file.name: file for folder in folders for file in _list_yaml_files(folder)}
     by_stem = {file.stem: file for file in by_name.values()}
     if similar := difflib.get_close_matches(path.name, by_name, n=1):
@@ -177,7 +179,7 @@ def _suggest_scenario(path: File) -> str:
     if similar := difflib.get_close_matches(path.stem, by_stem, n=1):
         return f"did you mean {by_stem[similar[0]]}?"
     if by_name:
-        return "there: " + ", ".join(sorted(by_name)[:8])
+        return "available: " + ", ".join(sorted(by_name)[:8])
     return "`p2pftl new NAME` writes one"
 
 
@@ -185,7 +187,7 @@ def _suggest_file_inside(path: File) -> str:
     files = _list_yaml_files(path)
     if not files:
         return "give the path of a .yaml file"
-    return "inside: " + ", ".join(file.name for file in files[:8])
+    return "the folder contains: " + ", ".join(file.name for file in files[:8])
 
 
 def _list_yaml_files(folder: File) -> list[File]:
@@ -197,10 +199,10 @@ def _list_yaml_files(folder: File) -> list[File]:
 
 @dataclass(frozen=True)
 class _Node:
-    """A value of the text, before aliases are expanded.
+    """A node of the YAML syntax tree, before aliases are expanded.
 
     Attributes:
-        content: a scalar, a list of nodes, or a list of (key, place of the key, node)
+        content: a scalar, a list of nodes, or a list of (key, location of the key, node)
         kind: "scalar", "list" or "mapping"
     """
 
@@ -211,7 +213,7 @@ class _Node:
 
 
 class _DocumentBuilder:
-    """Converts the events of the YAML parser to nodes, and these to values; for one document."""
+    """Builder that converts the YAML parser's events into one `Document`."""
 
     def __init__(self, name: str, fixed: str | None) -> None:
         self._name = name
@@ -220,19 +222,19 @@ class _DocumentBuilder:
         self._aliases = 0
 
     def build_document(self, text: str) -> Document:
-        """Build the document of a text; the value of an empty text is None."""
+        """Parse YAML text into a `Document`, whose value is None if the text is empty."""
         events = iter(yaml.parse(text, yaml.SafeLoader))
-        next(events)
+        next(events)  # skip the start of the stream
         first = next(events)
         if isinstance(first, yaml.StreamEndEvent):
             return Document(None, {(): self._fixed or f"{self._name}:1:1"}, {})
         root = self._read_node(next(events), events, 0)
-        next(events)
+        next(events)  # skip the end of the document
         after = next(events)
         if not isinstance(after, yaml.StreamEndEvent):
             self._refuse(
                 codes.MULTIPLE_DOCUMENTS,
-                "a second document starts here, but a scenario is a single one",
+                "a second document starts here, but a scenario must be a single YAML document",
                 self._format_place(after),
                 "keep one document per file",
             )
@@ -264,10 +266,11 @@ class _DocumentBuilder:
         if depth > MAX_DEPTH:
             self._refuse(
                 codes.NESTED_TOO_DEEPLY,
-                f"nested deeper than {MAX_DEPTH} levels",
+                f"the YAML is nested deeper than {MAX_DEPTH} levels",
                 place,
                 "a scenario needs about 5",
             )
+        # None marks an anchor that is still being read, so that a recursive alias is detected.
         if anchor:
             self._anchors[anchor] = None
         if isinstance(event, yaml.ScalarEvent):
@@ -278,6 +281,7 @@ class _DocumentBuilder:
         else:
             entries = self._read_entries(events, depth)
             node = _Node(entries, place, "mapping", 1 + sum(entry[2].size for entry in entries))
+        # Nested aliases grow exponentially, so limit the size before they are expanded.
         if node.size > MAX_VALUES:
             self._refuse(
                 codes.TOO_MANY_ALIASES,
@@ -294,7 +298,7 @@ class _DocumentBuilder:
         if self._aliases > MAX_ALIASES:
             self._refuse(
                 codes.TOO_MANY_ALIASES,
-                f"more than {MAX_ALIASES} aliases",
+                f"the YAML has more than {MAX_ALIASES} aliases",
                 place,
                 "write the values out",
             )
@@ -309,7 +313,7 @@ class _DocumentBuilder:
         if node is None:
             raise ScenarioError(
                 codes.TOO_MANY_ALIASES,
-                f"*{anchor[:40]} contains itself",
+                f"the YAML alias *{anchor[:40]} contains itself",
                 where=place,
                 fix="write the values out",
             )
@@ -319,7 +323,7 @@ class _DocumentBuilder:
         if found := CONTROL_CHARACTERS.search(event.value):  # written as an escape: "\\x1b"
             raise ScenarioError(
                 codes.INVALID_ENCODING,
-                f"a control character (U+{ord(found[0]):04X}) in a text",
+                f"a string contains a control character (U+{ord(found[0]):04X})",
                 where=place,
                 fix="remove it",
             )
@@ -341,6 +345,7 @@ class _DocumentBuilder:
     def _read_entries(
         self, events: Iterator[yaml.Event], depth: int
     ) -> list[tuple[str, str, _Node]]:
+        """Read the entries of a mapping. Explicit keys override keys merged in with `<<`."""
         entries: dict[str, tuple[str, str, _Node]] = {}
         merged: dict[str, tuple[str, str, _Node]] = {}
         while not isinstance(event := next(events), yaml.MappingEndEvent):
@@ -385,7 +390,7 @@ class _DocumentBuilder:
         if len(path) > MAX_DEPTH:
             self._refuse(
                 codes.NESTED_TOO_DEEPLY,
-                f"nested deeper than {MAX_DEPTH} levels",
+                f"the YAML is nested deeper than {MAX_DEPTH} levels",
                 node.place,
                 "a scenario needs about 5",
             )
@@ -403,6 +408,7 @@ class _DocumentBuilder:
         return values
 
 
+# Each entry holds a fragment of PyYAML's message, the problem to report, and the fix.
 _SYNTAX_ERRORS = (
     ("\\t", "a tab is used for indentation", "indent with spaces"),
     ("undefined tag handle", "tags are not allowed", "remove it; quote the value if it is text"),

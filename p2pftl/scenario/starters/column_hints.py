@@ -1,4 +1,4 @@
-"""Suggest subgroups and covariates in a starter, from the columns of the user's table."""
+"""Suggest subgroups and covariates for a starter scenario from the user's label table."""
 
 from __future__ import annotations
 
@@ -10,12 +10,16 @@ from p2pftl.data.manifest import is_reserved_column
 from p2pftl.data.tables import Table
 
 MAX_SUBGROUPS = 8
-# Other columns may restate the label, as a radiologist's score does.
+# Only these columns are suggested as covariates. Others, such as a radiologist's score, may leak
+# the label.
 _CLINICAL = re.compile(r"(^|_)(age|diameter|size|volume|weight|bmi|years)(_|$)")
 
 
 def suggest_columns(table: Table) -> tuple[str, str]:
-    """Return commented lines for `model.covariates` and `evaluate.subgroups`, without any cell."""
+    """Return commented-out YAML that suggests `model.covariates` and `evaluate.subgroups`.
+
+    The lines contain column names and rounded ranges, but no patient's values.
+    """
     ranges = []
     subgroups = list[str]()
     for name in table.columns:
@@ -39,8 +43,9 @@ def suggest_columns(table: Table) -> tuple[str, str]:
 
 
 def _suggest_scale(low: float, high: float) -> str:
-    """Return a range that is rounded outwards to one digit, since its ends are patients' values."""
+    """Format a covariate range, rounded outwards to hide the patients' exact extreme values."""
     steps = [10 ** math.floor(math.log10(abs(end) or 1)) for end in (low, high)]
     low = math.floor(low / steps[0]) * steps[0]
     high = math.ceil(high / steps[1]) * steps[1]
-    return f"{{range: [{low:.12g}, {high:.12g}]{', log: true' * (0 < 10 * low < high)}}}"
+    log_scale = ", log: true" if 0 < 10 * low < high else ""
+    return f"{{range: [{low:.12g}, {high:.12g}]{log_scale}}}"

@@ -1,7 +1,7 @@
 """Recognise the format, layout and labels of a data folder, for `p2pftl new --data`.
 
-All files are listed, but only a sample is opened; `p2pftl plan` checks the rest. No message has a
-name from below the folder, as it can be a patient's.
+All files are listed, but only a sample is opened. `p2pftl plan` checks the rest. Messages never
+contain the name of a file or subfolder, because it could identify a patient.
 """
 
 from __future__ import annotations
@@ -55,14 +55,15 @@ Row = Mapping[str, str]
 SAMPLED_FILES = 200  # DICOM headers that are read
 SAMPLED_CASES = 8  # cases whose masks are read
 MAX_TABLES = 20
-MAX_CLASSES = 20  # more folders are taken for patients
-FEW_CLASSES, LARGE_CLASS = 4, 500  # more folders than 4 can be patients, unless most are large
-MIN_PATIENT_FOLDERS = 4  # fewer folders in a class are taken for subclasses
-MIN_BOX_PATIENTS = 5  # a category of fewer cannot be both learnt and tested
-AMPLE_BOX_SIDE = 24  # pixels; images are not shrunk so far that the smaller boxes have less
-STRAY_SHARE = 0.1  # of the main format; up to this, pictures are previews or icons
-STRAY_FILES = 2  # of DICOM or NIfTI, beside another main format
-_PICTURE = "picture"
+MAX_CLASSES = 20  # with more folders than this, they are assumed to be patients
+FEW_CLASSES = 4  # with more folders than this, they may be patients, unless most are large
+LARGE_CLASS = 500  # number of files from which a folder counts as large
+MIN_PATIENT_FOLDERS = 4  # with fewer subfolders per class, they are assumed to be subclasses
+MIN_BOX_PATIENTS = 5  # a category with fewer patients cannot be both learnt and tested
+AMPLE_BOX_SIDE = 24  # pixels that the smaller boxes should still span after downscaling
+STRAY_SHARE = 0.1  # images up to this fraction of the main format are ignored as previews or icons
+STRAY_FILES = 2  # DICOM or NIfTI files that are ignored beside another main format
+_PICTURE = "image"
 _DICOM = "DICOM file"
 _SPLIT_WORD = re.compile(r"(train|test|val)(ing|id|idation)?(set|data)?")
 _SITE_WORD = re.compile(r"(site|scanner|hospital|clinic|centre|center)")
@@ -73,12 +74,12 @@ _OUTLINE = re.compile(r"(?i)body|external|skin|couch.*")  # would cover the orga
 
 @dataclass(frozen=True)
 class RecognisedData:
-    """The data section of a scenario for a folder.
+    """The detected format and layout of a data folder, for a scenario's `data` section.
 
     Attributes:
         path: folder that the source reads
-        patients: number of patients; a lower bound if only a sample shows them
-        has_patients: whether it is known which pictures are of one patient
+        patients: number of patients, or a lower bound if only a sample of the files was read
+        has_patients: whether the patient of each image is known
         keys: further keys of the source; `manifest` is a Path
         table: rows of a table that the source needs and that is still to be written
         columns: columns of a table that the user must write, "" if none is missing
@@ -100,9 +101,11 @@ def recognise_data(folder: Path) -> RecognisedData:
     """Choose the data source and its keys for a folder or zip file.
 
     Raises:
-        DataError: E301 if it is missing, has no images or mixes formats; E3xx of the readers
+        DataError: E301 if the folder is missing, has no images or mixes formats, or E3xx from a
+            reader
     """
     root = Path(os.path.normpath(folder.expanduser()))
+    # Try segmentation layouts first, because they may mix DICOM and NIfTI files.
     if is_totalsegmentator(root):
         return _describe_totalsegmentator(root)
     files = [Path(os.path.normpath(file)) for file in list_unfolded_files(root)]
@@ -117,21 +120,28 @@ def recognise_data(folder: Path) -> RecognisedData:
         for table in tables:
             if table.parent == root and {"image", "mask"} <= set(read_columns(table)):
                 return _describe_masks(root, "named in a table", table)
-    if niftis and _has_masks_by_patient(base := _skip_wrappers(root, [*niftis, *slices])):
+    if niftis and _has_masks_by_patient(base := _find_common_folder(root, [*niftis, *slices])):
         return _describe_masks(base, "in a folder per patient")
+    # All remaining layouts have a single main file format.
     kind = _choose_format(kinds, str(folder))
     images = kinds[kind]
-    base = _skip_wrappers(root, images)
+    base = _find_common_folder(root, images)
     found = format_count(len(images), kind)
     headers = _read_headers(images) if images is slices else []
-    use = "images" if images is pictures else "dicom" if images is slices else "labelled_volumes"
+    if images is pictures:
+        use = "images"
+    elif images is slices:
+        use = "dicom"
+    else:
+        use = "labelled_volumes"
     patients = _count_patients(headers) if images is slices else len(images)
     keys = _choose_picture_window(images) if images is pictures else {}
     data = RecognisedData(use, found, base, patients, keys)
     if images is slices and not headers:
-        problem = f"holds {found}, but no readable CT slice"
+        problem = f"the folder contains {found}, but no readable CT slice"
         fix = "give a folder of CT series"
         raise DataError(codes.DATA_NOT_FOUND, problem, where=str(folder), fix=fix)
+    # Look for labels: a COCO file, a label table, masks, and finally class folders.
     if images is pictures and (boxed := _find_coco_file(data, root, files)):
         return boxed
     if labelled := _find_label_table(data, root, tables, images, headers):
@@ -154,7 +164,7 @@ def recognise_data(folder: Path) -> RecognisedData:
 
 
 def _sort_by_format(files: Sequence[Path]) -> tuple[dict[str, list[Path]], bool]:
-    """Return format -> its files, and whether there are DICOM masks (RTSTRUCT or SEG)."""
+    """Group files by format, and report whether any are DICOM masks (RTSTRUCT or SEG)."""
     pictures = []
     niftis = []
     others = []
@@ -165,15 +175,18 @@ def _sort_by_format(files: Sequence[Path]) -> tuple[dict[str, list[Path]], bool]
             niftis.append(file)
         elif not is_text_file(file):
             others.append(file)
-    # the first files show a whole patient with masks, the sample shows the rest
+    # Open the first files, to cover one whole patient with masks, and a sample of the rest.
     opened = {*others[: 3 * SAMPLED_FILES], *_take_sample(others, SAMPLED_FILES)}
     modalities = {file: identify_dicom_file(file).name for file in opened}
-    slices = [file for file in others if modalities.get(file, True)] * any(modalities.values())
+    slices = []
+    if any(modalities.values()):  # unopened files are then assumed to be DICOM too
+        slices = [file for file in others if modalities.get(file, True)]
     kinds = {_PICTURE: pictures, _DICOM: slices, f"{NIFTI} file": niftis}
     return kinds, bool({"RTSTRUCT", "SEG"} & set(modalities.values()))
 
 
 def _choose_format(kinds: Mapping[str, Sequence[Path]], where: str) -> str:
+    """Return the folder's main file format, ignoring a few stray files of other formats."""
     most = max(map(len, kinds.values()))
     strays = {kind: min(STRAY_FILES, STRAY_SHARE * most) for kind in kinds}
     strays[_PICTURE] = STRAY_SHARE * most
@@ -181,10 +194,11 @@ def _choose_format(kinds: Mapping[str, Sequence[Path]], where: str) -> str:
     if len(main) == 1:
         return main[0]
     if main:
-        problem = "mixes " + " and ".join(format_count(len(kinds[kind]), kind) for kind in main)
+        counts = " and ".join(format_count(len(kinds[kind]), kind) for kind in main)
+        problem = f"the folder mixes {counts}"
         fix = "give a folder with one of these formats"
     else:
-        problem = "holds no pictures, DICOM or NIfTI files"
+        problem = "the folder contains no images, DICOM or NIfTI files"
         fix = "unpack archives other than zip; for other formats see docs/how-to/data.md"
     raise DataError(codes.DATA_NOT_FOUND, problem, where=where, fix=fix)
 
@@ -199,7 +213,7 @@ def _count_patients(slices: Sequence[ListedSlice]) -> int:
 
 
 def _choose_picture_window(pictures: Sequence[Path]) -> dict[str, object]:
-    """Return the window that keeps the values of 16-bit pictures; nothing for 8 bits."""
+    """Return a `window` setting for the value range of 16-bit images, or {} for 8-bit."""
     ranges: list[tuple[int, int]] = []
     for file in _take_sample(pictures, SAMPLED_CASES):
         with suppress(DataError):
@@ -225,7 +239,7 @@ def _take_sample(items: Sequence[Item], count: int) -> Sequence[Item]:
     return [items[k * len(items) // count] for k in range(count)]
 
 
-def _skip_wrappers(root: Path, files: Sequence[Path]) -> Path:
+def _find_common_folder(root: Path, files: Sequence[Path]) -> Path:
     """Return the deepest folder that holds all `files`."""
     common = Path(os.path.commonpath(list({file.parent for file in files})))
     return common if common.is_relative_to(root) else root
@@ -235,13 +249,13 @@ def _skip_wrappers(root: Path, files: Sequence[Path]) -> Path:
 
 
 def _list_tables(files: Sequence[Path]) -> list[Path]:
-    """Return the tables among `files`, the least deep first."""
+    """Return the CSV and TSV files among `files`, the shallowest path first."""
     tables = [file for file in files if file.suffix.lower() in (".csv", ".tsv")]
     return sorted(tables, key=lambda file: len(file.parts))[:MAX_TABLES]
 
 
 def read_columns(table: Path) -> tuple[str, ...]:
-    """Return the columns of a table; none if it cannot be read."""
+    """Return the column names of a table, or an empty tuple if it cannot be read."""
     with suppress(DataError):
         return read_table(str(table)).columns
     return ()
@@ -254,19 +268,22 @@ def _find_label_table(
     images: Sequence[Path],
     headers: Sequence[ListedSlice],
 ) -> RecognisedData | None:
-    """Return `data` with the first table that labels these images.
+    """Return `data` updated with the first table that labels the images, or None.
 
     Raises:
-        DataError: E333 or E334 for a fault in a table `file,label`
+        DataError: E333 or E334 if a table with the columns `file,label` is invalid
     """
     parents = {file.parent for file in images}
     places = parents.union(*(parent.parents for parent in parents))
     files = [entry.file.path for entry in headers] or images
     for table in tables:
         if table.parent in places and not data.path.is_relative_to(table.parent):
-            continue  # it is that of a part of the images
+            continue  # a table in an image subfolder describes only part of the images
         columns = read_columns(table)
-        for base in dict.fromkeys((root, data.path, table.parent)) if "label" in columns else ():
+        if "label" not in columns:
+            continue
+        # Try each folder that the table's paths could be relative to.
+        for base in dict.fromkeys((root, data.path, table.parent)):
             try:
                 manifest = read_manifest(str(table), str(base), allow_ids=bool(headers))
             except DataError:
@@ -281,6 +298,7 @@ def _find_label_table(
                 covered = sum(not listed.isdisjoint((file, *file.parents)) for file in files)
             if not covered:
                 continue
+            # Prefer equivalent class folders, because they have better class names.
             if data.use == "images" and _repeats_folders(manifest, data.path, len(images)):
                 return None
             keys = {"manifest": table, **data.keys, **_choose_volume_window(data.use, images)}
@@ -301,7 +319,7 @@ def _find_label_table(
 
 
 def _repeats_folders(manifest: Manifest, base: Path, count: int) -> bool:
-    """Return whether a table says no more than the class folders, which have better names."""
+    """Return whether a label table only repeats the information in the class folders."""
     rows = manifest.rows
     if len(rows) != count or any(
         row.patient or row.split or row.scanner or row.site for row in rows
@@ -321,7 +339,8 @@ def _choose_volume_window(use: str, images: Sequence[Path]) -> dict[str, object]
 def _find_class_folders(
     data: RecognisedData, images: Sequence[Path], headers: Sequence[ListedSlice]
 ) -> RecognisedData | None:
-    """Return `data` with the labels of CLASS/, SPLIT/CLASS/ or SITE/CLASS/; None if in doubt."""
+    """Infer labels from a CLASS/, SPLIT/CLASS/ or SITE/CLASS/ layout, or return None."""
+    # Find the folder level that would hold the classes.
     paths = [parts for file in images if len(parts := file.parts[len(data.path.parts) :]) > 1]
     splits = {top: _find_word(top, _SPLIT_WORD) for top in {parts[0] for parts in paths}}
     has_splits = all(splits.values())
@@ -333,13 +352,14 @@ def _find_class_folders(
         _find_word(name, word) for name in sizes for word in (_SPLIT_WORD, _SITE_WORD, _MASK_WORD)
     ):
         return None
-    # a few names that recur below can be the classes, or the files that every patient has
+    # Give up on ambiguous layouts. A few names that recur one level down could be the real classes,
+    # or files that every patient has.
     inner = _count_parents(
         paths if data.use == "labelled_volumes" else [p[:-1] for p in paths], level + 1
     )
     if len(inner) <= MAX_CLASSES and max(inner.values(), default=0) > 1:
         return None
-    spread = set(_count_parents(paths, 1).values())  # in how many splits or sites a class is
+    spread = set(_count_parents(paths, 1).values())  # number of splits or sites per class
     if has_scanners and (data.use != "images" or spread != {len(splits)}):
         return None
     if has_splits and spread == {1} and len({parts[0] for parts in paths}) > 1:
@@ -347,7 +367,7 @@ def _find_class_folders(
     is_small = len(sizes) > FEW_CLASSES and np.median(list(sizes.values())) < LARGE_CLASS
     if is_small and not headers and not (has_splits and 1 not in spread):
         return None
-    if headers:  # a folder with one patient is that patient's, not a class
+    if headers:  # a folder with only one patient is a patient folder, not a class
         by_class = defaultdict(list)
         for entry in headers:
             by_class[entry.file.path.parts[len(data.path.parts) + level :][:1]].append(entry)
@@ -360,7 +380,8 @@ def _find_class_folders(
         found = f"{data.found} of {len(splits)} sites (level 1)"
         origins = [Sample("", 0, 0, str(parts), _name_class(parts[0])) for parts in paths]
         return replace(data, found=found, keys=keys, origins=origins)
-    depth = None  # of the paths that the table names; None for files
+    # Except for plain class folders of images, the reader needs a generated label table.
+    depth = None  # number of path components per table row; None lists single files
     if headers:
         depth = level + 1
     elif data.use == "images":
@@ -388,7 +409,7 @@ def _find_word(name: str, pattern: re.Pattern[str]) -> str:
 
 
 def _count_parents(paths: Sequence[Sequence[str]], level: int) -> Counter[str]:
-    """Return name at `level` -> number of different folder names directly above it."""
+    """Count the distinct parent folder names of each name at depth `level`."""
     pairs = {(parts[level - 1], parts[level].lower()) for parts in paths if len(parts) > level}
     return Counter(name for _, name in pairs)
 
@@ -403,7 +424,7 @@ def _name_class(folder: str) -> str:
 def _find_coco_file(
     data: RecognisedData, root: Path, files: Sequence[Path]
 ) -> RecognisedData | None:
-    """Return the source `coco_boxes` with the COCO file that names most of the pictures."""
+    """Return a `coco_boxes` source for the COCO file that lists the most images, or None."""
     present = {*files}
     found = []
     documents = [file for file in files if file.suffix.lower() == ".json"]
@@ -412,6 +433,7 @@ def _find_coco_file(
             categories, images = read_coco_file(str(file), ())
             if not any(image.findings for image in images):
                 continue
+            # Find the folder that the COCO file's image paths are relative to.
             first = Path(images[0].file).parts
             places = [
                 one.parents[len(first) - 1] for one in files if one.parts[-len(first) :] == first
@@ -421,23 +443,26 @@ def _find_coco_file(
                 for base in (file.parent, root, data.path, *places[:MAX_TABLES])
             }
             base = max(counts, key=counts.__getitem__)
-            found += [(counts[base], file, base, categories, images)] * bool(counts[base])
+            if counts[base]:
+                found.append((counts[base], file, base, categories, images))
     if not found:
         return None
     _, file, base, categories, images = max(found, key=lambda one: one[0])
     data = replace(data, use="coco_boxes", path=base, keys={"annotations": file, **data.keys})
     data = _describe_boxes(data, categories, images)
-    others = f", the largest of {len(found)}; merge them to use all" * (len(found) > 1)
+    others = f", the largest of {len(found)}; merge them to use all" if len(found) > 1 else ""
     return replace(data, found=f"{data.found}, in a COCO file{others}")
 
 
 def _describe_boxes(
     data: RecognisedData, categories: Sequence[str], images: Sequence[CocoImage]
 ) -> RecognisedData:
+    """Choose the classes and the image size for a detection data set."""
     patients = [image.patient or f"image {image.index}" for image in images]
     pairs = [*zip(patients, images, strict=True)]
     counts = Counter(kind for _, kind in {(key, k) for key, image in pairs for k in image.findings})
     kinds = sorted([kind for kind in counts if counts[kind] >= MIN_BOX_PATIENTS] or counts)
+    # Downscale only so far that about 80 % of the boxes still span AMPLE_BOX_SIDE pixels.
     shares = [
         math.sqrt((right - left) * (bottom - top) / (image.width * image.height))
         for image in images
@@ -450,14 +475,17 @@ def _describe_boxes(
     found = f"{format_count(len(images), _PICTURE)} with {len(shares):,} boxes"
     if rare := len(counts) - len(kinds):
         found += f" (without {rare} of {len(counts)} categories, which too few patients have)"
-    # Sites go before scanners: the mean of fewer and larger twins learns faster.
+    # Prefer sites to scanners, because averaging fewer, larger twins learns faster.
     by_scanner = len({image.site for image in images}) < 2
     return replace(
         data,
         found=found,
         patients=len({*patients}),
         keys={**data.keys, "classes": classes, "size": 32 * math.ceil(size / 32)},
-        origins=[Sample("", 0, 0, key, i.scanner * by_scanner, site=i.site) for key, i in pairs],
+        origins=[
+            Sample("", 0, 0, key, image.scanner if by_scanner else "", site=image.site)
+            for key, image in pairs
+        ],
         has_patients=any(image.patient is not None for image in images),
     )
 
@@ -484,7 +512,7 @@ def _is_volume_name(file: Path) -> bool:
 
 
 def _select_masks(case: Case) -> dict[Path, str]:
-    """Return file -> "NIfTI", "RTSTRUCT" or "SEG" for the masks of a case."""
+    """Map each mask file of a case to its format: "NIfTI", "RTSTRUCT" or "SEG"."""
     return {
         file: kind.name
         for file, kind in VolumeFinder().identify_files(case.mask, case.where).items()
@@ -509,7 +537,7 @@ def _pair_masks(base: Path, niftis: Iterable[Path]) -> list[Row]:
 def _describe_masks(
     base: Path, layout: str, table: Path | None = None, pairs: Sequence[Row] = ()
 ) -> RecognisedData:
-    """Return the source `volumes` with the structures that a sample of the masks has."""
+    """Return a `volumes` data source with the structures found in a sample of the masks."""
     keys: dict[str, object] = {"manifest": table} if table else {}
     labels: Mapping[str, object] = {}
     if pairs:
@@ -523,7 +551,7 @@ def _describe_masks(
     else:
         contoured = [_list_structures(case) for case in _take_sample(cases, SAMPLED_CASES)]
         counts = Counter(name for own in contoured for name in own)
-        # a name that only one case has can be that of its patient
+        # Skip names that occur in only one case, because they could be a patient's name.
         names = sorted(name for name, n in counts.items() if n > 1 or name.isdigit())
         names.sort(key=lambda name: int(name) if name.isdigit() else 0)
         structures = {f"label {n}" if n.isdigit() else n: _make_pattern(n) for n in names}
@@ -549,7 +577,7 @@ def _list_origins(cases: Iterable[Case]) -> list[Sample]:
 
 
 def _describe_totalsegmentator(root: Path) -> RecognisedData:
-    """Return the source `volumes`, with a twin for each institute that is large enough."""
+    """Return a `volumes` source for TotalSegmentator, with a twin per large institute."""
     listing = list_cases(str(root), None)
     found = (
         f"{format_count(len(listing.cases), 'volume')} with masks of"
@@ -568,7 +596,7 @@ def _make_pattern(name: str) -> str:
 
 
 def _list_structures(case: Case) -> set[str]:
-    """Return the names of the structures of a case; the numbers, if its masks have no names."""
+    """Return the structure names in a case's masks, or the label numbers if unnamed."""
     names: set[str] = set()
     masks = _select_masks(case)
     for file, kind in masks.items():

@@ -19,12 +19,12 @@ _NAME_LENGTH = 56  # leaves room for a number
 
 @dataclass(frozen=True)
 class SiteTwins:
-    """The twins of a starter.
+    """The assignment of sites or scanners to twins in a starter scenario.
 
     Attributes:
-        kind: "site" or "scanner"; "" if patients are dealt at random
-        twins: name of each twin -> its sites or scanners
-        note: what the user should know, without their names
+        kind: "site" or "scanner", or "" if patients are assigned at random
+        twins: the sites or scanners of each twin, by twin name
+        note: a remark for the user, which never names a site or scanner
     """
 
     kind: str = ""
@@ -40,7 +40,7 @@ class SiteTwins:
 
 
 def choose_twins(samples: Sequence[Sample]) -> SiteTwins:
-    """Return a twin for each scanner, or for each site if that alone keeps the sites apart."""
+    """Choose one twin per scanner, or one per site if scanner twins would mix sites."""
     choices = [_make_twins(samples, kind) for kind in ("scanner", "site")]
     scanners, sites = choices
     owner = {scanner: twin for twin, own in scanners.twins.items() for scanner in own}
@@ -51,8 +51,9 @@ def choose_twins(samples: Sequence[Sample]) -> SiteTwins:
 
 
 def _make_twins(samples: Sequence[Sample], kind: str) -> SiteTwins:
+    """Create a twin for each site or scanner that has enough training patients."""
     names = sorted({getattr(sample, kind) for sample in samples})
-    at_random = "so patients are dealt to the twins at random"
+    at_random = "so patients are assigned to the twins at random"
     if not any(names):
         return SiteTwins()
     if not all(names):
@@ -69,6 +70,7 @@ def _make_twins(samples: Sequence[Sample], kind: str) -> SiteTwins:
         return SiteTwins(note=f"fewer than two {kind}s have {enough}, {at_random}")
     if not (small := [name for name in names if sizes[name] < MIN_SITE_CASES]):
         return SiteTwins(kind, twins)
+    # Small sites form one twin if together they are large enough, or else join the smallest twin.
     if sum(sizes[name] for name in small) >= MIN_SITE_CASES:
         twins[_name_twin("others", kind, twins)] = small
     else:
@@ -79,7 +81,7 @@ def _make_twins(samples: Sequence[Sample], kind: str) -> SiteTwins:
 
 
 def _name_twin(text: str, kind: str, taken: Collection[str]) -> str:
-    """Return the allowed and free name that is nearest to `text`."""
+    """Turn a site or scanner name into a valid twin name that is not yet taken."""
     letters = "".join(
         c for c in unicodedata.normalize("NFKD", text) if not unicodedata.combining(c)
     )

@@ -8,15 +8,15 @@ method: gossip                # no server; also gossip_exact, gossip_robust, fed
 
 topology: {use: ring, twins: 8}           # the twins are ct-01 to ct-08; also complete, star, grid, regular, clusters, file ...
 
-data:                                     # your own pictures, DICOM or NIfTI: p2pftl new NAME --data FOLDER
+data:                                     # your own images, DICOM or NIfTI: p2pftl new NAME --data FOLDER
   use: synthetic_ct                       # synthetic CT images of the thorax, written as DICOM
   patients: 96                            # number of patients, for all twins and the test set
   size: 128                               # width and height of the images, pixels
   split: {use: dirichlet, alpha: 0.5}     # how patients are distributed; also iid, quantity, one_class, scanner
-  test: 0.2                               # share of the patients for the common test set
+  test: 0.2                               # fraction of the patients for the common test set
 
 model: compact                            # small, from scratch; pretrained, with `transfer: head`: timm/resnet18.a1_in1k, facebook/dinov2-small
-training:                                 # local training in each round; `epochs: 1` can stand for `steps`
+training:                                 # local training in each round; `epochs: 1` can replace `steps`
   {optimizer: adam, lr: 0.005, decay: 0.85, batch: 8, steps: 12, shift: 8, flip: true, seconds_per_sample: 0.02}
 
 # transfer: head              # trained and shared layers; also full (default), lora, last_blocks, fedper, fedbn
@@ -24,7 +24,7 @@ training:                                 # local training in each round; `epoch
 # partners: {use: random, k: 1}           # send to one neighbour in a round, not to all
 pace: {use: synchronous, deadline: 5}     # wait at most 5 virtual seconds for the neighbours; also asynchronous
 
-links: {latency: 0.05, bandwidth: 1e7, loss: 0.0}         # seconds, bytes per second, share of messages lost
+links: {latency: 0.05, bandwidth: 1e7, loss: 0.0}         # seconds, bytes per second, fraction of messages lost
 
 twins:                        # scanners that differ from the standard one
   ct-02: {vendor: GE, kernel: lung}

@@ -32,30 +32,30 @@ PATIENTS_PER_TWIN = 8
 MIN_TWINS = 2
 MAX_TWINS = 4
 MIN_PATIENTS = 6  # two for each twin, and two to test on
-MIN_CROPS = 400  # that a typical twin of a detector learns from in a round, if the data allow
+MIN_CROPS = 400  # training crops per round for a typical detection twin, if the data allow
 _COMMENT_COLUMN = 32
 _COMMENTS = {
     "manifest": "a CSV table; its files are relative to path",
     "classes": "the categories to find; boxes of others are background",
-    "structures": "name: pattern of its name or number in the masks; found in a few cases",
-    "complete": "where a mask lacks one of these, it is absent, not unknown",
+    "structures": "name: pattern for its name or number in the masks; from a sample of cases",
+    "complete": "if a mask lacks one of these structures, it counts as absent, not unlabelled",
     "sites": "the institutes with enough cases for a twin; the others are left out",
     "window": "centre and width of the grey values; guessed from your files",
-    "size": "width and height of what the network sees, pixels",
+    "size": "width and height of the network's input, in pixels",
     "spacing": "volumes are resampled to this voxel size, mm",
     "split": "how patients are distributed; uneven: {use: dirichlet, alpha: 0.5}",
-    "test": "share of the patients for the common test set",
-    "validation": "share of each twin's patients that it does not train on",
+    "test": "fraction of the patients for the common test set",
+    "validation": "fraction of each twin's patients held out for validation",
 }
 _SIZES: dict[str, dict[str, object]] = {
     "volumes": {"spacing": [4, 4, 4]},
     "labelled_volumes": {"spacing": [6, 3, 3], "size": 128},
 }
 _BLOCK_HINT = """\
-  # Single pictures are split. If patients have several, scores are far too good without:
+  # Images are split individually. If patients have several, scores are far too high without:
   # block: 8                    # keep eight neighbouring files together"""
 _PATIENTS_NOTE = (
-    "no patients are named; if they have several pictures each, scores will be too high: name them"
+    "no patients are named; if they have several images each, scores will be too high: name them"
     " in data.manifest, or at least set data.block"
 )
 _SEGMENTATION = """\
@@ -80,14 +80,14 @@ _TABLE_HINTS = {
 
 @dataclass(frozen=True)
 class Starter:
-    """A starter scenario that was written.
+    """The result of writing a starter scenario: its files and advice for the user.
 
     Attributes:
-        found: what the data folder holds, "" without one
-        table: the table of labels or masks that was written beside it, if any
-        todo: what the user must add before it can run, "" if nothing
+        found: a description of the data folder's contents, or "" without a data folder
+        table: the table of labels or masks that was written beside the scenario, if any
+        todo: a step that the user must complete before running the scenario, or ""
         note: an assumption that the user should check, "" if there is none
-        install: the command that installs what its pretrained model needs, "" if nothing is missing
+        install: the command that installs missing packages for the pretrained model, or ""
     """
 
     path: Path
@@ -106,7 +106,7 @@ def write_starter(target: str, *, data: Path | None = None, force: bool = False)
 
     Args:
         target: path of the file; ".yaml" is added if it is missing
-        data: folder or zip file of pictures, DICOM or NIfTI; None for synthetic CT
+        data: folder or zip file of images, DICOM or NIfTI files, or None for synthetic CT
 
     Raises:
         UsageError: E601 if a file exists already or cannot be written, E613 if its name is not
@@ -118,7 +118,7 @@ def write_starter(target: str, *, data: Path | None = None, force: bool = False)
         fix = "use at most 64 letters, digits, '.', '_' and '-', starting with a letter or digit"
         raise UsageError(
             codes.INVALID_OPTIONS,
-            "this cannot be the name of a scenario",
+            "the file name is not a valid scenario name",
             where=str(path)[:100],
             fix=fix,
         )
@@ -127,7 +127,7 @@ def write_starter(target: str, *, data: Path | None = None, force: bool = False)
         _write_text(path, _read_template("starter.yaml").replace("NAME", path.stem))
         return Starter(path)
     if not is_folder(data.expanduser()):
-        fix = "give a folder or zip file of pictures, DICOM or NIfTI files"
+        fix = "give a folder or zip file of images, DICOM or NIfTI files"
         raise DataError(codes.DATA_NOT_FOUND, "no such folder", where=str(data), fix=fix)
     found = recognise_data(data)
     table = path.with_name(f"{path.stem}-{'cases' if found.use == 'volumes' else 'labels'}.csv")
@@ -137,6 +137,7 @@ def write_starter(target: str, *, data: Path | None = None, force: bool = False)
         _check_is_free(table, force)
         _write_text(table, _render_table(found), mode=0o600)  # its paths can name patients
     _write_text(path, text)
+    # Collect the advice that the command prints.
     note = _PATIENTS_NOTE if found.use == "images" and not found.has_patients else ""
     note = "; ".join(filter(None, (sites.note, note)))
     twins = f"; {len(sites.twins)} twins, by {sites.kind}" if sites.twins else ""
@@ -164,6 +165,7 @@ def _find_todo(data: RecognisedData, table: Path) -> str:
 
 
 def _render_scenario(path: Path, data: RecognisedData, table: Path, sites: SiteTwins) -> str:
+    """Return the YAML text of a starter scenario for the recognised data."""
     keys: dict[str, object] = {"path": data.path}
     if data.table or data.columns:
         keys["manifest"] = table
@@ -171,6 +173,7 @@ def _render_scenario(path: Path, data: RecognisedData, table: Path, sites: SiteT
     keys |= {"split": sites.describe_split(), "test": 0.2}
     if data.use != "volumes":
         keys["validation"] = 0.1
+    # Render the `data` section, with aligned comments.
     lines = [f"  use: {data.use}"]
     for key, value in keys.items():
         if isinstance(value, Path) and not value.is_absolute():  # relative to the scenario
@@ -183,24 +186,36 @@ def _render_scenario(path: Path, data: RecognisedData, table: Path, sites: SiteT
             fix = "rename the folder or table so that it has no $"
             raise UsageError(codes.INVALID_OPTIONS, problem, where="--data", fix=fix)
         entries = value if isinstance(value, dict) else {}
-        text = "" if entries else value if isinstance(value, str) else _quote(value)
+        if entries:
+            text = ""
+        elif isinstance(value, str):
+            text = value
+        else:
+            text = _quote(value)
         line = f"  {key}: {text}"
         comment = _COMMENTS.get(key)
         lines.append(f"{line:{_COMMENT_COLUMN - 2}}  # {comment}" if comment else line)
         lines += _render_entries(entries, "    ")
     if data.use == "images" and not data.has_patients:
         lines.append(_BLOCK_HINT)
-    is_segmented = data.use == "volumes"
-    manifest = None if is_segmented else data.keys.get("manifest")
-    covariates, subgroups = suggest_columns(read_table(str(manifest))) if manifest else ("", "")
-    learning = _render_detector(data) if data.use == "coco_boxes" else _SEGMENTATION * is_segmented
+    # Render the model and training settings that suit the task.
+    manifest = data.keys.get("manifest")
+    covariates = subgroups = ""
+    if manifest and data.use != "volumes":
+        covariates, subgroups = suggest_columns(read_table(str(manifest)))
+    if data.use == "coco_boxes":
+        learning = _render_detector(data)
+    elif data.use == "volumes":
+        learning = _SEGMENTATION
+    else:
+        learning = _render_classifier(data, covariates)
     return Template(_read_template("starter_data.yaml")).substitute(
         name=path.stem,
         rounds=3 if _choose_method(data) == "gossip_lda" else 20,
         method=_choose_method(data),
         twins=_render_twins(data, sites),
         data="\n".join(lines),
-        learning=learning or _render_classifier(data, covariates),
+        learning=learning,
         subgroups=subgroups,
     )
 
@@ -226,8 +241,11 @@ def _render_twins(data: RecognisedData, sites: SiteTwins) -> str:
 def _render_classifier(data: RecognisedData, covariates: str) -> str:
     is_volume = data.use == "labelled_volumes"
     has_hounsfield_units = data.use != "images" and "window" not in data.keys
+    model_keys = _VOLUME_SIZE if is_volume else ""
+    if has_hounsfield_units:
+        model_keys += _WINDOWS
     return Template(_read_template("starter_classifier.yaml").rstrip()).substitute(
-        model_keys=_VOLUME_SIZE * is_volume + _WINDOWS * has_hounsfield_units + covariates,
+        model_keys=model_keys + covariates,
         small_images="" if is_volume else ", data.size: 64,",
         batch=4 if is_volume else 16,
         from_scratch="lr: 0.001, batch: 4, epochs: 1"
@@ -268,7 +286,9 @@ def _read_template(name: str) -> str:
 def _check_is_free(path: Path, force: bool) -> None:
     if path.is_dir() or (path.exists() and not force):
         fix = "choose another name" + ("" if path.is_dir() else ", or --force")
-        raise UsageError(codes.OUTPUT_EXISTS, "exists already", where=str(path), fix=fix)
+        raise UsageError(
+            codes.OUTPUT_EXISTS, "the output path exists already", where=str(path), fix=fix
+        )
 
 
 def _write_text(path: Path, text: str, mode: int = 0o666) -> None:
@@ -277,7 +297,7 @@ def _write_text(path: Path, text: str, mode: int = 0o666) -> None:
     except (OSError, UnicodeError) as error:
         raise UsageError(
             codes.OUTPUT_EXISTS,
-            f"cannot be written ({type(error).__name__})",
+            f"the file cannot be written ({type(error).__name__})",
             where=str(path),
             fix="choose an existing folder" if isinstance(error, OSError) else "use UTF-8 names",
         ) from None

@@ -170,7 +170,7 @@ limits: {mean_hu: 4, unif_hu: 2}
         ("scanners: [a]", "E110 .*scanners.*mapping"),
         ("limits: {sd_share: 20}", "E1.. .*sd_share.* 0.2 "),
         ("protocols: {kvp: 80}", "E1.. .*:1:.*protocols.*list"),
-        ("protocols: [{limits: {}}]", "E1.. .*protocols.*no protocol"),
+        ("protocols: [{limits: {}}]", "E1.. .*protocols.*which scan protocol"),
         ("protocols: [{kvp: 80 kV}]", "E1.. .*kvp.*number"),
         ("protocols: [{kvp: 80, limits: {stale_days: 7}}]", "E1.. .*stale_days"),
         ("inserts: {tefon: [1, 2]}", "E1.. .*tefon.*teflon"),

@@ -90,11 +90,11 @@ def test_plan_explains_huge_epsilon_and_trust_assumption_of_distributed_noise(
 @pytest.mark.parametrize(
     ("command", "public", "found"),
     [
-        ("validate", "gone", "is no folder"),
-        ("validate", "gone.safetensors", "is no file"),
-        ("validate", "empty", "neither pictures nor DICOM"),
-        ("plan", "gone", "is no folder"),
-        ("plan", "texts", "neither pictures nor DICOM"),
+        ("validate", "gone", "is not a folder"),
+        ("validate", "gone.safetensors", "is not a file"),
+        ("validate", "empty", "neither images nor DICOM"),
+        ("plan", "gone", "is not a folder"),
+        ("plan", "texts", "neither images nor DICOM"),
     ],
 )
 def test_missing_public_dataset_error_names_privacy_setting(
