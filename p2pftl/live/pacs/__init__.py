@@ -1,5 +1,9 @@
-"""A site's DICOM side: studies in, de-identification, late labels, answers out.
+"""Connect a site to its PACS: receive, de-identify and label studies, and return results.
 
-May import `inference` and the packages below it. Models compute with torch only in the process
-that `run_with_torch` reaches.
+A PACS is a hospital's image archive. A PACS result ("answer" in names, settings and the log) is a
+DICOM object with the model's prediction for one series. The "originals" are the received files that
+still identify the patient. The "index" is the site's SQLite database (see `store`).
+
+May import `inference` and the packages below it. Models run only in the separate PyTorch process
+that `run_with_torch` calls.
 """

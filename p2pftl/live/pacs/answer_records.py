@@ -1,4 +1,7 @@
-"""Change the rows of answers together with their files. Call these within a transaction."""
+"""Query and update the database rows of PACS results, together with their files.
+
+Call the functions that make changes inside a transaction.
+"""
 
 from __future__ import annotations
 
@@ -10,45 +13,56 @@ UNSENT = "('queued', 'refused')"
 """SQL: the states of an answer whose file waits in `store.outgoing`."""
 
 ANSWERABLE = "series.state IN ('complete', 'doubtful') AND key NOT IN (SELECT series FROM pulls)"
-"""SQL: whether a row of `series` is to have an answer."""
+"""SQL: whether a row of `series` should get a PACS result."""
 
 UNANSWERED = f"""{ANSWERABLE} AND NOT EXISTS (
     SELECT 1 FROM answers WHERE answers.series = series.key AND answers.images = series.images
     AND answers.state != 'void'
 )"""
-"""SQL: whether a row of `series` waits for its answer to be made."""
+"""SQL: whether the PACS result for a row of `series` has yet to be created."""
 
 
 def get_answer(store: StudyStore, series: sqlite3.Row) -> sqlite3.Row | None:
-    """Return the answer that holds for a series as it is now."""
+    """Return the valid PACS result for the series' current image count, or None."""
     sql = "SELECT * FROM answers WHERE series = ? AND images = ? AND state != 'void'"
     return next(iter(store.query(sql, series["key"], series["images"])), None)
 
 
 def has_originals(store: StudyStore, series: sqlite3.Row) -> bool:
-    """Return whether all that is needed to answer a series is still kept."""
+    """Return whether all original DICOM files of a series are still stored."""
     files = sum(1 for _ in (store.originals / series["key"]).glob("*.dcm"))
     return bool(files >= series["images"])
 
 
 def void_unsent_answers(store: StudyStore, condition: str, *values: object) -> None:
-    """Delete the unsent answers that meet a condition in SQL; their series lack one again."""
+    """Invalidate the unsent PACS results that match an SQL condition."""
     void_answers(store, f"state IN {UNSENT} AND {condition}", *values)
 
 
 def void_answers(store: StudyStore, condition: str, *values: object) -> None:
-    """Have answers that meet a condition in SQL followed by new ones with other UIDs."""
+    """Invalidate the PACS results that match an SQL condition, and delete their files.
+
+    Their series become eligible for new results, which get different UIDs.
+    """
     _delete_files(store, f"UPDATE answers SET state = 'void' WHERE {condition}", *values)
 
 
 def forget_lost_answers(store: StudyStore, series: str) -> bool:
-    """Have a series answered anew if its answer never reached the PACS; return whether it is."""
+    """Delete a series' refused, failed or expired PACS results so they can be recreated.
+
+    Returns:
+        Whether any result was deleted.
+    """
     sql = "DELETE FROM answers WHERE series = ? AND state IN ('refused', 'failed', 'expired')"
     return _delete_files(store, sql, series)
 
 
 def _delete_files(store: StudyStore, change: str, *values: object) -> bool:
-    """Run a statement, and delete the files of its answers; return whether there were any."""
+    """Run an SQL update or deletion, and delete the files of the affected PACS results.
+
+    Returns:
+        Whether any row was affected.
+    """
     rows = store.query(f"{change} RETURNING uid", *values)
     for (uid,) in rows:
         (store.outgoing / f"{uid}.dcm").unlink(missing_ok=True)

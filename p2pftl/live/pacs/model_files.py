@@ -1,8 +1,8 @@
-"""The site's own copies of its models, and their use in the process that has torch.
+"""Store a site's copies of its models, and load them in the PyTorch process.
 
 models/TWIN-HASH/model.safetensors
-models/TWIN-HASH/code/       Python files that the model names
-models/backbone/             frozen layers, once for all models
+models/TWIN-HASH/code/       custom Python files that the model refers to
+models/backbone/             frozen layers, shared by all models
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from p2pftl.learning.model_card import ModelCard
 
 HASH_DIGITS = 16
-MAX_DEATHS = 3  # of that process in one job, before the job is given up
+MAX_DEATHS = 3  # crashes of the PyTorch process before a job is abandoned
 _FILE_NAME = "model.safetensors"
 _TERMS_FOLDER = "terms"  # of a federation, beside its models
 _DECIDING_KEYS = ("digest", "backbone", "task", "model", "classes", "input", "outputs")
@@ -48,30 +48,32 @@ _serving: dict[str, TrainedModel] = {}  # by twin, in the process that has torch
 
 
 def hash_model(card: ModelCard) -> str:
-    """Return 16 hex digits for what decides a model's answers: parameters, pooling, threshold."""
+    """Return a 16-digit hex hash of the weights and settings that determine predictions."""
     threshold: Mapping[str, object] = card.get("threshold") or {}
     parts = [*map(card.get, _DECIDING_KEYS), threshold.get("value"), threshold.get("positive")]
-    parts += [card["pooling"]] if "pooling" in card else []
+    if "pooling" in card:
+        parts.append(card["pooling"])
     return hashlib.sha256(json.dumps(parts, sort_keys=True).encode()).hexdigest()[:HASH_DIGITS]
 
 
 def locate_model(models: Path, twin: str, hash: str) -> Path:
-    """Return the path of the copy of a model."""
+    """Return the path of the site's copy of a model."""
     return models / f"{twin}-{hash}" / _FILE_NAME
 
 
 def require_card(file: Path) -> ModelCard:
-    """Return the card of a model file; raise E501 for any other file."""
+    """Read the model card of a file, raising E501 if the file is not a p2pftl model."""
     if (card := read_card(file)) is None:
-        raise CheckpointError(codes.RUN_NOT_FOUND, "is no model file of p2pftl", where=str(file))
+        problem = "the file is not a p2pftl model"
+        raise CheckpointError(codes.RUN_NOT_FOUND, problem, where=str(file))
     return card
 
 
 def copy_model(file: Path, copy: Path) -> None:
-    """Copy a model of a federation durably, with its frozen layers and its code.
+    """Copy a federation's model, frozen layers and custom code, and sync them to disk.
 
     Args:
-        copy: from `locate_model`
+        copy: destination path, from `locate_model`
 
     Raises:
         CheckpointError: E501 if the frozen layers are missing, E509 if a file cannot be written
@@ -96,7 +98,7 @@ def copy_model(file: Path, copy: Path) -> None:
 
 
 def delete_other_models(models: Path, twin: str, kept: Collection[str]) -> None:
-    """Delete the copies of a twin but those with the hashes `kept`, and unused frozen layers."""
+    """Delete a twin's models whose hashes are not in `kept`, and unused frozen layers."""
     for folder in models.iterdir():
         name = re.fullmatch(rf"{re.escape(twin)}-([0-9a-f]{{{HASH_DIGITS}}})", folder.name)
         if name and name[1] not in kept:
@@ -112,18 +114,18 @@ def delete_other_models(models: Path, twin: str, kept: Collection[str]) -> None:
 
 
 def load_copy(file: Path, device: DeviceChoice) -> TrainedModel:
-    """Load a copy with its network. Runs in the process that has torch."""
+    """Load a stored model and build its network. Runs in the PyTorch process."""
     from p2pftl.experiments.inference.trained_model import load_model
 
     with hide_error_text("the model"):
         # The site has consented to the federation's code.
         model = load_model(file, trust=True, device=device)
-        model.network  # noqa: B018 (built now, so that a fault is not taken for one of the data)
+        model.network  # noqa: B018 (built now, so that its errors are not blamed on the data)
     return model
 
 
 def load_serving(twin: str, file: Path, device: DeviceChoice) -> TrainedModel:
-    """Return the model that answers for a twin; it stays loaded until another one does."""
+    """Return a twin's serving model, which is cached until the model path changes."""
     if twin not in _serving or _serving[twin].path != file:
         _serving[twin] = load_copy(file, device)
     return _serving[twin]
@@ -131,7 +133,7 @@ def load_serving(twin: str, file: Path, device: DeviceChoice) -> TrainedModel:
 
 @contextmanager
 def hide_error_text(subject: str) -> Iterator[None]:
-    """Turn a foreign exception into E620 without its text, which may quote a header."""
+    """Convert unexpected exceptions to E620, dropping messages that may hold patient data."""
     try:
         yield
     except P2pftlError:

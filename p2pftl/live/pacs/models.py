@@ -1,6 +1,8 @@
-"""Choose the model that answers for a twin: by its validation score, or by the operator's word.
+"""Choose each twin's serving model, which produces the PACS results.
 
-A model that was measured at chance never answers.
+A new model is promoted if it beats chance on the site's validation patients and scores no worse
+than the current serving model. The operator can instead pin a model or roll back. A model that was
+measured at chance level is never served.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ from p2pftl.live.pacs.store import NoticeCallback, StudyStore, Tone
 from p2pftl.simulation.interfaces import RunWithTorch
 
 KEPT_MODELS = 3
-"""Of each twin, so many of the newest are kept, and so many of those that answered before."""
+"""Number of newest models, and of previously served models, that are kept for each twin."""
 _INPUT_KEYS = ("unit", "window", "size", "slices", "spacing")
 _MEASURED = """
 SELECT 1 FROM models JOIN verdicts USING (twin, hash) WHERE twin = ? AND hash = ?
@@ -49,11 +51,12 @@ _offer_lock = threading.Lock()  # twins share the files of frozen layers
 
 @dataclass(frozen=True)
 class Scores:
-    """A new model and the one that answers, on the same validation samples.
+    """The scores of a new model and the serving model on the same validation samples.
 
     Attributes:
-        evidence, present_evidence: whether they beat chance; None if that one was not scored
-        mismatch: why the one that answers has none
+        evidence, present_evidence: whether the new and the serving model beat chance. The latter is
+            None if the serving model was not scored.
+        mismatch: why the serving model has no score
     """
 
     metric: Metric
@@ -65,7 +68,7 @@ class Scores:
 
     @property
     def is_no_worse(self) -> bool:
-        """Whether the new model has a score, and the other one no better."""
+        """Whether the new model has a score that the serving model does not beat."""
         if self.new is None or self.present is None:
             return self.new is not None
         return self.metric.improvement(self.present, self.new) >= 0
@@ -82,18 +85,18 @@ def offer_model(
     say: NoticeCallback,
     device: DeviceChoice = "cpu",
 ) -> bool:
-    """Keep a copy of a model, and let it answer if it beats chance and is no worse than its rival.
+    """Store a new model, and serve it if it beats chance and is no worse than the current one.
 
-    The rival, which answers so far, is tested anew, and stops if it is at chance. A model that was
-    measured is judged again only on more patients. One that cannot be copied or scored gets a line
-    in the log, and changes nothing.
+    The current serving model is also re-evaluated, and is withdrawn if it is at chance level. A
+    model that was already measured is only re-evaluated when there are more patients. If a model
+    cannot be copied or scored, a warning is logged and nothing changes.
 
     Args:
-        file: in the folder `models` of a federation
+        file: model file in a federation's `models` folder
         round: number of completed rounds
 
     Returns:
-        Whether it answers from now on.
+        Whether the model was promoted to serving model.
 
     Raises:
         CheckpointError: E502 if the index is damaged
@@ -112,7 +115,7 @@ def offer_model(
             if hash_model(require_card(copy)) != hash:
                 return False  # the next cycle has replaced the file, and will offer it
             present_copy = locate_model(store.models, twin, present) if present else None
-            scores = _outlive_deaths(run_with_torch, partial(score, copy, present_copy))
+            scores = _retry_after_crashes(run_with_torch, partial(score, copy, present_copy))
             return _decide(store, twin, hash, round, patients, present, scores, say)
         except P2pftlError as error:
             store.query("SELECT 1 FROM models LIMIT 1")  # a damaged index is not the model's fault
@@ -124,13 +127,16 @@ def offer_model(
 
 
 def get_serving(store: StudyStore, twin: str) -> tuple[str, bool]:
-    """Return the hash of the model that answers for a twin, or "", and whether it is pinned."""
+    """Return the hash of a twin's serving model ("" if none), and whether it is pinned."""
     rows = store.query("SELECT hash, is_pinned FROM serving WHERE twin = ?", twin)
     return (rows[0][0], bool(rows[0][1])) if rows else ("", False)
 
 
 def explain_obstacle(store: StudyStore, twin: str, hash: str) -> str:
-    """Return why a model may not answer by itself and what would help; "" if it beats chance."""
+    """Explain why a model has not been shown to beat chance, and suggest a fix.
+
+    Returns "" if the model beats chance or has not been tested.
+    """
     row = _get_verdict(store, twin, hash)
     if row is None or row["verdict"] == "better":
         return ""
@@ -149,18 +155,19 @@ def is_at_chance(store: StudyStore, twin: str, hash: str) -> bool:
 
 
 def is_kept(store: StudyStore, twin: str, hash: str) -> bool:
-    """Return whether the files of a model are still there."""
+    """Return whether a model's file is still stored."""
     return locate_model(store.models, twin, hash).exists()
 
 
 def pin_model(store: StudyStore, twin: str, prefix: str = "") -> str:
-    """Let a model answer until `unpin_model`, and return its hash.
+    """Make a model the serving model until `unpin_model` is called, and return its hash.
 
     Args:
-        prefix: the start of its hash; "" for the one that answers now
+        prefix: the start of the model's hash, or "" for the current serving model
 
     Raises:
-        UsageError: E613 unless exactly one kept model fits, or if that is at chance
+        UsageError: E613 unless exactly one stored model matches, or if that model is at chance
+            level
     """
     with store.transaction():
         wanted = prefix.lower() or get_serving(store, twin)[0]
@@ -168,8 +175,10 @@ def pin_model(store: StudyStore, twin: str, prefix: str = "") -> str:
         found = [hash for hash in known if hash.startswith(wanted) and is_kept(store, twin, hash)]
         if not wanted or len(found) != 1:
             problem = f"{twin} keeps {format_count(len(found), 'model')} with the hash {wanted}"
-            problem = problem if wanted else f"no model answers for {twin}"
-            raise UsageError(codes.INVALID_OPTIONS, problem, fix="name one of p2pftl site models")
+            if not wanted:
+                problem = f"{twin} has no serving model to pin"
+            fix = "choose a hash listed by p2pftl site models"
+            raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
         if is_at_chance(store, twin, found[0]):
             problem, _, fix = explain_obstacle(store, twin, found[0]).rpartition("; ")
             raise UsageError(codes.INVALID_OPTIONS, f"model {found[0]} {problem}", fix=fix)
@@ -178,7 +187,7 @@ def pin_model(store: StudyStore, twin: str, prefix: str = "") -> str:
 
 
 def roll_back_model(store: StudyStore, twin: str) -> str:
-    """Pin the last model that answered before and is not at chance, and return its hash.
+    """Pin the latest previously served model that is not at chance, and return its hash.
 
     Raises:
         UsageError: E613 if there is none, or its files are deleted
@@ -187,7 +196,10 @@ def roll_back_model(store: StudyStore, twin: str) -> str:
         rows = store.query("SELECT * FROM served WHERE twin = ? ORDER BY place DESC", twin)
         rows = [row for row in rows if not is_at_chance(store, twin, row["hash"])]
         if not rows or not is_kept(store, twin, rows[0]["hash"]):
-            problem = f"{twin} keeps no model that answered before and is not at chance"
+            problem = (
+                f"{twin} has no previously served model to roll back to (deleted models and"
+                " models at chance level are excluded)"
+            )
             raise UsageError(codes.INVALID_OPTIONS, problem, fix="see p2pftl site models")
         store.query("DELETE FROM served WHERE place = ?", rows[0]["place"])
         store.query("REPLACE INTO serving VALUES (?, ?, 1)", twin, rows[0]["hash"])
@@ -195,7 +207,7 @@ def roll_back_model(store: StudyStore, twin: str) -> str:
 
 
 def unpin_model(store: StudyStore, twin: str) -> None:
-    """Let the next model that is no worse replace the one that answers."""
+    """Unpin the serving model, so that new models can be promoted again."""
     store.query("UPDATE serving SET is_pinned = 0 WHERE twin = ?", twin)
 
 
@@ -207,7 +219,7 @@ def _get_verdict(store: StudyStore, twin: str, hash: str) -> sqlite3.Row | None:
 def _record_verdict(
     store: StudyStore, twin: str, hash: str, evidence: Evidence, patients: int
 ) -> bool:
-    """Keep the verdict on a model; return whether it has stopped the model from answering."""
+    """Store a model's test against chance, and return whether this took it out of service."""
     row = twin, hash, evidence.verdict, evidence.reason, patients
     store.query("REPLACE INTO verdicts VALUES (?, ?, ?, ?, ?)", *row)
     if evidence.verdict != "chance":
@@ -225,7 +237,7 @@ def _serve(store: StudyStore, twin: str, hash: str, *, is_pinned: bool) -> None:
     store.query("REPLACE INTO serving VALUES (?, ?, ?)", twin, hash, is_pinned)
 
 
-def _outlive_deaths(run_with_torch: RunWithTorch, job: Callable[[], Scores]) -> Scores:
+def _retry_after_crashes(run_with_torch: RunWithTorch, job: Callable[[], Scores]) -> Scores:
     for deaths in range(1, MAX_DEATHS + 1):
         try:
             scores: Scores = run_with_torch(job)
@@ -246,10 +258,11 @@ def _decide(
     scores: Scores,
     say: NoticeCallback,
 ) -> bool:
-    """Record the scores of a model against `rival`, promote it if it may be, and say so."""
+    """Record a new model's scores, promote it if it qualifies, and log the decision."""
     with store.transaction():
         sql = "SELECT reason, patients FROM verdicts WHERE twin = ? ORDER BY rowid DESC LIMIT 1"
         is_repeated = [*map(tuple, store.query(sql, twin))] == [(scores.evidence.reason, patients)]
+        # Store both tests against chance. This may take the serving model out of service.
         tested = {rival: scores.present_evidence, hash: scores.evidence}
         stopped = [
             one
@@ -270,6 +283,7 @@ def _decide(
             )
         if is_promoted:
             _serve(store, twin, hash, is_pinned=False)
+    # Log the decisions only after the commit.
     for one in stopped:
         why = explain_obstacle(store, twin, one)
         say(
@@ -295,7 +309,9 @@ def _describe_scores(scores: Scores, rival: str, patients: int) -> str:
     data = f"on {format_count(patients, 'validation patient')}"
     if scores.present is not None:
         return f"{own} against {scores.present:.4g} of {rival} {data}"
-    return f"{own} {data}" + f"; {rival} {scores.mismatch}" * bool(rival)
+    if rival:
+        return f"{own} {data}; {rival} {scores.mismatch}"
+    return f"{own} {data}"
 
 
 def _delete_old_models(store: StudyStore, twin: str) -> None:
@@ -315,7 +331,7 @@ def _score_models(
     present: Path | None,
     device: DeviceChoice,
 ) -> Scores:
-    """Score a new model and the one that answers. Runs in the process that has torch."""
+    """Score a new model and the serving model. Runs in the PyTorch process."""
     from p2pftl.experiments.inference.scoring import score_model
 
     model = load_copy(file, device)
@@ -323,7 +339,7 @@ def _score_models(
     if not samples:
         return Scores(metric, None, Evidence("unproven", "the twin has none"))
     if model.is_classifier and len({sample.label for sample in samples}) < 2:
-        # A model that always names this class would be perfect.
+        # A model that always predicts this class would get a perfect score.
         return Scores(metric, None, Evidence("unproven", "all of them are of one class"))
     with hide_error_text("scoring"):
         cohort = source.read(samples)
@@ -341,5 +357,5 @@ def _score_models(
 
 
 def _describe_job(card: ModelCard) -> list[object]:
-    """Return what two models must have in common to be scored on the same cohort."""
+    """Return the task, classes and input settings that comparable models must share."""
     return [card["task"].get("use"), card["classes"], *map(card["input"].get, _INPUT_KEYS)]

@@ -1,4 +1,4 @@
-"""Count what a site has received, learnt from and answered. The result names no patient."""
+"""Summarise a site's studies, models and PACS results, without patient identifiers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from p2pftl.live.pacs.models import explain_obstacle
 from p2pftl.live.pacs.patient_keys import ID_LENGTH
 from p2pftl.live.pacs.store import ScannerStatus, StudyStore
 
-MAX_MODELS = 200  # of a twin, the newest
+MAX_MODELS = 200  # only the newest models of each twin are listed
 RECENT_S = 86_400.0
 _UNREADABLE = ("broken", "unreadable", "no_decoder")  # of `OUTCOMES`
 _UNMATCHED_LABELS = f"""
@@ -26,14 +26,16 @@ AND substr(key, 1, {ID_LENGTH}) NOT IN (SELECT patient FROM series)"""
 
 
 class StudyCounts(NamedTuple):
-    """Numbers of studies. Each counts once, in the first field that fits one of its series.
+    """Study counts by status.
+
+    Each study counts once, in the first field that applies to any of its series.
 
     Attributes:
-        learnt, validation, test: in this part of its twin's data
-        unused: complete and labelled, but its twin has not taken it yet
+        learnt, validation, test: in the twin's training, validation or test split
+        unused: complete and labelled, but not yet loaded by the twin
         waiting: complete, without a label or mask
-        kept_out: complete, but acquired in a quarantine of its scanner
-        arriving: the quiet time has not passed
+        kept_out: complete, but acquired while the scanner was in quarantine
+        arriving: more images may still arrive
         incomplete: slices are missing, or may be
         unselected: not a series that the federation learns from, or bolus monitoring
     """
@@ -50,12 +52,12 @@ class StudyCounts(NamedTuple):
 
     @property
     def received(self) -> int:
-        """All studies."""
+        """The total number of studies."""
         return sum(self)
 
 
 class ModelTrial(NamedTuple):
-    """One row of the table `models`; see `store`."""
+    """The validation result of one candidate model (a row of the `models` table)."""
 
     hash: str
     created: float
@@ -69,12 +71,12 @@ class ModelTrial(NamedTuple):
 
 @dataclass(frozen=True)
 class TwinOverview:
-    """One twin that receives studies.
+    """The scanner status, study counts and models of one twin.
 
     Attributes:
-        models: its newest models and the one that answers, oldest first
-        serving: hash of the model that answers, "" if none does
-        obstacle: why its newest model may not answer, and what would help; "" if nothing is known
+        models: the newest models and the serving model, oldest first
+        serving: hash of the serving model, "" if there is none
+        obstacle: why the newest model cannot be promoted, with a fix; "" if no reason is known
     """
 
     scanner: ScannerStatus
@@ -87,7 +89,7 @@ class TwinOverview:
 
 @dataclass(frozen=True)
 class AnswerCounts:
-    """Numbers of answers.
+    """Counts of PACS results by state and warning flag.
 
     Attributes:
         states: by state: queued, sent, refused, failed, expired or void
@@ -108,11 +110,11 @@ class AnswerCounts:
 
 @dataclass(frozen=True)
 class SiteOverview:
-    """The DICOM side of a site.
+    """A summary of the studies that a site has received and the results it has sent.
 
     Attributes:
         outcomes: why objects were refused or set aside -> their number, the largest first
-        unreadable: those of them that are damaged or cannot be decoded
+        unreadable: number of objects that are damaged or cannot be decoded
         unmatched_labels: labels that name no study, series or patient of this site
     """
 
@@ -124,12 +126,12 @@ class SiteOverview:
 
     @property
     def studies(self) -> StudyCounts:
-        """The studies of all twins together."""
+        """The study counts summed over all twins."""
         return StudyCounts(*map(sum, zip(*(t.studies for t in self.twins.values()), strict=True)))
 
 
 def read_overview(store: StudyStore, twins: Iterable[str], now: float) -> SiteOverview:
-    """Read the overview of these twins at the time `now`, POSIX seconds.
+    """Read the site overview for the given twins at time `now` (POSIX seconds).
 
     Raises:
         CheckpointError: E502, E509 if the index cannot be read
@@ -162,7 +164,10 @@ def _read_twin(store: StudyStore, twin: str) -> TwinOverview:
 
 
 def _count_studies(store: StudyStore, twin: str, scanner: ScannerStatus) -> StudyCounts:
-    """Count in SQLite, which holds neither Python's lock nor all rows in memory meanwhile."""
+    """Count a twin's studies by status.
+
+    Counting in SQLite avoids holding the GIL and loading all rows into memory.
+    """
     windows = [(since, float("inf") if end is None else end) for since, end in scanner.quarantines]
     was_quarantined = " OR ".join(["(? <= acquired AND acquired < ?)"] * len(windows)) or "0"
     rows = store.query(

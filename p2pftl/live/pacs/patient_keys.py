@@ -1,6 +1,7 @@
-"""Keys of patients in the index: the pseudonym of the PatientID, then `-` and that of its issuer.
+"""Compare pseudonymous patient keys, which have the form `ID` or `ID-ISSUER`.
 
-A key without an issuer, as in all rows of earlier versions, may be any patient with that id.
+The two parts are pseudonyms of the PatientID and of the institution that issued it. A key without
+an issuer, as written by earlier versions, may refer to any patient with that PatientID.
 """
 
 from __future__ import annotations
@@ -18,14 +19,17 @@ PATIENT_LABEL = f"""(
         )
     ) ORDER BY labels.key DESC
 )"""
-"""SQL for the label of the patient of a row of `series`. A shared id needs the issuer in both."""
+"""SQL for the patient-level label of a row of `series`.
+
+If several issuers use the PatientID, the label and the series must both name the issuer.
+"""
 
 
 def drop_issuer(patient: str) -> str:
-    """Return the part of a key that stands for the PatientID."""
+    """Remove the issuer suffix from a patient key, leaving the PatientID's pseudonym."""
     return patient.partition("-")[0]
 
 
 def may_be_same(first: str, second: str) -> bool:
-    """Return whether two keys have one id, and not two different issuers."""
+    """Return whether two patient keys have the same PatientID and no conflicting issuers."""
     return first in (second, drop_issuer(second)) or second == drop_issuer(first)

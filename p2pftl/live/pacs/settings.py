@@ -22,12 +22,14 @@ _AE_TITLE = re.compile(r"(?! )[ -\[\]-~]{1,16}(?<! )")
 
 @dataclass(frozen=True)
 class ScannerRule:
-    """Recognise the objects of one scanner. All values that are given must match, in any case.
+    """A rule that identifies one scanner's DICOM objects.
+
+    All given values must match, ignoring case.
 
     Attributes:
         station: StationName in the header
         serial: DeviceSerialNumber in the header
-        caller: AE title of the sender, for a scanner that sends by itself
+        caller: AE title of the sender, for a scanner that sends directly to the node
     """
 
     station: str | None = None
@@ -36,23 +38,23 @@ class ScannerRule:
 
     def __post_init__(self) -> None:
         if not (self.station or self.serial or self.caller):
-            problem = "scanner matches every study"
+            problem = "the scanner rule is empty, so it matches every study"
             fix = "give station, serial or caller"
             raise UsageError(codes.INVALID_SITE, problem, fix=fix)
 
     def matches(self, station: str, serial: str, caller: str) -> bool:
-        """Return whether an object with these values is of this scanner."""
+        """Return whether an object with these values comes from this scanner."""
         pairs = (self.station, station), (self.serial, serial), (self.caller, caller)
         return all(not own or own.casefold() == text.strip().casefold() for own, text in pairs)
 
 
 @dataclass(frozen=True)
 class DicomTls:
-    """Mutual TLS for DICOM; all files are PEM.
+    """The PEM files for DICOM connections with mutual TLS.
 
     Attributes:
         certificate: this node's certificate
-        key: its private key
+        key: private key of this node's certificate
         trusted: certificates of the other side, or of the authority that signed them
     """
 
@@ -61,19 +63,20 @@ class DicomTls:
     trusted: Path
 
     def make_context(self, is_server: bool) -> ssl.SSLContext:
-        """Return a context that requires a trusted certificate, of a server also its host name.
+        """Create a TLS context that verifies the peer's certificate and a server's host name.
 
         Raises:
             UsageError: E640 if a file cannot be used
         """
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
-        context.minimum_version, context.verify_mode = ssl.TLSVersion.TLSv1_2, ssl.CERT_REQUIRED
+        context.minimum_version = ssl.TLSVersion.TLSv1_2
+        context.verify_mode = ssl.CERT_REQUIRED
         try:
             context.load_cert_chain(self.certificate, self.key, password="")
             context.load_verify_locations(self.trusted)
         except OSError:
-            problem = "the files for DICOM over TLS cannot be used"
-            fix = "give PEM files: a certificate, its key without a password, and those to trust"
+            problem = "the certificate or key files for DICOM over TLS cannot be used"
+            fix = "give PEM files: a certificate, its unencrypted key, and the trusted certificates"
             raise UsageError(
                 codes.INVALID_SITE, problem, where=str(self.certificate), fix=fix
             ) from None
@@ -82,7 +85,7 @@ class DicomTls:
 
 @dataclass(frozen=True)
 class AnswerSettings:
-    """Destination of the answers.
+    """The PACS that receives the model's results.
 
     Attributes:
         to: AE@HOST:PORT of the PACS
@@ -105,7 +108,8 @@ class ArchiveSettings:
 
     Attributes:
         at: AE@HOST:PORT for C-FIND and C-MOVE, or the base URL of DICOMweb
-        tls: files for mutual TLS; null for a plain association, or for the system's certificates
+        tls: files for mutual TLS. With null, C-FIND and C-MOVE are unencrypted, and HTTPS uses the
+            system's certificates.
         credentials: for DICOMweb, a private file with USER:PASSWORD or a bearer token
     """
 
@@ -125,7 +129,7 @@ class ArchiveSettings:
             (
                 self.credentials and not self.is_web,
                 "archive.credentials are for DICOMweb only",
-                "delete the key",
+                "delete archive.credentials",
             ),
             (
                 is_plain
@@ -150,7 +154,7 @@ class QaSettings:
 
     Attributes:
         phantom_patient: shell pattern for the PatientID of phantoms that the scanner does not mark
-        phantom_protocol: the same for their ProtocolName
+        phantom_protocol: shell pattern for the ProtocolName of such phantoms
         limits: file with the site's own QA limits
         alarm_command: shell command to run for each alarm
         alarm_file: file to which each alarm is appended
@@ -167,19 +171,19 @@ class QaSettings:
 
 @dataclass(frozen=True)
 class PacsSettings:
-    """DICOM receiver of a node, and what happens to the studies.
+    """Settings for receiving studies from a PACS and sending results back.
 
     Attributes:
-        callers: AE titles that may send
+        callers: AE titles that are allowed to send to this node
         title: AE title of this node
         listen: HOST:PORT of the receiver
         tls: files for TLS, null for plain connections
         quiet_seconds: time without a new image after which a study is complete
-        retention_days: longest time for which identified copies and unsent answers are kept
+        retention_days: maximum time for which identifiable originals and unsent results are kept
         labels: CSV table of labels of series, studies or patients
-        qa: phantoms, limits and alarms
-        answers: where answers go, null for none
-        archive: where cohorts are pulled from, null for nowhere
+        qa: scanner quality assurance: phantoms, limits and alarms
+        answers: the PACS that receives the model's results, or null to send none
+        archive: the PACS from which `p2pftl site pull` fetches cohorts, or null to disable pulling
 
     Raises:
         UsageError: E640 for a malformed AE title or address
@@ -200,7 +204,7 @@ class PacsSettings:
         odd = [title for title in (self.title, *self.callers) if not _AE_TITLE.fullmatch(title)]
         for is_wrong, problem, fix in (
             (not self.callers, "pacs.callers is empty", "list the AE titles that may send"),
-            (odd, f"{odd[:1]} is no AE title", "use 1 to 16 ASCII characters, without \\"),
+            (odd, f"{odd[:1]} is not a valid AE title", "use 1 to 16 ASCII characters, without \\"),
             (
                 not split_address(f"//{self.listen}", None),
                 "pacs.listen is not HOST:PORT",
@@ -224,14 +228,14 @@ class PacsSettings:
 
 
 def split_peer(text: str) -> tuple[str, str, int] | None:
-    """Return AE title, host and port of AE@HOST:PORT, None for any other text."""
+    """Parse AE@HOST:PORT into AE title, host and port, or return None if it is malformed."""
     title, _, rest = text.rpartition("@")
     address = split_address(f"//{rest}", None)
     return (title, *address) if address and _AE_TITLE.fullmatch(title) else None
 
 
 def split_address(url: str | None, default_port: int | None) -> tuple[str, int] | None:
-    """Return host and port of a URL or of `//HOST:PORT`, None if it lacks one."""
+    """Return the host and port of a URL or `//HOST:PORT`, or None if either is missing."""
     try:
         parts = urlsplit(url or "")
         port = default_port if parts.port is None else parts.port

@@ -1,4 +1,4 @@
-"""Couple a twin to its real scanner, and to the studies that the site has received from it."""
+"""Connect a twin to its real scanner's status and received studies."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _DIGEST_BYTES = 8
 
 
 class SiteLinkState(TypedDict):
-    """Saved state of the link to a real scanner. Digests are joined, in hexadecimal.
+    """The checkpoint state of a `SiteLink`. Digests are concatenated and hex-encoded.
 
     Attributes:
         shared: digests of the series that the other twins have learnt from
@@ -32,11 +32,11 @@ class SiteLinkState(TypedDict):
 
 @dataclass(frozen=True)
 class Studies:
-    """The samples of a twin at one time.
+    """A snapshot of the samples available to a twin.
 
     Attributes:
-        notes: why it has none, or has not all
-        cohorts: their pixels by split; empty if they were only listed
+        notes: explanations of why samples were left out
+        cohorts: pixel data by split, empty if the samples were only listed
         description: fields of the event TwinReady
     """
 
@@ -48,25 +48,27 @@ class Studies:
 
 
 class StudyReader(Protocol):
-    """Splits series by patient and reads their pixels."""
+    """A callable that splits series by patient and loads their pixels."""
 
     def __call__(self, series: Sequence[LabelledSeries]) -> Studies: ...
 
 
 class SiteLink:
-    """The `ScannerLink` of a twin that receives its studies.
+    """Supplies a live twin with its scanner's status and received studies.
 
-    It changes only between two rounds, when its host calls `look`, `load` and `begin_round`.
+    This implements `ScannerLink`. The data changes only between rounds, when the host calls `look`,
+    `load` and `begin_round`.
 
     Args:
-        new_studies: how many new labelled studies are a reason for a cycle of rounds
+        new_studies: number of new labelled studies that triggers a training cycle
         by_mask: whether the labels are masks
-        batch_patients: new series wait until they are of so many new patients. Members see when
-            they do no longer, so these are counted before the scenario selects and splits them
+        batch_patients: new series are held back until they cover this many new patients. Other
+            members can observe when that happens, so patients are counted before the scenario
+            selects and splits them.
 
     Attributes:
-        studies: what the twin has now
-        scanner: status of the scanner at the last look
+        studies: the currently loaded samples
+        scanner: the scanner's status at the last call of `look`
     """
 
     def __init__(
@@ -85,21 +87,22 @@ class SiteLink:
         self._new_studies = new_studies
         self._by_mask = by_mask
         self._batch_patients = batch_patients
-        self.scanner, self.studies = ScannerStatus(), read(())
+        self.scanner = ScannerStatus()
+        self.studies = read(())
         self._version: int | None = None
         self._available: list[LabelledSeries] = []
         self._loaded: frozenset[LabelledSeries] = frozenset()
-        self._shared: frozenset[bytes] = frozenset()  # digests of what the others have learnt from
-        self._used: frozenset[bytes] = frozenset()  # these, and what joined in a later round
+        self._shared: frozenset[bytes] = frozenset()  # digests of series that peers learnt from
+        self._used: frozenset[bytes] = frozenset()  # `_shared`, plus series added in later rounds
         self._has_withheld = self._has_changed = self._has_news = False
         self._notes: list[str] = []
         self._data = CurrentData()
 
     def look(self) -> bool:
-        """Read the index if it has changed, and return whether there is a reason for a cycle.
+        """Check the store for changes, and return whether a training cycle should start.
 
-        Enough new studies are one. So is at once a study that was withdrawn, relabelled or
-        quarantined, and the return of the scanner.
+        A cycle is triggered by enough new studies, by a used study being withdrawn, relabelled or
+        quarantined, or by the scanner returning to service.
         """
         if (version := self._store.version) == self._version:
             return self._has_news
@@ -112,18 +115,20 @@ class SiteLink:
         return self._has_news
 
     def load(self) -> bool:
-        """Read the studies of the last look, and return whether they have changed."""
+        """Load the studies that `look` found, and return whether they have changed."""
         if frozenset(self._available) == self._loaded:
             return False
         studies = self._read(self._available)
         version = self._data.version + 1
         self._notes += [note for note in studies.notes if note not in self.studies.notes]
-        self.studies, self._loaded, self._has_changed = studies, frozenset(self._available), True
+        self.studies = studies
+        self._loaded = frozenset(self._available)
+        self._has_changed = True
         self._data = CurrentData(version, studies.cohorts, retracts=self._data.retracts)
         return True
 
     def begin_round(self, begins_cycle: bool) -> None:
-        """Note that the loaded studies are in use; at the start of a cycle, also shared."""
+        """Mark the loaded studies as used and, at the start of a cycle, as shared with peers."""
         if self._has_changed:
             record_parts(self._store, self.name, self.studies.shard)
         is_withheld = bool(self.withholding_reason)
@@ -141,7 +146,7 @@ class SiteLink:
             self._version = None
 
     def _select_batches(self) -> list[LabelledSeries]:
-        """Return the labelled series; without the new ones, if those are too few for a batch."""
+        """Return the labelled series, omitting new ones until there are enough new patients."""
         series = select_series(self._store, self.name, by_mask=self._by_mask)
         used = [one for one in series if one.digest in self._used]
         new = {one.patient for one in series} - {one.patient for one in used}
@@ -155,7 +160,7 @@ class SiteLink:
     @property
     def device_status(self) -> DeviceStatus:
         scanner = self.scanner
-        # Peers take a header with a number of another type for a forgery.
+        # Peers treat a message header as forged if these numbers are not floats.
         fingerprint = tuple(map(float, scanner.fingerprint))
         quality = float(scanner.quality)
         return DeviceStatus(fingerprint, quality, scanner.lifecycle, scanner.kernel_group)
@@ -170,7 +175,7 @@ class SiteLink:
         found: list[events.Event] = [
             events.Notice(t=t, twin=self.name, text=f"{self.name}: {note}") for note in self._notes
         ]
-        if self._has_changed:  # its revivals are counted by other events
+        if self._has_changed:  # incarnation=1 because other events count the restarts
             facts = self.studies.description
             found.append(events.TwinReady(t=t, twin=self.name, incarnation=1, **facts))
         self._notes = []

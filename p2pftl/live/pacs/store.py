@@ -1,4 +1,4 @@
-"""Files and index of the studies that a site has received.
+"""Store the files and the SQLite index of the studies that a site has received.
 
     pacs/identified/         the only place with patient identities; see `retention_days`
         incoming/            acknowledged objects that are not processed yet
@@ -175,7 +175,7 @@ CREATE TABLE IF NOT EXISTS served (  -- the models that answered before, the lat
 
 @dataclass(frozen=True)
 class ScannerStatus:
-    """The part of a scanner's device log that steers learning and answers.
+    """The scanner state that affects training and the warnings on PACS results.
 
     Attributes:
         lifecycle: see `scanner.qa.lifecycle`; "unknown" before its first object
@@ -196,11 +196,11 @@ class ScannerStatus:
 
     @property
     def is_out_of_service(self) -> bool:
-        """Whether it has failed its QA and not yet returned."""
+        """Whether the scanner is quarantined, under repair or verification, offline or retired."""
         return self.lifecycle in OUT_OF_SERVICE
 
     def was_quarantined(self, acquired: float) -> bool:
-        """Return whether an image of this time lies in a quarantine."""
+        """Return whether the scanner was in quarantine at the given acquisition time."""
         return any(
             since <= acquired and (until is None or acquired < until)
             for since, until in self.quarantines
@@ -208,7 +208,7 @@ class ScannerStatus:
 
 
 class StudyStore:
-    """One connection to the store of a site; use it from one thread at a time.
+    """A connection to a site's study files and SQLite index. Not thread-safe.
 
     Args:
         site: folder of the site
@@ -222,10 +222,13 @@ class StudyStore:
         self.site = site
         self.folder = site / PACS_FOLDER
         self.identified = self.folder / "identified"
-        self.incoming, self.originals = self.identified / "incoming", self.identified / "series"
+        self.incoming = self.identified / "incoming"
+        self.originals = self.identified / "series"
         self.outgoing = self.identified / "answers"
-        self.studies, self.masks = self.folder / "studies", self.folder / "masks"
-        self.scanners, self.models = self.folder / "scanners", self.folder / "models"
+        self.studies = self.folder / "studies"
+        self.masks = self.folder / "masks"
+        self.scanners = self.folder / "scanners"
+        self.models = self.folder / "models"
         self.transfers = self.folder / "transfers"
         self._key = hmac.digest(secret, b"pseudonyms", "sha256")
         with self._translate_errors():
@@ -248,29 +251,29 @@ class StudyStore:
         self._db.close()
 
     def pseudonymize_uid(self, uid: str) -> str:
-        """Return the UID that replaces `uid` at this site: 128 keyed bits under the root 2.25."""
+        """Return this site's pseudonym for a UID: a 128-bit keyed hash under the root 2.25."""
         return f"2.25.{int.from_bytes(self._sign('uid', uid)[:16], 'big')}"
 
     def pseudonymize_patient(self, patient_id: str, issuer: str = "") -> str:
-        """Return the key of a patient at this site; see `patient_keys`."""
+        """Return this site's pseudonymous key for a patient (see `patient_keys`)."""
         key = self._sign("patient", patient_id).hex()[:ID_LENGTH]
         issuer = simplify_issuer(issuer)
         return f"{key}-{self._sign('issuer', f'{key} {issuer}')[:6].hex()}" if issuer else key
 
     def pseudonymize_accession(self, number: str) -> str:
-        """Return the pseudonym of an AccessionNumber at this site; leading zeros count."""
+        """Return this site's pseudonym for an AccessionNumber. Leading zeros are significant."""
         return self._sign("accession", number)[:16].hex()
 
     def query(self, sql: str, *values: object) -> list[sqlite3.Row]:
-        """Run one statement; outside `transaction` it is committed at once."""
+        """Run one SQL statement and return its rows. Outside a transaction, it autocommits."""
         with self._translate_errors():
             return self._db.execute(sql, values).fetchall()
 
     @contextmanager
     def transaction(self) -> Iterator[None]:
-        """Hold the write lock, and commit at the end or not at all.
+        """Hold the database's write lock, then commit on success or roll back on error.
 
-        Files of a patient are written and deleted within it, so that a withdrawal misses none.
+        Write and delete patient files inside a transaction, so that a withdrawal misses none.
         """
         with self._translate_errors(), self._db:
             self._db.execute("BEGIN IMMEDIATE")
@@ -278,11 +281,11 @@ class StudyStore:
 
     @property
     def version(self) -> int:
-        """A number that changes whenever another connection has written."""
+        """A number that changes whenever another connection writes to the database."""
         return int(self.query("PRAGMA data_version")[0][0])
 
     def count_outcome(self, outcome: str, objects: int = 1) -> None:
-        """Count objects that were refused, set aside or repeated, for the site's page."""
+        """Add to the count of refused, discarded or duplicate objects on the status page."""
         self.query(
             "INSERT INTO outcomes VALUES (?1, ?2) ON CONFLICT DO UPDATE SET objects = objects + ?2",
             outcome,
@@ -290,9 +293,10 @@ class StudyStore:
         )
 
     def is_withdrawn(self, patient: str, series: str, study: str = "") -> bool:
-        """Return whether a patient is withdrawn, or a series or study was deleted for that.
+        """Return whether a patient is withdrawn, or a withdrawal erased the series or study.
 
-        Without an issuer it may be a withdrawn one, unless another issuer has this study.
+        A key without an issuer matches any withdrawn patient with that PatientID, unless the study
+        is stored under another issuer.
         """
         sql = """
             SELECT 1 FROM withdrawn WHERE patient IN (?1, ?2)
@@ -333,7 +337,7 @@ class StudyStore:
             ) from None
         except sqlite3.DatabaseError:
             problem = "the index of the received studies is damaged"
-            fix = "restore it"
+            fix = "restore the index from a backup"
             raise CheckpointError(
                 codes.DAMAGED_STATE, problem, where=str(self.folder), fix=fix
             ) from None

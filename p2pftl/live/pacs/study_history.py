@@ -1,4 +1,4 @@
-"""Tell what became of one study, and have its answers sent again. Nothing here is logged."""
+"""Describe a study's processing history, and resend its PACS results. Nothing is logged."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def find_study_keys(store: StudyStore, name: str) -> list[str]:
     """Return the keys of the studies that have this AccessionNumber or StudyInstanceUID.
 
     Raises:
-        UsageError: E613 if nothing of such a study is here
+        UsageError: E613 if the site has no such study
     """
     keys = uid, accession = store.pseudonymize_uid(name), store.pseudonymize_accession(name)
     numbered = store.query("SELECT study FROM accessions WHERE accession = ?", accession)
@@ -56,20 +56,20 @@ def find_study_keys(store: StudyStore, name: str) -> list[str]:
     if found := [key for key in studies if store.query(sql, key) or _count_waiting(store, key)]:
         return found
     if store.query("SELECT 1 FROM erased WHERE key IN (?, ?)", *keys):
-        problem = "this study was deleted, as its patient is withdrawn"
+        problem = "the study was deleted because its patient is withdrawn"
         raise UsageError(codes.INVALID_OPTIONS, problem)
     problem = "this site keeps no study with this AccessionNumber or StudyInstanceUID"
     if store.query("SELECT 1 FROM labels WHERE key IN (?, ?)", *keys):
         problem += ", only a label for it"
     fix = (
-        "check capitals and leading zeros; after a pull see COHORT.missing.csv, else the dropped"
-        " objects in p2pftl site status"
+        "check capitals and leading zeros; after a pull see COHORT.missing.csv, otherwise see the"
+        " dropped objects in p2pftl site status"
     )
     raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
 
 
 def describe_study(store: StudyStore, study: str, *, are_answers_on: bool) -> Iterator[str]:
-    """Yield lines on each series of a study."""
+    """Yield text lines with the state, label and PACS results of each series in a study."""
     for series in store.query(_SERIES, study):
         way = "pulled" if series["progress"] else "arrived"
         images = format_count(series["images"], "image")
@@ -79,7 +79,7 @@ def describe_study(store: StudyStore, study: str, *, are_answers_on: bool) -> It
         yield f"  label: {_describe_label(series)}"
         yield f"  part: {_PARTS.get(series['part'], 'not learnt from so far')}"
         if store.get_scanner(series["twin"]).was_quarantined(series["acquired"]):
-            yield "  quarantine: acquired in one, and so never learnt from"
+            yield "  quarantine: acquired during a scanner quarantine, so never learnt from"
         for line in _describe_answers(store, series, are_answers_on):
             yield f"  answer: {line}"
     sql = "SELECT count(*) FROM pulls WHERE study = ? AND series NOT IN (SELECT key FROM series)"
@@ -90,13 +90,14 @@ def describe_study(store: StudyStore, study: str, *, are_answers_on: bool) -> It
 
 
 def resend_answers(store: StudyStore, study: str) -> list[str]:
-    """Have the node send the answers of a study again; return a line for each series."""
+    """Schedule a study's PACS results for resending, and return a status line per series."""
     with store.transaction():
         rows = store.query(f"SELECT * FROM series WHERE study = ? AND {records.ANSWERABLE}", study)
         return [f"{_name_series(store, row)}: {_resend_answer(store, row)}" for row in rows]
 
 
 def _resend_answer(store: StudyStore, series: sqlite3.Row) -> str:
+    """Requeue a series' PACS result or schedule a new one, and describe the action."""
     answer = records.get_answer(store, series)
     later = "a running node sends it within seconds"
     state = answer["state"] if answer else ""

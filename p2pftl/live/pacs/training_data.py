@@ -30,7 +30,8 @@ from p2pftl.live.pacs.patient_keys import drop_issuer
 from p2pftl.live.pacs.store import StudyStore
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 
-# A series in use stays so while late slices arrive, or each of them would count as a withdrawal.
+# A series in use stays usable while late slices arrive. Otherwise, each late slice would look like
+# a withdrawal.
 _USABLE = """twin = ? AND (
     state = 'complete' OR (part != '' AND state NOT IN ('unselected', 'monitoring'))
 )"""
@@ -46,10 +47,10 @@ _MASKS = "SELECT series, key FROM masks LEFT JOIN mask_times USING (key) ORDER B
 
 @dataclass(frozen=True)
 class LabelledSeries:
-    """A series that may be learnt from.
+    """A labelled series that is available for training.
 
     Attributes:
-        label: a row of the table as JSON, or keys of masks
+        label: the label values as JSON, or the space-separated keys of the series' masks
         owner: key of the series, study, order or patient that the label belongs to
     """
 
@@ -62,7 +63,7 @@ class LabelledSeries:
 
     @property
     def digest(self) -> bytes:
-        """Eight bytes that change with the series or its label."""
+        """An 8-byte hash of the series' key and label."""
         return hashlib.sha256(f"{self.key} {self.label}".encode()).digest()[:8]
 
 
@@ -70,8 +71,8 @@ def check_source(source: DataSource) -> None:
     """Raise E640 unless received studies can stand in for the files of this data source."""
     is_plain = isinstance(source, Dicom) and source.label in (None, "manifest") and not source.block
     if not (is_plain or isinstance(source, LabelledVolumes | Volumes)):
-        problem = "the federation's data source cannot be filled with received studies"
-        fix = "it must be dicom (without label and block), labelled_volumes or volumes"
+        problem = "the federation's data source does not support studies received from a PACS"
+        fix = "use the source dicom (without label and block), labelled_volumes or volumes"
         if source.has_boxes:
             fix = "with dicom_boxes, also give the twin path and boxes to learn from"
         raise UsageError(codes.INVALID_SITE, problem, where="scanner", fix=fix)
@@ -82,7 +83,7 @@ def check_source(source: DataSource) -> None:
 
 
 def locate_source(source: DataSource, store: StudyStore, twin: str) -> DataSource:
-    """Return the federation's source for a twin's part of the store."""
+    """Return a copy of the federation's data source that reads a twin's stored studies."""
     # The intake has chosen the series, by descriptions that the de-identified files lack.
     values: dict[str, object] = {"series": None, "broken": "skip"}
     values |= {"cache_folder": str(store.site / SITE_CACHE)}
@@ -95,9 +96,9 @@ def locate_source(source: DataSource, store: StudyStore, twin: str) -> DataSourc
 
 
 def select_series(store: StudyStore, twin: str, *, by_mask: bool) -> list[LabelledSeries]:
-    """Return the complete, labelled series of a twin outside any quarantine, the newest first.
+    """Return a twin's complete, labelled, non-quarantined series, newest first.
 
-    A series' own label goes before that of its study and its patient.
+    A series-level label takes precedence over a study-level or patient-level label.
     """
     rows = store.query(_BY_MASK if by_mask else _BY_TABLE, twin)
     masks = _list_masks(store) if by_mask else {}
@@ -111,7 +112,7 @@ def select_series(store: StudyStore, twin: str, *, by_mask: bool) -> list[Labell
 
 
 def _list_masks(store: StudyStore) -> dict[str, str]:
-    """Return series -> the keys of its masks, the oldest first; of one UID only the last."""
+    """Map each series to its mask keys, oldest first, keeping each mask's latest version."""
     found: dict[str, dict[str, str]] = defaultdict(dict)
     for series, key in store.query(_MASKS):
         found[series].pop(uid := key.partition("-")[0], None)
@@ -120,11 +121,12 @@ def _list_masks(store: StudyStore) -> dict[str, str]:
 
 
 def list_series(source: Any, twin: str, series: Sequence[LabelledSeries], seed: int) -> Catalogue:
-    """List the samples of some series, for a source from `locate_source`.
+    """Build the sample catalogue of the given series, for a source from `locate_source`.
 
     Raises:
         P2pftlError: E3xx if none of them can be used, E509 if the disk is full
     """
+    # The data source reads a manifest file, so write a temporary one.
     text = io.StringIO()
     rows = [_make_row(one, twin, by_mask=source.has_masks) for one in series]
     if any(one.owner not in ("", one.key) for one in series):  # several series may share a label
@@ -141,13 +143,17 @@ def list_series(source: Any, twin: str, series: Sequence[LabelledSeries], seed: 
         catalogue = list_site_samples(source, seed)
     finally:
         table.unlink(missing_ok=True)  # a withdrawal would miss it
-    # The table is our own: what it leaves out waits or is in quarantine, and is counted as such.
+    # Drop the warning about files missing from the manifest. Those series are waiting or in
+    # quarantine, and are reported as such elsewhere.
     notes = tuple(note for note in catalogue.notes if NOT_IN_TABLE.text not in note)
     return replace(catalogue, notes=notes, identities=_name_by_series(catalogue, series))
 
 
 def _name_by_series(catalogue: Catalogue, series: Sequence[LabelledSeries]) -> tuple[Identity, ...]:
-    """Add its series to each sample's names: a corrected one takes along its part and charges."""
+    """Add the series key to each sample's patient identifiers.
+
+    A series whose patient is corrected then keeps its split and its privacy charges.
+    """
     keys = {one.key for one in series}
     identities = []
     for sample, own in zip(catalogue.samples, catalogue.identities, strict=True):
@@ -159,7 +165,7 @@ def _name_by_series(catalogue: Catalogue, series: Sequence[LabelledSeries]) -> t
 def find_odd_series(
     source: Any, series: Sequence[LabelledSeries], code: str
 ) -> set[LabelledSeries]:
-    """Return the series whose labels can have caused an error with this code, maybe none.
+    """Return the series whose labels may have caused the error with this code.
 
     These share a slice under different labels (E305), or have a target that is not 0 or 1 (E333).
     With differential privacy, one patient must not exclude another. Slices are then compared
@@ -174,20 +180,23 @@ def find_odd_series(
         return {one for one in series if simplify_spelling(labels[one]) not in declared}
     if code != codes.DUPLICATE_IMAGE or not isinstance(source, Dicom):
         return set()
+    # Group the series by pixel fingerprint, to find identical slices with different labels.
     owners = {file: one for one in series for file in Path(source.path, one.key).glob("*.dcm")}
     files = [ListedFile(file, "a received image") for file in owners]
     found = source.open_cache().index(SliceDecoder(source.size), files)
     sharing: dict[tuple[str, bytes], set[LabelledSeries]] = defaultdict(set)
     for one, frames in zip(owners.values(), found, strict=True):
         scope = drop_issuer(one.patient) if source.independent_patients else ""
-        for facts in () if isinstance(frames, DataError) else frames:
+        if isinstance(frames, DataError):
+            continue
+        for facts in frames:
             if isinstance(facts, SliceFacts):
                 sharing[scope, facts.fingerprint].add(one)
     return {one for own in sharing.values() if len({s.label for s in own}) > 1 for one in own}
 
 
 def record_parts(store: StudyStore, twin: str, shard: Shard) -> None:
-    """Note in the index which series a twin now trains, validates and tests on."""
+    """Record in the database which series a twin trains, validates and tests on."""
     parts = {"train": shard.train, "validation": shard.validation, "test": shard.test}
     # A sample names its series' folder, or a file in it.
     keys = {
@@ -203,8 +212,9 @@ def record_parts(store: StudyStore, twin: str, shard: Shard) -> None:
 
 
 def _make_row(series: LabelledSeries, twin: str, *, by_mask: bool) -> dict[str, str]:
-    # As in folders, split and privacy budget go by the id alone: an issuer may be missing, or one
-    # person may have the id from two. So a patient from before issuers were read keeps both.
+    # As for folder sources, the split and the privacy budget depend on the PatientID alone. The
+    # issuer may be missing, or one person may have the same id from two issuers. Patients stored
+    # before issuers were read thus keep their split and budget.
     patient = drop_issuer(series.patient)
     if by_mask:
         image = f"studies/{twin}/{series.key}"

@@ -1,4 +1,4 @@
-"""Answers for complete series, as DICOM SR or SEG, and their way to the PACS.
+"""Encode predictions as DICOM structured reports (SR) or segmentations (SEG), and send them.
 
-May import what `pacs` may.
+May import the same packages as `pacs`.
 """

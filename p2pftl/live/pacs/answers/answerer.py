@@ -1,4 +1,4 @@
-"""Find the series that lack an answer, have it made, and put it into the queue."""
+"""Create and queue a PACS result for each series that does not have one yet."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ _WAITING = f"SELECT series.* FROM series JOIN serving USING (twin) WHERE {UNANSW
 
 
 class Answerer:
-    """Answers complete series, the oldest first.
+    """Creates the PACS results for complete series, oldest series first.
 
     Args:
-        stopped: once it is set, nothing more is written
+        stopped: shutdown signal. Nothing is written after it is set.
     """
 
     def __init__(
@@ -47,18 +47,20 @@ class Answerer:
         self._stopped = stopped
         self._loaded: dict[str, str] = {}  # twin -> hash
         self._unloadable: dict[str, tuple[str, float]] = {}  # twin -> hash, time of the next try
-        self._deaths = Counter[str]()  # by series
+        self._deaths = Counter[str]()  # series -> crashes of the PyTorch process on that series
         self._idle_version: int | None = None
 
     def work(self, now: float) -> bool:
-        """Queue the next answer, and return whether there was one to queue.
+        """Create and queue the next PACS result, and return whether one was queued.
 
         Args:
             now: POSIX seconds
 
         Raises:
-            CheckpointError: E509 if the disk is full, which loses nothing; E502
+            CheckpointError: E509 if the disk is full (no data is lost), E502 if the index is
+                damaged
         """
+        # Skip the queries if there was no work last time and the index has not changed since.
         version = self._store.version
         if version == self._idle_version:
             return False
@@ -82,7 +84,7 @@ class Answerer:
         return False
 
     def _load_models(self, now: float) -> None:
-        """Load each model that has begun to answer. If that fails, its series wait."""
+        """Load each twin's serving model if it has changed, retrying failed loads later."""
         for twin, hash in self._store.query("SELECT twin, hash FROM serving"):
             failed, retry_at = self._unloadable.get(twin, ("", 0.0))
             if self._loaded.get(twin) == hash or (failed == hash and now < retry_at):
@@ -98,6 +100,7 @@ class Answerer:
                     )
                 )
             except P2pftlError as error:
+                # Retry at once after a first process crash, otherwise after a pause.
                 is_first_death = error.code == codes.PROCESS_DIED and failed != hash
                 self._unloadable[twin] = hash, now if is_first_death else now + RELOAD_S
                 if failed != hash and not self._stopped.is_set():
@@ -107,12 +110,14 @@ class Answerer:
                 self._unloadable.pop(twin, None)
 
     def _answer(self, series: sqlite3.Row, hash: str, now: float) -> bool:
+        """Predict and queue the PACS result for one series, and return whether it was queued."""
         key = series["key"]
         order = self._make_order(series, hash)
         try:
             answer: Answer = self._run(partial(compose_answer, order))
         except P2pftlError as error:
             if error.code == codes.PROCESS_DIED:
+                # The loaded models were lost with the process. Retry up to MAX_DEATHS times.
                 self._loaded.clear()
                 self._deaths[key] += 1
                 if self._deaths[key] < MAX_DEATHS:
@@ -126,15 +131,18 @@ class Answerer:
         return self._record(series, hash, now, "queued", answer, bool(order.quarantine))
 
     def _make_order(self, series: sqlite3.Row, hash: str) -> Order:
+        """Collect the inputs that the PyTorch process needs to create a series' PACS result."""
         store = self._store
         key = series["key"]
         twin = series["twin"]
+        # Find the earlier result that the new one supersedes, if the series has grown.
         earlier = store.query(
             "SELECT uid, images, model FROM answers WHERE series = ?"
             f" AND (state = 'sent' OR state IN {UNSENT}) ORDER BY images DESC LIMIT 1",
             key,
         )
         label = self._label_answer(key, series["images"], hash)
+        # The new SeriesNumber must differ from those of the study's other results.
         sql = "SELECT number FROM answer_series JOIN series ON series = key WHERE study = ?"
         taken = store.query(f"{sql} AND uid != ?", series["study"], label.instance)
         scanner = store.get_scanner(twin)
@@ -156,11 +164,15 @@ class Answerer:
         )
 
     def _label_answer(self, key: str, images: int, hash: str) -> ObjectLabel:
-        """Return UIDs that are the same after a crash, and others for a changed series."""
+        """Derive the UIDs of a new PACS result.
+
+        They are reproducible after a crash, but change when the series grows or a result is voided.
+        """
         return self._derive_label(key, images, hash, self._count_void(key))
 
     def _recall_label(self, key: str, uid: str, images: int, hash: str) -> ObjectLabel | None:
-        """Return the label of an earlier answer; others may have become void since."""
+        """Reconstruct the UIDs of an earlier PACS result from its instance UID."""
+        # The UIDs depend on how many results were void at the time, so try every count.
         labels = (
             self._derive_label(key, images, hash, k) for k in range(self._count_void(key) + 1)
         )
@@ -172,7 +184,7 @@ class Answerer:
 
     def _derive_label(self, key: str, images: int, hash: str, void: int) -> ObjectLabel:
         derive = self._store.pseudonymize_uid
-        version = f"{images}{f' {void}' * bool(void)}"
+        version = f"{images} {void}" if void else str(images)
         instance, series = (
             derive(f"answer {part} {key} {version}") for part in ("object", "series")
         )
@@ -187,7 +199,10 @@ class Answerer:
         answer: Answer | None = None,
         in_quarantine: bool = False,
     ) -> bool:
-        """Write file and row, unless the series has changed or its patient is withdrawn since."""
+        """Store a PACS result's file and database row, and return whether they were stored.
+
+        Nothing is stored if the series changed or its patient was withdrawn during the prediction.
+        """
         store = self._store
         key = series["key"]
         images = series["images"]
@@ -198,7 +213,7 @@ class Answerer:
                 return False
             if answer and not has_originals(self._store, series):  # deleted while they were read
                 return False
-            if is_at_chance(store, series["twin"], hash):  # found out meanwhile
+            if is_at_chance(store, series["twin"], hash):  # re-evaluated during the prediction
                 return False
             if answer:
                 file = store.outgoing / f"{uid}.dcm"

@@ -1,4 +1,4 @@
-"""Make the answer for one series. The functions run in the process that has torch."""
+"""Run the model on one series and encode the PACS result, in the PyTorch process."""
 
 from __future__ import annotations
 
@@ -27,17 +27,17 @@ _UNUSUAL = {True: "yes", False: "no", None: "not checked"}
 
 @dataclass(frozen=True)
 class Order:
-    """A series to answer.
+    """A request to create the PACS result for one series.
 
     Attributes:
-        model: file of the model that answers for `twin`
-        folder: the originals of the series
-        label: UIDs of the answer and hash of the model
-        replaces: the same of the last answer, if the series has grown since
-        quarantine: a sentence on the scanner if it is not to be trusted, else ""
+        model: file of the twin's serving model
+        folder: folder with the series' original DICOM files
+        label: UIDs of the new result, and the model's hash
+        replaces: UIDs and model hash of the previous result, if the series has grown since
+        quarantine: warning sentence if the scanner is not trusted, else ""
         is_doubtful: whether the series may be incomplete
-        taken: series numbers of the other answers in its study
-        device: where the model predicts
+        taken: series numbers used by the other results in the study
+        device: device on which the model runs
     """
 
     twin: str
@@ -53,11 +53,11 @@ class Order:
 
 @dataclass(frozen=True)
 class Answer:
-    """A DICOM file.
+    """A PACS result, encoded as a DICOM file.
 
     Attributes:
-        is_unusual: whether its source is unlike the training images; None if not checked
-        number: its SeriesNumber
+        is_unusual: whether the input series is unlike the training images, None if not checked
+        number: the result's SeriesNumber
     """
 
     content: bytes
@@ -69,20 +69,20 @@ def prepare_model(twin: str, file: Path, device: DeviceChoice) -> None:
     """Load a model and the libraries, so that the first series does not wait for them.
 
     Raises:
-        P2pftlError: as `load_model`; E620 for a model whose answers have no DICOM form here
+        P2pftlError: as `load_model`, or E620 if the model was not trained on CT in Hounsfield units
     """
     from p2pftl.live.pacs.answers.report import load_standard
 
     model = load_serving(twin, file, device)
     if model.card["input"]["unit"] != "HU":
-        problem = "only models that were trained on CT in HU can answer"
+        problem = "PACS results require a model that was trained on CT in Hounsfield units (HU)"
         raise UsageError(codes.CANNOT_USE_MODEL, problem)
     import_module("p2pftl.experiments.inference.prediction")
     load_standard()
 
 
 def compose_answer(order: Order) -> Answer:
-    """Return the SEG of a segmentation model for a series, or the SR of any other.
+    """Predict on a series and encode a DICOM SEG (segmentation) or SR (other tasks).
 
     Raises:
         P2pftlError: E3xx if the series cannot be read, E620 if the model fails on it
@@ -96,6 +96,7 @@ def compose_answer(order: Order) -> Answer:
 
 
 def _compose_report(model: TrainedModel, order: Order) -> Answer:
+    """Predict a series' class or target values, and encode them as a structured report."""
     from p2pftl.experiments.inference.prediction import predict_files
     from p2pftl.experiments.inference.series import UNFAMILIAR
     from p2pftl.live.pacs.answers.report import Findings, encode_report
@@ -108,6 +109,7 @@ def _compose_report(model: TrainedModel, order: Order) -> Answer:
     if threshold := model.card.get("threshold"):
         positive = model.data.classes[threshold["positive"]]
         numbers[f"Threshold for p({positive})"] = float(threshold["value"])
+    # List the images that the report cites as evidence.
     files = sorted({Path(one["file"]) for one in predictions.slices})
     images = row["images"]
     if model.card["input"]["slices"]:  # a row stands for a volume, and names only its first file
@@ -116,7 +118,8 @@ def _compose_report(model: TrainedModel, order: Order) -> Answer:
     is_unusual = row.get(UNFAMILIAR)
     choices = {"Class": row["prediction"]} if model.is_classifier else {}
     keys = [
-        (Path(one["file"]), one["frame"] * (one["frames"] > 1)) for one in predictions.key_slices
+        (Path(key["file"]), key["frame"] if key["frames"] > 1 else 0)
+        for key in predictions.key_slices
     ]
     findings = Findings(choices | {"Unusual input": _UNUSUAL[is_unusual]}, numbers, images, keys)
     label = _complete_label(model, order, is_unusual, predictions.notes)
@@ -124,6 +127,7 @@ def _compose_report(model: TrainedModel, order: Order) -> Answer:
 
 
 def _compose_detections(model: TrainedModel, order: Order) -> Answer:
+    """Run a detector on a series, and encode the findings as a structured report."""
     from p2pftl.experiments.inference.findings import join_boxes
     from p2pftl.experiments.inference.prediction import predict_files
     from p2pftl.live.pacs.answers.report import Findings, encode_report
@@ -155,12 +159,13 @@ def _compose_segmentation(model: TrainedModel, order: Order) -> Answer:
     label = _complete_label(model, order, is_unusual, notes)
     if content := encode_segmentation(mask, geometry, volume, list_structures(model), label):
         return Answer(content, is_unusual, label.number)
-    raise DataError(codes.MALFORMED_HEADER, "the series lacks elements that a SEG needs")
+    problem = "the series lacks DICOM elements that are required to write a segmentation (SEG)"
+    raise DataError(codes.MALFORMED_HEADER, problem)
 
 
 def _take_only(parts: Sequence[T]) -> T:
     if len(parts) != 1:
-        problem = f"the images make up {len(parts)} volumes or series"
+        problem = f"the images make up {len(parts)} volumes or series, but exactly one is required"
         raise DataError(codes.INCONSISTENT_SERIES, problem)
     return parts[0]
 
@@ -168,25 +173,30 @@ def _take_only(parts: Sequence[T]) -> T:
 def _complete_label(
     model: TrainedModel, order: Order, is_unusual: bool | None, notes: Sequence[str]
 ) -> ObjectLabel:
-    """Return the label with all warnings; the series list of a viewer shows the short ones."""
+    """Add the series number, description and warnings to a PACS result's metadata.
+
+    Short warnings go into the description, which a viewer shows in its series list.
+    """
     marks = {
         "QUARANTINE": order.quarantine,
         "UNUSUAL": is_unusual,
         "INCOMPLETE": order.is_doubtful,
         "REVISED": order.replaces,
     }
-    remarks = (
-        "For research only, not for clinical use. No person has verified this result.",
-        order.quarantine,
-        "The series may be incomplete: its transfer was interrupted." * order.is_doubtful,
-        f"Model: {order.label.model}.",
-        "The model was trained on synthetic images." * model.card["synthetic"],
-        f"Unusual input: {_UNUSUAL[is_unusual]}.",
-        "The series is unlike the training images: do not rely on this result." * bool(is_unusual),
-        f"The series has grown: this replaces {order.replaces.instance}." if order.replaces else "",
-        *(f"Note: {note}." for note in notes),
-    )
+    remarks = ["For research only, not for clinical use. No person has verified this result."]
+    if order.quarantine:
+        remarks.append(order.quarantine)
+    if order.is_doubtful:
+        remarks.append("The series may be incomplete: its transfer was interrupted.")
+    remarks.append(f"Model: {order.label.model}.")
+    if model.card["synthetic"]:
+        remarks.append("The model was trained on synthetic images.")
+    remarks.append(f"Unusual input: {_UNUSUAL[is_unusual]}.")
+    if is_unusual:
+        remarks.append("The series is unlike the training images: do not rely on this result.")
+    if order.replaces:
+        remarks.append(f"The series has grown: this replaces {order.replaces.instance}.")
+    remarks += [f"Note: {note}." for note in notes]
     source = read_series_name(order.folder)
     number, description = name_answer(source, [*filter(marks.get, marks)], order.taken)
-    texts = tuple(filter(None, remarks))
-    return replace(order.label, description=description, remarks=texts, number=number)
+    return replace(order.label, description=description, remarks=tuple(remarks), number=number)

@@ -1,4 +1,4 @@
-"""Associations with the PACS that gets the answers, or has the archive."""
+"""Open DICOM associations (connections) to a PACS, to send results or fetch studies."""
 
 from __future__ import annotations
 
@@ -26,7 +26,10 @@ ANSWER_CLASSES = {"SR": ComprehensiveSRStorage, "SEG": SegmentationStorage}
 
 
 class _ClosingTlsSocket(ssl.SSLSocket):
-    """Closes with its shutdown: pynetdicom leaves a socket open whose shutdown has failed."""
+    """A TLS socket that always closes on shutdown.
+
+    pynetdicom leaves a socket open if its shutdown fails.
+    """
 
     def shutdown(self, how: int) -> None:
         with self:
@@ -34,7 +37,7 @@ class _ClosingTlsSocket(ssl.SSLSocket):
 
 
 class PacsLink:
-    """Opens one association at a time with a PACS.
+    """A client that opens one DICOM association at a time with a PACS.
 
     Args:
         title: AE title of this node
@@ -63,14 +66,16 @@ class PacsLink:
 
     @classmethod
     def for_answers(cls, settings: PacsSettings) -> PacsLink:
-        """Return the link to `settings.answers.to`."""
+        """Create the link to the PACS that receives results (`pacs.answers.to`)."""
         assert settings.answers is not None
         classes = VERIFICATION, *ANSWER_CLASSES.values()
         return cls(settings.title, settings.answers.to, settings.answers.tls, classes)
 
     @contextmanager
     def associate(self) -> Iterator[Association]:
-        """Yield an association. It is not established if the PACS accepts none of our classes.
+        """Open a DICOM association with the PACS for the duration of a `with` block.
+
+        If the PACS accepts none of the proposed SOP classes, the association is not established.
 
         Raises:
             UsageError: E646 if the PACS cannot be reached or rejects this node
@@ -79,29 +84,34 @@ class PacsLink:
             try:
                 association = self._request(stack)
             except (OSError, UnicodeError):
-                raise self.make_error("cannot be reached", "check its host name") from None
+                raise self.make_error("cannot be reached", "check the PACS's host name") from None
             stack.callback(association.release)
             if self._is_rejected:
-                fix = f"let it accept the AE title {self._title}, and check its own in site.yaml"
+                fix = (
+                    f"let the PACS accept the AE title {self._title}, and check the PACS's own"
+                    " AE title in site.yaml"
+                )
                 raise self.make_error("rejects this node", fix)
             if not (association.is_established or association.rejected_contexts):
-                fix = "check its address" + " and the certificates" * bool(self._context)
+                fix = "check the PACS's address"
+                if self._context:
+                    fix += " and the certificates"
                 raise self.make_error("cannot be reached", fix)
             yield association
 
     def hang_up(self) -> None:
-        """End the connection from another thread, so that nobody waits for a reply."""
+        """Shut down the connection from another thread, unblocking any wait for a reply."""
         transport = self._association.dul.socket if self._association else None
         if connection := transport.socket if transport else None:
             with suppress(OSError):
                 socket.socket.shutdown(connection, socket.SHUT_RDWR)  # below TLS, which is in use
 
     def make_error(self, problem: str, fix: str = "") -> UsageError:
-        """Return the error for a PACS that cannot be used now."""
+        """Create an E646 error whose message is the PACS's address followed by `problem`."""
         return UsageError(codes.SITE_CHECK_FAILED, f"{self.name} {problem}", fix=fix)
 
     def _request(self, stack: ExitStack) -> Association:
-        """Ask for an association; `stack` will close its socket, also if it never connects."""
+        """Request an association, and register its socket with `stack` for closing."""
         from pynetdicom import AE, evt
         from pynetdicom.pdu import A_ASSOCIATE_RJ
 
@@ -111,24 +121,26 @@ class PacsLink:
                 stack.callback(event.assoc.dul.socket.socket.close)
 
         def limit_waiting(event: Any) -> None:
-            # pynetdicom's own limits do not end a write to a PACS that has stopped reading
+            # pynetdicom's timeouts do not interrupt a write to a PACS that has stopped reading.
             event.assoc.dul.socket.socket.settimeout(REPLY_TIMEOUT_S)
-            # else each request waits 40 ms between its command and its data set
+            # Without TCP_NODELAY, each request waits 40 ms between its command and its data set.
             event.assoc.dul.socket.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
         def note_rejection(event: Any) -> None:
-            # pynetdicom takes a rejection that comes before it waits for a failure to connect
+            # pynetdicom mistakes a very early rejection for a failure to connect.
             self._is_rejected |= isinstance(event.pdu, A_ASSOCIATE_RJ)
 
         self._is_rejected = False
-        logger = logging.getLogger("pynetdicom")  # its lines quote data
-        logger.propagate, logger.handlers = False, [logging.NullHandler()]
+        logger = logging.getLogger("pynetdicom")  # silenced: its log lines contain patient data
+        logger.propagate = False
+        logger.handlers = [logging.NullHandler()]
         entity = AE(self._title)
         (title, host, port) = self._destination
         entity.connection_timeout = entity.acse_timeout = CONNECT_TIMEOUT_S
         entity.dimse_timeout = entity.network_timeout = REPLY_TIMEOUT_S
         for sop_class in self._classes:
-            entity.add_requested_context(sop_class, ImplicitVRLittleEndian)  # that of the files
+            # The results are encoded in this transfer syntax.
+            entity.add_requested_context(sop_class, ImplicitVRLittleEndian)
         return entity.associate(
             host,
             port,

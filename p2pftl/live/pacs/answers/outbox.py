@@ -1,4 +1,4 @@
-"""Send the queued answers by C-STORE, and outlast a PACS that is down."""
+"""Send queued results to the PACS by C-STORE, retrying while the PACS is unavailable."""
 
 from __future__ import annotations
 
@@ -34,11 +34,13 @@ _REFUSED = frozenset((0x0117, 0x0122, *range(0xA900, 0xAA00), *range(0xC000, 0xD
 
 
 class Outbox:
-    """The queue of answers: rows that are `UNSENT`, each with a file in `store.outgoing`.
+    """The persistent queue of results to send to the PACS.
+
+    Each result is a row in an `UNSENT` state, with a file in `store.outgoing`.
 
     Args:
         retention_s: age at which an unsent answer is deleted
-        stopped: once it is set, nothing more is sent
+        stopped: shutdown signal. Nothing is sent after it is set.
     """
 
     def __init__(
@@ -60,7 +62,7 @@ class Outbox:
         self._refused: dict[str, float] = {}  # answer -> when it was last refused
 
     def work(self, now: float) -> bool:
-        """Send the oldest answers, and return whether more may be sent at once.
+        """Send a batch of the oldest results, and return whether to call again immediately.
 
         Args:
             now: POSIX seconds
@@ -74,7 +76,7 @@ class Outbox:
             self._swept_at = now
         if 0 < self._retry_at - now <= LONGEST_PAUSE_S:  # the clock may have been set back
             return False
-        # One on which the PACS fails again and again must not hold up the others.
+        # Results that keep failing go last, so that they do not block the others.
         queue = sorted(self._list_ready(now), key=self._failures.__getitem__)
         if not queue:
             self._failures.clear()
@@ -91,7 +93,11 @@ class Outbox:
         return True
 
     def _list_ready(self, now: float) -> list[str]:
-        """Return the due answers, but not of a study whose waiting objects may correct it."""
+        """Return the UIDs of the results that are ready to send.
+
+        Studies with unprocessed objects in the inbox are skipped, because those objects may correct
+        the patient's identity.
+        """
         rows = self._store.query(
             "SELECT uid, study, answers.state FROM answers LEFT JOIN series ON series = key"
             f" WHERE answers.state IN {UNSENT} ORDER BY answers.state = 'refused', created"
@@ -103,6 +109,7 @@ class Outbox:
         return [uid for uid, study, _ in rows if study not in busy]
 
     def _send(self, association: Association, uid: str, now: float) -> None:
+        """Send one result and record the outcome, raising E646 on a temporary PACS failure."""
         try:
             answer = dcmread(self._store.outgoing / f"{uid}.dcm")
             sop_class = answer.SOPClassUID
@@ -140,9 +147,9 @@ class Outbox:
             self._say(f"{self._link.name} refuses an answer: {reason}; {kept}", "warn")
 
     def _back_off(self, now: float, error: P2pftlError, uid: str) -> None:
-        """Pause after a failure to send the answer `uid`, or to connect ("")."""
+        """Schedule a retry with exponential backoff. `uid` is "" if connecting failed."""
         if not (self._is_down or self._failures[uid] or self._stopped.is_set()):
-            advice = f"; {error.fix}" * bool(error.fix)
+            advice = f"; {error.fix}" if error.fix else ""
             self._say(f"answers wait, as {error.problem}{advice}", "warn")
             self._is_down = True
         if uid:
@@ -151,7 +158,7 @@ class Outbox:
         self._retry_at = now + self._pause
 
     def _finish(self, uid: str, state: str) -> bool:
-        """Take an answer out of the queue, and return whether it was in it."""
+        """Move a result from the queue to a final state, and return whether it was queued."""
         with self._store.transaction():
             sql = f"UPDATE answers SET state = ? WHERE uid = ? AND state IN {UNSENT} RETURNING uid"
             was_queued = bool(self._store.query(sql, state, uid))
@@ -167,7 +174,7 @@ class Outbox:
             self._say(f"{format_count(count, 'unsent answer')} deleted after retention_days", "bad")
 
     def _delete_stray_files(self) -> None:
-        with self._store.transaction():  # in which a file gets its row
+        with self._store.transaction():  # a new file and its row are written under this lock
             rows = self._store.query(f"SELECT uid FROM answers WHERE state IN {UNSENT}")
             queued = {f"{row[0]}.dcm" for row in rows}
             for file in self._store.outgoing.iterdir():

@@ -1,4 +1,4 @@
-"""Write the answer for a series as a DICOM SR: a measurement report, PS3.16 TID 1500."""
+"""Encode a prediction as a DICOM structured report (SR), following PS3.16 TID 1500."""
 
 from __future__ import annotations
 
@@ -34,14 +34,15 @@ _WHERE = "an image of the series"
 
 @dataclass(frozen=True)
 class Findings:
-    """Content of a report.
+    """The model outputs to write into a structured report.
 
     Attributes:
-        choices: question -> answer, such as the class
-        numbers: name -> value, without a unit
+        choices: name -> categorical value, such as the predicted class
+        numbers: name -> numeric value, without a unit
         images: number of images that the model has seen
-        key_slices: file and frame of each, the most telling first; frame 0 if the file has one
-        located: those of a detector, which get image regions
+        key_slices: file and frame of the most influential slices, in descending order. The frame is
+            0 for a single-frame file.
+        located: a detector's findings, which are written with image regions
     """
 
     choices: Mapping[str, str]
@@ -52,7 +53,7 @@ class Findings:
 
 
 def load_standard() -> None:
-    """Let highdicom read its tables of the standard, which would delay the first answer by 1 s."""
+    """Preload highdicom's DICOM tables, which would otherwise delay the first result by 1 s."""
     arguments = ObjectLabel().to_arguments() | {"sop_class_uid": ComprehensiveSRStorage}
     highdicom.SOPClass(generate_uid(), modality="SR", **arguments)
 
@@ -60,10 +61,10 @@ def load_standard() -> None:
 def encode_report(
     findings: Findings, files: Sequence[Path], label: ObjectLabel, replaces: ObjectLabel | None
 ) -> bytes:
-    """Return the file of an unverified report in the study of some images.
+    """Encode findings as an unverified DICOM structured report in the images' study.
 
     Args:
-        files: the images of one series, which become its evidence
+        files: the images of one series, which the report cites as evidence
         replaces: the earlier report for this series
     """
     with silence_pydicom():
@@ -84,8 +85,8 @@ def encode_report(
             ],
             **label.to_arguments(),
         )
-        # highdicom takes only images with a content item of their own for the evidence of the
-        # report itself; hundreds of such items would cost more time than the model does.
+        # highdicom lists an image as primary evidence only if it has a content item. Hundreds of
+        # such items would take longer than the prediction, so move the references by hand.
         if "PertinentOtherEvidenceSequence" in report:
             studies = report.PertinentOtherEvidenceSequence
             del report.PertinentOtherEvidenceSequence
@@ -99,6 +100,7 @@ def encode_report(
 
 
 def _build_content(findings: Findings, source: Dataset, label: ObjectLabel) -> sr.MeasurementReport:
+    """Build the report's content tree: one group for the series and one per detection."""
     group = sr.MeasurementsAndQualitativeEvaluations(
         sr.TrackingIdentifier(_derive_uid(label.instance), "whole series"),
         algorithm_id=sr.AlgorithmIdentification(
@@ -141,7 +143,7 @@ def _build_content(findings: Findings, source: Dataset, label: ObjectLabel) -> s
 def _describe_finding(
     finding: Finding, number: int, source: Dataset, label: ObjectLabel
 ) -> sr.PlanarROIMeasurementsAndQualitativeEvaluations:
-    """Return a group of TID 1410 with the finding's largest box, where its diameter is measured."""
+    """Describe a detection as a DICOM region group (TID 1410), using its largest box."""
     box = finding.boxes[0]
     row = finding.to_row(number)
     (left, top), (right, bottom) = box.corners
@@ -165,13 +167,18 @@ def _describe_finding(
 
 
 def _name_key_slices(key_slices: Sequence[tuple[Path, int]]) -> list[str]:
-    """Return a comment for viewers that do not follow references; none without numbers."""
+    """Return a comment listing the key slices, for viewers that do not follow references.
+
+    The list is empty if no key slice has an instance or frame number.
+    """
     names = []
     for file, frame in key_slices:
         number = read_elements(file, _WHERE, "InstanceNumber").text("InstanceNumber").strip()
         if frame or (number.isascii() and number.isdecimal()):
             names.append(f"frame {frame}" if frame else f"image {number}")
-    return [f"Key slices, the most telling first: {', '.join(names)}."] * bool(names)
+    if not names:
+        return []
+    return [f"Key slices, the most telling first: {', '.join(names)}."]
 
 
 def _refer_to_slice(source: Dataset, file: Path, frame: int) -> sr.SourceImageForMeasurementGroup:
@@ -181,7 +188,7 @@ def _refer_to_slice(source: Dataset, file: Path, frame: int) -> sr.SourceImageFo
 
 
 def _make_code(meaning: str) -> Code:
-    """Return a private code that is the same for a meaning at all sites."""
+    """Derive a private DICOM code from a text, so that all sites use the same code."""
     value = hashlib.sha256(meaning.encode()).hexdigest()[:12].upper()
     return Code(value, SCHEME, fit_text(meaning))
 
@@ -197,7 +204,7 @@ def _read_reference(source: Dataset, file: Path) -> Dataset:
 
 
 def _refer(source: Dataset, series: str, sop_class: str, instance: str) -> Dataset:
-    """Return the UIDs of an object in the study of `source`."""
+    """Build a DICOM reference to an object in the same study as `source`."""
     reference = Dataset()
     reference.StudyInstanceUID = source.StudyInstanceUID
     reference.SeriesInstanceUID = series

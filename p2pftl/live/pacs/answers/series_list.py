@@ -1,4 +1,4 @@
-"""Name and number an answer, so that a viewer's series list shows its warnings and its source."""
+"""Choose the series number and description under which a viewer lists a PACS result."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from p2pftl.data.dicom.elements import parse_decimal, silence_pydicom
 
 FIRST_NUMBER = 9000
 NUMBER_STEP = 10_000
-MAX_SOURCE_NUMBER = 10**9  # so that the answer's fits the VR IS
+MAX_SOURCE_NUMBER = 10**9  # keeps the result's number within a DICOM integer string (IS)
 RESEARCH = "RESEARCH, not for clinical use"
 
 
 class SeriesName(NamedTuple):
-    """SeriesNumber, None if it has no usable one, and SeriesDescription in ASCII."""
+    """The SeriesNumber (None if unusable) and ASCII SeriesDescription of a series."""
 
     number: int | None
     description: str
 
 
 def read_series_name(folder: Path) -> SeriesName:
-    """Read the name of the series in a folder; it is empty if no image can be read."""
+    """Read a series' number and description. Both are empty if no image is readable."""
     for image in sorted(folder.glob("*.dcm")):
         with suppress(DataError):
             return _read_name(image)
@@ -40,7 +40,7 @@ def _read_name(image: Path) -> SeriesName:
         elements = read_elements(image, "an image", "SeriesNumber", "SeriesDescription")
         number = parse_decimal(elements.text("SeriesNumber"))
         text = elements.text("SeriesDescription")
-    # ASCII is the same in whatever character set the answer must take from its source.
+    # The result inherits the source's character set, and ASCII is valid in all of them.
     plain = unicodedata.normalize("NFKD", text).encode("ascii", "ignore").decode()
     usable = int(number) if number is not None and 0 <= number < MAX_SOURCE_NUMBER else None
     return SeriesName(usable, " ".join(fit_text(plain).split()))
@@ -49,7 +49,9 @@ def _read_name(image: Path) -> SeriesName:
 def name_answer(
     source: SeriesName, marks: Sequence[str], taken: Collection[int]
 ) -> tuple[int, str]:
-    """Return number and description of an answer: the warnings, then what fits of its source.
+    """Return the SeriesNumber and SeriesDescription for a PACS result.
+
+    The description lists the warnings first, then as much of the source series' name as fits.
 
     Args:
         marks: the warnings besides `RESEARCH`

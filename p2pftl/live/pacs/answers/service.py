@@ -1,4 +1,4 @@
-"""The threads of a node that make answers and send them."""
+"""Run the background threads that create PACS results and send them."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ from p2pftl.live.pacs.store import NoticeCallback, StudyStore
 from p2pftl.scanner.monitor.receive import VERIFICATION
 from p2pftl.simulation.interfaces import RunWithTorch
 
-POLL_S = 1.0  # for what the operator's commands change
+POLL_S = 1.0  # polling picks up changes made by the operator's commands
 STOP_TIMEOUT_S = 1.0
 
 
 class AnswerService:
-    """Answers each complete series and sends the answers, within a `with` block.
+    """A context manager that creates and sends a PACS result for each complete series.
 
     Args:
-        settings: with a section `answers`
-        open_store: is called once by each thread
+        settings: PACS settings, in which `answers` must be set
+        open_store: opens a new store connection, once for each thread
 
     Raises:
         UsageError: E614 without the extra `pacs`, E640 if the files for TLS cannot be used
@@ -60,7 +60,7 @@ class AnswerService:
             "answers": (make_answerer, self._has_series),
             "outbox": (make_outbox, self._has_answers),
         }
-        # daemons, as a model that is computing cannot be interrupted
+        # Daemon threads, because a running prediction cannot be interrupted.
         self._threads = [
             threading.Thread(target=self._run, name=name, args=job, daemon=True)
             for name, job in jobs.items()
@@ -77,15 +77,15 @@ class AnswerService:
         deadline = time.monotonic() + STOP_TIMEOUT_S
         for thread in reversed(self._threads):
             while thread.is_alive() and time.monotonic() < deadline:
-                self._link.hang_up()  # again and again: it may be about to connect
+                self._link.hang_up()  # repeated, because the thread may be about to connect
                 thread.join(0.05)
 
     def wake(self) -> None:
-        """Look for work at once: a series is complete, or a model was promoted."""
+        """Wake the prediction thread after a series completes or a model is promoted."""
         self._has_series.set()
 
     def check(self) -> None:
-        """Raise the error that has ended a thread, if there is one."""
+        """Re-raise the error that stopped a background thread, if any."""
         if self._error:
             raise self._error
 
@@ -96,10 +96,12 @@ class AnswerService:
         except P2pftlError as error:
             self._error = error
         except Exception as error:  # its text may quote a header
-            problem = f"answering has ended: {type(error).__name__} at {locate_error(error)}"
+            cause = f"{type(error).__name__} at {locate_error(error)}"
+            problem = f"the service that creates and sends PACS results has crashed: {cause}"
             self._error = P2pftlError(codes.TWIN_FAILED, problem, fix="start the node again")
 
     def _repeat(self, work: Callable[[float], bool], woken: threading.Event) -> None:
+        """Call `work` until shutdown, backing off while the disk is full."""
         pause = 0.0  # while the disk is full
         while not self._stopped.wait(pause):
             woken.clear()
@@ -120,17 +122,18 @@ class AnswerService:
 
 
 def check_destination(settings: PacsSettings) -> str:
-    """Send a C-ECHO to the PACS that gets the answers, and return a line on what it accepts.
+    """Ping the destination PACS by C-ECHO, and describe which result types it accepts.
 
     Raises:
-        UsageError: E646 if it does not reply or accepts no answers; else as `AnswerService`
+        UsageError: E646 if the PACS does not reply or accepts no result type, otherwise as
+            `AnswerService`
     """
     link = PacsLink.for_answers(settings)
     with link.associate() as association:
         accepted = list_accepted_classes(association)
         kinds = [kind for kind, uid in ANSWER_CLASSES.items() if uid in accepted]
         if not kinds:
-            fix = "let it store Comprehensive SR and Segmentation objects"
+            fix = "let the PACS store Comprehensive SR and Segmentation objects"
             raise link.make_error("accepts neither SR nor SEG", fix)
         if VERIFICATION not in accepted or association.send_c_echo().get("Status") != 0:
             raise link.make_error("does not reply to C-ECHO", "allow C-ECHO for this node")

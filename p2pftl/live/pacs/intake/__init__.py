@@ -1,4 +1,7 @@
-"""The path of an object from its C-STORE to the index of the site; `service` runs it.
+"""Receive DICOM objects, de-identify them and record them in the site's index.
 
-May import what `pacs` may, but never torch.
+`reception` acknowledges each object once it is safely in the `inbox`. The `worker` then stores it
+(`filing`) and decides when its series is complete (`completion`). `service` runs both sides.
+
+May import the same packages as `pacs`, but never torch.
 """

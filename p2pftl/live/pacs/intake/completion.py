@@ -1,4 +1,14 @@
-"""Judge the series of a quiet study: complete, incomplete, doubtful, monitoring or unselected."""
+"""Decide the state of each series once no more images of its study are arriving.
+
+A C-STORE sender does not announce the end of a series, so completeness is inferred. An `open`
+series moves to one of these states:
+
+- `complete`: ready for training and prediction.
+- `incomplete`: the transfer was aborted, or slices are missing.
+- `doubtful`: no gap is visible, but the node stopped during the transfer.
+- `monitoring`: all slices lie at one position, as in contrast bolus monitoring.
+- `unselected`: excluded by `data.series`.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +33,7 @@ from p2pftl.live.pacs.intake.corrections import correct_copies, is_corrected
 from p2pftl.live.pacs.store import NoticeCallback, StudyStore
 
 FINAL_STATES = ("complete", "unselected", "monitoring")
-"""Of a series that waits for no more images."""
+"""States in which a series expects no more images."""
 SAME_PLACE_MM = 0.2  # above the rounding of a table that stands still, below the thinnest slices
 
 _SERIES = """
@@ -37,9 +47,10 @@ _MARKED = "uid IN (SELECT uid FROM answer_series WHERE series = ? AND is_doubtfu
 
 
 def lacks_slices(numbers: Sequence[int | None], positions: Sequence[float | None]) -> bool:
-    """Return whether the instance numbers and the positions (mm) of a series show a gap.
+    """Return whether the instance numbers and positions (mm) of a series show a gap.
 
-    Either can clear it: slices may be spaced unevenly, or be numbered with gaps.
+    Consecutive numbers or regular positions each suffice to rule out a gap, because a complete
+    series may be unevenly spaced or numbered with gaps.
     """
     counted = sorted({number for number in numbers if number is not None})
     is_numbered = len(counted) == len(numbers)
@@ -55,13 +66,15 @@ def lacks_slices(numbers: Sequence[int | None], positions: Sequence[float | None
 def finish_study(
     store: StudyStore, study: str, choice: SeriesChoice | None, say: NoticeCallback
 ) -> bool:
-    """Give each series of a study its state; return whether one can now be answered.
+    """Set the state of each series in a study, and return whether any became ready to predict.
 
-    A series that comes late can take the place of an earlier one as the `pick` of its study.
+    A late series can replace an earlier one as the series chosen by `data.series.pick`.
     """
     rows = store.query(_SERIES, study)
-    for row in rows if is_corrected(store, study) else ():
-        correct_copies(store.studies / row["twin"] / row["key"], row["patient"])
+    if is_corrected(store, study):
+        for row in rows:
+            correct_copies(store.studies / row["twin"] / row["key"], row["patient"])
+    # Classify each series, then apply `pick` to the complete ones.
     states = {row["key"]: _judge_series(store, row) for row in rows}
     states |= dict.fromkeys(_find_monitoring(store, rows, states), "monitoring")
     whole = [row for row in rows if states[row["key"]] == "complete"]
@@ -72,12 +85,13 @@ def finish_study(
         found = {key: headers for key, headers in found.items() if headers}
         verdicts = SeriesChoice(pick=choice.pick).judge_series([*found.values()])
         states |= {key: "unselected" for key, out in zip(found, verdicts, strict=True) if out}
+    # Save and report the states that changed.
     changed = [row for row in rows if states[row["key"]] != row["state"]]
     with store.transaction():
         for row in changed:
             _drop_partial_originals(store.originals / row["key"], row["images"])
             store.query("UPDATE series SET state = ? WHERE key = ?", states[row["key"]], row["key"])
-            if states[row["key"]] == "complete":  # the doubt is gone, and so must its mark be
+            if states[row["key"]] == "complete":  # replace a result that is marked INCOMPLETE
                 void_answers(store, _MARKED, row["key"], row["images"])
     for row in changed:
         _report_state(row, states[row["key"]], say)
@@ -97,7 +111,7 @@ def _report_state(row: sqlite3.Row, state: str, say: NoticeCallback) -> None:
 
 
 def delete_expired_originals(store: StudyStore, oldest: float) -> None:
-    """Delete the originals of the series whose last image came before `oldest`, POSIX seconds."""
+    """Delete the original files of series last received before `oldest` (POSIX seconds)."""
     for folder in store.originals.iterdir():
         if not store.query(
             "SELECT 1 FROM series WHERE key = ? AND arrived >= ?", folder.name, oldest
@@ -106,7 +120,7 @@ def delete_expired_originals(store: StudyStore, oldest: float) -> None:
 
 
 def delete_expired_answers(store: StudyStore, oldest: float) -> None:
-    """Delete the unsent answers that were made before `oldest`, POSIX seconds."""
+    """Delete the unsent PACS results created before `oldest` (POSIX seconds)."""
     for file in store.outgoing.iterdir():
         sql = f"UPDATE answers SET state = 'expired' WHERE uid = ? AND state IN {UNSENT}"
         if not store.query(
@@ -120,20 +134,23 @@ def _judge_series(store: StudyStore, row: sqlite3.Row) -> str:
     images = store.query(
         "SELECT number, position, fits FROM instances WHERE series = ?", row["key"]
     )
-    if 2 * sum(image["fits"] for image in images) <= len(images):  # the typical image decides
+    if 2 * sum(image["fits"] for image in images) <= len(images):  # a majority must match
         return "unselected"
     numbers, positions, _ = zip(*images, strict=True)
     folder = store.studies / row["twin"] / row["key"]
     is_cut = row["is_cut"] or (lacks_slices(numbers, positions) and _stack_lacks_slices(folder))
-    return "incomplete" if is_cut else "doubtful" if row["is_interrupted"] else "complete"
+    if is_cut:
+        return "incomplete"
+    return "doubtful" if row["is_interrupted"] else "complete"
 
 
 def _find_monitoring(
     store: StudyStore, rows: Sequence[sqlite3.Row], states: Mapping[str, str]
 ) -> list[str]:
-    """Return the series that watch one place over time, and single slices that plan them.
+    """Return the bolus-monitoring series, which scan one position repeatedly.
 
-    A perfusion series or one of two phases repeats its positions too, but has several.
+    Single planning slices at that position are included. Perfusion and two-phase series also repeat
+    positions, but cover more than one.
     """
     judged = [row for row in rows if states[row["key"]] != "unselected" and not row["is_cut"]]
     found = {row["key"]: _list_positions(store, row) for row in judged}
@@ -145,7 +162,7 @@ def _find_monitoring(
 
 
 def _list_positions(store: StudyStore, row: sqlite3.Row) -> list[float]:
-    """Return the position of each slice of a series in mm; none if one is unknown."""
+    """Return a series' slice positions in mm, or an empty list if any is unknown."""
     sql = "SELECT position FROM instances WHERE series = ?"
     positions = [image[0] for image in store.query(sql, row["key"])]
     if None in positions:  # the index has none for an object with several frames
@@ -154,7 +171,7 @@ def _list_positions(store: StudyStore, row: sqlite3.Row) -> list[float]:
 
 
 def _stack_lacks_slices(folder: Path) -> bool:
-    """Return whether a gap remains without the odd images, whose number and position are apart."""
+    """Return whether slices are still missing after ignoring images outside the main stack."""
     headers = _read_headers(folder)
     stack = [headers[k] for k in select_stack(headers)]
     numbers = [h.instance_number for h in stack]
@@ -165,13 +182,14 @@ def _stack_lacks_slices(folder: Path) -> bool:
 def _read_headers(folder: Path) -> list[SliceHeader]:
     headers = []
     for path in folder.glob("*.dcm"):
-        with suppress(DataError), open_slices(path, "") as (slices, _):  # a withdrawal may be on
+        # A concurrent patient withdrawal may delete the file.
+        with suppress(DataError), open_slices(path, "") as (slices, _):
             headers += slices
     return headers
 
 
 def _drop_partial_originals(folder: Path, images: int) -> None:
-    """Delete late originals if the earlier ones have expired, or a part would be answered."""
+    """Delete a series' original files if some are gone, to avoid predicting on a subset."""
     with suppress(FileNotFoundError):
         if len(os.listdir(folder)) < images:
             _delete_folder(folder)

@@ -1,7 +1,8 @@
-"""Follow a study that is sent again under another patient, name or accession number.
+"""Handle studies that are resent with a corrected patient identity or accession number.
 
-An answer takes its identity from the originals. So a correction deletes these and the unsent
-answers, and a series is answered only when all its images have come under the new identity.
+A PACS result copies the patient's identity from the original files. A correction therefore deletes
+the originals and the unsent results. The series gets a new result only after all its images have
+arrived under the new identity.
 """
 
 from __future__ import annotations
@@ -27,22 +28,25 @@ _SERIES = "SELECT key, study, patient, identity FROM series LEFT JOIN identities
 
 
 def hash_identity(store: StudyStore, elements: Elements) -> str:
-    """Return a keyed hash of all by which an answer to this image would be filed."""
+    """Return a keyed hash of an image's patient details and accession number."""
     texts = [elements.text(keyword).rstrip("^= ") for keyword in _IDENTITY]
     issuer = simplify_issuer(elements.text("IssuerOfPatientID"))
     return store.pseudonymize_uid(f"identity {[*texts, issuer]}")
 
 
 def follow_identity(store: StudyStore, entry: Entry, identity: str) -> set[str]:
-    """Apply an image's identity to its study; return the series that have lost their originals.
+    """Record an image's patient identity, and correct its study if the identity changed.
 
-    Call it within a transaction, before the image is filed.
+    Call this inside a transaction, before the image is stored.
+
+    Returns:
+        The series whose original files were deleted.
     """
     keys = entry.keys
     rows = store.query(f"{_SERIES} WHERE study = ?", keys.study)
     own = next((row for row in rows if row["key"] == keys.series), None)
     stale: set[str] = set()
-    if own is None:  # anonymisers reuse UIDs, so a new series alone moves no other one
+    if own is None:  # anonymisers reuse UIDs, so a new series alone does not reassign the others
         stale = {row["key"] for row in rows if not may_be_same(row["patient"], keys.patient)}
         withhold_answers(store, stale)
     elif not may_be_same(own["patient"], keys.patient) or own["identity"] not in (None, identity):
@@ -52,35 +56,36 @@ def follow_identity(store: StudyStore, entry: Entry, identity: str) -> set[str]:
 
 
 def was_replaced(store: StudyStore, study: str, identity: str) -> bool:
-    """Return whether a correction has replaced this identity.
+    """Return whether a correction has replaced this patient identity in the study.
 
-    If it comes again, it may be a late repeat or a second correction: no answer can rely on it.
+    If a replaced identity arrives again, it may be a late duplicate or a second correction, so no
+    PACS result may rely on it.
     """
     sql = "SELECT 1 FROM former_identities WHERE study = ? AND identity = ?"
     return bool(store.query(sql, study, identity))
 
 
 def is_corrected(store: StudyStore, study: str) -> bool:
-    """Return whether a study has come under more than one identity."""
+    """Return whether a study was received under more than one patient identity."""
     return bool(store.query("SELECT 1 FROM aliases WHERE study = ?", study))
 
 
 def add_alias(store: StudyStore, patient: str, study: str) -> None:
-    """Let the withdrawal of a patient delete all of a study, whomever its series name."""
+    """Link a study to a patient, so that withdrawing the patient deletes the whole study."""
     store.query("REPLACE INTO aliases VALUES (?, ?)", patient, study)
 
 
 def withhold_answers(store: StudyStore, series: Iterable[str]) -> None:
-    """Delete the originals and the unsent answers of series whose identity is in doubt."""
+    """Delete the original files and unsent results of series whose patient is uncertain."""
     for key in series:
         void_unsent_answers(store, "series = ?", key)
         delete_paths([store.originals / key])
 
 
 def correct_copies(folder: Path, patient: str) -> None:
-    """Give the de-identified images of a series the pseudonym of their present patient."""
+    """Write the corrected patient pseudonym into a series' de-identified images."""
     for path in folder.glob("*.dcm"):
-        with suppress(DataError, FileNotFoundError):  # a withdrawal may be on
+        with suppress(DataError, FileNotFoundError):  # a concurrent withdrawal may delete the file
             if read_elements(path, "", "PatientID").text("PatientID") != patient:
                 replace_patient(path, patient)
 
@@ -88,13 +93,18 @@ def correct_copies(folder: Path, patient: str) -> None:
 def _correct_study(
     store: StudyStore, entry: Entry, identity: str, own: sqlite3.Row, rows: list[sqlite3.Row]
 ) -> set[str]:
-    """Move the series that had the identity of `own`, void their answers, and return them."""
+    """Apply a corrected patient identity to every series that shared the old identity.
+
+    Returns:
+        The keys of these series. They are reopened, and their PACS results are voided.
+    """
     keys = entry.keys
     former = own["patient"]
     is_moved = not may_be_same(own["patient"], keys.patient)
     patient = keys.patient if is_moved else max(former, keys.patient, key=len)  # with its issuer
     field = "patient" if is_moved else "identity"
     stale = [row for row in rows if row[field] == own[field]]
+    # If an earlier identity returns, either patient may be right, so keep both linked.
     if was_replaced(store, keys.study, identity):
         add_alias(store, former, keys.study)
     else:

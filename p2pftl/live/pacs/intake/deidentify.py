@@ -1,12 +1,13 @@
 """De-identify CT images and masks by the basic profile of DICOM PS3.15, annex E.
 
-Table E.1-1 comes from the library dicom-anonymizer. Its own walk is not used: it keeps every UID in
-a global dictionary, and empties the references from which a SEG finds its slices.
+The profile's table of actions (E.1-1) comes from the library dicom-anonymizer. The library's own
+anonymisation routine is not used: it keeps every UID in a global dictionary, and empties the
+references from a segmentation to its slices.
 
-Beyond the table go all private and unknown elements, curves and overlays, all that describes a
-patient, trial, order or visit, and any other name of a person, date, time, text, block of bytes,
-and UID that the standard does not define. Only the texts in `_NEEDED_TEXTS` stay. Pixel data stay
-as they are, byte for byte.
+This module is stricter than the table. It removes all private and unknown elements, curves,
+overlays, and elements that describe a patient, trial, order or visit. It also removes or replaces
+every other person name, date, time, free text, binary block and UID that the standard does not
+define. Only the texts in `_NEEDED_TEXTS` are kept. Pixel data are copied byte for byte.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ TABLE_EDITION = "dicomfields_2026c"
 STANDARD_ROOT = "1.2.840.10008."
 
 Action = Literal["remove", "empty", "dummy", "uid", "foreign uid", "descend", "keep"]
-# where the table leaves a choice, the action that keeps any object conformant
+# Where the table offers a choice, take the action that keeps every object conformant.
 _TABLE_ACTIONS: dict[str, Action] = {
     "X_TAGS": "remove",
     "Z_TAGS": "empty",
@@ -95,20 +96,21 @@ def deidentify(
         dataset.LongitudinalTemporalInformationModified = "REMOVED"
         meta = FileMetaDataset()
         meta.TransferSyntaxUID = dataset.file_meta.TransferSyntaxUID
-        dataset.file_meta, dataset.preamble = meta, bytes(128)
+        dataset.file_meta = meta
+        dataset.preamble = bytes(128)
         dcmwrite(copy := BytesIO(), dataset, enforce_file_format=True)
     return copy.getvalue()
 
 
 def list_drawings(data: bytes) -> list[Drawing]:
-    """Return the regions or segments in the file of a mask. It raises as `deidentify`."""
+    """Return the regions or segments in a mask file. Errors are the same as in `deidentify`."""
     with silence_pydicom():
         dataset = dcmread(BytesIO(data), specific_tags=[*_NAMES])
         return [Drawing.from_item(item) for item, _ in _list_structures(dataset)]
 
 
 def replace_patient(path: Path, patient: str) -> None:
-    """Write another pseudonym into a de-identified file."""
+    """Replace the patient pseudonym in a de-identified file."""
     with silence_pydicom():
         dataset = dcmread(path)
         dataset.PatientID = patient
@@ -118,7 +120,10 @@ def replace_patient(path: Path, patient: str) -> None:
 
 @cache
 def _load_actions() -> dict[int, tuple[Action, str]]:
-    """Return tag -> action and VR. Tags that are missing are removed: private, curves, overlays."""
+    """Map each DICOM tag to its de-identification action and value representation.
+
+    Unlisted tags (private elements, curves and overlays) are removed.
+    """
     from dicomanonymizer.dicomfields_selector import dicom_anonymization_database_selector
 
     table = dicom_anonymization_database_selector(TABLE_EDITION)
@@ -138,12 +143,12 @@ def _load_actions() -> dict[int, tuple[Action, str]]:
 
 
 def _choose_action(tag: int, vr: str) -> Action:
-    """Return the action for an element that the table does not list."""
+    """Choose the de-identification action for a tag that the DICOM profile does not list."""
     return "remove" if tag >> 16 in _PERSONAL_GROUPS else _OTHER_ACTIONS.get(vr, "keep")
 
 
 def _apply_profile(dataset: Dataset, pseudonymize_uid: Callable[[str], str]) -> None:
-    """Clean a data set in place. Elements that stay are never decoded, which is most of them."""
+    """De-identify a DICOM data set in place, without decoding the elements that are kept."""
     actions = _load_actions()
     for tag, found in list(dataset.items()):
         action, vr = actions.get(int(tag), ("remove", ""))
@@ -175,7 +180,7 @@ def _is_standard(uid: str) -> bool:
 
 
 def _list_structures(dataset: Dataset) -> list[tuple[Dataset, str]]:
-    """Return the item of each region or segment, and the keyword of its name."""
+    """Return each region or segment item, with the DICOM keyword that holds its name."""
     return [(item, name) for key, name in _NAMES.items() for item in dataset.get(key) or ()]
 
 
@@ -185,7 +190,7 @@ def _describe_structures(
     structures: Mapping[str, str],
     pseudonymize: Callable[[str], str],
 ) -> None:
-    """Write the cleaned names, and replace the other descriptors, which the table lets pass."""
+    """De-identify the names and other descriptors of a mask's regions or segments."""
     for (item, keyword), drawing in zip(_list_structures(dataset), drawings, strict=True):
         if keyword == "SegmentLabel":
             number = item.SegmentNumber
@@ -198,6 +203,7 @@ def _describe_structures(
             item.SegmentedPropertyCategoryCodeSequence = [_make_code(*_TISSUE)]
             item.SegmentedPropertyTypeCodeSequence = [_make_code(*_TISSUE)]
         setattr(item, keyword, name := clean_name(drawing.name, structures))
+        # A pseudonym of the original name keeps differently named regions distinguishable.
         if name.casefold() != drawing.key:
             description = "ROIDescription" if keyword == "ROIName" else "SegmentDescription"
             setattr(item, description, NAME_MARK + pseudonymize(f"name {drawing.key}"))

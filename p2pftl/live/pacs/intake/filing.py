@@ -1,6 +1,7 @@
-"""Move queued objects into the store: the copy, its rows in the index, and the original.
+"""Move objects from the inbox into the store, writing de-identified copies and index rows.
 
-A file leaves the queue last, and every step before can be repeated, so a kill loses nothing.
+A file is removed from the inbox last, and every earlier step can be repeated, so a crash loses
+nothing.
 """
 
 from __future__ import annotations
@@ -36,15 +37,15 @@ MAX_INSTANCE_NUMBER = 2**31  # PS3.5 table 6.2-1
 
 @dataclass(frozen=True)
 class Prepared:
-    """An entry of the queue, ready to be filed.
+    """An inbox entry that has been read and de-identified, ready to be stored.
 
     Attributes:
-        outcome: key of `OUTCOMES` for which it is set aside, else ""
+        outcome: key of `OUTCOMES` if the object is discarded, else ""
         copy: the de-identified file, None if nothing is kept
-        acquired: time of an image by the scanner's clock, s
+        acquired: an image's acquisition time by the scanner's clock, s
         number, position, fits: as in the table `instances`
-        identity: of an image, from `hash_identity`
-        made: of a mask, from `read_creation_time`
+        identity: an image's patient identity, from `hash_identity`
+        made: a mask's creation time, from `read_creation_time`
         accession: pseudonym of an image's AccessionNumber, "" if it has none
     """
 
@@ -62,11 +63,11 @@ class Prepared:
 
 @dataclass
 class Filing:
-    """Writer of images and masks.
+    """Writes received images and masks into the study store.
 
     Attributes:
         phantoms: the site's rule for phantoms, which are never kept
-        keeps_originals: whether answers will need them
+        keeps_originals: whether to keep the original files, which PACS results need
     """
 
     store: StudyStore
@@ -77,7 +78,7 @@ class Filing:
     _moves: dict[Entry, Path] = field(default_factory=dict)  # where the batch's originals belong
 
     def prepare(self, entry: Entry) -> Prepared:
-        """Read and de-identify an entry, without writing anything."""
+        """Read and de-identify an inbox entry, without writing anything."""
         if entry.is_cut:
             return Prepared(entry)
         try:
@@ -89,7 +90,7 @@ class Filing:
             return Prepared(entry, "unreadable")
 
     def file(self, batch: Sequence[Prepared]) -> None:
-        """Write a batch in one transaction, and take it off the queue.
+        """Store a batch of entries in one transaction, then remove them from the inbox.
 
         Raises:
             CheckpointError: E509 if the disk is full; the batch can be filed again
@@ -108,6 +109,7 @@ class Filing:
                 self.log.note(outcome, item.entry.association)
 
     def _prepare_object(self, entry: Entry, data: bytes, found: ReceivedObject) -> Prepared:
+        """De-identify a usable image or mask, or record why the object is discarded."""
         patient = entry.keys.patient
         pseudonymize = self.store.pseudonymize_uid
         if found.kind == "mask":
@@ -134,7 +136,7 @@ class Filing:
         )
 
     def _prepare_mask(self, entry: Entry, data: bytes, found: ReceivedObject) -> Prepared:
-        """Return the copy of a mask, unless the rule of `mask_choice` takes nothing from it."""
+        """De-identify a mask, or discard it if it has no structure that training can use."""
         source = self.source
         if not isinstance(source, Volumes):
             return Prepared(entry, "mask_unmatched")
@@ -145,13 +147,16 @@ class Filing:
         return Prepared(entry, copy=copy, made=read_creation_time(found.elements))
 
     def _meets_conditions(self, slices: Sequence[SliceHeader]) -> bool:
-        """Return whether `data.series` wants these slices; their descriptions will not last."""
+        """Return whether the slices match the `data.series` filter.
+
+        This must be checked now, because de-identification removes the series description.
+        """
         if added := find_added_kernel(slices[0].kernel_text, self.source.kernels):
             slices = [replace(own, kernel=added[0], kernel_group=added[1]) for own in slices]
         return (self.source.series or SeriesChoice()).judge_series([slices]) == [None]
 
     def _file_entry(self, item: Prepared) -> str:
-        """Return the outcome of an entry."""
+        """Store one entry, and return its key of `OUTCOMES` ("" if there is nothing to report)."""
         entry = item.entry
         keys = item.entry.keys
         if entry.is_cut or (entry.twin and item.outcome == "unreadable"):
@@ -167,16 +172,19 @@ class Filing:
         return self._file_image(item, item.copy)
 
     def _file_image(self, item: Prepared, copy: bytes) -> str:
+        """Store one image and reopen its series, returning a key of `OUTCOMES` or ""."""
         store = self.store
         entry = item.entry
         keys = item.entry.keys
+        # Reject an image whose UIDs already belong to another series or study.
         known = store.query("SELECT series FROM instances WHERE key = ?", keys.instance)
         sql = "SELECT key FROM series WHERE key = ? AND study != ?"
         others = {row[0] for row in known} - {keys.series}
         if others := others | {row[0] for row in store.query(sql, keys.series, keys.study)}:
-            # only an image that is known shows that the other series was moved
+            # Only a known image is evidence that the other series was reassigned.
             self._withhold_conflict(keys, others if known else set())
             return "conflict"
+        # Apply identity corrections, and assign pulled images to their twin.
         self._drop_moves(stale := corrections.follow_identity(store, entry, item.identity))
         series = next(iter(store.query("SELECT * FROM series WHERE key = ?", keys.series)), None)
         if item.accession:
@@ -184,9 +192,11 @@ class Filing:
         if pull := store.query("SELECT twin FROM pulls WHERE series = ?", keys.series):
             item = self._place_pulled(item, pull[0]["twin"])
             entry = item.entry
+        # Ignore a duplicate, unless its original file is needed for a PACS result.
         is_done = known and series and series["state"] in FINAL_STATES
         if is_done and not (self._needs_answer(keys.series) or self._lacks_original(keys)):
             return "repeated"
+        # Write the de-identified copy, and update the series and its transfer.
         twin = series["twin"] if series else entry.twin
         name = f"{keys.instance}.dcm"
         if not known:
@@ -205,13 +215,16 @@ class Filing:
         store.query(sql, keys.series, entry.arrived)
         if series and series["state"] == "doubtful":
             records.forget_lost_answers(store, keys.series)
+        # Keep the original for the PACS result. `file` moves it after the commit.
         is_answered = self.keeps_originals and not pull
         if is_answered and not corrections.was_replaced(store, keys.study, item.identity):
             self._moves[entry] = _make_durable_folder(store.originals / keys.series) / name
-        return "corrected" if stale else "repeated" if known else ""
+        if stale:
+            return "corrected"
+        return "repeated" if known else ""
 
     def _withhold_conflict(self, keys: Keys, others: Set[str]) -> None:
-        """Distrust the series whose UIDs have come in another study or series."""
+        """Withhold the PACS results of series whose UIDs reappeared in another study or series."""
         corrections.withhold_answers(self.store, others)
         self._drop_moves(others)
         for key in others:
@@ -222,12 +235,15 @@ class Filing:
         self._moves = {e: to for e, to in self._moves.items() if e.keys.series not in series}
 
     def _lacks_original(self, keys: Keys) -> bool:
-        """Return whether a correction of its study has taken the original of an image."""
+        """Return whether an identity correction has deleted the series' original files."""
         is_wanted = self.keeps_originals and corrections.is_corrected(self.store, keys.study)
         return is_wanted and not (self.store.originals / keys.series).is_dir()
 
     def _place_pulled(self, item: Prepared, twin: str) -> Prepared:
-        """Give a pulled image its twin, and put it beyond all quarantines that are yet to come."""
+        """Assign an image pulled from the archive to a twin.
+
+        Later phantom failures do not quarantine the image.
+        """
         entry = item.entry
         if entry.twin == NO_SCANNER:
             entry = replace(entry, twin=twin)
@@ -236,7 +252,7 @@ class Filing:
         return replace(item, entry=entry, acquired=-math.inf)
 
     def _needs_answer(self, series: str) -> bool:
-        """Return whether a series that is sent again must be taken again to get its answer."""
+        """Return whether a resent series must be stored again to produce its PACS result."""
         if not self.keeps_originals:
             return False
         if records.forget_lost_answers(self.store, series):
@@ -248,7 +264,8 @@ class Filing:
 
     def _file_mask(self, entry: Entry, copy: bytes, made: str) -> str:
         keys = entry.keys
-        # Some planning systems keep the UID of an edited structure set; twins see only its key.
+        # Some planning systems keep the UID of an edited structure set. Twins see only the key, so
+        # it includes a content hash.
         key = f"{keys.instance}-{hashlib.sha256(copy).hexdigest()[:16]}"
         sql = "SELECT key, max(arrived) FROM masks WHERE key GLOB ?"
         is_repeated = self.store.query(sql, f"{keys.instance}-*")[0]["key"] == key
@@ -261,7 +278,7 @@ class Filing:
         return ""
 
     def _mark_cut(self, entry: Entry) -> None:
-        """Have a series judged as cut off, unless it was whole before this association began."""
+        """Mark a series' transfer as aborted, unless an earlier association had finished it."""
         key = entry.keys.series
         if self.store.query(
             "SELECT 1 FROM series JOIN transfers ON series = key"

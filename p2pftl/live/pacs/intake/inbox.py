@@ -1,6 +1,6 @@
-"""The queue of acknowledged objects, in identified/incoming.
+"""The on-disk queue of received DICOM objects that await processing (identified/incoming).
 
-The name of a file holds all that must be remembered with it, so one rename enters both.
+An object's metadata is encoded in its file name, so one atomic rename stores both.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from pathlib import Path
 from p2pftl.core.utils.atomic_write import write_atomically
 
 MAX_BACKLOG = 5000  # objects
-RESERVE_BYTES = 256 * 2**20  # stay free, so that the worker can write its copies and the index
-NO_SCANNER = "+"  # in place of the twin of a pulled object that is of no twin's scanner
+RESERVE_BYTES = 256 * 2**20  # kept free, so that the worker can write its copies and the index
+NO_SCANNER = "+"  # replaces the twin name if a pulled object matches no twin's scanner
 
 # UIDs are hexadecimal here, so that the longest name of a twin still fits into 255 bytes
 _UID_ROOT = "2.25."
@@ -28,7 +28,10 @@ _NAME = re.compile(rf"(\d{{20}})_(\w{{8}})_([0-9a-f-]+)_{_UID}_{_UID}_{_UID}_(.*
 
 @dataclass(frozen=True)
 class Keys:
-    """Pseudonyms of an object; the series of a mask is the one that it was drawn on."""
+    """The pseudonymous identifiers of a DICOM object.
+
+    For a mask, `series` is the image series that it was drawn on.
+    """
 
     patient: str
     study: str
@@ -38,14 +41,13 @@ class Keys:
 
 @dataclass(frozen=True)
 class Entry:
-    """A file of the queue.
+    """A file in the inbox, with the metadata parsed from its name.
 
     Attributes:
-        arrived: POSIX seconds
-        association: token of the one that brought it
-        twin: "" for a mask, or `NO_SCANNER`
-        is_cut: whether it is no object, but says that the transfer of its series broke off, or
-            that its patient is withdrawn
+        arrived: arrival time, POSIX seconds
+        association: token of the DICOM association that delivered the object
+        twin: name of the receiving twin, "" for a mask, or `NO_SCANNER`
+        is_cut: whether the file is only a marker for an aborted transfer or a withdrawn patient
     """
 
     path: Path
@@ -57,26 +59,27 @@ class Entry:
 
 
 class Inbox:
-    """The queue between the threads of the receiver and the worker.
+    """The on-disk queue between the DICOM receiver's threads and the intake worker.
 
     Attributes:
         has_news: set when a file is added
     """
 
     def __init__(self, folder: Path) -> None:
-        self.folder, self.has_news = folder, threading.Event()
+        self.folder = folder
+        self.has_news = threading.Event()
         self._waiting = 0  # may be off by the few objects that are being written
         self._lock = threading.Lock()
         self._unwritten_cuts: dict[str, tuple[str, Keys]] = {}
 
     def find_shortage(self, size: int) -> str:
-        """Return the key of `OUTCOMES` for which `size` bytes find no room, "" if they do."""
+        """Return "backlog" or "disk_full" if there is no room for `size` bytes, else ""."""
         if self._waiting >= MAX_BACKLOG:
             return "backlog"
         return "disk_full" if shutil.disk_usage(self.folder).free < RESERVE_BYTES + size else ""
 
     def add(self, association: str, keys: Keys, twin: str, data: bytes) -> None:
-        """Add an object durably.
+        """Add a DICOM object to the queue, and sync it to disk.
 
         Raises:
             OSError: if it cannot be written
@@ -86,14 +89,17 @@ class Inbox:
             self._unwritten_cuts.pop(keys.series, None)
 
     def mark_cut(self, association: str, keys: Keys) -> None:
-        """Add the news that the transfer of a series broke off; on a full disk, later."""
+        """Queue a marker that a series' transfer was aborted.
+
+        If the disk is full, `write_cuts` writes the marker later.
+        """
         with self._lock:
             self._unwritten_cuts[keys.series] = association, keys
         with suppress(OSError):
             self.write_cuts()
 
     def write_cuts(self) -> None:
-        """Write what `mark_cut` could not.
+        """Write the pending markers for aborted transfers.
 
         Raises:
             OSError: if the disk is still full

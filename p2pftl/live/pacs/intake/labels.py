@@ -1,4 +1,4 @@
-"""Keep the table `labels` equal to the hospital's table of labels, under pseudonyms."""
+"""Mirror the hospital's label table into the site's database, under pseudonyms."""
 
 from __future__ import annotations
 
@@ -15,24 +15,24 @@ from p2pftl.data.tables import read_table
 from p2pftl.live.pacs.patient_keys import drop_issuer
 from p2pftl.live.pacs.store import NoticeCallback, StudyStore
 
-SETTLE_S = 0.5  # for which a table must be unchanged; it may still be being written
+SETTLE_S = 0.5  # how long the file must be unchanged before reading; it may still be being written
 
 
 class LabelWatcher:
-    """Read the table at `path` whenever it has changed."""
+    """Reloads the hospital's label table whenever the file changes."""
 
     def __init__(self, path: Path, source: DicomSource, say: NoticeCallback) -> None:
         self._path = path
         self._source = source
         self._say = say
-        self._read: tuple[int, ...] | None = None  # so that a missing table is said once
+        self._read: tuple[int, ...] | None = None  # not (), so a missing table is reported once
         self._seen: tuple[int, ...] = ()
         self._since = 0.0
 
     def poll(self, store: StudyStore, now: float) -> None:
-        """Take the table if it has changed and settled; `now` is in seconds.
+        """Import the label table if it has changed and is no longer being written.
 
-        A table that is missing or bad leaves the labels as they are.
+        `now` is in seconds. A missing or invalid table leaves the stored labels unchanged.
         """
         try:
             status = self._path.stat()
@@ -55,7 +55,7 @@ class LabelWatcher:
         self._read = stamp
 
     def _parse(self, manifest: Manifest, store: StudyStore) -> dict[str, str]:
-        """Return pseudonym -> cells as JSON."""
+        """Map the pseudonym of each labelled row to its label values as JSON."""
 
         def pseudonymize(row: ManifestRow) -> str:
             if manifest.id_field == "patient":
@@ -77,7 +77,7 @@ class LabelWatcher:
 
 
 def make_cells(row: ManifestRow, source: DicomSource) -> dict[str, str] | None:
-    """Return the cells of a line as the federation names them, None for an unknown class."""
+    """Return a row's label values in the federation's spelling, or None for an unknown class."""
     if source.targets:
         texts = ("" if value is None else repr(value) for value in row.targets)
         return dict(zip(source.targets, texts, strict=True))
@@ -88,7 +88,7 @@ def make_cells(row: ManifestRow, source: DicomSource) -> dict[str, str] | None:
 
 
 def read_labels(path: Path, source: DicomSource) -> Manifest:
-    """Read a table of labels of series, studies or patients; it may be empty.
+    """Read a label table keyed by series, study or patient. The table may be empty.
 
     Raises:
         DataError: as `read_manifest`; E334 for a column `split`, or if it names files or images
@@ -96,12 +96,12 @@ def read_labels(path: Path, source: DicomSource) -> Manifest:
     table = read_table(str(path))
     where = f"{path}:1"
     if "split" in table.columns:
-        problem = "has a column split"
-        fix = "delete it; the site's keyed split decides"
+        problem = "the label table must not have a `split` column"
+        fix = "delete the column; the site splits its patients using its secret key"
         raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
     id_field = find_id_column(table)[1]
     if id_field in ("", "instance"):
-        problem = "does not name studies, series or patients"
+        problem = "the label table does not name studies, series or patients"
         fix = (
             "use AccessionNumber, StudyInstanceUID, SeriesInstanceUID or PatientID,"
             " without file or SOPInstanceUID"
@@ -113,7 +113,7 @@ def read_labels(path: Path, source: DicomSource) -> Manifest:
 
 
 def _replace_labels(store: StudyStore, labels: dict[str, str]) -> None:
-    """Write what differs, so that an unchanged table is no news to the twins."""
+    """Write only the labels that changed, so that twins do not reload unchanged data."""
     with store.transaction():
         barred = store.query("SELECT patient FROM withdrawn UNION SELECT key FROM erased")
         keys = {key for (key,) in barred}

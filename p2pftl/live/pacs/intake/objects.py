@@ -1,4 +1,4 @@
-"""Tell what a received object is, from its header."""
+"""Classify a received DICOM object by its header."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ MASK_CLASSES = (*SEGMENTATION_CLASSES, "1.2.840.10008.5.1.4.1.1.481.3")  # and R
 
 
 _END_OF_FRAGMENTS = b"\xfe\xff\xdd\xe0\0\0\0\0"
-# errors of a sound image that training cannot use -> its kind; any other means that it is broken
+# Error code -> kind, for intact images that training cannot use. Other codes mean "broken".
 _NOT_FOR_TRAINING: dict[str, Kind] = {
     codes.NOT_A_CT_SLICE: "scout",
     codes.BURNED_IN_TEXT: "burned_in",
@@ -45,15 +45,15 @@ Kind = Literal[
     "image", "mask", "report", "scout", "burned_in", "unusable",
     "other", "own_answer", "mask_unplaced", "mismatch", "broken", "unreadable", "no_decoder",
 ]  # fmt: skip
-"""Each but the first three is a key of `OUTCOMES`."""
+"""Kinds of received objects. All except the first three are keys of `OUTCOMES`."""
 
 
 @dataclass(frozen=True)
 class ReceivedObject:
-    """The header of an object.
+    """The kind and parsed header of a received DICOM object.
 
     Attributes:
-        slices: of an image that training can read, else empty
+        slices: slice headers if the object is an image usable for training, else empty
     """
 
     kind: Kind
@@ -61,7 +61,10 @@ class ReceivedObject:
     slices: tuple[SliceHeader, ...] = ()
 
     def make_keys(self, store: StudyStore) -> Keys:
-        """Return its pseudonyms. Without a PatientID each study counts as one patient."""
+        """Return the object's pseudonymous identifiers.
+
+        Without a PatientID, each study counts as one patient.
+        """
         text = self.elements.text
         series = text("SeriesInstanceUID")
         study = text("StudyInstanceUID") or series
@@ -76,7 +79,7 @@ class ReceivedObject:
 
 
 def inspect_object(data: bytes) -> ReceivedObject:
-    """Read the header of a DICOM file, and check that the file is whole. Pixels are not decoded."""
+    """Classify a DICOM file and check it for truncation, without decoding pixels."""
     file = BytesIO(data)
     elements = Elements({})
     meta = FileMeta("")
@@ -92,7 +95,7 @@ def inspect_object(data: bytes) -> ReceivedObject:
             return ReceivedObject(kind, elements, _parse_slices(header, meta))
     except DataError as problem:
         kind = _NOT_FOR_TRAINING.get(problem.code, "broken")
-    except Exception:  # whatever an odd header brings about; its text may quote the header
+    except Exception:  # a malformed header can raise anything, and the message may quote it
         kind = "broken"
     if kind == "broken" and meta.sop_class not in ("", *CT_IMAGE_CLASSES):
         kind = "unreadable"

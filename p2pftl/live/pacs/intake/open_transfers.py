@@ -1,6 +1,7 @@
-"""Remember on disk which series are still arriving, since a kill leaves no time to say so.
+"""Track series transfers on disk, so that a restart can detect the interrupted ones.
 
-Each has an empty file in pacs/transfers, named by its association and its pseudonym.
+Each transfer in progress has an empty marker file in pacs/transfers, named after the association
+and the series' pseudonym.
 """
 
 from __future__ import annotations
@@ -12,19 +13,19 @@ from p2pftl.live.pacs.store import StudyStore
 
 
 def open_transfer(store: StudyStore, association: str, series: str) -> None:
-    """Note durably that an association may bring more of a series; raise OSError on a full disk."""
+    """Create the marker file for a transfer in progress, raising OSError on a full disk."""
     (store.transfers / f"{association}_{series}").touch(0o600)
     sync_folder(store.transfers)
 
 
 def close_transfer(store: StudyStore, association: str, series: str) -> None:
-    """Take that note back."""
-    with suppress(OSError):  # one that stays only makes its series doubtful
+    """Delete the marker file of a transfer that has ended."""
+    with suppress(OSError):  # a leftover marker only makes its series doubtful
         (store.transfers / f"{association}_{series}").unlink()
 
 
 def list_arriving_studies(store: StudyStore) -> set[str]:
-    """Return the studies with a series whose last image came by an association that may go on."""
+    """Return the studies that have a series transfer still in progress."""
     sql = (
         "SELECT study FROM transfers JOIN series ON series = key WHERE association = ? AND key = ?"
     )
@@ -32,7 +33,7 @@ def list_arriving_studies(store: StudyStore) -> set[str]:
 
 
 def record_interruptions(store: StudyStore, now: float) -> None:
-    """Move the notes that an earlier process has left into the table `interruptions`."""
+    """Record the transfers that a previous process left open as interrupted."""
     for association, series in _list_transfers(store):
         if not store.is_withdrawn("", series):
             store.query("REPLACE INTO interruptions VALUES (?, ?, ?)", series, association, now)

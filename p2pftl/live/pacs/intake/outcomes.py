@@ -1,4 +1,4 @@
-"""Count the objects that are refused or set aside, and say so without flooding the log."""
+"""Count refused or discarded DICOM objects, and log them with a rate limit."""
 
 from __future__ import annotations
 
@@ -9,12 +9,13 @@ from collections import Counter, defaultdict, deque
 from p2pftl.live.pacs.store import NoticeCallback, StudyStore
 from p2pftl.scanner.monitor.receive import MAX_OBJECT_BYTES
 
-MAX_LINES, LINES_WINDOW_S = 5, 60.0  # for each outcome
+MAX_LINES = 5  # log lines for each outcome within LINES_WINDOW_S
+LINES_WINDOW_S = 60.0
 
 # key in the table `outcomes` -> its text for the log and the site's page
 OUTCOMES = {
     "scout": "set aside: scouts and dose screens, which only the scanner twin sees",
-    "other": "set aside: reports and pictures that are not of a CT scanner",
+    "other": "set aside: reports and images that do not come from a CT scanner",
     "repeated": "received again, and kept once",
     "own_answer": "set aside: answers of p2pftl that came back, which are never labels",
     "burned_in": "set aside: images with text in their pixels (BurnedInAnnotation)",
@@ -34,13 +35,13 @@ OUTCOMES = {
     "unneeded": "set aside: classes that are not needed, such as MR, PDF or presentation states",
     "no_decoder": "set aside: images whose transfer syntax has no decoder here; install the extra"
     " compressed, or send them uncompressed",
-    "mismatch": "not kept: not what their class or request says, such as MR sent as CT",
+    "mismatch": "not kept: content that contradicts its class or request, such as MR sent as CT",
     "broken": "not kept: damaged or cut short; CT images are refused (0xC000)",
     "unrouted": "set aside: station, serial or caller is missing, or matches no twin",
-    "ambiguous": "set aside: of a scanner that two twins in site.yaml match equally well",
-    "withdrawn": "set aside: of a patient who is withdrawn",
-    "too_large": f"not kept: above {MAX_OBJECT_BYTES >> 20} MB, or large while another large one"
-    " took long; CT images are refused (0xA700)",
+    "ambiguous": "set aside: objects whose scanner matches two twins in site.yaml equally well",
+    "withdrawn": "set aside: objects of a patient who is withdrawn",
+    "too_large": f"not kept: above {MAX_OBJECT_BYTES >> 20} MB, or timed out behind another large"
+    " object; CT images are refused (0xA700)",
     "backlog": "refused (0xA700): too many objects wait; the sender must try again",
     "disk_full": "refused (0xA700): the disk is almost full, or cannot be written",
     "aborted": "associations that broke off",
@@ -49,20 +50,21 @@ _HARMLESS = ("scout", "other", "unneeded", "repeated", "own_answer")
 
 
 class OutcomeLog:
-    """Counts and log lines of `OUTCOMES`, from any thread."""
+    """A thread-safe counter and rate-limited log of refused or discarded objects."""
 
     def __init__(self, say: NoticeCallback) -> None:
-        self._say, self._lock = say, threading.Lock()
+        self._say = say
+        self._lock = threading.Lock()
         self._unsaved: Counter[str] = Counter()
         self._said: dict[str, deque[tuple[float, str]]] = defaultdict(
             lambda: deque(maxlen=MAX_LINES)
         )
 
     def note(self, outcome: str, association: str, sender: str = "") -> None:
-        """Count one object, and write one line for each association and outcome.
+        """Count an object's outcome, and log it once per association.
 
         Args:
-            association: its token
+            association: token of the DICOM association
             sender: a listed AE title or an IP address, "" if unknown
         """
         now = time.monotonic()
@@ -74,12 +76,14 @@ class OutcomeLog:
                 return
             said.append((now, association))
             is_last = len(said) == MAX_LINES and now - said[0][0] < LINES_WINDOW_S
-        line = f"DICOM{f' from {sender}' * bool(sender)}: {OUTCOMES[outcome]}"
-        line += "; more of these are only counted for a while" * is_last
+        origin = f"DICOM from {sender}" if sender else "DICOM"
+        line = f"{origin}: {OUTCOMES[outcome]}"
+        if is_last:
+            line += "; more of these are only counted for a while"
         self._say(line, "info" if outcome in _HARMLESS else "warn")
 
     def save(self, store: StudyStore) -> None:
-        """Add the new counts to the index. The receiver never waits for its write lock."""
+        """Add the unsaved counts to the database, without blocking the receiver's threads."""
         with self._lock:
             counts = self._unsaved.copy()
         if counts:

@@ -1,4 +1,4 @@
-"""Decide on the status of each C-STORE, and queue what is accepted."""
+"""Accept or refuse each DICOM C-STORE request, and queue the accepted objects."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from p2pftl.live.pacs.store import StudyStore
 from p2pftl.scanner.monitor import receive
 from p2pftl.scanner.monitor.receive import Association, Refusal
 
-# A PACS ends its whole job at a refusal, so only an object that we want again gets one.
+# A PACS aborts its whole job after a refusal, so refuse only objects that should be resent.
 _STATUSES = {
     "broken": receive.CANNOT_UNDERSTAND,
     "backlog": receive.OUT_OF_RESOURCES,
@@ -28,20 +28,21 @@ _STATUSES = {
 _NOT_QUEUED = (
     "broken", "unreadable", "no_decoder", "mismatch", "other", "own_answer", "mask_unplaced",
 )  # fmt: skip
-# The mark of a withdrawn patient's image tells the worker if a study was corrected to them.
+# These outcomes queue a marker. For "withdrawn", the marker lets the worker detect a stored study
+# that has been reassigned to the withdrawn patient.
 _LEAVE_A_GAP = ("broken", "no_decoder", "backlog", "disk_full", "withdrawn")
 
 
 @dataclass
 class _Transfer:
-    """What an association may leave unfinished.
+    """The progress of one DICOM association, used to detect unfinished series.
 
     Attributes:
-        last: the image that it sent last, None if that was another object
-        refused: series -> its last image that was refused, unless that has come since
-        seen: series -> its last image
-        is_mixed: whether it has returned to a series, so that a change of series ends none
-        noted: the series of its notes on disk; see `open_transfers`
+        last: the most recent image, None if the most recent object was a mask
+        refused: series -> its last refused image, unless that image has been accepted since
+        seen: series -> its most recent image
+        is_mixed: whether the sender interleaves series, so a new series does not end the last one
+        noted: series that have a marker file on disk (see `open_transfers`)
     """
 
     last: Keys | None = None
@@ -52,7 +53,7 @@ class _Transfer:
 
     @property
     def unfinished(self) -> dict[str, Keys]:
-        """Series of which more may come -> the last image."""
+        """The most recent image of each series that may still receive more images."""
         if (last := self.last) is None:
             return {}
         others = self.seen.items() if self.is_mixed else ()
@@ -60,11 +61,11 @@ class _Transfer:
 
 
 class Reception:
-    """The `Recipient` of a node.
+    """Handles incoming DICOM objects by routing each to a twin and queueing it.
 
     Args:
         scanners: twin -> the rule for its scanner
-        store: a connection that nobody else uses
+        store: a store connection for the exclusive use of this object
     """
 
     classes: tuple[str, ...] = MASK_CLASSES
@@ -80,14 +81,14 @@ class Reception:
         self._transfers: WeakKeyDictionary[Association, _Transfer] = WeakKeyDictionary()
 
     def store(self, data: bytes, association: Association) -> int:
-        """Queue an object, or say why not; return the status of its C-STORE."""
+        """Queue a DICOM object or log why it was not kept, and return the C-STORE status."""
         found = inspect_object(data)
         keys = found.make_keys(self._store)
         try:
             outcome = self._queue(found, keys, data, association)
         except (OSError, CheckpointError):
             outcome = "disk_full"
-        self._follow(association, None if found.kind == "mask" else keys, outcome)
+        self._track_transfer(association, None if found.kind == "mask" else keys, outcome)
         with suppress(OSError):  # on a full disk the next image is refused, which is noted
             self._note_transfers(association)
         if outcome:
@@ -95,13 +96,13 @@ class Reception:
         return _STATUSES.get(outcome, receive.SUCCESS)
 
     def note_refusal(self, reason: Refusal, association: Association) -> None:
-        """Count what the receiver itself has refused."""
+        """Count and log a refusal made by the network receiver."""
         is_listed = reason not in ("caller", "tls", "busy")
         sender = association.caller if is_listed else association.address
         self._log.note(reason, association.token, sender)
 
     def end_association(self, association: Association, is_cut: bool) -> None:
-        """Mark the series that lack a refused image, and those that were cut off."""
+        """Mark the series that an association left incomplete through a refusal or an abort."""
         with self._lock:
             transfer = self._transfers.pop(association, _Transfer())
         if is_cut and transfer.last:
@@ -109,13 +110,15 @@ class Reception:
             transfer.refused |= transfer.unfinished
         for keys in transfer.refused.values():
             self._inbox.mark_cut(association.token, keys)
-        for series in () if association.is_interrupted else transfer.noted:  # as after a kill
-            close_transfer(self._store, association.token, series)
+        # An interrupted association leaves its marker files behind, as a crash would.
+        if not association.is_interrupted:
+            for series in transfer.noted:
+                close_transfer(self._store, association.token, series)
 
     def _queue(
         self, found: ReceivedObject, keys: Keys, data: bytes, association: Association
     ) -> str:
-        """Add an object to the inbox and return "", or return the key of `OUTCOMES` why not."""
+        """Add an object to the inbox and return "", or return the reason (see `OUTCOMES`)."""
         if found.kind in _NOT_QUEUED:
             return found.kind
         twins = [""] if found.kind == "mask" else self._route(found.elements, association.caller)
@@ -128,13 +131,13 @@ class Reception:
                 return "withdrawn"
         if shortage := self._inbox.find_shortage(len(data)):
             return shortage
-        if found.kind == "image":  # first, so that no kill leaves an image without its note
+        if found.kind == "image":  # marker first, so that a crash leaves no image without one
             self._note_transfers(association, keys.series)
         self._inbox.add(association.token, keys, twins[0], data)
         return ""
 
     def _note_transfers(self, association: Association, *coming: str) -> None:
-        """Have a note on disk for each series of which the association may bring more."""
+        """Keep a marker file on disk for each series that the association may continue."""
         with self._lock:
             own = self._transfers.setdefault(association, _Transfer())
             wanted = {*own.unfinished.keys() & own.seen.keys(), *coming}
@@ -151,7 +154,7 @@ class Reception:
             return bool(self._store.query(sql, keys.series, keys.study))
 
     def _route(self, elements: Elements, caller: str) -> list[str]:
-        """Return the twins whose rules match, of these the ones with most conditions."""
+        """Return the twins with the most specific scanner rule that matches the object."""
         values = elements.text("StationName"), elements.text("DeviceSerialNumber"), caller
         conditions = {
             twin: sum(map(bool, astuple(rule)))
@@ -160,7 +163,7 @@ class Reception:
         }
         return [twin for twin, count in conditions.items() if count == max(conditions.values())]
 
-    def _follow(self, association: Association, keys: Keys | None, outcome: str) -> None:
+    def _track_transfer(self, association: Association, keys: Keys | None, outcome: str) -> None:
         """Remember which series the association would leave unfinished if it ended now."""
         with self._lock:
             own = self._transfers.setdefault(association, _Transfer())
@@ -174,13 +177,18 @@ class Reception:
             is_first_gap = outcome in _LEAVE_A_GAP and keys.series not in own.refused
             if outcome in _LEAVE_A_GAP:
                 own.refused[keys.series] = keys
-            # a sender may be back before the end of its last association is noticed
-            for transfer in () if outcome else self._transfers.values():
-                if transfer.refused.get(keys.series) == keys:
-                    del transfer.refused[keys.series]
-                if transfer is not own and transfer.last and transfer.last.series == keys.series:
-                    transfer.last = None
-                if transfer is not own:
-                    transfer.seen.pop(keys.series, None)
+            # A sender may reconnect before the end of its previous association is noticed.
+            if not outcome:
+                self._take_over_series(own, keys)
         if is_first_gap:  # at once, since the association may outlast the quiet time
             self._inbox.mark_cut(association.token, keys)
+
+    def _take_over_series(self, current: _Transfer, keys: Keys) -> None:
+        """Clear an accepted image's refusals, and detach its series from other associations."""
+        for transfer in self._transfers.values():
+            if transfer.refused.get(keys.series) == keys:
+                del transfer.refused[keys.series]
+            if transfer is not current:
+                if transfer.last and transfer.last.series == keys.series:
+                    transfer.last = None
+                transfer.seen.pop(keys.series, None)

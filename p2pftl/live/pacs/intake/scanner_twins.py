@@ -1,4 +1,4 @@
-"""Feed the originals to the twins of the scanners, and publish their status."""
+"""Update the scanners' digital twins from received files, and publish their status."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _TONES: dict[str, Tone] = {"quarantined": "bad", "failed": "bad", "ok": "good"}
 
 
 class ScannerTwins:
-    """The device logs of a site, with their alarms. The constructor locks their folder.
+    """The device logs and alarms of a site's scanners. The constructor locks their folder.
 
     Args:
         kernels: name -> group of the kernels that the federation has added
@@ -50,7 +50,9 @@ class ScannerTwins:
     ) -> None:
         qa = settings.qa
         self.phantoms = SitePhantomRule(qa.phantom_patient, qa.phantom_protocol, kernels=kernels)
-        self._store, self._say, self._quiet = store, say, settings.quiet_seconds
+        self._store = store
+        self._say = say
+        self._quiet = settings.quiet_seconds
         self._policy = load_limits(qa.limits) if qa.limits else None
         channels = create_alarm_channels(qa.alarm_command, qa.alarm_file, qa.alarm_webhook)
         self._alarms = AlarmDispatcher(
@@ -68,7 +70,7 @@ class ScannerTwins:
         self.reset()
 
     def feed(self, entries: Sequence[Entry]) -> None:
-        """Ingest the originals of a batch, and save that."""
+        """Add a batch of original DICOM files to the device logs, and commit the changes."""
         ingest = self._open()
         for entry in entries:
             try:
@@ -81,7 +83,10 @@ class ScannerTwins:
         ingest.commit()
 
     def update(self, now: float) -> None:
-        """Judge what is quiet at `now` (POSIX seconds), publish the changes, and raise alarms."""
+        """Evaluate the scans that have finished arriving, publish changes, and raise alarms.
+
+        `now` is in POSIX seconds.
+        """
         ingest = self._open()
         update_twins(ingest, now, self._quiet, DOSE_REPORT_WAIT_S, self._policy)
         for twin, log in ingest.logs.items():
@@ -91,7 +96,7 @@ class ScannerTwins:
         self._alarms.update(ingest.logs)
 
     def reset(self) -> None:
-        """Drop what is not saved; after a failed write, the next use starts from the disk."""
+        """Discard unsaved changes, so that the next use reloads the device logs from disk."""
         ingest = self._ingest
         self._ingest = None
         if ingest:
@@ -113,13 +118,13 @@ class ScannerTwins:
 
 
 def describe_scanner(state: DeviceState) -> ScannerStatus:
-    """Return the status of a real scanner. One that was never sent a phantom is trusted."""
+    """Summarise a real scanner's status. A scanner with no phantom scan yet is trusted."""
     shared = build_shared_status(state)
     verdict = state.get("qa.status", "")
     quality = shared["q"]
     if state.lifecycle == "commissioning":
         quality = 0.5 if verdict else 1.0  # only a warning leaves it in this state
-    # Peers accuse a sender of any other numbers, and these come from headers and pixels.
+    # Peers treat out-of-range values as an attack, and headers or pixels could produce them.
     fingerprint = tuple(map(float, shared["fingerprint"] or ()))
     is_sendable = all(abs(number) <= MAX_FINGERPRINT_VALUE for number in fingerprint)
     return ScannerStatus(

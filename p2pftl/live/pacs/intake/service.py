@@ -1,4 +1,4 @@
-"""Run the DICOM receiver of a node and its worker, in threads."""
+"""Run a node's DICOM receiver and intake worker in background threads."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ from p2pftl.scanner.monitor.alarm_channels import create_alarm_channels
 from p2pftl.scanner.monitor.receive import DicomReceiver
 from p2pftl.scenario.limits_file import load_limits
 
-GATHER_S = 0.1  # for which objects gather into a batch
-# the lock: `twin service` can take the folder of the scanners while the worker waits for room
+GATHER_S = 0.1  # how long to wait for more objects to join a batch
+# Temporary errors. `twin service` may lock the scanners' folder while the disk is full.
 _PASSING_CODES = (codes.DISK_FULL, codes.OUTPUT_NOT_WRITABLE, codes.FOLDER_LOCKED)
 
 
 def check_intake(settings: PacsSettings, source: DataSource) -> None:
-    """Check what `Intake` needs, without listening.
+    """Validate the settings and dependencies for receiving studies, without opening a port.
 
     Raises:
         UsageError: E614 without the extra `pacs`, E613 for an alarm channel, E640 for the TLS
@@ -53,7 +53,10 @@ def check_intake(settings: PacsSettings, source: DataSource) -> None:
 
 
 def check_writable(folder: Path) -> None:
-    """Raise a DataError if no file can be made in `folder`; else it would look like a full disk."""
+    """Raise a DataError if `folder` is not writable.
+
+    Without this check, the failure would later be reported as a full disk.
+    """
     try:
         with tempfile.TemporaryFile(dir=folder):
             return
@@ -63,7 +66,7 @@ def check_writable(folder: Path) -> None:
 
 
 class Intake:
-    """Receive studies, feed the scanner twins, and keep de-identified copies, within `with`.
+    """A context manager that receives and de-identifies studies and updates scanner twins.
 
     Args:
         scanners: twin -> the rule for its scanner
@@ -72,8 +75,8 @@ class Intake:
         on_complete: called from the worker's thread after a series has become complete
 
     Attributes:
-        port: on which it listens
-        twins: of the scanners, once it is entered
+        port: TCP port of the DICOM receiver
+        twins: the scanners' twins, available inside the `with` block
 
     Raises:
         P2pftlError: on entering, as `check_intake`; E603 if the port is in use, E512 if another
@@ -105,7 +108,7 @@ class Intake:
         check_intake(settings, source)
         assert isinstance(source, DicomSource)
         with ExitStack() as stack:
-            # around all threads: the inner uses restore each other's settings in any order
+            # Silence pydicom once around all threads, whose own nested uses may exit in any order.
             stack.enter_context(silence_pydicom())
             store, own = (stack.enter_context(closing(self._open_store())) for _ in range(2))
             twins = stack.enter_context(ScannerTwins(settings, source.kernels, store, self._say))
@@ -122,17 +125,18 @@ class Intake:
                 target=self._run, args=(worker, twins), name="intake", daemon=True
             )
             thread.start()
+            # Callbacks run in reverse order: signal the stop, wake the worker, then join it.
             for step in (thread.join, worker.inbox.has_news.set, self._stopped.set):
                 stack.callback(step)
             self._stack = stack.pop_all()
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Stop; what is acknowledged and not yet processed waits for the next start."""
+        """Stop receiving. Unprocessed objects stay in the inbox until the next start."""
         self._stack.close()
 
     def check(self) -> None:
-        """Raise the P2pftlError that has ended the worker, if any."""
+        """Re-raise the error that stopped the worker thread, if any."""
         if self._failure:
             raise self._failure
 
@@ -163,6 +167,7 @@ class Intake:
             self._failure = P2pftlError(codes.PROCESS_DIED, problem, fix="please report this")
 
     def _work_until_stopped(self, worker: Worker, twins: ScannerTwins) -> None:
+        """Run the worker until shutdown, retrying while the disk cannot be written."""
         is_stuck = False
         while not self._stopped.is_set():
             worker.inbox.has_news.clear()

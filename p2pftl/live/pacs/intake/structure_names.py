@@ -1,4 +1,4 @@
-"""Clean the names of regions and segments (PS3.15 E.3.5), which are typed by hand."""
+"""Remove identifying text from hand-typed region and segment names (PS3.15 E.3.5)."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ def match_structures(name: str, structures: Mapping[str, str]) -> list[str]:
 
 
 def clean_name(name: str, structures: Mapping[str, str]) -> str:
-    """Return a name that belongs to the same structures, and tells nothing else.
+    """Return a de-identified region name that still matches the same structure patterns.
 
-    That is the structure's own name if its pattern accepts it. Otherwise only the characters stay
-    that the patterns need: by `GTV.*`, "GTV Miller" becomes "GTV".
+    The structure's own name is used if its pattern accepts it. Otherwise only the characters that
+    the patterns need are kept: with `GTV.*`, "GTV Miller" becomes "GTV".
     """
     wanted = match_structures(name, structures)
 
@@ -28,6 +28,7 @@ def clean_name(name: str, structures: Mapping[str, str]) -> str:
     for own in (*wanted, DUMMY_TEXT):
         if _PLAIN_NAME.fullmatch(own) and is_alike(own):
             return own
+    # From right to left, truncate, drop or mask each character if the matches stay the same.
     for place in reversed(range(len(name))):
         shorter = (name[:place] + other + name[place + 1 :] for other in ("", "x", "X", "0"))
         name = next(filter(is_alike, (name[:place].rstrip(), *shorter)), name)

@@ -1,4 +1,4 @@
-"""Delete a patient from the store of a site, whether its node runs or not."""
+"""Delete a patient's data from a site's store, whether or not the node is running."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from p2pftl.live.pacs.store import StudyStore
 
 @dataclass(frozen=True)
 class Withdrawal:
-    """Numbers of what was deleted.
+    """Counts of the items deleted when a patient was withdrawn.
 
     Attributes:
         waiting: objects that were acknowledged and not yet processed
-        answers: those that were not sent yet
+        answers: PACS results that had not been sent yet
         was_withdrawn: whether the patient had been withdrawn before
     """
 
@@ -37,12 +37,12 @@ class Withdrawal:
 
     @property
     def is_empty(self) -> bool:
-        """Whether the site had nothing of the patient."""
+        """Whether the site held no data of the patient."""
         return not (self.series or self.masks or self.waiting or self.answers)
 
 
 def find_namesakes(store: StudyStore, patient_id: str) -> set[str]:
-    """Return the keys of all patients with an id who have any object here, or are withdrawn."""
+    """Return the keys of all stored or withdrawn patients who have this PatientID."""
     tables = ("series", "masks", "aliases", "withdrawn")
     sql = " UNION ".join(f"SELECT patient FROM {table}" for table in tables)
     with store.transaction():  # so that no object moves from the queue to the index meanwhile
@@ -54,18 +54,20 @@ def find_namesakes(store: StudyStore, patient_id: str) -> set[str]:
 
 
 def withdraw_patient(store: StudyStore, patient: str) -> Withdrawal:
-    """Refuse a patient's objects from now on, and delete their files and rows, and the caches.
+    """Delete a patient's files, rows and cached data, and discard their future objects.
 
-    Rows go after their files, so a second call finishes one that was interrupted.
+    Rows are deleted after their files, so calling this again completes an interrupted withdrawal.
 
     Args:
-        patient: key; what has this id and no issuer may be theirs, and goes too
+        patient: patient key. Data with the same PatientID and no issuer may belong to the patient,
+            and is also deleted.
 
     Raises:
         CheckpointError: E509 if something cannot be deleted
         DataError: E307 if the cache cannot be cleared
     """
     was_withdrawn = store.is_withdrawn(patient, "")
+    # Commit the withdrawal first, so that no new object is accepted during the deletion.
     store.query("INSERT OR IGNORE INTO withdrawn VALUES (?)", patient)
     with store.transaction():
         queued = [
@@ -77,7 +79,7 @@ def withdraw_patient(store: StudyStore, patient: str) -> Withdrawal:
         rows = _select_series(
             store, patient, _collect_studies(store, (e.keys for e in queued if e.twin))
         )
-        # a kill can leave the copy of a queued object without its row
+        # A crash can leave the copy of a queued object without its row.
         series = {row["key"] for row in rows} | {e.keys.series for e in queued if e.twin}
         delete_paths(entry.path for entry in queued)
         delete_paths(store.incoming.glob(f".*_{drop_issuer(patient)}*"))  # half written
@@ -97,9 +99,9 @@ def withdraw_patient(store: StudyStore, patient: str) -> Withdrawal:
 
 
 def erase_moved_study(store: StudyStore, keys: Keys) -> bool:
-    """Delete a study that has come again under a withdrawn patient; return whether it had.
+    """Delete a study that was resent under a withdrawn patient, and return whether it was.
 
-    Call it within a transaction. It raises as `withdraw_patient`.
+    Call this inside a transaction. Errors are the same as in `withdraw_patient`.
     """
     if not store.is_withdrawn(keys.patient, keys.series, keys.study):
         return False
@@ -115,14 +117,14 @@ def erase_moved_study(store: StudyStore, keys: Keys) -> bool:
 
 
 def _collect_studies(store: StudyStore, images: Iterable[Keys]) -> set[str]:
-    """Return the studies that images name, and those in which the index has them."""
+    """Return the studies of these images, according to both their headers and the database."""
     sql = "SELECT study FROM instances JOIN series ON series = series.key WHERE instances.key = ?"
     sql += " UNION SELECT ?"
     return {row[0] for keys in images for row in store.query(sql, keys.instance, keys.study)}
 
 
 def _select_series(store: StudyStore, patient: str, queued: Set[str]) -> list[sqlite3.Row]:
-    """Return the series of a patient, and of the studies that came, or wait, under them again."""
+    """Return a patient's series, including studies that were resent under that patient."""
     aliases = store.query("SELECT patient, study FROM aliases")
     moved = queued | {study for other, study in aliases if may_be_same(other, patient)}
     return [
@@ -133,7 +135,7 @@ def _select_series(store: StudyStore, patient: str, queued: Set[str]) -> list[sq
 
 
 def _erase_series(store: StudyStore, series: Set[str], studies: Set[str]) -> None:
-    """Delete the images and rows of series, and bar them and their studies."""
+    """Delete the images and rows of series, and block them and their studies from returning."""
     for key in series:
         delete_paths([store.originals / key, *store.studies.glob(f"*/{key}")])
         for table in ("instances", "transfers", "interruptions", "answers", "answer_series"):
@@ -158,7 +160,7 @@ def _clear_cache(store: StudyStore) -> None:
 
 
 def _delete_masks(store: StudyStore, patient: str, series: Set[str], queued: Set[str]) -> int:
-    """Delete the masks of a patient or on their series, and return how many the index had."""
+    """Delete the masks of a patient or their series, and return the number of rows deleted."""
     sql = "SELECT key, patient FROM series WHERE patient GLOB ?"
     namesakes = store.query(sql, f"{drop_issuer(patient)}-*")  # their masks may name no issuer
     spared = {key for key, other in namesakes if not may_be_same(other, patient)}
@@ -176,7 +178,7 @@ def _delete_masks(store: StudyStore, patient: str, series: Set[str], queued: Set
 
 
 def _delete_answers(store: StudyStore, patient: str, series: Set[str]) -> int:
-    """Delete the unsent answers, also those that a kill has left without a row; count them."""
+    """Delete a patient's unsent PACS results, including orphaned files, and count them."""
     sql = "SELECT uid FROM answers WHERE series = ?"
     uids = {row["uid"] for key in series for row in store.query(sql, key)}
     paths = [
@@ -196,7 +198,7 @@ def _read_patient(store: StudyStore, path: Path) -> str:
 
 
 def delete_paths(paths: Iterable[Path]) -> None:
-    """Delete files and folders, also those that are gone meanwhile."""
+    """Delete files and folders, ignoring any that no longer exist."""
     for path in list(paths):
         # the node may delete in the same folder, so go on until it is gone
         while path.is_dir():

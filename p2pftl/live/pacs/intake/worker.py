@@ -1,4 +1,4 @@
-"""One pass over all that the intake has to do: new objects, scanners, quiet studies, labels."""
+"""Process the inbox: store objects, update scanner twins, finish studies, import labels."""
 
 from __future__ import annotations
 
@@ -26,25 +26,25 @@ POLL_S = 1.0
 RETENTION_POLL_S = 60.0
 BATCH_OBJECTS = 100
 BATCH_BYTES = 16 * 2**20
-# A study that was open when the node stopped may have been cut off, or its last image may have
-# been acknowledged just before. Its sender gets this many quiet times to come back, and so does
-# one that pauses within a series and keeps its association.
+# A study that was open when the node stopped may or may not be complete. Its sender gets this
+# multiple of `quiet_seconds` to continue. So does a sender that pauses within a series and keeps
+# its association open.
 RESTART_QUIET_TIMES = 10
 
 _PUSHED = """
 SELECT study, max(arrived) FROM series
 WHERE state = 'open' AND key NOT IN (SELECT series FROM pulls) GROUP BY study"""
-# A pull says when a study has ended, so no quiet time is needed.
+# A pull records when a study has been fetched, so there is no need to wait for `quiet_seconds`.
 _PULLED = """
 SELECT DISTINCT study FROM series WHERE state = 'open' AND key IN (SELECT series FROM pulls)
 AND NOT EXISTS (SELECT 1 FROM pulls WHERE pulls.study = series.study AND progress = 'fetching')"""
 
 
 class Worker:
-    """The work between the inbox and the index; use it from one thread at a time.
+    """Moves received objects from the inbox into the study store. Not thread-safe.
 
     Args:
-        twins: holds the lock of the site, so that nobody else is writing
+        twins: the scanners' twins, whose folder lock ensures that no other worker is writing
         on_complete: called after a series has become complete
         started: when the node started, POSIX seconds
     """
@@ -59,8 +59,11 @@ class Worker:
         on_complete: Callable[[], None],
         started: float,
     ) -> None:
-        self.inbox, self.log = Inbox(store.incoming), OutcomeLog(say)
-        self._settings, self._choice, self._store = settings, source.series, store
+        self.inbox = Inbox(store.incoming)
+        self.log = OutcomeLog(say)
+        self._settings = settings
+        self._choice = source.series
+        self._store = store
         self._twins = twins
         self._say = say
         self._on_complete = on_complete
@@ -70,8 +73,11 @@ class Worker:
             say("pacs.labels is not read: this federation learns from masks", "warn")
         elif settings.labels:
             self._labels = LabelWatcher(settings.labels, source, say)
-        self._started, self._updated, self._swept = started, -math.inf, -math.inf
+        self._started = started
+        self._updated = -math.inf
+        self._swept = -math.inf
         self._has_fed = False
+        # Clean up after a previous process that may have crashed.
         waiting = {entry.keys.series for entry in self.inbox.list_entries()}
         copies = [folder for key in waiting for folder in store.studies.glob(f"*/{key}")]
         for folder in (store.incoming, store.masks, *copies):
@@ -79,18 +85,23 @@ class Worker:
         record_interruptions(store, started)
 
     def work(self, now: float) -> float:
-        """Do what is due at `now`, POSIX seconds; return the seconds until more is.
+        """Run one pass of the intake, and return the seconds until the next pass is due.
+
+        `now` is in POSIX seconds.
 
         Raises:
             P2pftlError, OSError, sqlite3.Error: if the disk is full; reset the twins and call again
         """
         self.inbox.write_cuts()
-        pulled = self._store.query(_PULLED)  # first: then all their objects are in the list
-        arriving = list_arriving_studies(self._store)  # first: the news of its end is then listed
+        # Query before listing the inbox, so that the list has every object of a finished pull and
+        # the abort marker of any transfer that has ended.
+        pulled = self._store.query(_PULLED)
+        arriving = list_arriving_studies(self._store)
         entries = self.inbox.list_entries()
         waiting = entries[self._file_batch(entries) :]
         arriving |= list_arriving_studies(self._store)
-        # what has been quiet is known only up to the oldest object that is not read yet
+        # Find the studies that have stopped arriving. This is known only up to the arrival time of
+        # the oldest unprocessed object.
         horizon = min(now, waiting[0].arrived) if waiting else now
         busy = {entry.keys.study for entry in waiting}
         left = {
@@ -99,7 +110,7 @@ class Worker:
             if study not in busy
         }
         due = [study for study, seconds in left.items() if seconds <= 0]
-        # each update after new images adds an entry to the device log
+        # Limit the update rate: each update after new images adds an entry to the device log.
         pause = self._settings.quiet_seconds if self._has_fed else POLL_S
         if due or abs(now - self._updated) >= pause:
             self._twins.update(horizon)  # first, so that a quarantine is known with its series
@@ -109,18 +120,18 @@ class Worker:
         for study in due:
             if finish_study(self._store, study, self._choice, self._say):
                 self._on_complete()
-        self._do_chores(now)
+        self._run_housekeeping(now)
         return 0.0 if waiting else min([POLL_S, *(s for s in left.values() if s > 0)])
 
     def _file_batch(self, entries: Sequence[Entry]) -> int:
-        """File the oldest entries, and return their number."""
+        """Store a batch of the oldest inbox entries, and return the batch size."""
         batch = []
         size = 0
         for entry in entries[:BATCH_OBJECTS]:
             batch.append(item := self._filing.prepare(entry))
             if (size := size + len(item.copy or b"")) >= BATCH_BYTES:
                 break
-        # An archive says nothing about the scanner of today.
+        # Archived images do not reflect the scanner's current condition, so its twin skips them.
         sql = "SELECT 1 FROM pulls WHERE series = ?"
         if pushed := [i.entry for i in batch if not self._store.query(sql, i.entry.keys.series)]:
             self._twins.feed([entry for entry in pushed if entry.twin not in ("", NO_SCANNER)])
@@ -130,7 +141,7 @@ class Worker:
         return len(batch)
 
     def _measure_wait(self, arrived: float, now: float, is_arriving: bool) -> float:
-        """Return the seconds for which a study must still be quiet."""
+        """Return the remaining seconds without new images before a study counts as finished."""
         quiet = self._settings.quiet_seconds
         if arrived < self._started:
             return RESTART_QUIET_TIMES * quiet - max(now - self._started, 0.0)
@@ -138,7 +149,7 @@ class Worker:
         # an image can be a little newer than `now`; much newer only if the clock was set back
         return 0.0 if arrived - now > quiet + POLL_S else quiet - (now - arrived)
 
-    def _do_chores(self, now: float) -> None:
+    def _run_housekeeping(self, now: float) -> None:
         self.log.save(self._store)
         if self._labels:
             self._labels.poll(self._store, now)

@@ -1,4 +1,4 @@
-"""Fetch a cohort from the hospital's archive into the intake: `p2pftl site pull`.
+"""Fetch a cohort of studies from the hospital's archive (`p2pftl site pull`).
 
-May import what `pacs` may.
+May import the same packages as `pacs`.
 """

@@ -1,4 +1,4 @@
-"""What a pull needs of an archive, whatever the protocol."""
+"""Define a protocol-independent interface for querying and fetching from a DICOM archive."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ PATIENCE_S = 900.0  # for a retrieval to show progress; old studies may come fro
 
 Level = Literal["STUDY", "SERIES"]
 Match = Mapping[str, str]
-"""Keyword -> value, "" if the archive does not tell it."""
+"""DICOM keyword -> value, "" if the archive does not return it."""
 
 _STUDY_FIELDS = ("StudyInstanceUID", "AccessionNumber", "PatientID", "IssuerOfPatientID")
 _SERIES_FIELDS = (
@@ -27,7 +27,10 @@ _SERIES_FIELDS = (
 
 
 class RequestFailed(Exception):
-    """One query or retrieval has failed, and others may work. The text holds no patient data."""
+    """A single archive request failed, but others may succeed.
+
+    The message holds no patient data.
+    """
 
 
 @dataclass(frozen=True, repr=False)
@@ -36,7 +39,7 @@ class FoundSeries:
 
     Attributes:
         study, uid: the real UIDs
-        objects: their number, 0 if unknown
+        objects: number of DICOM objects in the series, 0 if unknown
     """
 
     study: str
@@ -48,7 +51,7 @@ class FoundSeries:
 
 
 class Archive(Protocol):
-    """Queries and retrievals.
+    """The interface for querying a DICOM archive and retrieving series from it.
 
     Raises:
         RequestFailed: if this request fails
@@ -56,17 +59,23 @@ class Archive(Protocol):
     """
 
     def query(self, level: Level, keyword: str, value: str, fields: Sequence[str]) -> list[Match]:
-        """Return `fields` of what matches one key; of more than `MAX_MATCHES`, maybe not all."""
+        """Return `fields` of each record whose `keyword` matches `value`.
+
+        The list may be truncated once it exceeds `MAX_MATCHES`.
+        """
 
     def retrieve(self, series: FoundSeries) -> int | None:
-        """Bring a series into the inbox; return the number of its objects, None if unknown."""
+        """Fetch a series into the inbox, and return its object count (None if unknown)."""
 
     def close(self) -> None:
         """End the connection, if there is one."""
 
 
 def find_studies(archive: Archive, line: CohortLine) -> list[Match]:
-    """Return the studies with exactly the value of a line; archives match more loosely."""
+    """Return the studies whose identifier exactly equals that of a cohort row.
+
+    The archive's own matching may be looser.
+    """
     found = _query(archive, "STUDY", line.keyword, line.value, _STUDY_FIELDS)
     return [study for study in found if study[line.keyword] == line.value]
 
@@ -90,11 +99,14 @@ def find_series(archive: Archive, study: str) -> list[FoundSeries]:
 def _query(
     archive: Archive, level: Level, keyword: str, value: str, fields: Sequence[str]
 ) -> list[Match]:
-    """Return each match once; an archive lists a study for each place where it keeps it."""
+    """Query the archive, validate the matches and remove duplicates.
+
+    An archive lists a study once for each storage location.
+    """
     found = archive.query(level, keyword, value, fields)
     key = f"{level.title()}InstanceUID"
     if len(found) > MAX_MATCHES:
-        raise RequestFailed(f"more than {MAX_MATCHES} matches for one value")
+        raise RequestFailed(f"the archive returned more than {MAX_MATCHES} matches for one value")
     if not all(UID.fullmatch(match[key]) for match in found):  # an empty one would fetch all
-        raise RequestFailed("a match without a valid UID")
+        raise RequestFailed("the archive returned a match without a valid UID")
     return [*{(match[key], match.get("PatientID")): match for match in found}.values()]

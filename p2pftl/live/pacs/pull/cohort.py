@@ -1,4 +1,4 @@
-"""Read the table of the studies to pull, and write the list of those that are missing."""
+"""Read the table of studies to pull, and write the list of missing studies."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ from p2pftl.simulation.checkpoint_store import translate_disk_errors
 
 UID = re.compile(r"[0-9][0-9.]{0,63}")
 _KEYWORDS = {"study": "StudyInstanceUID", "accession": "AccessionNumber"}
-# An archive takes * and ? for wildcards, and \ or a comma for a list.
+# An archive treats * and ? as wildcards, and \ or a comma as a list separator.
 _SINGLE_VALUES = {"StudyInstanceUID": UID, "AccessionNumber": re.compile(r"[^*?\\,\0-\x1f]{1,64}")}
 
 
 @dataclass(frozen=True)
 class CohortLine:
-    """One line of a cohort.
+    """One row of a cohort table, identifying a study to pull.
 
     Attributes:
         keyword: StudyInstanceUID or AccessionNumber
-        cells: its label as in the table `labels`; "" for none, None if the cohort has no labels
+        cells: label values as JSON, "" if the row has none, None if the cohort has no labels
     """
 
     number: int
@@ -41,12 +41,12 @@ class CohortLine:
 
     @property
     def is_single_value(self) -> bool:
-        """Whether a query for it can match nothing but itself."""
+        """Whether the identifier is well formed and free of wildcards and list separators."""
         return bool(_SINGLE_VALUES[self.keyword].fullmatch(self.value))
 
 
 def read_cohort(path: Path, source: DicomSource) -> list[CohortLine]:
-    """Read a table of studies, with the labels or targets that it has.
+    """Read a cohort table, including any labels or targets.
 
     Raises:
         DataError: as `read_manifest`; E333 for an unknown class, E334 if it names no studies
@@ -55,7 +55,8 @@ def read_cohort(path: Path, source: DicomSource) -> list[CohortLine]:
     column, id_field = find_id_column(table)
     if id_field not in _KEYWORDS or not table.lines:
         fix = "give a column AccessionNumber or StudyInstanceUID, and none for files or series"
-        raise DataError(codes.INVALID_MANIFEST, "names no studies", where=f"{path}:1", fix=fix)
+        problem = "the cohort table names no studies"
+        raise DataError(codes.INVALID_MANIFEST, problem, where=f"{path}:1", fix=fix)
     labels = _parse_labels(table, source)
     lines: dict[str | int, CohortLine] = {}
     for number, cells in table.lines:
@@ -66,7 +67,7 @@ def read_cohort(path: Path, source: DicomSource) -> list[CohortLine]:
 
 
 def write_missing(path: Path, problems: Mapping[CohortLine, str]) -> None:
-    """Write lines of a cohort with their problems, for the owner only.
+    """Write the failed cohort rows and their problems to a CSV file with mode 0600.
 
     Raises:
         CheckpointError: E509 if the file cannot be written
@@ -80,13 +81,13 @@ def write_missing(path: Path, problems: Mapping[CohortLine, str]) -> None:
 
 
 def _parse_labels(table: Table, source: DicomSource) -> dict[str, str] | None:
-    """Return id -> cells as JSON of the labelled lines, None if the table has no such columns."""
+    """Map study identifiers to JSON labels, or return None if no label column applies."""
     columns = {name.lower() for name in source.targets or ("label",)} & {*table.columns}
     if source.has_masks or not columns:
         return None
     if "split" in table.columns:
-        problem = "has a column split"
-        fix = "delete it; the site's keyed split decides"
+        problem = "the cohort table must not have a `split` column"
+        fix = "delete the column; the site splits its patients using its secret key"
         raise DataError(codes.INVALID_MANIFEST, problem, where=f"{table.name}:1", fix=fix)
     lines = tuple(line for line in table.lines if any(line[1][name] for name in columns))
     if not lines:
@@ -96,6 +97,7 @@ def _parse_labels(table: Table, source: DicomSource) -> dict[str, str] | None:
     for row in parse_manifest(labelled, None, source.targets, allow_ids=True, at_site=True).rows:
         if (cells := make_cells(row, source)) is None:
             fix = f"use {', '.join(source.get_declared_classes())}, or leave the cell empty"
-            raise DataError(codes.INVALID_LABEL, "the class is unknown", where=row.where, fix=fix)
+            problem = "the label is not one of the federation's classes"
+            raise DataError(codes.INVALID_LABEL, problem, where=row.where, fix=fix)
         labels[row.id] = json.dumps(cells)
     return labels

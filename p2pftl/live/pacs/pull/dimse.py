@@ -1,4 +1,4 @@
-"""Query an archive by C-FIND, and have it send to the node's receiver by C-MOVE."""
+"""Query a DICOM archive by C-FIND, and retrieve series to this node by C-MOVE."""
 
 from __future__ import annotations
 
@@ -33,8 +33,10 @@ if TYPE_CHECKING:
     from pynetdicom.association import Association
     from pynetdicom.events import Event
 
-FIND, MOVE = "1.2.840.10008.5.1.4.1.2.2.1", "1.2.840.10008.5.1.4.1.2.2.2"  # study root
-IDLE_S = 5.0  # after which an association is not used again: the archive may be dropping it
+# SOP classes of the study root query/retrieve model
+FIND = "1.2.840.10008.5.1.4.1.2.2.1"
+MOVE = "1.2.840.10008.5.1.4.1.2.2.2"
+IDLE_S = 5.0  # an association idle for longer is not reused, as the archive may be closing it
 FIND_ATTEMPTS = 3
 PAUSE_S = 0.005  # before a request, which makes the loss that `_find` describes rare
 # PS3.4 table C.4-2
@@ -45,7 +47,7 @@ _ANY_ADDRESS = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 
 
 class DimseArchive:
-    """The `Archive` at `settings.archive`, which is AE@HOST:PORT."""
+    """An archive client that uses classic DICOM networking (C-FIND and C-MOVE)."""
 
     def __init__(self, settings: PacsSettings) -> None:
         assert settings.archive is not None
@@ -64,7 +66,7 @@ class DimseArchive:
                 found = _find(association, request)
             if found is not None:
                 return [{key: str(one.get(key) or "").strip() for key in fields} for one in found]
-        raise RequestFailed("C-FIND: replies were lost")
+        raise RequestFailed("C-FIND: replies were lost in every attempt to query the archive")
 
     def retrieve(self, series: FoundSeries) -> int | None:
         request = _make_request(
@@ -77,7 +79,7 @@ class DimseArchive:
                 last = reply
         status = last.get("Status")
         if status == _UNKNOWN_DESTINATION:
-            fix = f"enter {title} there, with the address of pacs.listen"
+            fix = f"register {title} in the archive, with the address of pacs.listen"
             raise self._link.make_error("does not know this node as a destination", fix)
         if status not in (SUCCESS, _WARNING) or last.get("NumberOfFailedSuboperations"):
             self._check_receiver()
@@ -94,7 +96,7 @@ class DimseArchive:
 
     @contextmanager
     def _associate(self, timeout_s: float) -> Iterator[Association]:
-        """Yield the association of the last request if it is fresh, else a new one."""
+        """Yield a DICOM association, reusing the previous one if it was used recently."""
         association = self._association
         if (
             not (association and association.is_established)
@@ -105,7 +107,7 @@ class DimseArchive:
         assert association is not None
         if not {FIND, MOVE} <= list_accepted_classes(association):
             fix = f"let {self._settings.title} query and retrieve by the study root model"
-            raise self._link.make_error("offers no C-FIND or no C-MOVE", fix)
+            raise self._link.make_error("does not support both C-FIND and C-MOVE", fix)
         association.dimse_timeout = association.network_timeout = timeout_s
         time.sleep(PAUSE_S)
         try:
@@ -113,12 +115,12 @@ class DimseArchive:
         except BaseException as error:
             association.abort()  # a release would wait for the end of the request
             if isinstance(error, RuntimeError):
-                raise RequestFailed("the association has ended") from None
+                raise RequestFailed("the connection to the archive ended unexpectedly") from None
             raise
         self._used = time.monotonic()
 
     def _check_receiver(self) -> None:
-        """Raise E646 if the node has stopped, or each of the remaining studies would fail."""
+        """Raise E646 if the node's DICOM receiver is down, since every retrieval would fail."""
         host, port = self._settings.bind_address
         try:
             socket.create_connection(
@@ -126,12 +128,12 @@ class DimseArchive:
             ).close()
         except OSError:
             problem = "the node's receiver has stopped"
-            fix = "the same command continues"
+            fix = "run the same command again to resume"
             raise UsageError(codes.SITE_CHECK_FAILED, problem, fix=fix) from None
 
 
 def _find(association: Association, request: Dataset) -> list[Dataset] | None:
-    """Return the matches of a C-FIND, None if one was lost.
+    """Run a C-FIND query and return its matches, or None if a reply was lost.
 
     On a busy machine the thread of an association can take the first reply, and drop it
     (pynetdicom 3.0). The study or series would then be missing without any error.

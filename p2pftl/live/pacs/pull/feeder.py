@@ -1,4 +1,4 @@
-"""The pull's end of the inbox, whether the node or this process empties it."""
+"""Pass pulled studies to the inbox, and wait for the intake to process them."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ from p2pftl.live.pacs.settings import PacsSettings, ScannerRule
 from p2pftl.live.pacs.store import NoticeCallback, StudyStore
 from p2pftl.scanner.monitor.receive import SUCCESS, Association
 
-ROOM = 500  # objects that may wait when more are fetched; today's studies queue behind them
+ROOM = 500  # fetching pauses above this inbox size, because new studies queue behind pulled ones
 POLL_S = 0.05
 STALL_S = 120.0
-TOKEN = "sitepull"  # of its association, and so in the names of its files
+TOKEN = "sitepull"  # association token of a pull, which appears in its inbox file names
 # A study that is also being sent to the node waits for the quiet time, and is left out here.
 _UNJUDGED = """
 SELECT count(*) FROM series WHERE state = 'open' AND study NOT IN (
@@ -33,7 +33,7 @@ SELECT count(*) FROM series WHERE state = 'open' AND study NOT IN (
 
 
 class Feeder(ExitStack):
-    """Keeps an intake at work until it is closed: the node's if that runs, else its own.
+    """Connects a pull to the running node's intake, or starts an intake if none is running.
 
     Attributes:
         store: a connection for the thread of the pull
@@ -55,32 +55,34 @@ class Feeder(ExitStack):
             stack.enter_context(silence_pydicom())
             self.store = stack.enter_context(closing(open_store()))
             self._lock(stack)
-            for left in self.store.incoming.glob(f".*_{TOKEN}_*.part"):  # by a kill
+            for left in self.store.incoming.glob(f".*_{TOKEN}_*.part"):  # left by a killed pull
                 left.unlink(missing_ok=True)
             self._intake: Intake | None = None
             try:
                 intake = Intake(settings, scanners, open_store, source, say, lambda: None)
                 self._intake = stack.enter_context(intake)
             except UsageError as error:
+                # A locked folder means that the node is running, and will process the inbox.
                 if error.code != codes.FOLDER_LOCKED:
                     raise
-            self._inbox, self._log = Inbox(self.store.incoming), OutcomeLog(say)
+            self._inbox = Inbox(self.store.incoming)
+            self._log = OutcomeLog(say)
             stack.callback(self._log.save, self.store)
             self._reception = Reception(scanners, self.store, self._inbox, self._log)
             self.push(stack.pop_all())
 
     def deliver(self, files: Iterable[bytes]) -> int:
-        """Hand over DICOM files as the receiver would in one association; return their number.
+        """Queue DICOM files as if received in one association, and return their number.
 
         Raises:
-            RequestFailed: if one is refused
+            RequestFailed: if a file is refused
         """
         association = Association("", token=TOKEN)
         count = 0
         try:
             for count, data in enumerate(files, 1):
                 if (status := self._reception.store(data, association)) != SUCCESS:
-                    raise RequestFailed(f"an object was refused (status 0x{status:04X})")
+                    raise RequestFailed(f"a fetched object was refused (status 0x{status:04X})")
                 if not count % ROOM:
                     self.wait_for_room()
         finally:
@@ -91,17 +93,17 @@ class Feeder(ExitStack):
         """Wait until few objects are left in the inbox.
 
         Raises:
-            P2pftlError: E509 if the disk is almost full, E646 if nothing is filed any more
+            P2pftlError: E509 if the disk is almost full, E646 if the intake has stalled
         """
         self._wait(lambda: max(len(os.listdir(self._inbox.folder)) - ROOM, 0))
-        self._inbox.list_entries()  # renews its count
+        self._inbox.list_entries()  # refreshes the inbox's backlog count
         if self._inbox.find_shortage(0) == "disk_full":
             problem = "the disk is almost full"
-            fix = "free some space; the same command continues"
+            fix = "free some space, then run the same command again to resume"
             raise CheckpointError(codes.DISK_FULL, problem, where=str(self.store.site), fix=fix)
 
     def wait_until_filed(self) -> None:
-        """Wait until all that has arrived is filed, and all pulled series are judged."""
+        """Wait until the queued objects are stored and the pulled series have been checked."""
         names = {entry.path.name for entry in self._inbox.list_entries()}
         self._wait(lambda: len(names.intersection(os.listdir(self._inbox.folder))))
         self._wait(lambda: self.store.query(_UNJUDGED)[0][0])
@@ -117,9 +119,11 @@ class Feeder(ExitStack):
                 since = time.monotonic()
             elif time.monotonic() - since > STALL_S:
                 problem = (
-                    "the fetched images are not filed: the node has stopped, or its disk is full"
+                    "the fetched images are not being stored: the node has stopped, or its disk is"
+                    " full"
                 )
-                raise UsageError(codes.SITE_CHECK_FAILED, problem, fix="the same command continues")
+                fix = "run the same command again to resume"
+                raise UsageError(codes.SITE_CHECK_FAILED, problem, fix=fix)
             time.sleep(POLL_S)
 
     def _lock(self, stack: ExitStack) -> None:
@@ -129,4 +133,5 @@ class Feeder(ExitStack):
         except BlockingIOError:
             problem = "another pull is running"
             where = str(self.store.site)
-            raise UsageError(codes.FOLDER_LOCKED, problem, where=where, fix="wait for it") from None
+            fix = "wait for the other pull to finish"
+            raise UsageError(codes.FOLDER_LOCKED, problem, where=where, fix=fix) from None

@@ -1,6 +1,6 @@
-"""Fetch the studies of a cohort, and tell what became of each line.
+"""Fetch the studies of a cohort, and report the outcome of each row.
 
-The table `pulls` and the index hold all the state, so a pull that was killed is just run again.
+All progress is stored in the site's database, so running an interrupted pull again resumes it.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from p2pftl.live.pacs.store import NoticeCallback
 ATTEMPTS = 2  # for each series in one pull
 MASK_MODALITIES = ("SEG", "RTSTRUCT")
 
-# why a line gives nothing to learn from, or not all -> its text for the operator
+# Why a cohort row yields no or incomplete training data -> text for the operator.
 PROBLEMS = {
     "invalid": "not asked for: the id is empty, or has a wildcard or another odd character",
     "not_found": "not found",
@@ -47,12 +47,12 @@ PROBLEMS = {
 
 @dataclass
 class Puller:
-    """One pull.
+    """Fetches a cohort's studies from the archive into the site's store.
 
     Attributes:
-        twin: that gets the series which are of no twin's scanner, "" to drop them
-        rate: most studies to fetch in a minute
-        fetched: number of studies of which something was fetched
+        twin: twin for the series that match no twin's scanner, or "" to drop them
+        rate: maximum number of studies to fetch per minute
+        fetched: number of studies for which at least one series was requested
     """
 
     settings: PacsSettings
@@ -71,7 +71,7 @@ class Puller:
     def pull(
         self, cohort: Sequence[CohortLine], show_progress: Callable[[int], None]
     ) -> dict[CohortLine, str]:
-        """Fetch what is not here yet; return line -> key of `PROBLEMS` for those that have one.
+        """Fetch the missing studies, and map each failed cohort row to a key of `PROBLEMS`.
 
         Args:
             show_progress: called with the number of lines that are done
@@ -97,12 +97,12 @@ class Puller:
         assert self.settings.archive is not None
         if not self.settings.archive.is_web:
             return DimseArchive(self.settings)
-        from p2pftl.live.pacs.pull.web import WebArchive  # of the extra
+        from p2pftl.live.pacs.pull.web import WebArchive  # needs optional dependencies
 
         return WebArchive(self.settings.archive, self.feeder.deliver)
 
     def _settle(self) -> None:
-        """Have all that an earlier pull has left judged, so that the index tells what is here."""
+        """Finish processing an earlier pull's objects, so that the database is up to date."""
         self._give_up_unfinished()
         self.feeder.wait_until_filed()
 
@@ -110,7 +110,7 @@ class Puller:
         self._store.query("UPDATE pulls SET progress = 'failed' WHERE progress = 'fetching'")
 
     def _pull_line(self, archive: Archive, line: CohortLine) -> tuple[str, list[str]]:
-        """Return the problem that shows before the images are filed, and the studies' keys."""
+        """Fetch one cohort row, and return its problem so far ("" if none) and study keys."""
         if not line.is_single_value:
             return "invalid", []
         try:
@@ -148,7 +148,7 @@ class Puller:
         return self._store.is_withdrawn(patient, "", key)
 
     def _choose_series(self, archive: Archive, study: str) -> list[FoundSeries]:
-        """Return the series that may be used, as far as a query tells."""
+        """Return a study's series that look usable from the archive's metadata alone."""
         found = find_series(archive, study)
         choice = self.source.series or SeriesChoice()
         images = [
@@ -163,13 +163,13 @@ class Puller:
     def _pull_study(
         self, archive: Archive, study: Match, wanted: Sequence[FoundSeries], cells: str | None
     ) -> bool:
-        """Fetch the series that are not here, and return whether all have come."""
-        missing = [series for series in wanted if not self._is_here(series)]
+        """Fetch a study's missing series, and return whether every transfer succeeded."""
+        missing = [series for series in wanted if not self._is_already_fetched(series)]
         if missing:
             time.sleep(max(self._next_start - time.monotonic(), 0.0))
             self._next_start = time.monotonic() + 60 / self.rate
         with self._store.transaction():
-            if self._is_withdrawn(study):  # meanwhile
+            if self._is_withdrawn(study):  # withdrawn since the query
                 return False
             self._record_study(study, cells)
             for series in missing:
@@ -178,7 +178,7 @@ class Puller:
         are_whole = [self._fetch(archive, series) for series in missing]
         return all(are_whole)
 
-    def _is_here(self, series: FoundSeries) -> bool:
+    def _is_already_fetched(self, series: FoundSeries) -> bool:
         store = self._store
         key, study = map(store.pseudonymize_uid, (series.uid, series.study))
         pull = store.query("SELECT progress, twin FROM pulls WHERE series = ?", key)
@@ -187,7 +187,7 @@ class Puller:
         if filed := store.query("SELECT state, images FROM series WHERE key = ?", key):
             state, images = filed[0]
             return state in FINAL_STATES and bool(pull or images >= series.objects)
-        # A scout or a mask leaves no row, but nor does a series that went astray or had no twin.
+        # Scouts and masks leave no row in `series`, but neither do lost or unrouted series.
         has_others = store.query("SELECT 1 FROM series WHERE study = ?", study)
         return bool(pull and has_others and pull[0]["twin"] == self.twin)
 
@@ -203,7 +203,10 @@ class Puller:
             store.query("DELETE FROM cohort_labels WHERE study = ?", key)
 
     def _announce(self, series: FoundSeries) -> None:
-        """Tell the intake that a series is pulled, unless a part of it was sent for an answer."""
+        """Mark a series as being pulled, unless the node has already received it directly.
+
+        A series that was sent directly must still get its PACS result.
+        """
         self._store.query(
             "REPLACE INTO pulls SELECT ?1, ?2, ?3, 'fetching'"
             " WHERE ?1 IN (SELECT series FROM pulls) OR ?1 NOT IN (SELECT key FROM series)",
@@ -228,14 +231,14 @@ class Puller:
         try:
             objects = archive.retrieve(series)
             if objects is not None and objects < series.objects:
-                raise RequestFailed("it has sent fewer objects than it lists")
+                raise RequestFailed("the archive sent fewer objects than it lists for the series")
         except RequestFailed as failure:
             self._warn(failure)
             return False
         return True
 
     def _judge(self, studies: Sequence[str]) -> str:
-        """Return the problem of the filed studies of a line, "" if they have none."""
+        """Return the `PROBLEMS` key for a cohort row's stored studies, or "" if they are usable."""
         sql = "SELECT state FROM series WHERE study = ?"
         states = {row[0] for study in studies for row in self._store.query(sql, study)}
         if states & {"incomplete", "doubtful"}:

@@ -1,4 +1,4 @@
-"""Query an archive by QIDO-RS, and fetch its series by WADO-RS."""
+"""Query a DICOMweb archive by QIDO-RS, and fetch its series by WADO-RS."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ from p2pftl.twin.security.key_files import check_permissions
 
 
 class WebArchive:
-    """The `Archive` at a URL.
+    """An archive client that uses DICOMweb.
 
     Args:
-        deliver: hands the files of a series to the intake, and returns how many that has taken
+        deliver: passes a series' files to the intake, and returns how many were accepted
 
     Raises:
         UsageError: E608 or E640 if the files for TLS or the credentials cannot be used
@@ -37,9 +37,10 @@ class WebArchive:
     def __init__(
         self, settings: ArchiveSettings, deliver: Callable[[Iterable[bytes]], int]
     ) -> None:
-        for name in ("dicomweb_client", "urllib3"):  # their lines quote addresses, with ids
+        for name in ("dicomweb_client", "urllib3"):  # they log URLs that contain identifiers
             logger = logging.getLogger(name)
-            logger.propagate, logger.handlers = False, [logging.NullHandler()]
+            logger.propagate = False
+            logger.handlers = [logging.NullHandler()]
         self._name = settings.at
         self._deliver = deliver
         self._session = _open_session(settings)
@@ -62,7 +63,7 @@ class WebArchive:
     def retrieve(self, series: FoundSeries) -> int:
         with self._translate_errors("WADO-RS"):
             found = self._client.iter_series(series.study, series.uid)
-            # the intake would take any other series for one that awaits an answer
+            # Drop objects of other series, for which the intake would create PACS results.
             return self._deliver(_get_file(d) for d in found if d.SeriesInstanceUID == series.uid)
 
     def close(self) -> None:
@@ -70,7 +71,7 @@ class WebArchive:
 
     @contextmanager
     def _translate_errors(self, service: str) -> Iterator[None]:
-        """Replace any error by one of ours: its text may quote the address or a header."""
+        """Replace library errors, whose messages may quote a URL or header, with safe ones."""
         try:
             yield
         except (P2pftlError, RequestFailed):
@@ -78,12 +79,15 @@ class WebArchive:
         except requests.HTTPError as error:
             status = 0 if error.response is None else error.response.status_code
             if status == HTTPStatus.UNAUTHORIZED:  # 403 may concern only one patient
-                fix = "check archive.credentials; the same command continues"
+                fix = "check archive.credentials, then run the same command again to resume"
                 raise self._make_error(f"denies access (HTTP {status})", fix) from None
             raise RequestFailed(f"{service}: HTTP {status}") from None
         except Exception as error:
             if isinstance(error, requests.ConnectionError) and service == "QIDO-RS":
-                fix = "check its address and the certificates; the same command continues"
+                fix = (
+                    "check the archive's address and the certificates, then run the same command"
+                    " again to resume"
+                )
                 raise self._make_error("cannot be reached", fix) from None
             raise RequestFailed(f"{service}: {type(error).__name__}") from None
 
@@ -96,8 +100,9 @@ def _open_session(settings: ArchiveSettings) -> requests.Session:
     session.trust_env = False  # a proxy for the internet must not see patients
     session.verify = ssl.get_default_verify_paths().cafile or True
     if tls := settings.tls:
-        tls.make_context(is_server=False)  # for its clear error
-        session.verify, session.cert = str(tls.trusted), (str(tls.certificate), str(tls.key))
+        tls.make_context(is_server=False)  # validates the files, with a clear error message
+        session.verify = str(tls.trusted)
+        session.cert = (str(tls.certificate), str(tls.key))
     if settings.credentials:
         secret = _read_secret(settings.credentials)
         user, is_basic, password = secret.partition(b":")
@@ -115,7 +120,7 @@ def _read_secret(path: Path) -> bytes:
     except OSError:
         secret = b""
     if not re.fullmatch(rb"[^\0-\x1f]+", secret):
-        problem = "holds no credentials"
+        problem = "the archive's credentials file is unreadable, empty or malformed"
         fix = "write one line: USER:PASSWORD, or a bearer token"
         raise UsageError(codes.INVALID_SITE, problem, where=str(path), fix=fix)
     return secret
@@ -127,7 +132,7 @@ def _read_value(match: dict[str, dict[str, list[object]]], keyword: str) -> str:
 
 
 def _get_file(data: Dataset) -> bytes:
-    """Return the bytes from which a data set was read: encoding it again could change it."""
+    """Return a DICOM data set's original bytes, since re-encoding could change them."""
     assert isinstance(data, FileDataset)
     assert isinstance(data.buffer, BytesIO)
     return data.buffer.getvalue()
