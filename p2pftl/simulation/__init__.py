@@ -1,4 +1,4 @@
-"""Advance twins and cloud through virtual time, in this process or in Ray actors.
+"""Simulate the twins and the cloud in virtual time, in this process or in Ray actors.
 
 May import `scenario` and the packages below it; only `simulation.ray` imports Ray.
 """

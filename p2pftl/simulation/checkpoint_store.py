@@ -28,16 +28,15 @@ DISK_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 @dataclass(frozen=True)
 class CheckpointStore:
-    """Keeps the last state of each participant, in one file each, for its revival after a crash.
+    """Stores each participant's latest state, so that it can restart after a crash.
 
-    A file is written under another name and then renamed, so that a process that is killed never
-    leaves an incomplete one.
+    Files are replaced atomically, so a killed process never leaves an incomplete state.
 
     Attributes:
-        every: number of rounds from one saved state to the next; the start counts as a round
-        privacy_folder: folder for the DP-SGD steps of each twin, None for no files. A run that
-            continues from a checkpoint repeats rounds: with seeded noise to the bit, which reveals
-            nothing new, but with the system's noise they count again.
+        every: number of rounds between saved states. The initial state is also saved.
+        privacy_folder: folder for each twin's DP-SGD step count, None to write no such files. A
+            resumed run repeats rounds. With seeded noise they are bit-identical and reveal nothing
+            new, but with system randomness they must be charged again.
         durable: whether a state must survive a power failure
     """
 
@@ -47,7 +46,7 @@ class CheckpointStore:
     durable: bool = False
 
     def save(self, name: str, state: bytes | memoryview) -> None:
-        """Write the state of participant `name`, over its last one.
+        """Write a participant's state, replacing the previous one.
 
         Raises:
             CheckpointError: E509, if the file cannot be written
@@ -72,7 +71,7 @@ class CheckpointStore:
         return self.folder / f"{name}.state"
 
     def save_ledger(self, name: str, content: LedgerContent) -> None:
-        """Write the ledger of a simulated twin, which a crash must not set back.
+        """Write a simulated twin's privacy ledger, which a crash must not roll back.
 
         Raises:
             CheckpointError: E509, if the file cannot be written
@@ -86,7 +85,7 @@ class CheckpointStore:
                 write_atomically(file, pack_state(content), mode=PRIVATE)
 
     def load_ledger(self, name: str) -> LedgerContent:
-        """Return what `save_ledger` wrote last.
+        """Read a twin's privacy ledger, or return an empty ledger if none was saved.
 
         Raises:
             CheckpointError: E501, E502, if it cannot be read
@@ -98,7 +97,7 @@ class CheckpointStore:
         return content
 
     def save_privacy(self, peer: Peer, outputs: Iterable[Output]) -> None:
-        """Make the steps of the last `PrivacySpent` in `outputs` durable.
+        """Save the DP-SGD step count of the last `PrivacySpent` event in `outputs` to disk.
 
         Raises:
             CheckpointError: E509, if the file cannot be written
@@ -106,12 +105,12 @@ class CheckpointStore:
         file = self._find_privacy_file(peer)
         spent = [output.steps for output in outputs if isinstance(output, PrivacySpent)]
         if file is not None and spent:
-            with translate_disk_errors("the privacy spent"):
+            with translate_disk_errors("the record of the spent privacy budget"):
                 make_private_folder(file.parent)
                 write_atomically(file, f"{spent[-1]}\n", durable=True)
 
     def load_privacy(self, peer: Peer) -> None:
-        """Charge a newly built twin the steps that it has spent before.
+        """Restore a newly built twin's DP-SGD step count from disk.
 
         Raises:
             CheckpointError: E511, if the file is damaged
@@ -122,8 +121,8 @@ class CheckpointStore:
         try:
             steps = int(file.read_text(encoding="ascii"))
         except (OSError, ValueError):
-            problem = "the privacy spent cannot be read"
-            fix = "restore the file, or start anew"
+            problem = "the record of the spent privacy budget cannot be read"
+            fix = "restore the file, or start a new run"
             raise CheckpointError(
                 codes.DAMAGED_PRIVACY_BUDGET, problem, where=str(file), fix=fix
             ) from None
@@ -138,11 +137,11 @@ class CheckpointStore:
 
 @dataclass(frozen=True, kw_only=True)
 class RunProgress:
-    """How far a run had come at a checkpoint, and how it was to end.
+    """A run's event-log position and stopping criteria at the time of a checkpoint.
 
     Attributes:
         event_count: number of recorded events
-        events_size: bytes that they take in the event file
+        events_size: size of these events in the event file, in bytes
         events_checksum: checksum of these bytes
         end: planned rounds, and the settings of early stopping if there are any
         twin_ended: whether a twin has completed its last round, or the run stops early
@@ -170,16 +169,16 @@ class Checkpoint:
 
     @property
     def paths(self) -> dict[str, Path]:
-        """File with the state of each participant."""
+        """The path of each participant's state file."""
         return {name: self.folder / file for name, file in self.files.items()}
 
 
 @dataclass
 class CheckpointHistory:
-    """The checkpoints of a run: the newest and the one before it, each in a folder of its own.
+    """Manages a run's two most recent checkpoints, each in a separate folder.
 
-    A checkpoint counts once its last file is on the disk, so a run that is killed while it writes
-    one continues from the one before.
+    A checkpoint becomes valid when its contents file is on disk. A run that is killed while writing
+    a checkpoint therefore resumes from the previous one.
 
     Attributes:
         damaged: names of checkpoints that `load_newest` could not use
@@ -202,7 +201,7 @@ class CheckpointHistory:
         return folder
 
     def commit(self, checkpoint: Checkpoint, keep: Sequence[Path] = ()) -> None:
-        """Make a checkpoint valid whose other files are written, and remove outdated ones.
+        """Finalise a checkpoint by writing its contents file, and delete outdated ones.
 
         Args:
             keep: folders of older checkpoints to keep, besides the last one
@@ -220,7 +219,7 @@ class CheckpointHistory:
         self.keep_only([*valid[-2:], *keep])
 
     def keep_only(self, folders: Collection[Path]) -> None:
-        """Remove all other checkpoints."""
+        """Delete all checkpoints except those in `folders`."""
         for folder in self._list_folders():
             if folder not in folders:
                 shutil.rmtree(folder, ignore_errors=True)
@@ -252,7 +251,7 @@ class CheckpointHistory:
             except CheckpointError as error:
                 if error.code == codes.INCOMPATIBLE_VERSION:
                     raise
-                # A folder without its contents file was never committed: that is no damage.
+                # A folder without its contents file was never committed, so it is not damaged.
                 if error.code != codes.RUN_NOT_FOUND or (folder / CONTENTS_FILE).exists():
                     self.damaged.append(folder.name)
                 continue
@@ -268,7 +267,7 @@ class CheckpointHistory:
 
 
 def write_state_file(file: Path, pieces: Sequence[bytes | memoryview]) -> None:
-    """Write a state that `pack_state` serialized, and wait until it is on the disk.
+    """Write a state serialised by `pack_state`, and sync it to disk.
 
     Raises:
         CheckpointError: E509, if the file cannot be written
@@ -291,7 +290,7 @@ def read_state_file(
 
 @contextmanager
 def translate_disk_errors(what: str) -> Iterator[None]:
-    """Raise CheckpointError E509 if `what` cannot be written within the `with` block."""
+    """Convert an OSError in the `with` block to E509, naming `what` as the failed write."""
     try:
         yield
     except OSError as error:

@@ -1,8 +1,8 @@
-"""Limit how many processes of a machine compute at the same time.
+"""Limit how many processes on a machine compute at the same time.
 
-Processes that compute one after the other do not share the CPU caches: eight actors that train at
-once on two cores take a fifth longer than eight that take turns. A slot is a lock on a file, which
-the operating system releases when the process that holds it dies.
+Processes that take turns do not compete for the CPU caches. On two cores, eight actors training at
+once take 20 % longer than eight taking turns. A slot is a file lock, which the operating system
+releases if the process holding it dies.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-# Seconds between two attempts to get a slot, at first and after a while.
+# Initial and maximum pause between attempts to get a slot, in seconds.
 MIN_POLL_INTERVAL = 0.001
 MAX_POLL_INTERVAL = 0.01
 
 
 class CpuSlots:
-    """Slots for computing, shared by all processes that use the same folder.
+    """A file-lock semaphore shared by all processes that use the same folder.
 
     Args:
         slots: how many processes may compute at the same time; 0: no limit

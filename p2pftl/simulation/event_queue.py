@@ -1,4 +1,4 @@
-"""Event queue of a simulated participant, and the envelopes and results of its steps."""
+"""Define a simulated participant's event queue, message envelopes and step results."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from p2pftl.core.events import Event
 
 
 class QueueEventKind(IntEnum):
-    """Kinds of queued events, in the order in which events of one instant are processed.
+    """Kinds of queued events, in the order in which simultaneous events are processed.
 
     A message that arrives exactly at a deadline is in time, so MESSAGE comes before DEADLINE.
     """
@@ -50,10 +50,10 @@ def _return_none() -> None:
 
 @dataclass(frozen=True)
 class Envelope:
-    """A message on its way to its receiver.
+    """A simulated message in transit, with its virtual arrival times.
 
     Attributes:
-        sender: name of the participant at the other end of the link, whatever the header says
+        sender: the actual sender's name, regardless of what the message header claims
         arrival_times: virtual arrival times, one per copy, ascending
         message_number: order among messages of one sender that arrive at the same instant
         payload: encoded values; None in the scheduler, which needs only the times
@@ -90,7 +90,9 @@ class Envelope:
 
 @dataclass(frozen=True)
 class StepResult:
-    """Result of one step of a participant. Times are virtual seconds.
+    """The events, messages and time bounds that a participant reports after advancing.
+
+    Times are virtual seconds.
 
     Attributes:
         next_event_at: time of its next event, inf if there is none
@@ -186,7 +188,7 @@ class EventQueue:
         )
 
     def save_state(self) -> EventQueueState:
-        """Return what `restore_state` needs."""
+        """Return the queue's state for a checkpoint."""
         entries = [
             (t, int(kind), source, order, _drop_cached_hash(entry.content))
             for entry in self.entries
@@ -195,7 +197,7 @@ class EventQueue:
         return EventQueueState(entries, self.added)
 
     def restore_state(self, saved: EventQueueState) -> None:
-        """Replace all events by saved ones."""
+        """Replace the queue's events with those from a checkpoint."""
         self.added = saved.added
         self.entries = [
             _QueueEntry((t, QueueEventKind(kind), source, order), content)

@@ -1,4 +1,4 @@
-"""Hold the events of a run until no earlier one can follow."""
+"""Buffer a run's events so that they can be emitted in virtual-time order."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from p2pftl.core.events.facts import IncidentFacts
 MAX_HELD_EVENTS = 100_000
 """Number of held events (about 50 MB) above which participants far ahead wait for the others."""
 
-# Count of scripted events: they come before a participant's own events of the same instant.
+# Sequence number of scripted events. It sorts them before a participant's simultaneous events.
 SCRIPTED = -1
 
 
 class HeldEvents:
-    """Events in the order (t, participant, count), which no executor can influence."""
+    """An event buffer ordered deterministically by time, participant and sequence number."""
 
     def __init__(self, max_held: int) -> None:
         self._heap: list[tuple[float, str, int, int, Event]] = []
@@ -35,26 +35,26 @@ class HeldEvents:
         return self._heap[0][0] if self._heap else math.inf
 
     def add(self, event: Event, count: int) -> None:
-        """Hold the event number `count` of its participant."""
+        """Buffer an event, where `count` is its sequence number within its participant."""
         self._added += 1
         heapq.heappush(self._heap, (event.t, event.twin, count, self._added, event))
 
     def pop(self) -> tuple[int, Event]:
-        """Remove the first event, and return it with its count."""
+        """Remove the earliest event, and return its sequence number and the event."""
         _, _, count, _, event = heapq.heappop(self._heap)
         return count, event
 
     def list_unscripted(self) -> list[tuple[int, Event]]:
-        """Return the participants' own events with their counts, in order."""
+        """Return the buffered non-scripted events in order, with their sequence numbers."""
         return [(count, event) for _, _, count, _, event in sorted(self._heap) if count != SCRIPTED]
 
     def update_time_limit(self, earliest: float) -> float:
-        """Return the virtual time beyond which no participant may advance now.
+        """Return the virtual time beyond which participants must wait, to bound the buffer.
 
-        There is none unless too many events are held. Then it is the median time of the held
-        events, until all participants have reached it; it is computed anew if many more events
-        arrive before that. It is never before `earliest`, the next event of the participant that
-        the others wait for, so that one can always advance.
+        The limit is infinite unless the buffer is over capacity. It is then the median time of the
+        buffered events, and is recomputed when all participants have passed it or many more events
+        have arrived. It is never before `earliest`, the next event time of the participant furthest
+        behind, so that participant can always advance.
         """
         if len(self._heap) <= self._max_held:
             self._time_limit = math.inf
@@ -70,7 +70,7 @@ class HeldEvents:
 
 
 def incident_events(timeline: Sequence[IncidentFacts]) -> list[Event]:
-    """Return the events of a world's timeline: one where an incident begins, one where it ends."""
+    """Return the start and end events for the incidents on a simulated network's timeline."""
     events: list[Event] = []
     for entry in timeline:
         twins = entry["twins"]

@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class ParticipantAdvanced:
-    """A participant has completed a step.
+    """A report that a participant has completed a simulation step.
 
     The step's messages have no payload: tensors go from participant to participant.
     """
@@ -27,7 +27,7 @@ class ParticipantAdvanced:
 
 @dataclass(frozen=True)
 class MessageDelivered:
-    """A message has reached its receiver, or was lost.
+    """A report that a message has reached its receiver or was lost.
 
     Attributes:
         envelope_id: `Envelope.envelope_id`
@@ -41,7 +41,7 @@ class MessageDelivered:
 
 @dataclass(frozen=True)
 class ParticipantsDied:
-    """The process of these participants has ended or no longer answers."""
+    """A report that the process hosting these participants has died or stopped responding."""
 
     names: tuple[str, ...]
     reason: str
@@ -51,26 +51,26 @@ ExecutorReport = ParticipantAdvanced | MessageDelivered | ParticipantsDied
 
 
 class ModelSource(Protocol):
-    """Access to the models of twins."""
+    """The interface for reading the twins' models."""
 
     def vector(self, name: str) -> Vector:
         """Return the current parameters of a twin."""
         ...
 
     def best_vector(self, name: str) -> Vector | None:
-        """Return the parameters of the model that was the best on a twin's validation studies.
+        """Return the parameters of a twin's best model on its validation data.
 
-        None if no model was scored on them.
+        Returns None if no model has been validated.
         """
         ...
 
     def query_models(self, name: str, query: ModelQuery[T]) -> list[T]:
-        """Call `query` in the process of a twin that is done, and return its results."""
+        """Run `query` on a finished twin's models in its process, and return the results."""
         ...
 
 
 class RunWithTorch(Protocol):
-    """Calls a function in a process that has torch, and returns its result."""
+    """A callable that runs a function in a process with PyTorch loaded."""
 
     def __call__(self, function: Callable[[], T], /) -> T: ...
 
@@ -82,7 +82,7 @@ class Executor(ModelSource, Protocol):
     """
 
     def run_with_torch(self, function: Callable[[], T]) -> T:
-        """Call `function` in a process that imports torch anyway, and return its result.
+        """Call `function` in a process that already needs PyTorch, and return its result.
 
         Exceptions of `function` are raised here.
         """
@@ -99,12 +99,12 @@ class Executor(ModelSource, Protocol):
 
         Args:
             worker_groups: names of the participants; each group shares a process
-            checkpoint: continue from there; None: begin at virtual time 0
+            checkpoint: checkpoint to resume from, or None to begin at virtual time 0
         """
         ...
 
     def save_checkpoint(self, folder: Path) -> dict[str, str]:
-        """Save the complete states of all participants; only while none of them advances.
+        """Save the complete state of every participant. All participants must be idle.
 
         Returns:
             The name of the file with the state of each participant.
@@ -122,25 +122,25 @@ class Executor(ModelSource, Protocol):
         ...
 
     def flush(self) -> None:
-        """Send the calls of `advance` that were collected; `wait_for_reports` does so too."""
+        """Send the buffered `advance` calls. `wait_for_reports` also does this."""
         ...
 
     def wait_for_reports(self) -> Sequence[ExecutorReport]:
-        """Wait for reports, and return at least one.
+        """Block until there is at least one step, delivery or crash report, and return them.
 
         A step is reported before the delivery of its messages.
         """
         ...
 
     def kill(self, name: str) -> None:
-        """End the process of a participant at once."""
+        """Kill a participant's process immediately."""
         ...
 
     def revive(self, name: str, incarnation: int, at: float) -> StepResult:
-        """Restore a participant from its last saved state, and return its first step.
+        """Restart a participant from its last saved state, and return its first step.
 
         Args:
-            incarnation: its new incarnation, higher than the last
+            incarnation: the participant's new start number, higher than the previous one
             at: virtual time at which it continues
 
         Raises:
@@ -149,9 +149,9 @@ class Executor(ModelSource, Protocol):
         ...
 
     def end_after(self, names: Sequence[str], rounds: int) -> None:
-        """Change the number of rounds of twins that have completed fewer and do not advance now."""
+        """Set the total number of rounds for idle twins that have completed fewer rounds."""
         ...
 
     def stop(self) -> None:
-        """End all processes, and remove all files outside the run folder."""
+        """Stop all worker processes, and remove their temporary files."""
         ...

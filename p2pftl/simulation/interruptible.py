@@ -1,4 +1,4 @@
-"""Wrap an executor so that Ctrl-C interrupts it only while the caller waits for it."""
+"""Wrap an executor so that Ctrl-C takes effect only during blocking calls."""
 
 from __future__ import annotations
 

@@ -19,8 +19,8 @@ class LocalExecutor:
     """Single-process executor that runs one participant at a time.
 
     Args:
-        shuffle: draws the order of steps and deliveries, as on a busy cluster; the result of the
-            run must not depend on it. None: in the order of the calls
+        shuffle: random generator that reorders steps and deliveries, as a busy cluster would. The
+            run's result must not depend on it. None keeps the order of the calls.
     """
 
     def __init__(self, *, shuffle: np.random.Generator | None = None) -> None:
@@ -63,6 +63,7 @@ class LocalExecutor:
             reports = self._lost
             self._lost = []
             return reports
+        # When shuffling, choose at random between delivering a message and running a step.
         if (
             self.shuffle is not None
             and self._in_flight
@@ -117,4 +118,4 @@ class LocalExecutor:
         return self.worker.query_models(name, query)
 
     def stop(self) -> None:
-        """Do nothing: there is no process to end."""
+        """Do nothing, because the local executor starts no processes."""

@@ -1,14 +1,52 @@
-"""Lookahead for conservative discrete-event simulation: how far each participant may advance.
+"""Compute how far in virtual time each participant can safely advance.
 
-The *safe time* of a participant is the earliest virtual time at which a message that is not sent
-yet could arrive there: the minimum, over all possible senders, of their earliest send plus the
-lowest latency of the link. The earliest send of a participant is the one it plans itself, or its
-own safe time plus its reaction time, whichever is earlier.
+In a conservative parallel discrete-event simulation (see `scheduler`), a participant may process an
+event only if no earlier message can still reach it. This module computes that bound.
 
-Over single links (`LookaheadGraph`) this is a shortest-path problem whose lengths change all the
-time; only what depends on a change is computed again (Ramalingam and Reps 1996). Where every twin
-can send to every other with the same latency (a crowd), and for messages through the cloud, a few
-minimum values are enough. So an update does not get slower as the executor grows.
+Terms, all in virtual seconds:
+
+- *Planned send*: the earliest time at which a participant can send if it receives nothing new. This
+  is the `earliest_send` that it reports.
+- *Reaction time*: the minimum delay from receiving a message to sending one. It is infinite if
+  messages cannot make the participant send earlier.
+- *Earliest send*: the planned send, or an earlier send triggered by a new message.
+- *Safe time*: the earliest time at which a message that has not been sent yet can arrive.
+
+The last two depend on each other, through the minimum latency of each link:
+
+    earliest_send[p] = min(planned_send[p], safe_time[p] + reaction_time[p])
+    safe_time[p] = min(earliest_send[s] + latency[s, p] for each possible sender s)
+
+For example, take three twins in a line, A - B - C, with latency 1 and reaction time 5:
+
+    twin   planned send   safe time   earliest send
+    A      10             17          10
+    B      30             11          16
+    C      40             17          22
+
+A's message can reach B at 11, so B may send at 16 although it planned 30. C can therefore process
+only events before 17. If A's planned send rises to 50, the safe times become 31, 37 and 31.
+
+These equations are a shortest-path problem whose inputs change at every step. `SafeTimes` avoids
+solving it from scratch:
+
+- For individual links, `LookaheadGraph` keeps the shortest-path forest and recomputes only the part
+  that depends on a change, following Ramalingam and Reps.
+- In a *crowd*, every twin can send to every other with the same latency. A few minima, kept in
+  heaps, then determine all safe times. The same holds for messages to and from the cloud.
+
+Invariants:
+
+- A safe time is a lower bound. Underestimating it costs parallelism, but overestimating it would
+  let a message arrive in its receiver's past.
+- `Reachability` covers every link that can exist at any time in the run, at its lowest latency.
+- Messages that have already been sent are not covered. The scheduler tracks those.
+
+References:
+
+- Fujimoto, "Parallel discrete event simulation", 1990. https://doi.org/10.1145/84537.84545
+- Ramalingam and Reps, "On the computational complexity of dynamic graph problems", 1996.
+  https://doi.org/10.1016/0304-3975(95)00079-8
 """
 
 from __future__ import annotations
@@ -63,16 +101,17 @@ class IndexedHeap:
 
 
 class LookaheadGraph:
-    """Safe times over single links; participants are given by their position.
+    """Maintains, for each node of a link graph, the earliest time a new message can arrive.
 
-    Each safe time remembers the sender that it depends on. These dependencies form a forest, and
-    when an earliest send rises, only the subtree below it is computed again.
+    Nodes are participants, identified by index. Each of these safe times records the sender that
+    determines it. The dependencies form a forest, so when an earliest send time increases, only the
+    subtree below it is recomputed.
 
     Args:
         links: for each participant its receivers, as (position, lowest latency in virtual seconds)
 
     Attributes:
-        senders: for each participant those that can send to it, as in `links`
+        senders: for each participant its senders, in the same format as `links`
         earliest_sends: earliest virtual time at which each can send; inf until `recompute`
         safe_times: safe time of each; inf until `recompute`
     """
@@ -93,7 +132,7 @@ class LookaheadGraph:
         self._updated: dict[int, None] = {}
 
     def update(self, node: int, earliest_send: float, reaction_time: float) -> None:
-        """Set what a participant reported; `recompute` applies it.
+        """Record a participant's send-time bounds, to be applied by `recompute`.
 
         Args:
             earliest_send: earliest virtual time at which it sends if it receives nothing new
@@ -112,6 +151,7 @@ class LookaheadGraph:
         previous: dict[int, float] = {}
         risen: dict[int, None] = {}
         heap: list[tuple[float, int]] = []
+        # Separate the updates: a decrease can be propagated directly, but an increase cannot.
         for node in self._updated:
             earliest_send = self._compute_earliest_send(node)
             if earliest_send > self.earliest_sends[node]:
@@ -120,10 +160,12 @@ class LookaheadGraph:
                 self.earliest_sends[node] = earliest_send
                 heap.append((earliest_send, node))
         self._updated = {}
+        # Invalidate the safe times that depended on an increase, and rebuild them from the
+        # unaffected senders.
         self._detach_subtrees(risen, previous)
         for node in previous:
             self._attach(node, risen)
-        # a detached safe time may also have fallen, if the earliest send of another sender did
+        # A rebuilt safe time may also be lower, if another sender's earliest send decreased.
         for node in (*risen, *previous):
             earliest_send = self._compute_earliest_send(node)
             if node in risen or earliest_send < self.earliest_sends[node]:
@@ -136,7 +178,7 @@ class LookaheadGraph:
         return min(self._planned_sends[node], self.safe_times[node] + self._reaction_times[node])
 
     def _detach_subtrees(self, risen: dict[int, None], previous: dict[int, float]) -> None:
-        """Find everything that depends on a risen earliest send.
+        """Invalidate the safe times that depend on an increased earliest send time.
 
         Args:
             risen: participants whose earliest send has risen; those that depend on them are added
@@ -156,7 +198,7 @@ class LookaheadGraph:
             self._children[node] = set()
 
     def _attach(self, node: int, risen: Mapping[int, None]) -> None:
-        """Compute a safe time from the senders whose earliest send is valid."""
+        """Recompute a node's safe time from the senders that have not been invalidated."""
         safe_time = math.inf
         parent = -1
         for sender, latency in self.senders[node]:
@@ -169,7 +211,7 @@ class LookaheadGraph:
             self._children[parent].add(node)
 
     def _propagate(self, heap: list[tuple[float, int]], previous: dict[int, float]) -> None:
-        """Lower the safe times of all receivers, by Dijkstra's algorithm.
+        """Propagate new send times to the receivers' safe times, using Dijkstra's algorithm.
 
         Args:
             heap: new earliest sends, as (virtual time, position)
@@ -197,11 +239,11 @@ class LookaheadGraph:
 
 @dataclass(frozen=True)
 class Reachability:
-    """Reachability between participants, with the lowest latencies in virtual seconds.
+    """The possible links between participants, with minimum latencies in virtual seconds.
 
     Attributes:
-        links: receivers of each twin and their latencies; empty if the twins are a crowd
-        crowd_latency: latency from every twin to every other; None if they have single links
+        links: each twin's receivers and latencies, empty if `crowd_latency` is set
+        crowd_latency: the common latency if every twin can reach every other, else None
         cloud_latency: latency to and from the cloud; None if there is no cloud
     """
 
@@ -222,7 +264,7 @@ class Reachability:
 
 
 def compute_reachability(simulated_network: SimulatedNetwork, names: Sequence[str]) -> Reachability:
-    """Return which of the participants `names` can send to which, at any time."""
+    """Return all links that can exist between the participants at any time in the run."""
     topology = simulated_network.topology
     twins = tuple(name for name in names if name != CLOUD)
     cloud_latency = (
@@ -245,10 +287,10 @@ def compute_reachability(simulated_network: SimulatedNetwork, names: Sequence[st
 
 
 class SafeTimes:
-    """Safe times of all participants, and a notice when one has passed a given time.
+    """Tracks how far each participant can advance without missing an incoming message.
 
-    Call `update` when a participant has changed, `watch` to wait for its safe time, and
-    `pop_passed` to apply the updates and get the participants that need to wait no longer.
+    Call `update` when a participant has changed, and `watch` when a participant is blocked by its
+    safe time. `pop_passed` applies the updates and returns the participants that are unblocked.
     """
 
     def __init__(self, reachability: Reachability) -> None:
@@ -263,13 +305,14 @@ class SafeTimes:
                 for name in reachability.twins
             ]
         )
-        self._earliest_sends, self._reaction_times = IndexedHeap(), IndexedHeap()
+        self._earliest_sends = IndexedHeap()
+        self._reaction_times = IndexedHeap()
         self._cloud = (math.inf, math.inf)  # earliest send and reaction time
         self._watched: dict[str, float] = {}
-        self._parked = IndexedHeap()  # watched ones that wait for the common bound
+        self._parked = IndexedHeap()  # watched participants that are blocked by `_common_bound`
 
     def update(self, name: str, earliest_send: float, reaction_time: float) -> None:
-        """Set what a participant reported.
+        """Record a participant's earliest send time and reaction time.
 
         Args:
             earliest_send: earliest virtual time at which it sends if it receives nothing new
@@ -288,7 +331,7 @@ class SafeTimes:
             self._reaction_times.set(name, reaction_time)
 
     def safe_time(self, name: str) -> float:
-        """Return the safe time of `name` as of the last `pop_passed`."""
+        """Return the earliest time a new message can reach `name`, as of the last `pop_passed`."""
         if name == CLOUD:
             return self._safe_time_of_cloud()
         crowd_latency = self._reachability.crowd_latency
@@ -299,18 +342,18 @@ class SafeTimes:
         return min(from_twins, self._earliest_from_cloud())
 
     def watch(self, name: str, t: float) -> None:
-        """Let `pop_passed` return `name` once its safe time is later than `t`."""
+        """Register `name` to be returned by `pop_passed` once its safe time exceeds `t`."""
         self._watched[name] = t
         if self._common_bound() <= t:
             self._parked.set(name, t)
 
     def pop_passed(self) -> list[str]:
-        """Apply all updates, and return the watched participants whose safe time has passed.
+        """Apply all updates, and return the watched participants that can now advance.
 
         They are no longer watched.
         """
         candidates = [self._reachability.twins[position] for position in self._graph.recompute()]
-        # the common bound does not hold for these two
+        # The common bound does not apply to the earliest sender or to the cloud.
         candidates += [self._earliest_sends.peek()[1], CLOUD]
         bound = self._common_bound()
         while self._parked.peek()[0] < bound:
@@ -331,41 +374,44 @@ class SafeTimes:
     # ------------------------------------------------------------------ bounds common to many
 
     def _common_bound(self) -> float:
-        """Return an upper bound of all twins' safe times, except the first sender's in a crowd."""
+        """Return an upper bound on the twins' safe times.
+
+        In a fully connected network, the bound does not apply to the twin that can send first.
+        """
         from_cloud = self._earliest_from_cloud()
         if self._reachability.crowd_latency is None:
             return from_cloud
         return min(self._earliest_sends.peek()[0] + self._reachability.crowd_latency, from_cloud)
 
     def _safe_time_in_crowd(self, name: str, latency: float) -> float:
-        """Return when a message of another twin can arrive at `name`.
+        """Return the earliest arrival of a message at `name` in a fully connected network.
 
-        The first message for everyone comes from the twin that can send first. That twin itself
-        receives one from the second, or an answer to its own message.
+        The twin that can send first bounds all the others. That twin is itself bounded by the
+        second-earliest sender, or by a reply to its own message.
         """
         first, leader = self._earliest_sends.peek()
         if name != leader:
             return first + latency
         second = self._earliest_sends.min_without(leader)
-        answer = first + latency + self._reaction_times.min_without(leader)
-        return min(second, answer) + latency
+        reply = first + latency + self._reaction_times.min_without(leader)
+        return min(second, reply) + latency
 
     def _earliest_from_cloud(self) -> float:
-        """Return when a message of the cloud can arrive at any twin.
+        """Return the earliest time at which a message from the cloud can reach any twin.
 
-        The cloud sends when it planned to, or in answer to the first message of a twin. A path
+        The cloud sends at its planned time, or in reply to the first message from a twin. A path
         through another twin would take longer.
         """
         latency = self._reachability.cloud_latency
         if latency is None:
             return math.inf
         planned, reaction_time = self._cloud
-        answer = self._earliest_sends.peek()[0] + latency + reaction_time
-        return min(planned, answer) + latency
+        reply = self._earliest_sends.peek()[0] + latency + reaction_time
+        return min(planned, reply) + latency
 
     def _safe_time_of_cloud(self) -> float:
         latency = self._reachability.cloud_latency
         if latency is None:
             return math.inf
-        answer = self._earliest_from_cloud() + self._reaction_times.peek()[0]
-        return min(self._earliest_sends.peek()[0], answer) + latency
+        reply = self._earliest_from_cloud() + self._reaction_times.peek()[0]
+        return min(self._earliest_sends.peek()[0], reply) + latency

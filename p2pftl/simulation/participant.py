@@ -29,7 +29,7 @@ MIN_TRAINING_TIME = 1e-6
 
 @dataclass(frozen=True)
 class ParticipantCheckpoint:
-    """Complete state of a peer, with its ledger and the timers and messages that wait for it."""
+    """A peer's complete state, including its ledger and its pending timers and messages."""
 
     peer: PeerCheckpoint
     event_queue: EventQueueState
@@ -37,14 +37,16 @@ class ParticipantCheckpoint:
 
 
 class SimulatedParticipant:
-    """A peer with its event queue. Receipts come without delay, and are always right.
+    """A twin or the cloud, driven by an event queue in virtual time.
+
+    Delivery receipts are immediate and always accurate.
 
     Args:
         speed: compute speed relative to a nominal scanner
 
     Attributes:
         twin: the peer if it is a twin, None for the cloud
-        ledger: that of the twin; the cloud's stays empty
+        ledger: the twin's privacy ledger, or an empty ledger for the cloud
     """
 
     def __init__(
@@ -56,7 +58,8 @@ class SimulatedParticipant:
         self.twin = twin = peer if isinstance(peer, Twin) else None
         ledger = twin.ledger if twin else SimulatedLedger()
         assert isinstance(ledger, SimulatedLedger)
-        self.ledger, self.event_queue = ledger, EventQueue()
+        self.ledger = ledger
+        self.event_queue = EventQueue()
         samples = twin.task.workload(0, twin.get_data()).samples if twin else 0
         self._min_training_time = max(self._compute_time(samples), MIN_TRAINING_TIME)
         self._computed: io.TrainingEnded | None = None  # not yet ended in virtual time
@@ -65,14 +68,14 @@ class SimulatedParticipant:
 
     @property
     def training_ends_at(self) -> float | None:
-        """Virtual end of the local training that has started, None if none is left to compute."""
+        """The virtual end time of the pending local training, None if there is none to run."""
         if self.twin is None or self.twin.started_training is None or self._computed:
             return None
         return self.event_queue.next_time_of(QueueEventKind.TRAINED)
 
     @property
     def state_types(self) -> tuple[type, ...]:
-        """The dataclasses in its checkpoint."""
+        """The dataclass types needed to deserialise this participant's checkpoint."""
         twin = self.twin
         parts = (*twin.exchange.state_types, *twin.attack_hooks.state_types) if twin else ()
         if isinstance(self.peer, Cloud):
@@ -102,9 +105,9 @@ class SimulatedParticipant:
             elif self.twin and self.twin.retired:
                 continue
             elif (up_again := self.simulated_network.next_up_time(self.peer.name, t)) == math.inf:
-                self._feed(t, io.Stop())
+                self._feed(t, io.Stop())  # the outage is permanent
             elif up_again is not None:
-                self.event_queue.push(up_again, kind, content)
+                self.event_queue.push(up_again, kind, content)  # postpone until the outage ends
             elif kind is QueueEventKind.TRAINED:
                 ended = self.compute_training()
                 self._computed = None
@@ -119,7 +122,7 @@ class SimulatedParticipant:
         return self._build_step_result(round_done=self.peer.completed > completed)
 
     def compute_training(self) -> io.TrainingEnded:
-        """Compute the local training that has started, once.
+        """Run the pending local training, or return its cached result.
 
         An executor may call this early, to train several twins in parallel.
         """
@@ -128,13 +131,13 @@ class SimulatedParticipant:
         return self._computed
 
     def save_checkpoint(self) -> ParticipantCheckpoint:
-        """Return the complete state, for `load_checkpoint`."""
+        """Return the participant's complete state, for `load_checkpoint`."""
         return ParticipantCheckpoint(
             self.peer.save_checkpoint(), self.event_queue.save_state(), self.ledger.content
         )
 
     def load_checkpoint(self, saved: ParticipantCheckpoint) -> StepResult:
-        """Continue where `save_checkpoint` was called, and return a step without events.
+        """Restore the participant from a checkpoint, and return a step without events.
 
         Raises:
             CheckpointError: E502 if the state belongs to another model or device
@@ -145,7 +148,7 @@ class SimulatedParticipant:
         return self._build_step_result(round_done=False)
 
     def _feed(self, t: float, first: io.Input) -> None:
-        """Give the peer an input, and then the receipts of the messages that it causes."""
+        """Pass an input to the peer, execute its outputs, and feed back delivery receipts."""
         inputs = deque([first])
         while inputs:
             for output in self.peer.handle(t, inputs.popleft()):
@@ -192,7 +195,7 @@ class SimulatedParticipant:
         name = self.peer.name
         header = send.header
         message = send.message
-        # A round has several messages of an exchange's own kinds, each with its own draws.
+        # Exchange-specific kinds can be sent several times per round, and need independent draws.
         draw = header.incarnation if header.kind in ROUND_KINDS else send.number
         transit = self.simulated_network.simulate_transmission(
             name, header.receiver, header.sent_at, send.size, header.round, draw, send.patience
@@ -231,7 +234,7 @@ class SimulatedParticipant:
         return step
 
     def _bound_next_send(self, upcoming: float) -> tuple[float, float]:
-        """Return `earliest_send` and `reaction_time` of a `StepResult`."""
+        """Return lower bounds on the next send time and on the delay from receiving to sending."""
         twin = self.twin
         if twin is None or twin.exchange.replies_at_once:
             return upcoming, 0.0

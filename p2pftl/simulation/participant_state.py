@@ -1,4 +1,4 @@
-"""What the scheduler knows about each participant, and what it saves in a checkpoint."""
+"""Define the scheduler's per-participant state and its checkpoint format."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ class ParticipantState:
         pending_arrivals: arrival times of messages that it has not processed, sorted
         unacknowledged: arrival times of messages not known to be delivered, by message id
         crashes: scripted crashes still to come
-        incarnation: 1, and one more for each revival
-        revivals: revivals after crashes that were not scripted
-        lost: whether it crashed and could not be revived
+        incarnation: start number, which begins at 1 and increases with each restart
+        revivals: number of restarts after unscripted crashes
+        lost: whether the participant crashed and could not be restarted
     """
 
     step: StepResult
@@ -41,9 +41,9 @@ class ParticipantState:
 
     @property
     def earliest_send(self) -> float:
-        """Earliest virtual time at which it could send if no new message is sent to it.
+        """The earliest virtual time at which the participant can send without new input.
 
-        Its next scripted crash is left out.
+        The next scripted crash is ignored.
         """
         if self.lost:
             return math.inf
@@ -51,15 +51,15 @@ class ParticipantState:
 
     @property
     def next_revival_at(self) -> float:
-        """Virtual time at which it continues after its next scripted crash.
+        """The virtual time at which the participant restarts after its next scripted crash.
 
-        It may then repeat rounds, and send again even if it has ended its last one.
+        It may then repeat rounds, and send again even if it had finished its last round.
         """
         return self.next_crash_at + self.crashes[0].revive_after if self.crashes else math.inf
 
     @property
     def next_crash_at(self) -> float:
-        """Virtual time of its next scripted crash; a twin that is done no longer crashes."""
+        """The virtual time of the next scripted crash. Finished twins do not crash."""
         if not self.crashes or self.lost or self.step.done:
             return math.inf
         return self.crashes[0].at
@@ -71,7 +71,7 @@ class ParticipantState:
 
     @property
     def reaction_time(self) -> float:
-        """Shortest virtual time between receiving a message and sending one because of it."""
+        """The minimum virtual delay between receiving a message and sending a response."""
         return math.inf if self.lost else self.step.reaction_time
 
     @property
@@ -100,10 +100,10 @@ class SchedulerState:
     """Saved state of a paused `Scheduler`; all times are virtual seconds.
 
     Attributes:
-        held: the participants' events that are not released yet, each with its count
+        held: buffered events that have not been emitted yet, with their sequence numbers
         released_until: time before which all events are released
         interval_end: end of the current interval of `pause_every`, 0 without intervals
-        rounds: what `end_after` was called with, None if it was not
+        rounds: the round limit set by `end_after`, None if it was not called
     """
 
     participants: dict[str, SavedParticipant]
@@ -117,5 +117,5 @@ class SchedulerState:
 
 
 def make_last_step(name: str) -> StepResult:
-    """Return the step of a participant that will not advance any more."""
+    """Return an empty step result for a participant that will never advance again."""
     return StepResult(name, (), (), math.inf, math.inf, math.inf, round_done=False, done=False)

@@ -1,4 +1,4 @@
-"""Find and end child processes, so that none outlives a run."""
+"""Find and kill child processes, so that none outlives a run."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """Clean up the processes and files of a run that was killed.
 
-`start_reaper` starts a small process that waits for the end of this one. Whatever this one starts
-inherits an environment variable, by which the reaper finds it even when its parent is gone.
+`start_reaper` starts a small cleanup process, the reaper, that waits for the main process to die.
+All descendants of the main process inherit a marker in an environment variable, by which the reaper
+finds them even after their parent is gone.
 """
 
 from __future__ import annotations
@@ -23,16 +24,16 @@ import psutil
 from p2pftl.simulation import processes
 
 MARKER_VARIABLE = "P2PFTL_RUN"
-POLL_INTERVAL = 0.5  # seconds between two looks at whether the process still lives
+POLL_INTERVAL = 0.5  # seconds between checks that the main process is alive
 KILL_TIMEOUT = 8.0  # seconds after which the reaper gives up on processes that do not end
 
 
 class Reaper:
-    """The reaper of this process; it does nothing if this process ends normally."""
+    """A handle to the helper process that cleans up if the current process is killed."""
 
     def __init__(self) -> None:
         marker = f"{os.getpid()}-{os.urandom(8).hex()}"
-        # another reaper, of a process that started this one, must not find it
+        # Drop an inherited marker, so that an ancestor's reaper does not kill this reaper.
         environment = {key: value for key, value in os.environ.items() if key != MARKER_VARIABLE}
         self._process = subprocess.Popen(
             [sys.executable, "-m", __name__, str(os.getpid()), marker],
@@ -51,14 +52,14 @@ class Reaper:
         return self._process.poll() is None
 
     def remove_folder(self, folder: Path) -> None:
-        """Let `folder` be removed if this process is killed."""
+        """Register `folder` for removal in case this process is killed."""
         self._send("remove", str(folder))
 
     @contextmanager
     def run_module(self, module: str, *arguments: str) -> Iterator[None]:
-        """Let `python -m MODULE ARGUMENTS` run if this process is killed within this block.
+        """Schedule `python -m MODULE ARGUMENTS` in case this process is killed in the block.
 
-        It runs last, when no process of this one is left.
+        The command runs last, after all descendants of this process have been killed.
         """
         self._send("run", module, *arguments)
         try:
@@ -67,7 +68,7 @@ class Reaper:
             self._send("forget", module, *arguments)
 
     def end(self) -> None:
-        """End the reaper without any cleaning."""
+        """Stop the cleanup process without cleaning anything up."""
         self._process.kill()
         self._process.wait()
         assert self._process.stdin is not None
@@ -85,9 +86,9 @@ _reapers: list[Reaper] = []
 
 
 def start_reaper() -> Reaper:
-    """Return the reaper of this process; the first call starts it.
+    """Return the cleanup process, starting it if it is not running.
 
-    Only processes that are started afterwards are ended by it.
+    It kills only processes that are started after it.
     """
     if _reapers and not _reapers[-1].is_running:
         _reapers.pop().end()  # closes its pipe
@@ -103,7 +104,10 @@ def _end_reaper() -> None:
 
 
 def main() -> None:
-    """Wait for the end of a process, then clean up; the arguments are its id and its marker."""
+    """Wait for the parent process to die, then clean up.
+
+    The command-line arguments are the parent's process id and its marker.
+    """
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)  # the process cleans up itself after these
     folders = []
@@ -124,9 +128,9 @@ def main() -> None:
 
 
 def _read_until_end(pid: int) -> bytes:
-    """Return what process `pid`, the parent of this one, has sent when it ends.
+    """Read commands from stdin until the parent process `pid` exits.
 
-    A process that was forked from it may keep the pipe open, so its end is watched as well.
+    A fork of the parent may keep the pipe open, so the parent's process id is also checked.
     """
     received = b""
     while True:

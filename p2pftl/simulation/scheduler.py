@@ -1,11 +1,56 @@
-"""Advance all participants through virtual time, without a global barrier.
+"""Advance all participants through virtual time, in parallel and without a global barrier.
 
-Each participant reports when it could send next. From this the scheduler computes for each receiver
-its safe time: no further message can arrive there earlier (conservative look-ahead after Chandy,
-Misra and Bryant, taken transitively). A participant with an event before its safe time advances at
-once. Events are released in the order (t, participant, count) as soon as no earlier one can follow,
-so the stream and its digest do not depend on the executor, the number of workers or the order of
-arrival.
+A simulated run must give the same result on one core as on a cluster. Processing all events in one
+global order would achieve that, but would train one twin at a time. This module instead implements
+conservative parallel discrete-event simulation: each participant has its own event queue, and
+processes an event only when no earlier message can still arrive. Nothing is computed speculatively.
+Unlike in Chandy and Misra's algorithm, the bounds are computed centrally, so participants exchange
+no null messages.
+
+Terms:
+
+- *Participant*: a twin or the cloud. An *executor* hosts them, in this process or in Ray actors.
+- *Virtual time*: simulated seconds, independent of how long the computation really takes.
+- *Step*: one advance of a participant. Its `StepResult` holds the logged events, the sent messages,
+  and a lower bound on the time of the next send.
+- *Safe time*: the earliest time at which a message that has not been sent yet can reach a
+  participant. `lookahead` computes it from those bounds and the minimum link latencies.
+- *Held event*: a logged event that is buffered because an earlier one may still be reported.
+- *Scripted*: planned by the scenario, as opposed to a real failure of a process.
+
+The main loop advances every idle participant that can make progress, waits for the executor's
+reports, updates the safe times, and yields the held events whose order is final.
+
+For example, take three fully connected twins with a latency of 1. Each is training, and cannot send
+before its training ends:
+
+    twin   training ends   safe time         decision
+    A      10              10.5 + 1 = 11.5   advance
+    B      10.5            10 + 1 = 11       advance
+    C      20              10 + 1 = 11       wait
+
+A and B run in parallel, because neither can affect the other's next event. C waits, because a
+message from A could arrive at 11. If B reports first, its events at 10.5 are held until A has
+reported its events at 10.
+
+Invariants:
+
+- A participant processes only events strictly before all of: its safe time, the arrival time of any
+  message still in transit to it, the next scripted crash of itself or of a participant that it can
+  send to, and the time of a pause.
+- Events are yielded in the order (time, participant, sequence number). The event stream and its
+  digest therefore do not depend on the executor, the number of workers or the order of reports.
+- When the run is paused, no step is running and no message is in transit between processes, so the
+  participants' states form a consistent checkpoint.
+
+An unscripted crash breaks reproducibility and is listed in `degraded`. The participant restarts
+from its last saved state, at most `MAX_REVIVALS` times.
+
+References:
+
+- Chandy and Misra, "Distributed simulation: a case study in design and verification of distributed
+  programs", 1979. https://doi.org/10.1109/TSE.1979.230182
+- Fujimoto, "Parallel discrete event simulation", 1990. https://doi.org/10.1145/84537.84545
 """
 
 from __future__ import annotations
@@ -40,23 +85,23 @@ MAX_REVIVALS = 3
 
 
 class Scheduler:
-    """Advance an executor through virtual time; iterating over it yields the events in order.
+    """Runs a simulation when iterated, yielding its events in virtual-time order.
 
     Args:
-        executor: carries the participants, which have been started
+        executor: hosts the participants, which must already be started
         scripted: incident events that are known before the start
         max_held: number of held events above which participants far ahead have to wait
-        pause_requested: asked again and again; once it returns True the iteration ends at one
-            virtual time that all participants have reached, and `paused` is True. Iterating again
-            continues the run.
-        pause_every: virtual seconds after which the iteration ends in the same way, at times that
-            depend on nothing but the run; `interval_ended` is then True
-        saved: `save_state` of the scheduler whose run continues; `first_steps` are then those of
-            the restored participants
+        pause_requested: polled during the run. Once it returns True, all participants advance to a
+            common virtual time, the iteration ends, and `paused` is True. Iterating again resumes
+            the run.
+        pause_every: interval between automatic pauses, in virtual seconds. Their times are
+            deterministic, and `interval_ended` is True during such a pause.
+        saved: result of `save_state` to resume from. `first_steps` must then come from the restored
+            participants.
 
     Attributes:
         paused: whether the iteration ended before the run did
-        degraded: what was lost without being scripted, in words
+        degraded: descriptions of unscripted crashes and lost messages
         finished_at: virtual time at which the last twin was done or lost
         latest_event_at: latest virtual time of any event so far
     """
@@ -103,7 +148,7 @@ class Scheduler:
         self._active = {name for name in self.names if name != CLOUD}
         self._advancing = 0
         self._in_flight: Counter[str] = Counter()
-        self._dead: list[str] = []  # participants to revive once no one is advancing
+        self._dead: list[str] = []  # participants to restart once no step is running
         self._crashing_names = [name for name in self.names if self.participants[name].crashes]
         self._crashes: dict[str, float] = {}  # time of each next crash, as last processed
         self._crashes_nearby = self._find_crashes_nearby()
@@ -138,7 +183,7 @@ class Scheduler:
             yield from self.remaining()
 
     def remaining(self) -> Iterator[Event]:
-        """Yield the events still held, at the end of the run or after an interruption.
+        """Yield the remaining buffered events, at the end of the run or after an interruption.
 
         Scripted incidents after the end of the run are left out.
         """
@@ -154,13 +199,13 @@ class Scheduler:
         return self._find_release_time() >= self._interval_end
 
     def end_after(self, rounds: int) -> None:
-        """Change the number of rounds of a paused run; no twin may have completed as many."""
+        """Set a paused run's total rounds, which must exceed every twin's completed rounds."""
         self._rounds = rounds
         twins = [name for name, state in self.participants.items() if not state.lost]
         self.executor.end_after([name for name in twins if name != CLOUD], rounds)
 
     def save_state(self) -> SchedulerState:
-        """Return what another scheduler needs to continue a paused run."""
+        """Return the state needed to resume a paused run in a new scheduler."""
         participants = {
             name: SavedParticipant(
                 crashed=len(self.simulated_network.crashes(name)) - len(state.crashes),
@@ -189,20 +234,23 @@ class Scheduler:
         for name, known in saved.participants.items():
             state = living.get(name) or ParticipantState(make_last_step(name))
             state.crashes = list(self.simulated_network.crashes(name))[known.crashed :]
-            state.incarnation, state.revivals = known.incarnation, known.revivals
-            state.event_count, state.lost = known.event_count, known.lost
+            state.incarnation = known.incarnation
+            state.revivals = known.revivals
+            state.event_count = known.event_count
+            state.lost = known.lost
             state.last_event_at = known.last_event_at
             self.participants[name] = state
         for count, event in saved.held:
             self._held.add(event, count)
         self.degraded = list(saved.degraded)
-        self.finished_at, self.latest_event_at = saved.finished_at, saved.latest_event_at
+        self.finished_at = saved.finished_at
+        self.latest_event_at = saved.latest_event_at
         self._interval_end = saved.interval_end
 
-    def _is_paused(self) -> bool:
-        """Lead all participants to one virtual time, and return whether they have reached it.
+    def _try_to_pause(self) -> bool:
+        """Work towards a pending pause, and return whether all participants have reached it.
 
-        First all steps under way end. Then the participants behind the latest event catch up.
+        First the running steps finish. Then the participants behind the latest event catch up.
         """
         no_pause = self._pause_at == math.inf and not self._draining
         if no_pause or self._advancing or self._in_flight:
@@ -220,23 +268,26 @@ class Scheduler:
     # ------------------------------------------------------------------ advancing participants
 
     def _dispatch(self) -> bool:
-        """Advance every participant that may; return False when nothing is left to do."""
+        """Start a step for each participant that can advance, returning False at a pause or end."""
+        # Restart dead participants, but only once all running steps have finished.
         if self._dead:
             if self._advancing:
                 return True
-            self._revive_dead()
+            self._restart_dead()
         self._process_changes()
-        if self._is_paused():
+        if self._try_to_pause():
             return False
         if self._draining:
             return True
         self._drop_crashes_if_done()
         self._candidates.update(dict.fromkeys(self._safe_times.pop_passed()))
+        # Execute the scripted crashes that are due. One crash can unblock another.
         while crashing := [name for name in self._crashing_names if self._may_crash(name)]:
             for name in crashing:
                 self._crash(name)
             self._process_changes()
             self._candidates.update(dict.fromkeys(self._safe_times.pop_passed()))
+        # Wake the participants that were waiting for the event buffer to shrink.
         time_limit = self._held.update_time_limit(self._earliest_events.peek()[0])
         while self._beyond_limit.peek()[0] <= time_limit and self._beyond_limit.peek()[1]:
             name = self._beyond_limit.peek()[1]
@@ -248,19 +299,20 @@ class Scheduler:
         self._candidates.clear()
         if self._advancing or self._in_flight:
             return True
+        # Nothing is running, so the run is finished, paused or deadlocked.
         waiting = [
             name for name, state in self.participants.items() if state.next_event_at < math.inf
         ]
         # a scripted crash may have been all that was left before the pause
-        if waiting and not self._is_paused():
+        if waiting and not self._try_to_pause():
             raise RuntimeError(
-                f"virtual time stands still: {', '.join(waiting)} wait for each other; please"
+                f"the simulation is deadlocked: {', '.join(waiting)} wait for each other; please"
                 " report this scenario"
             )
         return False
 
     def _advance_if_safe(self, name: str, time_limit: float) -> None:
-        """Advance `name` if it may; otherwise check again when what it waits for has changed."""
+        """Advance a participant if its next event is safe, or arrange to check again later."""
         state = self.participants[name]
         next_event_at = state.next_event_at
         if state.advancing_until is not None or next_event_at == math.inf:
@@ -282,7 +334,7 @@ class Scheduler:
             self._safe_times.watch(name, next_event_at)
 
     def _process_changes(self) -> None:
-        """Update all bookkeeping for the participants that changed."""
+        """Refresh the time bounds and active status of the participants that changed."""
         changed = self._changed
         self._changed = {}
         for name in changed:
@@ -312,11 +364,12 @@ class Scheduler:
         self._collect(state, step)
 
     def _set_idle(self, state: ParticipantState) -> None:
-        self._advancing -= state.advancing_until is not None
+        if state.advancing_until is not None:
+            self._advancing -= 1
         state.advancing_until = None
 
     def _collect(self, state: ParticipantState, step: StepResult) -> None:
-        """Take the events and messages out of a step."""
+        """Buffer a step's events, and register its messages with their receivers."""
         self._changed[step.name] = None
         for event in step.events:
             state.event_count += 1
@@ -357,9 +410,9 @@ class Scheduler:
     # ------------------------------------------------------------------ crashes
 
     def _find_crashes_nearby(self) -> dict[str, list[ParticipantState]]:
-        """Return for each participant those whose scripted crashes it must not advance past.
+        """Map each participant to the participants whose scripted crashes it must wait for.
 
-        These are itself and the participants that it can send to.
+        These are the participant itself and its possible receivers.
         """
         nearby: dict[str, list[ParticipantState]] = {}
         for name in self._crashing_names:
@@ -368,7 +421,7 @@ class Scheduler:
         return nearby
 
     def _drop_crashes_if_done(self) -> None:
-        """Drop the remaining crashes, those of the cloud, once every twin is done."""
+        """Cancel the cloud's remaining scripted crashes once every twin has finished."""
         if self._crashing_names and not self._active:
             for name in self._crashing_names:
                 self.participants[name].crashes.clear()
@@ -378,11 +431,11 @@ class Scheduler:
             self._process_changes()
 
     def _may_crash(self, name: str) -> bool:
-        """Return whether nothing can happen to `name` any more before its next scripted crash.
+        """Return whether a participant's next scripted crash can be executed now.
 
-        It must be idle, no message may reach it earlier, and all it has sent must have left its
-        process. The cloud crashes only if some twin is not done by then, so all participants have
-        to reach that time first.
+        The participant must be idle, no earlier message may still reach it, and all its sent
+        messages must have been delivered. The cloud crashes only if a twin is still running at that
+        time, so all participants must reach that time first.
         """
         state = self.participants[name]
         if (
@@ -407,7 +460,7 @@ class Scheduler:
             state.event_count,
         )
         self.executor.kill(name)
-        self._revive(name, crash.at + crash.revive_after)
+        self._restart(name, crash.at + crash.revive_after)
 
     def _handle_died(self, report: ParticipantsDied) -> None:
         self._expect_unreported_messages(report.names)
@@ -422,10 +475,10 @@ class Scheduler:
                 self._dead.append(name)
 
     def _expect_unreported_messages(self, senders: Iterable[str]) -> None:
-        """Let the receivers of dead participants advance once more than they need to.
+        """Schedule an extra step for each possible receiver of a dead participant's messages.
 
-        A message may have arrived there though its sender died before it reported the step. The
-        receiver then reports when it will process the message, at its safe time at the earliest.
+        A message may have arrived although its sender died before reporting it. The extra step, at
+        the receiver's safe time, makes the receiver report when it will process that message.
         """
         # links go both ways
         for receiver in {peer for name in senders for peer in self._reachability.senders(name)}:
@@ -433,12 +486,12 @@ class Scheduler:
                 insort(self.participants[receiver].pending_arrivals, safe_time)
                 self._changed[receiver] = None
 
-    def _revive_dead(self) -> None:
-        """Revive participants whose process died unscripted, from their last saved states.
+    def _restart_dead(self) -> None:
+        """Restart participants whose process died unexpectedly, from their last saved states.
 
-        They continue at their earliest possible send, so that no message arrives earlier than the
-        safe times of the others allow. Those that would not have sent again continue after all
-        events; the others may advance without limit then, so they must have stopped before.
+        Each resumes at its earliest possible send time, so that its messages respect the others'
+        safe times. A participant that would not have sent again resumes at the latest event so far.
+        It placed no bound on the others, so all their steps must finish before this call.
         """
         dead = self._dead
         self._dead = []
@@ -453,24 +506,24 @@ class Scheduler:
             state.crashes = [crash for crash in state.crashes if crash.at >= at]
             state.revivals += 1
             if state.revivals > MAX_REVIVALS:
-                self._lose(name, at, "it died again and again")
+                self._mark_lost(name, at, "its process crashed repeatedly")
             else:
-                self._revive(name, at)
+                self._restart(name, at)
 
-    def _revive(self, name: str, at: float) -> None:
+    def _restart(self, name: str, at: float) -> None:
         state = self.participants[name]
         state.incarnation += 1
         try:
             step = self.executor.revive(name, state.incarnation, at)
         except P2pftlError as error:
-            self._lose(name, at, error.problem)
+            self._mark_lost(name, at, error.problem)
             return
         state.step = step
         self._collect(state, step)
         if self._rounds is not None and name != CLOUD:
             self.executor.end_after([name], self._rounds)
 
-    def _lose(self, name: str, at: float, reason: str) -> None:
+    def _mark_lost(self, name: str, at: float, reason: str) -> None:
         state = self.participants[name]
         state.lost = True
         self._changed[name] = None
@@ -490,13 +543,13 @@ class Scheduler:
         return self._earliest_events.peek()[0] if self.participants else 0.0
 
     def _release_events(self) -> Iterator[Event]:
-        """Yield the held events that no earlier one can precede any more."""
+        """Yield the buffered events that can no longer be preceded by an earlier event."""
         release_time = self._find_release_time()
         while self._held.first_time < release_time:
             yield from self._pop_event()
 
     def _pop_event(self) -> Iterator[Event]:
-        """Yield the first held event, unless it is an incident after the last twin has ended."""
+        """Yield the earliest buffered event, skipping incidents after the last twin finished."""
         count, event = self._held.pop()
         if count != SCRIPTED or self._active or event.t <= self.finished_at:
             self.latest_event_at = max(self.latest_event_at, event.t)

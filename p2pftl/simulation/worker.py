@@ -1,4 +1,4 @@
-"""Run a group of participants in one process, under either executor."""
+"""Run a group of participants in one process, for the local or the Ray executor."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class ParticipantBuilder(Protocol):
 def split_private_keys(
     build: ParticipantBuilder,
 ) -> tuple[ParticipantBuilder, Mapping[str, PrivateKeys]]:
-    """Return a builder without private keys, which all processes may get, and these keys.
+    """Split a participant builder into a shareable copy and its private keys.
 
     A builder with keys is a dataclass whose field `keys` is a `KeyStore`.
     """
@@ -58,11 +58,11 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class ModelQuery(Generic[T]):
-    """Computes something in the process of a twin.
+    """A function to evaluate on a twin's models, inside the twin's process.
 
     Attributes:
-        compute: gets the twin's task, one of its models and its present data
-        with_best: whether it is called for the best model too, after the last one
+        compute: called with the twin's task, a parameter vector and the twin's current data
+        with_best: whether to evaluate the best model too, after the final model
     """
 
     compute: Callable[[Task, Vector, CurrentData], T]
@@ -75,10 +75,10 @@ AdvanceOrder = tuple[str, float]
 
 @dataclass(frozen=True)
 class MemberCheckpoint:
-    """What a worker saves about one of its participants.
+    """The checkpoint of one participant in a worker.
 
     Attributes:
-        revival: the state from which it is revived, None if no crash is scripted
+        revival: the state to restart from after a crash, None if no crash is scripted
         unsaved: number of rounds completed since that state was saved
     """
 
@@ -90,17 +90,16 @@ class MemberCheckpoint:
 class Worker:
     """Runs participants in one process and saves their states.
 
-    A step ends when local training begins, before it is computed: its end in virtual
-    time is known already, so that other participants can advance meanwhile. The next step computes
-    it.
+    A step ends when local training begins, before the training is computed. Its virtual end time is
+    already known, so other participants can advance in the meantime. The training is computed by
+    the next step at the latest.
 
-    A state is saved after a round, as often as the checkpoint store says, and at the end.
+    A participant's state is saved every `store.every` rounds and when it finishes.
 
     Args:
-        short_training_time: if the last training runs of all members took less than this
-            together, in seconds, and the pace is synchronous, local training is computed in the
-            step that begins it. This takes one call per round instead of two, but reports the
-            previous round later.
+        short_training_time: threshold in seconds. In synchronous runs, if training all members is
+            estimated to take less, training is computed in the step that begins it. This needs one
+            call per round instead of two, but reports the previous round later.
     """
 
     def __init__(
@@ -119,7 +118,7 @@ class Worker:
         self._training_times: dict[str, float] = {}  # seconds of the last one, by participant
 
     def add_private_keys(self, private: Mapping[str, PrivateKeys]) -> None:
-        """Give the builder the keys of the participants that it is to build here."""
+        """Give the participant builder the private keys of this worker's participants."""
         if private:
             cast(Any, self.build_participant).keys.private.update(private)
 
@@ -140,9 +139,9 @@ class Worker:
         return steps
 
     def save_checkpoint(self, file: Path) -> dict[str, str]:
-        """Write the complete states of all members to `file`, and return its name for each.
+        """Write all participants' states to `file`, and map each participant to the file name.
 
-        The state from which a member is revived is saved with it only if a crash is scripted.
+        A participant's restart state is included only if it has a scripted crash.
 
         Raises:
             CheckpointError: E509, if the file cannot be written
@@ -159,7 +158,7 @@ class Worker:
         return dict.fromkeys(content, file.name)
 
     def load_checkpoint(self, names: Iterable[str], files: Mapping[str, Path]) -> list[StepResult]:
-        """Build the participants `names` as they were, and return their steps.
+        """Restore the given participants from a checkpoint, and return their first steps.
 
         Args:
             files: for each participant the file that `save_checkpoint` wrote, maybe in another
@@ -196,6 +195,7 @@ class Worker:
         if step.round_done and not step.done and step.next_event_at < until:
             step = _join_steps(step, self._advance(name, until))
         twin = self._note_started_training(name)
+        # Run a short training immediately, which saves a round trip to the scheduler.
         if (
             twin is not None
             and twin.settings.pace.lockstep
@@ -208,7 +208,7 @@ class Worker:
         return step
 
     def _note_started_training(self, name: str) -> Twin | None:
-        """Note when the local training of twin `name` ends; return None if none has started."""
+        """Record the end time of a twin's pending training, and return the twin (else None)."""
         member = self.members[name]
         if (ends_at := member.training_ends_at) is None:
             return None
@@ -217,7 +217,7 @@ class Worker:
 
     @property
     def next_started_training(self) -> str:
-        """Participant to train next: the one whose training ends first; "" if none."""
+        """The participant whose pending training ends first in virtual time, or ""."""
         return min(
             self._started_trainings,
             key=lambda name: (self._started_trainings[name], name),
@@ -226,10 +226,10 @@ class Worker:
 
     def _advance(self, name: str, until: float) -> StepResult:
         member = self.members[name]
-        booked = member.ledger.content
+        ledger_before = member.ledger.content
         step = member.advance(until)
-        self.store.save_privacy(member.peer, step.events)  # before its messages leave
-        if member.ledger.content is not booked:
+        self.store.save_privacy(member.peer, step.events)  # before the step's messages are sent
+        if member.ledger.content is not ledger_before:
             self.store.save_ledger(name, member.ledger.content)
         unsaved = self._unsaved.get(name, 0) + step.round_done
         if unsaved >= self.store.every or (unsaved and step.done):
@@ -239,13 +239,14 @@ class Worker:
         return step
 
     def train_locally(self, name: str) -> None:
-        """Compute the local training that `name` has begun."""
+        """Run a participant's pending local training, and record how long it took."""
         del self._started_trainings[name]
         started_at = time.monotonic()
         self.members[name].compute_training()
         self._training_times[name] = time.monotonic() - started_at
 
     def post(self, envelope: Envelope) -> None:
+        """Queue a message for its receiver, which must be in this worker."""
         self.members[envelope.receiver].post(envelope)
 
     def post_all(self, envelopes: Iterable[Envelope]) -> None:
@@ -255,10 +256,10 @@ class Worker:
                 self.post(envelope)
 
     def revive(self, name: str, incarnation: int, at: float) -> StepResult:
-        """Build `name` again from its last saved state, and return its first step.
+        """Restart a participant from its last saved state, and return its first step.
 
         Args:
-            incarnation: its new incarnation, higher than the last
+            incarnation: the participant's new start number, higher than the previous one
             at: virtual time at which it continues
 
         Raises:
@@ -273,7 +274,7 @@ class Worker:
         return member.begin(at)
 
     def end_after(self, names: Iterable[str], rounds: int) -> None:
-        """Change the number of rounds of the twins `names`."""
+        """Set the total number of rounds for the given twins."""
         for name in names:
             self._get_twin(name).end_after(rounds)
 
@@ -301,7 +302,7 @@ class Worker:
 
 
 def query_twin_models(twin: Twin, query: ModelQuery[T]) -> list[T]:
-    """Call `query` with a twin's last model, and with its best one if it has one."""
+    """Evaluate `query` on a twin's final model and, if requested and available, its best."""
     last = twin.vector
     best = twin.best_vector if query.with_best else None
     data = twin.get_data()
@@ -312,13 +313,13 @@ def query_twin_models(twin: Twin, query: ModelQuery[T]) -> list[T]:
 
 
 def convert_error(subject: str, error: Exception) -> P2pftlError:
-    """Return an error that names `subject` and the place in our code, and nothing of the data."""
+    """Convert an exception to a P2pftlError with a code location but no patient data."""
     if isinstance(error, P2pftlError):
         return error
     if known := explain_out_of_memory(error):
         return known
     if isinstance(error, FileNotFoundError):
-        problem = f"{subject}: a file of its studies is not there"
+        problem = f"{subject}: a data file was not found"
         return DataError(codes.DATA_NOT_FOUND, problem, where=locate_error(error))
     return P2pftlError(
         codes.TWIN_FAILED,
@@ -328,7 +329,7 @@ def convert_error(subject: str, error: Exception) -> P2pftlError:
 
 
 def _join_steps(first: StepResult, second: StepResult) -> StepResult:
-    """Return two consecutive steps of a participant as one."""
+    """Merge two consecutive step results of a participant."""
     return replace(
         second,
         events=first.events + second.events,

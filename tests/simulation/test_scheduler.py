@@ -346,7 +346,7 @@ def test_scheduler_drops_twin_after_max_restarts_and_others_finish(
         range(1, MAX_REVIVALS + 2)
     )
     assert [(event.twin, event.reason) for event in outcome.of(facts.TwinLost)] == [
-        ("ct-03", "it died again and again")
+        ("ct-03", "its process crashed repeatedly")
     ]
     assert {event.twin for event in outcome.of(facts.TwinDone)} == set(run.settings.everyone) - {
         "ct-03"

@@ -1,11 +1,11 @@
-"""Ray actor that hosts a worker and its participants.
+"""Host a worker and its participants in a Ray actor.
 
-One thread runs the participants; others receive orders and messages, send messages and report to
-the driver.
+One thread runs the participants. Other threads receive advance requests ("orders") and messages,
+send messages, and return step reports ("news") to the driver.
 
-Calls are batched: each brings all orders, messages or news of the last BATCH_DELAY seconds. A
-message counts as delivered as soon as it is in the actor of its receiver, even while that one
-trains: the receiver gets it before its next step, and its event queue puts all events in order.
+Calls are batched over BATCH_DELAY seconds. A message counts as delivered once it reaches the
+receiver's actor, even if the receiver is training. The receiver gets the message before its next
+step, and its event queue restores the order of events.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ from p2pftl.twin.security.keys import PrivateKeys
 
 T = TypeVar("T")
 
-BATCH_DELAY = 0.004  # seconds that news and messages wait for more of them while a step runs
+BATCH_DELAY = 0.004  # seconds for which reports and messages are batched while a step runs
 NO_ACTOR = -1  # actor number of a participant whose process has died
 SHORT_TRAINING_TIME = 0.1  # seconds, see `Worker`
 MAX_INLINE_BYTES = 100_000  # larger payloads go through Ray's object store
@@ -56,9 +56,9 @@ MAX_INLINE_BYTES = 100_000  # larger payloads go through Ray's object store
 
 @dataclass(frozen=True)
 class _StagedStore(CheckpointStore):
-    """Holds back saved states until the driver knows of the rounds before them.
+    """A checkpoint store that delays writes until the driver has the preceding reports.
 
-    Otherwise a revived twin could continue after a round that is missing in the events.
+    Otherwise a restarted twin could resume after a round that is missing from the event log.
 
     Attributes:
         staged: states that are not on disk yet, by participant
@@ -70,7 +70,7 @@ class _StagedStore(CheckpointStore):
         self.staged[name] = state
 
     def take(self) -> dict[str, bytes | memoryview]:
-        """Return the staged states and forget them."""
+        """Remove and return the states that are waiting to be written."""
         states = dict(self.staged)
         self.staged.clear()
         return states
@@ -87,18 +87,18 @@ class _StagedStore(CheckpointStore):
 
 @dataclass
 class _Outbox:
-    """News, messages and states that wait to be passed on.
+    """An actor's buffered reports, messages and participant states.
 
     Attributes:
-        steps: completed steps, for the next news
-        received: messages that have arrived, for the next news
+        steps: completed steps, for the next report
+        received: messages that have arrived, for the next report
         failed: see `StepReports`
         outgoing: (actor number, message) to send to other actors
-        refused: messages of dead senders that must not be received any more
-        states: states to save when the driver knows of `steps`
-        reported_states: states to save when the driver asks for more news: it has the last ones
-        last_received: `received` of the last news
-        since: time of the oldest entry, monotonic seconds; 0 without any
+        refused: messages from dead senders that were declared lost and must be dropped
+        states: states to save once the driver has received `steps`
+        reported_states: states to save at the driver's next poll, which confirms the last report
+        last_received: `received` of the last report
+        since: time of the oldest entry in monotonic seconds, 0 if there is none
     """
 
     steps: list[ActorStep] = field(default_factory=list)
@@ -139,8 +139,8 @@ class WorkerActor:
         self._actors: dict[int, Any] = {}
         self._actor_numbers: dict[str, int] = {}
         self._jobs: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
-        self._working = 0  # steps that are ordered and not completed
-        self._waiting = 0  # those of them that have not begun
+        self._working = 0  # requested steps that have not completed
+        self._waiting = 0  # requested steps that have not begun
         self._outbox = _Outbox()
         self._change = threading.Condition()
         for loop in (self._run_jobs, self._send_outgoing):
@@ -162,7 +162,7 @@ class WorkerActor:
         )
 
     def import_torch(self) -> None:
-        """Import what learning needs, before the participants are known."""
+        """Start importing PyTorch in the background, before the participants are built."""
         from p2pftl.learning.torch_setup import prepare_torch
 
         def act() -> None:
@@ -172,8 +172,8 @@ class WorkerActor:
         self._jobs.put(lambda: self._report_failure("torch", act))
 
     def call(self, function: Callable[[], T]) -> T | ActorFailure:
-        """Call a function that needs torch."""
-        return self._run_in_worker(lambda: _catch_errors("a question", function))
+        """Call a function that needs PyTorch in the worker thread, and return its result."""
+        return self._run_in_worker(lambda: _catch_errors("a call in the worker process", function))
 
     def begin(
         self,
@@ -189,14 +189,17 @@ class WorkerActor:
         """Start participants, and return their first steps.
 
         Args:
-            run: number of the driver's start; everything from earlier ones is dropped
-            private_keys: their keys, and no others
-            checkpoint: continue from there; None: begin at virtual time 0
+            run: number of the executor's `start` call. State from earlier calls is dropped.
+            private_keys: the private keys of these participants only
+            checkpoint: checkpoint to resume from, or None to begin at virtual time 0
         """
 
         def act() -> list[StepResult] | ActorFailure:
             with self._change:
-                self._run, self._number, self._outbox, self._version = run, number, _Outbox(), -1
+                self._run = run
+                self._number = number
+                self._outbox = _Outbox()
+                self._version = -1
                 self._store = staged = _StagedStore(store.folder, store.every, store.privacy_folder)
                 self._worker = worker = Worker(build_participant, staged, SHORT_TRAINING_TIME)
             worker.add_private_keys(private_keys)
@@ -227,7 +230,7 @@ class WorkerActor:
         incarnation: int,
         at: float,
     ) -> StepResult | ActorFailure:
-        """Revive a participant here, beside those that were revived here before."""
+        """Restart a participant in this actor, keeping any participants already hosted."""
 
         def act() -> StepResult | ActorFailure:
             with self._change:
@@ -243,7 +246,7 @@ class WorkerActor:
         return self._run_in_worker(act)
 
     def move(self, moves: RoutingUpdate) -> None:
-        """Update the actors of other participants."""
+        """Update the routing table that maps participants to actors."""
         with self._change:
             if moves.version > self._version:
                 self._version = moves.version
@@ -253,7 +256,7 @@ class WorkerActor:
     # ------------------------------------------------------------------ orders, messages, news
 
     def order(self, orders: Iterable[AdvanceOrder], moves: RoutingUpdate | None = None) -> None:
-        """Let participants advance, one after the other."""
+        """Queue requests to advance participants, which the worker thread runs in order."""
         if moves is not None:
             self.move(moves)
         with self._change:
@@ -265,7 +268,7 @@ class WorkerActor:
     def news(
         self, orders: Iterable[AdvanceOrder], moves: RoutingUpdate | None = None
     ) -> StepReports:
-        """Take orders, and return the next news as soon as there are any."""
+        """Queue advance requests, then block until there is a report for the driver."""
         self.order(orders, moves)
         self.save_reported_states()
         with self._change:
@@ -274,13 +277,15 @@ class WorkerActor:
             news = StepReports(
                 self._run, tuple(outbox.steps), tuple(outbox.received), outbox.failed
             )
-            outbox.steps, outbox.received, outbox.last_received = [], [], news.received
+            outbox.steps = []
+            outbox.received = []
+            outbox.last_received = news.received
             outbox.reported_states |= outbox.states
             outbox.states = {}
             return news
 
     def save_reported_states(self) -> None:
-        """Save the states after the rounds that the driver knows of."""
+        """Write the participant states whose rounds have been reported to the driver."""
         with self._saving:  # the caller may end the process as soon as this returns
             with self._change:
                 store = self._store
@@ -289,7 +294,7 @@ class WorkerActor:
             self._report_failure(", ".join(states), lambda: store.write(states))
 
     def _has_news(self) -> bool:
-        """Return whether there is something to report now.
+        """Return whether a step, failure or delivery is ready to report to the driver.
 
         Received messages are not reported while steps wait to begin: the receivers are in this
         actor, so their own steps would wait behind these.
@@ -298,10 +303,10 @@ class WorkerActor:
         return bool(outbox.steps or outbox.failed or (outbox.received and not self._waiting))
 
     def post(self, run: int, envelopes: Sequence[tuple[Envelope, int]], *payloads: Any) -> None:
-        """Receive messages.
+        """Receive messages from another actor.
 
         Args:
-            run: number of the start that they belong to
+            run: number of the executor's `start` call that the messages belong to
             envelopes: messages without payload, each with the index of its payload
         """
         with self._change:
@@ -314,7 +319,7 @@ class WorkerActor:
             self._change.notify_all()
 
     def find_received(self, message_ids: Sequence[MessageId]) -> list[MessageId]:
-        """Return which messages of a dead sender have arrived; refuse the others from now on."""
+        """Return which messages from a dead sender have arrived, and drop any later arrivals."""
         with self._change:
             received = {
                 envelope_id
@@ -323,8 +328,8 @@ class WorkerActor:
             self._outbox.refused.update(set(message_ids) - received)
             return [envelope_id for envelope_id in message_ids if envelope_id in received]
 
-    # The next three are called while no participant advances. They do not wait for the worker's
-    # thread, which may be computing a long local training.
+    # The methods below are called while no participant advances. `save_checkpoint`, `vector` and
+    # `best_vector` do not wait for the worker thread, which may be busy with local training.
 
     def save_checkpoint(self, file: Path) -> dict[str, str] | ActorFailure:
         """Write the complete states of all participants in this actor to `file`."""
@@ -342,11 +347,11 @@ class WorkerActor:
         return _catch_errors("a checkpoint", act)
 
     def end_after(self, names: Sequence[str], rounds: int) -> ActorFailure | None:
-        """Change the number of rounds of the twins `names`."""
+        """Set the total number of rounds for the given twins."""
         worker = self._worker
         assert worker is not None
         return self._run_in_worker(
-            lambda: _catch_errors("the last round", lambda: worker.end_after(names, rounds))
+            lambda: _catch_errors("setting the last round", lambda: worker.end_after(names, rounds))
         )
 
     def vector(self, name: str) -> Vector | ActorFailure:
@@ -372,7 +377,7 @@ class WorkerActor:
     # ------------------------------------------------------------------ the worker's thread
 
     def _run_jobs(self) -> None:
-        """Run jobs in order; when idle, compute any local training that has started."""
+        """Run queued jobs in order, and run pending local training while the queue is empty."""
         while True:
             fitting = self._worker.next_started_training if self._worker else ""
             try:
@@ -387,6 +392,7 @@ class WorkerActor:
         return results.get()
 
     def _advance(self, name: str, until: float) -> None:
+        """Deliver buffered messages, advance one participant, and queue its step report."""
         worker = self._worker
         assert worker is not None
         with self._change:
@@ -402,7 +408,7 @@ class WorkerActor:
                 worker.post_all(incoming)
                 step = worker.advance(name, until)
                 log_events(name, step.events)
-                if step.done:  # its saved model must not be older than the news that it is done
+                if step.done:  # save the final model before reporting that the twin is done
                     with self._change:
                         self._outbox.reported_states |= self._store.take()
                     self.save_reported_states()
@@ -423,7 +429,7 @@ class WorkerActor:
             self._worker.train_locally(name)
 
     def _report_failure(self, subject: str, act: Callable[[], T]) -> T | None:
-        """Call `act`, and return its result; an error is reported with the next news.
+        """Return the result of `act`, or queue its error for the driver and return None.
 
         Args:
             act: called without arguments
@@ -437,7 +443,7 @@ class WorkerActor:
         return None
 
     def _dispatch_step(self, step: StepResult) -> None:
-        """Put the messages of a step where they go, and the step into the next news."""
+        """Route a step's messages to their actors, and queue the step for the next report."""
         numbers = tuple(
             self._actor_numbers.get(envelope.receiver, NO_ACTOR) for envelope in step.envelopes
         )
@@ -468,7 +474,7 @@ class WorkerActor:
             self._report_failure("sending messages", lambda: _send_messages(run, actors, outgoing))  # noqa: B023
 
     def _wait_for_batch(self, is_ready: Callable[[], bool]) -> None:
-        """Wait until `is_ready`, and while steps run up to BATCH_DELAY seconds longer for more."""
+        """Wait until `is_ready()`, then up to BATCH_DELAY longer if steps are still running."""
         while not is_ready():
             self._change.wait()
         until = (self._outbox.since or time.monotonic()) + BATCH_DELAY
@@ -480,7 +486,7 @@ class WorkerActor:
 def _send_messages(
     run: int, actors: Mapping[int, Any], outgoing: Sequence[tuple[int, Envelope]]
 ) -> None:
-    """Send messages to actors; receivers of one large payload share one object of Ray's store."""
+    """Send messages to actors, putting each large payload into Ray's object store once."""
     stored: dict[int, ray.ObjectRef[object]] = {}
     for number in sorted({number for number, _ in outgoing}):
         envelopes = [envelope for receiver, envelope in outgoing if receiver == number]
@@ -499,7 +505,7 @@ def _send_messages(
 
 
 def _catch_errors(subject: str, act: Callable[[], T]) -> T | ActorFailure:
-    """Return the result of `act`, or its error as `convert_error` gives it."""
+    """Return the result of `act`, or an `ActorFailure` with the sanitised error."""
     try:
         return act()
     except Exception as error:

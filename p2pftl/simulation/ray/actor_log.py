@@ -1,4 +1,4 @@
-"""Log the rounds of an actor's participants where the Ray dashboard shows them."""
+"""Log the progress of an actor's participants for the Ray dashboard."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ logger = logging.getLogger(__name__)
 
 
 def open_actor_log() -> None:
-    """Send this log to the standard error, which the dashboard shows first on an actor's page."""
+    """Direct the actor's log to stderr, which the Ray dashboard shows first."""
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(logging.Formatter("%(asctime)s %(message)s", "%H:%M:%S"))
     logger.addHandler(handler)
@@ -33,7 +33,7 @@ def _describe_event(event: events.Event) -> str:
         case events.TwinReady():
             return f"ready with {event.train} training images"
         case events.Revived():
-            return f"revived after round {event.round}"
+            return f"restarted after round {event.round}"
         case events.TrainingFinished() if event.steps:
             loss = f", loss {event.loss:.4f}" if math.isfinite(event.loss) else ""
             return f"round {event.round + 1} trained on {event.samples} samples{loss}"

@@ -20,22 +20,22 @@ from p2pftl.simulation.ray.cluster import RayCluster
 from p2pftl.simulation.ray.placement import WorkerPlacement, place_workers
 from p2pftl.simulation.ray.reports import ActorLocation, identify_machine
 
-ANSWER_TIMEOUT = 60.0  # seconds for an actor to answer a short call, or to end
+ANSWER_TIMEOUT = 60.0  # seconds for an actor to reply to a short call, or to exit
 ACTOR_START_TIMEOUT = 120.0  # seconds for a new process to start on a cluster that may be full
 CUSTOM_RESOURCE_SHARE = 0.001  # small, because the resource only decides where an actor runs
 
 
 @dataclass
 class ActorRecord:
-    """Handle, placement and status of one actor.
+    """The handle, placement and status of one actor.
 
     Attributes:
-        names: participants that it was started for
-        placement: machine and GPU share that it got
-        location_ref: reference to its location, which is there once the actor has started
-        known_version: version of the last `RoutingUpdate` that it got
-        location: where it runs, None until `location_ref` was read
-        frozen: whether it was ended because it was frozen
+        names: participants that the actor was started for
+        placement: the assigned machine and GPU fraction
+        location_ref: future for the actor's location, which resolves once the actor has started
+        known_version: version of the last `RoutingUpdate` sent to the actor
+        location: where the actor runs, None until `location_ref` has been read
+        frozen: whether the watchdog killed the actor for being unresponsive
     """
 
     actor: Any
@@ -49,10 +49,10 @@ class ActorRecord:
 
 
 class ActorRegistry:
-    """The actors of one driver by number; no number is used twice.
+    """A driver's Ray actors, indexed by numbers that are never reused.
 
     Args:
-        device: whether they use the GPUs of the cluster
+        device: device setting, which decides whether the actors use the cluster's GPUs
     """
 
     def __init__(self, cluster: RayCluster, device: DeviceChoice) -> None:
@@ -68,12 +68,12 @@ class ActorRegistry:
     def assign_workers(
         self, worker_groups: Sequence[Sequence[str]], previous: dict[str, int]
     ) -> list[int]:
-        """Return the number of an actor for each worker group, and end all other actors.
+        """Assign an actor to each worker group, kill unused actors, and return the numbers.
 
         Args:
             worker_groups: names of the participants; each group shares an actor
-            previous: actor numbers of the participants so far; the actor of an unchanged
-                group is used again if it still answers
+            previous: each participant's current actor number. An unchanged group keeps its actor if
+                the actor still responds.
         """
         free = self.find_answering(self.actors)
         numbers = []
@@ -122,10 +122,10 @@ class ActorRegistry:
         return self._count
 
     def restart_actor(self, names: Sequence[str], dead: ActorRecord) -> int | None:
-        """Start an actor for participants of a dead one, on the same machine if it is up.
+        """Start a replacement for a dead actor, on the same machine if that is still online.
 
         Returns:
-            The number of the actor; None if no machine that is up has their data.
+            The new actor's number, or None if every machine with the participants' data is offline.
         """
         machines = self.cluster.machines()
         placement = dead.placement
@@ -133,6 +133,7 @@ class ActorRegistry:
             if not any(placement.custom_resource in one.custom_resources for one in machines):
                 return None
         elif placement.machine not in {one.id for one in machines}:
+            # The old machine is offline, so choose the one with the fewest actors per core.
             load = Counter(record.placement.machine for record in self.actors.values())
             best = min(machines, key=lambda one: ((load[one.id] + 1) / (one.cores or 0.1), one.id))
             free = ray.available_resources().get("GPU", 0.0)  # type: ignore[no-untyped-call]
@@ -141,7 +142,7 @@ class ActorRegistry:
         return self.start_actor(names, placement, dead.deaths + 1)
 
     def find_answering(self, numbers: Collection[int]) -> set[int]:
-        """Return which actors answer within ANSWER_TIMEOUT, also while they train."""
+        """Return the actors that reply to a ping in time. Training actors can also reply."""
         refs = {self.actors[number].actor.locate.remote(): number for number in numbers}
         if not refs:
             return set()
@@ -152,7 +153,7 @@ class ActorRegistry:
         """Return where an actor runs.
 
         Raises:
-            RayError: if it does not answer
+            RayError: if the actor does not reply
         """
         record = self.actors[number]
         if record.location is None:
@@ -160,7 +161,7 @@ class ActorRegistry:
         return record.location
 
     def kill_actor(self, number: int) -> bool:
-        """End an actor, and return whether its process is gone."""
+        """Kill an actor, and return whether its process has exited."""
         record = self.actors.pop(number)
         with contextlib.suppress(Exception):
             ray.kill(record.actor)
@@ -177,7 +178,7 @@ class ActorRegistry:
     def describe_loss(self, record: ActorRecord) -> str:
         """Describe why an actor is dead."""
         if record.frozen:
-            return "its process was frozen and gave no answer"
+            return "its process was frozen and did not respond"
         up = {machine.id for machine in self.cluster.machines()}
         if record.location is None or record.location.ray_machine in up:
             return "its process is gone"
@@ -192,7 +193,7 @@ class ActorRegistry:
 
 
 def _wait_for_exit(location: ActorLocation) -> bool:
-    """Wait until an actor's process on this machine has ended, and return whether it has.
+    """Wait for a local actor process to exit, and return whether it exited.
 
     It is killed if Ray has not ended it after a second.
     """
@@ -207,7 +208,7 @@ def _wait_for_exit(location: ActorLocation) -> bool:
 
 
 def _wait_for_actor_death(actor: Any) -> bool:
-    """Wait until Ray reports that an actor is dead, and return whether it does.
+    """Wait for Ray to report an actor as dead, and return False on timeout.
 
     If its machine was lost, this takes some seconds.
     """

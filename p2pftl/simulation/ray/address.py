@@ -1,4 +1,4 @@
-"""Check the address and token of a Ray cluster; Ray itself may take minutes to refuse them."""
+"""Validate a Ray cluster's address and token, which Ray may take minutes to reject."""
 
 from __future__ import annotations
 
@@ -26,20 +26,20 @@ ProbeAnswer = Literal["ray", "token", "other"]
 
 
 def check_address(address: str | None) -> None:
-    """Check that a Ray cluster answers at an address, and accepts the token of this user.
+    """Check that a Ray cluster is reachable at an address and accepts the user's token.
 
-    Sets RAY_AUTH_MODE to the mode of the cluster. Ray reads it when it is imported; in the wrong
-    mode it would fail later, without a reason.
+    Sets RAY_AUTH_MODE to the cluster's mode. Ray reads this variable on import, and with the wrong
+    mode it would fail later without an explanation.
 
     Args:
         address: HOST:PORT, ray://HOST:PORT or "auto"; None or "local" for a private cluster, which
             needs no check
 
     Raises:
-        UsageError: E604 if no cluster answers, E606 if the token is missing or wrong
+        UsageError: E604 if no cluster responds, E606 if the token is missing or wrong
     """
     if address in (None, "local"):
-        # An earlier cluster without a token must not switch off that of a private one.
+        # An earlier cluster without a token must not disable authentication for a private one.
         if os.environ.get("RAY_AUTH_MODE") == "disabled" != _USERS_AUTH_MODE:
             del os.environ["RAY_AUTH_MODE"]
         return
@@ -50,7 +50,7 @@ def check_address(address: str | None) -> None:
             "no Ray cluster runs on this machine",
             fix=f"start one (ray start --head), give its address, or {USE_LOCAL_HINT}",
         )
-    # the command takes its option from this variable if it is not given
+    # --address defaults to RAY_ADDRESS, so the bad address may come from there.
     hint = (
         "unset RAY_ADDRESS to start a cluster here"
         if place == os.environ.get("RAY_ADDRESS")
@@ -60,7 +60,7 @@ def check_address(address: str | None) -> None:
     if found is None or not 0 < int(found["port"]) < 65536:
         raise UsageError(
             codes.NO_RAY_CLUSTER,
-            f"the address {place!r} is no HOST:PORT",
+            f"the Ray address {place!r} is not of the form HOST:PORT",
             fix=f"for instance 10.0.0.5:6379, or auto; {hint}",
         )
     host = found["six"] or found["host"]
@@ -68,11 +68,12 @@ def check_address(address: str | None) -> None:
     _check_port(place, host, port, hint)
     if found["client"] or os.environ.get("RAY_USE_TLS", "0") not in ("", "0"):
         return
+    # Probe without a token first, to find out whether the cluster requires one.
     answer = _probe_cluster(host, port, "")
     if answer == "other":
         raise UsageError(
             codes.NO_RAY_CLUSTER,
-            f"something answers at {place}, but not Ray",
+            f"the server at {place} is not Ray",
             fix=f"{hint}, or {USE_LOCAL_HINT}",
         )
     if answer == "ray":
@@ -80,10 +81,8 @@ def check_address(address: str | None) -> None:
         return
     token = _read_auth_token()
     if not token or _probe_cluster(host, port, token) != "ray":
-        problem = (
-            f"the Ray cluster at {place} wants a token;"
-            f" {'this user has another' if token else 'this user has none'}"
-        )
+        reason = "the configured token was rejected" if token else "no token is configured"
+        problem = f"the Ray cluster at {place} requires a token, but {reason}"
         raise UsageError(
             codes.RAY_TOKEN_REQUIRED,
             problem,
@@ -107,7 +106,7 @@ def _check_port(place: str, host: str, port: int, hint: str) -> None:
 
 
 def _probe_cluster(host: str, port: int, token: str) -> ProbeAnswer:
-    """Ask the cluster's head whether it is alive."""
+    """Ping a Ray head node, returning "ray", "token" (not authenticated) or "other"."""
     import grpc
 
     metadata = [("authorization", f"Bearer {token}")] if token else None
@@ -133,7 +132,7 @@ def _find_local_cluster() -> str | None:
 
 
 def _read_auth_token() -> str:
-    """Return the token of this user from where Ray looks for it, "" if there is none."""
+    """Return the user's Ray token from the environment or token file, or "" if unset."""
     if os.environ.get("RAY_AUTH_TOKEN"):
         return os.environ["RAY_AUTH_TOKEN"].strip()
     with suppress(OSError, UnicodeError):

@@ -45,7 +45,7 @@ BUILT_IN_RESOURCES = (
 
 
 class RayCluster:
-    """A connection to Ray; it ends and removes everything that was started for it.
+    """A connection to a Ray cluster that cleans up the processes and files it creates.
 
     Attributes:
         address: address of an existing cluster; None starts a private one on this machine
@@ -58,7 +58,7 @@ class RayCluster:
         self.namespace = namespace
         self.folder: Path | None = None
         self.dashboard = ""
-        start_reaper()  # before the next line: it outlives the cluster
+        start_reaper()  # first, so that it is not listed and killed as part of the cluster
         self._other_processes = processes.find_descendants()
         self._processes: list[psutil.Process] = []
         self._stopping = False
@@ -87,7 +87,7 @@ class RayCluster:
 
     @contextlib.contextmanager
     def _stop_on_error(self) -> Iterator[None]:
-        """End everything that was started if the `with` block fails."""
+        """Stop the cluster if the `with` block fails, and convert the error to E604."""
         try:
             yield
         except UsageError:
@@ -95,7 +95,7 @@ class RayCluster:
             raise
         except Exception as error:
             self.stop()
-            # `check_address` has reached the head, so Ray misses its own node on this machine
+            # `check_address` reached the head node, so this machine is not a node of the cluster.
             if isinstance(error, ConnectionError) and self.address and "://" not in self.address:
                 raise UsageError(
                     codes.NO_RAY_CLUSTER,
@@ -120,9 +120,9 @@ class RayCluster:
         return [_parse_machine(node) for node in ray.nodes() if node["Alive"]]  # type: ignore[no-untyped-call]
 
     def stop(self) -> None:
-        """Disconnect; end a private cluster and remove its files.
+        """Disconnect from Ray, and shut down and delete the cluster if it is private.
 
-        If this was interrupted, a second call ends it by force.
+        If the first call is interrupted, a second call kills the processes by force.
         """
         by_force = self._stopping
         self._stopping = True
@@ -140,7 +140,7 @@ class RayCluster:
                 processes.remove_folder(folder)
 
     def _start(self, options: dict[str, object]) -> str:
-        """Start a private cluster, and describe its dashboard."""
+        """Start a private cluster, and return its dashboard URL with a login hint."""
         _check_loopback()
         self.folder = create_private_folder()
         _used_folders.append(self.folder)
@@ -159,7 +159,7 @@ class RayCluster:
         return dashboard
 
     def _note_processes(self) -> None:
-        """Remember the processes of a private cluster: two of them may outlive it by a minute."""
+        """Record a private cluster's processes, since some linger after Ray shuts down."""
         if self.folder is not None:
             self._processes += [
                 process
@@ -174,13 +174,14 @@ def _check_loopback() -> None:
         [(name, value)] = LOOPBACK_ONLY.items()
         raise UsageError(
             codes.NO_RAY_CLUSTER,
-            "Ray was imported earlier in this process, and would listen on the network",
+            "Ray was imported earlier in this process, so a new cluster would listen on the"
+            " network",
             fix=f"set {name}={value} before importing ray, or use the local executor",
         )
 
 
 def _init_ray(**options: Any) -> str:
-    """Call `ray.init` and return the dashboard's URL with how to log in, "" if there is none."""
+    """Call `ray.init`, and return the dashboard URL with a login hint ("" if none)."""
     address = ray.init(**options).dashboard_url
     # Not the token itself: terminal output ends up in logs of batch jobs and in bug reports.
     login = f" (login token: {command})" if (command := find_token_command()) else ""
@@ -195,9 +196,9 @@ def _parse_machine(node: dict[str, Any]) -> Machine:
 
 
 def _choose_object_store_size() -> int | None:
-    """Return a quarter of the free memory in bytes, None if that is unknown.
+    """Return Ray's object store size in bytes: a quarter of free memory, None if unknown.
 
-    If the messages on their way need more, Ray writes some to the disk.
+    If the messages in transit need more, Ray spills some to disk.
     """
     try:
         shared = os.statvfs("/dev/shm")

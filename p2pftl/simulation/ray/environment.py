@@ -1,4 +1,4 @@
-"""Environment variables, token and temporary folder of Ray's processes."""
+"""Prepare the environment variables, token and temporary folder for Ray's processes."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from p2pftl.core import codes
 from p2pftl.core.errors import UsageError, describe_os_error
 from p2pftl.simulation.reaper import start_reaper
 
-MAX_TEMPORARY_PATH = 24  # letters, so that Ray's sockets in a folder below it can be opened
+MAX_TEMPORARY_PATH = 24  # characters; Ray's socket paths below this folder have a length limit
 TOKEN_FILE = "~/.ray/auth_token"
 _PROCESS_TOKEN = secrets.token_hex(32)  # Ray keeps the first token for all clusters of a process
 
 RAY_ENVIRONMENT = {
     "RAY_USAGE_STATS_ENABLED": "0",
     "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0",
-    # 15 by default, so that any other program halves the speed of the actors
+    # With Ray's default of 15, any other program halves the speed of the actors.
     "RAY_worker_niceness": "0",
-    # large pages, asked for when a process starts: a training step is a tenth faster
+    # Huge pages, requested at process start, make a training step 10 % faster.
     "GLIBC_TUNABLES": "glibc.malloc.hugetlb=1",
 }
 # Despite its name, this keeps Ray to loopback on every system. Ray reads it when it is imported.
@@ -32,7 +32,7 @@ LOOPBACK_ONLY = {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}
 
 @contextmanager
 def set_environment(**changes: str) -> Iterator[None]:
-    """Let processes that are started within this block, and theirs, have these variables."""
+    """Set environment variables temporarily, for processes started in the `with` block."""
     before = {key: os.environ.get(key) for key in changes}
     os.environ.update(changes)
     try:
@@ -52,11 +52,11 @@ def import_ray_for_loopback() -> None:
 
 
 def create_private_folder() -> Path:
-    """Create a temporary folder that only this user can read; Ray would open its own to everybody.
+    """Create a temporary folder for Ray that only the current user can read.
 
-    It is removed if this process is killed. Paths of Ray's sockets below it must stay under 107
-    bytes, and Ray reads ASCII only, so /tmp is used where the system's temporary folder does not
-    fit.
+    Ray's default folder is open to all users. The new folder is removed even if this process is
+    killed. Ray's socket paths must be ASCII and under 107 bytes, so /tmp is used if the system's
+    temporary folder is unsuitable.
 
     Raises:
         UsageError: E605, if no temporary folder fits
@@ -68,16 +68,16 @@ def create_private_folder() -> Path:
     except OSError as error:
         raise UsageError(
             codes.INVALID_TEMP_FOLDER,
-            f"Ray has no temporary folder ({describe_os_error(error)})",
-            fix=f"set TMPDIR to a folder that can be written, with up to {MAX_TEMPORARY_PATH}"
-            " letters in its path, all of them ASCII",
+            f"cannot create a temporary folder for Ray ({describe_os_error(error)})",
+            fix=f"set TMPDIR to a writable folder whose path has at most {MAX_TEMPORARY_PATH}"
+            " characters, all of them ASCII",
         ) from None
     start_reaper().remove_folder(Path(folder))
     return Path(folder)
 
 
 def provide_ray_token(folder: Path) -> dict[str, str]:
-    """Write a token into the private `folder` if Ray has none and cannot write its own.
+    """Write an auth token into `folder` if none is set and ~/.ray is not writable.
 
     Returns:
         The environment variables that make Ray use it; none if it is not needed.
@@ -95,7 +95,7 @@ def provide_ray_token(folder: Path) -> dict[str, str]:
 
 
 def find_token_command() -> str:
-    """Return a shell command that prints Ray's token; "" if Ray asks for none."""
+    """Return a shell command that prints Ray's token, or "" if no token is required."""
     if os.environ.get("RAY_AUTH_MODE", "").lower() != "token":
         return ""
     if os.environ.get("RAY_AUTH_TOKEN"):

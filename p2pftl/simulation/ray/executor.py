@@ -1,11 +1,12 @@
 """Run the participants as Ray actors, one for each worker group.
 
-Messages go directly from actor to actor. The driver gets their headers, their times, and which of
-them have arrived. Actors never wait for each other. At each actor one call waits for news and
-brings new orders, so the driver's work grows with time, not with the number of twins.
+Messages go directly from actor to actor, and actors never wait for each other. The driver sees only
+message metadata and delivery confirmations. It keeps one long-polling call (`news`) open per actor,
+which carries advance requests in and batched reports out. The number of calls thus grows with
+elapsed time, not with the number of twins.
 
-Ray does not restart a dead actor, because its state would be reset without notice. The scheduler
-revives its participants from their last saved states in a new actor, with a higher incarnation.
+Ray's automatic restarts are disabled, because they would silently reset an actor's state. The
+scheduler instead restarts the participants in a new actor from their last saved states.
 """
 
 from __future__ import annotations
@@ -88,7 +89,7 @@ class RayExecutor:
         self._in_flight: dict[MessageId, str] = {}  # message -> receiver
         # messages that arrived before their sender reported them
         self._delivered_early: set[MessageId] = set()
-        # dead participant -> actor for its revival, None if there is none
+        # dead participant -> actor in which to restart it, None if none could be started
         self._replacements: dict[str, int | None] = {}
         self._unfinished: set[str] = set()  # twins with rounds to do
         self.cluster.connect()
@@ -96,7 +97,7 @@ class RayExecutor:
 
     @property
     def cores(self) -> int:
-        """Number of cores of all machines that are up."""
+        """The total number of CPU cores on the cluster's online machines."""
         return max(1, int(sum(machine.cores for machine in self.cluster.machines())))
 
     def process(self, name: str) -> int:
@@ -108,7 +109,7 @@ class RayExecutor:
         return self._actors.locate(self._actor_numbers[name]).ray_machine
 
     def start_torch_import(self, worker_groups: Sequence[Sequence[str]]) -> None:
-        """Start the actors, and let them import torch while the plan is made."""
+        """Start the actors early, so that they import PyTorch while the run is planned."""
         self._assign_actors(split_by_data_location(worker_groups, self.cluster.machines()))
         for number in sorted(set(self._actor_numbers.values())):  # the cloud scores its model too
             self._actors[number].actor.import_torch.remote()
@@ -138,9 +139,9 @@ class RayExecutor:
         store: CheckpointStore,
         checkpoint: Checkpoint | None = None,
     ) -> list[StepResult]:
-        """Start one actor for each worker group, see `Executor.start`.
+        """Start one actor for each worker group (see `Executor.start`).
 
-        Actors of an earlier start that still answer are used again.
+        Responsive actors from an earlier call are reused.
 
         Raises:
             UsageError: E610 if an actor does not start
@@ -149,10 +150,13 @@ class RayExecutor:
         self._orders = {}
         self._reports = []
         self._moved = []
-        self._in_flight, self._delivered_early, self._replacements = {}, set(), {}
+        self._in_flight = {}
+        self._delivered_early = set()
+        self._replacements = {}
         if checkpoint is not None:  # an actor works in the folder where Ray was started
             checkpoint = replace(checkpoint, folder=checkpoint.folder.absolute())
         worker_groups = split_by_data_location(worker_groups, self.cluster.machines())
+        # All actors share the builder, but each gets only its own participants' private keys.
         build_participant, self._private_keys = split_private_keys(build_participant)
         self.notice(f"starting {format_count(len(worker_groups), 'actor')}")
         self._worker_arguments = ray.put(build_participant), ray.put(store)
@@ -168,6 +172,7 @@ class RayExecutor:
             )
             return ref
 
+        # Collect the first steps, restarting actors that die while loading their data.
         starting = {begin(group): group for group in worker_groups}
         steps: dict[str, list[StepResult]] = {}  # by the first name of the group
         deadline = time.monotonic() + ACTOR_TIMEOUT
@@ -195,7 +200,7 @@ class RayExecutor:
         return first_steps
 
     def stop(self) -> None:
-        """End the actors and the cluster, and remove its temporary files.
+        """Stop the actors and any private cluster, and remove the temporary files.
 
         If this was interrupted, a second call ends them by force.
         """
@@ -215,7 +220,7 @@ class RayExecutor:
         numbers = self._actors.assign_workers(worker_groups, self._actor_numbers)
         for number in numbers:
             self._actors[number].deaths = 0  # of an earlier start
-        # the calls for news of an earlier start still wait
+        # Reused actors still have a `news` call open from the earlier start.
         self._awaited = {ref: number for ref, number in self._awaited.items() if number in numbers}
         self._actor_numbers = {
             name: number
@@ -225,14 +230,14 @@ class RayExecutor:
         return numbers
 
     def _restart_actor(self, number: int, activity: str, error: RayError) -> None:
-        """Start an actor again that died before its first round.
+        """Restart an actor that died before its first round.
 
         Args:
-            activity: what it was doing, for the message
-            error: error of the call that it did not answer
+            activity: description of the actor's work, for the error message
+            error: the error of the failed call
 
         Raises:
-            UsageError: E610 if it dies again and again, or if it is alive and gave no answer
+            UsageError: E610 if the actor dies repeatedly, or is alive but did not reply
         """
         names = self._list_names(number)
         record = self._actors[number]
@@ -252,7 +257,7 @@ class RayExecutor:
         self._moved += names
 
     def _list_arguments(self, names: Sequence[str]) -> tuple[object, ...]:
-        """Return builder, store and private keys for the actor of the participants `names`."""
+        """Return the builder, checkpoint store and private keys to pass to an actor."""
         keys = self._private_keys
         return *self._worker_arguments, {name: keys[name] for name in names if name in keys}
 
@@ -266,8 +271,8 @@ class RayExecutor:
         """Return the first steps of the participants in an actor.
 
         Raises:
-            RayActorError: its process died
-            UsageError: E610, it gave no answer
+            RayActorError: if the actor's process died
+            UsageError: E610 if the actor did not reply
             P2pftlError: the data cannot be used; if they are missing, the error names the machine
         """
         try:
@@ -301,10 +306,10 @@ class RayExecutor:
         return steps
 
     def _forget_actor(self, number: int, names: Collection[str]) -> None:
-        """Drop everything that is expected from a dead actor.
+        """Discard a dead actor's pending calls and requests, and report its lost messages.
 
-        Messages to its participants `names` are lost, and messages from them if they have not
-        arrived.
+        In-flight messages to the participants `names` are lost. Messages from them are lost unless
+        they have already arrived.
         """
         self._awaited = {ref: other for ref, other in self._awaited.items() if other != number}
         self._orders.pop(number, None)
@@ -313,7 +318,7 @@ class RayExecutor:
         self._delivered_early = {key for key in self._delivered_early if key[0] not in names}
 
     def _find_lost_messages(self, message_ids: Collection[MessageId]) -> None:
-        """Report those messages as lost that have not arrived at the actors of their receivers."""
+        """Ask the receivers' actors which messages arrived, and report the rest as lost."""
         groups: dict[int, list[MessageId]] = {}
         for envelope_id in sorted(message_ids):
             number = self._actor_numbers.get(self._in_flight[envelope_id], -1)
@@ -322,7 +327,7 @@ class RayExecutor:
             try:
                 ref = self._actors[number].actor.find_received.remote(group)
                 received = set(ray.get(ref, timeout=ANSWER_TIMEOUT))
-            except (KeyError, RayError):  # dead too, as its next news will show
+            except (KeyError, RayError):  # the receiver is dead too, as the next poll will show
                 received = set()
             self._report_lost([key for key in group if key not in received])
 
@@ -358,19 +363,19 @@ class RayExecutor:
         return reports
 
     def _send_orders(self) -> None:
-        """Send the collected orders, with a call for news to each actor that has none waiting."""
+        """Send the buffered advance requests, and keep one report poll open on each actor."""
         awaited = set(self._awaited.values())
         for number in set(self._actor_numbers.values()):
             orders = self._orders.pop(number, None)
             actor = self._actors[number].actor
             if number not in awaited:
-                ref = actor.news.remote(orders or (), self._collect_moves(number))
+                ref = actor.news.remote(orders or (), self._collect_routing_update(number))
                 self._awaited[ref] = number
             elif orders:
-                actor.order.remote(orders, self._collect_moves(number))
+                actor.order.remote(orders, self._collect_routing_update(number))
 
-    def _collect_moves(self, number: int) -> RoutingUpdate | None:
-        """Return the moves that an actor does not know yet, None if there are none."""
+    def _collect_routing_update(self, number: int) -> RoutingUpdate | None:
+        """Return the routing changes that an actor has not received yet, or None."""
         record = self._actors[number]
         version = len(self._moved)
         if record.known_version == version:
@@ -384,6 +389,7 @@ class RayExecutor:
         return RoutingUpdate(version, handles, numbers)
 
     def _handle_news(self, ref: ray.ObjectRef[StepReports]) -> None:
+        """Convert an actor's reply into step, delivery and crash reports for the scheduler."""
         number = self._awaited.pop(ref)
         try:
             news: StepReports = ray.get(ref)
@@ -414,6 +420,8 @@ class RayExecutor:
                     self._reports.append(MessageDelivered(receiver, envelope_id, lost=True))
                 else:
                     self._in_flight[envelope_id] = receiver
+        # A receiver may report a message before its sender reports the step. Hold the delivery
+        # back, because the scheduler must see the step first.
         for receiver, envelope_id in news.received:
             if self._in_flight.pop(envelope_id, None) is None:
                 self._delivered_early.add(envelope_id)
@@ -442,7 +450,7 @@ class RayExecutor:
             for number, group in groups.items()
         ]
         for ref in refs:
-            with contextlib.suppress(RayActorError):  # the scheduler calls this after a revival
+            with contextlib.suppress(RayActorError):  # the scheduler repeats this after a restart
                 get_actor_result(ref, timeout=ACTOR_TIMEOUT)
 
     def vector(self, name: str) -> Vector:
@@ -464,7 +472,7 @@ class RayExecutor:
         return results
 
     def _ask_actor_of(self, name: str, method: str, *arguments: object) -> Any:
-        """Call `method` of the twin's actor with its name, and `arguments`."""
+        """Call `method(name, *arguments)` on the actor that hosts the twin `name`."""
 
         def ask() -> Any:
             actor = self._actors[self._actor_numbers[name]].actor
@@ -474,6 +482,7 @@ class RayExecutor:
         if self._unfinished & self._actor_numbers.keys():
             with _translate_death():
                 return ask()
+        # All twins have finished, so the scheduler will not restart a dead actor. Do it here.
         try:
             return ask()
         except RayActorError:
@@ -482,10 +491,10 @@ class RayExecutor:
                 self.revive(member, 0, 0.0)
             return ask()
 
-    # ------------------------------------------------------------------ crashes and revivals
+    # ------------------------------------------------------------------ crashes and restarts
 
     def kill(self, name: str) -> None:
-        """End the process of a participant at once, and start another one for its revival."""
+        """Kill a participant's process, and start a replacement actor for its restart."""
         number = self._actor_numbers.pop(name)
         record = self._actors[number]
         with contextlib.suppress(RayError):  # it is dead already
@@ -494,7 +503,7 @@ class RayExecutor:
         if not self._actors.kill_actor(number):
             raise P2pftlError(
                 codes.PROCESS_HANGS,
-                f"the process of {name} does not end",
+                f"the process of {name} did not exit after it was killed",
                 fix="look for a stopped process on this machine",
             )
         self._replacements[name] = self._actors.start_actor([name], record.placement, record.deaths)
@@ -503,7 +512,8 @@ class RayExecutor:
         for is_last in (False, True):
             number = self._replacements[name]
             if number is None:
-                raise P2pftlError(codes.TWIN_UNREACHABLE, "no machine that is up holds its data")
+                problem = f"cannot restart {name}: every machine with its data is offline"
+                raise P2pftlError(codes.TWIN_UNREACHABLE, problem)
             try:
                 step = self._revive_in_actor(number, name, incarnation, at)
             except RayError as error:
@@ -512,7 +522,7 @@ class RayExecutor:
                 if is_last or not isinstance(error, ActorUnschedulableError):
                     raise P2pftlError(
                         codes.TWIN_UNREACHABLE,
-                        f"its new process gave no answer ({type(error).__name__})",
+                        f"the new process of {name} did not respond ({type(error).__name__})",
                     ) from error
             else:
                 self._actor_numbers[name] = number
@@ -531,15 +541,15 @@ class RayExecutor:
             if error.code != codes.RUN_NOT_FOUND or len(self.cluster.machines()) == 1:
                 raise
             problem = (
-                "its saved state is not where it lives now; --out must be a folder that all"
-                " machines share"
+                f"the saved state of {name} was not found on its new machine; --out must be a"
+                " folder that all machines share"
             )
             raise CheckpointError(codes.RUN_NOT_FOUND, problem) from error
         del self._replacements[name]
         return step
 
     def _replace_actor(self, number: int) -> None:
-        """Start another actor for the participants that were to be revived in a dead one."""
+        """Replace a dead actor in which participants were waiting to be restarted."""
         waiting = sorted(name for name, actor in self._replacements.items() if actor == number)
         if waiting:
             self._replacements |= dict.fromkeys(
@@ -549,9 +559,9 @@ class RayExecutor:
             self._actors.kill_actor(number)
 
     def _handle_dead_actor(self, number: int) -> None:
-        """Report the participants of a dead actor, and start another one for their revival.
+        """Report a dead actor's participants, and start a replacement actor for them.
 
-        If that one dies too, its participants are split into two actors, until each has its own.
+        Each time a replacement also dies, its participants are split between two actors.
         """
         names = self._list_names(number)
         record = self._actors[number]
@@ -559,7 +569,8 @@ class RayExecutor:
             del self._actor_numbers[name]
         self._forget_actor(number, names)
         self._replace_actor(number)
-        for group in [names[0::2], names[1::2]] if record.deaths else [names]:
+        groups = [names[0::2], names[1::2]] if record.deaths else [names]
+        for group in groups:
             if group:
                 replacement = self._actors.restart_actor(group, record)
                 self._replacements |= dict.fromkeys(group, replacement)
@@ -568,20 +579,20 @@ class RayExecutor:
 
 @contextlib.contextmanager
 def _translate_death() -> Iterator[None]:
-    """Raise CheckpointError E610 if an actor dies while a paused run is saved.
+    """Raise CheckpointError E610 if an actor dies while a paused run is being saved.
 
-    The run goes on: the scheduler learns of the death next, and revives the participants.
+    The run continues: the scheduler gets the crash report next, and restarts the participants.
     """
     try:
         yield
     except RayActorError as error:
         raise CheckpointError(
-            codes.PROCESS_DIED, "a process died while the run was saved"
+            codes.PROCESS_DIED, "a worker process died while the run was being saved"
         ) from error
 
 
 def get_actor_result(ref: ray.ObjectRef[T | ActorFailure], timeout: float | None = None) -> T:
-    """Return the result of a call, or raise the error that it returned."""
+    """Return the result of an actor call, raising the error if it is an `ActorFailure`."""
     result = ray.get(ref, timeout=timeout)
     if isinstance(result, ActorFailure):
         raise result.error

@@ -1,4 +1,4 @@
-"""Choose a machine of the cluster, and a share of its GPUs, for each worker."""
+"""Choose a cluster machine and a GPU fraction for each worker."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Machine:
 
 @dataclass(frozen=True)
 class WorkerPlacement:
-    """Machine and GPU share assigned to a worker.
+    """The machine and GPU fraction assigned to a worker.
 
     Attributes:
         gpu_share: fraction of a GPU that it gets
@@ -75,7 +75,7 @@ def place_workers(
     if device == "cuda" and not gpus:
         raise UsageError(
             codes.NO_GPU_IN_CLUSTER,
-            "the device is cuda, and no machine of this Ray cluster has a GPU",
+            "the device is cuda, but no machine of this Ray cluster has a GPU",
             fix="device: auto",
         )
     weights = {machine.id: machine.gpus if gpus else machine.cores for machine in machines}
@@ -84,7 +84,7 @@ def place_workers(
     data_machines = [_find_data_machines(group[0], machines) for group in worker_groups]
     load = dict.fromkeys(weights, 0)
     chosen: dict[int, str] = {}
-    # workers bound to their data first, then the largest
+    # Place greedily: first the workers that are bound to their data, then the largest.
     for index in sorted(
         range(len(worker_groups)),
         key=lambda index: (not data_machines[index], -len(worker_groups[index]), index),
@@ -123,7 +123,7 @@ def _find_data_machines(name: str, machines: Collection[Machine]) -> list[str]:
 
 
 def _share_gpus(chosen: Sequence[str], machines: Collection[Machine]) -> Mapping[str, float]:
-    """Return the GPU share of each worker by machine; `chosen` is the machine of each worker."""
+    """Return each machine's GPU fraction per worker, given the workers' `chosen` machines."""
     return {
         machine.id: compute_gpu_share(chosen.count(machine.id), machine.gpus)
         for machine in machines

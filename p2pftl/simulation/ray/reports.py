@@ -1,4 +1,4 @@
-"""What Ray actors and their driver tell each other."""
+"""Define the reports and routing updates that Ray actors and the driver exchange."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ MessageId = tuple[str, int]
 
 @dataclass(frozen=True)
 class ActorFailure:
-    """Error in an actor, without the text of foreign exceptions, which may hold patient data."""
+    """An error from an actor, stripped of exception text that may contain patient data."""
 
     error: P2pftlError
 
@@ -42,7 +42,7 @@ class ActorLocation:
 
 @dataclass(frozen=True)
 class ActorStep:
-    """The result of one step, without payloads.
+    """The result of one simulation step in an actor, without message payloads.
 
     Attributes:
         actors: for each message the number of the actor that it goes to
@@ -57,7 +57,7 @@ class StepReports:
     """Steps and deliveries in an actor since its last report.
 
     Attributes:
-        run: number of the start that the news belong to
+        run: number of the executor's `start` call that the report belongs to
         received: (receiver, message id) of the messages that have arrived
         failed: error that ends the run, None without one
     """
@@ -70,7 +70,7 @@ class StepReports:
 
 @dataclass(frozen=True)
 class RoutingUpdate:
-    """The actors of participants that have moved."""
+    """A versioned update to the table that maps participants to actors."""
 
     version: int
     actors: Mapping[int, Any]
@@ -78,7 +78,7 @@ class RoutingUpdate:
 
 
 def identify_machine() -> str:
-    """Return an identifier that is equal for processes that see each other's process ids.
+    """Return an identifier shared by all processes in the same system and PID namespace.
 
     It names a booted system, and in it a pid namespace.
     """

@@ -1,4 +1,4 @@
-"""Kill unresponsive actors, so that their participants can be revived.
+"""Kill unresponsive actors, so that their participants can be restarted.
 
 A process that is stopped by a signal or swapped out keeps its connections, so Ray waits for it for
 ever.
@@ -19,25 +19,25 @@ from p2pftl.simulation.ray.reports import identify_machine
 
 CHECK_INTERVAL = 2.5  # seconds
 MAX_IDLE_CHECKS = 3
-"""Number of checks in a row at which an actor of this machine neither answers nor computes."""
+"""Consecutive checks without a reply or CPU use after which a local actor is killed."""
 MAX_SILENT_CHECKS = 24
-"""Number of checks in a row at which an actor of another machine does not answer."""
+"""Consecutive checks without a reply after which an actor on another machine is killed."""
 MAX_BUSY_CHECKS = 240
-"""Number of checks in a row at which an actor of this machine does not answer, but computes.
+"""Consecutive checks without a reply after which a local actor is killed even if it uses CPU.
 
-Local training may hold Python's lock for a while.
+Local training may hold the GIL for a while.
 """
 
 
 @dataclass
 class _Probe:
-    """A call of an actor, and what its process has done since.
+    """A pending ping to an actor, with the actor's activity since it was sent.
 
     Attributes:
         answer: reference to the result of the call
         cpu_time: processor time that the process has used, in seconds
-        checks: checks without an answer
-        idle_checks: checks in a row without an answer and without processor time
+        checks: number of checks without a reply
+        idle_checks: consecutive checks without a reply and without CPU use
     """
 
     answer: ray.ObjectRef[object]
@@ -47,9 +47,9 @@ class _Probe:
 
 
 class ActorWatchdog:
-    """Checks all actors of `registry` every few seconds, in a thread of its own.
+    """A background thread that pings all actors and kills the unresponsive ones.
 
-    Checks are counted, not seconds, so that actors are not blamed if this process was suspended.
+    Timeouts count checks, not seconds, so suspending this process does not get actors killed.
     """
 
     def __init__(self, registry: ActorRegistry) -> None:
@@ -61,7 +61,7 @@ class ActorWatchdog:
         self._thread.start()
 
     def stop(self) -> None:
-        """Stop watching; this must happen before Ray is shut down."""
+        """Stop the watchdog thread. Call this before shutting Ray down."""
         self._stopping.set()
         self._thread.join(CHECK_INTERVAL)
 
@@ -70,7 +70,7 @@ class ActorWatchdog:
             actors = dict(self._registry.actors)
             self._probes = {key: probe for key, probe in self._probes.items() if key in actors}
             for number, record in actors.items():
-                with contextlib.suppress(Exception):  # it ended, or Ray does
+                with contextlib.suppress(Exception):  # the actor has exited, or Ray is stopping
                     if self._is_frozen(number, record):
                         record.frozen = True
                         self._kill(record)
@@ -85,6 +85,7 @@ class ActorWatchdog:
             answer = record.actor.locate.remote()
             self._probes[number] = _Probe(answer, self._read_cpu_time(record))
             return False
+        # The last ping is still pending. For a local actor, CPU use shows whether it is just busy.
         probe.checks += 1
         if record.location.machine != self._machine:
             return probe.checks >= MAX_SILENT_CHECKS
@@ -94,12 +95,12 @@ class ActorWatchdog:
         return probe.idle_checks >= MAX_IDLE_CHECKS or probe.checks >= MAX_BUSY_CHECKS
 
     def _read_cpu_time(self, record: ActorRecord) -> float:
-        """Return the processor time of an actor on this machine, 0 for others."""
+        """Return a local actor's CPU time in seconds, or 0 for an actor on another machine."""
         process = self._find_process(record)
         return sum(process.cpu_times()[:2]) if process else 0.0
 
     def _kill(self, record: ActorRecord) -> None:
-        """Kill an actor. Ray alone does not end a stopped process."""
+        """Kill an actor, by signal if it is local, because Ray cannot end a suspended process."""
         process = self._find_process(record)
         if process is None:
             ray.kill(record.actor)

@@ -324,14 +324,14 @@ def test_run_rejects_non_ray_service_at_cluster_address(good: Path) -> None:
         silent.bind(("127.0.0.1", 0))
         silent.listen()
         address = f"127.0.0.1:{silent.getsockname()[1]}"
-        assert f"{address}, but not Ray" in unreachable(good, address)
+        assert f"{address} is not Ray" in unreachable(good, address)
 
 
 @pytest.mark.parametrize(
     "address", ["here", "127.0.0.1", "127.0.0.1:99999", ":6379", "http://a:1", "a b:1"]
 )
 def test_run_rejects_malformed_cluster_address(good: Path, address: str) -> None:
-    assert "is no HOST:PORT" in unreachable(good, address)
+    assert "is not of the form HOST:PORT" in unreachable(good, address)
 
 
 @pytest.mark.slow
