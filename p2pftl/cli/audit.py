@@ -33,21 +33,21 @@ def audit(
 
     prepare_torch()  # before anything imports torch
     from p2pftl.experiments.audit.run_audit import audit_run
-    from p2pftl.reporting.results.audit import AUDIT_FILE, breaks_claim
+    from p2pftl.reporting.results.audit import AUDIT_FILE, violates_privacy_claim
 
     found = audit_run(
         run, shadows, lambda number: print_text(f"shadow model {number} of {shadows}")
     )
     _print_findings(found)
     print_text(f"audit {run / AUDIT_FILE}")
-    return CLAIM_BROKEN if breaks_claim(found) else 0
+    return CLAIM_BROKEN if violates_privacy_claim(found) else 0
 
 
 def _print_findings(found: dict[str, Any]) -> None:
     from p2pftl.reporting.results import audit as wording
     from p2pftl.reporting.results.formatting import format_sentence
 
-    for sentence in (*wording.state_verdict(found), wording.describe_audit(found)):
+    for sentence in (*wording.describe_audit_verdict(found), wording.describe_audit(found)):
         print_text(format_sentence(sentence))
     rows = wording.tabulate_attacks(found)
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]

@@ -17,7 +17,7 @@ from typer.core import TyperGroup, TyperOption
 
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError, P2pftlError, UsageError, explain_out_of_memory
-from p2pftl.core.plugins.policy_files import locate_own_error
+from p2pftl.core.plugins.policy_files import locate_user_error
 from p2pftl.core.utils.log_file import format_traceback
 from p2pftl.core.utils.logs import show_notices
 from p2pftl.core.utils.optional import suggest_install
@@ -149,7 +149,7 @@ def _log_unexpected_error(error: Exception) -> str:
     except OSError:
         path = "nowhere (no temporary folder)"
     log_hint = f"log at {path}; {DEBUG_VARIABLE}=1 shows the full traceback"
-    if place := locate_own_error(error):
+    if place := locate_user_error(error):
         return f"{type(error).__name__} at {place}, in code of the scenario: {log_hint}"
     return f"unexpected {type(error).__name__}: {log_hint}; please report it"
 

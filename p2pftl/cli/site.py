@@ -211,7 +211,7 @@ def status(
     from p2pftl.live.membership.records import format_fingerprint
     from p2pftl.live.node.view import read_view
     from p2pftl.live.privacy.budget import describe_budget
-    from p2pftl.reporting.results.profiles import list_narrow_tables
+    from p2pftl.reporting.results.profiles import tabulate_profiles_for_terminal
 
     site, consent = find_federation(folder, federation)
     terms = consent.terms
@@ -221,7 +221,7 @@ def status(
     )
     _print_network(view, site.config.name, 0 if terms.outline.cycle else terms.outline.rounds)
     if len(view.profiles) > 1:
-        for table in list_narrow_tables(view.profiles):
+        for table in tabulate_profiles_for_terminal(view.profiles):
             _print_table(table)
     # Mention a pending proposal, unless the node's status above has already done so.
     if ProposalStore(site.folder, terms).is_pending() and not (
@@ -293,7 +293,7 @@ def approve(
     A running node switches to the experiment immediately.
     """
     from p2pftl.live.consortium.approval import approve_proposal
-    from p2pftl.live.membership.cards import announce_card
+    from p2pftl.live.membership.cards import format_new_card_notice
     from p2pftl.live.membership.consent import ConsentStore, find_current_file
     from p2pftl.live.membership.federation_file import read_federation
 
@@ -306,7 +306,7 @@ def approve(
     name = admission.file.terms.name
     print_text(f"approved {name}; the node changes to it now, or when p2pftl run starts it")
     for pending in admission.members.pending:
-        print_text(announce_card(pending))
+        print_text(format_new_card_notice(pending))
     return 0
 
 
@@ -548,7 +548,7 @@ def find_federation(folder: Path, file: Path | None) -> tuple["Site", "ConsentSt
 
 def _print_network(view: "NetworkView", own: str, rounds: int) -> None:
     """Print a status table with one row per twin, followed by any problems and notices."""
-    from p2pftl.live.membership.cards import announce_card
+    from p2pftl.live.membership.cards import format_new_card_notice
     from p2pftl.live.pacs.store import OUT_OF_SERVICE
     from p2pftl.reporting.results.formatting import format_bytes, format_seconds
 
@@ -573,7 +573,7 @@ def _print_network(view: "NetworkView", own: str, rounds: int) -> None:
         if site.problem:
             notes.append(f"{name}: {site.problem}")
     _print_rows(rows, has_header=True)
-    notes += map(announce_card, view.pending)
+    notes += map(format_new_card_notice, view.pending)
     if view.is_current:
         notes += [view.waiting, *(f"{title} {url}" for title, url in view.links.items())]
     for note in filter(None, notes):

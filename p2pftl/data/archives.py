@@ -58,7 +58,7 @@ def find_archive(path: Path) -> Path | None:
     return next((p for p in places if p.suffix.lower() == ".zip" and os.path.isfile(p)), None)
 
 
-def unfold_archives(paths: Iterable[Path]) -> list[Path]:
+def expand_archives(paths: Iterable[Path]) -> list[Path]:
     """Replace each zip file, or folder inside a zip file, by the files that it contains.
 
     A path that cannot be expanded is kept, so that `open_file` can report the reason.
@@ -74,10 +74,10 @@ def unfold_archives(paths: Iterable[Path]) -> list[Path]:
     return files
 
 
-def list_unfolded_files(root: str | Path, where: str = "") -> list[Path]:
+def list_files_and_zip_members(root: str | Path, where: str = "") -> list[Path]:
     """List all files under `root` like `list_files`, treating zip files as folders."""
     folder = Path(os.path.normpath(Path(root).expanduser()))
-    return unfold_archives([folder] if find_archive(folder) else list_files(root, where))
+    return expand_archives([folder] if find_archive(folder) else list_files(root, where))
 
 
 def is_folder(path: Path) -> bool:
@@ -96,7 +96,7 @@ def list_folders(folder: Path) -> list[Path]:
     return [path for path in paths if path.parent == folder and is_folder(path)]
 
 
-def explain_other_file(path: Path, reason: Reason) -> list[Reason]:
+def explain_unsupported_file(path: Path, reason: Reason) -> list[Reason]:
     """Return the reasons to report for skipping a file of an unsupported format.
 
     Tables and text files are skipped silently, so their list is empty.
@@ -133,7 +133,7 @@ def open_file(path: Path, where: str, cap: int) -> BinaryIO:
     raise problem  # outside `except`, so that no file name is chained to it
 
 
-def stamp_file(path: Path) -> tuple[int, ...]:
+def read_file_stamp(path: Path) -> tuple[int, ...]:
     """Return the inode, size and timestamps of a file, for detecting changes.
 
     For a zip member they are those of the zip file. The tuple is empty if the file is not
@@ -158,7 +158,7 @@ def _read_member(zipped: zipfile.ZipFile, member: zipfile.ZipInfo, where: str) -
 
 def _open_archive(archive: Path, where: str) -> _Directory:
     with suppress(Exception):
-        return _read_directory(archive, stamp_file(archive), os.getpid())
+        return _read_directory(archive, read_file_stamp(archive), os.getpid())
     problem = "the zip file is damaged or cannot be read"
     raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix=_FIX)
 

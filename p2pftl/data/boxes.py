@@ -55,7 +55,7 @@ class BoxCohort(Cohort):
         return replace(self, pixels=np.empty((len(self), 0, 0), np.uint8))
 
 
-def join_findings(cohorts: Sequence[BoxCohort]) -> BoxCohort:
+def concatenate_box_annotations(cohorts: Sequence[BoxCohort]) -> BoxCohort:
     """Concatenate the labels and boxes of one or more cohorts, dropping the pixels."""
     labels = np.concatenate([one.labels for one in cohorts])
     spacings = tuple(spacing for one in cohorts for spacing in one.spacings)

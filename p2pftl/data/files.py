@@ -20,7 +20,7 @@ HIDDEN_PREFIXES = (".", "__MACOSX")
 _TEXT_NAME = re.compile(r"(?i).*\.(csv|tsv|txt|md|xml|json|ya?ml)|license|readme|\w+sums")
 
 
-def name_file_by_rank(root: str | Path, number: int, of: int) -> str:
+def describe_file_by_position(root: str | Path, number: int, of: int) -> str:
     """Describe a file by its position in the folder, as its name could identify a patient.
 
     `number` counts from 1 in natural path order.

@@ -133,7 +133,9 @@ class Notes:
         except DataError as error:
             self.leave_out(unit, error, count)
 
-    def add_share(self, code: str, problem: str, count: int, total: int, unit: str) -> None:
+    def add_counted_warning(
+        self, code: str, problem: str, count: int, total: int, unit: str
+    ) -> None:
         """Add a warning that `count` of `total` items have a problem, unless `count` is 0."""
         if count:
             self.findings.append(DataWarning(code, problem, count, total, unit))

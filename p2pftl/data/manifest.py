@@ -14,7 +14,7 @@ from typing import Any
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
-from p2pftl.data.archives import list_unfolded_files
+from p2pftl.data.archives import list_files_and_zip_members
 from p2pftl.data.columns import NO_COLUMNS, Columns, parse_numbers, read_cell
 from p2pftl.data.dicom.issuers import simplify_issuer
 from p2pftl.data.files import check_regular_file, translate_os_error
@@ -298,7 +298,7 @@ def resolve_cell_path(cell: str, folder: Path, where: str) -> Path:
 
 def list_table_paths(root: str) -> list[Path]:
     """List the files under `root`, with paths normalised to match those of a manifest."""
-    files = list_unfolded_files(root)
+    files = list_files_and_zip_members(root)
     return [Path(os.path.normpath(file)) if ".." in file.parts else file for file in files]
 
 

@@ -41,7 +41,7 @@ def make_identity(names: Iterable[str], fingerprints: Iterable[bytes]) -> Identi
     return Identity(tuple(hashlib.sha256(text).digest() for text in texts), tuple(fingerprints))
 
 
-def name_by_path(file: Path, root: str) -> str:
+def name_patient_by_path(file: Path, root: str) -> str:
     """Return a file's path relative to `root`, as a stable name for an unnamed patient."""
     return os.path.relpath(file, os.path.expanduser(root))
 

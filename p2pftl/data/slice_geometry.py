@@ -54,7 +54,7 @@ class SliceOrientation:
             across, down = down, across
         return cls(transpose, down[1] < 0, across[0] < 0)
 
-    def turn_image(self, image: Image) -> Image:
+    def reorient_image(self, image: Image) -> Image:
         """Bring an image [rows, columns] into the standard orientation."""
         image = image.T if self.transpose else image
         return image[:: -1 if self.flip_rows else 1, :: -1 if self.flip_columns else 1]
@@ -64,7 +64,7 @@ class SliceOrientation:
         image = image[:: -1 if self.flip_rows else 1, :: -1 if self.flip_columns else 1]
         return image.T if self.transpose else image
 
-    def turn_boxes(self, boxes: Image) -> Image:
+    def reorient_boxes(self, boxes: Image) -> Image:
         """Bring boxes [N, 4] into the standard orientation.
 
         A box is (left, top, right, bottom), in fractions of the image's sides.
@@ -78,7 +78,7 @@ class SliceOrientation:
 
     def restore_boxes(self, boxes: Image) -> Image:
         """Transform boxes from the standard orientation back to the stored orientation."""
-        boxes = replace(self, transpose=False).turn_boxes(boxes)
+        boxes = replace(self, transpose=False).reorient_boxes(boxes)
         return boxes[:, [1, 0, 3, 2]] if self.transpose else boxes
 
 

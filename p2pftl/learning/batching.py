@@ -31,7 +31,7 @@ def samples_seen(training_config: TrainingConfig, plan: TrainingPlan, n: int) ->
     return passes * n + sum(sizes[:rest])
 
 
-def spread_shift(
+def compute_shift_per_step(
     shift: Vector,
     layout: ParameterLayout,
     training_config: TrainingConfig,

@@ -45,7 +45,7 @@ class PhaseOptimizer:
 
         Args:
             step_shift: the drift correction added to the parameters after each step, see
-                `spread_shift`
+                `compute_shift_per_step`
         """
         self._gradient = network.grad
         self._max_norm = training_config.max_gradient_norm

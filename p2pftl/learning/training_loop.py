@@ -25,7 +25,7 @@ from p2pftl.core.utils.rng import derive_seed, make_generator
 from p2pftl.learning.batching import iterate_batches
 from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.interfaces import Batch, TrainingDiverged
-from p2pftl.learning.networks.deep_supervision import get_answer
+from p2pftl.learning.networks.deep_supervision import get_main_output
 from p2pftl.learning.phase_optimizer import FlatOptimizerState, FlatParameters, PhaseOptimizer
 from p2pftl.learning.transfer import Phase, TrainingPlan, Transfer
 
@@ -135,7 +135,8 @@ def train_network(
         network: network to compute with; its parameters are overwritten
         transfer: policy that may add a term to the loss
         key: seed, twin and round
-        step_shift: the drift correction added to the parameters after each step, see `spread_shift`
+        step_shift: the drift correction added to the parameters after each step, see
+            `compute_shift_per_step`
 
     Raises:
         TrainingDiverged: E340 if the loss or the parameters are not finite
@@ -317,7 +318,7 @@ class _Training:
                 loss = self.transfer.loss(task_loss, parameters, start)
                 loss = add_proximal_term(loss, parameters, start, self.training_config.proximal)
                 if self.distillation:
-                    loss = self.distillation.loss(loss, get_answer(outputs), batch)
+                    loss = self.distillation.loss(loss, get_main_output(outputs), batch)
                 loss.backward()  # type: ignore[no-untyped-call]
             optimizer.step(objective.max_gradient_norm)
             self.loss += value * len(rows)

@@ -145,7 +145,7 @@ class LiveResults:
         The twin must not be in the middle of a round.
         """
         state = self.summary.last_state
-        if self._predictions and plan.collects_answers and is_evaluated(name, state):
+        if self._predictions and plan.collects_predictions and is_evaluated(name, state):
             predictions = await host.call(Host.predict_test_set, plan.scenario.files, plan)
             self._predictions.add(name, predictions)
         if plan.scenario.models == "none":
@@ -189,7 +189,7 @@ class LiveResults:
             files = scenario.files
             estimates = await host.call(Host.score_model_and_baseline, files, plan)
             baseline_predictions = None
-            if plan.collects_answers:
+            if plan.collects_predictions:
                 baseline_predictions = await host.call(
                     Host.predict_test_set_with_baseline, files, plan
                 )

@@ -31,9 +31,9 @@ from p2pftl.live.pacs.settings import PacsSettings
 from p2pftl.live.privacy.budget import check_budget, describe_budget
 from p2pftl.live.privacy.shared_profile import share_profile
 from p2pftl.live.site_plan import SitePlan, plan_site, read_site_data
-from p2pftl.reporting.results.evaluation.confounding import assess_sites
+from p2pftl.reporting.results.evaluation.confounding import assess_site_confounding
 from p2pftl.reporting.results.formatting import format_bytes, format_seconds
-from p2pftl.reporting.results.profiles import list_narrow_tables
+from p2pftl.reporting.results.profiles import tabulate_profiles_for_terminal
 from p2pftl.reporting.results.sites import count_labels
 from p2pftl.reporting.results.table import Table
 from p2pftl.scenario.federation import profile_twins
@@ -188,10 +188,12 @@ def _compare_data(admission: Admission, plans: Mapping[str, Plan]) -> Iterator[C
         if any(plan.scenario.privacy for plan in plans.values()):
             text = "with differential privacy, each site sees only its own profile"
         yield CheckResult(
-            "sites' data", text, tables=list_narrow_tables(dict(sorted(profiles.items())))
+            "sites' data",
+            text,
+            tables=tabulate_profiles_for_terminal(dict(sorted(profiles.items()))),
         )
     is_classifier = any(plan.has_common_classifier for plan in plans.values())
-    if is_classifier and (found := assess_sites(count_labels(profiles))):
+    if is_classifier and (found := assess_site_confounding(count_labels(profiles))):
         yield CheckResult("sites", found.describe("is measured by the run"))
         yield from (CheckResult("sites", warning, "note") for warning in found.list_warnings())
 

@@ -18,7 +18,7 @@ from p2pftl.live.pacs.site_link import SiteLink, Studies
 from p2pftl.live.pacs.training_data import (
     LabelledSeries,
     check_source,
-    find_odd_series,
+    find_series_with_bad_labels,
     list_series,
     locate_source,
     select_series,
@@ -32,7 +32,7 @@ from p2pftl.twin.twin import Twin
 NO_SAMPLES = Shard((), (), ())
 
 
-def locate_received(scenario: Scenario, site: Site, name: str) -> Scenario:
+def use_received_studies(scenario: Scenario, site: Site, name: str) -> Scenario:
     """Return the scenario with its data source set to a twin's received DICOM studies.
 
     Raises:
@@ -43,13 +43,13 @@ def locate_received(scenario: Scenario, site: Site, name: str) -> Scenario:
         problem = "DP-SGD cannot use received studies: its privacy budget is planned for fixed data"
         fix = "give the twin a path, or ask the organiser for method: gossip_lda"
         raise UsageError(codes.INVALID_SITE, problem, where=SITE_FILE, fix=fix)
-    check_answers(scenario, site)
+    check_models_for_pacs_results(scenario, site)
     with closing(site.open_store()) as store:
         source = locate_source(scenario.data.source, store, name)
     return replace(scenario, data=replace(scenario.data, source=source))
 
 
-def check_answers(scenario: Scenario, site: Site) -> None:
+def check_models_for_pacs_results(scenario: Scenario, site: Site) -> None:
     """Raise E640 if PACS results are enabled but the federation saves no complete models."""
     if site.config.pacs and site.config.pacs.answers and scenario.models != "all":
         problem = "PACS results need complete models, but the federation saves none"
@@ -57,7 +57,7 @@ def check_answers(scenario: Scenario, site: Site) -> None:
         raise UsageError(codes.INVALID_SITE, problem, where=SITE_FILE, fix=fix)
 
 
-def list_received(
+def list_received_studies(
     scenario: Scenario,
     site: Site,
     name: str,
@@ -71,7 +71,7 @@ def list_received(
     still arrive.
 
     Args:
-        scenario: the result of `locate_received`
+        scenario: the result of `use_received_studies`
         series: the series to use. The default is all series that the twin may currently train on.
         keep: whether to save the split, see `split_patients`
 
@@ -107,7 +107,7 @@ def _list_valid_series(
         catalogue = list_series(scenario.data.source, name, series, scenario.seed)
         scenario.task.check_data(catalogue)
     except DataError as error:
-        odd = find_odd_series(scenario.data.source, series, error.code)
+        odd = find_series_with_bad_labels(scenario.data.source, series, error.code)
         if not 0 < len(odd) < len(series):
             raise
         sound = [one for one in series if one not in odd]
@@ -152,7 +152,7 @@ class ReceivingFactory:
 
     Attributes:
         factory: participant factory that uses the site's ledger and a scenario from
-            `locate_received`
+            `use_received_studies`
         site: the site. Its private keys must not be loaded yet, because this object is sent between
             processes.
     """
@@ -168,7 +168,7 @@ class ReceivingFactory:
         assert isinstance(ledger, TwinLedger)
 
         def read(series: Sequence[LabelledSeries]) -> Studies:
-            studies = list_received(scenario, self.site, name, series)
+            studies = list_received_studies(scenario, self.site, name, series)
             factory = self._make_factory(name, studies.shard)
             factory = replace(factory, identities=studies.catalogue.map_identities())
             try:

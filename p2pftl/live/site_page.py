@@ -149,7 +149,7 @@ class SitePage:
     def _list_models(self, overview: SiteOverview) -> Iterator[tuple[str, Figure | None, Table]]:
         for name, twin in overview.twins.items():
             figure = content.build_model_figure(name, twin)
-            kept = figure and watch_pages.keep_figure(self._drawn, name, figure)
+            kept = figure and watch_pages.cache_figure(self._drawn, name, figure)
             yield name, kept, content.build_model_table(twin)
 
 

@@ -22,8 +22,12 @@ from p2pftl.live.membership.descriptions import describe_data
 from p2pftl.live.membership.federation_file import SCENARIO_ENTRY, SOURCE_WEIGHTS, FederationFile
 from p2pftl.live.membership.site import SITE_FILE, Site, SiteTwin, open_site
 from p2pftl.live.membership.source_model import read_source_weights
-from p2pftl.live.privacy.patients import confine_file_names, group_files
-from p2pftl.live.received import check_answers, list_received, locate_received
+from p2pftl.live.privacy.patients import group_files, scope_file_names_to_twin
+from p2pftl.live.received import (
+    check_models_for_pacs_results,
+    list_received_studies,
+    use_received_studies,
+)
 from p2pftl.live.site_split import split_patients
 from p2pftl.scenario.federation import Federation, drop_unused_settings
 from p2pftl.scenario.parsing.yaml_text import parse_yaml
@@ -252,15 +256,15 @@ def _load_twin_data(
     twin = site.config.twins[name]
     cache = str(site.folder.absolute() / SITE_CACHE)
     if twin.learns_from_scanner:
-        scenario = locate_received(load_site_scenario(values, path), site, name)
-        studies = list_received(scenario, site, name, keep=keep)
+        scenario = use_received_studies(load_site_scenario(values, path), site, name)
+        studies = list_received_studies(scenario, site, name, keep=keep)
         return build_site_federation(scenario, studies.catalogue, {name: studies.shard})
     if twin.files_per_patient and values["data"].get("use") == "images":
         # The site's files_per_patient takes precedence over the organiser's data.block.
         values = {**values, "data": values["data"] | {"block": None}}
     scenario = load_site_scenario(values, path, locate_data(twin, values["data"]), cache)
     if twin.scanner:
-        check_answers(scenario, site)
+        check_models_for_pacs_results(scenario, site)
     catalogue = list_site_samples(scenario.data.source, scenario.seed)
     names_patients = catalogue.group == "patient"
     if twin.files_per_patient and catalogue.group == "image":
@@ -268,7 +272,7 @@ def _load_twin_data(
     scenario.task.check_data(catalogue)
     shard = split_patients(site, scenario, catalogue, keep=keep)
     if not names_patients:
-        catalogue = confine_file_names(catalogue, name)
+        catalogue = scope_file_names_to_twin(catalogue, name)
     if len(shard.train) > twin.max_samples:
         problem = (
             f"the twin has {len(shard.train):,} training images,"

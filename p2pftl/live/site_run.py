@@ -92,7 +92,7 @@ def run_site(
     """
     site = admission.site
     folder = admission.folder
-    if is_over(site, admission.file.terms):
+    if is_federation_over(site, admission.file.terms):
         cause = "is over" if (folder / FINISHED_FILE).exists() else _describe_expiry(admission)
         line = f"this federation {cause}; its results are in {folder}"
         return read_outcome(folder, line) if site.config.seats else RunOutcome(folder, [line])
@@ -131,7 +131,7 @@ def run_site(
         return log_outcome(ended)
 
 
-def is_over(site: Site, terms: Terms) -> bool:
+def is_federation_over(site: Site, terms: Terms) -> bool:
     """Return whether a site has written its final results for a federation.
 
     A federation that expired only because the clock was wrong resumes once the clock is corrected.
@@ -452,7 +452,7 @@ class _SiteRun:
         if not node.started.is_set() and (awaited := node.presence.list_awaited()):
             return f"waiting for {', '.join(map(self._explain_twin, awaited))}"
         if {driver.state for name, driver in node.drivers.items() if name != CLOUD} == {"idle"}:
-            return f"idle until a twin has {node.outline.describe_news()}"
+            return f"idle until a twin has {node.outline.describe_cycle_trigger()}"
         if self._saved_models and self._has_report and (twins := node.presence.list_unfinished()):
             return f"done here, and serving until {', '.join(twins)} finished; Ctrl-C loses nothing"
         return ""

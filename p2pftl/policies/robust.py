@@ -74,7 +74,7 @@ class RobustAggregator(Aggregator):
         """The minimum number of received updates that the rule needs."""
         return self.count_needed_neighbours(self.attackers)
 
-    def stands_label_skew(self, training: TrainingConfig) -> bool:
+    def tolerates_label_skew(self, training: TrainingConfig) -> bool:
         """Return whether the rule tolerates label skew under this training configuration.
 
         Honest models must stay close together. When training by epochs, the largest twin moves
@@ -146,7 +146,7 @@ class Krum(RobustAggregator):
     def count_needed_neighbours(self, attackers: int) -> int:
         return 2 * attackers + 2
 
-    def stands_label_skew(self, training: TrainingConfig) -> bool:
+    def tolerates_label_skew(self, training: TrainingConfig) -> bool:
         return False  # Krum selects a single twin's model
 
     def combine(self, models: Sequence[Vector]) -> Combination:

@@ -32,7 +32,7 @@ from p2pftl.learning.transfer import Transfer
 from p2pftl.policies.attacks.script import check_backdoor_target
 from p2pftl.policies.partners import NoPartners
 from p2pftl.scanner.simulator.section import check_devices
-from p2pftl.scenario.pretraining import measure_backbone, pin_scenario
+from p2pftl.scenario.pretraining import measure_backbone_bytes, pin_scenario
 from p2pftl.scenario.process_packing import Packing, order_by_neighbours, pack_participants
 from p2pftl.scenario.schema import Scenario
 from p2pftl.topology.device_incidents import convert_to_seconds
@@ -249,7 +249,7 @@ class Federation:
             if name not in set(separate)
         }
         scenario = self.scenario
-        size = measure_backbone(scenario.model)
+        size = measure_backbone_bytes(scenario.model)
         return pack_participants(speeds, separate, scenario.twins_per_actor, cores, size)
 
     def prepare_data(self, progress: ProgressCallback) -> Self:
@@ -312,7 +312,7 @@ class Federation:
         return self.scenario.task.is_classifier and self._has_common_classes
 
     @property
-    def collects_answers(self) -> bool:
+    def collects_predictions(self) -> bool:
         """Whether each twin's test predictions are collected at the end of the run."""
         return self.has_common_classifier or self.scenario.task.answer_kind == "boxes"
 

@@ -15,7 +15,7 @@ from p2pftl.scanner.qa.limits import LimitRule, SitePolicy
 from p2pftl.scanner.qa.phantom_ranges import PUBLISHED_RANGES
 from p2pftl.scanner.qa.verdicts import QaLimits
 from p2pftl.scenario.parsing.error_messages import explain_validation_error, make_scenario_error
-from p2pftl.scenario.parsing.validation import fill_form
+from p2pftl.scenario.parsing.validation import parse_dataclass
 from p2pftl.scenario.parsing.yaml_text import Document, KeyPath, read_document
 
 _VALUES = ("limits", "charts", "inserts")
@@ -103,7 +103,7 @@ def _read_values(document: Document, path: KeyPath, section: dict[str, Any]) -> 
     for key, form in (("limits", QaLimits), ("charts", ChartPolicy)):
         values[key] = _check_mapping(document, (*path, key), section.get(key, {}))
         try:
-            fill_form(form, values[key], None)
+            parse_dataclass(form, values[key], None)
         except ValidationError as error:
             raise explain_validation_error(error, document, at=(*path, key)) from None
     if values["limits"].get("sd_share", 0) >= 1:

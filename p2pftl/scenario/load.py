@@ -42,7 +42,7 @@ from p2pftl.scenario.parsing.overrides import (
     set_value,
     split_variants,
 )
-from p2pftl.scenario.parsing.validation import Section, fill_form, is_path_text
+from p2pftl.scenario.parsing.validation import Section, is_path_text, parse_dataclass
 from p2pftl.scenario.parsing.yaml_text import Document, KeyPath, read_document
 from p2pftl.scenario.pretraining import fit_data_to_model
 from p2pftl.scenario.schema import Scenario
@@ -192,7 +192,7 @@ def load_kernels(path: Path) -> dict[str, Kernel]:
     document = read_document(path)
     value = {key: part for key, part in document.value.items() if key == "kernels"}
     try:
-        file: _KernelFile = fill_form(_KernelFile, value, None)
+        file: _KernelFile = parse_dataclass(_KernelFile, value, None)
     except ValidationError as error:
         raise explain_validation_error(error, document) from None
     for conflict in check_kernel_names(file.kernels):
@@ -283,7 +283,7 @@ def _resolve_conflicts(document: Document, folder: Path) -> Scenario:
 def _create_scenario(document: Document, folder: Path) -> tuple[Scenario, Conflict | None]:
     """Create a scenario, and return it with its first conflict."""
     try:
-        scenario: Scenario = fill_form(Scenario, document.value, folder)
+        scenario: Scenario = parse_dataclass(Scenario, document.value, folder)
     except ValidationError as error:
         raise explain_validation_error(error, document) from None
     data = document.value["data"]
@@ -316,7 +316,7 @@ def _split_path(conflict: Conflict) -> KeyPath:
 def _expand_data_paths(document: Document) -> Document:
     """Replace $P2PFTL_DATA at the start of paths; raise E135 for any other variable."""
     folder = os.environ.get("P2PFTL_DATA")
-    for path, text in iterate_texts(document.value):
+    for path, text in iterate_strings(document.value):
         names_model = path[-1] == "model" or path[-2:] in (("model", "use"), ("model", "backbone"))
         is_path = names_model or is_path_text(str(path[-1]), text)
         if is_path and (found := DATA_PATTERN.match(text)):
@@ -353,7 +353,7 @@ def _derive_name(path: Path) -> str:
     return re.sub(r"[^A-Za-z0-9._-]+", "-", path.stem).strip("-._")[:MAX_NAME_LENGTH] or "scenario"
 
 
-def iterate_texts(
+def iterate_strings(
     value: object, path: tuple[str | int, ...] = ()
 ) -> Iterator[tuple[tuple[str | int, ...], str]]:
     """Yield the key path and value of every string in nested mappings and lists."""
@@ -361,7 +361,7 @@ def iterate_texts(
         yield path, value
     elif isinstance(value, Mapping):
         for key, part in value.items():
-            yield from iterate_texts(part, (*path, key))
+            yield from iterate_strings(part, (*path, key))
     elif isinstance(value, list):
         for index, part in enumerate(value):
-            yield from iterate_texts(part, (*path, index))
+            yield from iterate_strings(part, (*path, index))

@@ -33,12 +33,12 @@ from p2pftl.scenario.parsing.error_messages import explain_validation_error
 from p2pftl.scenario.parsing.validation import (
     Policy,
     Section,
-    build_form,
-    fill_form,
-    fill_section,
+    build_validator,
     get_base_folder,
-    list_form_keys,
+    list_allowed_keys,
     make_validation_error,
+    parse_dataclass,
+    parse_section,
     resolve_path,
 )
 from p2pftl.scenario.parsing.yaml_text import Document
@@ -72,7 +72,7 @@ class ModelSection(Section):
         built_in = super().__get_pydantic_json_schema__(schema, handler)
         reference = {"type": "string", "pattern": f"^({_REFERENCE})$"}
         built_in_keys, pretrained_keys, custom_keys = (
-            build_form(spec).json_schema()["properties"]
+            build_validator(spec).json_schema()["properties"]
             for spec in (ModelSpec, PretrainedSpec, CustomModelSpec)
         )
         named = {
@@ -104,7 +104,7 @@ def _read_model(spec_class: type, value: object, info: ValidationInfo) -> object
     if isinstance(value, str):
         value = {"use": value}
     if not isinstance(value, dict):
-        return fill_section(spec_class, value, info)
+        return parse_section(spec_class, value, info)
     if {"use", "backbone"} <= value.keys() and ":" not in str(value["use"]):
         raise make_validation_error(
             codes.CONFLICTING_SETTINGS,
@@ -117,18 +117,18 @@ def _read_model(spec_class: type, value: object, info: ValidationInfo) -> object
     names = get_args(Backbone)
     reference = value.get(key)
     if key not in value:
-        return fill_section(spec_class, value, info)
+        return parse_section(spec_class, value, info)
     settings = {name: part for name, part in value.items() if name != key}
     if reference in names:
-        return fill_section(spec_class, {"backbone": reference, **settings}, info)
+        return parse_section(spec_class, {"backbone": reference, **settings}, info)
     if isinstance(reference, str) and reference and ":" not in reference:
         return _read_pretrained(reference, settings, get_base_folder(info), key)
     if not isinstance(reference, str) or not re.fullmatch(_REFERENCE, reference):
         raise _make_unknown_model_error(str(reference), key)
     # A custom network. Keys that `CustomModelSpec` does not define become its arguments.
     folder = get_base_folder(info)
-    own_keys = list_form_keys(CustomModelSpec)
-    spec = fill_form(
+    own_keys = list_allowed_keys(CustomModelSpec)
+    spec = parse_dataclass(
         CustomModelSpec, {key: settings[key] for key in settings if key in own_keys}, folder
     )
     arguments = {key: settings[key] for key in settings if key not in own_keys}
@@ -168,7 +168,7 @@ def _read_pretrained(
         }
     elif "/" not in reference and reference not in (names := list_torchvision_classifiers()):
         raise _make_unknown_model_error(reference, key, names)
-    spec: PretrainedSpec = fill_form(PretrainedSpec, settings, folder)
+    spec: PretrainedSpec = parse_dataclass(PretrainedSpec, settings, folder)
     return replace(spec, backbone=reference)
 
 
@@ -248,7 +248,7 @@ def read_architecture(
     """
     value = {key: card.get(key) for key in ("task", "model")}
     try:
-        found: _Architecture = fill_form(_Architecture, value, folder)
+        found: _Architecture = parse_dataclass(_Architecture, value, folder)
     except ValidationError as error:
         raise explain_validation_error(error, Document(value, {(): "model file"}, {})) from None
     model = replace(found.model, volume_slices=slices, image_size=size)

@@ -110,7 +110,7 @@ def pin_scenario(scenario: Scenario) -> Scenario:
     return scenario
 
 
-def measure_backbone(model: ModelSpec) -> int:
+def measure_backbone_bytes(model: ModelSpec) -> int:
     """Return the size of a pretrained backbone's weights file in bytes, or 0 without one."""
     file = Path(model.checkpoint or "") if isinstance(model, PretrainedSpec) else Path()
     return file.stat().st_size if file.suffix == ".safetensors" and file.is_file() else 0

@@ -19,13 +19,13 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.acquisition_settings import AcquisitionSettings
-from p2pftl.data.archives import is_folder, list_unfolded_files
+from p2pftl.data.archives import is_folder, list_files_and_zip_members
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.cohort import Cohort, DataSource, Shard
 from p2pftl.data.columns import Columns
 from p2pftl.data.dicom.decoders import SliceDecoder
 from p2pftl.data.dicom.folder import FolderReader
-from p2pftl.data.files import name_file_by_rank, resize_to_square
+from p2pftl.data.files import describe_file_by_position, resize_to_square
 from p2pftl.data.findings import Notes
 from p2pftl.data.sources.images import Images, select_images
 from p2pftl.learning.lda.projection import Projection, count_axes, fit_projection
@@ -54,7 +54,7 @@ def check_public_path(public: str) -> None:
             " working folder), or leave it out to use synthetic CT"
         )
         raise DataError(codes.DATA_NOT_FOUND, f"{public} is not a {kind}", where=KEY, fix=fix)
-    if kind == "folder" and not list_unfolded_files(public, KEY):
+    if kind == "folder" and not list_files_and_zip_members(public, KEY):
         raise _make_no_images_error(public)
 
 
@@ -125,7 +125,7 @@ def read_projection(file: str, width: int) -> Projection:
 
 
 def _read_folder(folder: str, source: DataSource, private: Collection[str]) -> Cohort:
-    found = list_unfolded_files(Path(folder))
+    found = list_files_and_zip_members(Path(folder))
     if common := len({str(file.resolve()) for file in found}.intersection(private)):
         problem = (
             f"{common} files in the public folder belong to the run's patients, and no noise would"
@@ -146,7 +146,7 @@ def _read_folder(folder: str, source: DataSource, private: Collection[str]) -> C
 def _read_pictures(files: list[Path], folder: str, source: DataSource) -> Cohort:
     reader = source if isinstance(source, Images) else Images(size=source.size)
     listed = [
-        ListedFile(files[row], name_file_by_rank(folder, row + 1, len(files)))
+        ListedFile(files[row], describe_file_by_position(folder, row + 1, len(files)))
         for row in _spread_rows(len(files))
     ]
     return Cohort(np.array(reader.read_files(listed)[0]), np.zeros(len(listed), np.int64), "grey")

@@ -166,7 +166,7 @@ def _warn_of_skew(scenario: Scenario, rule: RobustAggregator, labels: Labels) ->
             )
     gaps = counts / counts.sum(axis=1, keepdims=True) - totals / totals.sum()
     is_skewed = np.abs(gaps).sum(axis=1).mean() / 2 >= SKEWED
-    if is_skewed and not rule.stands_label_skew(scenario.training):
+    if is_skewed and not rule.tolerates_label_skew(scenario.training):
         yield (
             f"the twins' classes are skewed, and {get_policy_name(rule)} with this training may"
             " leave out honest twins and fall to chance even without an attacker: use method"

@@ -41,7 +41,7 @@ from p2pftl.scenario.parsing.validation import (
     DefaultPolicy,
     Policy,
     Section,
-    build_form,
+    build_validator,
     make_validation_error,
 )
 from p2pftl.scenario.sections import (
@@ -423,7 +423,7 @@ class Scenario:
 
 def build_json_schema() -> Mapping[str, Any]:
     """Return the JSON schema of a scenario file, with all installed policies."""
-    schema = build_form(Scenario).json_schema()
+    schema = build_validator(Scenario).json_schema()
     optional = {"name", "seed"}  # `load_scenario` chooses them if they are missing
     schema["required"] = [key for key in schema["required"] if key not in optional]
     for key in POLICY_KEYS:  # `method` supplies their `use`

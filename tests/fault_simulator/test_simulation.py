@@ -113,8 +113,8 @@ BREAKAGES = {
     ),
     "a tree weights all twins alike": (
         tree,
-        "combine_parts",
-        lambda parts, is_sum, combine=tree.combine_parts: combine(parts, ~is_sum),
+        "combine_partial_means",
+        lambda parts, is_sum, combine=tree.combine_partial_means: combine(parts, ~is_sum),
         "not the mean of ct",
     ),
     "a cut is ignored": (SimulatedNetwork, "_find_link_failure", lambda *arguments: "", "across a"),

@@ -23,7 +23,7 @@ from p2pftl.learning.standardisation import (
 )
 from p2pftl.live.live_scenario import make_live_factory, outline_plan
 from p2pftl.reporting.results.finished_run import load_run
-from p2pftl.reporting.results.validation import judge_convergence
+from p2pftl.reporting.results.validation import diagnose_convergence
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.twin.security.keys import KeyStore
@@ -81,7 +81,7 @@ def test_unstandardised_head_underfits_and_unconverged_run_warns(file, tmp_path)
     assert plain.summary["mean"]["loss"] > 0.6
     slow = p2pftl.run(file, out=tmp_path / "b", training={"lr": 0.002}, **options)
     state = load_run(slow.path).state
-    assert state.judge_convergence() in state.list_warnings()
+    assert state.diagnose_convergence() in state.list_warnings()
 
 
 def test_averaged_feature_statistics_match_pooled_data_despite_untrained_twin(file):
@@ -150,7 +150,7 @@ def test_feature_standardisation_is_off_for_dp_pretrained_and_lda_heads(file, se
 )
 def test_convergence_check_warns_when_loss_still_improves_in_last_rounds(losses, is_flagged):
     history = {round: {"a": {"loss": loss}} for round, loss in enumerate(losses)}
-    assert bool(judge_convergence(history, CLASSIFICATION_METRICS["loss"])) == is_flagged
+    assert bool(diagnose_convergence(history, CLASSIFICATION_METRICS["loss"])) == is_flagged
 
 
 @pytest.mark.parametrize(

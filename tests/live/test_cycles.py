@@ -10,7 +10,7 @@ import pytest
 from p2pftl.core import codes
 from p2pftl.live.membership.site import open_site
 from p2pftl.live.network.status import TwinStatus
-from p2pftl.live.node.cycles import find_goal
+from p2pftl.live.node.cycles import find_next_pause_round
 from tests.support.live.nodes import federate, init_sites, p2pftl, read_error
 
 
@@ -31,7 +31,7 @@ def test_twin_completes_training_cycle_started_by_any_peer(
     completed: int, others: list[tuple[int, int]], has_news: bool, goal: int
 ) -> None:
     statuses = [TwinStatus(round=round, goal=their_goal) for round, their_goal in others]
-    assert find_goal(completed, 3, statuses, has_news) == goal
+    assert find_next_pause_round(completed, 3, statuses, has_news) == goal
 
 
 @pytest.mark.parametrize(

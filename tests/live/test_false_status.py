@@ -229,7 +229,7 @@ class Cycles:
             if method == "begin_round" and arguments[0]:
                 self.news.discard(name)
             result = await call(method, *arguments)
-            return (True, "") if method == "find_news" and name in self.news else result
+            return (True, "") if method == "poll_for_work" and name in self.news else result
 
         host.call = call_with_news
         self.live.nodes[name] = replace(node, outline=outline)

@@ -152,7 +152,7 @@ def outside(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         "[p2pftl.codec]\nrounded = guests:Rounded\ntable = guests:Table\nbroken = nowhere:Codec\n"
     )
     monkeypatch.syspath_prepend(tmp_path)
-    caches = (registry.list_all_policies, registry.find_policy, validation.build_form)
+    caches = (registry.list_all_policies, registry.find_policy, validation.build_validator)
     for cached in caches:
         cached.cache_clear()
     yield

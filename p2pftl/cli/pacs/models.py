@@ -24,7 +24,12 @@ Twin = Annotated[
 
 def models(folder: SiteFolder = DEFAULT_FOLDER) -> int:
     """List the stored models, their validation scores, and which one serves the PACS."""
-    from p2pftl.live.pacs.models import explain_obstacle, get_serving, is_at_chance, is_kept
+    from p2pftl.live.pacs.models import (
+        explain_promotion_blocker,
+        get_serving,
+        is_at_chance,
+        is_kept,
+    )
     from p2pftl.reporting.report.terminal.console import TerminalConsole, format_table
     from p2pftl.reporting.results.table import Table
 
@@ -38,7 +43,7 @@ def models(folder: SiteFolder = DEFAULT_FOLDER) -> int:
             if not is_kept(store, twin, hash):
                 continue
             serving, is_pinned = get_serving(store, twin)
-            why = explain_obstacle(store, twin, hash)
+            why = explain_promotion_blocker(store, twin, hash)
             obstacles[twin] = why and f"{twin}: model {hash} {why}"
             states = {
                 "answers": hash == serving,

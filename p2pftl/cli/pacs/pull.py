@@ -47,7 +47,7 @@ def pull(
     """Fetch training studies from the PACS archive. Safe while the node is running."""
     from p2pftl.live.pacs.intake.service import check_writable
     from p2pftl.live.pacs.pull.cohort import read_cohort
-    from p2pftl.live.pacs.pull.feeder import Feeder
+    from p2pftl.live.pacs.pull.feeder import InboxFeeder
     from p2pftl.live.pacs.pull.puller import Puller
     from p2pftl.reporting.report.terminal.progress_bar import ProgressBar
 
@@ -58,7 +58,9 @@ def pull(
     lines = read_cohort(cohort, source)
     report = cohort.with_name(f"{cohort.stem}.missing.csv")
     check_writable(cohort.absolute().parent)
-    feeder = Feeder(settings, site.config.scanners, site.open_store, source, _print_unless_info)
+    feeder = InboxFeeder(
+        settings, site.config.scanners, site.open_store, source, _print_unless_info
+    )
     with feeder, closing(ProgressBar()) as bar:
         report.unlink(missing_ok=True)
         puller = Puller(settings, source, feeder, twin, rate, _print_unless_info)

@@ -56,7 +56,7 @@ def withdraw(
 
     Safe while the node is running.
     """
-    from p2pftl.data.dicom.patient_ids import names_nobody
+    from p2pftl.data.dicom.patient_ids import is_placeholder_id
     from p2pftl.live.membership.site import open_site
     from p2pftl.live.pacs.intake.withdrawal import withdraw_patient
     from p2pftl.live.pacs.store import PACS_FOLDER
@@ -67,7 +67,7 @@ def withdraw(
         fix = "delete the patient's files from the twins' data folders"
         raise UsageError(codes.INVALID_SITE, problem, where=str(folder), fix=fix)
     patient = (ask_for_id("PatientID") if patient is None else patient).strip()
-    if names_nobody(patient):
+    if is_placeholder_id(patient):
         problem = "the PatientID is empty or a placeholder"
         fix = "give it as the PACS shows it"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
@@ -78,11 +78,11 @@ def withdraw(
 
 def _find_patient(store: StudyStore, patient_id: str, issuer: str, in_advance: bool) -> str:
     """Resolve a PatientID and issuer to one pseudonymous key, or raise `UsageError`."""
-    from p2pftl.live.pacs.intake.withdrawal import find_namesakes
-    from p2pftl.live.pacs.patient_keys import drop_issuer, may_be_same
+    from p2pftl.live.pacs.intake.withdrawal import find_patient_keys
+    from p2pftl.live.pacs.patient_keys import drop_issuer, may_be_same_patient
 
     named = store.pseudonymize_patient(patient_id, issuer)
-    found = {key for key in find_namesakes(store, patient_id) if may_be_same(key, named)}
+    found = {key for key in find_patient_keys(store, patient_id) if may_be_same_patient(key, named)}
     with_issuer = found - {drop_issuer(named)}
     if len(with_issuer) > 1:
         problem = f"{len(with_issuer)} patients have this PatientID, and nothing was changed"

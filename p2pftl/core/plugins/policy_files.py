@@ -145,7 +145,7 @@ def locate_error(error: BaseException) -> str:
     return places[-1] if places else "outside p2pftl"
 
 
-def locate_own_error(error: BaseException) -> str:
+def locate_user_error(error: BaseException) -> str:
     """Return FILE:LINE of the innermost traceback frame in a user's policy file, or ""."""
     places = [
         f"{Path(frame.f_code.co_filename).name}:{line}"

@@ -54,7 +54,7 @@ def pluralize(singular: str) -> str:
     return singular if singular.endswith("series") else re.sub(r"study$", "studie", singular) + "s"
 
 
-def rename_patients(text: str, group: str) -> str:
+def replace_patient_noun(text: str, group: str) -> str:
     """Replace the word "patient" in a text with `group`, such as "block" or "image"."""
     return re.sub(r"\bpatient(?=s?\b)", group, text)
 

@@ -35,7 +35,7 @@ from p2pftl.core.utils.cache_folder import (
     translate_cache_errors,
 )
 from p2pftl.core.utils.state_codec import pack_state, unpack_state
-from p2pftl.data.archives import stamp_file
+from p2pftl.data.archives import read_file_stamp
 from p2pftl.data.cache import entry_file
 from p2pftl.data.cache.entry_file import Array
 from p2pftl.data.cache.progress import report_progress
@@ -51,7 +51,7 @@ ABANDONED_SECONDS = 3600  # an older unfinished entry is assumed to come from a 
 _LIBRARIES = ("highdicom", "nibabel", "numpy", "pillow", "pydicom", "scipy")
 
 
-class Located(Protocol):
+class DecodableItem(Protocol):
     """Protocol for an item to decode: a single file, or the files of a volume."""
 
     @property
@@ -60,7 +60,7 @@ class Located(Protocol):
         ...
 
 
-Item = TypeVar("Item", bound=Located)
+Item = TypeVar("Item", bound=DecodableItem)
 Facts = TypeVar("Facts")
 
 
@@ -165,7 +165,7 @@ class DecodeCache:
         with closing(store.build_all([slots[row] for row in missing])) as built:
             for done, (row, result) in enumerate(zip(missing, built, strict=True), 1):
                 if not isinstance(result, DataError):  # unpacked as in any later run
-                    result = store.unpack_facts(entry_file.unpack_head(result), items[row])
+                    result = store.unpack_facts(entry_file.unpack_entry_header(result), items[row])
                 results[row] = result
                 if time.monotonic() - started > QUIET_SECONDS:
                     report_progress(f"reading {decoder.task}", done, len(missing))
@@ -200,7 +200,9 @@ class DecodeCache:
         if size <= MEMORY_CAP or self.data is None:
             return np.zeros(shape, dtype)
         with translate_cache_errors(self.folder):
-            return entry_file.map_temporary(shape, dtype, make_cache_part("decoded", self.folder))
+            return entry_file.create_temporary_memmap(
+                shape, dtype, make_cache_part("decoded", self.folder)
+            )
 
 
 _MISSING: Any = object()
@@ -339,7 +341,7 @@ def _is_orphan(path: str) -> bool:
 
 
 def _stamp_files(files: Sequence[Path]) -> str:
-    return _hash_text(_hash_code(), repr([stamp_file(file) for file in files]))
+    return _hash_text(_hash_code(), repr([read_file_stamp(file) for file in files]))
 
 
 def _hash_text(*texts: str) -> str:

@@ -48,7 +48,7 @@ def pack_entry(head: Mapping[str, object], arrays: Mapping[str, Array]) -> list[
     return [start + bytes(-len(start) % ALIGNMENT), *body]
 
 
-def unpack_head(start: bytes | memoryview) -> dict[str, Any]:
+def unpack_entry_header(start: bytes | memoryview) -> dict[str, Any]:
     """Parse the header of a cache entry from the first chunk that `pack_entry` returns."""
     length = int.from_bytes(start[:_LENGTH_BYTES], "little")
     head: dict[str, Any] = unpack_state(start[_LENGTH_BYTES : _LENGTH_BYTES + length])
@@ -82,7 +82,9 @@ def read_entry(path: str) -> tuple[dict[str, Any], dict[str, Array]] | None:
     return None
 
 
-def map_temporary(shape: Sequence[int], dtype: npt.DTypeLike, folder: Path | None = None) -> Array:
+def create_temporary_memmap(
+    shape: Sequence[int], dtype: npt.DTypeLike, folder: Path | None = None
+) -> Array:
     """Return an array of zeros that is memory-mapped from an unnamed temporary file.
 
     Raises:
@@ -122,7 +124,7 @@ def _read_head(file: BinaryIO) -> dict[str, Any]:
     prefix = file.read(_LENGTH_BYTES)
     length = int.from_bytes(prefix, "little")
     length += -(_LENGTH_BYTES + length) % ALIGNMENT
-    head = unpack_head(prefix + file.read(min(length, size)))
+    head = unpack_entry_header(prefix + file.read(min(length, size)))
     if size != _LENGTH_BYTES + length + head["bytes"]:
         raise ValueError("the cache entry is truncated")
     return head

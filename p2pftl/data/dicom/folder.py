@@ -15,7 +15,7 @@ from typing import ClassVar, Literal, TypeVar
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
-from p2pftl.data.archives import explain_other_file
+from p2pftl.data.archives import explain_unsupported_file
 from p2pftl.data.cache.decode_cache import DecodeCache, ListedFile
 from p2pftl.data.cohort import SiteSource
 from p2pftl.data.dicom.decoders import HeaderDecoder, SignatureDecoder, SliceDecoder, SliceFacts
@@ -23,7 +23,7 @@ from p2pftl.data.dicom.issuers import simplify_issuer
 from p2pftl.data.dicom.kernels import KernelGroup, find_added_kernel
 from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.dicom.slice_header import SliceHeader
-from p2pftl.data.files import name_file_by_rank
+from p2pftl.data.files import describe_file_by_position
 from p2pftl.data.findings import (
     Fault,
     Notes,
@@ -82,7 +82,7 @@ class FolderReader:
         """
         paths = list_table_paths(root)
         rows = {row.file: row for row in manifest.rows if not row.id} if manifest else {}
-        others = self.find_other_formats([path for path in paths if path not in rows])
+        others = self.find_non_dicom_files([path for path in paths if path not in rows])
 
         @cache
         def find_row(folder: Path) -> ManifestRow | None:
@@ -93,7 +93,7 @@ class FolderReader:
         for path in paths:
             row = (rows.get(path) or find_row(path.parent)) if rows else None
             if path in others:
-                self.notes.reasons["files"] += explain_other_file(path, _NOT_DICOM)
+                self.notes.reasons["files"] += explain_unsupported_file(path, _NOT_DICOM)
             elif rows and row is None:
                 self.notes.reasons["files"].append(NOT_IN_TABLE)
             else:
@@ -117,7 +117,7 @@ class FolderReader:
         self.notes.totals["files"] = len(files) + len(self.notes.reasons["files"])
         return files
 
-    def find_other_formats(self, paths: Sequence[Path]) -> set[Path]:
+    def find_non_dicom_files(self, paths: Sequence[Path]) -> set[Path]:
         """Return the files that are not DICOM according to both their suffix and first bytes.
 
         Unreadable files are not included, because `read_headers` reports their errors.
@@ -162,20 +162,22 @@ class FolderReader:
                 fix = "check for dropped leading zeros, remove the line, or set broken: skip"
                 raise DataError(codes.INVALID_MANIFEST, problem, where=row.where, fix=fix)
         for entry, key in zip(slices, ids, strict=True):
-            entry.row = choose_issuer_line(rows[key], entry.header.issuer)
+            entry.row = find_row_by_issuer(rows[key], entry.header.issuer)
         self.notes.reasons["slices"] += [NOT_IN_TABLE for entry in slices if not entry.row]
         return [entry for entry in slices if entry.row]
 
     def choose_series(self, slices: Sequence[ListedSlice]) -> list[ListedSlice]:
         """Return the slices of the series that pass the series filter `choice`."""
         groups = group_by_series(slices)
-        verdicts = self.choice.judge_series([[entry.header for entry in own] for own in groups])
+        verdicts = self.choice.find_exclusion_reasons(
+            [[entry.header for entry in own] for own in groups]
+        )
         chosen: list[ListedSlice] = []
         for group, verdict in zip(groups, verdicts, strict=True):
             if verdict:
                 self.notes.reasons["slices"] += [verdict] * len(group)
                 continue
-            guess = tuple(self.choice.explain_guess(group[0].header))
+            guess = tuple(self.choice.explain_guessed_phase(group[0].header))
             for entry in group:
                 entry.reasons += guess
             chosen += group
@@ -302,10 +304,10 @@ def _explain_header(header: SliceHeader) -> tuple[Reason, ...]:
 
 
 def _name_file(root: str, path: Path, row: ManifestRow | None, number: int, of: int) -> str:
-    return row.where if row and row.file == path else name_file_by_rank(root, number, of)
+    return row.where if row and row.file == path else describe_file_by_position(root, number, of)
 
 
-def choose_issuer_line(lines: dict[str, ManifestRow], issuer: str) -> ManifestRow | None:
+def find_row_by_issuer(lines: dict[str, ManifestRow], issuer: str) -> ManifestRow | None:
     """Select the manifest row that matches a slice's IssuerOfPatientID, or return None.
 
     `lines` holds the rows of one id, keyed by issuer.

@@ -60,7 +60,7 @@ def identify_patients(
     people = {}
     for key, group in by_id.items():
         is_placeholder = (
-            names_nobody(key) if independent else _is_shared_by_all_patients(key, by_id)
+            is_placeholder_id(key) if independent else _is_shared_by_all_patients(key, by_id)
         )
         people[key] = _assign_studies_to_patients(group, is_placeholder)
     keys = []
@@ -81,7 +81,7 @@ def drop_institution(key: str) -> str:
     return key.partition("\0")[0]
 
 
-def names_nobody(patient: str) -> bool:
+def is_placeholder_id(patient: str) -> bool:
     """Return whether a PatientID is empty or a placeholder such as ANONYMOUS."""
     return not patient or (bool(_PLACEHOLDER.fullmatch(patient)) and "0" not in patient)
 

@@ -90,7 +90,7 @@ def read_hounsfield(
         reasons.append(_NO_AIR)
     if lowest < PADDING_HU or highest > _MAX_HU:
         np.clip(hu, PADDING_HU, _MAX_HU, out=hu)
-    return np.ascontiguousarray(header.turn.turn_image(hu)), reasons
+    return np.ascontiguousarray(header.turn.reorient_image(hu)), reasons
 
 
 def read_marked_hounsfield(
@@ -104,7 +104,7 @@ def read_marked_hounsfield(
     hu, padding, _ = _rescale(header, data, where)
     if padding is not None:
         hu[padding & ((hu < PADDING_HU) | (hu > _HIGHEST_AIR_HU))] = np.nan
-    return header.turn.turn_image(hu)
+    return header.turn.reorient_image(hu)
 
 
 def _rescale(

@@ -81,7 +81,7 @@ class SeriesChoice:
                 codes.SERIES_SELECTION, problem, fix=r"put \ before ( ) [ ] + * ?"
             ) from None
 
-    def judge_series(self, candidates: Sequence[Series]) -> list[Reason | None]:
+    def find_exclusion_reasons(self, candidates: Sequence[Series]) -> list[Reason | None]:
         """Return the reason for excluding each series, or None for a series that is used."""
         candidates = [_put_typical_first(series) for series in candidates]
         verdicts = [self._check_conditions(series[0]) for series in candidates]
@@ -110,7 +110,7 @@ class SeriesChoice:
             or (phase and not self._takes_phase(phase))
         )
 
-    def explain_guess(self, header: SliceHeader) -> list[Reason]:
+    def explain_guessed_phase(self, header: SliceHeader) -> list[Reason]:
         """Return a warning that the contrast phase was guessed, if the filter uses the phase."""
         if self.phase is None:
             return []

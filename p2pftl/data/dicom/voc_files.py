@@ -10,7 +10,12 @@ from xml.etree import ElementTree
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.dicom.slice_header import SliceHeader
-from p2pftl.data.files import check_regular_file, list_files, name_file_by_rank, translate_os_error
+from p2pftl.data.files import (
+    check_regular_file,
+    describe_file_by_position,
+    list_files,
+    translate_os_error,
+)
 
 BoxKey = tuple[str, int | None]
 """SOPInstanceUID, and the frame number (from 1) if the file name includes one."""
@@ -37,7 +42,7 @@ def find_boxed_slices(folder: str, wanted: Container[BoxKey] | None = None) -> d
     paths = [path for path in list_files(folder) if path.suffix.lower() == ".xml"]
     boxed: dict[BoxKey, Path] = {}
     for number, path in enumerate(paths, 1):
-        where = name_file_by_rank(folder, number, len(paths))
+        where = describe_file_by_position(folder, number, len(paths))
         match = re.fullmatch(r"(.+)_(\d+)", path.stem)
         key = (match[1], int(match[2])) if match else (path.stem, None)
         if key[1] == 0:  # zero-based names would shift every box to the neighbouring frame

@@ -52,7 +52,7 @@ def split_into_shards(
             errors of the split
     """
     patients = group_by_patient(catalogue.samples)
-    check_one_part_each(patients)
+    check_one_split_per_patient(patients)
     # Define the strata: scanners for a split by scanner, otherwise classes.
     by_scanner = split.group_by_scanner(patients) if isinstance(split, ScannerSplit) else None
     if by_scanner:
@@ -233,7 +233,7 @@ def _check_shards(
             raise DataError(codes.TOO_FEW_PATIENTS, problem, where="data.split", fix=fix)
 
 
-def check_one_part_each(patients: Patients) -> None:
+def check_one_split_per_patient(patients: Patients) -> None:
     """Raise E306 if a patient's samples are in more than one of train, val and test."""
     for samples in patients.values():
         parts = sorted({sample.split for sample in samples})

@@ -35,7 +35,7 @@ from p2pftl.core.errors import DataError, ScenarioError
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import Catalogue, DataSource, Identity, Sample, Shard, SiteSource
 from p2pftl.data.findings import DataWarning
-from p2pftl.data.holdout.shards import MIN_TRAINING_IMAGES, check_one_part_each
+from p2pftl.data.holdout.shards import MIN_TRAINING_IMAGES, check_one_split_per_patient
 from p2pftl.data.patients import merge_keys
 from p2pftl.data.split import group_by_patient, majority_label
 
@@ -140,7 +140,7 @@ def split_site(
     if len(identities) != len(samples):
         raise ValueError("the catalogue has no identities; use list_site_samples")
     patients = group_by_patient(samples)
-    check_one_part_each(patients)
+    check_one_split_per_patient(patients)
     record = _open_record(earlier, key)
     # Compute the marks of each sample: keyed hashes of its patient and its images.
     images = [[_sign(key, b"image", image) for image in own.images] for own in identities]
@@ -208,7 +208,7 @@ def split_site_independently(
             another key)
     """
     patients = group_by_patient(catalogue.samples)
-    check_one_part_each(patients)
+    check_one_split_per_patient(patients)
     identities = catalogue.map_identities()
     record = _open_record(earlier, key)
 

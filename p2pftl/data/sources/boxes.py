@@ -255,7 +255,7 @@ class CocoBoxes(_BoxSource):
             orientation = self._find_box_orientation(image, image_facts, file.where)
             edges = _scale_boxes(image.edges, (image.width, image.height), self.size, file.where)
             if orientation != SliceOrientation():
-                edges = orientation.turn_boxes(edges / side) * side
+                edges = orientation.reorient_boxes(edges / side) * side
             # A negative class marks an ignored region.
             signed = np.array(image.kinds, np.float32)
             boxes.append(edges[signed > 0])
@@ -364,7 +364,7 @@ def _read_voc_boxes(path: Path, header: SliceHeader, folder: str, size: int) -> 
         edges = [(left - 1, top - 1, right, bottom) for left, top, right, bottom in corners]
         shares = _scale_boxes(edges, (header.columns, header.rows), 1, folder)
         top, left, rows, columns = place_in_square(header.extent, size)
-        boxes = header.turn.turn_boxes(shares) * (columns, rows, columns, rows)
+        boxes = header.turn.reorient_boxes(shares) * (columns, rows, columns, rows)
         return (boxes + (left, top) * 2).astype(np.float32)
     raise DataError(
         codes.INVALID_LABEL,

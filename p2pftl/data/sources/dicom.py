@@ -280,7 +280,7 @@ class Dicom(DicomSource):
         studies = Counter((group[0].patient, group[0].study) for group in groups)
         several = 0 if self.series else sum(n > 1 for n in studies.values())
         problem = "have several series, and all are used; data.series chooses among them"
-        notes.add_share(codes.SERIES_SELECTION, problem, several, len(studies), "studies")
+        notes.add_counted_warning(codes.SERIES_SELECTION, problem, several, len(studies), "studies")
 
 
 def _make_item(entry: ListedSlice, class_name: str, patient: str) -> ListedItem:
@@ -349,7 +349,9 @@ def _warn_about_unused_rows(
     names_many = any(entry.row and entry.row.file != entry.file.path for entry in slices)
     if unused and (names_many or any(os.path.isdir(row.file) for row in manifest.rows)):
         problem = "of the table have no slice that is used"
-        notes.add_share(codes.INVALID_MANIFEST, problem, unused, len(manifest.rows), "lines")
+        notes.add_counted_warning(
+            codes.INVALID_MANIFEST, problem, unused, len(manifest.rows), "lines"
+        )
 
 
 def _warn_about_unused_boxes(folder: str, slices: Sequence[ListedSlice], notes: Notes) -> None:
@@ -360,7 +362,7 @@ def _warn_about_unused_boxes(folder: str, slices: Sequence[ListedSlice], notes: 
     boxed = find_boxed_slices(folder)
     unused = len(boxed.keys() - {key for s in slices for key in list_box_keys(s.header)})
     problem = "with boxes have no slice that is used"
-    notes.add_share(codes.INVALID_LABEL, problem, unused, len(boxed), "annotations")
+    notes.add_counted_warning(codes.INVALID_LABEL, problem, unused, len(boxed), "annotations")
 
 
 def _find_series_faults(group: Sequence[SliceHeader]) -> Iterable[str]:

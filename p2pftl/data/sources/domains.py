@@ -18,7 +18,7 @@ from p2pftl.core.errors import DataError, suggest_name
 from p2pftl.core.plugins.registry import NestedPolicy, find_policy
 from p2pftl.core.plugins.requirements import Conflict
 from p2pftl.core.utils.rng import derive_seed, make_generator
-from p2pftl.core.utils.terminal_text import rename_patients
+from p2pftl.core.utils.terminal_text import replace_patient_noun
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cohort import (
     Catalogue,
@@ -305,7 +305,7 @@ def make_twin_shards(
         )
     except DataError as error:
         if error.code == codes.TOO_FEW_PATIENTS:
-            error.problem = rename_patients(error.problem, catalogue.group)
+            error.problem = replace_patient_noun(error.problem, catalogue.group)
         raise
 
 

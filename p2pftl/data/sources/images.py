@@ -18,11 +18,11 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.archives import (
-    explain_other_file,
+    explain_unsupported_file,
     find_archive,
     is_folder,
+    list_files_and_zip_members,
     list_folders,
-    list_unfolded_files,
     open_file,
 )
 from p2pftl.data.cache.decode_cache import ListedFile
@@ -35,7 +35,7 @@ from p2pftl.data.cohort import (
     SiteSource,
     Window,
 )
-from p2pftl.data.files import name_file_by_rank, natural_sort_key
+from p2pftl.data.files import describe_file_by_position, natural_sort_key
 from p2pftl.data.findings import (
     DataWarning,
     Notes,
@@ -51,7 +51,7 @@ from p2pftl.data.manifest import (
     read_manifest,
 )
 from p2pftl.data.patients import (
-    name_by_path,
+    name_patient_by_path,
 )
 from p2pftl.data.sources.image_file import (
     FILE_CAP,
@@ -234,7 +234,7 @@ class Images(SiteSource):
         depth = 2 if self.folders == "scanner/class" else 1
         if find_archive(base) and not is_folder(base):
             open_file(base, root, FILE_CAP)  # raises the specific error for a bad zip file
-        found = list_unfolded_files(root)
+        found = list_files_and_zip_members(root)
         if any(not path.suffix and path.is_symlink() and not path.exists() for path in found):
             raise DataError(
                 codes.DATA_NOT_FOUND,
@@ -257,7 +257,7 @@ class Images(SiteSource):
         rows = []
         for number, path in enumerate(files, 1):
             parts = [name for name, _ in folders[path]]
-            where = name_file_by_rank(root, number, len(files))
+            where = describe_file_by_position(root, number, len(files))
             scanner = parts[0] if depth == 2 else ""
             rows.append(ManifestRow(where, path, parts[depth - 1], scanner=scanner))
         if depth == 2:
@@ -362,8 +362,8 @@ def _name_patient(row: ManifestRow, lines: Mapping[str, Path], root: str) -> str
         lines: the file or folder of each manifest line, keyed by the line's `where`
     """
     if row.patient in lines:  # the line names a folder, and no patient
-        return name_by_path(lines[row.patient], root)
-    return row.patient or name_by_path(row.file, root)
+        return name_patient_by_path(lines[row.patient], root)
+    return row.patient or name_patient_by_path(row.file, root)
 
 
 def select_images(paths: Sequence[Path], where: str, notes: Notes) -> list[Path]:
@@ -375,9 +375,9 @@ def select_images(paths: Sequence[Path], where: str, notes: Notes) -> list[Path]
     for number, path in enumerate(paths, 1):
         if find_archive(path) == path:  # a readable zip file would have been expanded
             with notes.skipping("files"):
-                open_file(path, name_file_by_rank(where, number, len(paths)), FILE_CAP)
+                open_file(path, describe_file_by_position(where, number, len(paths)), FILE_CAP)
         elif not _is_image(path):
-            notes.reasons["files"] += explain_other_file(path, _OTHER_FORMAT)
+            notes.reasons["files"] += explain_unsupported_file(path, _OTHER_FORMAT)
     return [*filter(_is_image, paths)]
 
 
@@ -415,7 +415,7 @@ def _list_table_images(rows: Sequence[ManifestRow], notes: Notes) -> list[Manife
     for row in sorted(rows, key=lambda row: -len(row.file.parts)):
         if row.file in named:
             continue
-        found = list_unfolded_files(row.file, row.where)
+        found = list_files_and_zip_members(row.file, row.where)
         files = select_images(found, row.where, notes)
         if not files:
             raise DataError(
@@ -425,7 +425,7 @@ def _list_table_images(rows: Sequence[ManifestRow], notes: Notes) -> list[Manife
                 fix="remove the line",
             )
         for number, file in enumerate(files, 1):
-            where = name_file_by_rank(row.where, number, len(files))
+            where = describe_file_by_position(row.where, number, len(files))
             patient = row.patient
             named.setdefault(
                 file, replace(row, file=file, where=where, patient=patient or row.where)

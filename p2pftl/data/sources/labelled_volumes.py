@@ -18,7 +18,7 @@ from p2pftl.data.cache.decode_cache import Decoded
 from p2pftl.data.cohort import Catalogue, Cohort, Sample, Window
 from p2pftl.data.findings import Reason
 from p2pftl.data.manifest import ManifestRow, read_manifest
-from p2pftl.data.patients import name_by_path
+from p2pftl.data.patients import name_patient_by_path
 from p2pftl.data.sources.listing import ListedItem, number_labels, unify_labels
 from p2pftl.data.sources.volume_source import (
     Spacing,
@@ -27,7 +27,7 @@ from p2pftl.data.sources.volume_source import (
     build_volume_catalogue,
 )
 from p2pftl.data.volumes.geometry import Array, Geometry
-from p2pftl.data.volumes.grid import choose_grid, copy_centred, find_box, resample_image
+from p2pftl.data.volumes.grid import choose_grid, copy_centred, find_foreground_box, resample_image
 from p2pftl.data.volumes.volume_finder import NIFTI, VolumeFinder
 from p2pftl.data.volumes.volume_reader import VolumeDecoder, VolumeFacts, VolumeFiles, read_volume
 
@@ -55,12 +55,12 @@ class BoxDecoder(VolumeDecoder[VolumeFacts]):
 
     def decode(self, item: VolumeFiles) -> Decoded[VolumeFacts]:
         hu, facts = read_volume(item)
-        return Decoded(facts, {"hu": self.fit_box(hu, facts.geometry)})
+        return Decoded(facts, {"hu": self.crop_around_patient(hu, facts.geometry)})
 
-    def fit_box(self, hu: Array, geometry: Geometry) -> Array:
+    def crop_around_patient(self, hu: Array, geometry: Geometry) -> Array:
         """Resample a volume, and crop or pad it to `shape` around the patient's centre."""
         black = self.window[0] - self.window[1] / 2
-        body = find_box(hu, max(black, AIR_HU))
+        body = find_foreground_box(hu, max(black, AIR_HU))
         grid = choose_grid(geometry, body, self.spacing)
         box = np.full(self.shape, np.clip(np.floor(black), -1000, 2**15 - 1), np.int16)
         copy_centred(resample_image(hu, geometry, grid), box)
@@ -134,7 +134,7 @@ class LabelledVolumes(VolumeSource):
         items = [self._make_item(*found[k], facts) for k, facts in used.items()]
         unused = lines - len({item.row for item in items})
         problem = "of the table have no volume that is used"
-        notes.add_share(codes.INVALID_MANIFEST, problem, unused, lines, "lines")
+        notes.add_counted_warning(codes.INVALID_MANIFEST, problem, unused, lines, "lines")
         notes.findings += unify_labels(items, self, "volumes")
         classes = number_labels(items, self, self.manifest)
         are_named = bool(items[0].row.patient)
@@ -169,7 +169,7 @@ class LabelledVolumes(VolumeSource):
             facts.fingerprints,
             content=facts.checksum,
             patient=row.patient or row.where,
-            names=(row.patient or name_by_path(row.file, self.path or self.manifest),),
+            names=(row.patient or name_patient_by_path(row.file, self.path or self.manifest),),
             row=row,
             class_name=row.label,
             make_sample=partial(VolumeSample, files=files, checksum=facts.checksum),

@@ -18,7 +18,7 @@ from p2pftl.data.class_names import check_missing_names
 from p2pftl.data.cohort import Catalogue, Sample, Window
 from p2pftl.data.findings import DataWarning
 from p2pftl.data.manifest import ManifestRow
-from p2pftl.data.patients import name_by_path
+from p2pftl.data.patients import name_patient_by_path
 from p2pftl.data.sources.listing import ListedItem
 from p2pftl.data.sources.volume_source import (
     Spacing,
@@ -26,7 +26,7 @@ from p2pftl.data.sources.volume_source import (
     VolumeSource,
     build_volume_catalogue,
 )
-from p2pftl.data.volumes.accounts import VoxelOutcome, explain_accounts, format_counts
+from p2pftl.data.volumes.accounts import VoxelOutcome, explain_mask_changes, format_counts
 from p2pftl.data.volumes.case_reader import CaseDecoder, CaseFacts, find_case_files
 from p2pftl.data.volumes.cases import NNUNET_FILE, Case, CaseList, SiteKind, list_cases
 from p2pftl.data.volumes.cohort import Nesting, VolumeCohort
@@ -136,7 +136,7 @@ class Volumes(VolumeSource):
         )
         finder.notes.findings += listing.findings
         cases = self._index_cases(listing, decoder, finder)
-        finder.notes.findings += explain_accounts([own.facts.account for own in cases])
+        finder.notes.findings += explain_mask_changes([own.facts.account for own in cases])
         finder.notes.findings += _explain_missing_structures(cases, tuple(patterns))
         are_named = listing.names_patients
         volumes = [own.files for own in cases]
@@ -176,7 +176,7 @@ class Volumes(VolumeSource):
         for own, decoded in zip(cases, self._load(decoder, cases), strict=True):
             volumes.append(decoded.arrays["image"])
             masks.append(decoded.arrays["labels"])
-            originals.append(decoder.get_original(decoded, own.contoured))
+            originals.append(decoder.get_original_masks(decoded, own.contoured))
         names = tuple(decoder.patterns)
         contoured = np.array([np.isin(names, own.contoured) for own in cases])
         return VolumeCohort(
@@ -203,7 +203,7 @@ class Volumes(VolumeSource):
             own.facts.volume.fingerprints,
             content=checksum + repr(own.contoured).encode(),
             patient=case.patient,
-            names=(case.patient if is_named else name_by_path(case.image, self.path),),
+            names=(case.patient if is_named else name_patient_by_path(case.image, self.path),),
             row=ManifestRow(case.where, case.image, "", split=case.split, scanner=case.site),
             make_sample=partial(make_sample, contoured=own.contoured, present=own.present),
             slice_mm=float(np.median(own.facts.volume.geometry.thicknesses)),
@@ -249,7 +249,9 @@ class Volumes(VolumeSource):
         if not used:
             raise finder.notes.make_empty_error("volume", self.path)
         problem = "have no volume that is used"
-        finder.notes.add_share(codes.INVALID_VOLUME, problem, total - len(used), total, "cases")
+        finder.notes.add_counted_warning(
+            codes.INVALID_VOLUME, problem, total - len(used), total, "cases"
+        )
         return [cases[k] for k in used]
 
     def _choose_patterns(self, listing: CaseList) -> dict[str, str]:

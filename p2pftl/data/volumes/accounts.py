@@ -61,7 +61,7 @@ Account = Mapping[str, Mapping[str, int]]
 """One volume's counts, by `VoxelOutcome` name and then by structure, label value or ""."""
 
 
-def add_accounts(accounts: Iterable[Account], outcome: VoxelOutcome) -> Counter[str]:
+def sum_outcome_counts(accounts: Iterable[Account], outcome: VoxelOutcome) -> Counter[str]:
     """Sum the counts of one `VoxelOutcome` over all volumes, by structure."""
     total: Counter[str] = Counter()
     for account in accounts:
@@ -69,12 +69,12 @@ def add_accounts(accounts: Iterable[Account], outcome: VoxelOutcome) -> Counter[
     return total
 
 
-def explain_accounts(accounts: Sequence[Account]) -> list[DataWarning]:
+def explain_mask_changes(accounts: Sequence[Account]) -> list[DataWarning]:
     """Return a warning for each kind of mask loss or change, with counts by structure."""
-    in_file = add_accounts(accounts, VoxelOutcome.IN_FILE)
+    in_file = sum_outcome_counts(accounts, VoxelOutcome.IN_FILE)
     warnings = []
     for outcome in VoxelOutcome:
-        counts = add_accounts(accounts, outcome)
+        counts = sum_outcome_counts(accounts, outcome)
         if outcome in (VoxelOutcome.IN_FILE, VoxelOutcome.KEPT) or not counts:
             continue
         if outcome in LOSSES:

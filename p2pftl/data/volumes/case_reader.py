@@ -23,7 +23,7 @@ from p2pftl.data.volumes.geometry import Array, Geometry
 from p2pftl.data.volumes.grid import (
     Grid,
     choose_grid,
-    find_box,
+    find_foreground_box,
     reorient,
     resample_image,
     resample_labels,
@@ -138,7 +138,7 @@ class CaseDecoder(VolumeDecoder[CaseFacts]):
         geometry = volume.geometry
         found = self._read_masks(item, geometry)
         # The crop must not depend on the masks, because `predict` has no masks.
-        box = find_box(hu, self.window[0] - self.window[1] / 2)
+        box = find_foreground_box(hu, self.window[0] - self.window[1] / 2)
         grid = choose_grid(geometry, box, self.spacing)
         # Keep the masks at their original resolution too, for scoring.
         arrays = {f"region {name}": region.bits for name, region in found.regions.items()}
@@ -158,7 +158,7 @@ class CaseDecoder(VolumeDecoder[CaseFacts]):
         facts = CaseFacts(volume, grid, boxes, sizes, overlaps, account, checksum.digest())
         return Decoded(facts, arrays)
 
-    def get_original(
+    def get_original_masks(
         self, decoded: Decoded[CaseFacts], contoured: Collection[str]
     ) -> OriginalMasks:
         """Return a case's masks at their original resolution.

@@ -18,7 +18,7 @@ Nesting = Mapping[str, Sequence[str]]
 """The structures nested in each structure. A predicted inner voxel also counts for the outer."""
 
 
-def list_labels(nested: Nesting, structures: Sequence[str]) -> list[list[int]]:
+def list_structure_labels(nested: Nesting, structures: Sequence[str]) -> list[list[int]]:
     """Return each structure's label, followed by the labels of the structures nested in it."""
     numbers = {name: number for number, name in enumerate(structures, 1)}
     return [[numbers[own] for own in (name, *nested.get(name, ()))] for name in structures]
@@ -84,7 +84,7 @@ class VolumeCohort:
         """
         return np.arange(len(self)) if self.patients is None else self.patients
 
-    def get_original(self, row: int) -> OriginalMasks:
+    def get_original_masks(self, row: int) -> OriginalMasks:
         """Return the original masks of one volume, against which its prediction is scored."""
         if self.originals:
             return self.originals[row]

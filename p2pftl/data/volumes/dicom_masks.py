@@ -75,7 +75,7 @@ def read_contours(
                 planes := _group_contours_by_plane(roi, geometry, structures, found)
             ):
                 found.add(structures, _fill_planes(planes, structures, found))
-                choice.note_drawn(drawing)
+                choice.record_drawing(drawing)
         return
     raise DataError(
         codes.MISSING_MASK,
@@ -119,7 +119,7 @@ def read_segments(
                     parts[number].append(_place_frame(dataset, frame, mask, geometry, found.where))
         for number, names in wanted.items():
             found.add(names, parts[number], faint[number])
-            choice.note_drawn(drawings[number])
+            choice.record_drawing(drawings[number])
         return
     raise DataError(
         codes.MISSING_MASK,

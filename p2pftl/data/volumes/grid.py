@@ -22,7 +22,7 @@ from numpy.typing import DTypeLike
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
-from p2pftl.data.cache.entry_file import map_temporary
+from p2pftl.data.cache.entry_file import create_temporary_memmap
 from p2pftl.data.dicom.pixels import PADDING_HU
 from p2pftl.data.volumes.geometry import Affine, Array, Geometry, Shape, Vector
 
@@ -54,7 +54,7 @@ class Grid:
 
 
 def choose_grid(geometry: Geometry, box: tuple[slice, ...], spacing: Vector | None) -> Grid:
-    """Build a regular grid that covers the crop `box` of a volume, see `find_box`.
+    """Build a regular grid that covers the crop `box` of a volume, see `find_foreground_box`.
 
     One plane of the grid is parallel to the slices, so that an oblique scan is not rotated. The
     shear of tilted slices is undone.
@@ -89,7 +89,7 @@ def choose_grid(geometry: Geometry, box: tuple[slice, ...], spacing: Vector | No
     return Grid(tuple(shape.tolist()), tuple(map(tuple, affine.tolist())), limits)
 
 
-def find_box(volume: Array, lowest: float) -> tuple[slice, ...]:
+def find_foreground_box(volume: Array, lowest: float) -> tuple[slice, ...]:
     """Return the bounding box of the voxels above `lowest`, or the whole volume if none is.
 
     The volume is processed slice by slice, so that large arrays need not be in memory.
@@ -243,7 +243,7 @@ def allocate(shape: Shape, dtype: DTypeLike) -> Array:
     if math.prod(shape) * np.dtype(dtype).itemsize <= MEMORY_CAP:
         return np.zeros(shape, dtype)
     try:
-        return map_temporary(shape, dtype)
+        return create_temporary_memmap(shape, dtype)
     except OSError:
         problem = "not enough temporary disk space for a large volume"
         fix = "free some space, or set TMPDIR"

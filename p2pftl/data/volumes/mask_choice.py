@@ -122,7 +122,7 @@ class MaskChoice:
         found.count(VoxelOutcome.REPLACED, replaced)
         return [name for name in structures if name not in replaced]
 
-    def note_drawn(self, drawing: Drawing) -> None:
+    def record_drawing(self, drawing: Drawing) -> None:
         """Record a region or segment as used, so that it replaces older ones of that name.
 
         Do not call this for a region without contours, which must not replace anything.

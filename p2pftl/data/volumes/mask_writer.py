@@ -71,7 +71,7 @@ def write_masks(
 
     Args:
         mask: uint8 on the voxels of `read_volume(volume)`: 0, or the number of a structure from 1
-        structures: mask labels of each structure, see `list_labels`
+        structures: mask labels of each structure, see `list_structure_labels`
         stem: path of the files without a suffix
 
     Returns:

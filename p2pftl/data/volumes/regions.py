@@ -35,7 +35,7 @@ class Region:
     @classmethod
     def from_mask(cls, mask: Mask, start: Sequence[int] = (0, 0, 0)) -> Region:
         """Return the region of a mask [D, H, W] whose first voxel has the index `start`."""
-        box = bound_mask(mask)
+        box = find_mask_bounds(mask)
         return cls(_shift_box(box, start), np.packbits(mask[box]))
 
     @cached_property
@@ -62,7 +62,7 @@ class Region:
         return Region.from_mask(self.unpack(box), [part.start for part in box])
 
 
-def bound_mask(mask: Array) -> Box:
+def find_mask_bounds(mask: Array) -> Box:
     """Return the bounding box of the non-zero values of an array [D, H, W]."""
     plane = np.asarray(mask.any(0))
     found = [np.flatnonzero(axis) for axis in (mask.any((1, 2)), plane.any(1), plane.any(0))]
@@ -100,7 +100,7 @@ def split_label_map(labels: Array, values: Iterable[int]) -> dict[int, Region]:
     from scipy.ndimage import find_objects  # slow to import
 
     values = list(values)
-    box = bound_mask(labels)
+    box = find_mask_bounds(labels)
     part = labels[box]
     start = [side.start for side in box]
     boxes = find_objects(part, 255) if part.dtype == np.uint8 and part.size else None

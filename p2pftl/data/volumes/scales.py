@@ -30,7 +30,7 @@ _SHIFTED_TISSUE = (850, 1200)  # fat to muscle in HU + 1024
 _HIGHEST_BLACK = 200  # HU; a window that hides all soft tissue is meant for HU + 1024
 
 
-def find_scale(voxels: Array) -> str:
+def guess_intensity_scale(voxels: Array) -> str:
     """Guess a volume's intensity scale: HU, HU without air, HU + 1024, or other."""
     ranges = _AIR_TO_FAT, _SHIFTED_TISSUE, (500, np.inf), _AIR_OR_LUNG, _SOFT_TISSUE
     # slice by slice, so that a large array need not be in memory
@@ -45,13 +45,13 @@ def find_scale(voxels: Array) -> str:
     return HU if air > 0.001 * voxels.size else NO_AIR
 
 
-def expect_scale(scales: Collection[str], window: Window) -> str:
+def choose_expected_scale(scales: Collection[str], window: Window) -> str:
     """Choose a data set's intensity scale from its volumes' scales and the CT window."""
     order = (SHIFTED, HU, NO_AIR, OTHER) if _is_shifted(window) else SCALES
     return next((scale for scale in order if scale in scales), HU)
 
 
-def judge_scale(
+def check_intensity_scale(
     scale: str, expected: str, window: Window, assume_hu: bool, where: str
 ) -> list[Reason]:
     """Compare a volume's intensity scale with the expected scale, and return any warnings.

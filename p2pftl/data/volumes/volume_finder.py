@@ -10,7 +10,7 @@ from pathlib import Path
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
-from p2pftl.data.archives import explain_other_file, find_archive, unfold_archives
+from p2pftl.data.archives import expand_archives, explain_unsupported_file, find_archive
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.cohort import Window
 from p2pftl.data.dicom.folder import COPY, FolderReader, ListedSlice, group_by_series
@@ -22,7 +22,7 @@ from p2pftl.data.findings import DataWarning, Reason, Unit, unwrap
 from p2pftl.data.volumes.dicom_series import FileKind, KindDecoder, find_series_fault
 from p2pftl.data.volumes.nifti import get_stem, is_nifti
 from p2pftl.data.volumes.odd_slices import select_stack
-from p2pftl.data.volumes.scales import expect_scale, judge_scale
+from p2pftl.data.volumes.scales import check_intensity_scale, choose_expected_scale
 from p2pftl.data.volumes.volume_reader import VolumeFacts, VolumeFiles
 
 NIFTI = "NIfTI"
@@ -114,7 +114,7 @@ class VolumeFinder(FolderReader):
             elif not kind.name and path in self._headers:
                 unclear.append(path)
             elif kind.name not in ("CT", *MASK_KINDS):
-                self.notes.reasons["files"] += explain_other_file(path, _OTHER_FILE)
+                self.notes.reasons["files"] += explain_unsupported_file(path, _OTHER_FILE)
         # Prefer the series that the masks refer to, then apply the series filter.
         ct = [path for path, kind in kinds.items() if kind.name == "CT"]
         masked = [path for path in ct if kinds[path].series in masked_series] or ct
@@ -158,13 +158,15 @@ class VolumeFinder(FolderReader):
         """
         scales = [result.scale for result in results if isinstance(result, VolumeFacts)]
         trained = self.scale
-        self.scale = self.scale or expect_scale(scales, window)
+        self.scale = self.scale or choose_expected_scale(scales, window)
         used = {}
         for k, (volume, result) in enumerate(zip(volumes, results, strict=True)):
             unit: Unit = "slices" if volume.slices else "files"
             with self.notes.skipping(unit, len(volume.slices) or 1):
                 facts = unwrap(result)
-                doubts = judge_scale(facts.scale, self.scale, window, self.assume_hu, volume.where)
+                doubts = check_intensity_scale(
+                    facts.scale, self.scale, window, self.assume_hu, volume.where
+                )
                 if facts.scale == trained:
                     doubts = []  # they concern the window, which is fixed in a trained model
                 used[k] = facts
@@ -189,7 +191,7 @@ class VolumeFinder(FolderReader):
         """Classify the NIfTI and DICOM files, and keep the DICOM headers for later use."""
         paths = [file.path for file in files]
         kinds = {p: FileKind(NIFTI) for p in paths if is_nifti(p) and not find_archive(p)}
-        others = self.find_other_formats([path for path in paths if not is_nifti(path)])
+        others = self.find_non_dicom_files([path for path in paths if not is_nifti(path)])
         dicom = [file for file in files if not is_nifti(file.path) and file.path not in others]
         no_slices = []
         for file, headers in zip(dicom, super()._index_headers(dicom), strict=True):
@@ -252,4 +254,4 @@ def _list_place(path: Path, where: str) -> list[Path]:
     """List all files in a folder or zip file, or just `path` if it is a plain file."""
     if not path.is_dir() and not find_archive(path):
         check_regular_file(path, where)
-    return unfold_archives(list_files(path, where) if path.is_dir() else [path])
+    return expand_archives(list_files(path, where) if path.is_dir() else [path])

@@ -21,7 +21,7 @@ from p2pftl.data.volumes.dicom_series import read_series
 from p2pftl.data.volumes.geometry import Affine, Array, Geometry
 from p2pftl.data.volumes.grid import allocate
 from p2pftl.data.volumes.nifti import read_nifti
-from p2pftl.data.volumes.scales import find_scale
+from p2pftl.data.volumes.scales import guess_intensity_scale
 
 MAX_NORMALISED = 32  # z-scores and most masks stay within this of 0, and no CT does
 # Plausible range of a volume's longest side.
@@ -133,7 +133,11 @@ def read_volume(files: VolumeFiles) -> tuple[Array, VolumeFacts]:
     if geometry.is_tilted:
         reasons.append(_TILTED)
     return hu, VolumeFacts(
-        geometry, find_scale(hu), tuple(fingerprints), tuple(reasons), tuple(slice_reasons)
+        geometry,
+        guess_intensity_scale(hu),
+        tuple(fingerprints),
+        tuple(reasons),
+        tuple(slice_reasons),
     )
 
 

@@ -17,7 +17,7 @@ from p2pftl.experiments.inference import trained_model
 from p2pftl.reporting.report.figures import Figure, list_figures
 from p2pftl.reporting.report.narrative import describe_cloud_result
 from p2pftl.reporting.report.page import render_page
-from p2pftl.reporting.report.pages.verdict import judge_run
+from p2pftl.reporting.report.pages.verdict import assess_run
 from p2pftl.reporting.results import event_log
 from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.reporting.results.formatting import format_count
@@ -143,7 +143,7 @@ class Run:
         """Return an HTML summary of the run and the twins' test scores for a notebook."""
         run = load_run(self.path)
         scores = _tabulate_scores(self.summary)
-        sentences = *judge_run(run).sentences, describe_cloud_result(run.summary, ())
+        sentences = *assess_run(run).sentences, describe_cloud_result(run.summary, ())
         return render_page("run/notebook.html", "", sentences=sentences, scores=scores)
 
 

@@ -74,8 +74,8 @@ def list_views(plan: Plan, senders: Mapping[str, Sender]) -> dict[str, list[View
         return {}
     firsts = {name: _make_first_part(sender) for name, sender in senders.items()}
     views = {
-        "record": [] if secure else [_send(plan, {name: firsts[name]}) for name in names],
-        "sum": [_send(plan, firsts)],
+        "record": [] if secure else [_sum_releases(plan, {name: firsts[name]}) for name in names],
+        "sum": [_sum_releases(plan, firsts)],
     }
     if not (secure or plan.scenario.privacy):
         return views | {
@@ -87,7 +87,7 @@ def list_views(plan: Plan, senders: Mapping[str, Sender]) -> dict[str, list[View
     count = len(names) // (secure.k if secure else 1)
     rosters = [names[start::count] for start in range(count)]
     views["patient_added"] = [
-        _send(plan, dict(zip(roster, parts, strict=True)), draw)
+        _sum_releases(plan, dict(zip(roster, parts, strict=True)), draw)
         for roster in rosters
         for draw, parts in enumerate(
             zip(*(_list_later_batches(senders[name]) for name in roster), strict=False), 1
@@ -150,7 +150,7 @@ def _make_first_part(sender: Sender) -> Part:
     return Part(sender, rows, sender.list_patients(rows), sender.list_patients(~sender.is_training))
 
 
-def _send(plan: Plan, parts: Mapping[str, Part], draw: int = 0) -> View:
+def _sum_releases(plan: Plan, parts: Mapping[str, Part], draw: int = 0) -> View:
     """Return the sum of the twins' releases, rounded to float32 as in a message."""
     shares = _compute_noise_shares(plan, list(parts))
     total = sum(part.sender.release(part.rows, shares[name], draw) for name, part in parts.items())

@@ -118,7 +118,7 @@ def read_senders(plan: Plan, names: Sequence[str]) -> Iterator[tuple[str, Sender
         features = project(embeddings)
         usual = compute_log_leverage(features, references[shard.test])
         # Fix the key slices and embeddings once, so that repeated releases are cheap.
-        model = task.split_vector(task.start_key_slices(vector, 0, CurrentData()))[0]
+        model = task.split_vector(task.install_key_slice_head(vector, 0, CurrentData()))[0]
         cohort = task.mark_key_slices(model, cohort, 0)
         task = replace(task, base=cast(Any, _EmbeddedLearner(task.base, embeddings)))
         is_training = np.arange(len(samples)) < len(shard.train)

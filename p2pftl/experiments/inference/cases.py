@@ -107,7 +107,7 @@ class CasePage:
         )
 
 
-class Mark(NamedTuple):
+class MarkedBox(NamedTuple):
     """A bounding box drawn on an image, with its detection outcome.
 
     The outcome is "hit", "miss", "false positive", "ignored", or "found" without ground truth.
@@ -154,7 +154,7 @@ class BoxPage:
         misses, false, hits = (counts[outcome] for outcome in titles)
         self.write(file, groups, images=len(cohort), hits=hits, misses=misses, false=false)
 
-    def mark_outcomes(self, cohort: BoxCohort) -> list[list[Mark]]:
+    def mark_outcomes(self, cohort: BoxCohort) -> list[list[MarkedBox]]:
         """Classify each image's boxes as hit, miss, false positive or ignored.
 
         The model's score threshold is applied, as in the report.
@@ -163,25 +163,31 @@ class BoxPage:
         matches = match_detections(boxes, cohort)
         threshold = self.model.threshold
         marks = [
-            [Mark("ignored", edges, int(kind)) for *edges, kind in cohort.get_ignored(k).tolist()]
+            [
+                MarkedBox("ignored", edges, int(kind))
+                for *edges, kind in cohort.get_ignored(k).tolist()
+            ]
             for k in range(len(cohort))
         ]
         for outcome, counted in (("hit", matches.is_hit), ("false positive", matches.is_false)):
             for k in np.flatnonzero(counted[0] & (matches.boxes[:, 4] > threshold)):
                 *edges, score, kind = matches.boxes[k].tolist()
-                marks[matches.rows[k]].append(Mark(outcome, edges, int(kind), score))
+                marks[matches.rows[k]].append(MarkedBox(outcome, edges, int(kind), score))
         truth, kinds = (
             [one for own in part for one in own] for part in (cohort.boxes, cohort.kinds)
         )
         for k in np.flatnonzero(matches.finding_scores <= threshold):
-            marks[matches.finding_rows[k]].append(Mark("miss", truth[k].tolist(), int(kinds[k])))
+            marks[matches.finding_rows[k]].append(
+                MarkedBox("miss", truth[k].tolist(), int(kinds[k]))
+            )
         return marks
 
-    def _render_example(self, example: Example) -> tuple[bytes, str, list[Mark]]:
+    def _render_example(self, example: Example) -> tuple[bytes, str, list[MarkedBox]]:
         row = example.row
         image = example.image[0]
         marks = row.get("marks") or [
-            Mark("found", edges, int(kind), score) for *edges, score, kind in row["boxes"].tolist()
+            MarkedBox("found", edges, int(kind), score)
+            for *edges, score, kind in row["boxes"].tolist()
         ]
         return _encode_png(255 * image, len(image)), _shorten_path(row["file"]), marks
 

@@ -159,12 +159,12 @@ def judge_boxes(detections: Detections, cohort: BoxCohort, patients: Numbers) ->
 
 def _score_trivial_masks(cohort: VolumeCohort, row: int) -> list[float]:
     """Return each structure's best trivial Dice, from marking the whole volume or body."""
-    from p2pftl.data.volumes.cohort import list_labels
+    from p2pftl.data.volumes.cohort import list_structure_labels
 
     mask = cohort.masks[row]
     body = cohort.volumes[row] > BODY_HU
     scores = []
-    for labels in list_labels(cohort.nested, cohort.structures):
+    for labels in list_structure_labels(cohort.nested, cohort.structures):
         true = np.isin(mask, [*labels])
         size, inside, room = map(np.count_nonzero, (true, true & body, body))
         # Marking the body is not a trivial prediction if the structure fills half of it or more.

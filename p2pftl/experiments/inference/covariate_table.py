@@ -13,7 +13,7 @@ import numpy.typing as npt
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, UsageError
 from p2pftl.data.columns import Columns
-from p2pftl.data.dicom.folder import choose_issuer_line
+from p2pftl.data.dicom.folder import find_row_by_issuer
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.manifest import ManifestRow, parse_manifest
 from p2pftl.data.tables import read_table
@@ -34,7 +34,7 @@ class CovariateTable:
         path = Path(os.path.abspath(file))
         keys = [getattr(header, self.id_field, "")] if self.id_field else [path, *path.parents]
         for key in map(str, keys):
-            if row := choose_issuer_line(self.lines.get(key, {}), header.issuer if header else ""):
+            if row := find_row_by_issuer(self.lines.get(key, {}), header.issuer if header else ""):
                 return np.array(row.covariates, np.float32)
         fix = (
             "add a line, with empty cells for unknown values; file paths are relative to the"

@@ -17,7 +17,7 @@ import numpy.typing as npt
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, UsageError
-from p2pftl.data.archives import find_archive, is_folder, list_unfolded_files
+from p2pftl.data.archives import find_archive, is_folder, list_files_and_zip_members
 from p2pftl.data.boxes import Boxes
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.cohort import Cohort
@@ -25,7 +25,7 @@ from p2pftl.data.dicom.decoders import SliceDecoder, SliceFacts, measure_pixel_m
 from p2pftl.data.dicom.folder import FolderReader
 from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.dicom.slice_header import SliceHeader
-from p2pftl.data.files import name_file_by_rank
+from p2pftl.data.files import describe_file_by_position
 from p2pftl.data.findings import Notes, Reason, count_reasons
 from p2pftl.data.slice_geometry import place_in_square
 from p2pftl.data.sources.domains import convert_to_grey
@@ -33,9 +33,14 @@ from p2pftl.data.sources.image_file import PictureDecoder
 from p2pftl.data.sources.images import MIN_GREY_LEVELS, select_images
 from p2pftl.data.sources.labelled_volumes import BoxDecoder
 from p2pftl.data.volumes.cases import is_other_channel
-from p2pftl.data.volumes.cohort import VolumeCohort, list_labels
+from p2pftl.data.volumes.cohort import VolumeCohort, list_structure_labels
 from p2pftl.data.volumes.geometry import Array, Geometry
-from p2pftl.data.volumes.grid import choose_grid, find_box, resample_image, restore_labels
+from p2pftl.data.volumes.grid import (
+    choose_grid,
+    find_foreground_box,
+    resample_image,
+    restore_labels,
+)
 from p2pftl.data.volumes.mask_writer import Structures, write_masks
 from p2pftl.data.volumes.nifti import require_volume_readers
 from p2pftl.data.volumes.scales import HU
@@ -324,7 +329,7 @@ def predict_cohort(model: TrainedModel, cohort: Cohort) -> list[Row]:
     """
     import torch
 
-    from p2pftl.learning.tasks.image_network import compute_answers
+    from p2pftl.learning.tasks.image_network import compute_image_predictions
 
     reference = model.card.get("familiar")
     task = model.task
@@ -333,7 +338,7 @@ def predict_cohort(model: TrainedModel, cohort: Cohort) -> list[Row]:
         with ExitStack() as stack:
             batches = stack.enter_context(model.record_embeddings()) if reference else []
             if model.pooling:
-                columns[OUTPUTS] = compute_answers(model.forward, cohort).double().numpy()
+                columns[OUTPUTS] = compute_image_predictions(model.forward, cohort).double().numpy()
             else:
                 columns |= task.predict(model.forward, cohort, model.card)
         # Reuse the outputs to avoid a second forward pass, unless the task overrides `predict`.
@@ -398,7 +403,9 @@ def _read_inputs(paths: Sequence[Path], images: CardInput, by: str, notes: list[
     """
     if images["slices"] or images["unit"] != "HU":
         for path in paths:
-            yield from (_read_boxes if images["slices"] else _read_image_files)(path, images, notes)
+            yield from (_read_volume_inputs if images["slices"] else _read_image_files)(
+                path, images, notes
+            )
     elif images.get("series") and by in ("study", "patient"):
         yield from _read_slices(paths, images, notes, get_series_choice(images))
     else:
@@ -458,7 +465,7 @@ def _decode_slices(
 
 def _read_image_files(path: Path, images: CardInput, notes: list[str]) -> _Batches:
     """Read image files such as PNG or JPEG, and yield the origin and pixels of each."""
-    found = list_unfolded_files(path) if is_folder(path) else [path]
+    found = list_files_and_zip_members(path) if is_folder(path) else [path]
     own = Notes()
     is_empty = True
     files = select_images(found, str(path), own)
@@ -467,7 +474,9 @@ def _read_image_files(path: Path, images: CardInput, notes: list[str]) -> _Batch
     decoder = PictureDecoder(get_image_size(images), deep_range, images["stretch"])
     for number, file in enumerate(files, 1):
         with own.skipping("files"):
-            image = decoder.decode(ListedFile(file, name_file_by_rank(path, number, len(files))))
+            image = decoder.decode(
+                ListedFile(file, describe_file_by_position(path, number, len(files)))
+            )
             pixels = image.arrays["grey"]
             is_empty = False
             if image.facts.deep_range and np.ptp(pixels) < MIN_GREY_LEVELS:
@@ -481,7 +490,7 @@ def _read_image_files(path: Path, images: CardInput, notes: list[str]) -> _Batch
     notes += own.format()
 
 
-def _read_boxes(path: Path, images: CardInput, notes: list[str]) -> _Batches:
+def _read_volume_inputs(path: Path, images: CardInput, notes: list[str]) -> _Batches:
     """Read CT volumes, and yield the origin and the fixed-size network input of each."""
     slices = images["slices"]
     assert slices is not None
@@ -489,7 +498,7 @@ def _read_boxes(path: Path, images: CardInput, notes: list[str]) -> _Batches:
     window = get_window(images)
     decoder = BoxDecoder((slices, size, size), get_spacing(images), window)
     for volume, hu, geometry in _read_volumes(path, images, notes):
-        box = decoder.fit_box(hu, geometry)[None]
+        box = decoder.crop_around_patient(hu, geometry)[None]
         origin = _Origin(
             _name_volume(volume), header=None if volume.nifti else volume.read_first_header()
         )
@@ -546,7 +555,7 @@ def list_structures(model: TrainedModel) -> Structures:
     """Map each structure of a segmentation model to its label values in a mask."""
     names = model.data.classes
     nested = model.card["input"].get("nested", {})
-    return dict(zip(names, list_labels(nested, names), strict=True))
+    return dict(zip(names, list_structure_labels(nested, names), strict=True))
 
 
 class SegmentedVolume(NamedTuple):
@@ -572,7 +581,7 @@ def segment_volumes(model: TrainedModel, path: Path, notes: list[str]) -> Iterat
     window = get_window(images)
     spacing = get_spacing(images)
     for volume, hu, geometry in _read_volumes(path, images, notes):
-        box = find_box(hu, window[0] - window[1] / 2)
+        box = find_foreground_box(hu, window[0] - window[1] / 2)
         grid = choose_grid(geometry, box, spacing)
         voxels = resample_image(hu, geometry, grid)
         cohort = VolumeCohort([voxels], [], np.ones((1, 0), np.bool_), spacing, window, names)

@@ -54,7 +54,7 @@ def score_model(
 
     # For these tasks, the test against chance needs the same outputs a second time.
     runs_twice = task.is_classifier or task.answer_kind is not None
-    network = _remember(predict) if runs_twice else predict
+    network = _cache_outputs(predict) if runs_twice else predict
     with torch.no_grad():
         scores = task.score(network, cohort)
         if not is_finite:
@@ -71,7 +71,7 @@ def restore_task(model: TrainedModel) -> Any:
     return replace(task, **{name: model.card["outputs"][name] for name in names})
 
 
-def _remember(network: Callable[[Tensor], Tensor]) -> Callable[[Tensor], Tensor]:
+def _cache_outputs(network: Callable[[Tensor], Tensor]) -> Callable[[Tensor], Tensor]:
     """Wrap a network so that the outputs for each input batch are cached."""
     import torch
 

@@ -39,12 +39,12 @@ from p2pftl.learning.tasks.probes import (
     TOLERANCE,
     draw_probes,
     measure_difference,
-    select_answers,
+    select_probe_values,
 )
 from p2pftl.learning.tasks.thresholds import DEFAULT_THRESHOLD, find_negative_class
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.reporting.results.summary import SUMMARY_FILE
-from p2pftl.scenario.load import iterate_texts
+from p2pftl.scenario.load import iterate_strings
 from p2pftl.scenario.model_section import read_architecture
 
 if TYPE_CHECKING:
@@ -194,7 +194,9 @@ class TrainedModel:
 
         If the run recorded no predictions, the outputs of `network` are the reference.
         """
-        recorded = self.card.get("answers") or select_answers(self.task, self._probe(self.network))
+        recorded = self.card.get("answers") or select_probe_values(
+            self.task, self._probe(self.network)
+        )
         return measure_difference(self.task, self.data, recorded, self._probe(predict))
 
     def describe_check(self, difference: float | None) -> str:
@@ -282,7 +284,7 @@ def load_model(
 def _needs_trust(model: CustomModelSpec) -> bool:
     """Return whether building a package's network could run code, download or read files."""
     package, _, name = model.backbone.partition(":")
-    texts = (text for _, text in iterate_texts(json.loads(model.arguments)))
+    texts = (text for _, text in iterate_strings(json.loads(model.arguments)))
     return model.file is None and (
         package not in NETWORK_PACKAGES
         or name in _NETWORKS_THAT_FETCH
@@ -314,7 +316,7 @@ def _find_code_folder(path: Path) -> Path:
 def find_code_files(card: Mapping[str, object], folder: Path) -> list[PolicyFile]:
     """Find the Python files that a model card refers to, in `folder` or `folder/code`."""
     files = {}
-    for _, text in iterate_texts([card["task"], card["model"]]):
+    for _, text in iterate_strings([card["task"], card["model"]]):
         with suppress(ScenarioError):  # not a file reference, or a missing file (reported later)
             file = find_policy_file(text, folder)[0]
             files[file.path] = file

@@ -173,7 +173,9 @@ def find_resume_point(folder: Path, scenario: Scenario) -> ResumePoint | None:
     end = _describe_end(scenario.rounds, scenario.stop)
 
     def is_usable(progress: RunProgress) -> bool:
-        return event_log.has_recorded(file, progress.events_size, progress.events_checksum)
+        return event_log.event_log_matches_checksum(
+            file, progress.events_size, progress.events_checksum
+        )
 
     def can_continue(progress: RunProgress) -> bool:
         # Once a twin has finished, the checkpoint is valid only for the same end conditions.

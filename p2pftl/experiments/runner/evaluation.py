@@ -51,7 +51,7 @@ def collect_predictions(
         for name in twins:
             if is_evaluated(name, state):
                 predictions.at_sites[name] = estimate_at_site(plan, name, models)
-    if not plan.collects_answers:
+    if not plan.collects_predictions:
         return predictions
 
     known = dict[str, str]()  # model -> twin whose predictions can be reused
@@ -69,7 +69,7 @@ def collect_predictions(
             threshold = models.query_models(name, query)[0] if plan.threshold_rule else None
             predictions.twins[name] = replace(predictions.twins[known[model]], threshold=threshold)
         else:
-            predictions.add(name, ask_twin(plan, name, models))
+            predictions.add(name, collect_twin_predictions(plan, name, models))
             known[model] = name
     return predictions
 
@@ -97,7 +97,9 @@ def is_evaluated(name: str, state: RunState) -> bool:
     return name not in state.attackers and "test" in state.rows[name].metrics
 
 
-def ask_twin(plan: Plan, name: str, models: ModelSource) -> TwinPredictions | DetectorPredictions:
+def collect_twin_predictions(
+    plan: Plan, name: str, models: ModelSource
+) -> TwinPredictions | DetectorPredictions:
     """Return the test predictions of a twin's final classifier or detector."""
     predict = partial(_predict_test_images, plan.threshold_rule, plan.last_round)
     predictions = models.query_models(name, ModelQuery(predict, False))[0]
@@ -131,7 +133,7 @@ def _estimate_leading_metric(
     cases: PredictedCases, split: str, round: int, task: Any, vector: Vector, data: CurrentData
 ) -> Estimate | None:
     from p2pftl.learning.metrics import pool_outputs
-    from p2pftl.learning.tasks.image_network import compute_answers
+    from p2pftl.learning.tasks.image_network import compute_image_predictions
 
     if isinstance(task, WrappingLearner):
         vector = task.split_vector(vector)[0]
@@ -148,7 +150,7 @@ def _estimate_leading_metric(
         return Estimate(value, np.zeros(1), 0) if value is not None and np.isfinite(value) else None
     network = task.make_predictor(vector, round)
     if policy.choose_pooling(None):
-        results = pool_outputs(compute_answers(network, cohort), cohort).double().numpy()
+        results = pool_outputs(compute_image_predictions(network, cohort), cohort).double().numpy()
     else:
         results = policy.measure_cases(network, cohort)
     with np.errstate(all="ignore"):

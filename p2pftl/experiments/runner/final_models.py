@@ -29,7 +29,7 @@ from p2pftl.learning.standardisation import find_standardised_head, fold_standar
 from p2pftl.learning.tasks.interfaces import DataShape, TaskPolicy
 from p2pftl.learning.tasks.model_info import read_constants
 from p2pftl.learning.tasks.out_of_distribution import record_reference
-from p2pftl.learning.tasks.probes import record_answers
+from p2pftl.learning.tasks.probes import record_probe_predictions
 from p2pftl.learning.tasks.thresholds import ThresholdRule
 from p2pftl.policies.attacks.interfaces import list_attackers
 from p2pftl.reporting.results.formatting import format_bytes
@@ -130,7 +130,7 @@ def _describe_model(
     data: CurrentData,
 ) -> dict[str, object]:
     """Return the model card entries that can be computed only in the twin's process."""
-    predictions = record_answers(policy, shape, task, vector)
+    predictions = record_probe_predictions(policy, shape, task, vector)
     reference = familiar(task, vector, data) if familiar and predictions else None
     return {"answers": predictions, "familiar": reference, **decisions(task, vector, data)}
 

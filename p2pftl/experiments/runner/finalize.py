@@ -29,7 +29,7 @@ from p2pftl.reporting.results.evaluation.transfer import EXCHANGE, TRANSFER, sum
 from p2pftl.reporting.results.privacy import describe_spent_privacy, list_noise_warnings
 from p2pftl.reporting.results.profiles import read_profiles
 from p2pftl.reporting.results.secure_aggregation import NOT_PRIVATE
-from p2pftl.reporting.results.sites import assess_members
+from p2pftl.reporting.results.sites import assess_federation_confounding
 
 logger = logging.getLogger(__name__)
 
@@ -131,7 +131,7 @@ def write_results(
             local = local_baseline.answers, local_baseline.summary.last_state
         entry = document["evaluation"] = summarize_evaluation(outcome.answers, state, local)
         is_member = state.site and "classifier" in entry
-        if is_member and (found := assess_members(state, read_profiles(folder))):
+        if is_member and (found := assess_federation_confounding(state, read_profiles(folder))):
             entry["confounding"] = asdict(found)
         if no_transfer and no_transfer.answers:
             without = {TRANSFER: (no_transfer.answers, no_transfer.summary.last_state)}

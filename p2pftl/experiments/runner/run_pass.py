@@ -327,7 +327,7 @@ class RunFlaws:
                 if row.model and name not in self.state.attackers:  # other sites report their head
                     heads.add(records.last[name].head if name in records.last else row.model)
         doubts += records.list_flaws(heads, has_faults=self._has_faults)
-        problem, degrades = self.state.judge_validation()
+        problem, degrades = self.state.diagnose_validation_scores()
         if degrades:
             doubts.append(f"{problem} (docs/reference/run-folder.md#runs-that-learn-nothing)")
         return [*losses, *self._diverged.reasons, *self._exchange.reasons, *doubts]

@@ -13,7 +13,7 @@ from torch import Tensor
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.data.bags import Floats, Rows, number_keys
-from p2pftl.data.boxes import BoxCohort, join_findings
+from p2pftl.data.boxes import BoxCohort, concatenate_box_annotations
 from p2pftl.data.cache.progress import report_progress
 from p2pftl.data.cohort import stack_targets
 from p2pftl.experiments.inference.prediction import BATCH, predict_cohort, prepare_input
@@ -60,7 +60,7 @@ class PredictionScorer:
         for cohort in self._read_batches(BATCH):
             boxes += self._task.predict(self._forward, cohort, self._model.card)["boxes"]
             findings.append(cohort.without_pixels())
-        return boxes, join_findings(findings)
+        return boxes, concatenate_box_annotations(findings)
 
     def make_scorer(self) -> Scorer:
         """Return a function that scores subsets of cases, for models other than classifiers."""

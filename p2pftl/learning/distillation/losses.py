@@ -17,7 +17,7 @@ from p2pftl.learning.distillation.interfaces import Student, count_equal_groups
 from p2pftl.learning.feature_cache import CachedFeatures
 from p2pftl.learning.interfaces import Batch, DistillationLoss, TrainingDiverged
 from p2pftl.learning.metrics import iterate_logits, join_batches
-from p2pftl.learning.networks.deep_supervision import get_answer
+from p2pftl.learning.networks.deep_supervision import get_main_output
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.phase_optimizer import FlatOptimizerState, PhaseOptimizer
 from p2pftl.learning.training_loop import TrainingResult, train_network
@@ -122,7 +122,7 @@ class PeerModel:
     def loss(self, loss: Tensor, logits: Tensor, batch: Batch) -> Tensor:
         peer_outputs = self.objective.compute_outputs(batch)
         self._train_peer(peer_outputs, logits, batch)
-        return loss + self.kl_weight * compute_kl_loss(get_answer(peer_outputs), logits)
+        return loss + self.kl_weight * compute_kl_loss(get_main_output(peer_outputs), logits)
 
     def final_vector(self, vector: Vector) -> Vector:
         return self.network.to_vector() if self.keep_peer else vector
@@ -135,7 +135,7 @@ class PeerModel:
         objective = self.objective
         gradient.zero_()
         peer_ce = objective.compute_loss(peer_outputs, batch.targets)
-        peer_kl = compute_kl_loss(logits, get_answer(peer_outputs))
+        peer_kl = compute_kl_loss(logits, get_main_output(peer_outputs))
         peer_loss = peer_ce + self.kl_weight * peer_kl
         peer_loss.backward()  # type: ignore[no-untyped-call]
         self.optimizer.step(objective.max_gradient_norm)

@@ -54,7 +54,7 @@ def compute_mean_loss(
     return total / sum(weights)  # type: ignore[return-value]
 
 
-def get_answer(outputs: Tensor | SeveralOutputs) -> Tensor:
+def get_main_output(outputs: Tensor | SeveralOutputs) -> Tensor:
     """Return the main output of a network, without the auxiliary outputs."""
     return outputs[0] if isinstance(outputs, SeveralOutputs) else outputs
 

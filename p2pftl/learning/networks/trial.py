@@ -8,7 +8,7 @@ from contextlib import ExitStack
 import torch
 from torch import Tensor, nn
 
-from p2pftl.learning.networks.deep_supervision import get_answer
+from p2pftl.learning.networks.deep_supervision import get_main_output
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.networks.structure import GroupedNetwork, iterate_tensors, sum_outputs
 from p2pftl.learning.standardisation import STATISTICS
@@ -85,11 +85,11 @@ def returns_probabilities(network: FlatModule, example: Tensor) -> bool:
     found = False
     for trained in ((), network.layout.names):
         network.set_trainable(trained)
-        usual = get_answer(network(example))
+        usual = get_main_output(network(example))
         with ExitStack() as hooks:
             for layer in _list_head_layers(network):
                 hooks.enter_context(layer.register_forward_hook(_force_extreme_output))
-            extreme = get_answer(network(example))
+            extreme = get_main_output(network(example))
         adds_up = usual.shape[1] > 1 and bool((usual.sum(1) - 1).abs().max() < 1e-5)
         is_saturated = extreme.min() < 0.02 and extreme.max() > 0.98  # it may be clamped
         is_bounded = all(bool(part.min() >= 0 and part.max() <= 1) for part in (usual, extreme))

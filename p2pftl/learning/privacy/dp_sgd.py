@@ -106,8 +106,8 @@ class PrivateTraining:
         transfer: policy that may add a term to the loss
         key: seed, twin and round
         source: random numbers, which no other training run may use
-        step_shift: the drift correction, see `spread_shift`. It derives from noisy models only, so
-            it costs no privacy.
+        step_shift: the drift correction, see `compute_shift_per_step`. It derives from noisy models
+            only, so it costs no privacy.
     """
 
     network: FlatNetwork

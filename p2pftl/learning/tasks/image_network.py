@@ -30,7 +30,7 @@ def read_inputs(cohort: Cohort, rows: slice) -> Tensor:
     return attach_covariates(torch.from_numpy(cohort.images(rows)), cohort.get_covariates(rows))
 
 
-def compute_answers(network: Callable[[Tensor], Tensor], cohort: Cohort) -> Tensor:
+def compute_image_predictions(network: Callable[[Tensor], Tensor], cohort: Cohort) -> Tensor:
     """Return the output of a network for all images of a cohort, [N, outputs]."""
     batches = (read_inputs(cohort, rows) for rows in cohort.split_for_inference())
     return join_batches(map(network, batches), len(cohort))
@@ -38,4 +38,4 @@ def compute_answers(network: Callable[[Tensor], Tensor], cohort: Cohort) -> Tens
 
 def compute_case_predictions(network: Callable[[Tensor], Tensor], cohort: Cohort) -> Tensor:
     """Return a network's output per case, pooled over the slices that share one label."""
-    return pool_outputs(compute_answers(network, cohort), cohort)
+    return pool_outputs(compute_image_predictions(network, cohort), cohort)

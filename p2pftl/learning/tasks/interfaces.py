@@ -297,9 +297,9 @@ class TaskPolicy(Component, ABC):
             cohort: the images; their labels mean nothing
             card: the model card, with entries such as `classes` and `outputs`
         """
-        from p2pftl.learning.tasks.image_network import compute_answers
+        from p2pftl.learning.tasks.image_network import compute_image_predictions
 
-        outputs = compute_answers(network, cohort).reshape(len(cohort), -1)
+        outputs = compute_image_predictions(network, cohort).reshape(len(cohort), -1)
         return self.tabulate_outputs(outputs.double().numpy(), card)
 
     @abstractmethod

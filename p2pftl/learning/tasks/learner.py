@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from p2pftl.core.params import ParameterLayout, Vector, count_elements
-from p2pftl.learning.batching import samples_seen, spread_shift
+from p2pftl.learning.batching import compute_shift_per_step, samples_seen
 from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.interfaces import (
     CurrentData,
@@ -135,7 +135,9 @@ class Learner:
         if data.shift is None:
             return None
         plan = self.training_plan(round)
-        return spread_shift(data.shift, self.layout, self.training_config, plan, len(objective))
+        return compute_shift_per_step(
+            data.shift, self.layout, self.training_config, plan, len(objective)
+        )
 
     def use_model(self) -> AbstractContextManager[None]:
         """Return a context manager that configures the process's shared network for this twin."""

@@ -48,7 +48,7 @@ def draw_probes(policy: TaskPolicy, data: DataShape) -> Tensor:
     return attach_covariates(probes, covariates.astype(np.float32))
 
 
-def record_answers(
+def record_probe_predictions(
     policy: TaskPolicy, data: DataShape, task: Task, vector: Vector
 ) -> ScoredPredictions | None:
     """Return a twin's predictions for the probe images. This runs in the twin's process.
@@ -67,7 +67,7 @@ def record_answers(
             images = draw_probes(policy, data)
             random_state = torch.get_rng_state()
             outputs = task.compute_outputs(vector, images)  # type: ignore[attr-defined]
-            predictions = select_answers(policy, outputs)
+            predictions = select_probe_values(policy, outputs)
         except Exception:  # an error in user code must not keep a finished run from saving
             return None
         if (
@@ -84,14 +84,14 @@ def measure_difference(
     """Return how much the outputs for the probe images differ from the recorded ones.
 
     Args:
-        recorded: from `record_answers`
+        recorded: from `record_probe_predictions`
         outputs: of the network, [PROBE_COUNT, ...] each
 
     Returns:
         The largest difference, divided by the largest recorded magnitude if that is above 1. For
         boxes, see `_compare_boxes`. The result is infinite if the numbers of outputs differ.
     """
-    found = np.array(select_answers(policy, outputs))
+    found = np.array(select_probe_values(policy, outputs))
     if [len(row) for row in recorded] != [len(row) for row in found]:
         return math.inf
     expected = np.array(recorded)
@@ -100,7 +100,7 @@ def measure_difference(
     return float(np.abs(found - expected).max() / max(1.0, np.abs(expected).max()))
 
 
-def select_answers(policy: TaskPolicy, outputs: Sequence[Tensor]) -> ScoredPredictions:
+def select_probe_values(policy: TaskPolicy, outputs: Sequence[Tensor]) -> ScoredPredictions:
     """Select the values to record per probe image: the top boxes, or a sample of each output."""
     if policy.is_detector:
         return outputs[0][:, :MAX_BOXES].flatten(1).tolist()

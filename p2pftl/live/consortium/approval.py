@@ -13,7 +13,7 @@ from p2pftl.live.membership.federation_file import FederationFile, Sequel, read_
 from p2pftl.live.membership.proposals import ProposalStore
 from p2pftl.live.membership.records import format_fingerprint
 from p2pftl.live.membership.site import Site
-from p2pftl.live.site_run import is_over
+from p2pftl.live.site_run import is_federation_over
 
 Rows = Sequence[tuple[str, str]]
 
@@ -45,7 +45,11 @@ def approve_proposal(site: Site, present: ConsentStore, ask: AskConsent) -> Admi
 
     def ask_about_changes(rows: Rows) -> str:
         fingerprint = format_fingerprint(file.terms.fingerprint)
-        ending = "which is over" if is_over(site, present.terms) else "which ENDS here, unfinished"
+        ending = (
+            "which is over"
+            if is_federation_over(site, present.terms)
+            else "which ENDS here, unfinished"
+        )
         typed = ask(
             [
                 ("proposal", f"by {organiser.site}, fingerprint {fingerprint}; {path}"),

@@ -13,7 +13,7 @@ from p2pftl.core.utils.log_file import LogFile
 from p2pftl.experiments.runner.finalize import RunOutcome, log_outcome
 from p2pftl.experiments.runner.signals import InterruptHandler, block_signals
 from p2pftl.live.admission import Admission
-from p2pftl.live.membership.cards import announce_card
+from p2pftl.live.membership.cards import format_new_card_notice
 from p2pftl.live.membership.proposals import PROPOSED
 from p2pftl.live.node.driver import RunClock
 from p2pftl.live.node.network_view import view_network
@@ -27,7 +27,7 @@ from p2pftl.reporting.results.event_log import EVENTS_FILE
 logger = logging.getLogger(__name__)
 
 
-def may_need_proposal(admission: Admission, error: P2pftlError) -> bool:
+def should_stand_by(admission: Admission, error: P2pftlError) -> bool:
     """Return whether a node should wait for a new experiment after an error instead of exiting.
 
     The node waits if the federation has expired, or if an approved experiment failed to start.
@@ -62,7 +62,7 @@ def stand_by(
             if was_late and get_today() <= terms.ends:
                 return
             waiting = _explain_waiting(admission, problem)
-            text = "; ".join([waiting, *map(announce_card, node.members.pending)])
+            text = "; ".join([waiting, *map(format_new_card_notice, node.members.pending)])
             if text != shown:
                 view.show_status(shown := text)
                 logger.info(text)

@@ -203,6 +203,6 @@ def check_cards(cards: Sequence[Card], seats: Collection[str]) -> None:
             raise refuse(problem, f"sites with a url: {', '.join(listening) or 'none'}")
 
 
-def announce_card(site: str) -> str:
+def format_new_card_notice(site: str) -> str:
     """Return the notice that asks the operator to confirm a new site card."""
     return f"{site} has a new card; to admit it: p2pftl site confirm {site}"

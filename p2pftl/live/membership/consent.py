@@ -35,7 +35,7 @@ from p2pftl.live.membership.privacy_terms import (
 )
 from p2pftl.live.membership.records import Count, Signed, StrictModel, format_fingerprint
 from p2pftl.live.membership.site import Site
-from p2pftl.scenario.load import DATA_PATTERN, iterate_texts
+from p2pftl.scenario.load import DATA_PATTERN, iterate_strings
 from p2pftl.scenario.parsing.validation import PATH_KEYS
 from p2pftl.scenario.parsing.yaml_text import KeyPath
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
@@ -291,7 +291,7 @@ def check_secure_sums(terms: Terms, site: Site) -> None:
 
 def find_paths(scenario: object) -> Iterator[tuple[KeyPath, str]]:
     """Yield (key path, value) for each string in a scenario dict that refers to a file."""
-    for path, text in iterate_texts(scenario):
+    for path, text in iterate_strings(scenario):
         is_path_key = path[-1] in (*PATH_KEYS, "weights")
         if is_path_key or text.endswith(".safetensors") or DATA_PATTERN.match(text):
             yield path, text
@@ -328,7 +328,7 @@ def describe_terms(
     cards = members.listed.cards
     rounds = f"{terms.outline.rounds} rounds"
     if terms.outline.new_studies:
-        rounds += f" whenever a twin has {terms.outline.describe_news()}"
+        rounds += f" whenever a twin has {terms.outline.describe_cycle_trigger()}"
     # A row with an empty title continues the section above it.
     rows = [("federation", f"{terms.name}: {rounds}, until {terms.ends}")]
     for index, card in enumerate(cards):
@@ -425,7 +425,7 @@ def _list_code(file: FederationFile) -> dict[str, str]:
     """Map each bundled Python file or imported network to its required `limits.code` entry."""
     files = file.terms.files
     code = {name: files[name] for name in files if name.startswith(f"{CODE_FOLDER}/")}
-    for path, text in iterate_texts(file.scenario.value):
+    for path, text in iterate_strings(file.scenario.value):
         may_name_code = path[0] != "data" or path[-1] == "use"
         stem, colon, _ = text.partition(":")
         if may_name_code and colon and f"{CODE_FOLDER}/{stem}.py" not in code:

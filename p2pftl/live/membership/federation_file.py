@@ -96,7 +96,7 @@ class Outline(StrictModel):
         """Maximum message size: 8 bytes per value, plus header, signatures and encryption."""
         return 8 * self.shared + (1 << 16)
 
-    def describe_news(self) -> str:
+    def describe_cycle_trigger(self) -> str:
         """Describe how much new data a twin needs to start a cycle."""
         if self.has_private_statistics:
             return "a batch of new patients"

@@ -28,8 +28,8 @@ from p2pftl.live.membership.published import (
     find_torchvision_file,
 )
 from p2pftl.live.membership.site import SITE_FILE, Site
-from p2pftl.scenario.load import iterate_texts
-from p2pftl.scenario.parsing.validation import list_form_keys
+from p2pftl.scenario.load import iterate_strings
+from p2pftl.scenario.parsing.validation import list_allowed_keys
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 
 # The consent form shows the topology, and differential privacy holds for any public data file.
@@ -56,7 +56,7 @@ def list_model_inputs(file: FederationFile) -> list[ModelInput]:
     files = file.terms.files
     inputs = [
         ModelInput(".".join(quote_text(str(key)) for key in path), files[text], text)
-        for path, text in iterate_texts(file.scenario.value)
+        for path, text in iterate_strings(file.scenario.value)
         if text in files and path[0] not in _HARMLESS_SECTIONS
     ]
     network, arguments = _read_model(file)
@@ -123,7 +123,7 @@ def _read_model(file: FederationFile) -> tuple[str, dict[str, Any]]:
         return str(section), {}
     name_key = "use" if "use" in section else "backbone"
     name = str(section.get(name_key))
-    own_keys = (name_key, *list_form_keys(CustomModelSpec))
+    own_keys = (name_key, *list_allowed_keys(CustomModelSpec))
     arguments = {key: value for key, value in section.items() if key not in own_keys}
     return name, arguments if ":" in name else {}
 
@@ -133,7 +133,7 @@ def _check_files_are_named(file: FederationFile) -> None:
 
     A model loader might read such a file merely because it is next to another file.
     """
-    named = {text for _, text in iterate_texts(file.scenario.value)}
+    named = {text for _, text in iterate_strings(file.scenario.value)}
     for entry in file.terms.files.keys() - named:
         if entry.startswith("files/"):
             problem = (

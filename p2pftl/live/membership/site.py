@@ -26,7 +26,7 @@ from p2pftl.live.membership.certificates import make_tls_context, read_certifica
 from p2pftl.live.pacs.settings import PacsSettings, ScannerRule, split_address
 from p2pftl.live.pacs.store import StudyStore
 from p2pftl.scenario.parsing.error_messages import explain_validation_error
-from p2pftl.scenario.parsing.validation import Policy, Section, fill_form
+from p2pftl.scenario.parsing.validation import Policy, Section, parse_dataclass
 from p2pftl.scenario.parsing.yaml_text import Document, parse_yaml, read_document
 from p2pftl.scenario.schema import NAME_PATTERN
 from p2pftl.scenario.serialize import dump_yaml
@@ -457,7 +457,7 @@ def _refuse_unwritable(folder: Path, error: OSError) -> UsageError:
 
 def _parse_config(document: Document, folder: Path) -> SiteConfig:
     try:
-        config: SiteConfig = fill_form(SiteConfig, document.value, folder.absolute())
+        config: SiteConfig = parse_dataclass(SiteConfig, document.value, folder.absolute())
     except ValidationError as error:
         raise explain_validation_error(error, document) from None
     return config

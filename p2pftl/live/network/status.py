@@ -268,7 +268,7 @@ class StatusBoard:
             heard_at = min(max(known.heard_at, entry.heard_at), newest.received_at)
             self._entries[site] = replace(newest, heard_at=heard_at)
 
-    def forget_others(self) -> None:
+    def drop_revoked_statuses(self) -> None:
         """Forget the statuses of removed sites, and those signed with a key that was replaced."""
         self._entries = {s: e for s, e in self._entries.items() if self._open(s, e.signed)}
 

@@ -28,7 +28,9 @@ from p2pftl.live.node.presence import Presence
 _Evidence = tuple[int, dict[tuple[str, str], int]]  # a site's message counts: here, and elsewhere
 
 
-def find_goal(completed: int, cycle: int, others: Sequence[TwinStatus], has_news: bool) -> int:
+def find_next_pause_round(
+    completed: int, cycle: int, others: Sequence[TwinStatus], has_news: bool
+) -> int:
     """Return the round count at which a twin may next pause, or `completed` to pause now.
 
     Args:
@@ -109,7 +111,7 @@ class CyclePlanner:
 
     def plan(self, completed: int, has_news: bool) -> CyclePlan:
         """Decide whether the twin trains or idles. Call this before each round and while idle."""
-        by_site = self._presence.group_others(self._name)
+        by_site = self._presence.group_other_twins_by_site(self._name)
         rounds = sorted(max(twin.round for twin in twins) for twins in by_site.values())
         # The second-highest round is confirmed, because two sites claim to have reached it.
         confirmed = rounds[-2] if len(rounds) > 1 else 0
@@ -119,7 +121,9 @@ class CyclePlanner:
                 believed += twins
         outline = self._presence.outline
         # Cap the goal, so that a false claim cannot make this site's status fail validation.
-        goal = min(find_goal(completed, outline.cycle, believed, has_news), outline.max_rounds)
+        goal = min(
+            find_next_pause_round(completed, outline.cycle, believed, has_news), outline.max_rounds
+        )
         is_in_time = all(twin.round <= completed for twin in believed)
         suspects = self._count_ignored(by_site, completed) if goal == completed else []
         return CyclePlan(goal, is_in_time, suspects)
@@ -129,7 +133,7 @@ class CyclePlanner:
     ) -> bool:
         """Return whether to trust a site's reported progress, and record any cycle it requests."""
         cycle = self._presence.outline.cycle
-        evidence = self._messages[site], self._presence.count_heard(site)
+        evidence = self._messages[site], self._presence.count_rounds_received_from(site)
         credit = self._credits.setdefault(site, _Credit(evidence))
         claimed = max(twin.round for twin in twins)
         asks = not completed % cycle and (

@@ -76,7 +76,7 @@ class HostedParticipant:
 
 
 @dataclass(frozen=True)
-class Surroundings:
+class DriverContext:
     """The node's shared services and state, as passed to each `Driver`.
 
     Attributes:
@@ -103,7 +103,7 @@ class Driver:
         wake: signal to notify when statuses or members have changed
     """
 
-    def __init__(self, name: str, hosted: HostedParticipant, node: Surroundings) -> None:
+    def __init__(self, name: str, hosted: HostedParticipant, node: DriverContext) -> None:
         self.name = name
         self.host = hosted.host
         self.accumulator = hosted.accumulator
@@ -232,7 +232,9 @@ class Driver:
             return True
         if self._between_rounds:
             await self._between_rounds(completed)
-        has_news, self._scanner = await self._wait_for_disk(lambda: self.host.call(Host.find_news))
+        has_news, self._scanner = await self._wait_for_disk(
+            lambda: self.host.call(Host.poll_for_work)
+        )
         if cycle := presence.outline.cycle:
             self._goal, is_in_time, suspects = self._planner.plan(completed, has_news)
             for site in suspects:
@@ -248,7 +250,7 @@ class Driver:
                     self._set_state("idle")
                 return False
         else:
-            others = chain.from_iterable(presence.group_others(self.name).values())
+            others = chain.from_iterable(presence.group_other_twins_by_site(self.name).values())
             is_in_time = all(other.round <= completed for other in others)
         if not self._check_partners():
             return False
@@ -264,7 +266,7 @@ class Driver:
         A twin that is alone waits, so that it does not run ahead of the others.
         """
         presence = self.node.presence
-        if presence.has_company(self.name):
+        if presence.has_available_partner(self.name):
             return True
         if self.state != "alone":
             # Delay the warning, because the first statuses take a moment to arrive after a restart.
@@ -290,7 +292,7 @@ class Driver:
         The counts come from other sites, and may arrive only after the twin has started.
         """
         while (steps := self._recall_earlier().steps) > self._known_steps:
-            await self.host.call(Host.charge_earlier, steps)
+            await self.host.call(Host.charge_earlier_steps, steps)
             self._known_steps = steps
         if self._recall_earlier().incarnation >= self._incarnation:
             raise _Superseded

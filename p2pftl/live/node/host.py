@@ -25,7 +25,7 @@ from p2pftl.core.intervals import Estimate
 from p2pftl.core.params import Vector
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.data.cohort import Catalogue, Shard
-from p2pftl.experiments.runner.evaluation import ask_twin, estimate_at_site
+from p2pftl.experiments.runner.evaluation import collect_twin_predictions, estimate_at_site
 from p2pftl.experiments.runner.final_models import save_final_models, store_frozen_layers
 from p2pftl.experiments.runner.run_folder import LOCAL_BASELINE_FOLDER, PRIVACY_FOLDER, STATE_FOLDER
 from p2pftl.learning.privacy.accounting import round_up
@@ -128,7 +128,7 @@ class Host:
         if self._ledger and self._budget:
             self._budget.restore(self._ledger.read_steps(), crashes=0)
 
-    def find_news(self) -> tuple[bool, str]:
+    def poll_for_work(self) -> tuple[bool, str]:
         """Return whether new data or updates call for a round, and the scanner's state."""
         peer = self.peer
         assert isinstance(peer, Twin)
@@ -154,7 +154,7 @@ class Host:
             self._load_studies(self._link)
             self._link.begin_round(begins_cycle)
         if self._ledger:
-            self._ledger.book_training()
+            self._ledger.charge_training_patients()
 
     def _load_studies(self, link: SiteLink) -> None:
         if link.load():
@@ -186,7 +186,7 @@ class Host:
             peer.restore(bytes(peer.snapshot()), incarnation)
         self._earlier_steps = peer.privacy.steps if isinstance(peer, Twin) and peer.privacy else 0
 
-    def charge_earlier(self, steps: int) -> None:
+    def charge_earlier_steps(self, steps: int) -> None:
         """Charge DP-SGD steps that an earlier status reports but a restored backup lacks."""
         if isinstance(self.peer, Twin) and (privacy := self.peer.privacy):
             # That status may be one round old.
@@ -311,7 +311,7 @@ class Host:
 
     def predict_test_set(self, files: object, plan: Plan) -> TwinPredictions | DetectorPredictions:
         """Return the test predictions of the twin's latest model. See `run` for `files`."""
-        return ask_twin(plan, self.name, self)
+        return collect_twin_predictions(plan, self.name, self)
 
     def train_baseline_round(self) -> int:
         """Train the local-only baseline for one round and return the number of rounds left."""
@@ -321,7 +321,7 @@ class Host:
         self, files: object, plan: Plan
     ) -> TwinPredictions | DetectorPredictions:
         """Return the test predictions of the local-only baseline. See `run` for `files`."""
-        return ask_twin(plan, self.name, self._open_baseline())
+        return collect_twin_predictions(plan, self.name, self._open_baseline())
 
     def score_model_and_baseline(self, files: object, plan: Plan) -> list[Estimate | None]:
         """Return the main test metric of the twin's model and of its local-only baseline."""
@@ -419,13 +419,13 @@ class ThreadHost:
         pool = self._training_pool if method.__name__ == Host.train.__name__ else self._pool
         future = pool.submit(self._host.call, method.__name__, *args, **kwargs)
         result: T | P2pftlError = await asyncio.wrap_future(future)
-        return raise_returned(result)
+        return raise_if_error(result)
 
     def replace(self) -> None:
         self._host = Host(self._host.name)
 
 
-def raise_returned(result: T | P2pftlError) -> T:
+def raise_if_error(result: T | P2pftlError) -> T:
     """Return the result of `Host.call`, or raise it if it is an error."""
     if isinstance(result, P2pftlError):
         raise result

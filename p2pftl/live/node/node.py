@@ -22,7 +22,7 @@ from p2pftl.live.network.peer_server import PeerServer
 from p2pftl.live.network.spool import MessageId, Spool
 from p2pftl.live.network.status import StatusBoard, Swap, TwinStatus
 from p2pftl.live.network.transport_state import TransportState
-from p2pftl.live.node.driver import Driver, HostedParticipant, RunClock, Surroundings
+from p2pftl.live.node.driver import Driver, DriverContext, HostedParticipant, RunClock
 from p2pftl.live.node.host import OUTBOX_FOLDER
 from p2pftl.live.node.presence import Presence
 
@@ -89,7 +89,7 @@ class Node:
                 self.client = PeerClient(
                     self.transport_state, self._outbox, self.site.config.proxy, tasks
                 )
-                parts = Surroundings(
+                parts = DriverContext(
                     self.folder, self.transport_state, self.client, self.presence, self.clock,
                     self.started, self.record,
                 )  # fmt: skip
@@ -144,7 +144,7 @@ class Node:
             problem = f"{name} was removed from the federation, or its site card was replaced"
             raise UsageError(codes.NOT_A_MEMBER, problem, fix="ask the organiser")
         self._known_cards = members.cards
-        self.board.forget_others()
+        self.board.drop_revoked_statuses()
         self._peer_server.trust_members()
         self.client.connect_members()
         self.transport_state.inbox.remove_where(lambda m: not all(map(members.find_owner, m.pair)))

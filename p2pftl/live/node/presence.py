@@ -39,7 +39,7 @@ class Presence:
         """Return the names of all twins that have not finished their rounds."""
         return sorted(self.board.members.seats.keys() - self.find_done() - {CLOUD})
 
-    def group_others(self, name: str) -> dict[str, list[TwinStatus]]:
+    def group_other_twins_by_site(self, name: str) -> dict[str, list[TwinStatus]]:
         """Return the statuses of the other twins that are running, by site."""
         by_site: dict[str, list[TwinStatus]] = {}
         for other in sorted(self.find_running() - {name, CLOUD}):
@@ -49,7 +49,7 @@ class Presence:
                 by_site.setdefault(card.site, []).append(status)
         return by_site
 
-    def count_heard(self, site: str) -> dict[tuple[str, str], int]:
+    def count_rounds_received_from(self, site: str) -> dict[tuple[str, str], int]:
         """Count the rounds in which others got messages from `site`, by (receiver, sender)."""
         cards = self.board.members.cards
         statuses = filter(None, map(self.board.get_status, cards.keys() - {site}))
@@ -61,7 +61,7 @@ class Presence:
             if sender in twin.heard
         }
 
-    def has_company(self, name: str) -> bool:
+    def has_available_partner(self, name: str) -> bool:
         """Return whether a twin has a running or finished partner, or needs no partners."""
         receivers = self.outline.receivers
         partners = {*receivers[name], *(other for other in receivers if name in receivers[other])}

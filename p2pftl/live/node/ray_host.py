@@ -10,7 +10,7 @@ import ray
 from ray.exceptions import RayError
 
 from p2pftl.core.errors import P2pftlError
-from p2pftl.live.node.host import Host, HostDied, Step, raise_returned
+from p2pftl.live.node.host import Host, HostDied, Step, raise_if_error
 from p2pftl.simulation.ray.actor_log import log_events, open_actor_log
 
 P = ParamSpec("P")
@@ -48,7 +48,7 @@ class RayHost:
             )
         except RayError:
             raise HostDied from None
-        return raise_returned(result)
+        return raise_if_error(result)
 
     def replace(self) -> None:
         ray.kill(self._actor)

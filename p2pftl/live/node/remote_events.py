@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from p2pftl.core import events
 from p2pftl.core.metrics import MetricSet
-from p2pftl.live.membership.cards import announce_card
+from p2pftl.live.membership.cards import format_new_card_notice
 from p2pftl.live.network.status import Scores, TwinStatus
 from p2pftl.live.node.node import Node
 from p2pftl.topology.graph import CLOUD
@@ -117,7 +117,7 @@ class RemoteEventFeed:
         for site, card in members.pending.items():
             if card.fingerprint not in self._told:
                 self._told.add(card.fingerprint)
-                yield events.Notice(t=t, text=announce_card(site))
+                yield events.Notice(t=t, text=format_new_card_notice(site))
 
     def _check_presence(
         self, t: float, name: str, site: str, status: TwinStatus | None

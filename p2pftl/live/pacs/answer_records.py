@@ -47,7 +47,7 @@ def void_answers(store: StudyStore, condition: str, *values: object) -> None:
     _delete_files(store, f"UPDATE answers SET state = 'void' WHERE {condition}", *values)
 
 
-def forget_lost_answers(store: StudyStore, series: str) -> bool:
+def delete_undelivered_answers(store: StudyStore, series: str) -> bool:
     """Delete a series' refused, failed or expired PACS results so they can be recreated.
 
     Returns:

@@ -132,7 +132,7 @@ def get_serving(store: StudyStore, twin: str) -> tuple[str, bool]:
     return (rows[0][0], bool(rows[0][1])) if rows else ("", False)
 
 
-def explain_obstacle(store: StudyStore, twin: str, hash: str) -> str:
+def explain_promotion_blocker(store: StudyStore, twin: str, hash: str) -> str:
     """Explain why a model has not been shown to beat chance, and suggest a fix.
 
     Returns "" if the model beats chance or has not been tested.
@@ -180,7 +180,7 @@ def pin_model(store: StudyStore, twin: str, prefix: str = "") -> str:
             fix = "choose a hash listed by p2pftl site models"
             raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
         if is_at_chance(store, twin, found[0]):
-            problem, _, fix = explain_obstacle(store, twin, found[0]).rpartition("; ")
+            problem, _, fix = explain_promotion_blocker(store, twin, found[0]).rpartition("; ")
             raise UsageError(codes.INVALID_OPTIONS, f"model {found[0]} {problem}", fix=fix)
         _serve(store, twin, found[0], is_pinned=True)
         return str(found[0])
@@ -285,7 +285,7 @@ def _decide(
             _serve(store, twin, hash, is_pinned=False)
     # Log the decisions only after the commit.
     for one in stopped:
-        why = explain_obstacle(store, twin, one)
+        why = explain_promotion_blocker(store, twin, one)
         say(
             f"{twin}: model {one} stops answering, as it {why}; check its answers in the PACS",
             "bad",
@@ -299,7 +299,9 @@ def _decide(
         tone: Tone = "good" if is_promoted else "info"
         say(f"{model} {verdict}: {_describe_scores(scores, rival, patients)}", tone)
     elif not is_repeated:
-        why = explain_obstacle(store, twin, hash) or f"has no defined {scores.metric.title}"
+        why = (
+            explain_promotion_blocker(store, twin, hash) or f"has no defined {scores.metric.title}"
+        )
         say(f"{model} does not answer, as it {why}", "warn")
     return is_promoted
 

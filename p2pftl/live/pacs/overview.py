@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from p2pftl.live.pacs.answer_records import UNANSWERED
 from p2pftl.live.pacs.intake.outcomes import OUTCOMES
-from p2pftl.live.pacs.models import explain_obstacle
+from p2pftl.live.pacs.models import explain_promotion_blocker
 from p2pftl.live.pacs.patient_keys import ID_LENGTH
 from p2pftl.live.pacs.store import ScannerStatus, StudyStore
 
@@ -159,7 +159,7 @@ def _read_twin(store: StudyStore, twin: str) -> TwinOverview:
     )
     models = sorted(map(ModelTrial._make, rows), key=lambda model: model.created)
     studies = _count_studies(store, twin, scanner)
-    obstacle = explain_obstacle(store, twin, models[-1].hash) if models else ""
+    obstacle = explain_promotion_blocker(store, twin, models[-1].hash) if models else ""
     return TwinOverview(scanner, studies, tuple(models), serving, bool(is_pinned), obstacle)
 
 

@@ -30,6 +30,6 @@ def drop_issuer(patient: str) -> str:
     return patient.partition("-")[0]
 
 
-def may_be_same(first: str, second: str) -> bool:
+def may_be_same_patient(first: str, second: str) -> bool:
     """Return whether two patient keys have the same PatientID and no conflicting issuers."""
     return first in (second, drop_issuer(second)) or second == drop_issuer(first)

@@ -10,7 +10,7 @@ from p2pftl.core import events
 from p2pftl.data.cohort import Catalogue, Shard
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.live.pacs.store import ScannerStatus, StudyStore
-from p2pftl.live.pacs.training_data import LabelledSeries, record_parts, select_series
+from p2pftl.live.pacs.training_data import LabelledSeries, record_series_splits, select_series
 from p2pftl.twin.interfaces import DeviceStatus
 
 _DIGEST_BYTES = 8
@@ -130,7 +130,7 @@ class SiteLink:
     def begin_round(self, begins_cycle: bool) -> None:
         """Mark the loaded studies as used and, at the start of a cycle, as shared with peers."""
         if self._has_changed:
-            record_parts(self._store, self.name, self.studies.shard)
+            record_series_splits(self._store, self.name, self.studies.shard)
         is_withheld = bool(self.withholding_reason)
         retracts = is_withheld and (self._data.retracts or self._has_lost_series())
         if retracts != self._data.retracts:

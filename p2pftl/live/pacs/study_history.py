@@ -112,7 +112,7 @@ def _resend_answer(store: StudyStore, series: sqlite3.Row) -> str:
             return f"its answer is made again with the same UID; {later}"
         # The PACS may hold the old one, and a UID must not stand for two results.
         records.void_answers(store, "uid = ?", answer["uid"])
-    records.forget_lost_answers(store, series["key"])
+    records.delete_undelivered_answers(store, series["key"])
     if not has_originals:
         return f"its answer and its originals are gone; {SEND_AGAIN}, and it is answered anew"
     if not model:

@@ -162,7 +162,7 @@ def _name_by_series(catalogue: Catalogue, series: Sequence[LabelledSeries]) -> t
     return tuple(identities)
 
 
-def find_odd_series(
+def find_series_with_bad_labels(
     source: Any, series: Sequence[LabelledSeries], code: str
 ) -> set[LabelledSeries]:
     """Return the series whose labels may have caused the error with this code.
@@ -195,7 +195,7 @@ def find_odd_series(
     return {one for own in sharing.values() if len({s.label for s in own}) > 1 for one in own}
 
 
-def record_parts(store: StudyStore, twin: str, shard: Shard) -> None:
+def record_series_splits(store: StudyStore, twin: str, shard: Shard) -> None:
     """Record in the database which series a twin trains, validates and tests on."""
     parts = {"train": shard.train, "validation": shard.validation, "test": shard.test}
     # A sample names its series' folder, or a file in it.

@@ -69,13 +69,13 @@ def check_budget(site: Site, plans: Mapping[str, Plan], fingerprint: bytes) -> i
     with open_transaction(site, verify=True) as ledger:
         if not any(release.is_batched for _, release, _ in twins):
             for twin, _, training in twins:  # in one transaction, as they may share patients
-                twin.try_training(ledger, training)
+                twin.stage_training_charges(ledger, training)
             return 0
         counts = [twin.count_budgets(ledger, training) for twin, _, training in twins]
     # Batches skip patients without budget, so fail only if none is eligible and none can arrive.
     gets_patients = any(twin.learns_from_scanner for twin in site.config.twins.values())
     if not any(left for left, _ in counts) and not gets_patients:
-        raise twins[0][0].refuse_exhausted(counts[0][1])
+        raise twins[0][0].make_budget_error(counts[0][1])
     return sum(exhausted for _, exhausted in counts)
 
 

@@ -106,7 +106,7 @@ def group_files(catalogue: Catalogue, files_per_patient: int) -> Catalogue:
     return replace(catalogue, samples=tuple(samples), notes=tuple(notes), group="patient")
 
 
-def confine_file_names(catalogue: Catalogue, twin: str) -> Catalogue:
+def scope_file_names_to_twin(catalogue: Catalogue, twin: str) -> Catalogue:
     """Append the twin's name to the file paths that serve as patient IDs.
 
     Two scanners may each have a covid/0001.png; copies are still recognised by their pixels.

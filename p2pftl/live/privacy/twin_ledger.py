@@ -18,9 +18,9 @@ Terms:
 
 The ledger is used in three ways:
 
-1. Training, such as DP-SGD. `book_training` charges the whole planned epsilon in advance,
-   separately for each twin. If any patient lacks the budget, the run is refused. After the last
-   round, `settle` lowers the charge to the epsilon actually spent.
+1. Training, such as DP-SGD. `charge_training_patients` charges the whole planned epsilon in
+   advance, separately for each twin. If any patient lacks the budget, the run is refused. After the
+   last round, `settle` lowers the charge to the epsilon actually spent.
 2. Batches of noisy or securely summed statistics. `find_unreleased` skips patients who lack the
    budget or are already in a batch of this federation, and `book` charges the chosen patients. The
    batches are disjoint, so a patient pays once per federation (parallel composition).
@@ -138,8 +138,8 @@ class TwinLedger(ReleaseLedger):
     Methods that access the ledger can raise any error of `open_transaction`.
 
     Attributes:
-        unbooked: the patients that the next `book_training` will charge, or None if they are
-            already charged
+        unbooked: the patients that the next `charge_training_patients` will charge, or None if they
+            are already charged
         notes: lines for the operator that have not been shown yet
     """
 
@@ -243,21 +243,21 @@ class TwinLedger(ReleaseLedger):
 
     # ------------------------------------------------------------------ training
 
-    def book_training(self) -> None:
+    def charge_training_patients(self) -> None:
         """Charge the federation's full epsilon to the training patients not yet charged.
 
         Batched releases are skipped here, because `book` charges them.
 
         Raises:
-            UsageError: any error of `try_training`
+            UsageError: any error of `stage_training_charges`
         """
         if self.unbooked is not None and not self._release.is_batched:
             with open_transaction(self._site) as ledger:
-                self.try_training(ledger, self.unbooked)
+                self.stage_training_charges(ledger, self.unbooked)
                 ledger.commit()
         self.unbooked = None
 
-    def try_training(self, ledger: Transaction, training: TrainingPatients) -> None:
+    def stage_training_charges(self, ledger: Transaction, training: TrainingPatients) -> None:
         """Check and charge the training patients' budgets, without committing the transaction.
 
         Raises:
@@ -276,7 +276,7 @@ class TwinLedger(ReleaseLedger):
         # Also check patients who were removed from the data. They are still in this release, and
         # charging again can raise its settled epsilon.
         if exhausted := self._find_exhausted(ledger, patients | self._list_charged(ledger)):
-            raise self.refuse_exhausted(len(exhausted))
+            raise self.make_budget_error(len(exhausted))
         self._charge(ledger, patients)
 
     def count_budgets(self, ledger: Transaction, training: TrainingPatients) -> tuple[int, int]:
@@ -285,7 +285,7 @@ class TwinLedger(ReleaseLedger):
         exhausted = self._find_exhausted(ledger, patients) - self._list_charged(ledger)
         return len(patients - exhausted), len(exhausted)
 
-    def refuse_exhausted(self, count: int) -> UsageError:
+    def make_budget_error(self, count: int) -> UsageError:
         """Return the E644 error stating that `count` patients lack the privacy budget."""
         limits = self._site.config.limits
         release = self._release

@@ -86,7 +86,7 @@ def pack_members(mask: int) -> bytes:
     return mask.to_bytes((mask.bit_length() + 7) // 8, "little")
 
 
-def combine_parts(
+def combine_partial_means(
     partial_means: Sequence[PartialMean], is_sum: npt.NDArray[np.bool_]
 ) -> PartialMean:
     """Combine the means of disjoint sets of twins, adding in float64 in the given order.

@@ -496,7 +496,9 @@ class TreeExchange(Exchange[TreeExchangeState]):
     def _compute_subtree_mean(self) -> PartialMean:
         sums: Any = mask_kinds(self.twin.task.layout, "sum")
         is_sum: Any = gather_ranges(sums, self._find_ranges(self._round))
-        return tree.combine_parts([self._get_sweep().own, *self._list_subtrees().values()], is_sum)
+        return tree.combine_partial_means(
+            [self._get_sweep().own, *self._list_subtrees().values()], is_sum
+        )
 
     # ------------------------------------------------------------------ the mean
 

@@ -308,7 +308,7 @@ class LdaLearner(ExtendedLearner[LdaHead]):
             self._get_or_compute("offsets", images, model, lambda: measure(bags)) if bags else None
         )
 
-    def start_key_slices(self, vector: Vector, round: int, data: CurrentData) -> Vector:
+    def install_key_slice_head(self, vector: Vector, round: int, data: CurrentData) -> Vector:
         """Return the vector with its last layer set to the head that will select key slices.
 
         The shared head is used if it covers the negative class and all of the twin's classes.
@@ -400,7 +400,7 @@ class LdaLearner(ExtendedLearner[LdaHead]):
         if bags := self.base.cohort("train", data).bags:
             passes = earlier.get("passes", 0) if earlier.get("version") == data.version else 0
             chooses = passes <= PASSES and bags.pooling.negative is not None
-            vector = self.start_key_slices(vector, round, data) if chooses else vector
+            vector = self.install_key_slice_head(vector, round, data) if chooses else vector
             state = {"passes": passes + 1, "version": data.version}
         own = self.compute_frozen_statistics(vector, round, data)
         loss = float(self.score(vector, "train", data, round)["loss"])  # of the last merged head

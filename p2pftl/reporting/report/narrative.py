@@ -19,7 +19,7 @@ from p2pftl.reporting.results.formatting import (
 )
 from p2pftl.reporting.results.history import IncidentSpan, RunHistory
 from p2pftl.reporting.results.run_state import CLOUD, RunState
-from p2pftl.reporting.results.sites import name_total
+from p2pftl.reporting.results.sites import describe_pooled_twins
 from p2pftl.reporting.results.summary import SummaryDict, read_metrics
 
 
@@ -137,7 +137,8 @@ def describe_site_scores(document: SummaryDict) -> list[str]:
     if total and not {*total["twins"]} <= {*document["twins"]}:
         how = f"mean weighted by {pluralize(unit)}" if lead.key in total["weighted"] else "summed"
         lines.append(
-            f"test {lead.title} of {name_total(total)}: {format_metric(total['test'][lead.key])} on"
+            f"test {lead.title} of {describe_pooled_twins(total)}:"
+            f" {format_metric(total['test'][lead.key])} on"
             f" {format_count(total['test_images'], unit)} ({how}; each model at its own site)"
         )
     return lines if document["twins"] else ["this site has no twin", *lines]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from p2pftl.core.utils.terminal_text import rename_patients
+from p2pftl.core.utils.terminal_text import replace_patient_noun
 
 AUDIT_FILE = "audit.json"
 EXPOSING_AUC = 0.9
@@ -32,7 +32,7 @@ Audit = Mapping[str, Any]
 Attack = Mapping[str, Any]
 
 
-def breaks_claim(audit: Audit) -> bool:
+def violates_privacy_claim(audit: Audit) -> bool:
     """Return whether an attack covered by the privacy claim exceeds the claimed epsilon."""
     return any(
         attack["is_covered"] and attack["epsilon_bound"] > audit["claimed"]["epsilon"]
@@ -42,14 +42,14 @@ def breaks_claim(audit: Audit) -> bool:
 
 def exposes_patients(audit: Audit) -> bool:
     """Return whether a membership inference attack succeeded on data that leave a site."""
-    return breaks_claim(audit) or _find_exposure(audit) is not None
+    return violates_privacy_claim(audit) or _find_exposure(audit) is not None
 
 
-def state_verdict(audit: Audit) -> list[str]:
+def describe_audit_verdict(audit: Audit) -> list[str]:
     """Return sentences that state whether patients are exposed and what to do about it."""
     if not audit["claimed"]:
         sentences = _judge_without_claim(audit)
-    elif breaks_claim(audit):
+    elif violates_privacy_claim(audit):
         sentences = [
             "patients are exposed: THE CLAIM DOES NOT HOLD",
             _compare_epsilons(audit),
@@ -57,7 +57,7 @@ def state_verdict(audit: Audit) -> list[str]:
         ]
     else:
         sentences = _judge_within_claim(audit)
-    return [rename_patients(sentence, audit["group"]) for sentence in sentences]
+    return [replace_patient_noun(sentence, audit["group"]) for sentence in sentences]
 
 
 def _judge_without_claim(audit: Audit) -> list[str]:
@@ -133,7 +133,7 @@ def _compare_epsilons(audit: Audit) -> str:
 def describe_audit(audit: Audit) -> str:
     """Describe the patients used in the audit and the intervals in its table."""
     shadows = f", with {audit['shadows']} shadow models" if audit["shadows"] else ""
-    return rename_patients(
+    return replace_patient_noun(
         f"the attacks try to tell {audit['members']} training patients from"
         f" {audit['non_members']} validation patients of the same twins (membership"
         f" inference{shadows}); the brackets hold 95 % intervals",
@@ -170,4 +170,4 @@ def explain_table(audit: Audit) -> dict[str, str]:
     if audit["claimed"]:
         lines["epsilon >="] = "the least epsilon that explains the result; few trials keep it low"
         lines["covered"] = _COVERED
-    return {term: rename_patients(line, audit["group"]) for term, line in lines.items()}
+    return {term: replace_patient_noun(line, audit["group"]) for term, line in lines.items()}

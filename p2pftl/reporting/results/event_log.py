@@ -182,7 +182,7 @@ def add_wall_time(packed: bytes, wall: float) -> bytes:
     return line
 
 
-def has_recorded(path: Path, size: int, checksum: int) -> bool:
+def event_log_matches_checksum(path: Path, size: int, checksum: int) -> bool:
     """Return whether the `size` bytes after the log's first event have the given CRC-32."""
     found = 0
     try:

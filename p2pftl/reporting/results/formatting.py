@@ -105,7 +105,7 @@ def format_setting(value: object) -> str:
     return f"{value:,}" if isinstance(value, int) else str(value)
 
 
-def get_group(data: DataFacts) -> str:
+def get_split_unit(data: DataFacts) -> str:
     """Return the unit by which the data were split: "patient", "block" or "image"."""
     return str(data.get("group", "patient"))
 
@@ -119,7 +119,7 @@ def format_test_sets(data: DataFacts) -> str:
     fewest = min(own)
     most = max(own)
     each = f"{fewest}" if fewest == most else f"{fewest} to {most}"
-    text = f"{format_count(sum(own), get_group(data))} of all sites, {each} of each"
+    text = f"{format_count(sum(own), get_split_unit(data))} of all sites, {each} of each"
     if fewest < MIN_SITE_TEST_PATIENTS:
         text += " (too few to judge a single site: give more data, or a larger data.test)"
     if not left_out:

@@ -113,13 +113,13 @@ def _describe_planned_release(facts: PrivacyFacts) -> str:
         f"one release of each {facts['unit']}'s statistics: epsilon {epsilon:g}, delta"
         f" {facts['delta']:g}",
         f"{release['axes']} axes from {images}; noise {release['total_noise']:.3g} in the sum",
-        describe_trust(facts),
+        describe_collusion_assumption(facts),
         RANDOMNESS[facts["randomness"]],
         STAYS_AT_SITE,
     ))  # fmt: skip
 
 
-def describe_trust(facts: PrivacySettings) -> str:
+def describe_collusion_assumption(facts: PrivacySettings) -> str:
     """Describe how much collusion the privacy guarantee for released statistics tolerates."""
     if facts["release"]["is_shared"]:
         return SHARED_NOISE
@@ -212,12 +212,12 @@ def describe_spent_privacy(privacy: PrivacySummary) -> str:
     )
 
 
-def name_mechanism(facts: PrivacyFacts) -> str:
+def get_privacy_mechanism_name(facts: PrivacyFacts) -> str:
     """Return the name of the privacy mechanism: "private statistics" or "DP-SGD"."""
     return "private statistics" if "release" in facts else "DP-SGD"
 
 
-def describe_promise(privacy: PrivacySummary, at_site: bool = False) -> str:
+def describe_privacy_scope(privacy: PrivacySummary, at_site: bool = False) -> str:
     """Describe which outputs of a run are differentially private and which are not."""
     simulated = f" ({RANDOMNESS['seed']})" if privacy["randomness"] == "seed" else ""
     unit: str = privacy["unit"]

@@ -65,7 +65,9 @@ def tabulate_profiles(profiles: Profiles, *, with_histograms: bool = True) -> Ta
     return Table([*columns], rows, caption)
 
 
-def list_narrow_tables(profiles: Profiles, *, with_histograms: bool = True) -> list[Table]:
+def tabulate_profiles_for_terminal(
+    profiles: Profiles, *, with_histograms: bool = True
+) -> list[Table]:
     """Tabulate data profiles for a terminal, with kernels and thicknesses in a second table."""
     whole = tabulate_profiles(profiles, with_histograms=with_histograms)
     later = (_COLUMNS["kernels"], _COLUMNS["thicknesses"])

@@ -21,7 +21,7 @@ from p2pftl.reporting.results.plan_facts import PlanFacts
 from p2pftl.reporting.results.scanners.fleet import SCANNER_EVENT_TYPES, ScannerFleet, Tone
 from p2pftl.reporting.results.secure_aggregation import SecureSums
 from p2pftl.reporting.results.suspicion import SuspicionTracker
-from p2pftl.reporting.results.validation import judge_convergence, judge_validation
+from p2pftl.reporting.results.validation import diagnose_convergence, diagnose_validation_scores
 from p2pftl.scanner.simulator.faults import INSTANT_FAULTS
 
 # Duplicate, stale and late messages are normal in a network, so they are counted but not announced.
@@ -323,7 +323,7 @@ class RunState:
             return f"{self.messages_queued:,} to inactive partners"
         return f"{self.messages_lost:,} lost"
 
-    def judge_validation(self) -> tuple[str, bool]:
+    def diagnose_validation_scores(self) -> tuple[str, bool]:
         """Check whether the validation scores collapsed or stayed at chance level.
 
         Return a description of the problem ("" if there is none) and whether it marks the run as
@@ -333,24 +333,24 @@ class RunState:
         # No number of rounds improves a head that is computed from all records.
         is_final = bool(self.records.last)
         plain = [event.confusions[0] for event in self.own_prior.values()]
-        return judge_validation(
+        return diagnose_validation_scores(
             self._validation, self.metrics.leading, samples, is_final=is_final, without_prior=plain
         )
 
-    def judge_convergence(self) -> str:
+    def diagnose_convergence(self) -> str:
         """Return a warning if a head on frozen features was still improving, else ""."""
         if self.early_stop or not self.facts.model.get("is_linear_probe"):
             return ""
         metric = self.metrics["loss"] if "loss" in self.metrics.keys else self.metrics.leading
-        return judge_convergence(self._validation, metric)
+        return diagnose_convergence(self._validation, metric)
 
     def list_warnings(self) -> list[str]:
         """Return warnings about attacks, robust aggregation and insufficient training."""
         warnings = list(self.facts.robustness.get("warnings", ()))
-        problem, degrades = self.judge_validation()
+        problem, degrades = self.diagnose_validation_scores()
         if problem and not degrades:
             warnings.append(f"{problem}; the run may be too short")
-        elif unfinished := self.judge_convergence():
+        elif unfinished := self.diagnose_convergence():
             warnings.append(unfinished)
         if counts := self.accepted_nobody:
             twin, most = min(counts.items(), key=lambda item: (-item[1], item[0]))

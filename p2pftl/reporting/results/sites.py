@@ -8,7 +8,10 @@ from typing import Any
 
 from p2pftl.core.metrics import MetricSet
 from p2pftl.data.sources.profiles import DataProfile
-from p2pftl.reporting.results.evaluation.confounding import SiteConfounding, assess_live_sites
+from p2pftl.reporting.results.evaluation.confounding import (
+    SiteConfounding,
+    assess_live_site_confounding,
+)
 from p2pftl.reporting.results.run_state import VACANT, RunState
 
 
@@ -48,11 +51,13 @@ def summarize_sites(state: RunState) -> dict[str, object]:
     return {"own": state.site, "fingerprint": state.fingerprint, "twins": twins, "total": total}
 
 
-def assess_members(state: RunState, profiles: Mapping[str, DataProfile]) -> SiteConfounding | None:
+def assess_federation_confounding(
+    state: RunState, profiles: Mapping[str, DataProfile]
+) -> SiteConfounding | None:
     """Measure site confounding from the data profiles and test results known to this site."""
     tests = {name: row.metrics.get("test", {}) for name, row in state.rows.items()}
     confusions = {name: test["confusion"] for name, test in tests.items() if test.get("confusion")}
-    return assess_live_sites(count_labels(profiles), confusions)
+    return assess_live_site_confounding(count_labels(profiles), confusions)
 
 
 def count_labels(profiles: Mapping[str, DataProfile]) -> dict[str, list[float]]:
@@ -68,7 +73,7 @@ def count_labels(profiles: Mapping[str, DataProfile]) -> dict[str, list[float]]:
     }
 
 
-def name_total(total: Mapping[str, Any]) -> str:
+def describe_pooled_twins(total: Mapping[str, Any]) -> str:
     """Describe which twins a pooled result covers, such as "all sites" or "2 of 3 twins"."""
     count = len(total["twins"])
     missing = len(total["missing"])

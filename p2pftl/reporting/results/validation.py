@@ -57,7 +57,7 @@ class Skill(NamedTuple):
         return self.value + 2 * self.error
 
 
-def judge_validation(
+def diagnose_validation_scores(
     history: Mapping[int, Scores],
     metric: Metric,
     samples: Mapping[str, int],
@@ -90,7 +90,9 @@ def judge_validation(
         collapsed, at_chance = _judge_classifier(rounds)
         # Validation adds the site's class prior, which the model file does not. With a rare class,
         # even a useful model then makes nearly constant predictions.
-        if (plain := estimate_skill(without_prior)) and plain.value >= CHANCE_SKILL:
+        if (
+            plain := estimate_adjusted_balanced_accuracy(without_prior)
+        ) and plain.value >= CHANCE_SKILL:
             at_chance &= not _ranks_above_chance(rounds[-1])
     elif sum(samples.get(name, 0) for name in twins) >= MIN_SAMPLES:
         collapsed, at_chance = _judge_metric(rounds, metric)
@@ -104,7 +106,7 @@ def judge_validation(
     return "", False
 
 
-def judge_convergence(history: Mapping[int, Scores], metric: Metric) -> str:
+def diagnose_convergence(history: Mapping[int, Scores], metric: Metric) -> str:
     """Return a warning if `metric` still improved in the last quarter of the rounds, else ""."""
     last = max(history, default=0)
     twins = [name for name, own in history.get(last, {}).items() if own.get(metric.key) is not None]
@@ -128,7 +130,9 @@ def judge_convergence(history: Mapping[int, Scores], metric: Metric) -> str:
     )
 
 
-def estimate_skill(confusions: Sequence[Sequence[Sequence[int]]]) -> Skill | None:
+def estimate_adjusted_balanced_accuracy(
+    confusions: Sequence[Sequence[Sequence[int]]],
+) -> Skill | None:
     """Estimate the chance-adjusted balanced accuracy (skill) of the twins' models.
 
     Under label skew, twins that each predict their most common class look good when pooled, while a
@@ -160,7 +164,10 @@ def _compute_skill(confusion: Sequence[Sequence[int]]) -> Skill | None:
 
 def _judge_classifier(rounds: Sequence[Sequence[Mapping[str, Any]]]) -> tuple[bool, bool]:
     """Return whether the balanced accuracy collapsed, and whether it ended at chance level."""
-    *earlier, last = (estimate_skill([twin["confusion"] for twin in twins]) for twins in rounds)
+    *earlier, last = (
+        estimate_adjusted_balanced_accuracy([twin["confusion"] for twin in twins])
+        for twins in rounds
+    )
     if last is None:
         return False, False
     collapsed = any(  # three standard errors, because the best of many rounds is partly luck

@@ -85,13 +85,15 @@ class SyncTotals:
     def format_lines(self) -> list[str]:
         """Format the totals as lines of text that contain no file names or file contents."""
         lines = [
-            f"{_count(self.images, 'image')} ({self.phantoms} of phantoms),"
-            f" {_count(self.reports, 'dose report')}, {self.again} came again"
+            f"{_format_count(self.images, 'image')} ({self.phantoms} of phantoms),"
+            f" {_format_count(self.reports, 'dose report')}, {self.again} came again"
         ]
-        lines += [f"{name}: {_count(images, 'image')}" for name, images in self.twins.items()]
+        lines += [
+            f"{name}: {_format_count(images, 'image')}" for name, images in self.twins.items()
+        ]
         lines += format_left_out(self.refused, self.set_aside, self.odd_values)
         if self.other:
-            files = _count(self.other, "other file")
+            files = _format_count(self.other, "other file")
             lines.append(f"{files} left alone: not DICOM (unpack archives)")
         if self.no_load:
             lines.append(
@@ -107,7 +109,7 @@ class SyncTotals:
         return lines
 
 
-def _count(number: int, singular: str) -> str:
+def _format_count(number: int, singular: str) -> str:
     noun = singular if number == 1 else f"{singular}s"
     return f"{number} {noun}"
 

@@ -92,7 +92,7 @@ def make_validation_error(
 
 
 @cache
-def build_form(cls: type, **options: Any) -> TypeAdapter[dict[str, Any]]:
+def build_validator(cls: type, **options: Any) -> TypeAdapter[dict[str, Any]]:
     """Return a pydantic validator for the scenario keys of a dataclass.
 
     The validator wraps a TypedDict instead of the dataclass, for three reasons: some fields are not
@@ -130,22 +130,24 @@ def _list_key_types(
     return fields
 
 
-def fill_form(cls: type, value: Mapping[str, object], folder: Path | None, **options: Any) -> Any:
+def parse_dataclass(
+    cls: type, value: Mapping[str, object], folder: Path | None, **options: Any
+) -> Any:
     """Validate a mapping against the fields of a dataclass, and return an instance.
 
     Args:
         folder: folder for relative paths, None to leave them as they are
-        options: further arguments of `build_form`
+        options: further arguments of `build_validator`
 
     Raises:
         ValidationError: the mapping does not match the fields, or the class rejected the values
     """
-    allowed = list_form_keys(cls, **options)
+    allowed = list_allowed_keys(cls, **options)
     for key in value:
         if key not in allowed:
             fix = suggest_name(key, allowed)
             raise make_validation_error(codes.UNKNOWN_KEY, "unknown key", fix, at=(key,), key=True)
-    given = build_form(cls, **options).validate_json(
+    given = build_validator(cls, **options).validate_json(
         json.dumps(value), strict=True, context={"folder": folder}
     )
     if slot := options.get("slot", ""):
@@ -222,7 +224,9 @@ class Policy:
     ) -> dict[str, object]:
         holder = _get_schema_metadata(schema)["holder"]
         forms = {
-            name: build_form(find_policy(self.interface, name), use=name, key=self.key, **holder)
+            name: build_validator(
+                find_policy(self.interface, name), use=name, key=self.key, **holder
+            )
             for name in self._list_allowed()
         }
         choices = [handler(form.core_schema) for form in forms.values()]
@@ -286,13 +290,13 @@ class Policy:
                 at=(self.key,),
             )
         self._check_field_names(cls, holder.get("holder"))
-        return fill_form(cls, value, folder, use=name, key=self.key, **holder)
+        return parse_dataclass(cls, value, folder, use=name, key=self.key, **holder)
 
     def _check_field_names(self, cls: type, holder: object) -> None:
         """Reject a policy whose field has the same name as a key of the enclosing section."""
-        section_keys = list_form_keys(holder) if isinstance(holder, type) else []
+        section_keys = list_allowed_keys(holder) if isinstance(holder, type) else []
         reserved = {self.key, *section_keys} - {self.slot}
-        if taken := sorted(reserved.intersection(list_form_keys(cls))):
+        if taken := sorted(reserved.intersection(list_allowed_keys(cls))):
             raise make_validation_error(
                 codes.UNKNOWN_POLICY,
                 f"{cls.__name__} has the field {taken[0]}, which is already a key of this section",
@@ -347,24 +351,24 @@ class Section:
         self, source: type, handler: GetCoreSchemaHandler
     ) -> CoreSchema:
         return core_schema.with_info_plain_validator_function(
-            partial(fill_section, source), metadata={"section": source}
+            partial(parse_section, source), metadata={"section": source}
         )
 
     def __get_pydantic_json_schema__(
         self, schema: CoreSchema, handler: GetJsonSchemaHandler
     ) -> dict[str, object]:
-        return handler(build_form(_get_schema_metadata(schema)["section"]).core_schema)
+        return handler(build_validator(_get_schema_metadata(schema)["section"]).core_schema)
 
 
-def fill_section(cls: type, value: object, info: ValidationInfo) -> Any:
+def parse_section(cls: type, value: object, info: ValidationInfo) -> Any:
     """Validate a scenario section and return it as an instance of the dataclass `cls`."""
     if not isinstance(value, dict):
         raise make_validation_error(
             codes.WRONG_TYPE,
             "the section must be a mapping (key: value)",
-            "allowed: " + ", ".join(list_form_keys(cls)),
+            "allowed: " + ", ".join(list_allowed_keys(cls)),
         )
-    return fill_form(cls, value, get_base_folder(info))
+    return parse_dataclass(cls, value, get_base_folder(info))
 
 
 def _get_schema_metadata(schema: CoreSchema) -> dict[str, Any]:
@@ -372,8 +376,8 @@ def _get_schema_metadata(schema: CoreSchema) -> dict[str, Any]:
     return metadata
 
 
-def list_form_keys(cls: type, **options: Any) -> list[str]:
-    """Return the scenario keys that a dataclass accepts. See `build_form` for `options`."""
+def list_allowed_keys(cls: type, **options: Any) -> list[str]:
+    """Return the scenario keys that a dataclass accepts. See `build_validator` for `options`."""
     return list(_list_key_types(cls, **options))
 
 
@@ -456,7 +460,7 @@ def _import_policy(interface: str, name: str, base: type, key: str) -> type:
 def _load_policy_class(reference: str, folder: Path, base: type, key: str) -> type:
     try:
         cls = load_policy_class(reference, folder, base)
-        build_form(cls)
+        build_validator(cls)
     except P2pftlError as error:
         raise make_validation_error(error.code, error.problem, error.fix, at=(key,)) from None
     except (PydanticUserError, NameError) as error:

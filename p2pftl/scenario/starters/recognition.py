@@ -21,7 +21,7 @@ import numpy as np
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.core.utils.terminal_text import format_count
-from p2pftl.data.archives import list_unfolded_files
+from p2pftl.data.archives import list_files_and_zip_members
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.cohort import Sample
 from p2pftl.data.dicom.folder import FolderReader, ListedSlice
@@ -46,7 +46,7 @@ from p2pftl.data.volumes.nifti import (
     read_nifti_mask,
     require_volume_readers,
 )
-from p2pftl.data.volumes.scales import SHIFTED, find_scale
+from p2pftl.data.volumes.scales import SHIFTED, guess_intensity_scale
 from p2pftl.data.volumes.volume_finder import IMAGE_NAME, NIFTI, VolumeFinder
 
 Item = TypeVar("Item")
@@ -108,7 +108,7 @@ def recognise_data(folder: Path) -> RecognisedData:
     # Try segmentation layouts first, because they may mix DICOM and NIfTI files.
     if is_totalsegmentator(root):
         return _describe_totalsegmentator(root)
-    files = [Path(os.path.normpath(file)) for file in list_unfolded_files(root)]
+    files = [Path(os.path.normpath(file)) for file in list_files_and_zip_members(root)]
     if root / NNUNET_FILE in files and (root / "imagesTr").is_dir():
         return _describe_masks(root, "in nnU-Net's layout")
     kinds, has_dicom_masks = _sort_by_format(files)
@@ -229,7 +229,7 @@ def _holds_offset_values(volume: Path) -> bool:
     """Return whether a NIfTI volume seems to hold HU + 1024."""
     require_volume_readers()
     with suppress(DataError):
-        return find_scale(read_nifti(volume, "")[0]) == SHIFTED
+        return guess_intensity_scale(read_nifti(volume, "")[0]) == SHIFTED
     return False
 
 

@@ -75,7 +75,7 @@ class ActorRegistry:
             previous: each participant's current actor number. An unchanged group keeps its actor if
                 the actor still responds.
         """
-        free = self.find_answering(self.actors)
+        free = self.find_responsive(self.actors)
         numbers = []
         placements = place_workers(worker_groups, self.cluster.machines(), self.device)
         for group, placement in zip(worker_groups, placements, strict=True):
@@ -141,7 +141,7 @@ class ActorRegistry:
             placement = WorkerPlacement(best.id, gpu_share)
         return self.start_actor(names, placement, dead.deaths + 1)
 
-    def find_answering(self, numbers: Collection[int]) -> set[int]:
+    def find_responsive(self, numbers: Collection[int]) -> set[int]:
         """Return the actors that reply to a ping in time. Training actors can also reply."""
         refs = {self.actors[number].actor.locate.remote(): number for number in numbers}
         if not refs:

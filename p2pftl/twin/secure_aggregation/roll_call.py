@@ -9,7 +9,7 @@ from p2pftl.twin.secure_aggregation.wire import FEW_SITES, MAX_ROUND, SILENT, Ou
 from p2pftl.twin.security.keys import KeyRing
 
 
-def join_calls(calls: Sequence[RollCall]) -> RollCall:
+def merge_roll_calls(calls: Sequence[RollCall]) -> RollCall:
     """Merge the roll-call replies of several subtrees, keeping the latest unfinished roster."""
     opened = [call.open for call in calls if call.open]
     latest = max(opened, key=lambda roster: (roster.round, roster), default=None)

@@ -74,7 +74,7 @@ from p2pftl.twin.secure_aggregation.contributor import (
     Total,
 )
 from p2pftl.twin.secure_aggregation.masking import Roster, RosterKey, Words, decode_total
-from p2pftl.twin.secure_aggregation.roll_call import choose_roster, join_calls
+from p2pftl.twin.secure_aggregation.roll_call import choose_roster, merge_roll_calls
 from p2pftl.twin.secure_aggregation.wire import (
     CALLING,
     NO_WAVE,
@@ -582,7 +582,7 @@ class TreeSum(Exchange[TreeSumState]):
         own = RollCall(offers, present=1)
         if contribution:
             own = self._filter_call(RollCall((), contribution.roster, (name,), present=1))
-        attempt.call = join_calls([own, *calls.values()])
+        attempt.call = merge_roll_calls([own, *calls.values()])
         attempt.stage = PRESENT
         attempt.children = {
             child: frozenset((*call.offers, *call.bound))

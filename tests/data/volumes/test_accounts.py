@@ -56,7 +56,7 @@ class Read:
         return "".join(note.partition(f"{fate}: ")[2] for note in self.catalogue.notes)
 
     def size(self, number: int = 1) -> int:
-        return self.cohort.get_original(0).regions[number].size
+        return self.cohort.get_original_masks(0).regions[number].size
 
     def score(self, *answers: np.ndarray) -> dict[str, Any]:
         return compute_segmentation_metrics(self.cohort, answers)

@@ -125,7 +125,7 @@ def check_account(drawing: Drawing, root: Path) -> None:
     assert files
     decoder = CaseDecoder(patterns, {}, drawing.spacing, (40, 400))
     decoded = decoder.decode(files)
-    original = decoder.get_original(decoded, patterns)
+    original = decoder.get_original_masks(decoded, patterns)
     truth, restored = original.paint(), original.restore(decoded.arrays["labels"])
     for number, (name, mask) in enumerate(drawing.masks.items(), 1):
         count = {

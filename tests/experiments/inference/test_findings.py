@@ -79,7 +79,9 @@ def test_dicom_structured_report_has_roi_per_detection_and_quarantine_label(
 ) -> None:
     monkeypatch.setattr(compose, "load_serving", lambda *_: model)
     save_series(series := scan_spheres(1, spheres), tmp_path)
-    order = compose.Order("ct-01", model.path, tmp_path, ObjectLabel(model="a"), quarantine="Yes.")
+    order = compose.AnswerRequest(
+        "ct-01", model.path, tmp_path, ObjectLabel(model="a"), quarantine="Yes."
+    )
     report = highdicom.sr.srread(BytesIO(compose.compose_answer(order).content))
     assert "QUARANTINE" in report.SeriesDescription
     assert read_regions(report, series) == pytest.approx(np.array(spheres), abs=PIXEL_MM)

@@ -22,7 +22,7 @@ from p2pftl.live.pacs.settings import PacsSettings
 from p2pftl.live.pacs.training_data import select_series
 from p2pftl.live.privacy.ledger_file import open_transaction
 from p2pftl.live.privacy.patients import recognise_patients
-from p2pftl.live.received import list_received, locate_received
+from p2pftl.live.received import list_received_studies, use_received_studies
 from p2pftl.live.site_plan import load_site_scenario
 from tests.support.live.label_tables import write_table
 from tests.support.live.pacs_studies import (
@@ -236,7 +236,7 @@ def test_data_split_and_privacy_ledger_follow_patient_id_corrections(tmp_path: P
     site = create_site(tmp_path, SITE)
     data = {"use": "dicom", "path": None, "size": 16, "classes": ["a", "b"], "test": 0.4}
     values = {"name": "x", "rounds": 2, "topology": {"use": "complete", "twins": 2}, "data": data}
-    scenario = locate_received(load_site_scenario(values, tmp_path / "x.yaml"), site, TWIN)
+    scenario = use_received_studies(load_site_scenario(values, tmp_path / "x.yaml"), site, TWIN)
 
     def receive(study: int, **elements: Any) -> dict[int, tuple[bool, int]]:
         """Return for each study whether it is a test study, and its patient in the ledger."""
@@ -246,7 +246,7 @@ def test_data_split_and_privacy_ledger_follow_patient_id_corrections(tmp_path: P
                 studies[key := bench.store.pseudonymize_uid(slices[0].SeriesInstanceUID)] = k
                 bench.store.query("REPLACE INTO labels VALUES (?, ?)", key, '{"label": "a"}')
             bench.work()
-        found = list_received(scenario, site, TWIN)
+        found = list_received_studies(scenario, site, TWIN)
         samples = found.catalogue.samples
         with open_transaction(site) as ledger:
             patients = [sample.patient for sample in samples]

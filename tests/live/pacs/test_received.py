@@ -11,7 +11,7 @@ import pytest
 from pydicom.dataset import Dataset
 
 from p2pftl.live.membership.site import create_site
-from p2pftl.live.received import list_received, locate_received
+from p2pftl.live.received import list_received_studies, use_received_studies
 from p2pftl.live.site_plan import load_site_scenario
 from tests.support.live.pacs_studies import TWIN, make_series, open_bench
 
@@ -26,14 +26,14 @@ def list_used(
     site = create_site(folder, settings | {"twins": {TWIN: {"scanner": {"station": "SYNTH"}}}})
     values["data"] |= {"use": "dicom", "path": None, "size": 16}
     values |= {"name": "x", "rounds": 2, "topology": {"use": "complete", "twins": 2}}
-    scenario = locate_received(load_site_scenario(values, folder / "x.yaml"), site, TWIN)
+    scenario = use_received_studies(load_site_scenario(values, folder / "x.yaml"), site, TWIN)
     with open_bench(folder, key=site.keys.exchange) as bench:
         keys = [bench.store.pseudonymize_uid(own[0].SeriesInstanceUID) for own, _ in studies]
         for key, (slices, cells) in zip(keys, studies, strict=True):
             bench.receive(slices)
             bench.store.query("INSERT INTO labels VALUES (?, ?)", key, json.dumps(cells))
         bench.work()
-    found = list_received(scenario, site, TWIN)
+    found = list_received_studies(scenario, site, TWIN)
     used = {Path(sample.file).parent.name for sample in found.catalogue.samples}
     notes = tuple(note for note in found.notes if "left out" in note)
     return [k for k, key in enumerate(keys) if key in used], notes

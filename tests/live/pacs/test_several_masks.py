@@ -54,7 +54,7 @@ def write_case(folder: Path, masks: Sequence[Mask], kinds: Sequence[str]) -> lis
 
 
 def count_slices(source: Any, samples: Any) -> dict[str, int]:
-    regions = source.read(samples).get_original(0).regions
+    regions = source.read(samples).get_original_masks(0).regions
     return {[*STRUCTURES][number - 1]: region.size // 4 for number, region in regions.items()}
 
 

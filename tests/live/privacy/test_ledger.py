@@ -60,7 +60,7 @@ def release(site: Site, federation: str, cohort: Cohort, **options: Any) -> int:
 def train(site: Site, federation: str, cohort: Cohort, **options: Any) -> TwinLedger:
     ledger = open_ledger(site, federation, is_batched=False, **options)
     ledger.unbooked = TrainingPatients.of_cohort(cohort)
-    ledger.book_training()
+    ledger.charge_training_patients()
     return ledger
 
 

@@ -25,7 +25,7 @@ from p2pftl.learning.lda.private_statistics import sum_clipped
 from p2pftl.live.membership.site import create_site
 from p2pftl.live.pacs.training_data import LabelledSeries, select_series
 from p2pftl.live.privacy.twin_ledger import Release, TrainingPatients, TwinLedger
-from p2pftl.live.received import list_received, locate_received
+from p2pftl.live.received import list_received_studies, use_received_studies
 from p2pftl.live.site_plan import load_site_scenario
 from tests.support.live.pacs_studies import TWIN, make_series, open_bench
 
@@ -78,7 +78,7 @@ def test_removing_any_patient_changes_private_release_by_at_most_one(
     settings = {"name": "a", "via": ["b"], "pacs": {"callers": ["PACS"]}, "twins": twins}
     site = create_site(tmp_path, settings)
     scenario = load_site_scenario(PRIVATE_SCENARIO, tmp_path / "private.yaml")
-    scenario = locate_received(scenario, site, TWIN)
+    scenario = use_received_studies(scenario, site, TWIN)
     # The site's key is random. Without held-out parts, every patient is in the release.
     scenario = replace(scenario, data=replace(scenario.data, test=1e-12, validation=0.0))
     with open_bench(tmp_path, key=site.keys.exchange) as bench:
@@ -90,7 +90,7 @@ def test_removing_any_patient_changes_private_release_by_at_most_one(
         series = select_series(bench.store, TWIN, by_mask=False)
 
     def release(chosen: Sequence[LabelledSeries]) -> np.ndarray:
-        studies = list_received(scenario, site, TWIN, chosen, keep=False)
+        studies = list_received_studies(scenario, site, TWIN, chosen, keep=False)
         patients = [sample.patient for sample in studies.shard.train]
         assert all(patients.count(patient) <= max_samples for patient in patients)
         return compute_release(studies.catalogue, studies.shard.train)

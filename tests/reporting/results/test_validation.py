@@ -7,7 +7,10 @@ from typing import Any
 import pytest
 
 from p2pftl.core.metrics import Metric
-from p2pftl.reporting.results.validation import estimate_skill, judge_validation
+from p2pftl.reporting.results.validation import (
+    diagnose_validation_scores,
+    estimate_adjusted_balanced_accuracy,
+)
 
 GOOD, CONSTANT = [[19, 1], [1, 19]], [[20, 0], [20, 0]]
 DICE, AUROC = Metric("x", chance=0.0), Metric("x", chance=0.5)
@@ -18,7 +21,9 @@ FINE, NOTE, CHANCE, COLLAPSE = "fine", "note", "chance", "collapse"
 def judge(rounds: dict[int, list[Any]], metric: Metric | None = None, samples: int = 20) -> str:
     key = "x" if metric else "confusion"
     history = {r: {str(k): {key: v} for k, v in enumerate(twins)} for r, twins in rounds.items()}
-    problem, degrades = judge_validation(history, metric or Metric("accuracy"), {"0": samples})
+    problem, degrades = diagnose_validation_scores(
+        history, metric or Metric("accuracy"), {"0": samples}
+    )
     if not degrades:
         return NOTE if problem else FINE
     return COLLAPSE if "collapsed" in problem else CHANCE
@@ -67,11 +72,16 @@ def test_validation_check_accepts_useful_model_skewed_by_class_prior(
     auroc: float | None, plain: list[Any], degrades: bool
 ) -> None:
     history = {9: {"a": {"confusion": [[37, 1], [13, 1]], "auroc": auroc}}}
-    assert judge_validation(history, Metric("accuracy"), {}, without_prior=plain)[1] is degrades
+    assert (
+        diagnose_validation_scores(history, Metric("accuracy"), {}, without_prior=plain)[1]
+        is degrades
+    )
 
 
 def test_skill_score_rescales_balanced_accuracy_between_chance_and_perfect() -> None:
-    assert estimate_skill([[[75, 25], [5, 20]]]) == pytest.approx((0.55, 0.0125**0.5))
+    assert estimate_adjusted_balanced_accuracy([[[75, 25], [5, 20]]]) == pytest.approx(
+        (0.55, 0.0125**0.5)
+    )
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,10 @@ from p2pftl.experiments.comparison.analysis.predictions import (
     RunPredictions,
     join_predictions,
 )
-from p2pftl.reporting.results.evaluation.partial_scores import PartialScores, average_twins
+from p2pftl.reporting.results.evaluation.partial_scores import (
+    PartialScores,
+    average_scores_over_twins,
+)
 from p2pftl.reporting.results.finished_run import RunRecord
 from p2pftl.reporting.results.history import CurvePoint, Curves, RunHistory
 from p2pftl.reporting.results.plan_facts import PlanFacts
@@ -235,10 +238,10 @@ def collect_run_result(
         predictions=predictions,
         test_scores=test_scores,
         test_train_ratio=0.0 if record.synthetic else _compute_test_train_ratio(facts),
-        partial_scores=average_twins(test_scores, facts.data.get("test_patients", ())),
+        partial_scores=average_scores_over_twins(test_scores, facts.data.get("test_patients", ())),
         suspects=frozenset(record.state.suspicion.suspects),
         epsilon=record.state.epsilon,
-        is_unconverged=bool(record.state.judge_convergence()),
+        is_unconverged=bool(record.state.diagnose_convergence()),
         data_notes=(*summary.get("data_notes", ()), *confounded),
         group=facts.group,
     )

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from p2pftl.core.metrics import Metric, MetricSet
-from p2pftl.core.utils.terminal_text import format_count, rename_patients
+from p2pftl.core.utils.terminal_text import format_count, replace_patient_noun
 from p2pftl.experiments.comparison.analysis.run_results import (
     ALL_TWINS,
     COST_METRICS,
@@ -127,7 +127,7 @@ class ComparisonResults:
         for key in PATIENT_METRICS:
             if any(run.values.get(key) is not None for run in runs):
                 metric = measured[key.removeprefix("patient_")]
-                title = self.rename_patients(f"{metric.title} by patient")
+                title = self.replace_patient_noun(f"{metric.title} by patient")
                 tabled = tabled.extend([replace(metric, key=key, title=title)])
         self.metric_names = tabled.keys
         self.metrics = tabled.extend(COSTS)
@@ -150,10 +150,10 @@ class ComparisonResults:
             return f"{folds} with each of {len(self.seeds)} seeds"
         return folds
 
-    def rename_patients(self, text: str) -> str:
+    def replace_patient_noun(self, text: str) -> str:
         """Replace "patient" in a text by the unit that the data were split by."""
         groups = (run.group for run in self.runs if run.group != "patient")
-        return rename_patients(text, next(groups, "patient"))
+        return replace_patient_noun(text, next(groups, "patient"))
 
     def list_runs(self, name: str) -> list[RunResult]:
         """Return the finished runs of a variant."""
@@ -174,7 +174,7 @@ class ComparisonResults:
                 " training patients or hospitals; so they are somewhat narrow for a claim about a"
                 " method"
             )
-            caveats.append(self.rename_patients(scope))
+            caveats.append(self.replace_patient_noun(scope))
         elif len(self.seeds) == 1:
             caveats.append("with one seed nothing is decided; another seed may give other results")
         return caveats

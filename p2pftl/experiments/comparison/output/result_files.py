@@ -105,7 +105,7 @@ def format_summary_csv(results: ComparisonResults) -> str:
                 "verdict": row.verdict and row.verdict.claim,
                 "gap_closed": gap and gap.share,
                 **_name_limits("gap_{}", gap.interval if gap else None),
-                "resampled": results.rename_patients(row.varied),
+                "resampled": results.replace_patient_noun(row.varied),
                 **_name_limits("{}_difference", pair.interval if pair else None),
             })  # fmt: skip
     return tables.tabulate(records).to_csv()

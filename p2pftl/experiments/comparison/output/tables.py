@@ -252,4 +252,4 @@ def describe_intervals(results: ComparisonResults, *keys: str) -> str:
     is_resplit = "folds" in varied if results.folds else len(results.seeds) > 1
     if results.test_train_ratio and is_resplit:
         text += ", with the variance of Nadeau and Bengio for overlapping training sets"
-    return results.rename_patients(f"{text}.")
+    return results.replace_patient_noun(f"{text}.")

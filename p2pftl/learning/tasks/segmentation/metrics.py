@@ -14,7 +14,7 @@ from scipy.sparse import csr_array
 from scipy.sparse.csgraph import maximum_bipartite_matching
 from scipy.spatial import KDTree
 
-from p2pftl.data.volumes.cohort import StructureMask, VolumeCohort, list_labels
+from p2pftl.data.volumes.cohort import StructureMask, VolumeCohort, list_structure_labels
 from p2pftl.data.volumes.geometry import Geometry
 from p2pftl.data.volumes.regions import Box, Mask, join_boxes
 
@@ -76,7 +76,7 @@ def measure_volumes(
     distance = np.full(shape, np.nan)
     lesions, found, false = np.where(cohort.contoured, np.zeros((3, *shape)), np.nan)
     for row, prediction in zip(range(len(cohort)), predictions, strict=True):
-        original = cohort.get_original(row)
+        original = cohort.get_original_masks(row)
         for number, box, true, predicted in pair_masks(cohort, row, prediction):
             at = row, number - 1
             dice[at] = compute_dice(true, predicted, original.geometry.thicknesses[box[0]])
@@ -100,8 +100,8 @@ def pair_masks(
     Yields:
         The number of the structure, a box, and in it the true and the predicted mask.
     """
-    original = cohort.get_original(row)
-    labels = list_labels(cohort.nested, cohort.structures)
+    original = cohort.get_original_masks(row)
+    labels = list_structure_labels(cohort.nested, cohort.structures)
     prediction = original.restore(prediction)
     boxes = dict(enumerate(find_objects(prediction), 1))
     for number, region in original.regions.items():

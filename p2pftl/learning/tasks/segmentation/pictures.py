@@ -55,7 +55,7 @@ def draw_patients(cohort: VolumeCohort, predictions: Sequence[Labels], path: Pat
 
 
 def _compute_mean_dice(cohort: VolumeCohort, row: int, prediction: Labels) -> float:
-    original = cohort.get_original(row)
+    original = cohort.get_original_masks(row)
     values = [
         compute_dice(true, predicted, original.geometry.thicknesses[box[0]])
         for _, box, true, predicted in pair_masks(cohort, row, prediction)

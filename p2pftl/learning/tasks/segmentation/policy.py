@@ -228,9 +228,9 @@ class Segmentation(NetworkTask):
         """Return the true and predicted label maps [D, H, W], at the original resolution."""
         predictions = list(self._segment(network, cohort))
         return (
-            _LazySequence(lambda row: cohort.get_original(row).paint(), len(cohort)),
+            _LazySequence(lambda row: cohort.get_original_masks(row).paint(), len(cohort)),
             _LazySequence(
-                lambda row: cohort.get_original(row).restore(predictions[row]), len(cohort)
+                lambda row: cohort.get_original_masks(row).restore(predictions[row]), len(cohort)
             ),
         )
 

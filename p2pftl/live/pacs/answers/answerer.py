@@ -14,7 +14,7 @@ from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.dicom.derived_object import ObjectLabel
 from p2pftl.learning.config import DeviceChoice
 from p2pftl.live.pacs.answer_records import UNANSWERED, UNSENT, has_originals
-from p2pftl.live.pacs.answers.compose import Answer, Order, compose_answer, prepare_model
+from p2pftl.live.pacs.answers.compose import Answer, AnswerRequest, compose_answer, prepare_model
 from p2pftl.live.pacs.model_files import MAX_DEATHS, locate_model
 from p2pftl.live.pacs.models import get_serving, is_at_chance
 from p2pftl.live.pacs.store import NoticeCallback, StudyStore
@@ -130,7 +130,7 @@ class Answerer:
         del self._deaths[key]
         return self._record(series, hash, now, "queued", answer, bool(order.quarantine))
 
-    def _make_order(self, series: sqlite3.Row, hash: str) -> Order:
+    def _make_order(self, series: sqlite3.Row, hash: str) -> AnswerRequest:
         """Collect the inputs that the PyTorch process needs to create a series' PACS result."""
         store = self._store
         key = series["key"]
@@ -151,7 +151,7 @@ class Answerer:
             quarantine = "The scanner was in quarantine when it acquired this series."
         elif scanner.is_out_of_service:
             quarantine = f"The scanner is out of service ({scanner.lifecycle})."
-        return Order(
+        return AnswerRequest(
             twin,
             locate_model(store.models, twin, hash),
             store.originals / key,

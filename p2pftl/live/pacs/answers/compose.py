@@ -26,7 +26,7 @@ _UNUSUAL = {True: "yes", False: "no", None: "not checked"}
 
 
 @dataclass(frozen=True)
-class Order:
+class AnswerRequest:
     """A request to create the PACS result for one series.
 
     Attributes:
@@ -71,17 +71,17 @@ def prepare_model(twin: str, file: Path, device: DeviceChoice) -> None:
     Raises:
         P2pftlError: as `load_model`, or E620 if the model was not trained on CT in Hounsfield units
     """
-    from p2pftl.live.pacs.answers.report import load_standard
+    from p2pftl.live.pacs.answers.report import preload_dicom_tables
 
     model = load_serving(twin, file, device)
     if model.card["input"]["unit"] != "HU":
         problem = "PACS results require a model that was trained on CT in Hounsfield units (HU)"
         raise UsageError(codes.CANNOT_USE_MODEL, problem)
     import_module("p2pftl.experiments.inference.prediction")
-    load_standard()
+    preload_dicom_tables()
 
 
-def compose_answer(order: Order) -> Answer:
+def compose_answer(order: AnswerRequest) -> Answer:
     """Predict on a series and encode a DICOM SEG (segmentation) or SR (other tasks).
 
     Raises:
@@ -95,7 +95,7 @@ def compose_answer(order: Order) -> Answer:
         return compose(model, order)
 
 
-def _compose_report(model: TrainedModel, order: Order) -> Answer:
+def _compose_report(model: TrainedModel, order: AnswerRequest) -> Answer:
     """Predict a series' class or target values, and encode them as a structured report."""
     from p2pftl.experiments.inference.prediction import predict_files
     from p2pftl.experiments.inference.series import UNFAMILIAR
@@ -126,7 +126,7 @@ def _compose_report(model: TrainedModel, order: Order) -> Answer:
     return Answer(encode_report(findings, files, label, order.replaces), is_unusual, label.number)
 
 
-def _compose_detections(model: TrainedModel, order: Order) -> Answer:
+def _compose_detections(model: TrainedModel, order: AnswerRequest) -> Answer:
     """Run a detector on a series, and encode the findings as a structured report."""
     from p2pftl.experiments.inference.findings import join_boxes
     from p2pftl.experiments.inference.prediction import predict_files
@@ -146,7 +146,7 @@ def _compose_detections(model: TrainedModel, order: Order) -> Answer:
     return Answer(encode_report(findings, files, label, order.replaces), None, label.number)
 
 
-def _compose_segmentation(model: TrainedModel, order: Order) -> Answer:
+def _compose_segmentation(model: TrainedModel, order: AnswerRequest) -> Answer:
     import torch
 
     from p2pftl.data.volumes.mask_writer import encode_segmentation
@@ -171,7 +171,7 @@ def _take_only(parts: Sequence[T]) -> T:
 
 
 def _complete_label(
-    model: TrainedModel, order: Order, is_unusual: bool | None, notes: Sequence[str]
+    model: TrainedModel, order: AnswerRequest, is_unusual: bool | None, notes: Sequence[str]
 ) -> ObjectLabel:
     """Add the series number, description and warnings to a PACS result's metadata.
 

@@ -52,7 +52,7 @@ class Findings:
     located: Sequence[Finding] = ()
 
 
-def load_standard() -> None:
+def preload_dicom_tables() -> None:
     """Preload highdicom's DICOM tables, which would otherwise delay the first result by 1 s."""
     arguments = ObjectLabel().to_arguments() | {"sop_class_uid": ComprehensiveSRStorage}
     highdicom.SOPClass(generate_uid(), modality="SR", **arguments)

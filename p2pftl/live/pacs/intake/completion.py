@@ -83,7 +83,7 @@ def finish_study(
             row["key"]: _read_headers(store.studies / row["twin"] / row["key"]) for row in whole
         }
         found = {key: headers for key, headers in found.items() if headers}
-        verdicts = SeriesChoice(pick=choice.pick).judge_series([*found.values()])
+        verdicts = SeriesChoice(pick=choice.pick).find_exclusion_reasons([*found.values()])
         states |= {key: "unselected" for key, out in zip(found, verdicts, strict=True) if out}
     # Save and report the states that changed.
     changed = [row for row in rows if states[row["key"]] != row["state"]]

@@ -20,7 +20,7 @@ from p2pftl.live.pacs.answer_records import void_unsent_answers
 from p2pftl.live.pacs.intake.deidentify import replace_patient
 from p2pftl.live.pacs.intake.inbox import Entry
 from p2pftl.live.pacs.intake.withdrawal import delete_paths
-from p2pftl.live.pacs.patient_keys import may_be_same
+from p2pftl.live.pacs.patient_keys import may_be_same_patient
 from p2pftl.live.pacs.store import StudyStore
 
 _IDENTITY = ("PatientID", "PatientName", "PatientBirthDate", "PatientSex", "AccessionNumber")
@@ -34,7 +34,7 @@ def hash_identity(store: StudyStore, elements: Elements) -> str:
     return store.pseudonymize_uid(f"identity {[*texts, issuer]}")
 
 
-def follow_identity(store: StudyStore, entry: Entry, identity: str) -> set[str]:
+def apply_identity_correction(store: StudyStore, entry: Entry, identity: str) -> set[str]:
     """Record an image's patient identity, and correct its study if the identity changed.
 
     Call this inside a transaction, before the image is stored.
@@ -47,9 +47,14 @@ def follow_identity(store: StudyStore, entry: Entry, identity: str) -> set[str]:
     own = next((row for row in rows if row["key"] == keys.series), None)
     stale: set[str] = set()
     if own is None:  # anonymisers reuse UIDs, so a new series alone does not reassign the others
-        stale = {row["key"] for row in rows if not may_be_same(row["patient"], keys.patient)}
+        stale = {
+            row["key"] for row in rows if not may_be_same_patient(row["patient"], keys.patient)
+        }
         withhold_answers(store, stale)
-    elif not may_be_same(own["patient"], keys.patient) or own["identity"] not in (None, identity):
+    elif not may_be_same_patient(own["patient"], keys.patient) or own["identity"] not in (
+        None,
+        identity,
+    ):
         stale = _correct_study(store, entry, identity, own, rows)
     store.query("REPLACE INTO identities VALUES (?, ?)", keys.series, identity)
     return stale
@@ -100,7 +105,7 @@ def _correct_study(
     """
     keys = entry.keys
     former = own["patient"]
-    is_moved = not may_be_same(own["patient"], keys.patient)
+    is_moved = not may_be_same_patient(own["patient"], keys.patient)
     patient = keys.patient if is_moved else max(former, keys.patient, key=len)  # with its issuer
     field = "patient" if is_moved else "identity"
     stale = [row for row in rows if row[field] == own[field]]

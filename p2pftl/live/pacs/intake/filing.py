@@ -36,7 +36,7 @@ MAX_INSTANCE_NUMBER = 2**31  # PS3.5 table 6.2-1
 
 
 @dataclass(frozen=True)
-class Prepared:
+class PreparedEntry:
     """An inbox entry that has been read and de-identified, ready to be stored.
 
     Attributes:
@@ -62,7 +62,7 @@ class Prepared:
 
 
 @dataclass
-class Filing:
+class StudyWriter:
     """Writes received images and masks into the study store.
 
     Attributes:
@@ -77,19 +77,19 @@ class Filing:
     log: OutcomeLog
     _moves: dict[Entry, Path] = field(default_factory=dict)  # where the batch's originals belong
 
-    def prepare(self, entry: Entry) -> Prepared:
+    def prepare(self, entry: Entry) -> PreparedEntry:
         """Read and de-identify an inbox entry, without writing anything."""
         if entry.is_cut:
-            return Prepared(entry)
+            return PreparedEntry(entry)
         try:
             data = entry.path.read_bytes()
             return self._prepare_object(entry, data, inspect_object(data))
         except FileNotFoundError:  # its patient has been withdrawn
-            return Prepared(entry)
+            return PreparedEntry(entry)
         except Exception:  # one odd file must not block the queue; the text may quote its header
-            return Prepared(entry, "unreadable")
+            return PreparedEntry(entry, "unreadable")
 
-    def file(self, batch: Sequence[Prepared]) -> None:
+    def file(self, batch: Sequence[PreparedEntry]) -> None:
         """Store a batch of entries in one transaction, then remove them from the inbox.
 
         Raises:
@@ -108,7 +108,7 @@ class Filing:
             if outcome:
                 self.log.note(outcome, item.entry.association)
 
-    def _prepare_object(self, entry: Entry, data: bytes, found: ReceivedObject) -> Prepared:
+    def _prepare_object(self, entry: Entry, data: bytes, found: ReceivedObject) -> PreparedEntry:
         """De-identify a usable image or mask, or record why the object is discarded."""
         patient = entry.keys.patient
         pseudonymize = self.store.pseudonymize_uid
@@ -116,15 +116,15 @@ class Filing:
             return self._prepare_mask(entry, data, found)
         values = HeaderValues(found.elements.split_frames("")[0])
         if found.kind == "report" or values.is_phantom(self.phantoms):
-            return Prepared(entry)
+            return PreparedEntry(entry)
         if found.kind != "image":
-            return Prepared(entry, "unreadable" if found.kind == "broken" else found.kind)
+            return PreparedEntry(entry, "unreadable" if found.kind == "broken" else found.kind)
         if not self.source.assume_hu and any(header.unit_unspecified for header in found.slices):
-            return Prepared(entry, "unusable")
+            return PreparedEntry(entry, "unusable")
         first = found.slices[0]
         acquired = values.acquisition_time()
         number = first.instance_number
-        return Prepared(
+        return PreparedEntry(
             entry,
             copy=deidentify(data, patient, pseudonymize),
             acquired=entry.arrived if acquired is None else acquired,
@@ -135,16 +135,16 @@ class Filing:
             accession=first.accession and self.store.pseudonymize_accession(first.accession),
         )
 
-    def _prepare_mask(self, entry: Entry, data: bytes, found: ReceivedObject) -> Prepared:
+    def _prepare_mask(self, entry: Entry, data: bytes, found: ReceivedObject) -> PreparedEntry:
         """De-identify a mask, or discard it if it has no structure that training can use."""
         source = self.source
         if not isinstance(source, Volumes):
-            return Prepared(entry, "mask_unmatched")
+            return PreparedEntry(entry, "mask_unmatched")
         drawn = [d for d in list_drawings(data) if match_structures(d.name, source.structures)]
         if not any(source.automatic_masks or not drawing.is_automatic for drawing in drawn):
-            return Prepared(entry, "mask_automatic" if drawn else "mask_unmatched")
+            return PreparedEntry(entry, "mask_automatic" if drawn else "mask_unmatched")
         copy = deidentify(data, entry.keys.patient, self.store.pseudonymize_uid, source.structures)
-        return Prepared(entry, copy=copy, made=read_creation_time(found.elements))
+        return PreparedEntry(entry, copy=copy, made=read_creation_time(found.elements))
 
     def _meets_conditions(self, slices: Sequence[SliceHeader]) -> bool:
         """Return whether the slices match the `data.series` filter.
@@ -153,9 +153,9 @@ class Filing:
         """
         if added := find_added_kernel(slices[0].kernel_text, self.source.kernels):
             slices = [replace(own, kernel=added[0], kernel_group=added[1]) for own in slices]
-        return (self.source.series or SeriesChoice()).judge_series([slices]) == [None]
+        return (self.source.series or SeriesChoice()).find_exclusion_reasons([slices]) == [None]
 
-    def _file_entry(self, item: Prepared) -> str:
+    def _file_entry(self, item: PreparedEntry) -> str:
         """Store one entry, and return its key of `OUTCOMES` ("" if there is nothing to report)."""
         entry = item.entry
         keys = item.entry.keys
@@ -171,7 +171,7 @@ class Filing:
             return self._file_mask(entry, item.copy, item.made)
         return self._file_image(item, item.copy)
 
-    def _file_image(self, item: Prepared, copy: bytes) -> str:
+    def _file_image(self, item: PreparedEntry, copy: bytes) -> str:
         """Store one image and reopen its series, returning a key of `OUTCOMES` or ""."""
         store = self.store
         entry = item.entry
@@ -185,7 +185,9 @@ class Filing:
             self._withhold_conflict(keys, others if known else set())
             return "conflict"
         # Apply identity corrections, and assign pulled images to their twin.
-        self._drop_moves(stale := corrections.follow_identity(store, entry, item.identity))
+        self._drop_moves(
+            stale := corrections.apply_identity_correction(store, entry, item.identity)
+        )
         series = next(iter(store.query("SELECT * FROM series WHERE key = ?", keys.series)), None)
         if item.accession:
             store.query("REPLACE INTO accessions VALUES (?, ?)", keys.study, item.accession)
@@ -214,7 +216,7 @@ class Filing:
         sql = "DELETE FROM interruptions WHERE series = ? AND found < ?"
         store.query(sql, keys.series, entry.arrived)
         if series and series["state"] == "doubtful":
-            records.forget_lost_answers(store, keys.series)
+            records.delete_undelivered_answers(store, keys.series)
         # Keep the original for the PACS result. `file` moves it after the commit.
         is_answered = self.keeps_originals and not pull
         if is_answered and not corrections.was_replaced(store, keys.study, item.identity):
@@ -239,7 +241,7 @@ class Filing:
         is_wanted = self.keeps_originals and corrections.is_corrected(self.store, keys.study)
         return is_wanted and not (self.store.originals / keys.series).is_dir()
 
-    def _place_pulled(self, item: Prepared, twin: str) -> Prepared:
+    def _place_pulled(self, item: PreparedEntry, twin: str) -> PreparedEntry:
         """Assign an image pulled from the archive to a twin.
 
         Later phantom failures do not quarantine the image.
@@ -255,7 +257,7 @@ class Filing:
         """Return whether a resent series must be stored again to produce its PACS result."""
         if not self.keeps_originals:
             return False
-        if records.forget_lost_answers(self.store, series):
+        if records.delete_undelivered_answers(self.store, series):
             return True
         rows = self.store.query(
             f"SELECT * FROM series WHERE key = ? AND {records.UNANSWERED}", series

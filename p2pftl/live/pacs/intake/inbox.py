@@ -88,17 +88,17 @@ class Inbox:
         with self._lock:
             self._unwritten_cuts.pop(keys.series, None)
 
-    def mark_cut(self, association: str, keys: Keys) -> None:
+    def mark_aborted(self, association: str, keys: Keys) -> None:
         """Queue a marker that a series' transfer was aborted.
 
-        If the disk is full, `write_cuts` writes the marker later.
+        If the disk is full, `write_abort_markers` writes the marker later.
         """
         with self._lock:
             self._unwritten_cuts[keys.series] = association, keys
         with suppress(OSError):
-            self.write_cuts()
+            self.write_abort_markers()
 
-    def write_cuts(self) -> None:
+    def write_abort_markers(self) -> None:
         """Write the pending markers for aborted transfers.
 
         Raises:

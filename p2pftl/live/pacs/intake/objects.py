@@ -19,7 +19,7 @@ from p2pftl.data.dicom.dicom_file import (
 from p2pftl.data.dicom.elements import Elements
 from p2pftl.data.dicom.file_kinds import CT_IMAGE_CLASSES
 from p2pftl.data.dicom.header_parser import HeaderParser
-from p2pftl.data.dicom.patient_ids import names_nobody
+from p2pftl.data.dicom.patient_ids import is_placeholder_id
 from p2pftl.data.dicom.pixels import can_decode
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.volumes.dicom_series import find_references
@@ -71,7 +71,7 @@ class ReceivedObject:
         patient = text("PatientID")
         if self.kind == "mask":
             (series,) = find_references(self.elements)
-        if names_nobody(patient):
+        if is_placeholder_id(patient):
             person = store.pseudonymize_patient(f"\\{study}")  # no PatientID holds a backslash
         else:
             person = store.pseudonymize_patient(patient, text("IssuerOfPatientID"))

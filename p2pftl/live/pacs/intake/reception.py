@@ -109,7 +109,7 @@ class Reception:
             self._log.note("aborted", association.token, association.caller)
             transfer.refused |= transfer.unfinished
         for keys in transfer.refused.values():
-            self._inbox.mark_cut(association.token, keys)
+            self._inbox.mark_aborted(association.token, keys)
         # An interrupted association leaves its marker files behind, as a crash would.
         if not association.is_interrupted:
             for series in transfer.noted:
@@ -181,7 +181,7 @@ class Reception:
             if not outcome:
                 self._take_over_series(own, keys)
         if is_first_gap:  # at once, since the association may outlast the quiet time
-            self._inbox.mark_cut(association.token, keys)
+            self._inbox.mark_aborted(association.token, keys)
 
     def _take_over_series(self, current: _Transfer, keys: Keys) -> None:
         """Clear an accepted image's refusals, and detach its series from other associations."""

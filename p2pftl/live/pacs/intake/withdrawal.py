@@ -14,7 +14,7 @@ from p2pftl.core.utils.cache_folder import SITE_CACHE
 from p2pftl.data.cache.inventory import delete_item, list_cache
 from p2pftl.data.dicom.dicom_file import read_elements
 from p2pftl.live.pacs.intake.inbox import Inbox, Keys
-from p2pftl.live.pacs.patient_keys import drop_issuer, may_be_same
+from p2pftl.live.pacs.patient_keys import drop_issuer, may_be_same_patient
 from p2pftl.live.pacs.store import StudyStore
 
 
@@ -41,7 +41,7 @@ class Withdrawal:
         return not (self.series or self.masks or self.waiting or self.answers)
 
 
-def find_namesakes(store: StudyStore, patient_id: str) -> set[str]:
+def find_patient_keys(store: StudyStore, patient_id: str) -> set[str]:
     """Return the keys of all stored or withdrawn patients who have this PatientID."""
     tables = ("series", "masks", "aliases", "withdrawn")
     sql = " UNION ".join(f"SELECT patient FROM {table}" for table in tables)
@@ -73,7 +73,7 @@ def withdraw_patient(store: StudyStore, patient: str) -> Withdrawal:
         queued = [
             entry
             for entry in Inbox(store.incoming).list_entries()
-            if may_be_same(entry.keys.patient, patient)
+            if may_be_same_patient(entry.keys.patient, patient)
             and store.is_withdrawn(entry.keys.patient, entry.keys.series, entry.keys.study)
         ]
         rows = _select_series(
@@ -88,7 +88,7 @@ def withdraw_patient(store: StudyStore, patient: str) -> Withdrawal:
         studies = {row["study"] for row in rows} | {e.keys.study for e in queued if e.twin}
         _erase_series(store, series, studies)
         for (key,) in store.query("SELECT key FROM labels"):
-            if may_be_same(key, patient):
+            if may_be_same_patient(key, patient):
                 store.query("DELETE FROM labels WHERE key = ?", key)
     images = sum(row["images"] for row in rows)
     waiting = sum(not e.is_cut for e in queued)
@@ -126,11 +126,11 @@ def _collect_studies(store: StudyStore, images: Iterable[Keys]) -> set[str]:
 def _select_series(store: StudyStore, patient: str, queued: Set[str]) -> list[sqlite3.Row]:
     """Return a patient's series, including studies that were resent under that patient."""
     aliases = store.query("SELECT patient, study FROM aliases")
-    moved = queued | {study for other, study in aliases if may_be_same(other, patient)}
+    moved = queued | {study for other, study in aliases if may_be_same_patient(other, patient)}
     return [
         row
         for row in store.query("SELECT key, study, patient, images FROM series")
-        if may_be_same(row["patient"], patient) or row["study"] in moved
+        if may_be_same_patient(row["patient"], patient) or row["study"] in moved
     ]
 
 
@@ -163,11 +163,11 @@ def _delete_masks(store: StudyStore, patient: str, series: Set[str], queued: Set
     """Delete the masks of a patient or their series, and return the number of rows deleted."""
     sql = "SELECT key, patient FROM series WHERE patient GLOB ?"
     namesakes = store.query(sql, f"{drop_issuer(patient)}-*")  # their masks may name no issuer
-    spared = {key for key, other in namesakes if not may_be_same(other, patient)}
+    spared = {key for key, other in namesakes if not may_be_same_patient(other, patient)}
     own = {
         key
         for key, drawn_on, other in store.query("SELECT key, series, patient FROM masks")
-        if drawn_on in series or (may_be_same(other, patient) and drawn_on not in spared)
+        if drawn_on in series or (may_be_same_patient(other, patient) and drawn_on not in spared)
     }
     for key in own:
         for table in ("masks", "mask_times"):
@@ -184,7 +184,7 @@ def _delete_answers(store: StudyStore, patient: str, series: Set[str]) -> int:
     paths = [
         path
         for path in store.outgoing.iterdir()
-        if path.stem in uids or may_be_same(_read_patient(store, path), patient)
+        if path.stem in uids or may_be_same_patient(_read_patient(store, path), patient)
     ]
     delete_paths(paths)
     return len(paths)

@@ -12,7 +12,7 @@ from p2pftl.live.pacs.intake.completion import (
     delete_expired_originals,
     finish_study,
 )
-from p2pftl.live.pacs.intake.filing import Filing
+from p2pftl.live.pacs.intake.filing import StudyWriter
 from p2pftl.live.pacs.intake.inbox import NO_SCANNER, Entry, Inbox
 from p2pftl.live.pacs.intake.labels import LabelWatcher
 from p2pftl.live.pacs.intake.open_transfers import list_arriving_studies, record_interruptions
@@ -67,7 +67,7 @@ class Worker:
         self._twins = twins
         self._say = say
         self._on_complete = on_complete
-        self._filing = Filing(store, source, twins.phantoms, bool(settings.answers), self.log)
+        self._filing = StudyWriter(store, source, twins.phantoms, bool(settings.answers), self.log)
         self._labels = None
         if settings.labels and source.has_masks:
             say("pacs.labels is not read: this federation learns from masks", "warn")
@@ -92,7 +92,7 @@ class Worker:
         Raises:
             P2pftlError, OSError, sqlite3.Error: if the disk is full; reset the twins and call again
         """
-        self.inbox.write_cuts()
+        self.inbox.write_abort_markers()
         # Query before listing the inbox, so that the list has every object of a finished pull and
         # the abort marker of any transfer that has ended.
         pulled = self._store.query(_PULLED)

@@ -32,7 +32,7 @@ SELECT count(*) FROM series WHERE state = 'open' AND study NOT IN (
 )"""
 
 
-class Feeder(ExitStack):
+class InboxFeeder(ExitStack):
     """Connects a pull to the running node's intake, or starts an intake if none is running.
 
     Attributes:

@@ -11,7 +11,7 @@ from contextlib import closing
 from dataclasses import dataclass, field
 
 from p2pftl.data.dicom.folder import DicomSource
-from p2pftl.data.dicom.patient_ids import names_nobody
+from p2pftl.data.dicom.patient_ids import is_placeholder_id
 from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.live.pacs.intake.completion import FINAL_STATES
 from p2pftl.live.pacs.pull.archive import (
@@ -24,7 +24,7 @@ from p2pftl.live.pacs.pull.archive import (
 )
 from p2pftl.live.pacs.pull.cohort import CohortLine
 from p2pftl.live.pacs.pull.dimse import DimseArchive
-from p2pftl.live.pacs.pull.feeder import Feeder
+from p2pftl.live.pacs.pull.feeder import InboxFeeder
 from p2pftl.live.pacs.settings import PacsSettings
 from p2pftl.live.pacs.store import NoticeCallback
 
@@ -57,7 +57,7 @@ class Puller:
 
     settings: PacsSettings
     source: DicomSource
-    feeder: Feeder
+    feeder: InboxFeeder
     twin: str
     rate: float
     say: NoticeCallback
@@ -134,7 +134,7 @@ class Puller:
     def _check_studies(self, studies: Sequence[Match]) -> str:
         patients = {
             study["StudyInstanceUID"]
-            if names_nobody(study["PatientID"])
+            if is_placeholder_id(study["PatientID"])
             else (study["PatientID"], study["IssuerOfPatientID"])
             for study in studies
         }

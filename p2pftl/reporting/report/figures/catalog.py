@@ -25,7 +25,7 @@ from p2pftl.reporting.results.history import (
     aggregate_by_round,
     aggregate_by_time,
 )
-from p2pftl.reporting.results.sites import name_total
+from p2pftl.reporting.results.sites import describe_pooled_twins
 
 MAX_MARKED_INCIDENTS = 12  # with more incidents, none is marked on the learning curves
 
@@ -174,7 +174,7 @@ def _list_confusions(
         total = np.sum([*matrices.values()], axis=0) / (len(matrices) if is_mean else 1)
         yield "confusion", title, total.tolist(), run.classes
     if (sites := run.summary.get("sites", {}).get("total")) and "confusion" in sites["test"]:
-        title = f"Summed confusion matrix of {name_total(sites)}"
+        title = f"Summed confusion matrix of {describe_pooled_twins(sites)}"
         yield "confusion_of_sites", title, sites["test"]["confusion"], run.classes
     for name, counts in matrices.items():
         classes = run.facts.get_twin(name).classes or run.classes

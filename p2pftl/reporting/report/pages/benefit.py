@@ -10,9 +10,9 @@ from p2pftl.reporting.report.pages.performance import make_cell
 from p2pftl.reporting.report.pages.verdict import (
     AUROC,
     HEADS,
+    describe_chosen_heads,
     format_limits,
     format_value,
-    name_heads,
 )
 from p2pftl.reporting.results.evaluation.benefit import USED
 from p2pftl.reporting.results.finished_run import RunRecord
@@ -46,7 +46,7 @@ def describe_benefit(document: SummaryDict, group: str) -> Iterator[str]:
     if choices := entry["choices"]:
         first, *others = choices.values()
         reason = "" if others else f" ({_explain_choice(first, group)})"
-        yield f"in use: {name_heads(choices)}{reason}"
+        yield f"in use: {describe_chosen_heads(choices)}{reason}"
 
 
 def tabulate_benefit(run: RunRecord) -> Table:

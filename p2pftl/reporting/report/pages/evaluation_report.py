@@ -87,16 +87,16 @@ def _count_data(run: RunRecord) -> str:
 
 def _list_key_figures(run: RunRecord) -> list[verdict.KeyFigure]:
     if run.detector:
-        return verdict.judge_detector(run)[2]
+        return verdict.assess_detector(run)[2]
     scores = run.summary["evaluation"]["scores"]
     return [verdict.make_key_figure(one.title, scores[one.key], one) for one in run.metrics]
 
 
 def _judge_model(run: RunRecord) -> verdict.RunAssessment:
     if run.classifier:
-        quality, _, figures = verdict.judge_classifier(run)
+        quality, _, figures = verdict.assess_classifier(run)
     elif run.detector:
-        quality, _, figures = verdict.judge_detector(run)
+        quality, _, figures = verdict.assess_detector(run)
     else:
         figures = _list_key_figures(run)
         quality = f"On {_count_data(run)}, the model's {figures[0].name} is {figures[0].value}."
@@ -106,7 +106,7 @@ def _judge_model(run: RunRecord) -> verdict.RunAssessment:
 
 def _list_limits(run: RunRecord) -> Iterator[str]:
     data = run.summary["data"]
-    yield from verdict.list_classifier_limits(run)
+    yield from verdict.list_classifier_caveats(run)
     if run.synthetic:
         yield "The images are synthetic, so the figures say nothing about patients."
     elif run.summary["model"]["synthetic"]:

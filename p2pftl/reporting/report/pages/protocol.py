@@ -6,7 +6,7 @@ import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from p2pftl.core.utils.terminal_text import rename_patients
+from p2pftl.core.utils.terminal_text import replace_patient_noun
 from p2pftl.reporting.results import audit, privacy
 from p2pftl.reporting.results.finished_run import RunRecord
 from p2pftl.reporting.results.formatting import (
@@ -54,7 +54,7 @@ def load_audit(run: RunRecord) -> Audit | None:
         stored = json.loads((run.folder / audit.AUDIT_FILE).read_text(encoding="utf-8"))
         (first, *numbers), *rows = audit.tabulate_attacks(stored)
         found = Audit(
-            audit.state_verdict(stored),
+            audit.describe_audit_verdict(stored),
             audit.exposes_patients(stored),
             audit.describe_audit(stored),
             Table([first, *(f">{title}" for title in numbers)], rows),
@@ -207,7 +207,7 @@ def tabulate_settings(run: RunRecord) -> tuple[Table, Table]:
         ),
     ]
     data = {
-        f"data {rename_patients(key, facts.group)}": value
+        f"data {replace_patient_noun(key, facts.group)}": value
         for key, value in facts.data.items()
         if key not in _UNLISTED_DATA_FACTS
         and (key, facts.group) != ("patients", "image")

@@ -14,7 +14,7 @@ from p2pftl.reporting.report.figures.curves import CurveChart
 from p2pftl.reporting.report.figures.figure import Figure
 from p2pftl.reporting.report.page import render_page
 from p2pftl.reporting.report.pages import benefit, detection, performance, protocol, transfer, twins
-from p2pftl.reporting.report.pages.verdict import judge_run
+from p2pftl.reporting.report.pages.verdict import assess_run
 from p2pftl.reporting.report.scanner.run_section import build_scanner_sections, write_scanner_pages
 from p2pftl.reporting.results import privacy
 from p2pftl.reporting.results.evaluation.predictions import MAX_SUBGROUPS
@@ -82,7 +82,7 @@ def render_run_report(run: RunRecord) -> str:
         "run/report.html",
         f"{run.title}: p2pftl report{federation}",
         run=run,
-        verdict=judge_run(run, audit),
+        verdict=assess_run(run, audit),
         audit=audit,
         has_few_twins=has_few_twins,
         has_models=any(run.folder.glob("models/*.safetensors")),

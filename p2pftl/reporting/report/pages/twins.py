@@ -16,7 +16,7 @@ from p2pftl.reporting.results.formatting import (
     format_scanner,
 )
 from p2pftl.reporting.results.run_state import VACANT
-from p2pftl.reporting.results.sites import name_total
+from p2pftl.reporting.results.sites import describe_pooled_twins
 from p2pftl.reporting.results.table import Cell, Table
 
 MAX_SLICES = 24
@@ -109,7 +109,7 @@ def tabulate_sites(run: RunRecord) -> Table:
         results = list_results(twin, _describe_scores(run, twin))
         rows.append([name, site or None, twin["state"], twin["rounds"], *results])
     if total:
-        rows.append([Cell("sum", style="strong"), name_total(total), "", ""])
+        rows.append([Cell("sum", style="strong"), describe_pooled_twins(total), "", ""])
         rows[-1] += list_results(total, "final")
     headings = ["twin", "site", "state", ">rounds", ">training images"]
     headings.append(f">test {pluralize(run.unit)}")

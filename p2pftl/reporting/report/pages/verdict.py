@@ -23,7 +23,7 @@ from p2pftl.reporting.results.formatting import (
     format_percent,
     format_sentence,
 )
-from p2pftl.reporting.results.privacy import describe_promise, list_noise_warnings
+from p2pftl.reporting.results.privacy import describe_privacy_scope, list_noise_warnings
 from p2pftl.reporting.results.secure_aggregation import NOT_PRIVATE
 from p2pftl.reporting.results.suspicion import abbreviate_names
 
@@ -61,12 +61,12 @@ class RunAssessment:
     limits: Sequence[str]
 
 
-def judge_run(run: RunRecord, audit: Audit | None = None) -> RunAssessment:
+def assess_run(run: RunRecord, audit: Audit | None = None) -> RunAssessment:
     """Summarise a run's model quality, gain over local training, problems and limitations."""
     if run.detector:
-        quality, comparison, figures = judge_detector(run)
+        quality, comparison, figures = assess_detector(run)
     elif run.classifier:
-        quality, comparison, figures = judge_classifier(run)
+        quality, comparison, figures = assess_classifier(run)
     else:
         quality, comparison, figures = _assess_leading_metric(run)
     faults = [fault for fault in _list_faults(run) if fault]
@@ -108,7 +108,7 @@ def make_key_figure(name: str, interval: Interval, metric: Metric, sign: str = "
     return KeyFigure(name, value, limits and f"95 % CI {limits}")
 
 
-def name_heads(choices: Mapping[str, Mapping[str, Any]]) -> str:
+def describe_chosen_heads(choices: Mapping[str, Mapping[str, Any]]) -> str:
     """Describe which heads the twins chose, with counts if there are several twins."""
     heads = Counter(choice["head"] for choice in choices.values()).most_common()
     if len(choices) == 1:
@@ -116,7 +116,7 @@ def name_heads(choices: Mapping[str, Mapping[str, Any]]) -> str:
     return join_names([f"{HEADS[name]} at {format_count(n, 'twin')}" for name, n in heads])
 
 
-def judge_classifier(run: RunRecord) -> tuple[str, str, list[KeyFigure]]:
+def assess_classifier(run: RunRecord) -> tuple[str, str, list[KeyFigure]]:
     """Return a classifier's quality summary, comparison with local training and key figures."""
     classifier = run.classifier
     scores = classifier["by_image"]
@@ -135,7 +135,7 @@ def judge_classifier(run: RunRecord) -> tuple[str, str, list[KeyFigure]]:
         choices = run.benefit["choices"]
         if any(choice["head"] != SHARED for choice in choices.values()):
             title = "AUROC, shared − own"  # the other figures describe the heads in use
-            comparison += f" In use: {name_heads(choices)}."
+            comparison += f" In use: {describe_chosen_heads(choices)}."
     if difference:
         figures.append(make_key_figure(title, difference, AUROC, "+"))
     else:
@@ -181,7 +181,7 @@ def _describe_classifier(run: RunRecord) -> str:
     )
 
 
-def judge_detector(run: RunRecord) -> tuple[str, str, list[KeyFigure]]:
+def assess_detector(run: RunRecord) -> tuple[str, str, list[KeyFigure]]:
     """Return a detector's quality summary, comparison with local training and key figures."""
     scores = run.detector["all"]
     lead = run.metrics["map_50"]
@@ -300,7 +300,7 @@ def _list_faults(run: RunRecord) -> Iterator[str]:
         yield from run.confounding.list_warnings()
 
 
-def list_classifier_limits(run: RunRecord) -> Iterator[str]:
+def list_classifier_caveats(run: RunRecord) -> Iterator[str]:
     """Yield caveats about a classifier's test results, or nothing for other tasks."""
     # Warn if the lower confidence limits of both AUROC and accuracy are no better than guessing.
     if (auroc := run.classifier.get("by_image", {}).get("auroc")) and (auroc[1] or 0) <= 0.5:
@@ -325,7 +325,7 @@ def _list_limits(run: RunRecord) -> Iterator[str]:
         is_telling = metric.test == "left_out" or (metric.test and metric is run.metrics.leading)
         if is_telling and (value := run.summary["mean"].get(metric.key)) is not None:
             yield f"{metric.heading}: {format_value(value, metric)}."
-    yield from list_classifier_limits(run)
+    yield from list_classifier_caveats(run)
     if run.detector:
         yield "False positives are per image, so a whole scan has many times more."
     state = run.state
@@ -349,7 +349,7 @@ def _list_limits(run: RunRecord) -> Iterator[str]:
     if run.facts.secure_aggregation and not run.facts.privacy:
         yield format_sentence(NOT_PRIVATE)
     if spent := run.summary.get("privacy"):
-        yield format_sentence(describe_promise(spent, bool(run.site)))
+        yield format_sentence(describe_privacy_scope(spent, bool(run.site)))
     if site := run.facts.data.get("tested_site"):
         yield f"All test patients are of {site}, which was left out of training."
     elif not run.synthetic and not run.facts.data.get("tests", {}).get("left_out"):

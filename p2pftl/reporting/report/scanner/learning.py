@@ -40,7 +40,7 @@ class LearningSummary:
     pictures: Sequence[tuple[str, Path]]
 
 
-def build_learning(run: RunRecord, name: str) -> LearningSummary:
+def build_learning_summary(run: RunRecord, name: str) -> LearningSummary:
     """Collect the training section of the scanner page for the twin `name`."""
     device = run.history.devices[name]
     shard = run.history.shards.get(name)
@@ -49,7 +49,7 @@ def build_learning(run: RunRecord, name: str) -> LearningSummary:
     rows = []
     for window in device.quarantines.values():
         days = f"{device.day(window.since):.0f} to {device.day(window.detected_at):.0f}"
-        for neighbour, rounds in find_unrecalled_updates(window, merges).items():
+        for neighbour, rounds in find_merges_in_quarantine(window, merges).items():
             rows.append((days, neighbour, format_rounds(rounds), window.reason))
     return LearningSummary(
         state,
@@ -60,7 +60,7 @@ def build_learning(run: RunRecord, name: str) -> LearningSummary:
     )
 
 
-def find_unrecalled_updates(
+def find_merges_in_quarantine(
     window: QuarantineWindow, merge_weights: Sequence[MergeWeight]
 ) -> dict[str, list[int]]:
     """Find the merges that used a twin's updates during one of its quarantine windows.

@@ -12,7 +12,7 @@ from p2pftl.reporting.report.figures import devices
 from p2pftl.reporting.report.figures.figure import Figure
 from p2pftl.reporting.report.figures.scanner_charts import ControlChart
 from p2pftl.reporting.report.scanner.content import Overview, render_scanner_page
-from p2pftl.reporting.report.scanner.learning import build_learning
+from p2pftl.reporting.report.scanner.learning import build_learning_summary
 from p2pftl.reporting.report.scanner.tables import build_overview_table, tabulate
 from p2pftl.reporting.results.finished_run import RunRecord
 from p2pftl.reporting.results.formatting import format_metric
@@ -95,7 +95,7 @@ def write_scanner_pages(record: RunRecord, in_full: Collection[str] = ()) -> Non
             f"{name}, {record.title}: p2pftl report",
             drawn,
             run=record,
-            learning=build_learning(record, name),
+            learning=build_learning_summary(record, name),
             undrawn=len(available) - len(drawn),
         )
         try:

@@ -80,7 +80,7 @@ class _CachedFigure(Figure):
         return self._html
 
 
-def keep_figure(drawn: dict[object, Figure], key: object, figure: Figure) -> Figure:
+def cache_figure(drawn: dict[object, Figure], key: object, figure: Figure) -> Figure:
     """Return the cached figure `drawn[key]`, replacing it first if `figure` differs."""
     new = _CachedFigure(figure.title, figure.chart)
     if drawn.get(key) != new:
@@ -129,7 +129,7 @@ def _render_pages(
     scanners: Sequence[ScannerRecord], now: float, lifetime: float, drawn: dict[object, Figure]
 ) -> dict[str, str]:
     """Render the overview and the scanner pages, and return their HTML by file name."""
-    keep = partial(keep_figure, drawn)
+    keep = partial(cache_figure, drawn)
     scanners = sorted(scanners, key=lambda scanner: TONES.index(scanner.tone))
     real = [scanner for scanner in scanners if scanner.history.dated]
     simulated = [scanner for scanner in scanners if not scanner.history.dated]

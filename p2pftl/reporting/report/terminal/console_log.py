@@ -18,7 +18,7 @@ from p2pftl.reporting.results.formatting import (
     format_seconds,
     format_wall_time,
 )
-from p2pftl.reporting.results.privacy import name_mechanism
+from p2pftl.reporting.results.privacy import get_privacy_mechanism_name
 from p2pftl.reporting.results.run_state import RunState, TickerNote
 from p2pftl.reporting.results.suspicion import abbreviate_names
 
@@ -216,7 +216,7 @@ def describe_run_start(run_state: RunState) -> str:
     if facts.secure_aggregation:
         words.append("with secure aggregation")
     if facts.privacy:
-        words.append(f"with {name_mechanism(facts.privacy)}")
+        words.append(f"with {get_privacy_mechanism_name(facts.privacy)}")
     if not facts.exchange:
         words.append("local-only baseline")
     words.append(f"seed {plan.seed}")

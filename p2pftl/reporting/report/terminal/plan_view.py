@@ -12,7 +12,7 @@ from rich.text import Text
 from p2pftl.core.events import RunPlanned
 from p2pftl.core.events.facts import SourceFacts, TopologyFacts
 from p2pftl.reporting.report.terminal.console import TerminalConsole, make_rich_table
-from p2pftl.reporting.results.evaluation.confounding import assess_sites
+from p2pftl.reporting.results.evaluation.confounding import assess_site_confounding
 from p2pftl.reporting.results.formatting import (
     format_bytes,
     format_count,
@@ -22,7 +22,7 @@ from p2pftl.reporting.results.formatting import (
 )
 from p2pftl.reporting.results.plan_facts import PlanFacts
 from p2pftl.reporting.results.privacy import describe_planned_privacy, list_noise_warnings
-from p2pftl.reporting.results.profiles import Profiles, list_narrow_tables
+from p2pftl.reporting.results.profiles import Profiles, tabulate_profiles_for_terminal
 from p2pftl.reporting.results.secure_aggregation import describe_secure_sum
 from p2pftl.reporting.results.table import Cell, Table
 
@@ -63,7 +63,9 @@ def print_plan(
     if profiles and len(profiles) > 1:
         first = f" of the first {len(profiles)} twins" if len(profiles) < len(facts.twins) else ""
         screen.print(f"training and validation data{first}", style="italic")
-        for table in list_narrow_tables(profiles, with_histograms=not screen.options.ascii_only):
+        for table in tabulate_profiles_for_terminal(
+            profiles, with_histograms=not screen.options.ascii_only
+        ):
             screen.print(make_rich_table(table))
     screen.print("incidents" if facts.incidents else "no incidents", style="italic")
     if incidents := [(f"{each['at']:g} s", each["text"]) for each in facts.incidents]:
@@ -76,7 +78,7 @@ def print_plan(
     ):
         screen.print(Text("note ", "yellow").append(note, "default"))
     warnings = list(facts.robustness.get("warnings", ()))
-    if confounding := assess_sites(facts.data.get("site_labels", {})):
+    if confounding := assess_site_confounding(facts.data.get("site_labels", {})):
         warnings += confounding.list_warnings()
     for warning in (*warnings, *list_noise_warnings(facts)):
         screen.print(Text("warning ", "bold red").append(warning, "not bold default"))
@@ -119,7 +121,7 @@ def _list_overview(
         yield "labels", f"of {cases}; each is judged by {facts.data['pooling']}"
     if tests := format_test_sets(facts.data):
         yield "tests", tests
-    if confounding := assess_sites(facts.data.get("site_labels", {})):
+    if confounding := assess_site_confounding(facts.data.get("site_labels", {})):
         yield "sites", confounding.describe("is measured by the run")
     yield "model", _describe_model(facts)
     if settings := facts.model.get("settings"):

@@ -75,7 +75,7 @@ class SiteConfounding:
             )
 
 
-def assess_sites(
+def assess_site_confounding(
     labels: Mapping[str, Sequence[float]], site_share: float | None = None
 ) -> SiteConfounding | None:
     """Measure how well the site predicts the label, given each site's class counts.
@@ -133,7 +133,7 @@ def _measure_class(scores: Floats, is_in: Bools, sites: Integers, weights: Float
     return round(1 - float(within) / gap, DIGITS)
 
 
-def assess_live_sites(
+def assess_live_site_confounding(
     labels: Mapping[str, Sequence[float]], confusions: Mapping[str, Sequence[Sequence[int]]]
 ) -> SiteConfounding | None:
     """Measure site confounding from the counts that the sites of a live federation shared.
@@ -153,4 +153,4 @@ def assess_live_sites(
         )
         if len(labels) < len(matrices):
             labels = dict(zip(confusions, matrices.sum(2).tolist(), strict=True))
-    return assess_sites(labels, share)
+    return assess_site_confounding(labels, share)

@@ -28,7 +28,7 @@ from p2pftl.core.intervals import (
     estimate_mean,
     estimate_proportion,
 )
-from p2pftl.data.boxes import BoxCohort, join_findings, measure_diameters
+from p2pftl.data.boxes import BoxCohort, concatenate_box_annotations, measure_diameters
 from p2pftl.learning.tasks.box_metrics import (
     FROC_RATES,
     IOUS,
@@ -81,7 +81,7 @@ class ScoredDetections:
         cohorts = [part.truth for part in parts]
         thresholds = np.repeat([part.threshold.value for part in parts], [*map(len, cohorts)])
         detections = [boxes for part in parts for boxes in part.detections]
-        return cls(detections, join_findings(cohorts), patients, thresholds)
+        return cls(detections, concatenate_box_annotations(cohorts), patients, thresholds)
 
     @cached_property
     def matches(self) -> Matches:

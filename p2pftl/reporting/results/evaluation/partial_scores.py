@@ -41,7 +41,7 @@ class PartialScores:
         )
 
 
-def average_twins(
+def average_scores_over_twins(
     test_scores: Mapping[str, Mapping[str, Any]], patients: Sequence[int] | Integers = ()
 ) -> dict[str, PartialScores]:
     """Average the per-patient scores over the twins, for each metric that all twins report.

@@ -27,7 +27,7 @@ from p2pftl.reporting.results.evaluation.benefit import (
 )
 from p2pftl.reporting.results.evaluation.confounding import (
     MIN_PATIENTS,
-    assess_sites,
+    assess_site_confounding,
     measure_site_share,
 )
 from p2pftl.reporting.results.evaluation.detections import (
@@ -36,7 +36,7 @@ from p2pftl.reporting.results.evaluation.detections import (
     compare_detections,
     summarize_detections,
 )
-from p2pftl.reporting.results.evaluation.partial_scores import average_twins
+from p2pftl.reporting.results.evaluation.partial_scores import average_scores_over_twins
 from p2pftl.reporting.results.evaluation.predictions import (
     ScoredPredictions,
     list_intervals,
@@ -201,7 +201,7 @@ def summarize_evaluation(
         if sites := _compare_within_sites(run, alone.twins):
             summary["benefit"] = summarize_benefit("auroc", sites, state.records.choices)
         labels = state.facts.data.get("site_labels")
-        if found := labels and assess_sites(labels, _measure_site_share(run)):
+        if found := labels and assess_site_confounding(labels, _measure_site_share(run)):
             summary["confounding"] = asdict(found)
     elif state.plan and (detector := summarize_detector(run, state.plan.classes, alone)):
         summary["detector"] = detector
@@ -361,7 +361,7 @@ def estimate_leading_metric(test: HeldOutSet, state: RunState) -> Estimate | Non
     scores = {row.name: row.metrics["test"] for row in state.honest_rows if "test" in row.metrics}
     if len(set(test.owners)) > 1:  # their test sets differ
         return None
-    by_part = average_twins(scores, test.patients).get(state.headline_metric.key)
+    by_part = average_scores_over_twins(scores, test.patients).get(state.headline_metric.key)
     if by_part is None or by_part.values.shape[1] != len(test.patients):
         return None
     return by_part.estimate()

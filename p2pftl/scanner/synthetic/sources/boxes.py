@@ -17,8 +17,8 @@ from p2pftl.data.cohort import Catalogue, Sample
 from p2pftl.scanner.synthetic.sources.phantom_cache import (
     UNRENDERED,
     Case,
-    PhantomSource,
     StoredCase,
+    SyntheticSource,
     derive_patient_seed,
     load_case,
 )
@@ -45,7 +45,7 @@ CaseImages = tuple[npt.NDArray[np.int16 | np.uint8], tuple[Boxes, ...]]
 
 
 @dataclass(frozen=True)
-class SyntheticBoxes(PhantomSource):
+class SyntheticBoxes(SyntheticSource):
     """Synthetic lesions with boxes computed from the lesion masks, stored in a cache folder.
 
     Connected parts of a lesion mask are one finding. Findings below 20 mm2 in a slice, or 200 mm3

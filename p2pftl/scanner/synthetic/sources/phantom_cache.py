@@ -96,7 +96,7 @@ class Case(ABC):
         return simulate_acquisition(hu.astype(np.float64), self.scanner, pixel_mm, noise)
 
 
-class PhantomSource(DataSource):
+class SyntheticSource(DataSource):
     """Base class of sources that generate synthetic patients and scan them per twin."""
 
     cache: str

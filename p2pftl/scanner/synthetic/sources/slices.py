@@ -24,7 +24,7 @@ from p2pftl.data.cohort import (
 from p2pftl.scanner.synthetic.anatomy.outlines import STRUCTURES, Structure
 from p2pftl.scanner.synthetic.sources.phantom_cache import (
     Case,
-    PhantomSource,
+    SyntheticSource,
     load_case,
     map_shards,
 )
@@ -36,7 +36,7 @@ MIN_AREA_MM2 = 100.0  # a structure with a smaller area in a slice counts as abs
 
 
 @dataclass(frozen=True)
-class SyntheticSlices(PhantomSource):
+class SyntheticSlices(SyntheticSource):
     """Slices of synthetic thorax CT with targets for `task: multilabel` or `regression`.
 
     Attributes:

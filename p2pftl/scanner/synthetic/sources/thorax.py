@@ -26,8 +26,8 @@ from p2pftl.scanner.synthetic.sources.phantom_cache import (
     RANDOM_KEY,
     UNRENDERED,
     Case,
-    PhantomSource,
     StoredCase,
+    SyntheticSource,
     derive_patient_seed,
     load_case,
     require_rendered,
@@ -56,7 +56,7 @@ OPACITIES: tuple[Pathology, ...] = ("ggo", "consolidation", "mixed")
 
 
 @dataclass(frozen=True)
-class SyntheticCT(PhantomSource):
+class SyntheticCT(SyntheticSource):
     """Synthetic thorax CT, stored as DICOM series in a cache folder.
 
     Attributes:

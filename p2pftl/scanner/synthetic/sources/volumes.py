@@ -23,8 +23,8 @@ from p2pftl.scanner.synthetic.sources.phantom_cache import (
     RANDOM_KEY,
     UNRENDERED,
     Case,
-    PhantomSource,
     StoredCase,
+    SyntheticSource,
     derive_patient_seed,
     load_case,
     map_shards,
@@ -38,7 +38,7 @@ LesionKind = Literal["ggo", "consolidation", "mixed", "nodule"]
 
 
 @dataclass(frozen=True)
-class SyntheticVolumes(PhantomSource):
+class SyntheticVolumes(SyntheticSource):
     """Synthetic thorax CT with the masks of five structures, stored in a cache folder.
 
     The structures are lungs, lesions, heart, liver and spleen. Every patient has lesions, which the

@@ -16,7 +16,10 @@ from p2pftl.experiments.comparison.output.html_report import ComparisonInfo, ren
 from p2pftl.experiments.comparison.output.result_files import format_parts_csv
 from p2pftl.experiments.comparison.run_matrix import Variant, load_variants
 from p2pftl.learning.tasks.segmentation.policy import SEGMENTATION_METRICS
-from p2pftl.reporting.results.evaluation.partial_scores import PartialScores, average_twins
+from p2pftl.reporting.results.evaluation.partial_scores import (
+    PartialScores,
+    average_scores_over_twins,
+)
 
 VARIANTS = {"alone": 0.0, "gossip": 0.05}
 LIVER = [0.8, 0.6, 0.7, 0.9, 0.75, 0.85, 0.65, 0.95]
@@ -49,7 +52,7 @@ def make_result(variant: str, seed: int, gain: float) -> RunResult:
         "done",
         len(LIVER),
         SEGMENTATION_METRICS,
-        partial_scores=average_twins(scores),
+        partial_scores=average_scores_over_twins(scores),
     )
 
 

@@ -37,7 +37,7 @@ MOMENTS = [
     ("pynetdicom.association:Association.send_c_store", 4, True, 0.0),  # sent, not noted
     (RECEIVE, 30, False, 0.005),
     (RECEIVE, 30, True, 0.0),  # stored, not acknowledged
-    ("p2pftl.live.pacs.intake.filing:Filing.file", 1, False, 0.03),
+    ("p2pftl.live.pacs.intake.filing:StudyWriter.file", 1, False, 0.03),
     (LEARN, 1, False, 0.1),
     (LEARN, 1, True, 0.5),  # the state and the model are saved
     ("p2pftl.live.pacs.models:offer_model", 1, False, 0.2),

@@ -26,7 +26,7 @@ from p2pftl.live.pacs.intake.service import Intake
 from p2pftl.live.pacs.intake.withdrawal import withdraw_patient
 from p2pftl.live.pacs.pull import feeder
 from p2pftl.live.pacs.pull.cohort import read_cohort
-from p2pftl.live.pacs.pull.feeder import Feeder
+from p2pftl.live.pacs.pull.feeder import InboxFeeder
 from p2pftl.live.pacs.pull.puller import Puller
 from p2pftl.live.pacs.settings import ArchiveSettings, PacsSettings, ScannerRule
 from p2pftl.live.pacs.store import ScannerStatus, StudyStore
@@ -78,8 +78,8 @@ class Rig:
     def run_node(self) -> Intake:
         return Intake(self.settings, self.scanners, self.open_store, self.source, self.say, bool)
 
-    def open_feeder(self) -> Feeder:
-        return Feeder(self.settings, self.scanners, self.open_store, self.source, self.say)
+    def open_feeder(self) -> InboxFeeder:
+        return InboxFeeder(self.settings, self.scanners, self.open_store, self.source, self.say)
 
     def pull(self, *rows: str, twin: str = TWIN, rate: float = 1e9) -> dict[str, str]:
         """Pull the table with these lines, and return id -> problem."""

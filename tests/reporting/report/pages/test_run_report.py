@@ -9,7 +9,7 @@ from p2pftl.core import events
 from p2pftl.core.errors import CheckpointError
 from p2pftl.reporting.report import narrative
 from p2pftl.reporting.report.pages import run_report
-from p2pftl.reporting.report.pages.verdict import judge_run
+from p2pftl.reporting.report.pages.verdict import assess_run
 from p2pftl.reporting.results import event_log
 from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.reporting.results.history import (
@@ -249,19 +249,19 @@ def test_report_claims_gain_or_loss_only_if_confidence_interval_excludes_zero(
 ):
     run = load_run(save(tmp_path, rounds=2))
     run.summary["evaluation"] = {"leading": {"value": [0.8, 0.7, 0.9], "margin": margin}}
-    verdict = judge_run(run)
+    verdict = assess_run(run)
     assert words in verdict.sentences[1]
     assert verdict.figures[0] == ("test accuracy", "80.0 %", "95 % CI 70.0 to 90.0")
     assert ("CI" in verdict.figures[3].detail) == bool(margin)
 
 
 def test_report_omits_comparison_for_single_twin_and_counts_unfinished_twins(tmp_path):
-    alone = judge_run(load_run(save(tmp_path / "alone", twins=1, rounds=2)))
+    alone = assess_run(load_run(save(tmp_path / "alone", twins=1, rounds=2)))
     assert "no comparison" in alone.sentences[1]
     assert len(alone.figures) == 3
     run = load_run(save(tmp_path / "lost", lost=True))
     run.state.rows["ct-02"].round = 1
-    lost = judge_run(run)
+    lost = assess_run(run)
     assert lost.faults
     assert any(re.match("[12] of 8 twins", limit) for limit in lost.limits)
     assert not any("merged" in limit for limit in lost.limits)

@@ -15,7 +15,7 @@ from p2pftl.core import events
 from p2pftl.core.errors import UsageError
 from p2pftl.core.events import Event
 from p2pftl.reporting.report.pages import run_report
-from p2pftl.reporting.report.scanner.learning import find_unrecalled_updates, format_rounds
+from p2pftl.reporting.report.scanner.learning import find_merges_in_quarantine, format_rounds
 from p2pftl.reporting.report.scanner.run_section import MAX_CHARTS, write_scanner_pages
 from p2pftl.reporting.report.terminal.console_log import PlainDisplay
 from p2pftl.reporting.report.terminal.live import LiveDisplay
@@ -359,11 +359,11 @@ def test_irrevocable_updates_are_peer_merges_within_quarantine_window() -> None:
             ]
         )
     ]
-    assert find_unrecalled_updates(QuarantineWindow(4.0, 8.0, 9.0, "drift"), given) == {
+    assert find_merges_in_quarantine(QuarantineWindow(4.0, 8.0, 9.0, "drift"), given) == {
         "b": [1, 4],
         "c": [2],
     }
-    assert find_unrecalled_updates(QuarantineWindow(4.0, 8.0, None, "drift"), given) == {
+    assert find_merges_in_quarantine(QuarantineWindow(4.0, 8.0, None, "drift"), given) == {
         "b": [1, 4],
         "c": [2, 5],
     }

@@ -9,8 +9,8 @@ import pytest
 
 from p2pftl.core import codes
 from p2pftl.reporting.results.evaluation.confounding import (
-    assess_live_sites,
-    assess_sites,
+    assess_live_site_confounding,
+    assess_site_confounding,
     measure_site_share,
 )
 from tests.support.policies.head_choice import run_sites, write_sites
@@ -32,7 +32,7 @@ LABELS = np.repeat([0, 1, 0, 1], [40, 10, 10, 40])
 def test_site_confounding_warns_when_site_prevalence_alone_gives_high_auroc(
     counts, auroc, warns
 ) -> None:
-    found = assess_sites(dict(zip("abc", counts, strict=False)))
+    found = assess_site_confounding(dict(zip("abc", counts, strict=False)))
     assert (found.site_alone, found.is_inseparable) == (auroc, auroc == 1)
     assert [text[:4] for text in found.list_warnings()] == [codes.SITE_CONFOUNDED] * warns
 
@@ -45,14 +45,14 @@ def test_site_share_measures_fraction_of_class_score_gap_explained_by_site(score
 
 
 def test_confounding_check_warns_on_site_dependent_scores_and_skips_single_site() -> None:
-    assert [*assess_sites({"a": [30, 20], "b": [20, 30]}, 0.2).list_warnings()]
-    assert assess_sites({"a": [3, 4], "b": [0, 0]}) is None
+    assert [*assess_site_confounding({"a": [30, 20], "b": [20, 30]}, 0.2).list_warnings()]
+    assert assess_site_confounding({"a": [3, 4], "b": [0, 0]}) is None
 
 
 def test_confounding_check_of_live_sites_uses_confusion_matrices() -> None:
-    found = assess_live_sites({}, {"a": [[40, 0], [10, 0]], "b": [[0, 10], [0, 40]]})
+    found = assess_live_site_confounding({}, {"a": [[40, 0], [10, 0]], "b": [[0, 10], [0, 40]]})
     assert (found.site_alone, found.site_share) == (0.8, 1.0)
-    assert assess_live_sites({"a": [4, 5]}, {"a": [[40, 0], [10, 0]]}) is None
+    assert assess_live_site_confounding({"a": [4, 5]}, {"a": [[40, 0], [10, 0]]}) is None
 
 
 def test_report_warns_of_scanner_confounding_even_with_random_partition(tmp_path: Path) -> None:
