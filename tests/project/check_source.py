@@ -59,7 +59,10 @@ def find_faults(package: Path) -> Iterator[str]:
             if is_core and isinstance(node, ast.expr) and _tests_for_policy(node):
                 yield f"{file}:{node.lineno}: tests for one policy; let the policy declare it"
             yield from (f"{file}:{problem}" for problem in _check_node(node))
-        for pattern, problem in FORBIDDEN_TEXT.items() if file.name != "codes.py" else ():
+            yield from (f"{file}:{problem}" for problem in _check_density(node))
+        if file.name == "codes.py":
+            continue
+        for pattern, problem in FORBIDDEN_TEXT.items():
             for match in re.finditer(pattern, text):
                 yield f"{file}:{text.count(chr(10), 0, match.start()) + 1}: {problem}"
 
@@ -89,7 +92,8 @@ def _tests_for_policy(node: ast.expr) -> bool:
         case ast.Call(func=ast.Name(id="isinstance" | "issubclass"), args=[_, tested]):
             forbidden = POLICY_CLASSES
         case ast.Compare():
-            tested, forbidden = node, {*POLICY_CLASSES, "get_policy_name", "find_registered_name"}
+            tested = node
+            forbidden = {*POLICY_CLASSES, "get_policy_name", "find_registered_name"}
         case _:
             return False
     return any(isinstance(part, ast.Name) and part.id in forbidden for part in ast.walk(tested))
@@ -103,6 +107,42 @@ def _check_node(node: ast.AST) -> Iterator[str]:
             yield f"{node.lineno}: private argument {name}"
         case ast.keyword(arg="allow_pickle", value=value) if ast.unparse(value) != "False":
             yield f"{node.lineno}: nothing may be unpickled"
+
+
+def _check_density(node: ast.AST) -> Iterator[str]:
+    """Yield "line: problem" if a statement or expression holds several ideas at once."""
+    match node:
+        case ast.Assign(targets=[ast.Tuple(elts=targets)], value=ast.Tuple(elts=values)):
+            is_swap = sorted(map(ast.unparse, targets)) == sorted(map(ast.unparse, values))
+            if not is_swap:
+                yield f"{node.lineno}: tuple assignment; write one assignment per line"
+        case ast.IfExp():
+            if any(isinstance(part, ast.IfExp) for part in (node.test, node.body, node.orelse)):
+                yield f"{node.lineno}: nested conditional expression; use if statements"
+        case ast.For() | ast.AsyncFor() | ast.comprehension() if isinstance(node.iter, ast.IfExp):
+            yield f"{node.iter.lineno}: loop over a conditional expression; use an if statement"
+        case ast.BinOp(op=ast.Mult()) if _is_sequence(node.left) and _is_truth_value(node.right):
+            yield f"{node.lineno}: multiplication by a truth value; use an if statement"
+
+
+def _is_sequence(node: ast.expr) -> bool:
+    match node:
+        case ast.JoinedStr() | ast.List() | ast.Tuple() | ast.Constant(value=str()):
+            return True
+    return False
+
+
+def _is_truth_value(node: ast.expr) -> bool:
+    match node:
+        case ast.Compare() | ast.BoolOp() | ast.UnaryOp(op=ast.Not()):
+            return True
+        case ast.Call(func=ast.Name(id="bool" | "any" | "all" | "isinstance")):
+            return True
+        case ast.Call(func=function):
+            return _is_truth_value(function)
+        case ast.Name(id=name) | ast.Attribute(attr=name):
+            return name.lstrip("_").startswith(("is_", "has_", "was_", "with_"))
+    return False
 
 
 if __name__ == "__main__":

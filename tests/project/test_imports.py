@@ -32,6 +32,12 @@ def test_core_modules_do_not_import_heavy_dependencies() -> None:
         'raise Error("E118")',
         "# see TRUST.md",
         "# a liar",
+        "rows, columns = 1, 2",
+        "size = 1 if small else 2 if medium else 3",
+        "for row in rows if wanted else (): pass",
+        "[row for row in (rows if wanted else ())]",
+        "suffix = 's' * (count != 1)",
+        "notes = [note] * twin.is_late",
     ],
 )
 def test_source_linter_detects_forbidden_patterns(tmp_path: Path, line: str) -> None:
