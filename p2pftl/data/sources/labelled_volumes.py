@@ -128,7 +128,9 @@ class LabelledVolumes(VolumeSource):
         _check_listed_once(volumes)
         # Decode the volumes, and keep those that are usable.
         results = self.open_cache().index(self._make_decoder(), volumes)
-        used = finder.check_volumes(volumes, results, self.window)
+        used = finder.check_volumes(
+            volumes, results, self.window, independent=self.independent_patients
+        )
         if not used:
             raise notes.make_empty_error("volume", self.manifest)
         items = [self._make_item(*found[k], facts) for k, facts in used.items()]

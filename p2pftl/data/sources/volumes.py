@@ -244,7 +244,9 @@ class Volumes(VolumeSource):
             cases[k] = _ListedCase(index, case, files, facts, contoured)
             make_error = _make_automatic_error if automatic else _make_no_structure_error
             results.append(facts.volume if known else make_error(case.where))
-        used = finder.check_volumes(volumes, results, self.window)
+        used = finder.check_volumes(
+            volumes, results, self.window, independent=self.independent_patients
+        )
         total = len(listing.cases)
         if not used:
             raise finder.notes.make_empty_error("volume", self.path)

@@ -51,14 +51,26 @@ def choose_expected_scale(scales: Collection[str], window: Window) -> str:
     return next((scale for scale in order if scale in scales), HU)
 
 
+def find_window_scale(window: Window) -> str:
+    """Return the intensity scale that a CT window is meant for."""
+    return SHIFTED if _is_shifted(window) else HU
+
+
 def check_intensity_scale(
-    scale: str, expected: str, window: Window, assume_hu: bool, where: str
+    scale: str,
+    expected: str,
+    window: Window,
+    assume_hu: bool,
+    where: str,
+    *,
+    by_window: bool = False,
 ) -> list[Reason]:
     """Compare a volume's intensity scale with the expected scale, and return any warnings.
 
     Args:
         expected: intensity scale of the training volumes
         assume_hu: whether a volume on another scale is accepted with a warning
+        by_window: whether `expected` comes from `find_window_scale` instead
 
     Raises:
         DataError: E320 for HU where HU + 1024 is expected, or the reverse. Other values give only a
@@ -66,10 +78,10 @@ def check_intensity_scale(
     """
     found = _DESCRIPTIONS[scale]
     if {scale, expected} in ({HU, SHIFTED}, {NO_AIR, SHIFTED}) and not assume_hu:
+        origin = "data.window is meant for" if by_window else "the training volumes hold"
         raise DataError(
             codes.NOT_HOUNSFIELD,
-            f"the volume seems to hold {found}, but the training volumes hold"
-            f" {_DESCRIPTIONS[expected]}",
+            f"the volume seems to hold {found}, but {origin} {_DESCRIPTIONS[expected]}",
             where=where,
             fix="export all volumes in HU; if they are, set assume_hu: true; else broken: skip",
         )
@@ -77,7 +89,7 @@ def check_intensity_scale(
         return []
     if scale == expected == SHIFTED and _is_shifted(window):
         return []
-    if scale != expected:
+    if scale != expected and not by_window:
         return [Reason(codes.IMPLAUSIBLE_HU, f"seem to hold {found}, unlike the training volumes")]
     fix = "add 1024 to the centre of data.window" if scale == SHIFTED else "check data.window"
     return [Reason(codes.IMPLAUSIBLE_HU, f"seem to hold {found}; {fix}")]

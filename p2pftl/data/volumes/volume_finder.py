@@ -22,7 +22,11 @@ from p2pftl.data.findings import DataWarning, Reason, Unit, unwrap
 from p2pftl.data.volumes.dicom_series import FileKind, KindDecoder, find_series_fault
 from p2pftl.data.volumes.nifti import get_stem, is_nifti
 from p2pftl.data.volumes.odd_slices import select_stack
-from p2pftl.data.volumes.scales import check_intensity_scale, choose_expected_scale
+from p2pftl.data.volumes.scales import (
+    check_intensity_scale,
+    choose_expected_scale,
+    find_window_scale,
+)
 from p2pftl.data.volumes.volume_reader import VolumeFacts, VolumeFiles
 
 NIFTI = "NIfTI"
@@ -144,6 +148,8 @@ class VolumeFinder(FolderReader):
         volumes: Sequence[VolumeFiles],
         results: Sequence[VolumeFacts | DataError],
         window: Window,
+        *,
+        independent: bool = False,
     ) -> dict[int, VolumeFacts]:
         """Return the metadata of the usable volumes by index, and record their warnings.
 
@@ -151,6 +157,8 @@ class VolumeFinder(FolderReader):
             volumes: all volumes of the data set, or any subset if `scale` is already known
             results: for each volume, the metadata from `read_volume` or the error that it raised
             window: the network's intensity window as (centre, width)
+            independent: whether the window alone sets the expected scale, so that no volume can
+                exclude another
 
         Raises:
             DataError: an error in `results`; E320 if a volume's intensity scale differs from the
@@ -158,6 +166,8 @@ class VolumeFinder(FolderReader):
         """
         scales = [result.scale for result in results if isinstance(result, VolumeFacts)]
         trained = self.scale
+        if independent:
+            self.scale = find_window_scale(window)
         self.scale = self.scale or choose_expected_scale(scales, window)
         used = {}
         for k, (volume, result) in enumerate(zip(volumes, results, strict=True)):
@@ -165,7 +175,12 @@ class VolumeFinder(FolderReader):
             with self.notes.skipping(unit, len(volume.slices) or 1):
                 facts = unwrap(result)
                 doubts = check_intensity_scale(
-                    facts.scale, self.scale, window, self.assume_hu, volume.where
+                    facts.scale,
+                    self.scale,
+                    window,
+                    self.assume_hu,
+                    volume.where,
+                    by_window=independent,
                 )
                 if facts.scale == trained:
                     doubts = []  # they concern the window, which is fixed in a trained model

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
+import nibabel
 import numpy as np
 import pytest
 from hypothesis import given
@@ -19,7 +20,7 @@ from pydicom.dataset import Dataset
 
 from p2pftl.core.errors import DataError
 from p2pftl.data.cohort import Catalogue, Cohort, Sample
-from p2pftl.data.holdout.site import split_site_independently
+from p2pftl.data.holdout.site import list_site_samples, split_site_independently
 from p2pftl.data.patients import make_identity
 from p2pftl.learning.lda.private_statistics import sum_clipped
 from p2pftl.live.membership.site import create_site
@@ -179,3 +180,27 @@ def test_ledger_keeps_patient_eligible_when_third_patient_links_to_released_one(
     rows = ledger.find_unreleased(cohort)
     assert rows.tolist() == [True, False, False]
     assert ledger.book(cohort, rows, b"")
+
+
+def list_private_samples(folder: Path, data: dict[str, object], **files: str) -> Catalogue:
+    values = {**PRIVATE_SCENARIO, "data": {"size": 16, "classes": ["a", "b"], **data}}
+    scenario = load_site_scenario(values, folder / "private.yaml", files, str(folder / "cache"))
+    return list_site_samples(scenario.data.source, 0)
+
+
+def test_private_volume_is_skipped_regardless_of_scale_of_other_volumes(tmp_path: Path) -> None:
+    voxels = np.random.default_rng(0).integers(-100, 200, (24, 24, 12), np.int16)
+    voxels[:8] = -1000
+    volumes = {"hu": voxels, "shifted": voxels + 1024, "other": voxels.clip(0)}
+    for name, volume in volumes.items():
+        nibabel.save(nibabel.Nifti1Image(volume, np.eye(4)), tmp_path / f"{name}.nii")
+
+    def list_used(*names: str) -> set[str]:
+        table = tmp_path / "labels.csv"
+        table.write_text("file,label,patient\n" + "".join(f"{n}.nii,a,{n}\n" for n in names))
+        data = {"use": "labelled_volumes", "manifest": table.name, "broken": "skip", "slices": 8}
+        catalogue = list_private_samples(tmp_path, data, manifest=str(table))
+        return {Path(sample.file).stem for sample in catalogue.samples}
+
+    assert list_used("other", "shifted") == {"other"}
+    assert list_used("other", "shifted", "hu") == {"other", "hu"}
