@@ -268,7 +268,7 @@ def _load_twin_data(
     catalogue = list_site_samples(scenario.data.source, scenario.seed)
     names_patients = catalogue.group == "patient"
     if twin.files_per_patient and catalogue.group == "image":
-        catalogue = group_files(catalogue, twin.files_per_patient)
+        catalogue = group_files(catalogue, twin.files_per_patient, merge=scenario.privacy is None)
     scenario.task.check_data(catalogue)
     shard = split_patients(site, scenario, catalogue, keep=keep)
     if not names_patients:

@@ -233,7 +233,7 @@ class CocoBoxes(_BoxSource):
         has_patients = any(listed[item.index].patient is not None for item in items)
         if not has_patients:
             notes.findings.append(_NO_PATIENTS)
-        pseudonymize_patients(items)
+        pseudonymize_patients(items, merge=not self.independent_patients)
         group: Group = "patient" if has_patients else "image"
         catalogue = build_catalogue(items, (NO_BOX_CLASS, *classes), "grey", notes.format(), group)
         return self._add_checksum(catalogue, [item.content for item in items])

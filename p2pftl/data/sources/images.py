@@ -167,8 +167,9 @@ class Images(SiteSource):
         ]
         notes.findings += unify_labels(items, self, "images")
         classes = number_labels(items, self, root)
-        find_originals(items, same_patient=True)  # only to reject conflicting duplicates
-        pseudonymize_patients(items)
+        # This call only rejects conflicting duplicates.
+        find_originals(items, same_patient=True, within_patients=self.independent_patients)
+        pseudonymize_patients(items, merge=not self.independent_patients)
         if self.manifest:
             places = _find_lines(items, manifest)
             notes.findings += group_into_bags(items, manifest, places, has_blocks=bool(self.block))

@@ -92,15 +92,21 @@ def sign(key: bytes, purpose: bytes, content: bytes) -> bytes:
     return hmac.digest(key, b"ledger " + purpose + b" " + content, "sha256")[:16]
 
 
-def group_files(catalogue: Catalogue, files_per_patient: int) -> Catalogue:
-    """Treat every `files_per_patient` consecutive images in a folder as one patient."""
+def group_files(catalogue: Catalogue, files_per_patient: int, *, merge: bool = True) -> Catalogue:
+    """Treat every `files_per_patient` consecutive images in a folder as one patient.
+
+    Args:
+        merge: whether blocks that share an image count as one patient
+    """
     ranks: Counter[tuple[Path, str]] = Counter()
     blocks = []
     for sample in catalogue.samples:
         place = Path(sample.file).parent, sample.split
         blocks.append(f"{place} {ranks[place] // files_per_patient}")
         ranks[place] += 1
-    keys = pseudonymize_keys(merge_keys(blocks, [own.images for own in catalogue.identities]))
+    if merge:
+        blocks = merge_keys(blocks, [own.images for own in catalogue.identities])
+    keys = pseudonymize_keys(blocks)
     samples = [replace(s, patient=key) for s, key in zip(catalogue.samples, keys, strict=True)]
     notes = [note for note in catalogue.notes if not note.startswith(codes.PATIENT_IDENTITY)]
     return replace(catalogue, samples=tuple(samples), notes=tuple(notes), group="patient")

@@ -16,6 +16,7 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from PIL import Image
 from pydicom.dataset import Dataset
 
 from p2pftl.core.errors import DataError
@@ -25,6 +26,7 @@ from p2pftl.data.patients import make_identity
 from p2pftl.learning.lda.private_statistics import sum_clipped
 from p2pftl.live.membership.site import create_site
 from p2pftl.live.pacs.training_data import LabelledSeries, select_series
+from p2pftl.live.privacy.patients import group_files
 from p2pftl.live.privacy.twin_ledger import Release, TrainingPatients, TwinLedger
 from p2pftl.live.received import list_received_studies, use_received_studies
 from p2pftl.live.site_plan import load_site_scenario
@@ -204,3 +206,25 @@ def test_private_volume_is_skipped_regardless_of_scale_of_other_volumes(tmp_path
 
     assert list_used("other", "shifted") == {"other"}
     assert list_used("other", "shifted", "hu") == {"other", "hu"}
+
+
+@pytest.mark.parametrize("grouping", ["block", "files_per_patient", "manifest"])
+def test_private_patients_who_share_an_image_stay_separate(tmp_path: Path, grouping: str) -> None:
+    root = tmp_path / "images"
+    (root / "a").mkdir(parents=True)
+    lines = ["file,label,patient"]
+    for number, seed in enumerate([0, 1, 2, 3, 0, 2]):  # the third patient links the other two
+        pixels = np.random.default_rng(seed).integers(0, 255, (16, 16), np.uint8)
+        Image.fromarray(pixels).save(root / f"a/{number}.png")
+        lines.append(f"images/a/{number}.png,a,P{number // 2}")
+
+    if grouping == "manifest":
+        table = tmp_path / "labels.csv"
+        table.write_text("\n".join(lines))
+        catalogue = list_private_samples(tmp_path, {"use": "images"}, manifest=str(table))
+    elif grouping == "block":
+        catalogue = list_private_samples(tmp_path, {"use": "images", "block": 2}, path=str(root))
+    else:
+        catalogue = list_private_samples(tmp_path, {"use": "images"}, path=str(root))
+        catalogue = group_files(catalogue, 2, merge=False)
+    assert len({sample.patient for sample in catalogue.samples}) == 3
