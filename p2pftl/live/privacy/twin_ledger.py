@@ -181,6 +181,8 @@ class TwinLedger(ReleaseLedger):
             released, exhausted = self._find_ineligible(ledger, training)
             if chosen & (released | exhausted):
                 return False
+            # Register held-back patients too, or a renamed patient's next scan gets a new budget.
+            # This can make linked patients ineligible later, see docs/security.md.
             numbers = self._recognise(ledger, training)
             self._charge(ledger, {numbers[row] for row in np.flatnonzero(rows)})
             self._store_state(ledger, state)

@@ -183,6 +183,13 @@ def test_ledger_keeps_patient_eligible_when_third_patient_links_to_released_one(
     assert rows.tolist() == [True, False, False]
     assert ledger.book(cohort, rows, b"")
 
+    # The exception in docs/security.md: after a booking, a held-back patient passes charges on.
+    later = make_cohort((4, b"held back"), (5, b"unrelated"))
+    assert ledger.find_unreleased(later).tolist() == [True, True]
+    cohort = make_cohort((3, b"third"), (2, b"released"), (2, b"held back"))
+    assert ledger.book(cohort, ledger.find_unreleased(cohort), b"")
+    assert ledger.find_unreleased(later).tolist() == [False, True]
+
 
 def list_private_samples(folder: Path, data: dict[str, object], **files: str) -> Catalogue:
     values = {**PRIVATE_SCENARIO, "data": {"size": 16, "classes": ["a", "b"], **data}}
