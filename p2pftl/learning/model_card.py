@@ -115,7 +115,7 @@ class ModelCard(TypedDict):
     torchvision: NotRequired[dict[str, Any] | None]
     head_tensors: NotRequired[list[str]]
     backbone: NotRequired[str | None]
-    run_digest: NotRequired[str]
+    run_digest: NotRequired[str | None]
     privacy: NotRequired[dict[str, Any]]
     source_omits: NotRequired[list[str] | None]
 

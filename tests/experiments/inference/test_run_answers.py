@@ -57,6 +57,12 @@ def test_last_and_best_models_record_run_digest_and_pass_output_check(run: p2pft
     assert models[0].card["answers"] == models[1].card["answers"]
 
 
+def test_model_saved_before_end_of_run_loads(run: p2pftl.Run, tmp_path: Path) -> None:
+    file = next((run.path / "models").glob("*.safetensors"))
+    early = forge_model(file, tmp_path / "early.safetensors", run_digest=None, answers=None)
+    assert p2pftl.load_model(early).card["run_digest"] is None
+
+
 def test_best_model_from_earlier_round_stores_its_own_reference_outputs(
     pictures: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
