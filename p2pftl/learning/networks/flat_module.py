@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from p2pftl.core.params import Vector
 from p2pftl.learning.config import Compute
 from p2pftl.learning.networks.covariates import WithCovariates, attach_covariates, split_covariates
+from p2pftl.learning.networks.deep_supervision import SeveralOutputs
 from p2pftl.learning.networks.precision import autocast_compute
 from p2pftl.learning.networks.structure import GroupedNetwork, SelectOutputs, Structure
 
@@ -155,7 +156,11 @@ class FlatModule:
         with autocast_compute(self.compute):
             outputs: Any = self.tail(values) if depth and self.tail else self.module(values)
         outputs = outputs if depth or self._select is None else self._select(outputs)
-        return outputs.float() if self.compute.precision == "bf16" else outputs
+        if self.compute.precision != "bf16":
+            return outputs
+        if isinstance(outputs, SeveralOutputs):
+            return SeveralOutputs(output.float() for output in outputs)
+        return outputs.float()
 
     def prepare_input(self, inputs: Tensor) -> Tensor:
         """Move inputs to the network's device, and preprocess them."""

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pftl.core.errors import ScenarioError
-from p2pftl.learning.config import CustomModelSpec
+from p2pftl.learning.config import Compute, CustomModelSpec
 from p2pftl.learning.networks.deep_supervision import (
     SeveralOutputs,
     choose_outputs,
@@ -55,6 +55,17 @@ def test_deep_supervision_trains_all_outputs_and_predicts_with_largest(form: str
     assert all(bool(part.grad.abs().sum() > 0) for part in network.parameters.values())  # type: ignore[union-attr]
     network.freeze()
     assert torch.equal(network(images), outputs[0])
+
+
+def test_deep_supervision_in_bf16_returns_float32_outputs() -> None:
+    spec = CustomModelSpec(f"{__name__}:Deep", arguments=json.dumps({"form": "list"}))
+    images = torch.rand(2, 1, 8, 8)
+    network = build_task_network(spec, images, ANSWER)
+    network.compute = Compute("bf16", "cpu")
+    network.set_trainable(network.layout.names)
+    outputs = network(images)
+    assert isinstance(outputs, SeveralOutputs)
+    assert [part.dtype for part in outputs] == [torch.float32] * 2
 
 
 def test_deep_supervision_halves_loss_weight_for_each_further_output() -> None:
