@@ -22,6 +22,7 @@ from p2pftl.scenario.checks import check_kernel_names, find_conflicts
 from p2pftl.scenario.methods import (
     apply_within_method,
     describe_overridden_method,
+    drop_replaced_proximal,
     expand_method,
     is_preset,
     list_optional_presets,
@@ -226,6 +227,7 @@ def _apply_variant(
     had_cloud = expand_method(document).value.get("cloud") is not None
     if (method := changes.value.get("method")) is not None:
         document = switch_method(document, method, changes.place(("method",)))
+    document = drop_replaced_proximal(document, changes)
     apply = apply_overrides if is_chosen or method is None else apply_within_method
     overrides = overrides if is_chosen else select_overrides(overrides, changes)
     changed = expand_method(apply(merge_variant(document, changes), overrides))

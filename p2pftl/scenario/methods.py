@@ -86,6 +86,10 @@ class _PresetPlace(str):
     """
 
 
+class _TranslatedPlace(str):
+    """A file location that marks `training.proximal` as translated from `transfer: fedprox`."""
+
+
 @dataclass(frozen=True)
 class Method:
     """A federated learning method.
@@ -211,23 +215,41 @@ def expand_method(document: Document) -> Document:
 def _translate_fedprox_transfer(document: Document) -> Document:
     """Rewrite the 0.3.0 syntax `transfer: {use: fedprox, mu: X}` as `training.proximal`.
 
+    If a variant or override sets `transfer` afterwards, it replaces the translated value.
+
     Raises:
         ScenarioError: E128 if the document also sets `training.proximal`
     """
-    transfer = document.value.get("transfer")
+    if "transfer" not in document.value or is_preset(document, ("transfer",)):
+        return document
+    path = ("training", "proximal")
+    was_translated = isinstance(document.place(path), _TranslatedPlace)
+    if was_translated:
+        document = remove_value(document, path)
+    transfer = document.value["transfer"]
     keys = transfer if isinstance(transfer, dict) else {"use": transfer}
-    is_method = document.value.get("method") == "fedprox"
-    is_fedprox = keys.get("use") == "fedprox" or (is_method and keys.keys() == {"mu"})
+    accepts_mu = was_translated or document.value.get("method") == "fedprox"
+    is_fedprox = keys.get("use") == "fedprox" or (accepts_mu and keys.keys() == {"mu"})
     if not is_fedprox or keys.keys() - {"use", "mu"}:
         return document
     place = document.place(("transfer",))
-    path = ("training", "proximal")
-    if _get_proximal(document.value) and not is_preset(document, path):
+    training = document.value.get("training")
+    if isinstance(training, dict) and "proximal" in training and not is_preset(document, path):
         problem = "transfer: fedprox and training.proximal both set the proximal term"
         fix = "keep only training.proximal"
         raise ScenarioError(codes.CONFLICTING_SETTINGS, problem, where=place, fix=fix)
-    mu = Document(keys.get("mu", _FEDPROX_MU), {(): place}, {})
+    mu = Document(keys.get("mu", _FEDPROX_MU), {(): _TranslatedPlace(place)}, {})
     return set_value(remove_value(document, ("transfer",)), path, mu, place)
+
+
+def drop_replaced_proximal(document: Document, changes: Document) -> Document:
+    """Remove `training.proximal` if a variant replaces it with `transfer: fedprox`.
+
+    A dumped scenario always has the key, and keeps its variants as the user wrote them.
+    """
+    if _get_name(changes.value.get("transfer")) != "fedprox":
+        return document
+    return remove_value(document, ("training", "proximal"))
 
 
 def is_preset(document: Document, path: KeyPath) -> bool:
@@ -416,6 +438,8 @@ def _list_replaced_keys(values: Mapping[str, object], new: Method) -> Iterator[K
     yield from ((key,) for key in dropped - {"training", "cloud"})
     # In `training`, remove only the keys that belong to one of the two methods.
     required = new.keys.get("training", {}).keys() - _OPTIONAL_TRAINING_KEYS
+    if _get_proximal(values):  # any nonzero weight suits FedProx
+        required.discard("proximal")
     yield from (("training", key) for key in required)
     for key in ("drift_correction", "proximal"):
         if key in old.keys.get("training", ()):

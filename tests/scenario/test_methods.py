@@ -84,6 +84,38 @@ def test_partial_section_sets_parameters_of_method_preset_policy(tmp_path: Path)
     assert not describe_overridden_method(dump_method(scenario))
 
 
+OLD_FEDPROX = {"transfer": {"use": "fedprox", "mu": 0.5}}
+
+
+def test_zero_proximal_weight_is_never_ignored(tmp_path: Path) -> None:
+    zero = ["training.proximal=0"]
+    assert load_scenario(write(tmp_path, method="fedprox"), zero).training.proximal == 0
+    with pytest.raises(P2pftlError, match="both set the proximal term"):
+        load_scenario(write(tmp_path, **OLD_FEDPROX), zero)
+
+
+@pytest.mark.parametrize(
+    ("keys", "changes", "overrides", "expected"),
+    [
+        ({"training": {"proximal": 0.5}}, {"method": "fedprox"}, [], 0.5),
+        ({"training": {"proximal": 0}}, {"method": "fedprox"}, [], 0.01),
+        ({"training": {"proximal": 0}}, OLD_FEDPROX, [], 0.5),  # as in a dumped scenario
+        ({"method": "fedprox"}, {"method": "fedprox"}, ["transfer.mu=0.3"], 0.3),
+        (OLD_FEDPROX, {"method": "gossip", "transfer": "full"}, [], 0),
+        (OLD_FEDPROX, {"method": "fedprox", "transfer": {"mu": 0.1}}, [], 0.1),
+    ],
+)
+def test_proximal_weight_after_method_switch(
+    tmp_path: Path,
+    keys: dict[str, Any],
+    changes: dict[str, Any],
+    overrides: list[str],
+    expected: float,
+) -> None:
+    file = write(tmp_path, **keys, variants={"a": changes})
+    assert load_scenario(file, overrides, variant="a").training.proximal == expected
+
+
 def test_fedprox_keeps_proximal_term_with_another_transfer_policy(tmp_path: Path) -> None:
     scenario = load_scenario(write(tmp_path, method="fedprox", transfer="head"))
     assert scenario.transfer.trains_only_head
