@@ -10,11 +10,11 @@ INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --co
 COMPILE := $(BIN)/python -m compileall -q p2pftl
 OUT ?=
 TESTS ?=
-PARALLEL := -n 2 --dist loadgroup --no-loadscope-reorder
+PARALLEL := -n 2 --dist loadgroup --no-loadscope-reorder --durations=30
 
 export OMP_NUM_THREADS ?= 1
 
-.PHONY: setup run demo-hospital test test-all test-live simulate check guard bench bench-full docs dist clean
+.PHONY: setup run demo-hospital test test-all test-nightly test-live simulate check guard bench bench-full docs dist clean
 
 setup: $(DEV)
 
@@ -43,10 +43,17 @@ test: $(DEV)
 	@$(COMPILE)
 	$(BIN)/python -m pytest $(PARALLEL) $(TESTS)
 
-test-all: $(VENV)/docs-ready
+$(VENV)/extras-ready: $(VENV)/docs-ready
 	$(INSTALL) --editable '.[lidc,mlflow,wandb]'
+	touch $@
+
+test-all: $(VENV)/extras-ready
 	@$(COMPILE)
-	$(BIN)/python -m pytest $(PARALLEL) -m 'not live' $(TESTS)
+	$(BIN)/python -m pytest $(PARALLEL) -m 'not nightly and not live' $(TESTS)
+
+test-nightly: $(VENV)/extras-ready
+	@$(COMPILE)
+	$(BIN)/python -m pytest $(PARALLEL) -m 'nightly and not live' $(TESTS)
 
 test-live:
 	@test "$$(id -u)" = 0 && (for tool in Orthanc dciodvfy storescu faketime ip nft tc tinyproxy; do command -v $$tool || exit; done) >/dev/null \

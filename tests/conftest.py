@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import html
 import os
+import re
 import shutil
 import sys
 import tempfile
@@ -47,25 +48,31 @@ def pytest_collection() -> Generator[None, object, object]:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """With several processes a file stays with one, and all that start Ray with the same, first
+    """Assign the tests to their make targets, and group them for parallel runs.
+
+    A file's tests run in one process. All files that start Ray share a process, and run first
     because they take longest.
     """
-    _mark_later_cases(items)
-    skips_slow = config.option.markexpr == "not slow and not live"
-    selected = (item for item in items if not (skips_slow and item.get_closest_marker("slow")))
+    for item in items:
+        if item.get_closest_marker("nightly"):
+            item.add_marker(pytest.mark.slow)
+    _mark_later_cases(items, "slow")
+    _mark_later_cases([item for item in items if item.get_closest_marker("slow")], "nightly")
+    excluded = re.findall(r"not (\w+)", config.option.markexpr)
+    selected = (item for item in items if not any(map(item.get_closest_marker, excluded)))
     on_ray = {item.path for item in selected if item.get_closest_marker("ray")}
     items.sort(key=lambda item: item.path not in on_ray)
     for item in items:
         item.add_marker(pytest.mark.xdist_group("ray" if item.path in on_ray else str(item.path)))
 
 
-def _mark_later_cases(items: list[pytest.Item]) -> None:
-    """Mark as slow all but the first quick case of each test with `slow_after_first`."""
+def _mark_later_cases(items: list[pytest.Item], mark: str) -> None:
+    """Add `mark` to all but the first unmarked case of each test with `MARK_after_first`."""
     seen = set()
     for item in items:
-        if item.get_closest_marker("slow_after_first") and not item.get_closest_marker("slow"):
+        if item.get_closest_marker(f"{mark}_after_first") and not item.get_closest_marker(mark):
             if (test := item.nodeid.partition("[")[0]) in seen:
-                item.add_marker(pytest.mark.slow)
+                item.add_marker(mark)
             seen.add(test)
 
 
