@@ -56,7 +56,7 @@ class Hosts:
     dashboard: str = ""
 
     def make_torch_runner(self, files: object, name: str = "") -> RunWithTorch:
-        """Return a callable that runs functions in a host, so the caller need not import torch.
+        """Return a callable that runs functions in a twin's process, where PyTorch is loaded.
 
         The callable may be used from any thread that is not running an event loop. Calls run one at
         a time.
@@ -85,7 +85,7 @@ class Hosts:
 def open_hosts(
     names: Iterable[str], executor: str, view: RunDisplay, interrupts: InterruptHandler
 ) -> Iterator[Hosts]:
-    """Start one host per name, as a Ray actor or, with the "local" executor, in a thread."""
+    """Start a Ray actor for each participant, or one shared thread if `executor` is "local"."""
     names = list(names)
     if executor == "local" or not names:
         pool = ThreadPoolExecutor(1)
@@ -133,7 +133,7 @@ class LiveResults:
         self.journal = Journal(folder, planned, [*own_sinks, *sinks])
 
     def replace_test_set(self, name: str, whole: Plan) -> None:
-        """Discard a twin's predictions after its data changed, and use the test set of `whole`."""
+        """Discard a twin's outdated predictions, and switch to the test set of plan `whole`."""
         if self._predictions:
             self._predictions = self._predictions.without(name, describe_test_set(whole))
 

@@ -47,7 +47,7 @@ LOW_TRAINING_SHARE = 0.8  # warn if the training set is below this fraction of i
 
 @dataclass(frozen=True)
 class SitePlan:
-    """The run plans of one site: one per local twin, and one without data.
+    """A site's run plans: one for each of its twins, plus a plan without data for the cloud.
 
     Attributes:
         twins: the plan of each twin, with that twin's data source and samples

@@ -95,7 +95,7 @@ class Executor(ModelSource, Protocol):
         store: CheckpointStore,
         checkpoint: Checkpoint | None = None,
     ) -> list[StepResult]:
-        """Build all participants, and return their first steps. May be called again.
+        """Build all participants, and return each one's first `StepResult`. May be repeated.
 
         Args:
             worker_groups: names of the participants; each group shares a process
@@ -137,7 +137,7 @@ class Executor(ModelSource, Protocol):
         ...
 
     def revive(self, name: str, incarnation: int, at: float) -> StepResult:
-        """Restart a participant from its last saved state, and return its first step.
+        """Restart a participant from its last saved state, and return its first `StepResult`.
 
         Args:
             incarnation: the participant's new start number, higher than the previous one

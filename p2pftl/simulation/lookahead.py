@@ -147,7 +147,7 @@ class LookaheadGraph:
             self._updated[node] = None
 
     def recompute(self) -> list[int]:
-        """Apply all updates, and return the participants whose safe time has changed."""
+        """Recompute how far participants may advance, and return those whose limit changed."""
         previous: dict[int, float] = {}
         risen: dict[int, None] = {}
         heap: list[tuple[float, int]] = []
@@ -178,7 +178,7 @@ class LookaheadGraph:
         return min(self._planned_sends[node], self.safe_times[node] + self._reaction_times[node])
 
     def _detach_subtrees(self, risen: dict[int, None], previous: dict[int, float]) -> None:
-        """Invalidate the safe times that depend on an increased earliest send time.
+        """Invalidate the arrival-time bounds that depend on a send time that has increased.
 
         Args:
             risen: participants whose earliest send has risen; those that depend on them are added
@@ -198,7 +198,7 @@ class LookaheadGraph:
             self._children[node] = set()
 
     def _attach(self, node: int, risen: Mapping[int, None]) -> None:
-        """Recompute a node's safe time from the senders that have not been invalidated."""
+        """Recompute a node's earliest message arrival from the senders with valid bounds."""
         safe_time = math.inf
         parent = -1
         for sender, latency in self.senders[node]:
@@ -211,7 +211,7 @@ class LookaheadGraph:
             self._children[parent].add(node)
 
     def _propagate(self, heap: list[tuple[float, int]], previous: dict[int, float]) -> None:
-        """Propagate new send times to the receivers' safe times, using Dijkstra's algorithm.
+        """Propagate new send times to the receivers' arrival bounds, by Dijkstra's algorithm.
 
         Args:
             heap: new earliest sends, as (virtual time, position)
@@ -342,13 +342,13 @@ class SafeTimes:
         return min(from_twins, self._earliest_from_cloud())
 
     def watch(self, name: str, t: float) -> None:
-        """Register `name` to be returned by `pop_passed` once its safe time exceeds `t`."""
+        """Mark `name` as waiting until no new message can reach it at or before time `t`."""
         self._watched[name] = t
         if self._common_bound() <= t:
             self._parked.set(name, t)
 
     def pop_passed(self) -> list[str]:
-        """Apply all updates, and return the watched participants that can now advance.
+        """Recompute the time bounds, and return the waiting participants that can now advance.
 
         They are no longer watched.
         """
@@ -374,7 +374,7 @@ class SafeTimes:
     # ------------------------------------------------------------------ bounds common to many
 
     def _common_bound(self) -> float:
-        """Return an upper bound on the twins' safe times.
+        """Return a common upper bound on the virtual time to which the twins may advance.
 
         In a fully connected network, the bound does not apply to the twin that can send first.
         """

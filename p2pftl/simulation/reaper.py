@@ -57,7 +57,7 @@ class Reaper:
 
     @contextmanager
     def run_module(self, module: str, *arguments: str) -> Iterator[None]:
-        """Schedule `python -m MODULE ARGUMENTS` in case this process is killed in the block.
+        """Have `python -m MODULE ARGUMENTS` run if this process is killed in the `with` block.
 
         The command runs last, after all descendants of this process have been killed.
         """

@@ -195,7 +195,7 @@ class Scheduler:
 
     @property
     def interval_ended(self) -> bool:
-        """Whether a paused run has reached the end of an interval of `pause_every`."""
+        """Whether the paused run has reached its next periodic pause (see `pause_every`)."""
         return self._find_release_time() >= self._interval_end
 
     def end_after(self, rounds: int) -> None:
@@ -312,7 +312,7 @@ class Scheduler:
         return False
 
     def _advance_if_safe(self, name: str, time_limit: float) -> None:
-        """Advance a participant if its next event is safe, or arrange to check again later."""
+        """Advance a participant if no message can precede its next event, else retry later."""
         state = self.participants[name]
         next_event_at = state.next_event_at
         if state.advancing_until is not None or next_event_at == math.inf:

@@ -21,12 +21,12 @@ TrainingOutcome = LocalTrainingResult | TrainingDiverged | None
 
 @dataclass(frozen=True)
 class Start:
-    """First input of a new or restored peer."""
+    """The first event that a twin or the cloud receives after it is created or restored."""
 
 
 @dataclass(frozen=True)
 class Stop:
-    """Input that ends a twin's rounds early."""
+    """An event that tells a twin to stop before its last round."""
 
 
 @dataclass(frozen=True)
@@ -48,7 +48,7 @@ class Deadline:
 
 @dataclass(frozen=True)
 class TrainingEnded:
-    """Reply to `StartTraining`, with the result of `Twin.train`."""
+    """An event that hands the result of local training back to the twin."""
 
     outcome: TrainingOutcome
 
@@ -144,7 +144,7 @@ class Peer(Protocol):
     completed: int
 
     def handle(self, now: float, event: Input) -> list[Output]:
-        """Process one input; `now` never decreases."""
+        """Process one event and return the resulting actions. The time `now` never decreases."""
         ...
 
     def snapshot(self) -> bytes | memoryview:
@@ -160,11 +160,11 @@ class Peer(Protocol):
         ...
 
     def save_checkpoint(self) -> PeerCheckpoint:
-        """Return the complete state, mailbox included; no receipt may be outstanding."""
+        """Return the complete state. Every sent message must already have a delivery receipt."""
         ...
 
     def load_checkpoint(self, saved: PeerCheckpoint) -> None:
-        """Continue exactly where `save_checkpoint` was called, without `Start`.
+        """Restore the exact state from `save_checkpoint`. No `Start` event follows.
 
         Raises:
             CheckpointError: E502 if the state belongs to another model or device

@@ -105,7 +105,7 @@ class RoundState:
 
     @property
     def sends_nothing(self) -> bool:
-        """Whether the messages of this round are empty."""
+        """Whether the twin's messages in this round carry no model parameters."""
         return self.withheld or self.receives_only
 
 
@@ -132,7 +132,7 @@ def number_message(incarnation: int, seq: int) -> int:
 def find_round_partners(
     topology: Topology, settings: ProtocolSettings, name: str, round: int
 ) -> tuple[tuple[str, ...], tuple[str, ...], bool]:
-    """Find the partners of a twin in one round.
+    """Return the twins that a twin exchanges updates with in one round.
 
     In lockstep, an edge that either end chose carries messages both ways. Each end can compute the
     choice of the other, because the draws depend only on seed, round and name. Without lockstep a
@@ -348,7 +348,7 @@ def weight_updates(
 def collect_teachers(
     updates: Iterable[WeightedUpdate], ranges: Ranges, vector: Vector
 ) -> list[Teacher]:
-    """Return the newest model of each sender as a teacher.
+    """Return each sender's newest model as a teacher for knowledge distillation.
 
     Args:
         updates: updates received since the last local training
@@ -373,7 +373,7 @@ def collect_teachers(
 def find_missed_round(
     waiting: Iterable[ReceivedUpdate], current: RoundState, limit: int
 ) -> int | None:
-    """Return the round to skip to if no partner waited for this twin, otherwise None.
+    """Return the round that a late twin should skip to, or None if it need not skip.
 
     This happens when the twin was offline or slow, so that its messages arrived after its partners
     had closed the round. The result is the partners' latest known round, up to `limit`.
@@ -393,7 +393,7 @@ def find_missed_round(
 
 
 def is_edge_active(update: ReceivedUpdate, current: RoundState) -> bool:
-    """Return whether both messages of an edge arrived before the deadline of their receiver.
+    """Return whether two neighbours both received each other's update before their deadlines.
 
     Both ends come to the same result, so the mixing matrix W stays symmetric.
     """

@@ -318,7 +318,7 @@ class Twin:
             self._finish_sharing(t)
 
     def _confirm(self, t: float, receipt: io.Receipt) -> None:
-        """Process a delivery receipt, and move on once the round's messages all have one."""
+        """Process a delivery receipt, and continue once all of the round's receipts are in."""
         receiver = self._unconfirmed.pop(receipt.number, None)
         if receiver is None:
             self.exchange.confirm(receipt)
@@ -508,7 +508,7 @@ class Twin:
             self.best_model = BestModel(event.round, float(value), model.ranges, model.values, peak)
 
     def _is_in_step(self) -> bool:
-        """Return whether the last round merged all partners that do not claim a later round."""
+        """Return whether the last merge included every partner, except any that are ahead."""
         last = self.completed - 1
         waiting = self.mailbox.waiting
         ahead = {update.header.sender for update in waiting if update.header.round > last + 1}
@@ -577,7 +577,7 @@ class Twin:
         return receivers, tuple(filter(self.keys.knows, senders)), directed
 
     def find_round_limit(self, number: int, *, in_step: bool) -> int:
-        """Return the latest round that the twin may join from round `number`."""
+        """Return the latest round to which the twin may safely skip from round `number`."""
         proofs = self.endpoint.signer.proofs
         twins = len(self.settings.everyone)
         limit = find_round_limit(proofs, twins, number, in_step=in_step)

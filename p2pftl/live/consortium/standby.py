@@ -40,7 +40,7 @@ def should_stand_by(admission: Admission, error: P2pftlError) -> bool:
 def stand_by(
     admission: Admission, *, view: RunDisplay, problem: str = "", time_limit: float | None = None
 ) -> RunOutcome:
-    """Forward statuses, member lists and proposals until the site has an experiment to run.
+    """Keep relaying statuses, member lists and proposals until the site's next experiment.
 
     Waiting ends when the operator approves a new experiment, or corrects a clock that made the
     current experiment expire.

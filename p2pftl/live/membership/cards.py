@@ -107,7 +107,7 @@ class Members:
         self.confirm(confirmed)
 
     def confirm(self, confirmed: Collection[str]) -> None:
-        """Set which site cards are confirmed, given their fingerprints."""
+        """Set which members' site cards the operator has confirmed, given their fingerprints."""
         self.confirmed = frozenset(confirmed)
         cards = self.listed.cards
         self.cards = {card.site: card for card in cards if card.fingerprint in self.confirmed}

@@ -152,7 +152,7 @@ class ConsentStore:
             self._write(self._members_file, members.signed)
 
     def load_members(self) -> Members:
-        """Return the saved member list with the confirmations."""
+        """Load the saved member list, marking the sites that the operator has confirmed."""
         signed = self._read_members()
         if signed is None:
             raise _refuse_damaged(self._members_file)

@@ -171,7 +171,7 @@ class Terms(StrictModel):
 
     @property
     def number(self) -> int:
-        """Number of the proposal; 0 for a first federation."""
+        """This experiment's proposal number within its consortium; 0 for the first one."""
         return self.sequel.number if self.sequel else 0
 
 
@@ -185,7 +185,7 @@ class FederationFile:
     scenario: Document
 
     def list_members(self) -> Members:
-        """Return the members in the file, none of them confirmed."""
+        """Return the file's member sites, with none marked as confirmed by the operator."""
         return Members(self.terms.fingerprint, self.terms.organiser, self.members)
 
     def extract(self, folder: Path) -> None:

@@ -61,7 +61,7 @@ def has_meaningful_privacy(scenario: Mapping[str, Any]) -> bool:
 
 
 def describe_privacy(scenario: Mapping[str, Any], site: Site) -> str:
-    """Describe the federation's privacy guarantee and the unit it protects at this site."""
+    """Describe the privacy guarantee at this site, such as "epsilon and delta per patient"."""
     privacy = scenario.get("privacy")
     if not isinstance(privacy, dict):
         return "no differential privacy: model parameters can reveal information about patients"

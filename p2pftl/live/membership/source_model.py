@@ -124,7 +124,7 @@ def read_source_weights(site: Site, source: SourceModel) -> bytes:
 def describe_source(
     site: Site, source: SourceModel, cards: Iterable[Card]
 ) -> list[tuple[str, str]]:
-    """Return the consent form's rows on the source model. Call `read_source_weights` first."""
+    """Return the consent form's rows on the reused model. Call `read_source_weights` first."""
     is_own = _locate_proof(site, source).exists()
     lines = [
         f"starts from the backbone of {source.name} (fingerprint"

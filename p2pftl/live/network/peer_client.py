@@ -200,7 +200,7 @@ class PeerClient:
                 await asyncio.sleep(RETRY_SECONDS)
 
     async def _send(self, message: MessageId) -> bool:
-        """Try each of the receiver's inboxes, and return whether the message needs no retry."""
+        """Send a message directly or through a relay, and return whether no retry is needed."""
         transport_state = self.transport_state
         path = self.outbox.get_path(message)
         card = transport_state.members.find_owner(message.receiver)

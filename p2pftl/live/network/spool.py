@@ -83,7 +83,7 @@ class Spool:
             unfinished.unlink()
 
     def get_path(self, message: MessageId) -> Path:
-        """Return the file of a complete message."""
+        """Return the file path of a completely stored message."""
         return self.folder / (f"{message}@{message.relay}" if message.relay else str(message))
 
     def list_messages(self) -> dict[MessageId, int]:

@@ -123,7 +123,7 @@ class RelayedStatus(StrictModel):
 
 
 class Swap(StrictModel):
-    """Request and reply of `POST /status`.
+    """The message in which two sites exchange the statuses they know (`POST /status`).
 
     Attributes:
         members_version: version of the sender's member list

@@ -31,7 +31,7 @@ _Evidence = tuple[int, dict[tuple[str, str], int]]  # a site's message counts: h
 def find_next_pause_round(
     completed: int, cycle: int, others: Sequence[TwinStatus], has_news: bool
 ) -> int:
-    """Return the round count at which a twin may next pause, or `completed` to pause now.
+    """Return after how many total rounds a twin may pause training; `completed` means now.
 
     Args:
         cycle: number of rounds per cycle
@@ -74,7 +74,7 @@ class CyclePlan(NamedTuple):
 
 @dataclass
 class _Credit:
-    """Tracks the one cycle that a remote site may request without evidence of taking part.
+    """Tracks the one training cycle that a site may request before it is seen to take part.
 
     Attributes:
         evidence: the site's message counts before the request
@@ -105,7 +105,7 @@ class CyclePlanner:
         self._messages: Counter[str] = Counter()  # by site
 
     def note_message(self, sender: str) -> None:
-        """Count an authentic message to this twin."""
+        """Count a verified incoming message as evidence that the sender's site takes part."""
         if card := self._presence.board.members.find_owner(sender):
             self._messages[card.site] += 1
 

@@ -60,7 +60,7 @@ class RunClock:
 
 @dataclass(frozen=True)
 class HostedParticipant:
-    """The host, factory and callbacks that a node needs to run one twin or the cloud.
+    """The process handle, factory and callbacks needed to run one twin or the cloud.
 
     Attributes:
         factory: builds the participant inside its host
@@ -97,7 +97,7 @@ class _Superseded(Exception):
 
 
 class Driver:
-    """Passes timers and messages to a twin's host in time order, and dispatches its outputs.
+    """Feeds timers and messages to a live twin in time order, and dispatches its outputs.
 
     Attributes:
         wake: signal to notify when statuses or members have changed
@@ -205,7 +205,7 @@ class Driver:
                     tasks.create_task(self._train(step.training))
 
     async def _take_input(self) -> tuple[float, io.Input | Arrival]:
-        """Wait for the next due input and return it with its time."""
+        """Wait for the twin's next input, such as a timer, and return it with its time."""
         while True:
             await self._follow_members()
             await self._follow_earlier_starts()

@@ -112,7 +112,7 @@ class Host:
         return function()
 
     def build(self, factory: Callable[[str], Any], folder: Path) -> None:
-        """Read the data and build the peer, which keeps its files in `folder`."""
+        """Load the data and build the twin or the cloud, which keeps its files in `folder`."""
         self.peer: Twin | Cloud = factory(self.name)
         self._outbox = folder / OUTBOX_FOLDER
         self._record = AppendLog(folder / SENT_FOLDER / f"messages-{self.name}.jsonl")
@@ -129,7 +129,7 @@ class Host:
             self._budget.restore(self._ledger.read_steps(), crashes=0)
 
     def poll_for_work(self) -> tuple[bool, str]:
-        """Return whether new data or updates call for a round, and the scanner's state."""
+        """Return (whether new data or updates justify a round, the scanner's lifecycle state)."""
         peer = self.peer
         assert isinstance(peer, Twin)
         # Consider updates for the next cycle, and for later rounds that signatures prove to exist.
@@ -145,7 +145,7 @@ class Host:
         return is_called or not self._has_trained, ""
 
     def begin_round(self, begins_cycle: bool) -> None:
-        """Load the twin's newest studies and charge its training patients in the ledger.
+        """Load the twin's newest studies, and charge its training patients' privacy budgets.
 
         If `begins_cycle` is true, these studies no longer count as a reason to start another cycle.
         """
@@ -187,7 +187,7 @@ class Host:
         self._earlier_steps = peer.privacy.steps if isinstance(peer, Twin) and peer.privacy else 0
 
     def charge_earlier_steps(self, steps: int) -> None:
-        """Charge DP-SGD steps that an earlier status reports but a restored backup lacks."""
+        """Charge the privacy budget for DP-SGD steps that are missing from a restored backup."""
         if isinstance(self.peer, Twin) and (privacy := self.peer.privacy):
             # That status may be one round old.
             missing = max(0, steps + privacy.steps_per_crash - self._earlier_steps)
@@ -304,7 +304,7 @@ class Host:
         digest: str,
         min_patients: int,
     ) -> None:
-        """Write the twin's last and best model; see `run` and `save_final_models`."""
+        """Save the twin's latest and best models to `folder`. See `run` for `files`."""
         frozen = store_frozen_layers(plan, folder)
         cards = {self.name: card}
         save_final_models(plan, [self.name], self, folder, cards, frozen, digest, min_patients)
@@ -375,7 +375,7 @@ class Host:
 
 
 class HostDied(Exception):
-    """The process of a host has ended."""
+    """The process that runs a twin or the cloud has died."""
 
 
 class HostHandle(Protocol):
@@ -395,7 +395,7 @@ class HostHandle(Protocol):
         ...
 
     def replace(self) -> None:
-        """Discard the host and start a new one with no participant loaded."""
+        """Replace the `Host` by a new one in which no twin or cloud is built yet."""
         ...
 
 
@@ -442,7 +442,7 @@ def _limit_waiting(mailbox: Mailbox) -> None:
 
 
 def _explain_waiting(settings: ProtocolSettings) -> str:
-    """Return the reason to show for patients who are still unreleased at the end of a cycle."""
+    """Explain why some patients' statistics are still unshared at the end of a training cycle."""
     secure = settings.secure_aggregation
     who = f"each of {secure.k} sites has" if secure else "it has"
     return f"new, until {who} enough new training patients for a batch"

@@ -15,7 +15,7 @@ RUNNING = ("ready", "training", "waiting", "alone", "idle")
 
 @dataclass(frozen=True)
 class Presence:
-    """The participants of a federation, as one site sees them now."""
+    """One site's current view of which participants are online, running or finished."""
 
     board: StatusBoard
     outline: Outline
@@ -31,7 +31,7 @@ class Presence:
         return self.find_running(("done",))
 
     def find_done(self) -> set[str]:
-        """Return the twins that have finished their rounds, whether or not they are present."""
+        """Return the twins that have finished their rounds, whether online or not."""
         statuses = filter(None, map(self.board.get_status, self.board.members.cards))
         return {n for s in statuses for n, twin in s.twins.items() if twin.state == "done"}
 
@@ -50,7 +50,7 @@ class Presence:
         return by_site
 
     def count_rounds_received_from(self, site: str) -> dict[tuple[str, str], int]:
-        """Count the rounds in which others got messages from `site`, by (receiver, sender)."""
+        """Map each (receiver, sender at `site`) to the number of rounds with a delivery."""
         cards = self.board.members.cards
         statuses = filter(None, map(self.board.get_status, cards.keys() - {site}))
         return {

@@ -23,7 +23,7 @@ UNANSWERED = f"""{ANSWERABLE} AND NOT EXISTS (
 
 
 def get_answer(store: StudyStore, series: sqlite3.Row) -> sqlite3.Row | None:
-    """Return the valid PACS result for the series' current image count, or None."""
+    """Return the database row of a series' up-to-date PACS result, or None if it has none."""
     sql = "SELECT * FROM answers WHERE series = ? AND images = ? AND state != 'void'"
     return next(iter(store.query(sql, series["key"], series["images"])), None)
 

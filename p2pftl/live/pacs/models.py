@@ -68,7 +68,7 @@ class Scores:
 
     @property
     def is_no_worse(self) -> bool:
-        """Whether the new model has a score that the serving model does not beat."""
+        """Whether the new model was scored and is at least as good as any serving model."""
         if self.new is None or self.present is None:
             return self.new is not None
         return self.metric.improvement(self.present, self.new) >= 0
@@ -149,7 +149,7 @@ def explain_promotion_blocker(store: StudyStore, twin: str, hash: str) -> str:
 
 
 def is_at_chance(store: StudyStore, twin: str, hash: str) -> bool:
-    """Return whether a model was measured at or below chance."""
+    """Return whether a model was tested and scored no better than random guessing."""
     row = _get_verdict(store, twin, hash)
     return row is not None and row["verdict"] == "chance"
 
@@ -187,7 +187,7 @@ def pin_model(store: StudyStore, twin: str, prefix: str = "") -> str:
 
 
 def roll_back_model(store: StudyStore, twin: str) -> str:
-    """Pin the latest previously served model that is not at chance, and return its hash.
+    """Pin the last earlier model not found to be as bad as guessing, and return its hash.
 
     Raises:
         UsageError: E613 if there is none, or its files are deleted
@@ -219,7 +219,7 @@ def _get_verdict(store: StudyStore, twin: str, hash: str) -> sqlite3.Row | None:
 def _record_verdict(
     store: StudyStore, twin: str, hash: str, evidence: Evidence, patients: int
 ) -> bool:
-    """Store a model's test against chance, and return whether this took it out of service."""
+    """Record whether a model beats guessing, and return whether it was taken out of service."""
     row = twin, hash, evidence.verdict, evidence.reason, patients
     store.query("REPLACE INTO verdicts VALUES (?, ?, ?, ?, ?)", *row)
     if evidence.verdict != "chance":

@@ -115,7 +115,7 @@ class SiteLink:
         return self._has_news
 
     def load(self) -> bool:
-        """Load the studies that `look` found, and return whether they have changed."""
+        """Load the studies found by the last check of the store; return whether they changed."""
         if frozenset(self._available) == self._loaded:
             return False
         studies = self._read(self._available)

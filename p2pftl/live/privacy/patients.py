@@ -63,7 +63,7 @@ def recognise_patients(
 def find_charges(
     ledger: Transaction, key: bytes, patients: Sequence[Hashable], identities: Sequence[Identity]
 ) -> dict[Hashable, set[str]]:
-    """Return the names of the releases charged to each patient, matched by ID or image.
+    """Map each patient, matched by ID or image, to the releases that used their budget.
 
     Unlike `recognise_patients`, this lookup merges no patients. The result for one patient thus
     does not depend on the other `patients`.

@@ -118,13 +118,13 @@ class TrainingPatients:
 
     @classmethod
     def of_shard(cls, catalogue: Catalogue, shard: Shard) -> TrainingPatients:
-        """Return the patients of a shard's training samples."""
+        """Return the patients in one twin's training split."""
         identities = catalogue.map_identities()
         return cls([s.patient for s in shard.train], [identities[s] for s in shard.train])
 
     @classmethod
     def of_cohort(cls, cohort: Cohort) -> TrainingPatients:
-        """Return the patients of a loaded cohort, which must include identities."""
+        """Return the patients of a loaded dataset, which must include patient identities."""
         if len(cohort.identities) != len(cohort):
             raise ValueError(
                 "the cohort has no identities for its samples; use ParticipantFactory.read_cohorts"
@@ -194,7 +194,7 @@ class TwinLedger(ReleaseLedger):
         return True
 
     def note_waiting(self, reason: str) -> None:
-        """Queue a notice with the number of eligible patients who are not in a batch yet."""
+        """Queue a notice that counts the patients whose statistics are waiting to be shared."""
         self._note_held_back({reason: self._waiting})
 
     def read_batch_epsilon(self) -> float | None:
@@ -333,7 +333,7 @@ class TwinLedger(ReleaseLedger):
     def _find_ineligible(
         self, ledger: Transaction, training: TrainingPatients
     ) -> tuple[set[object], set[object]]:
-        """Return the keys of the patients already released, and of others who lack the budget."""
+        """Return (patients already charged for this release, others who lack the budget)."""
         epsilons = dict(ledger.query("SELECT name, epsilon FROM releases"))
         deltas = dict(ledger.query("SELECT name, delta FROM releases"))
         charges = find_charges(ledger, self._site.secret, training.keys, training.identities)

@@ -186,7 +186,7 @@ class WorkerActor:
         moves: RoutingUpdate,
         checkpoint: Checkpoint | None = None,
     ) -> list[StepResult] | ActorFailure:
-        """Start participants, and return their first steps.
+        """Start the actor's participants, and return the result of each one's first step.
 
         Args:
             run: number of the executor's `start` call. State from earlier calls is dropped.
@@ -268,7 +268,7 @@ class WorkerActor:
     def news(
         self, orders: Iterable[AdvanceOrder], moves: RoutingUpdate | None = None
     ) -> StepReports:
-        """Queue advance requests, then block until there is a report for the driver."""
+        """Queue requests to advance participants, then wait for a report for the driver."""
         self.order(orders, moves)
         self.save_reported_states()
         with self._change:

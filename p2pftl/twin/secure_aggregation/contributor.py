@@ -94,7 +94,7 @@ class Summand(ABC):
 
     @abstractmethod
     def book(self, now: float, state: bytes) -> bool:
-        """Record the input's release and `state` in the ledger. Return False if it is refused."""
+        """Record the input as shared, with `state`, in the privacy ledger; False if refused."""
 
     @abstractmethod
     def summarize(self, total: Values, round: int) -> Vector:
@@ -139,7 +139,7 @@ class Contributor:
             raise MessageError(codes.INVALID_ROSTER if is_known else codes.UNKNOWN_SENDER, problem)
 
     def answer(self, now: float, roster: Roster) -> Words | None:
-        """Return the twin's masked input for a roster, or None if it must not contribute."""
+        """Return the twin's masked input to a secure sum, or None if it must not contribute."""
         twin = self.twin
         state = self.state
         # A repeated request gets the same bytes, which reveals nothing new.
@@ -199,12 +199,12 @@ class Contributor:
         return self.state.open is None and self.twin.get_round().number > self.state.answered
 
     def _list_siblings(self, roster: Roster) -> list[str]:
-        """Return the roster's twins that belong to this twin's site, including this twin."""
+        """Return the secure sum's members that run at this twin's site, including this twin."""
         ring = self.twin.keys.ring
         return [n for n in roster.names if ring.get_site(n) == ring.get_site(self.twin.name)]
 
     def _may_be_covered_by_sibling(self, roster: Roster) -> bool:
-        """Return whether another twin of this site may have released the offered patients.
+        """Return whether another twin at this site may have shared the same patients' data.
 
         This twin then contributes an empty batch, because refusing would waste all members'
         batches.

@@ -10,7 +10,7 @@ from p2pftl.twin.security.keys import KeyRing
 
 
 def merge_roll_calls(calls: Sequence[RollCall]) -> RollCall:
-    """Merge the roll-call replies of several subtrees, keeping the latest unfinished roster."""
+    """Merge the subtrees' reports of which twins can contribute to a secure sum."""
     opened = [call.open for call in calls if call.open]
     latest = max(opened, key=lambda roster: (roster.round, roster), default=None)
     bound = {name for call in calls if latest and call.open == latest for name in call.bound}

@@ -516,7 +516,7 @@ class TreeSum(Exchange[TreeSumState]):
             self._pass_on_subtotal()
 
     def _catch_up(self) -> None:
-        """Skip to a neighbour's later round, unless this twin has replied to the roll call."""
+        """Skip to a neighbour's later round, unless this twin has reported who can contribute."""
         twin = self.twin
         number = self._number
         if self._get_round().attempt.stage != CALLING:
@@ -591,7 +591,7 @@ class TreeSum(Exchange[TreeSumState]):
         }
 
     def _filter_call(self, call: RollCall) -> RollCall:
-        """Remove an unfinished roster from a roll-call reply if it cannot be summed this round.
+        """Drop an unfinished sum from a subtree's report if it cannot complete this round.
 
         The root repeats an open roster under its own signature, so a false roster would make honest
         twins skip rounds or suspect each other. An invalid roster does not prove an attack. Its
@@ -609,7 +609,7 @@ class TreeSum(Exchange[TreeSumState]):
         return replace(call, open=None, bound=())
 
     def _contribute_to_roster(self) -> None:
-        """Get the roster from the parent, or choose it at the root, and mask the twin's input."""
+        """Get the sum's member list (the root chooses it), and mask this twin's input."""
         twin = self.twin
         state = self._get_round()
         attempt = state.attempt

@@ -86,7 +86,7 @@ class MessageSigner:
         return proof.round
 
     def verify_witnesses(self, message: Message) -> None:
-        """Verify and store any new proofs of other twins' rounds that a message carries.
+        """Verify and store the signatures in a message that show which rounds others reached.
 
         Raises:
             MessageError: E423 if a proof is forged or malformed

@@ -25,7 +25,7 @@ _LENGTH_BYTES = 2
 
 @dataclass(frozen=True)
 class RoundProof:
-    """The signature of a message, in a form that others can check without seeing the message.
+    """A twin's signed claim to have reached a round, which any participant can verify.
 
     Attributes:
         digest: SHA-256 of the message's header and witnesses
@@ -43,12 +43,12 @@ class RoundProof:
         return b"p2pftl message" + self.round.to_bytes(8, "big") + self.digest
 
     def to_bytes(self) -> bytes:
-        """Serialise the proof for sending or saving."""
+        """Serialise the signed round number for sending or saving."""
         return _PROOF.pack(self.round, self.digest, self.signature) + self.signer.encode()
 
     @classmethod
     def from_bytes(cls, packed: bytes) -> RoundProof:
-        """Deserialise a proof without verifying its signature.
+        """Deserialise a signed round number without verifying its signature.
 
         Raises:
             MessageError: E423 if it is too short
@@ -59,7 +59,7 @@ class RoundProof:
 
 
 def pack_proofs(proofs: Iterable[RoundProof]) -> bytes:
-    """Serialise a sequence of proofs, each prefixed with its length."""
+    """Serialise several signed round numbers, each prefixed with its length."""
     parts = (proof.to_bytes() for proof in proofs)
     return b"".join(len(part).to_bytes(_LENGTH_BYTES, "big") + part for part in parts)
 
@@ -82,7 +82,7 @@ def unpack_proofs(packed: bytes, max_proofs: int) -> list[RoundProof]:
 
 @dataclass
 class RoundProofs:
-    """A participant's verified proofs of the latest rounds that twins have reached.
+    """The verified signatures that show which rounds the most advanced twins have reached.
 
     Attributes:
         witnesses: number of other twins that must confirm the round that a twin claims
@@ -103,26 +103,26 @@ class RoundProofs:
         return self.leaders[-1].round if len(self.leaders) > self.witnesses else -1
 
     def is_new(self, proof: RoundProof) -> bool:
-        """Return whether `proof` is later than the confirmed round and its signer's last proof."""
+        """Return whether a signed round exceeds both `confirmed` and its signer's known round."""
         return proof.round > self.confirmed and not any(
             known.signer == proof.signer and known.round >= proof.round for known in self.leaders
         )
 
     def add(self, proof: RoundProof) -> None:
-        """Remember a checked proof if it is new."""
+        """Store a twin's verified, signed round number if it is new."""
         if self.is_new(proof):
             others = [known for known in self.leaders if known.signer != proof.signer]
             ranked = sorted([*others, proof], key=lambda known: -known.round)
             self.leaders = ranked[: self.witnesses + 1]
 
     def find_witnesses(self, name: str) -> list[RoundProof]:
-        """Return the proofs of the latest rounds, excluding any signed by `name`."""
+        """Return the highest signed round numbers from twins other than `name`."""
         return [known for known in self.leaders if known.signer != name][: self.witnesses]
 
     def save_state(self) -> list[bytes]:
-        """Return the serialised proofs for a checkpoint."""
+        """Serialise the signed round numbers for a checkpoint."""
         return [proof.to_bytes() for proof in self.leaders]
 
     def restore_state(self, saved: list[bytes]) -> None:
-        """Restore the proofs from a checkpoint."""
+        """Restore the signed round numbers from a checkpoint."""
         self.leaders = [RoundProof.from_bytes(packed) for packed in saved]

@@ -85,7 +85,7 @@ class Worker:
         record_interruptions(store, started)
 
     def work(self, now: float) -> float:
-        """Run one pass of the intake, and return the seconds until the next pass is due.
+        """Process received DICOM files once, and return the seconds until the next pass.
 
         `now` is in POSIX seconds.
 

@@ -33,7 +33,7 @@ SELECT count(*) FROM series WHERE state = 'open' AND study NOT IN (
 
 
 class InboxFeeder(ExitStack):
-    """Connects a pull to the running node's intake, or starts an intake if none is running.
+    """Passes fetched DICOM files to the node's intake service, starting one if none runs.
 
     Attributes:
         store: a connection for the thread of the pull
