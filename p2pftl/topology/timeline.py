@@ -100,14 +100,14 @@ def _check_groups(partition: Partition, topology: Topology, where: str) -> None:
     if not partition.groups or not all(partition.groups):
         raise ScenarioError(
             codes.INVALID_PARTITION,
-            "partition has an empty group",
+            "the network partition has an empty group",
             where=where,
             fix="name at least one twin per group",
         )
     if len(partition.groups) == 1 and not set(topology.names) - set(named):
         raise ScenarioError(
             codes.INVALID_PARTITION,
-            "partition has one group that holds every twin",
+            "the network partition has one group that holds every twin",
             where=where,
             fix="name only one side of the split",
         )
@@ -156,7 +156,7 @@ def _check_departures(incidents: Sequence[Incident], topology: Topology) -> None
         last = max(gone[name] for name in topology.names)
         raise ScenarioError(
             codes.NO_TWIN_LEFT,
-            f"no twin is left from {last:g} s on",
+            f"all twins leave the run, so no twin is left from {last:g} s on",
             where="incidents",
             fix="let at least one twin stay",
         )

@@ -114,7 +114,7 @@ class Endpoint:
         sender = received.sender
         message = received.message
         if sender == self.name or sender not in self.settings.peers or not self.keys.knows(sender):
-            raise MessageError(codes.UNKNOWN_SENDER, "the sender is not a peer")
+            raise MessageError(codes.UNKNOWN_SENDER, "the sender is not a peer in this run")
         if self.settings.encrypt and not message.head.startswith(ENCRYPTED_MAGIC):
             raise MessageError(codes.DECRYPTION_FAILED, "the message is not encrypted, but must be")
         message = self.signer.cipher.open(message, sender)

@@ -29,12 +29,13 @@ def check_claims(
     if header.sender == CLOUD:
         if settings.pace.lockstep and header.last_merged > proofs.highest:
             raise MessageError(
-                codes.INVALID_ROUND, "the cloud names a round that no twin has reached"
+                codes.INVALID_ROUND, "the cloud's reply names a round that no twin has reached"
             )
         return
     if header.closes < header.sent_at or header.degree >= len(settings.everyone):
         raise MessageError(
-            codes.IMPLAUSIBLE_HEADER, "the header has an impossible deadline or number of partners"
+            codes.IMPLAUSIBLE_HEADER,
+            "the message header has an impossible deadline or number of partners",
         )
     if header.round >= settings.rounds:
         # Only the cloud knows this for sure: a twin may have been told to stop early.

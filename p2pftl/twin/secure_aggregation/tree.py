@@ -287,13 +287,14 @@ class TreeSum(Exchange[TreeSumState]):
         status, body = self._wire.read_status(update.payload.raw)
         if status.round > header.round:  # only the header's round is signed and witnessed
             raise MessageError(
-                codes.INVALID_ROUND, "the status claims a later round than the message header"
+                codes.INVALID_ROUND,
+                "the secure-sum status claims a later round than the message header",
             )
         if status.roster:
             self.contributor.check_roster(status.roster)
             if status.roster.round > status.round:
                 raise MessageError(
-                    codes.INVALID_ROSTER, "the secure sum's roster belongs to a future round"
+                    codes.INVALID_ROSTER, "the secure sum's member list belongs to a future round"
                 )
         if header.kind == STATUS:
             return status, None

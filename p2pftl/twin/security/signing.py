@@ -99,7 +99,9 @@ class MessageSigner:
             if proof.signer not in self.twins or not self.keys.is_signed_by(
                 proof.signer, proof.content, proof.signature
             ):
-                raise MessageError(codes.INVALID_ROUND, "the proof of the sender's round is forged")
+                raise MessageError(
+                    codes.INVALID_ROUND, "the signature that confirms the sender's round is forged"
+                )
             self.proofs.add(proof)
 
     def _add_proof(self, proof: RoundProof) -> None:

@@ -233,7 +233,7 @@ def read_message_header(
             codes.WRONG_RECIPIENT, "the message is addressed to another run or receiver"
         )
     if header.sender == expectation.me or header.sender not in expectation.peers:
-        raise MessageError(codes.UNKNOWN_SENDER, "the sender is not a peer")
+        raise MessageError(codes.UNKNOWN_SENDER, "the sender is not a peer in this run")
     if header.kind not in expectation.codecs:
         raise MessageError(codes.INVALID_MESSAGE_HEADER, "the message kind is not used in this run")
     if header.codec != type(expectation.codecs[header.kind]).__name__:
@@ -246,7 +246,7 @@ def read_message_header(
     if not (header.withheld and header.kind != "answer" and is_empty):
         _check_ranges(header.ranges, expectation.layout.size)
     if (payload_hash or hashlib.sha256(payload).digest()) != header.sha256:
-        raise MessageError(codes.HASH_MISMATCH, "payload does not match its hash")
+        raise MessageError(codes.HASH_MISMATCH, "the message's payload does not match its hash")
     return header
 
 
@@ -292,27 +292,31 @@ def _unpack_header(body: bytes) -> Mapping[str, Any]:
     except MessageError:
         raise
     except Exception as error:
-        raise MessageError(codes.INVALID_MESSAGE_HEADER, "header is not valid msgpack") from error
+        raise MessageError(
+            codes.INVALID_MESSAGE_HEADER, "message header is not valid msgpack"
+        ) from error
     if not isinstance(content, dict):
-        raise MessageError(codes.INVALID_MESSAGE_HEADER, "header is not a map")
+        raise MessageError(codes.INVALID_MESSAGE_HEADER, "message header is not a map")
     return content
 
 
 def _reject_duplicate_keys(pairs: list[tuple[str, object]]) -> dict[str, object]:
     content = dict(pairs)
     if len(content) != len(pairs):
-        raise MessageError(codes.INVALID_MESSAGE_HEADER, "duplicate key in the header")
+        raise MessageError(codes.INVALID_MESSAGE_HEADER, "duplicate key in the message header")
     return content
 
 
 def _build_message_header(content: Mapping[str, Any]) -> MessageHeader:
     if content.keys() != _HEADER_TYPES.keys():
-        raise MessageError(codes.INVALID_MESSAGE_HEADER, "unknown or missing key in the header")
+        raise MessageError(
+            codes.INVALID_MESSAGE_HEADER, "unknown or missing key in the message header"
+        )
     for name, kind in _HEADER_TYPES.items():
         value = content[name]
         if type(value) is not kind or (kind is float and not _is_plausible_number(name, value)):
             raise MessageError(
-                codes.INVALID_MESSAGE_HEADER, f"header key {name} has an impossible value"
+                codes.INVALID_MESSAGE_HEADER, f"message header key {name} has an impossible value"
             )
     device_status = _parse_device_status(content["device_status"])
     header = MessageHeader(**{**content, "device_status": device_status})
@@ -334,7 +338,7 @@ def _parse_device_status(values: tuple[Any, ...]) -> DeviceStatus:
     """
     if len(values) != 4:
         raise MessageError(
-            codes.INVALID_MESSAGE_HEADER, "header key device_status has an impossible value"
+            codes.INVALID_MESSAGE_HEADER, "message header key device_status has an impossible value"
         )
     fingerprint, quality, lifecycle, kernel_group = values
     valid_fingerprint = (
@@ -353,7 +357,7 @@ def _parse_device_status(values: tuple[Any, ...]) -> DeviceStatus:
     )
     if not (valid_fingerprint and valid_quality and valid_lifecycle and valid_kernel_group):
         raise MessageError(
-            codes.INVALID_MESSAGE_HEADER, "header key device_status has an impossible value"
+            codes.INVALID_MESSAGE_HEADER, "message header key device_status has an impossible value"
         )
     return DeviceStatus(fingerprint, quality, lifecycle, kernel_group)
 
@@ -368,11 +372,12 @@ def _check_ranges(ranges: Ranges, size: int) -> None:
         if not (
             isinstance(pair, tuple) and len(pair) == 2 and all(type(edge) is int for edge in pair)
         ):
-            raise MessageError(codes.MODEL_MISMATCH, "tensor ranges are malformed")
+            raise MessageError(codes.MODEL_MISMATCH, "the message's tensor ranges are malformed")
         start, stop = pair
         if not previous_stop <= start < stop <= size:
             raise MessageError(
-                codes.MODEL_MISMATCH, "tensor ranges overlap or exceed the model's size"
+                codes.MODEL_MISMATCH,
+                "the message's tensor ranges overlap or exceed the model's size",
             )
         previous_stop = stop
     if count_elements(ranges) == 0:

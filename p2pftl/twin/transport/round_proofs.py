@@ -54,7 +54,9 @@ class RoundProof:
             MessageError: E423 if it is too short
         """
         if len(packed) <= _PROOF.size:
-            raise MessageError(codes.INVALID_ROUND, "the proof of the sender's round is malformed")
+            raise MessageError(
+                codes.INVALID_ROUND, "the signature that confirms the sender's round is malformed"
+            )
         return cls(packed[_PROOF.size :].decode(errors="replace"), *_PROOF.unpack_from(packed))
 
 
@@ -74,7 +76,9 @@ def unpack_proofs(packed: bytes, max_proofs: int) -> list[RoundProof]:
     while packed:
         end = _LENGTH_BYTES + int.from_bytes(packed[:_LENGTH_BYTES], "big")
         if end > len(packed) or len(proofs) == max_proofs:
-            raise MessageError(codes.INVALID_ROUND, "the proof of the sender's round is malformed")
+            raise MessageError(
+                codes.INVALID_ROUND, "the signature that confirms the sender's round is malformed"
+            )
         proofs.append(RoundProof.from_bytes(packed[_LENGTH_BYTES:end]))
         packed = packed[end:]
     return proofs

@@ -130,7 +130,9 @@ class Outbox:
         elif status in _STORED:
             self._finish(uid, "sent")
         else:
-            raise self._link.make_error(f"cannot store now (status 0x{status:04X})")
+            raise self._link.make_error(
+                f"cannot store the result at the moment (status 0x{status:04X})"
+            )
         if self._is_down:
             self._say(f"{self._link.name} takes answers again", "good")
         self._is_down = False

@@ -134,7 +134,9 @@ def check_destination(settings: PacsSettings) -> str:
         kinds = [kind for kind, uid in ANSWER_CLASSES.items() if uid in accepted]
         if not kinds:
             fix = "let the PACS store Comprehensive SR and Segmentation objects"
-            raise link.make_error("accepts neither SR nor SEG", fix)
+            raise link.make_error(
+                "accepts neither SR nor SEG (DICOM reports and segmentations)", fix
+            )
         if VERIFICATION not in accepted or association.send_c_echo().get("Status") != 0:
             raise link.make_error("does not reply to C-ECHO", "allow C-ECHO for this node")
     return f"{link.name} replies to C-ECHO, and accepts {' and '.join(kinds)}"
