@@ -100,7 +100,7 @@ class Metric:
         return self.has_fallen(value, reference, STANDARD_ERRORS * error)
 
     def replaces_best(self, value: float | None, peak: float | None, images: int) -> bool:
-        """Check whether a later model with the validation score `value` becomes the best one.
+        """Return whether a newer model with validation score `value` replaces the best model.
 
         It does unless it is significantly worse than `peak`, the best score so far: on a few
         images, an untrained model reaches the best score by chance.
@@ -158,7 +158,7 @@ class MetricSet:
 
     @property
     def headline(self) -> tuple[Metric, ...]:
-        """The leading metric and the two that are shown beside it."""
+        """The task's main metric, and up to two more that are displayed next to it."""
         return self.leading, *self.metrics[1:HEADLINE_SIZE]
 
     @property

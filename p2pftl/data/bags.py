@@ -112,29 +112,29 @@ class Bags:
 
     @cached_property
     def rows(self) -> list[Rows]:
-        """The row indices of the images in each bag."""
+        """The image indices of each bag (a group of images with one label)."""
         return group_rows(self.keys.tolist())
 
     @cached_property
     def first_rows(self) -> Rows:
-        """The row index of the first image of each bag, [bags]."""
+        """The index of the first image of each bag (a group of images with one label)."""
         return np.array([rows[0] for rows in self.rows], np.int64)
 
     @cached_property
     def numbers(self) -> Rows:
-        """The position of each image's bag among all bags, [N]."""
+        """For each image, the index of its bag (a group of images with one label), [N]."""
         numbers = np.zeros(len(self.keys), np.int64)
         for number, rows in enumerate(self.rows):
             numbers[rows] = number
         return numbers
 
     def select(self, rows: Rows) -> Bags:
-        """Return the bags restricted to the images in `rows`."""
+        """Return a copy of this grouping that has only the images at the indices `rows`."""
         is_key = None if self.is_key is None else self.is_key[rows]
         return replace(self, keys=self.keys[rows], series=self.series[rows], is_key=is_key)
 
     def find_key_rows(self, scores: Floats) -> list[Rows]:
-        """Return the rows of each bag's top-ranked slices, by descending `scores` [N]."""
+        """Return the indices of the highest-scoring slices in each labelled group of images."""
         # Rank NaN highest, so that an invalid prediction propagates to the bag's prediction.
         scores = np.where(np.isnan(scores), np.inf, scores)
         found = []

@@ -210,7 +210,7 @@ class Cohort:
 
     @property
     def case_rows(self) -> npt.NDArray[np.int64]:
-        """The rows whose labels are scored: one per bag of images, or all rows without bags."""
+        """The index of one image per labelled case, such as a series or a single image."""
         return np.arange(len(self)) if self.bags is None else self.bags.first_rows
 
     def select(self, rows: Sequence[int] | npt.NDArray[np.int64]) -> Self:
@@ -232,7 +232,7 @@ class Cohort:
         return None if self.covariates is None else self.covariates[rows]
 
     def find_key_slices(self) -> npt.NDArray[np.bool_]:
-        """Return a mask [N] of the images that represent their bags in class statistics.
+        """Return a mask [N] of the slices that are used to compute the class statistics.
 
         By default all images do.
         """

@@ -82,7 +82,7 @@ def make_not_a_slice_error(kind: str, where: str) -> NotASliceError:
 
 
 def unwrap(result: _Result | DataError) -> _Result:
-    """Return a result of `DecodeCache.index`, or raise it if it is an error."""
+    """Return `result` unchanged, or raise it if it is a DataError."""
     if isinstance(result, DataError):
         raise result
     return result
@@ -115,7 +115,7 @@ class Notes:
     findings: list[DataWarning] = field(default_factory=list)
 
     def leave_out(self, unit: Unit, error: DataError, count: int = 1) -> None:
-        """Record items as skipped because of an error, or raise it if `broken` is "refuse".
+        """Record unusable data as skipped, or raise `error` under the setting `broken: refuse`.
 
         A NotASliceError is never raised.
         """

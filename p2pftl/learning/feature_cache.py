@@ -85,7 +85,7 @@ class CachedFeatures:
         self._initial = (head, self._hash_frozen_values(head)) if self._folder else None
 
     def freeze(self, groups: int) -> FrozenLayers:
-        """Return up to `groups` leading layer groups as a cached feature extractor.
+        """Return a caching feature extractor made of at most the first `groups` layer groups.
 
         Fewer groups are used if the network cannot be cut at that point. They must stay in
         evaluation mode and unchanged while the result is in use.
@@ -96,11 +96,11 @@ class CachedFeatures:
 
     @property
     def is_enabled(self) -> bool:
-        """Whether the settings allow anything to be stored."""
+        """Whether features may be cached, in memory or on disk."""
         return bool(self.memory.budget or self._folder)
 
     def list_keys(self, view: View) -> list[bytes]:
-        """Return the hash of each image in a view, cached for the lifetime of the cohort."""
+        """Return the cache key (a pixel hash) of each image in `view`."""
         key = id(view.cohort), view.name
         if key not in self._image_keys:
             rows = np.arange(len(view.cohort))
@@ -212,7 +212,7 @@ class FrozenLayers:
         return attach_covariates(features, covariates)
 
     def prefetch(self, view: View) -> None:
-        """Cache the features of a whole view if they fit, so that few batches are padded."""
+        """Cache the features of all images in `view` in advance, if they fit in memory."""
         if not (self.depth and self.cache.is_enabled and len(view.cohort)):
             return
         shape = (1, *view.cohort.pixels.shape[1:])

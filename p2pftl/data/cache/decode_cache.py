@@ -146,7 +146,7 @@ class DecodeCache:
     def index(
         self, decoder: Decoder[Item, Facts], items: Sequence[Item]
     ) -> list[Facts | DataError]:
-        """Return the metadata or the error of each item, decoding and caching new items.
+        """Decode and cache any new files, and return each item's metadata or decoding error.
 
         Cache entries of files that no longer exist are deleted, so pass all items of a decoder in
         one call.

@@ -41,7 +41,7 @@ class CacheItem:
 
 
 def list_cache(folder: str = "") -> list[CacheItem]:
-    """List one item per decoded data set, and one per other non-empty cache section.
+    """List the cache's contents: one item per decoded data set or other kind of cached data.
 
     Args:
         folder: cache folder, or "" for the default from `get_cache_folder`

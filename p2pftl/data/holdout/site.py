@@ -195,7 +195,7 @@ def split_site(
 def split_site_independently(
     catalogue: Catalogue, key: bytes, test: float, validation: float, earlier: Mapping[str, str]
 ) -> tuple[Shard, dict[str, str]]:
-    """Split the samples of one site so that no patient moves another into or out of training.
+    """Split a site's data into train, val and test, assigning each patient independently.
 
     Differential privacy requires this independence. The split is therefore not stratified, and
     the validation and test sets of a small site can be empty. Held-out patients are in no release,
@@ -333,11 +333,11 @@ def _fill_parts(groups: Sequence[_Group], needs_test: bool, needs_validation: bo
     ordered = sorted(groups, key=lambda group: group.draw)
 
     def count_spare(parts: Collection[str]) -> int:
-        """Return by how many images `parts` exceed the minimum needed for training."""
+        """Return how many more images the splits `parts` hold than training needs."""
         return sum(len(g.rows) for g in ordered if g.part in parts) - MIN_TRAINING_IMAGES
 
     def release(part: str, others: Collection[str]) -> None:
-        """Move groups from `part` to training while `others` have too few images."""
+        """Move patients from the split `part` to training until `others` have enough images."""
         spare = count_spare(others)
         for group in reversed(ordered):
             if spare < 0 and group.part == part and (group.is_new or part == "val"):
@@ -345,7 +345,7 @@ def _fill_parts(groups: Sequence[_Group], needs_test: bool, needs_validation: bo
                 spare += len(group.rows)
 
     def hold_out_one(part: str, others: Collection[str]) -> None:
-        """Move one new group from `others` to `part`, if `part` is empty."""
+        """If the split `part` is empty, move a new patient group into it from `others`."""
         spare = count_spare(others)
         free = [g for g in ordered if g.is_new and g.part in others and len(g.rows) <= spare]
         if free and all(group.part != part for group in ordered):

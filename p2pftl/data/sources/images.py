@@ -351,7 +351,7 @@ def _make_item(row: ManifestRow, image: ImageFacts, patient: str, name: str) -> 
 
 
 def _find_lines(items: Sequence[ListedItem], manifest: Manifest) -> list[str]:
-    """Return the manifest line of each image, or that of its nearest listed folder."""
+    """Return the manifest line that lists each image, directly or through a parent folder."""
     lines = {row.file: row.where for row in manifest.rows}
     return [next(filter(None, map(lines.get, (i.file, *i.file.parents)))) for i in items]
 

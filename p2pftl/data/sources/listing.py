@@ -237,7 +237,7 @@ def build_catalogue(
 
 
 def explain_missing_patients(advice: str) -> DataWarning:
-    """Return the warning that patients are unknown, so single images are split."""
+    """Return a warning that the data are split by image, because patient ids are missing."""
     return DataWarning(
         codes.PATIENT_IDENTITY,
         "no patients are named, so single images are split; if a patient has several images,"

@@ -37,7 +37,7 @@ _DUMMY_DATE = "19000101"
 
 @dataclass(frozen=True)
 class Drawing:
-    """A region of an RTSTRUCT, or a segment of a SEG.
+    """One annotated structure in a DICOM mask file: an RTSTRUCT region or a SEG segment.
 
     Attributes:
         key: identifier shared by drawings that replace each other
@@ -85,7 +85,7 @@ class MaskChoice:
         self._by_people: frozenset[str] | None = None  # manual structures, set after the first pass
 
     def order_files(self, places: Mapping[Path, int]) -> Iterator[Path]:
-        """Yield the mask files newest first, and a second time if automatic masks are used.
+        """Yield the mask files newest first, repeating the pass if automatic masks are allowed.
 
         Args:
             places: position of each file in the user's list. If creation times are equal, the later
@@ -106,7 +106,7 @@ class MaskChoice:
             self._ages = {}
 
     def admit(self, drawing: Drawing) -> list[str]:
-        """Return the structures that a region or segment is used for, and count rejections."""
+        """Return the names of the structures for which this annotation is used as a mask."""
         found = self._found
         is_automatic_pass = self._by_people is not None
         structures = found.match(drawing.name)

@@ -42,7 +42,7 @@ class FoundStructures:
     def count(
         self, outcome: VoxelOutcome, structures: Iterable[str], number: SupportsInt = 1
     ) -> None:
-        """Add `number` to each structure's count for the given outcome."""
+        """Count `number` voxels, contours or masks of each structure as kept, changed or lost."""
         if not number:
             return
         for name in structures:

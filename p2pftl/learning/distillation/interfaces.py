@@ -149,14 +149,14 @@ class NoDistillation:
 
 
 def draw_teacher(student: Student, teachers: Sequence[Teacher]) -> Teacher:
-    """Return one of the teachers at random."""
+    """Choose one of the received models at random as the teacher for distillation."""
     seed, twin, round = student.key
     # The stream name "tutor" seeds the generator. Renaming it would change the trained models.
     return teachers[int(make_generator(seed, "tutor", twin, round).integers(len(teachers)))]
 
 
 def count_equal_groups(layout: ParameterLayout, frozen: int, vectors: Sequence[Vector]) -> int:
-    """Return how many of the first `frozen` layer groups are equal bit for bit in all `vectors`."""
+    """Count the leading frozen layer groups that are identical in all the given models."""
     first, *others = vectors
     for group in range(frozen):
         for start, stop in layout.ranges(layout.names_in_groups(group, group)):

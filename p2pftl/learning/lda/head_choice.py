@@ -88,14 +88,14 @@ class EmbeddedImages:
             }
 
     def compute_logits(self, head: LinearHead | None) -> Floats:
-        """Return the logits of each image or bag, [cases, classes]; all 0 without a head."""
+        """Return the logits [cases, classes] of `head`, or zeros if `head` is None."""
         logits = np.zeros((len(self.labels), self.classes))
         with np.errstate(all="ignore"):
             logits = self.embeddings @ head[0].T + head[1] if head else logits
         return self.bags.pool(logits) if self.bags else logits
 
     def select_cases(self, values: Labels) -> Labels:
-        """Reduce per-image `values` [N] to one value per bag. Without bags, they are unchanged."""
+        """Reduce per-image `values` [N] to one value per labelled case, such as a series."""
         return values[self.bags.first_rows] if self.bags else values
 
     def estimate_aurocs(

@@ -77,7 +77,7 @@ def fit_key_slice_head(
 
 
 def measure_offsets(logits: Floats, labels: Rows, bags: Bags) -> tuple[float, ...]:
-    """Return per-class logit offsets that adapt a slice-level LDA head to whole bags.
+    """Return per-class logit offsets that adapt a slice-level head to whole series or studies.
 
     The head's boundary lies midway between the key slices of positive bags and all slices of
     negative bags. But a negative bag is also predicted from its key slices, which score higher than

@@ -49,7 +49,7 @@ RIDGE_PER_NOISE = 3.0  # times half the largest eigenvalue of the noise in the p
 
 
 def get_release_shapes(classes: int, axes: int) -> tuple[tuple[int, ...], ...]:
-    """Return the shapes of a release's class sums, outer products, counts and noise variance."""
+    """Return the shapes of the noisy statistics: sums, outer products, counts, noise variance."""
     return *get_statistics_shapes(classes, axes), (1,)
 
 
@@ -99,12 +99,12 @@ def make_release(clipped: Floats, noise: float, generator: np.random.Generator |
 
 
 def unpack_release(total: Floats, classes: int, axes: int) -> Moments:
-    """Return the class sums, outer products and counts in a sum of releases, unscaled."""
+    """Split summed noisy statistics into unscaled class sums, outer products and counts."""
     return unpack_statistics(total[:-1] / _compute_scales(classes, axes), classes)
 
 
 def fit_shared_head(total: Floats, classes: int, axes: int) -> LinearHead:
-    """Fit an LDA head with equal priors to a sum of noisy releases.
+    """Fit an LDA head with equal priors to the sum of the twins' noisy class statistics.
 
     The head takes projected unit vectors as input. It uses the total scatter, which noise disturbs
     less than the scatter within classes. Negative eigenvalues are set to 0, and a ridge that grows
@@ -177,7 +177,7 @@ def blend_heads(
 
 
 def _compute_scales(classes: int, axes: int) -> Floats:
-    """Return the factor by which each element of the statistics is scaled in a release.
+    """Return the factor that scales each element of the statistics before noise is added.
 
     An off-diagonal element counts twice, because it stands for two entries of a symmetric matrix.
     """

@@ -116,7 +116,7 @@ class FlatModule:
         return self.forward_from(inputs, 0)
 
     def nearest_cut(self, depth: int) -> int:
-        """Return the largest number of layer groups up to `depth` that `forward_until` can run."""
+        """Return the greatest depth, up to `depth`, at which the forward pass can be split."""
         if isinstance(self.module, GroupedNetwork):
             return self.module.nearest_cut(depth)
         return depth if self.tail is not None and depth == self.layout.depth - 1 else 0
@@ -246,7 +246,7 @@ class FlatModule:
         return self._numbers if self.device.type == "cpu" else self.flat.cpu().numpy()
 
     def named_views(self, flat: Tensor, depth: int = 0) -> dict[str, Tensor]:
-        """Return named views into `flat` for the tensors from layer group `depth` onwards.
+        """Split a flat vector into named tensor views, for layer group `depth` and later ones.
 
         Args:
             flat: flat tensor that holds exactly the elements of these groups

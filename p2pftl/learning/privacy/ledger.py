@@ -22,7 +22,7 @@ RowMask = npt.NDArray[np.bool_]
 
 
 class ReleaseLedger(ABC):
-    """Records which patients one twin has included in its releases to one federation.
+    """A privacy ledger of the patients whose statistics a twin has shared with a federation.
 
     Every write is durable when the method returns, so a release is recorded before it is sent. The
     ledger also stores an opaque `state` for the twin, such as noisy values that the twin may have
@@ -31,15 +31,15 @@ class ReleaseLedger(ABC):
 
     @abstractmethod
     def find_unreleased(self, cohort: Cohort) -> RowMask:
-        """Return a mask of the images of unreleased patients who have privacy budget left."""
+        """Return an image mask of the patients with unshared statistics and privacy budget left."""
 
     @abstractmethod
     def find_released(self, cohort: Cohort) -> RowMask:
-        """Return a mask of the images of patients already released to this federation."""
+        """Return an image mask of the patients whose statistics this federation has been sent."""
 
     @abstractmethod
     def book(self, cohort: Cohort, rows: RowMask, state: bytes) -> bool:
-        """Atomically charge the patients of `rows` for one release, and store `state`.
+        """Atomically spend privacy budget for the patients of `rows`, and save `state`.
 
         Returns:
             False, with nothing written, if one of the patients can no longer be released. This
@@ -56,7 +56,7 @@ class ReleaseLedger(ABC):
 
     @abstractmethod
     def select_exact(self, cohort: Cohort, allowed: RowMask, min_patients: int) -> RowMask:
-        """Select and record the `allowed` images that may enter statistics without noise.
+        """Choose and record the `allowed` images whose noise-free statistics may be shared.
 
         See `select_groups`. With `min_patients` 1 these are all key slices that are allowed.
         """

@@ -60,7 +60,7 @@ PatientGroup = tuple[ReleasedPatient, ...]
 
 @dataclass(frozen=True)
 class Selection:
-    """The images selected for a release, the updated patient groups, and exclusion counts.
+    """The images whose statistics may be shared, and counts of the patients left out.
 
     Attributes:
         groups: the partition, which must be stored before the statistics are sent
@@ -80,7 +80,7 @@ class Selection:
 def select_groups(
     groups: Sequence[PatientGroup], offered: Sequence[OfferedImage], min_patients: int
 ) -> Selection:
-    """Update the patient groups, and select the images of all groups that are complete.
+    """Group patients for anonymity, and select the images of groups with no withdrawn patient.
 
     A patient counts as withdrawn while one of the images first released is missing or relabelled.
     The same offer gives the same selection again.

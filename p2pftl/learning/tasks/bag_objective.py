@@ -69,7 +69,7 @@ class BagObjective(NetworkObjective):
         return outputs.double().numpy()[np.concatenate(bags).argsort()]
 
     def make_batch(self, rows: RowIndices, step: int) -> Batch:
-        """Return a batch of key slices from the bags that contain `rows`.
+        """Build a batch from the top-scoring slices of the cases that the images `rows` are in.
 
         An extra target column marks the slices to pool together.
         """

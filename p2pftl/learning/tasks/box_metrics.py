@@ -67,7 +67,7 @@ class Matches:
 
 
 def compute_detection_metrics(detections: Detections, truth: BoxCohort) -> dict[str, float | None]:
-    """Return the mAP values and the sensitivity, which are all None without any findings."""
+    """Return the mAP values and the sensitivity. All are None if no box is annotated."""
     if not any(map(len, truth.kinds)):
         return dict.fromkeys((*PRECISION_IOUS, "map", "sensitivity"))
     matches = match_detections(detections, truth)

@@ -261,7 +261,7 @@ class NetworkLearner(Learner):
         return self.layout.flatten(tensors | {head + k: own[k].astype(np.float32) for k in own})
 
     def count_frozen(self, round: int) -> int:
-        """Return the number of layer groups at the input whose output is worth caching."""
+        """Count the leading frozen layer groups, or return 0 if caching them would not help."""
         trained = self.training_plan(round).phase.trained
         return count_frozen_groups(self.layout, trained) if self.policy.repeats_inputs else 0
 

@@ -51,7 +51,7 @@ def draw_probes(policy: TaskPolicy, data: DataShape) -> Tensor:
 def record_probe_predictions(
     policy: TaskPolicy, data: DataShape, task: Task, vector: Vector
 ) -> ScoredPredictions | None:
-    """Return a twin's predictions for the probe images. This runs in the twin's process.
+    """Return a twin's predictions for fixed synthetic images. Runs in the twin's process.
 
     Args:
         task: the learner of the twin; its method `compute_outputs` is called
@@ -81,7 +81,7 @@ def record_probe_predictions(
 def measure_difference(
     policy: TaskPolicy, data: DataShape, recorded: ScoredPredictions, outputs: Sequence[Tensor]
 ) -> float:
-    """Return how much the outputs for the probe images differ from the recorded ones.
+    """Return how much the outputs for the synthetic test images differ from the recorded ones.
 
     Args:
         recorded: from `record_probe_predictions`

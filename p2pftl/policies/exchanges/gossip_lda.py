@@ -328,7 +328,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
         return header.kind in KINDS
 
     def _announce(self, now: float) -> None:
-        """Send this twin's inventory to its partners."""
+        """Tell this twin's partners which statistics records it holds, and in which versions."""
         current = self.twin.current_round
         number = current.number if current else max(0, self.twin.completed - 1)
         inventory = self.store.pack_inventory()
@@ -337,7 +337,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
             self.twin.send_message(now, receiver, "inventory", inventory)
 
     def _request_missing(self, now: float, peer: str, offered: Mapping[Key, Stamp]) -> None:
-        """Request the records in a peer's inventory that this twin lacks."""
+        """Ask a peer for the statistics records that it offers and this twin lacks."""
         self._expire_requests(now)
         wanted = [
             key
@@ -407,7 +407,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
         self._publish(now, STATISTICS, EMPTY_VECTOR if is_silent else own)
 
     def _publish_calibration(self, now: float) -> bool:
-        """Publish a calibration record if the last is outdated, and return whether it was."""
+        """Publish the twin's calibration losses if they are outdated. Return True if published."""
         twin = self.twin
         basis = self._hash_statistics()
         if self._is_calibrated(twin.name, basis):

@@ -26,7 +26,7 @@ from p2pftl.twin.twin import Twin
 
 
 class StatisticsSummand(Summand):
-    """Secure-sum input: the class statistics of a twin's patients not yet released."""
+    """A twin's input to secure aggregation: the class statistics it has not shared yet."""
 
     is_cumulative: ClassVar[bool] = True
 
@@ -79,7 +79,7 @@ class StatisticsSummand(Summand):
 
 
 def find_batch(twin: Twin) -> RowMask:
-    """Return a mask of the training images that a twin may release now."""
+    """Return a mask of the training images whose statistics a twin may share now."""
     learner = cast(LdaLearner, twin.task)
     cohort = learner.base.cohort("train", twin.get_data())
     if twin.get_round().sends_nothing or not len(cohort):
@@ -91,7 +91,7 @@ def find_batch(twin: Twin) -> RowMask:
 
 
 def find_released_part(twin: Twin, total: Vector, *, is_member: bool) -> Contribution | None:
-    """Return a twin's contribution to the sum of all releases, or None if it is unknown."""
+    """Return which of a twin's images are in the summed statistics, or None if that is unknown."""
     learner = cast(LdaLearner, twin.task)
     cohort = learner.base.cohort("train", twin.get_data())
     # The twin may have selected different key slices since its release.
@@ -109,7 +109,7 @@ def compute_batch(twin: Twin, rows: RowMask, noise_share: float) -> Values:
 
 
 def record_release(twin: Twin, now: float, rows: RowMask, state: bytes) -> bool:
-    """Record a release of the images `rows` in the ledger, and report its privacy cost.
+    """Record in the privacy ledger that statistics of `rows` are shared, and report the cost.
 
     Returns:
         False if the ledger refuses the release.
@@ -134,7 +134,7 @@ def record_release(twin: Twin, now: float, rows: RowMask, state: bytes) -> bool:
 
 
 def adopt_total(twin: Twin, total: Vector | None) -> tuple[str, float]:
-    """Install the head fitted to all releases. Return their hash and the temperature."""
+    """Fit the twin's head to the summed statistics; return their hash and softmax temperature."""
     learner = cast(LdaLearner, twin.task)
     number = twin.get_round().number
     vector, temperature = learner.apply_total(twin.vector, number, twin.get_data(), total)

@@ -18,7 +18,7 @@ HeadRule = Literal["best", "shared"]
 def adopt_best_head(
     twin: Twin, now: float, rule: HeadRule, find_contribution: Callable[[], Contribution | None]
 ) -> None:
-    """Choose and install the twin's final head if the current round ends a cycle.
+    """Give the twin the shared, local or blended head, if this round ends a training cycle.
 
     Args:
         find_contribution: returns the twin's contribution to the merged statistics, or None if it

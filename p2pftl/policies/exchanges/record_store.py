@@ -100,7 +100,7 @@ class RecordStore:
         return self.add(self.read(np.frombuffer(packed, np.uint8)))
 
     def read(self, packed: Bytes) -> StatisticsRecord:
-        """Parse and verify a payload that holds a record or a proof of conflicting records.
+        """Parse and verify a statistics record, or evidence that a twin signed conflicting ones.
 
         Raises:
             MessageError: E405 if the origin is not a member, E414 if the payload is malformed, E419
@@ -167,7 +167,7 @@ class RecordStore:
         return self.records[key].stamp if key in self.records else NO_STAMP
 
     def select(self, part: int) -> dict[str, StatisticsRecord]:
-        """Return each twin's record of the given part, sorted by the twin's name.
+        """Return each twin's record of the type `part`, such as calibration, in name order.
 
         For a twin that signed conflicting records, only the proof of the conflict is available.
         """
@@ -188,7 +188,7 @@ class RecordStore:
         }
 
     def pack_inventory(self, keys: Sequence[Key] | None = None) -> Bytes:
-        """Serialise the versions of all stored records, or a request for the records `keys`."""
+        """Serialise the list of stored record versions, or a request for the records `keys`."""
         marked = None if keys is None else dict.fromkeys(keys, _WANTED)
         stamps = (
             self.get_stamp(key) if marked is None else marked.get(key, NO_STAMP)
@@ -197,7 +197,7 @@ class RecordStore:
         return np.frombuffer(b"".join(_STAMP.pack(*stamp) for stamp in stamps), np.uint8)
 
     def read_inventory(self, packed: Bytes) -> dict[Key, Stamp]:
-        """Parse an inventory or a request into the version and hash of each listed record.
+        """Parse a peer's list of offered or requested records into their versions and hashes.
 
         Raises:
             MessageError: E414 if the payload has the wrong size

@@ -448,7 +448,7 @@ class TreeExchange(Exchange[TreeExchangeState]):
         self._drop_missing()
 
     def _choose_wave(self) -> None:
-        """Join the best tree that a neighbour offers, or become a root if none is more central."""
+        """Join the best spanning tree on offer, or start one if no neighbour is more central."""
         sweep = self._get_sweep()
         ranks = self._ranks
         names = self.twin.settings.everyone
@@ -503,7 +503,7 @@ class TreeExchange(Exchange[TreeExchangeState]):
     # ------------------------------------------------------------------ the mean
 
     def _has_my_mean(self, status: TreeStatus) -> bool:
-        """Return whether a status refers to a tree that this twin joined in the current round."""
+        """Return whether a neighbour reports a spanning tree that this twin joined this round."""
         return status.round == self._round and status.wave in self._get_sweep().joined
 
     def _choose_source(self) -> None:

@@ -119,7 +119,7 @@ LabelledLogits = tuple[Floats, private.Labels]
 
 @dataclass(frozen=True)
 class Contribution:
-    """The training images (`rows`) and `weight` that a twin has in the statistics `total`."""
+    """A twin's part in the summed statistics `total`: its training images and their weight."""
 
     total: Vector
     rows: RowMask
@@ -284,7 +284,7 @@ class LdaLearner(ExtendedLearner[LdaHead]):
     _known: dict[str, tuple[Cohort, int, Any]] = field(default_factory=dict, init=False)
 
     def mark_key_slices(self, model: Vector, images: Cohort, round: int) -> Cohort:
-        """Mark the slices that best represent each bag's label, as scored by `model`."""
+        """Mark the slices that best show the label of their series or study, using `model`."""
 
         def mark(bags: Bags) -> Cohort:
             logits = self.base.compute_image_logits(model, images, round).double().numpy()
@@ -295,7 +295,7 @@ class LdaLearner(ExtendedLearner[LdaHead]):
         return self._get_or_compute("keys", images, model, lambda: mark(bags)) if bags else images
 
     def find_bags(self, vector: Vector, data: CurrentData, round: int) -> Bags | None:
-        """Return the twin's training bags with logit offsets measured for the current head."""
+        """Return the grouping of training slices into cases, with the head's logit offsets."""
         images = self.base.cohort("train", data)
         model = self._attach_head(vector)
 
@@ -309,7 +309,7 @@ class LdaLearner(ExtendedLearner[LdaHead]):
         )
 
     def install_key_slice_head(self, vector: Vector, round: int, data: CurrentData) -> Vector:
-        """Return the vector with its last layer set to the head that will select key slices.
+        """Return `vector` with the head that is used to pick each case's most telling slices.
 
         The shared head is used if it covers the negative class and all of the twin's classes.
         Otherwise a head is fitted to the local images.
@@ -476,7 +476,7 @@ class LdaLearner(ExtendedLearner[LdaHead]):
         return rest
 
     def _pool_held_out(self, logits: Floats, labels: private.Labels, bags: Bags) -> Floats:
-        """Pool cross-validated slice logits into one row of logits per bag."""
+        """Pool cross-validated slice logits into one row per labelled series or study."""
         offsets = measure_offsets(logits, labels, bags)
         is_negative = labels == bags.pooling.negative
         pooled = _with_offsets(bags, offsets).pool(logits)
@@ -492,7 +492,7 @@ class LdaLearner(ExtendedLearner[LdaHead]):
         return None
 
     def select_batch(self, images: Cohort, unreleased: RowMask) -> RowMask:
-        """Return a mask of the unreleased training images that form the next release."""
+        """Return a mask of the training images whose statistics the twin will share next."""
         return self.select_rows(images, unreleased)
 
     def compute_batch(
@@ -510,7 +510,7 @@ class LdaLearner(ExtendedLearner[LdaHead]):
     def apply_total(
         self, vector: Vector, round: int, data: CurrentData, total: Vector | None
     ) -> tuple[Vector, float]:
-        """Fit the head to the sum of all releases, and return the new vector and temperature.
+        """Fit the head to the summed statistics; return the parameters and softmax temperature.
 
         The temperature is calibrated on local validation images, because losses cannot be shared in
         this mode. If `total` is None, the head is fitted to the local training images.
@@ -662,7 +662,7 @@ class PrivateLdaLearner(LdaLearner):
         return self.privacy.plan_release()[1]
 
     def mark_key_slices(self, model: Vector, images: Cohort, round: int) -> Cohort:
-        """Return the images unchanged, so that every slice is released with its bag's label.
+        """Return the images unchanged, because under differential privacy all slices are used.
 
         If a noise-free head selected key slices, one patient could change the contributions of all
         other patients.

@@ -155,7 +155,7 @@ class PretrainedNetwork(GroupedNetwork):
         return features if is_first else features.permute(0, 3, 1, 2)
 
     def _run_until(self, images: Tensor, depth: int) -> Tensor:
-        """Return the input of layer group `depth` and earlier pooled features, in one matrix."""
+        """Run the layers before group `depth`, and return their output and pooled features."""
         later = self._blocks[depth - 1 :]
         levels = [level for level in self.levels if level[0] in self._blocks[: depth - 1]]
         *earlier, inputs = self._read_levels(images, [*levels, (later[0], True)])
@@ -244,7 +244,7 @@ class PretrainedNetwork(GroupedNetwork):
 
     @torch.no_grad()
     def _inspect(self, *, multilevel: bool) -> tuple[list[list[str]], int]:
-        """Choose the depths that feed the head, and return the layer groups and embedding width."""
+        """Choose the blocks that feed the head, and return the layer groups and embedding width."""
         size = (1, 1, self.image_size, self.image_size)
         noise = torch.rand(size, generator=torch.Generator().manual_seed(0))
         owns: list[Tensor] = []
@@ -279,7 +279,7 @@ class PretrainedNetwork(GroupedNetwork):
 
     @torch.no_grad()
     def _keep_levels(self, count: int) -> int:
-        """Feed only the first `count` depths to the head, and return the embedding's width."""
+        """Feed only the first `count` feature maps to the head, and return the embedding width."""
         if count > len(self.levels):
             problem = f"model.levels is {count}, but the network provides {len(self.levels)} depths"
             fix = "use a smaller number with embedding: all, or remove model.levels"
