@@ -203,7 +203,7 @@ def _check_rows(
     if not rows:
         raise DataError(
             codes.INVALID_MANIFEST,
-            "the table has no files",
+            "the manifest is empty: the table has no files",
             where=manifest,
             fix=f"add lines below {header}",
         )
@@ -211,7 +211,7 @@ def _check_rows(
         if all(row.targets[place] is None for row in rows):
             raise DataError(
                 codes.INVALID_LABEL,
-                f"column {name} has no value",
+                f"column {name} has no value in any line of the manifest",
                 where=manifest,
                 fix="fill the column, or remove it from the targets",
             )

@@ -146,7 +146,7 @@ def train_network(
     if not len(objective):
         raise DataError(
             codes.TOO_FEW_PATIENTS,
-            f"{twin}: nothing to train on",
+            f"{twin}: nothing to train on, because the training set is empty",
             fix="give every twin at least one patient",
         )
     network.load(start)

@@ -63,7 +63,7 @@ class TrainingPlan:
         if not isinstance(self.phase, Phase):
             raise ScenarioError(
                 codes.USER_CODE_FAILED,
-                "a TrainingPlan takes a single Phase",
+                "a TrainingPlan takes a single Phase object as its first argument",
                 where="transfer",
                 fix="write TrainingPlan(Phase(trained), shared)",
             )

@@ -138,7 +138,7 @@ def split_site(
     samples = catalogue.samples
     identities = catalogue.identities
     if len(identities) != len(samples):
-        raise ValueError("the catalogue has no identities; use list_site_samples")
+        raise ValueError("the catalogue has no identities (sample hashes); use list_site_samples")
     patients = group_by_patient(samples)
     check_one_split_per_patient(patients)
     record = _open_record(earlier, key)

@@ -318,7 +318,7 @@ class Images(SiteSource):
         if has_patients and self.block:
             raise DataError(
                 codes.PATIENT_IDENTITY,
-                "the manifest names patients, so block is not needed",
+                "the manifest names patients, so block is not needed to group images by patient",
                 where=self.manifest or "",
                 fix="remove block",
             )

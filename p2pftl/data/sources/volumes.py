@@ -383,7 +383,7 @@ def _check_names(case: Case, structures: Sequence[str]) -> None:
         if name not in structures:
             raise DataError(
                 codes.INVALID_LABEL,
-                f"{name} is not one of the structures",
+                f"{name} is not one of the structures to segment",
                 where=case.where,
                 fix=suggest_name(name, structures),
             )

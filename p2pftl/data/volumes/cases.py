@@ -189,7 +189,7 @@ def _read_cases_table(table: str, root: Path) -> CaseList:
     if not cases:
         raise DataError(
             codes.INVALID_MANIFEST,
-            "the table has no images",
+            "the list of CT volumes is empty: the table has no images",
             where=table,
             fix="add lines below image,mask",
         )
@@ -233,7 +233,7 @@ def _list_nnunet_cases(path: str, root: Path) -> CaseList:
                 DataWarning(codes.INVALID_VOLUME, problem, lost, len(named), "label maps"),
             )
     if not cases:
-        raise DataError(codes.DATA_NOT_FOUND, "imagesTr holds no images", where=path)
+        raise DataError(codes.DATA_NOT_FOUND, "the folder imagesTr holds no images", where=path)
     return CaseList(tuple(cases), labels, warnings, complete=True, channel=channel)
 
 

@@ -81,7 +81,7 @@ def train_with_distillation(
         _, twin, round = student.key
         raise TrainingDiverged(
             codes.TRAINING_DIVERGED,
-            f"{twin}, round {round}: the peer model diverged",
+            f"{twin}, round {round}: the peer model diverged during mutual distillation",
             fix="lower the learning rate",
         )
     optimizer_state = result.optimizer_state if vector is result.vector else None

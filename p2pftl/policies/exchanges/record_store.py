@@ -120,7 +120,7 @@ class RecordStore:
         if body.nbytes != HEAD_BYTES or same != [key, version] or other_digest == digest:
             raise MessageError(
                 codes.INVALID_PAYLOAD,
-                "the payload is neither a record nor a proof of conflicting records",
+                "the payload is neither a statistics record nor two conflicting signed headers",
             )
         return StatisticsRecord((key[0], self.conflict), _CONFLICT_STAMP, packed, signer)
 
@@ -203,7 +203,7 @@ class RecordStore:
             MessageError: E414 if the payload has the wrong size
         """
         if packed.nbytes != _STAMP.size * len(self._origins) * (self.conflict + 1):
-            raise MessageError(codes.INVALID_PAYLOAD, "the inventory of records has the wrong size")
+            raise MessageError(codes.INVALID_PAYLOAD, "the peer's record list has the wrong size")
         stamps = zip(self._iterate_keys(), _STAMP.iter_unpack(packed.data), strict=True)
         return {key: stamp for key, stamp in stamps if stamp[0]}
 

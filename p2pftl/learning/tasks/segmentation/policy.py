@@ -128,7 +128,7 @@ class Segmentation(NetworkTask):
         if len(self.window) != self.dimensions:
             raise ScenarioError(
                 codes.OUT_OF_RANGE,
-                f"patch has {len(self.window)} sides, but dimensions is {self.dimensions}",
+                f"task.patch has {len(self.window)} sides, but dimensions is {self.dimensions}",
                 fix=f"for example patch: {list(DEFAULT_PATCHES[self.dimensions])}",
             )
 
