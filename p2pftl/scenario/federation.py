@@ -153,7 +153,7 @@ class Federation:
 
     @property
     def test_cases(self) -> Sequence[Sample]:
-        """The test samples that are scored: every image, or one per bag of images.
+        """The test samples to score: every image, or one per group that shares a label.
 
         At a live site, each twin numbers its bags separately, so they are grouped per twin.
         """
@@ -325,19 +325,19 @@ class Federation:
 
     @property
     def label_unit(self) -> Unit:
-        """The unit of training and scoring: an image, or a bag of images that share a label."""
+        """What one label describes: a single image, or a group of images such as a study."""
         is_pooled = self.scenario.choose_pooling(self.catalogue.classes) is not None
         return self.catalogue.label_unit if is_pooled else "image"
 
     def list_cases(self, samples: Sequence[Sample]) -> Sequence[Sample]:
-        """Return one sample per scored case: every image, or the first image of each bag."""
+        """Return one sample per label: every image, or the first of each labelled group."""
         if self.label_unit == "image":
             return samples
         return [samples[rows[0]] for rows in self.group_cases(samples)]
 
     @staticmethod
     def group_cases(samples: Sequence[Sample]) -> Sequence[Rows]:
-        """Group sample indices by bag. An image outside any bag forms its own group."""
+        """Group the indices of images that are labelled together, such as those of one study."""
         return group_rows((s.patient, s.place.bag) if s.place else k for k, s in enumerate(samples))
 
     def find_origin(self, twin: str, sample: Sample) -> str:

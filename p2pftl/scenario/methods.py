@@ -258,7 +258,7 @@ def is_preset(document: Document, path: KeyPath) -> bool:
 
 
 def list_optional_presets(document: Document) -> list[KeyPath]:
-    """Return the key paths of the presets that the method can run without."""
+    """Return the keys that the learning method filled in by default but does not require."""
     training = document.value.get("training") or {}
     paths: list[KeyPath] = [("training", key) for key in _OPTIONAL_TRAINING_KEYS if key in training]
     has_records = _get_name(document.value.get("exchange")) == "records"

@@ -333,7 +333,7 @@ class ParticipantFactory:
         return SimulatedScannerLink(name, device, archive, quarantine=quarantine)
 
     def read_samples(self, name: str, samples: tuple[Sample, ...]) -> Cohort:
-        """Read samples into a cohort, applying the twin's label order and grouping bags."""
+        """Read samples with the twin's class order, grouping images labelled together."""
         cohort = self._read_samples(samples)
         last = len(self.class_names) - 1
         pooling = self.scenario.choose_pooling(self.class_names)

@@ -132,7 +132,7 @@ class Plan(Federation):
 
     @property
     def target_scale(self) -> tuple[float, float]:
-        """Mean and standard deviation of the first target of all training images."""
+        """The mean and standard deviation of the first regression target in the training set."""
         return measure_target_scale(
             sample for shard in self.shards.values() for sample in shard.train
         )
@@ -240,7 +240,7 @@ class Plan(Federation):
         return facts | self._describe_test_images()
 
     def describe_pooling(self) -> str:
-        """Describe how a bag's image predictions are pooled, or return "" without bags."""
+        """Describe how predictions for images that share a label are combined, or return ""."""
         pooling = self.scenario.choose_pooling(self.catalogue.classes)
         if pooling is None or self.label_unit == "image":
             return ""

@@ -35,7 +35,7 @@ _TORCHVISION_WEIGHTS = (
 
 
 def fit_data_to_model(scenario: Scenario, given: Mapping[str, Any]) -> Scenario:
-    """Return the scenario with `data.size` and `data.window` set to follow the model.
+    """Return the scenario with its default image size and CT window adapted to the model.
 
     Args:
         given: the `data` section as the user wrote it. Its keys are never overridden.

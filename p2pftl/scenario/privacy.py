@@ -50,7 +50,7 @@ class TwinPrivacy:
 
 
 def check_privacy_unit(scenario: Scenario, label_unit: str) -> None:
-    """Reject image-level DP-SGD when several images share a label and train as one bag."""
+    """Reject image-level DP-SGD if several images form one training example."""
     privacy = scenario.privacy
     if privacy and scenario.uses_dp_sgd and privacy.unit == "image" != label_unit:
         problem = (

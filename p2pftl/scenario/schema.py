@@ -283,7 +283,7 @@ class Scenario:
 
     @property
     def trains_linear_probe(self) -> bool:
-        """Whether the run trains only an image-level head on pretrained features, by gradients."""
+        """Whether the run trains only a head on pretrained features, by gradient descent."""
         return (
             self.transfer.trains_only_head
             and (self.model.is_pretrained or self.source is not None)
@@ -317,7 +317,7 @@ class Scenario:
         return self.exchange is not None and self.exchange.releases_once
 
     def choose_pooling(self, classes: Sequence[str], *, guess: bool = True) -> Pooling | None:
-        """Return how the task combines the predictions for a bag of images.
+        """Return how the task combines the predictions for images that are labelled together.
 
         See `find_negative_class` for `guess`.
         """

@@ -34,5 +34,5 @@ def whiten_reference(features: Floats) -> Floats:
 
 
 def compute_log_leverage(features: Floats, whitening: Floats) -> Floats:
-    """Return the logarithm of the leverage [images] of features [images, width]."""
+    """Return each image's log leverage: the log squared norm of its whitened features."""
     return np.asarray(np.log(np.square(features @ whitening).sum(1) + np.finfo(float).tiny))

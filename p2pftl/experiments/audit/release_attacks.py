@@ -112,7 +112,7 @@ def attack_by_leverage(views: Sequence[View]) -> list[Outcome]:
 
 
 def attack_knowing_all_others(plan: Plan, senders: Mapping[str, Sender]) -> Outcome:
-    """Simulate the worst-case attack on one private release over `TRIALS` noise draws.
+    """Simulate the worst-case attack on one set of noisy statistics, `TRIALS` times.
 
     The attacker subtracts all other patients and the colluders' noise. The remainder is noise, with
     or without the patient's vector. Its dot product with that vector is the likelihood ratio test.
@@ -151,7 +151,7 @@ def _make_first_part(sender: Sender) -> Part:
 
 
 def _sum_releases(plan: Plan, parts: Mapping[str, Part], draw: int = 0) -> View:
-    """Return the sum of the twins' releases, rounded to float32 as in a message."""
+    """Sum the statistics that the twins send, rounded to float32 as in a message."""
     shares = _compute_noise_shares(plan, list(parts))
     total = sum(part.sender.release(part.rows, shares[name], draw) for name, part in parts.items())
     return View(np.asarray(total, np.float32).astype(np.float64), list(parts.values()))
@@ -186,7 +186,7 @@ def _subtract_records(sender: Sender, *, adds: bool) -> Iterator[View]:
 
 
 def _list_later_batches(sender: Sender) -> list[Part]:
-    """Return the batches that a twin releases after its first as patients arrive one by one."""
+    """Simulate arriving patients, and return a twin's later batches of shared statistics."""
     twin = sender.with_new_ledger()
     released = np.zeros_like(sender.is_training)
     batches = []
@@ -210,7 +210,7 @@ def _list_offers(sender: Sender, *, adds: bool) -> Iterator[RowMask]:
 
 
 def _make_later_part(sender: Sender, rows: RowMask, number: int) -> Part:
-    """Select equally many members and non-members for an attack on one version difference.
+    """Select equally many members and non-members to attack one change in the statistics.
 
     Each difference `number` uses different non-members.
     """

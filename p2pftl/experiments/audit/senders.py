@@ -25,7 +25,7 @@ Patients = npt.NDArray[np.int64]
 
 
 class _EmbeddedLearner:
-    """A learner wrapper that reuses precomputed image embeddings for every release."""
+    """A learner wrapper that reuses precomputed image embeddings to compute statistics."""
 
     def __init__(self, task: Any, embeddings: Floats) -> None:
         self._task = task
@@ -40,7 +40,7 @@ class _EmbeddedLearner:
 
 @dataclass(frozen=True)
 class Sender:
-    """An audited twin that can compute a release from any subset of its patients.
+    """An audited twin that can compute its shared statistics for any subset of its patients.
 
     Attributes:
         task: the twin's learner, whose "train" cohort has the training and validation patients
@@ -65,11 +65,11 @@ class Sender:
         return np.unique(self.cohort.get_patients()[rows])
 
     def with_new_ledger(self) -> Sender:
-        """Return a copy of the sender with an empty ledger, as before its first release."""
+        """Return a copy of the sender that has no record of having shared any statistics."""
         return replace(self, task=replace(self.task, ledger=SimulatedLedger()))
 
     def select_batch(self, offered: RowMask, released: RowMask | None = None) -> RowMask:
-        """Return a mask of the `offered` images that the twin would release.
+        """Return a mask of the `offered` images whose statistics the twin would share.
 
         The twin's ledger records the selected groups of patients.
 
@@ -84,11 +84,11 @@ class Sender:
         return selected
 
     def release(self, rows: RowMask, noise_share: float, draw: int = 0) -> Floats:
-        """Compute the release of the images `rows`. Each `draw` uses different noise."""
+        """Compute the statistics to share for the images `rows`, with new noise per `draw`."""
         return self.task.compute_batch(self.vector, draw, CurrentData(), rows, noise_share)
 
     def unpack_products(self, total: npt.NDArray[np.floating]) -> Floats:
-        """Extract the sum of feature outer products from a sum of releases."""
+        """Extract the sum of feature outer products from the twins' summed statistics."""
         classes = self.task.base.classes
         if isinstance(self.task, PrivateLdaLearner):
             return unpack_release(total.astype(np.float64), classes, self.features.shape[1])[1]

@@ -23,7 +23,7 @@ BOUNDS: dict[str, Bound] = {LOCAL_VARIANT: "lower", POOLED_VARIANT: "upper"}
 
 
 def add_bounds(rows: Sequence[Variant], file: Path) -> list[Variant]:
-    """Mark the variants `local` and `pooled` as bounds, and add those that are missing.
+    """Add or mark local-only and pooled training as a comparison's lower and upper reference.
 
     A missing bound is the scenario of the first variant with that method.
 

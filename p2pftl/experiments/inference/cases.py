@@ -262,7 +262,7 @@ def write_run_cases(run: Path, restore_at_site: Callable[[Path, str], Federation
 
 
 def _summarise_bag(model: TrainedModel, rows: Sequence[Row]) -> Row:
-    """Return the pooled prediction for a bag of slices, with one slice to display.
+    """Return the combined prediction for slices that share a label, and one slice to display.
 
     That slice is the first key slice, or the middle slice if there are no key slices.
     """

@@ -136,7 +136,7 @@ def join_boxes(rows: Sequence[Row]) -> list[Finding]:
 
 
 def tabulate_findings(rows: Sequence[Row]) -> list[Row]:
-    """Return a row for each finding of each series, and an empty one for a series without any."""
+    """Return one table row per detected lesion, and an empty row for a series with no lesion."""
     table = []
     for group in _group_by_series(rows):
         first = group[0]

@@ -253,7 +253,7 @@ def predict_files(
 
 
 def _check_level(model: TrainedModel, by: str) -> list[str]:
-    """Return a note if predictions are requested at a level that was not validated."""
+    """Return a warning if predictions are grouped differently than when the model was tested."""
     if model.task.is_detector and by != "image":
         return ["the model was tested slice by slice; a whole series has more false positives"]
     if by == "folder" and model.label_unit not in ("image", "folder"):

@@ -28,7 +28,7 @@ Row = dict[str, Any]
 
 
 def choose_level(model: TrainedModel, by: str | None) -> str:
-    """Return the level to group predictions by: `by`, or else the model's label unit.
+    """Choose whether to report predictions per image or per group, such as a series.
 
     Raises:
         UsageError: E613 if the level is unknown or the model's predictions cannot be grouped by it
@@ -119,7 +119,7 @@ def name_key_slices(rows: Sequence[Row]) -> str:
 
 
 def _find_key_rows(bags: Bags, outputs: Any, pooled: Any) -> Rows:
-    """Return the indices of the slices that contribute most to a bag's prediction.
+    """Return the indices of the slices that contribute most to their group's prediction.
 
     With several labels, these are the key slices of the top label and of every other probable one.
     """

@@ -118,7 +118,7 @@ class TrainedModel:
 
     @cached_property
     def difference(self) -> float | None:
-        """The deviation from the predictions recorded in the run, or None without any."""
+        """How far predictions differ from those in the model card; None if it stores none."""
         return self.measure_difference(self.network) if self.card.get("answers") else None
 
     @property
@@ -128,7 +128,7 @@ class TrainedModel:
 
     @property
     def label_unit(self) -> Unit:
-        """The unit that the training labels and threshold apply to, such as image or study."""
+        """What one training label describes, such as an image or a whole study."""
         pooling = self.card.get("pooling")
         return pooling["unit"] if pooling else "image"
 
@@ -190,7 +190,7 @@ class TrainedModel:
         return next(layer for layer in layers if [*layer.parameters(recurse=False)])
 
     def measure_difference(self, predict: Callable[[Tensor], object]) -> float:
-        """Return how far `predict` deviates from the run's predictions for the probe images.
+        """Return how far `predict` deviates from the run's outputs for fixed check images.
 
         If the run recorded no predictions, the outputs of `network` are the reference.
         """

@@ -15,7 +15,7 @@ from p2pftl.twin.interfaces import Aggregator
 
 
 class AttackImpactCheck:
-    """An event sink that reports unexpected suspects and malicious updates that were merged.
+    """An event sink that reports merged malicious updates and twins unexpectedly suspected.
 
     A suspect that the scenario did not script is either an attacker whose other attacks may have
     passed, or an honest twin whose data were left out. Both degrade the run. For scripted attackers
@@ -87,7 +87,7 @@ class AttackImpactCheck:
 
     @property
     def reasons(self) -> list[str]:
-        """Reasons to mark the run as degraded: unscripted suspects and merged attacks."""
+        """Descriptions of unexpectedly suspected twins and of merged malicious updates."""
         suspects = sorted(self._suspicion.suspects - self._attackers)
         reasons = [self._suspicion.describe_suspect(name) for name in suspects]
         if attacks := self._merged_attacks:

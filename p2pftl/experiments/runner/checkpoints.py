@@ -133,7 +133,7 @@ class RunSaver:
         self._next_at = ended_at + max(self.seconds or 0.0, cost)
 
     def finish(self) -> None:
-        """Delete a finished run's checkpoints, except one for adding rounds if `keeps_last`."""
+        """Delete a finished run's checkpoints, optionally keeping one to extend the run."""
         if self.keeps_last and self.extendable:
             self._history.keep_only([self.extendable])
             for file in self._history.folder.glob("*.state"):

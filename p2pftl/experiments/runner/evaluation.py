@@ -172,7 +172,7 @@ def _compare_heads(round: int, task: Any, vector: Vector, data: CurrentData) -> 
 def choose_threshold(
     rule: ThresholdRule | None, round: int, task: Any, vector: Vector, data: CurrentData
 ) -> Threshold | None:
-    """Choose a model's decision threshold on validation data, or None without a rule.
+    """Choose a decision threshold on validation data, or return None if `rule` is None.
 
     This runs in the twin's process.
     """
@@ -196,7 +196,7 @@ def describe_threshold(
 
 
 def describe_pooling(round: int, task: Any, vector: Vector, data: CurrentData) -> dict[str, object]:
-    """Return the `pooling` entry of a model card, or {} unless trained on bags of slices."""
+    """Return a model card's entry on how slice outputs are combined, or {} if they are not."""
     from p2pftl.learning.tasks.learner import Learner  # imports torch
 
     learner = task.base if isinstance(task, WrappingLearner) else task
@@ -324,7 +324,7 @@ def _predict_from_covariates(plan: Plan) -> dict[str, Floats]:
 
 
 def _stack_covariates(plan: Plan, parts: Sequence[Sequence[Sample]]) -> tuple[Floats, Integers]:
-    """Return the mean covariates [cases, K] and the labels [cases] of images or their bags."""
+    """Return the mean covariates [cases, K] and the label of each image or image group."""
     cases = [[part[row] for row in rows] for part in parts for rows in plan.group_cases(part)]
     means = [np.mean([sample.covariates for sample in case], axis=0) for case in cases]
     return np.array(means), np.array([case[0].label for case in cases])

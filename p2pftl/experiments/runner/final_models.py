@@ -144,7 +144,7 @@ def _describe_decisions(
 
 
 def _find_compared_ranges(plan: Plan) -> Ranges:
-    """Return the ranges of the parameter vector that the consensus distance covers."""
+    """Return the ranges of shared parameters on which the twins' final models are compared."""
     last_round = plan.transfer.plan(plan.scenario.rounds - 1, plan.layout)
     kinds = dict(zip(plan.layout.names, plan.layout.kinds, strict=True))
     return plan.layout.ranges(name for name in last_round.shared if kinds[name] != "sum")
@@ -196,7 +196,7 @@ def _save_model(
 
 
 def _attach_class_head(plan: Plan, vector: Vector) -> Vector:
-    """Return the parameter vector with the knowledge policy's evaluation head filled in."""
+    """Return the parameter vector with its head set from the class statistics, if it has any."""
     policy = plan.settings.knowledge
     if not has_extra_parameters(policy):
         return vector
@@ -238,7 +238,7 @@ def _make_disk_error(folder: Path, size: int, error: OSError) -> CheckpointError
 
 
 class _ConsensusDistance:
-    """An accumulator that computes the consensus distance in one pass over the twins.
+    """An accumulator that measures in one pass how far the twins' models are from their mean.
 
     It sums differences from the first twin, which is near the mean, so that rounding errors stay
     small.

@@ -9,7 +9,7 @@ from p2pftl.reporting.results.suspicion import abbreviate_names
 
 
 class RoundCheck:
-    """Event sink that detects more forged round numbers than `pace.witnesses` tolerates.
+    """An event sink that detects twins that were tricked into skipping rounds.
 
     Without attackers, the first twin to enter a round has completed the previous round. The check
     therefore works without knowing who attacks.

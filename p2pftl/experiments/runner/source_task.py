@@ -42,7 +42,7 @@ from p2pftl.scenario.source_task import MEAN_MODEL, SourceTask
 
 @dataclass(frozen=True)
 class SourceStage:
-    """A source task together with the target scenario that starts from its weights."""
+    """A pretraining (source) task and the target scenario that starts from its weights."""
 
     target: Federation
     scenario: Scenario

@@ -96,17 +96,17 @@ class LabelledData:
 
     @property
     def unit(self) -> Unit:
-        """The unit that is scored, such as "image" or "study"."""
+        """What one scored prediction covers, such as "image" or "study"."""
         return self.bags.unit if self.bags else "image"
 
     @cached_property
     def cases(self) -> Sequence[Sample]:
-        """The samples that are scored: all, or the first of each bag."""
+        """The samples to score: all, or the first of each group of images that share a label."""
         return [self.samples[row] for row in self.bags.first_rows] if self.bags else self.samples
 
     @cached_property
     def patients(self) -> Rows:
-        """A number for the patient of each case, [cases]."""
+        """The patient index of each scored sample."""
         return number_keys(case.patient for case in self.cases)
 
     @cached_property

@@ -105,7 +105,7 @@ class PredictionScorer:
         return lambda rows: resample_scores(lambda kept: measure(rows[kept]), data.patients[rows])
 
     def _compute_outputs(self) -> Floats:
-        """Return the network's outputs, pooled over each bag, [cases, K]."""
+        """Return the network's outputs [cases, K], combined over images that share a label."""
         outputs = self._check(np.stack([row[OUTPUTS] for row in self._predict_images()]))
         return self._data.bags.pool(outputs) if self._data.bags else outputs
 

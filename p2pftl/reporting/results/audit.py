@@ -104,7 +104,7 @@ def _find_exposure(audit: Audit) -> Attack | None:
 
 
 def _stays_at_site(attack: Attack, audit: Audit) -> bool:
-    """Return whether the attack targets final models while the claim covers only messages."""
+    """Return whether an attack targets final models, but only messages are claimed private."""
     is_release = audit["claimed"] and audit["claimed"]["target"] == "messages"
     return bool(is_release and attack["target"] == "models")
 

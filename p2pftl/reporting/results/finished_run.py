@@ -45,7 +45,7 @@ class RunRecord:
 
     @property
     def state(self) -> RunState:
-        """The state after the last event."""
+        """The state of the run after its last event."""
         return self.history.last_state
 
     @property
@@ -149,7 +149,7 @@ class RunRecord:
 
     @property
     def unit(self) -> str:
-        """The unit that is scored, such as "image" or "study".
+        """What one scored prediction covers, such as "image" or "study".
 
         The summary takes precedence over the plan, because a site may receive its studies after
         planning.

@@ -56,7 +56,7 @@ class IncidentSpan:
 
 @dataclass(frozen=True, slots=True)
 class CurveBand:
-    """Mean and range of the twins' curves at one position.
+    """The mean and range of the twins' learning curves at one x value.
 
     Attributes:
         x: round, virtual seconds or megabytes

@@ -113,7 +113,7 @@ class PlanFacts:
 
     @property
     def unit(self) -> str:
-        """The unit that is labelled and scored, such as "image" or "study"."""
+        """What one label and one prediction cover, such as "image" or "study"."""
         return self.data.get("unit", "image")
 
     @property

@@ -291,7 +291,7 @@ class RunState:
 
     @property
     def degraded(self) -> bool:
-        """Whether the run ended as degraded or had an unscripted process failure."""
+        """Whether the run ended with problems, or a process failed unexpectedly."""
         return self.status == "degraded" or self.unscripted_losses > 0
 
     @property
@@ -394,7 +394,7 @@ class RunState:
         return row
 
     def affected_twins(self, event: events.IncidentBegan | events.IncidentEnded) -> tuple[str, ...]:
-        """Return the twins that the plan lists for an incident, else the twin of the event."""
+        """Return the names of the twins that an incident affects."""
         for incident in self.facts.incidents:
             if incident.get("kind") != event.kind:
                 continue

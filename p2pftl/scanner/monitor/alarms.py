@@ -22,7 +22,7 @@ LATE_FAILURE = "late_failure"  # kind of a fact `happened`, with params {protoco
 
 @dataclass(frozen=True)
 class Alarm:
-    """The alarm state of a scanner for one topic. The kind is "ok" if nothing is wrong.
+    """An alarm about one aspect of a scanner, or an all-clear if `kind` is "ok".
 
     Attributes:
         topic: the subject of the alarm. A later alarm with the same scanner and topic replaces this

@@ -249,7 +249,7 @@ class IngestStore:
     # ------------------------------------------------------------------ images and files
 
     def remember_key(self, key: str) -> bool:
-        """Store `key`; return False if it was already known."""
+        """Mark a deduplication key as seen, and return whether it is new."""
         return self._execute("INSERT OR IGNORE INTO seen VALUES (?)", key).rowcount == 1
 
     def is_known(self, key: str) -> bool:
@@ -257,7 +257,7 @@ class IngestStore:
         return self._select_value("SELECT 1 FROM seen WHERE key = ?", key) is not None
 
     def count_outcome(self, outcome: str, by: int = 1) -> None:
-        """Add `by` to the count of an outcome."""
+        """Add `by` to the number of files whose reading ended with `outcome`."""
         upsert = "ON CONFLICT (outcome) DO UPDATE SET n = n + excluded.n"
         self._execute(f"INSERT INTO tally VALUES (?, ?) {upsert}", outcome, by)
 
@@ -298,7 +298,7 @@ class IngestStore:
         return None if name is None else str(name)
 
     def bind_device_key(self, key: str, name: str) -> None:
-        """Associate a device key with twin `name`, unless the key is already in use."""
+        """Assign a scanner's identifying key to twin `name`, unless it is already assigned."""
         self._execute("INSERT OR IGNORE INTO keys VALUES (?, ?)", key, name)
 
     def add_device(self, device: DeviceRecord) -> None:

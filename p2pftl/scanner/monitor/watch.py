@@ -294,7 +294,7 @@ class FolderWatcher:
             self.ingest.store.count_outcome(translate_os_error(failure, "").code)
 
     def _compare_with_store(self, entry: os.DirEntry[str]) -> tuple[_File | None, bool]:
-        """Return (the file if it needs reading, else None; whether it is fully processed)."""
+        """Look up a file in the store, and return (file to read or None, is processed)."""
         try:
             status = entry.stat(follow_symlinks=False)
         except OSError:

@@ -17,7 +17,7 @@ WORN_TUBE_DAYS = 90.0  # the tube's health falls when the 10th percentile of its
 def summarize_health(
     state: DeviceState, now: float, day_s: float, policy: QaPolicy, per_day: float = 0.0
 ) -> dict[str, object]:
-    """Return health scores, tube life, quality and fingerprint, keyed by state path.
+    """Compute a scanner's health scores, remaining X-ray tube life and image quality.
 
     Args:
         now: present time, s
@@ -62,7 +62,7 @@ def build_shared_status(state: DeviceState) -> SharedStatus:
 
 
 def estimate_aged_tube(state: DeviceState, now: float) -> Tube:
-    """Return the tube state, with its damage raised to at least the ageing by `now` (s).
+    """Return the X-ray tube's state, with at least the wear that its age alone would cause.
 
     The log of a real scanner counts only exposures. A simulated scanner already includes ageing.
     """
@@ -75,7 +75,7 @@ def estimate_aged_tube(state: DeviceState, now: float) -> Tube:
 
 
 def compute_daily_tube_damage(state: DeviceState, now: float, day_s: float) -> float:
-    """Return the mean tube damage per device day, 0 if unknown or less than a week is recorded.
+    """Return the X-ray tube's mean daily wear, or 0 if unknown or under a week is recorded.
 
     Wear from before the log began is not included, so the remaining life of an older tube is
     overestimated.

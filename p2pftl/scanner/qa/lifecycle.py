@@ -175,7 +175,7 @@ def compute_device_quality(state: DeviceState, *, stale: bool = False) -> float:
 
 
 def is_quarantined(state: DeviceState, t: float) -> bool:
-    """Return whether an image acquired at time `t` lies in a quarantine window."""
+    """Return whether time `t` lies in a period in which the scanner's images are not trusted."""
     return any(
         window["since"] <= t and (window["until"] is None or t < window["until"])
         for window in state.quarantine

@@ -86,7 +86,7 @@ class DeviceState:
     failed_protocols: frozenset[str] = frozenset()
 
     def get_record(self, path: str) -> ValueRecord:
-        """Return the record at `path`, with quality "missing" if there is none.
+        """Return the scanner value at `path` with its origin, marked "missing" if unset.
 
         Raises:
             KeyError: if `path` is not in the schema
@@ -106,7 +106,7 @@ class DeviceState:
 
     @property
     def tube(self) -> Tube:
-        """The tube after its last recorded exposure."""
+        """The state of the X-ray tube after its last recorded exposure."""
         totals = {name: self.get(f"tube.{name}", 0) for name in TUBE_TOTALS}
         return Tube(wear=self.wear, t=self.get_record("tube.heat_J").t or 0.0, **totals)
 

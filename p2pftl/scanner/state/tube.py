@@ -103,7 +103,7 @@ class Tube:
 
     @property
     def relative_damage(self) -> float:
-        """The damage as a fraction of the characteristic tube life `eta_s`."""
+        """The X-ray tube's wear as a fraction of its typical lifetime."""
         return self.damage / self.wear.eta_s
 
     @property
@@ -112,7 +112,7 @@ class Tube:
         return 1 - self.wear.loss * min(self.relative_damage, 1.5)
 
     def cool_until(self, until: float) -> Tube:
-        """Return the tube cooled until time `until`; a past time changes nothing."""
+        """Return the X-ray tube's state after cooling until `until`, if that is later."""
         if until <= self.t:
             return self
         return replace(
@@ -120,7 +120,7 @@ class Tube:
         )
 
     def expose(self, kvp: float, ma: float, seconds: float) -> Tube:
-        """Return the tube after an exposure that begins now.
+        """Return the X-ray tube's state after an exposure that begins now.
 
         Args:
             kvp: tube voltage, kV
@@ -178,7 +178,7 @@ class Tube:
 
 
 def compute_tube_damage(wear: TubeConstants, power: float, seconds: float, heat: float) -> float:
-    """Return the damage of one exposure, equivalent seconds.
+    """Return the X-ray tube wear from one exposure, in seconds of use at reference power.
 
     A tube above half of its heat capacity wears faster.
 
@@ -193,7 +193,7 @@ def compute_tube_damage(wear: TubeConstants, power: float, seconds: float, heat:
 
 
 def draw_tube_lifetime(wear: TubeConstants, generator: np.random.Generator) -> float:
-    """Draw the damage at which a new tube fails, equivalent seconds."""
+    """Sample the lifetime of a new X-ray tube, in seconds of use at reference power."""
     return float(wear.eta_s * generator.exponential() ** (1 / wear.beta))
 
 

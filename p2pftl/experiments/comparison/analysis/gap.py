@@ -13,7 +13,7 @@ def describe_interval(ratio: Ratio) -> str:
 
 
 def describe_gap(variant: str, gap: Ratio) -> str:
-    """Return a sentence on how much of the local-to-pooled gap a variant closes."""
+    """Describe how much of the gap between local and pooled training a variant closes."""
     if gap.share is None:
         return f"{variant} has no gap to close: pooled training is not above local-only training."
     return (

@@ -139,7 +139,7 @@ class RunResult:
         return parts
 
     def estimate(self, metric: str, part: str | None = None) -> Estimate | None:
-        """Return a metric with per-patient influence values, or None if they are unavailable."""
+        """Estimate a metric with its uncertainty, or return None without per-patient data."""
         if metric in self.partial_scores:
             return self.partial_scores[metric].estimate(part)
         if self.predictions and (metric, part) not in self._known:
@@ -254,7 +254,7 @@ def _compute_test_train_ratio(facts: PlanFacts) -> float:
 
 
 def list_tabled_metrics(measured: MetricSet) -> MetricSet:
-    """Return the measured metrics and the leading metric of the weakest twin."""
+    """Return the metrics for the result tables, adding one for the weakest twin's score."""
     lead = measured.leading
     worst = replace(lead, key=f"worst_{lead.key}", title=f"{lead.title} of the weakest twin")
     return measured.extend([worst])

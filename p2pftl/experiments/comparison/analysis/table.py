@@ -151,7 +151,7 @@ class ComparisonResults:
         return folds
 
     def replace_patient_noun(self, text: str) -> str:
-        """Replace "patient" in a text by the unit that the data were split by."""
+        """Replace "patient" in a text by "block" or "image" if the data were split that way."""
         groups = (run.group for run in self.runs if run.group != "patient")
         return replace_patient_noun(text, next(groups, "patient"))
 
@@ -209,7 +209,7 @@ class ComparisonResults:
                 yield metric, part, self.build_rows(metric, part)
 
     def compute_gaps(self, metric: str | None = None) -> dict[str, Ratio]:
-        """Return the fraction of the local-to-pooled gap that each variant closes.
+        """Return how much of the gap from local to pooled training each variant closes.
 
         The result is empty unless the comparison has both bounds.
 

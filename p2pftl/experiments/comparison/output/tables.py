@@ -244,7 +244,7 @@ def _list_privacy(scenario: Scenario, runs: Sequence[RunResult]) -> Iterator[str
 
 
 def describe_intervals(results: ComparisonResults, *keys: str) -> str:
-    """Return a caption that explains the metrics' confidence intervals, or "" without any."""
+    """Return a caption that explains the confidence intervals, or "" if there are none."""
     varied = sorted({row.varied for key in keys for row in results.tables[key]} - {""})
     if not varied:
         return ""

@@ -82,7 +82,7 @@ def _judge_difference(site: SummaryDict, metric: Metric) -> str:
 
 
 def tabulate_choices(run: RunRecord) -> Table:
-    """Tabulate which head each twin uses and why."""
+    """Tabulate which classification head each twin chose to use, and why."""
     rows = [
         [name, one["head"], *map(one["aurocs"].get, HEADS), _explain_choice(one, run.facts.group)]
         for name in run.listed_twins

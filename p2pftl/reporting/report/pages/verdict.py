@@ -109,7 +109,7 @@ def make_key_figure(name: str, interval: Interval, metric: Metric, sign: str = "
 
 
 def describe_chosen_heads(choices: Mapping[str, Mapping[str, Any]]) -> str:
-    """Describe which heads the twins chose, with counts if there are several twins."""
+    """Describe which classification heads the twins chose, and how many twins chose each."""
     heads = Counter(choice["head"] for choice in choices.values()).most_common()
     if len(choices) == 1:
         return HEADS[heads[0][0]]

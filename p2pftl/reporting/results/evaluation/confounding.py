@@ -54,7 +54,7 @@ class SiteConfounding:
     site_share: float | None = None
 
     def describe(self, unmeasured: str = "is not measurable") -> str:
-        """Describe both statistics in one line, using `unmeasured` for a missing site share."""
+        """Describe in one line how far the site explains the labels and the model's outputs."""
         share = unmeasured if self.site_share is None else f"{self.site_share:z.2f}"
         return f"site alone gives AUROC {self.site_alone:.2f}; site share {share}"
 
@@ -101,7 +101,7 @@ def assess_site_confounding(
 def measure_site_share(
     logits: Floats, labels: Integers, sites: Integers, weights: Floats | None = None
 ) -> float | None:
-    """Return the fraction of a model's class separation that disappears within sites.
+    """Return the fraction of a model's class separation that is due to site differences.
 
     `logits` are held-out predictions of shape [N, classes]. Return None if the fraction is
     undefined.

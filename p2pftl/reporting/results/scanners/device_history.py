@@ -160,7 +160,7 @@ class DeviceHistory:
                 self.quarantines[since] = QuarantineWindow(since, detected, data["until"], reason)
 
     def day(self, t: float) -> float:
-        """Convert a time to device days."""
+        """Convert a time in seconds to days on the scanner's clock."""
         return (t - self.installed_at) / self.day_s
 
     def format_time(self, t: float) -> str:
@@ -174,7 +174,7 @@ class DeviceHistory:
 
     @property
     def days_lived(self) -> float:
-        """Number of device days since the installation."""
+        """The number of days since the scanner was installed, on the scanner's clock."""
         return self.day(self.daily_values[-1][0]) + 1 if self.daily_values else 0.0
 
     def list_events(self) -> list[tuple[float, str, str]]:

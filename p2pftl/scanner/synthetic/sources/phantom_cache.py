@@ -127,7 +127,7 @@ class SyntheticSource(DataSource):
 
     @abstractmethod
     def build_case(self, sample: Sample, scanner: AcquisitionSettings, seed: int) -> Case:
-        """Return the case that specifies the patient of `sample` scanned by `scanner`."""
+        """Return the specification for rendering the patient of `sample` on `scanner`."""
 
     def _locate_sample(self, sample: Sample, folder: Path, scanner: AcquisitionSettings) -> Sample:
         """Return a copy of `sample` that points to its rendered data in `folder`."""

@@ -89,7 +89,7 @@ class SyntheticSlices(SyntheticSource):
         )
 
     def build_case(self, sample: Sample, scanner: AcquisitionSettings, seed: int) -> Case:
-        """Return the case of the volume that contains the slice `sample`."""
+        """Return the specification of the synthetic volume that contains the slice `sample`."""
         return self._volumes.build_case(sample, scanner, seed)
 
     def read(self, samples: Sequence[Sample]) -> Cohort:
