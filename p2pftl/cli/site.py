@@ -503,7 +503,7 @@ def _parse_twins(
                 codes.INVALID_OPTIONS, problem, fix="for example --twin ct-01=/data/ct"
             )
         if not os.path.exists(path):
-            raise UsageError(codes.DATA_NOT_FOUND, "no such folder or file", where=text)
+            raise UsageError(codes.DATA_NOT_FOUND, "twin data: no such folder or file", where=text)
         twins[name] = {"manifest" if path.suffix.lower() == ".csv" else "path": str(path)}
         if os.path.isfile(path / TABLE_NAME):
             twins[name]["manifest"] = str(path / TABLE_NAME)

@@ -164,7 +164,11 @@ def history(
     unknown = [name for name in kind or () if name not in FACT_HANDLERS]
     if unknown:
         fix = suggest_name(unknown[0], FACT_HANDLERS)
-        raise UsageError(codes.INVALID_OPTIONS, f"no such kind of entry: {unknown[0]}", fix=fix)
+        raise UsageError(
+            codes.INVALID_OPTIONS,
+            f"cannot filter the scanner log: no such kind of entry: {unknown[0]}",
+            fix=fix,
+        )
     log = text_view.load_twin_log(place, name)
     kinds = () if everything else tuple(kind or DEFAULT_HISTORY_KINDS)
     calendar = text_view.LogCalendar.from_log(log, _get_device_day(place))
@@ -200,7 +204,7 @@ def page(
     if out is None and place.is_file():
         raise UsageError(
             codes.INVALID_OPTIONS,
-            "a single log file has no default output folder",
+            "--out is required, because a single log file has no default output folder",
             fix="give --out DIR",
         )
     names = _list_twin_names(place, None)
@@ -224,7 +228,9 @@ def verify(
     names = _list_twin_names(place, name)
     if head and len(names) > 1:
         raise UsageError(
-            codes.INVALID_OPTIONS, "--head requires a single twin", fix="give its NAME"
+            codes.INVALID_OPTIONS,
+            "--head requires a single twin, because it is the last hash of one log",
+            fix="give its NAME",
         )
     for twin in names:
         print_text(text_view.verify_device_log(place, twin, expected=head.lower()))

@@ -454,7 +454,9 @@ def _select_twins(options: ComparisonOptions, rows: Sequence[Variant]) -> TwinSe
             raise UsageError(
                 codes.INVALID_OPTIONS, problem, fix="select the twins to score with --twins"
             )
-        raise UsageError(codes.INVALID_OPTIONS, "--except leaves no twin", fix="name fewer twins")
+        raise UsageError(
+            codes.INVALID_OPTIONS, "--except leaves no twin to compare", fix="name fewer twins"
+        )
     return TwinSelection(names, exclude=True, honest=bool(attackers))
 
 
@@ -474,7 +476,7 @@ def _choose_baseline(rows: Sequence[Variant], requested: str | None) -> str:
     if len(rows) < 2:
         raise UsageError(
             codes.INVALID_OPTIONS,
-            f"there is nothing to compare with {names[0]}",
+            f"there is nothing to compare with {names[0]}, the only variant",
             fix="name several methods, such as --methods gossip,fedavg,local,pooled",
         )
     return requested or names[0]

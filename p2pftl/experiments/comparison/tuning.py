@@ -120,7 +120,8 @@ def _choose_points(variant: str, tuning: TuningSection) -> list[Point]:
     if len(points) < tuning.trials:
         raise ScenarioError(
             codes.OUT_OF_RANGE,
-            f"{variant} has {len(points)} combinations of values for {tuning.trials} trials",
+            f"too few hyperparameter values to tune:"
+            f" {variant} has {len(points)} combinations of values for {tuning.trials} trials",
             where="tune",
             fix="all variants need equally many trials: give more values, or lower tune.trials",
         )

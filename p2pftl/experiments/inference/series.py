@@ -40,7 +40,9 @@ def choose_level(model: TrainedModel, by: str | None) -> str:
         return "folder" if is_plain_image and model.label_unit != "image" else model.label_unit
     if by != "image" and by not in LEVEL_COLUMNS:
         fix = f"use image, {', '.join(LEVEL_COLUMNS)}"
-        raise UsageError(codes.INVALID_OPTIONS, f"unknown grouping level {by}", fix=fix)
+        raise UsageError(
+            codes.INVALID_OPTIONS, f"unknown grouping level {by} for predictions", fix=fix
+        )
     if by != "image" and (model.task.is_detector or "masks" in model.task.data_kinds):
         problem = f"boxes and masks cannot be averaged over a {by}"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix="leave out --by")

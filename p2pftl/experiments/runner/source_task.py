@@ -251,7 +251,7 @@ def read_source_summary(folder: Path, scenario: Scenario) -> Mapping[str, Any]:
     if not isinstance(content, dict) or content.get("status") != "done":
         raise UsageError(
             codes.SOURCE_RUN_INCOMPLETE,
-            "the run of the source task was degraded or interrupted",
+            "pretraining is unusable: the run of the source task was degraded or interrupted",
             where=str(folder),
             fix=f"see its report; {again}",
         )
@@ -277,7 +277,7 @@ def _load_source_model(
         if not file.is_file():
             raise UsageError(
                 codes.SOURCE_RUN_INCOMPLETE,
-                f"twin {model} was lost before the end of the source task",
+                f"no pretrained model: twin {model} was lost before the end of the source task",
                 where=str(folder),
                 fix="set source.model: mean",
             )
@@ -286,7 +286,7 @@ def _load_source_model(
     if not files:
         raise UsageError(
             codes.SOURCE_RUN_INCOMPLETE,
-            "no twin of the source task left a model",
+            "no pretrained weights to start from: no twin of the source task left a model",
             where=str(folder),
         )
     # One file at a time: the models of all twins may not fit in memory.

@@ -72,7 +72,10 @@ class LabelledData:
         found = catalogue.input_facts.get("scale", HU) if catalogue.unit == "HU" else "grey"
         wanted = images.get("scale", HU) if images["unit"] == "HU" else "grey"
         if catalogue.classes_by_twin:
-            raise _refuse("the data span several domains", "give the data of a single domain")
+            raise _refuse(
+                "the data span several domains (data sets with their own classes)",
+                "give the data of a single domain",
+            )
         if found != wanted:
             problem = f"the images have {found} values, and the model takes {wanted} values"
             raise _refuse(problem, "give files of the kind that the model was trained on")
@@ -87,7 +90,10 @@ class LabelledData:
         named = [*self.columns.covariates, *self.columns.subgroups]
         sample = self.samples[0]
         if named and not (sample.covariates or sample.subgroups):
-            raise _refuse(f"no table of labels gives {join_names(named)}", "give such a table")
+            raise _refuse(
+                f"required columns are missing: no table of labels gives {join_names(named)}",
+                "give such a table",
+            )
         self.model.task.check_data(catalogue)
 
     @cached_property
@@ -222,7 +228,9 @@ def _check_kind(model: TrainedModel, source: DataSource, size: int | None) -> No
     shape = source.volume_slices, source.size
     if not source.has_masks and shape != (own := (model.card["input"]["slices"] or 0, size)):
         found, taken = (f"{k or 1} x {side} x {side}" for k, side in (shape, own))
-        raise _refuse(f"the data give {found} pixels, and the model takes {taken}", fix)
+        raise _refuse(
+            f"wrong image size: the data give {found} pixels, and the model takes {taken}", fix
+        )
 
 
 def _declare_classes(model: TrainedModel, source: Any, columns: Columns) -> DataSource:

@@ -43,7 +43,10 @@ def recognise_source(model: TrainedModel, path: Path, scratch: Path) -> DataSour
         columns = ",".join(("file", *targets)) if targets else found.columns
         fix = f"put a table with the columns {columns} there, or give it as DATA"
         raise DataError(
-            codes.INVALID_LABEL, "found no labels for this model", where=str(path), fix=fix
+            codes.INVALID_LABEL,
+            "found no labels for this model in the evaluation data",
+            where=str(path),
+            fix=fix,
         )
     keys = {"path": found.path, **found.keys, "sites": ()}  # small sites count too
     if found.table:

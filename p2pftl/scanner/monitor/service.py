@@ -64,7 +64,7 @@ def record_service(
     if not (out / STORE_FILE).is_file():
         raise CheckpointError(
             codes.RUN_NOT_FOUND,
-            "no watched scanners in this folder",
+            "no watched scanners in this folder: it is not an output of `p2pftl twin watch`",
             where=out.name,
             fix="give the --out of p2pftl twin watch",
         )
@@ -98,7 +98,7 @@ def record_service(
     except OSError:
         raise UsageError(
             codes.OUTPUT_NOT_WRITABLE,
-            "the folder of the twins cannot be written",
+            "cannot record the maintenance: the folder of the twins cannot be written",
             where=out.name,
             fix="check its permissions and the free disk space",
         ) from None

@@ -74,7 +74,9 @@ def find_phantom(hu: npt.ArrayLike, pixel_mm: float) -> PhantomView:
     body = ndimage.binary_fill_holes(smooth > EDGE_HU)
     circle = _fit_outline(body, padding, pixel_mm)
     if circle is None or circle[2] * pixel_mm < MIN_RADIUS_MM:
-        raise make_phantom_error("the image shows no round object of at least 120 mm")
+        raise make_phantom_error(
+            "no phantom found: the image shows no round object of at least 120 mm"
+        )
     image[padding] = smooth[padding] = np.nan
     circle, free = _refine_rim(smooth, circle, pixel_mm)
     y, x = np.ogrid[: image.shape[0], : image.shape[1]]

@@ -168,7 +168,7 @@ def locate_water_phantom(image: Pixels, pixel_mm: float) -> PhantomPosition:
         raise make_phantom_error("the image must be two-dimensional with finite values")
     labels, count = ndimage.label(ndimage.uniform_filter(image, 5) > -500)
     if not count:
-        raise make_phantom_error("the image shows nothing denser than air")
+        raise make_phantom_error("no phantom found: the image shows nothing denser than air")
     # Take the largest connected component as the phantom.
     sizes = np.bincount(labels.ravel())[1:]
     rows, columns = np.nonzero(labels == sizes.argmax() + 1)
@@ -182,7 +182,9 @@ def locate_water_phantom(image: Pixels, pixel_mm: float) -> PhantomPosition:
         abs(height / width - 1) < 0.05 and abs(area / (math.pi / 4 * height * width) - 1) < 0.05
     )
     if not is_round or position.radius_mm < 60:
-        raise make_phantom_error("the image shows no round object of at least 120 mm")
+        raise make_phantom_error(
+            "no phantom found: the image shows no round object of at least 120 mm"
+        )
     core = _extract_region(image, position, pixel_mm, 0, 0, 0.5 * position.radius_mm)
     if not WATER_HU[0] < core.mean() < WATER_HU[1]:
         raise make_phantom_error(

@@ -127,7 +127,7 @@ class DeviceLog:
         """
         log = cls()
         if log.extend(data, where=where) < len(data):
-            raise _make_log_error(len(log), where, "the line is cut short")
+            raise _make_log_error(len(log), where, "the line is cut short in the device log")
         if not log.entries:
             raise _make_log_error(0, where, "the log is empty")
         if expected and log.head_hash != expected:
@@ -147,7 +147,7 @@ class DeviceLog:
 
     def _append_line(self, number: int, line: bytes, where: str) -> None:
         if len(line) > MAX_LINE_BYTES:
-            raise _make_log_error(number, where, "the line is too long")
+            raise _make_log_error(number, where, "the line is too long for a device log")
         try:
             body = json.loads(line)
             entry_hash = body.pop("hash")
@@ -164,7 +164,7 @@ class DeviceLog:
                 number, where, "the line cannot be read as a log entry"
             ) from error
         if not valid:
-            raise _make_log_error(number, where, "the entry was changed or moved")
+            raise _make_log_error(number, where, "the entry was changed or moved after logging")
         is_first = number == 0
         is_created = fact.kind == "created"
         if is_first != is_created or (is_first and fact.data.get("format") != LOG_FORMAT):

@@ -160,7 +160,7 @@ class Tube:
             per_day: mean damage per device day, equivalent seconds, above 0
         """
         if not per_day > 0:
-            raise ValueError("per_day must be above 0")
+            raise ValueError("the daily X-ray tube wear per_day must be above 0")
         rate = max(per_day, self.wear.ageing_per_day)
         return RemainingLife(*(self._remaining_damage(share) / rate for share in (0.1, 0.5, 0.9)))
 
