@@ -330,7 +330,7 @@ class Federation:
         return self.catalogue.label_unit if is_pooled else "image"
 
     def list_cases(self, samples: Sequence[Sample]) -> Sequence[Sample]:
-        """Return one sample per label: every image, or the first of each labelled group."""
+        """Return the samples to score: every image, or the first of each labelled group."""
         if self.label_unit == "image":
             return samples
         return [samples[rows[0]] for rows in self.group_cases(samples)]

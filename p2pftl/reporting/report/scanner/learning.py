@@ -63,7 +63,7 @@ def build_learning_summary(run: RunRecord, name: str) -> LearningSummary:
 def find_merges_in_quarantine(
     window: QuarantineWindow, merge_weights: Sequence[MergeWeight]
 ) -> dict[str, list[int]]:
-    """Find the merges that used a twin's updates while its scanner was considered faulty.
+    """Find the merges that used a twin's updates while its scanner may have been faulty.
 
     The window starts at the last passing phantom, before the fault was detected. Updates that were
     already on their way when it was detected are included.

@@ -160,7 +160,7 @@ class DeviceHistory:
                 self.quarantines[since] = QuarantineWindow(since, detected, data["until"], reason)
 
     def day(self, t: float) -> float:
-        """Convert a time in seconds to days on the scanner's clock."""
+        """Convert a time in seconds to days since the scanner was installed."""
         return (t - self.installed_at) / self.day_s
 
     def format_time(self, t: float) -> str:
