@@ -28,7 +28,7 @@ from p2pftl.data.boxes import BoxCohort
 from p2pftl.learning.config import ModelSpec, TrainingConfig
 from p2pftl.learning.interfaces import Batch, CurrentData
 from p2pftl.learning.networks.flat_module import CPU_FP32
-from p2pftl.learning.tasks.detection.crops import draw_crops
+from p2pftl.learning.tasks.detection.crops import sample_crops
 from p2pftl.learning.tasks.detection.policy import Detection
 from p2pftl.learning.tasks.interfaces import DataShape, TwinSetup
 from p2pftl.learning.torch_setup import prepare_torch
@@ -77,7 +77,7 @@ def build_loop(slices: BoxCohort, steps: int) -> Callable[[], object]:
     parts.to(memory_format=torch.channels_last).train()
     first = {name: value.clone() for name, value in parts.state_dict().items()}
     generator = np.random.default_rng(1)
-    batches = [draw_crops(slices, np.arange(BATCH), CROP, False, generator) for _ in range(steps)]
+    batches = [sample_crops(slices, np.arange(BATCH), CROP, False, generator) for _ in range(steps)]
 
     def run_round() -> None:
         parts.load_state_dict(first)

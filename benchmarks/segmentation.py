@@ -25,7 +25,7 @@ from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.tasks.interfaces import DataShape, TwinSetup
 from p2pftl.learning.tasks.segmentation.loss import compute_partial_loss
 from p2pftl.learning.tasks.segmentation.network import VolumeUNet
-from p2pftl.learning.tasks.segmentation.patches import draw_patches
+from p2pftl.learning.tasks.segmentation.patches import sample_patches
 from p2pftl.learning.tasks.segmentation.policy import DEFAULT_WIDTHS, LEVELS, Segmentation
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full
@@ -87,7 +87,7 @@ def build_loop(volumes: VolumeCohort, steps: int) -> Callable[[int], None]:
         generator = np.random.default_rng(round)
         for _ in range(steps):
             rows = generator.choice(len(volumes), BATCH, replace=False)
-            batch = draw_patches(volumes, rows, PATCH, 1, 0.75, False, generator)
+            batch = sample_patches(volumes, rows, PATCH, 1, 0.75, False, generator)
             optimizer.zero_grad()
             compute_partial_loss(network(batch.inputs), batch.targets).backward()  # type: ignore[no-untyped-call]
             optimizer.step()

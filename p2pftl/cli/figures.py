@@ -74,7 +74,7 @@ def _list_figures(folder: Path) -> dict[str, Figure]:
     """Return the figures of a run, a comparison or a folder of twins."""
     from p2pftl.cli.scanner.monitor import load_scanner_records
     from p2pftl.reporting.report.figures import list_figures
-    from p2pftl.reporting.report.figures.devices import list_watch_figures
+    from p2pftl.reporting.report.figures.devices import list_monitoring_figures
     from p2pftl.reporting.results.event_log import EVENTS_FILE
     from p2pftl.reporting.results.scanners.record import CHART_DAYS
     from p2pftl.scanner.state.text_view import DEVICE_LOG_SUFFIX
@@ -86,7 +86,7 @@ def _list_figures(folder: Path) -> dict[str, Figure]:
         run = folder.resolve().parent  # for RUN/twins, the run's plan has the scanners' limits
         planned = run if (run / EVENTS_FILE).exists() else None
         records = load_scanner_records(folder, names, planned, time.time(), CHART_DAYS)
-        return list_watch_figures(records)
+        return list_monitoring_figures(records)
     from p2pftl.experiments.comparison.compare import COMPARISON_FILE
     from p2pftl.experiments.comparison.output.figures import list_comparison_figures
 

@@ -335,10 +335,12 @@ def report(
     from p2pftl.reporting.report.pages.run_report import write_run_report
 
     if images:
-        from p2pftl.experiments.inference.cases import write_run_cases
+        from p2pftl.experiments.inference.cases import write_example_predictions
         from p2pftl.live.site_plan import restore_twin
 
-        print_text(f"page {write_run_cases(folder, restore_twin)} (it shows patients' images)")
+        print_text(
+            f"page {write_example_predictions(folder, restore_twin)} (it shows patients' images)"
+        )
     print_text(f"report {write_run_report(folder, scanner or ())}")
     return 0
 

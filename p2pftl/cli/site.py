@@ -294,12 +294,14 @@ def approve(
     """
     from p2pftl.live.consortium.approval import approve_proposal
     from p2pftl.live.membership.cards import format_new_card_notice
-    from p2pftl.live.membership.consent import ConsentStore, find_current_file
+    from p2pftl.live.membership.consent import ConsentStore, find_current_federation_file
     from p2pftl.live.membership.federation_file import read_federation
 
     site, present = find_federation(folder, federation)
     if federation:
-        present = ConsentStore(site, find_current_file(site, read_federation(federation)).terms)
+        present = ConsentStore(
+            site, find_current_federation_file(site, read_federation(federation)).terms
+        )
     admission = approve_proposal(
         site, present, lambda rows: _ask_for_consent(rows, accept, "the proposal")
     )
@@ -315,10 +317,10 @@ def service(
     file: FederationArgument, folder: SiteFolder = DEFAULT_FOLDER, accept: Accept = None
 ) -> int:
     """Print a systemd unit that keeps this site's node running."""
-    from p2pftl.live.service import format_unit
+    from p2pftl.live.service import format_systemd_unit
 
     admission = admit_site(file, folder, accept)
-    print_text(format_unit(admission).rstrip())
+    print_text(format_systemd_unit(admission).rstrip())
     if admission.site.folder.stat().st_uid == 0:
         print_text(f"warning the node would run as root, who owns {folder}; chown it", sys.stderr)
     return 0
@@ -359,7 +361,7 @@ def federate(
 ) -> int:
     """As the organiser, write the federation file that all sites run."""
     from p2pftl.live.membership.cards import read_card
-    from p2pftl.live.membership.consent import find_current_file
+    from p2pftl.live.membership.consent import find_current_federation_file
     from p2pftl.live.membership.federation_file import FEDERATION_SUFFIX, read_federation
     from p2pftl.live.membership.records import format_fingerprint
     from p2pftl.live.membership.site import open_site
@@ -393,7 +395,7 @@ def federate(
         fix = "--force makes a new federation; --update changes its members"
         raise UsageError(codes.OUTPUT_EXISTS, "the output file exists", where=str(out), fix=fix)
     if after:
-        present = find_current_file(site, read_federation(after))
+        present = find_current_federation_file(site, read_federation(after))
         file, notes = propose_experiment(scenario, path, present, site, out, days)
     else:
         file, notes = create_federation(scenario, path, [*map(read_card, cards)], site, out, days)
@@ -422,11 +424,11 @@ def federate(
 def _update_members(site: "Site", path: Path, add: Sequence[Path], remove: Sequence[str]) -> None:
     """Add or remove site cards in a federation file, and print the next steps."""
     from p2pftl.live.membership.cards import read_card
-    from p2pftl.live.membership.consent import find_current_file
+    from p2pftl.live.membership.consent import find_current_federation_file
     from p2pftl.live.membership.federation_file import read_federation
     from p2pftl.live.organiser import change_members
 
-    file = find_current_file(site, read_federation(path))
+    file = find_current_federation_file(site, read_federation(path))
     added = [*map(read_card, add)]
     before = {card.site: card for card in file.list_members().listed.cards}
     listed = change_members(file, site, added, remove).listed
@@ -455,14 +457,14 @@ def is_federation(file: Path) -> bool:
 def admit_site(file: Path, folder: Path, accept: str | None) -> "Admission":
     """Admit a site to a federation, or to the latest follow-up experiment that it approved."""
     from p2pftl.live.admission import admit
-    from p2pftl.live.membership.consent import check_fingerprint, find_current_file
+    from p2pftl.live.membership.consent import check_fingerprint, find_current_federation_file
     from p2pftl.live.membership.federation_file import read_federation
     from p2pftl.live.membership.records import format_fingerprint
     from p2pftl.live.membership.site import open_site
 
     site = open_site(folder)
     named = read_federation(file)
-    path = find_current_file(site, named).path
+    path = find_current_federation_file(site, named).path
     admission = admit(site, path, lambda rows: _ask_for_consent(rows, accept, path.name))
     if accept:  # also if consent was given before: a script must not run another federation
         check_fingerprint(accept, format_fingerprint(named.terms.fingerprint), file.name)

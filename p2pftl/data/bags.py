@@ -172,7 +172,7 @@ def group_rows(keys: Iterable[Hashable]) -> list[Rows]:
     return [np.array(rows, np.int64) for rows in groups.values()]
 
 
-def number_keys(keys: Iterable[Hashable]) -> Rows:
+def encode_keys_as_integers(keys: Iterable[Hashable]) -> Rows:
     """Encode the keys as integers from 0, in order of first occurrence."""
     numbers: dict[Hashable, int] = {}
     return np.array([numbers.setdefault(key, len(numbers)) for key in keys], np.int64)

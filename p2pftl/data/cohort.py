@@ -17,7 +17,7 @@ from p2pftl.core.errors import DataError
 from p2pftl.core.plugins.requirements import Component
 from p2pftl.core.utils.terminal_text import CONTROL_CHARACTERS
 from p2pftl.data.acquisition_settings import AcquisitionSettings
-from p2pftl.data.bags import BagPlace, Bags, Pooling, Unit, number_keys
+from p2pftl.data.bags import BagPlace, Bags, Pooling, Unit, encode_keys_as_integers
 from p2pftl.data.cache.decode_cache import DecodeCache
 from p2pftl.data.columns import NO_COLUMNS, Columns
 from p2pftl.data.contrast import REFERENCE_KV
@@ -524,4 +524,4 @@ class PatientSplit(Component, ABC):
 
 def number_patients(samples: Sequence[Sample]) -> npt.NDArray[np.int64]:
     """Return the number of each sample's patient, counted in the order of appearance, [N]."""
-    return number_keys(sample.patient for sample in samples)
+    return encode_keys_as_integers(sample.patient for sample in samples)

@@ -140,7 +140,7 @@ class Notes:
         if count:
             self.findings.append(DataWarning(code, problem, count, total, unit))
 
-    def make_empty_error(self, thing: str, where: str, fix: str = "") -> DataError:
+    def make_no_usable_data_error(self, thing: str, where: str, fix: str = "") -> DataError:
         """Build the error for a data set without usable items, listing the main reasons."""
         counts = Counter(why for reasons in self.reasons.values() for why in reasons)
         text = "; ".join(f"{n} {why.text}" for why, n in counts.most_common(8))

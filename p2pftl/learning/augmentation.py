@@ -25,7 +25,7 @@ def augment_images(
 
     The gap that a shift leaves is filled by repeating the edge pixels.
     """
-    return ImageMoves.draw(len(images), training_config, generator).apply(images)
+    return ShiftsAndFlips.draw(len(images), training_config, generator).apply(images)
 
 
 def call_augmentation(
@@ -45,7 +45,7 @@ def call_augmentation(
 
 
 @dataclass(frozen=True)
-class ImageMoves:
+class ShiftsAndFlips:
     """The shift and flip to apply to each of n images.
 
     Attributes:
@@ -61,7 +61,7 @@ class ImageMoves:
     @classmethod
     def draw(
         cls, n: int, training_config: TrainingConfig, generator: np.random.Generator
-    ) -> ImageMoves:
+    ) -> ShiftsAndFlips:
         """Draw a random shift and flip for each of n images."""
         offsets = generator.integers(-training_config.shift, training_config.shift + 1, (n, 2))
         return cls(
@@ -70,9 +70,9 @@ class ImageMoves:
             training_config.shift,
         )
 
-    def select(self, rows: npt.NDArray[np.int64] | slice) -> ImageMoves:
+    def select(self, rows: npt.NDArray[np.int64] | slice) -> ShiftsAndFlips:
         """Return the shifts and flips of the images at `rows`."""
-        return ImageMoves(self.offsets[rows], self.mirrored[rows], self.shift)
+        return ShiftsAndFlips(self.offsets[rows], self.mirrored[rows], self.shift)
 
     def apply(self, images: Images) -> Images:
         """Shift and flip the images [n, 1, H, W]. All slices of a volume move together."""

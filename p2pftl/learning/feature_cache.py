@@ -22,7 +22,7 @@ from torch import Tensor
 
 from p2pftl.core.params import Ranges, Vector, gather_ranges
 from p2pftl.data.cohort import Cohort
-from p2pftl.learning.augmentation import ImageMoves
+from p2pftl.learning.augmentation import ShiftsAndFlips
 from p2pftl.learning.config import FeatureCache
 from p2pftl.learning.feature_store import ENTRY_BYTES, CacheStats, DiskStore, MemoryStore
 from p2pftl.learning.networks.covariates import attach_covariates, split_covariates
@@ -46,7 +46,7 @@ class View:
     """
 
     cohort: Cohort
-    moves: ImageMoves | None = None
+    moves: ShiftsAndFlips | None = None
     name: Hashable = None
 
     def read(self, rows: Rows) -> Tensor:
@@ -270,7 +270,7 @@ class FrozenLayers:
 
     def _stack(self, features: list[Tensor]) -> Tensor:
         network = self.cache.network
-        return network.order_memory(torch.stack(features).to(network.device))
+        return network.apply_memory_format(torch.stack(features).to(network.device))
 
 
 def _choose_batch(network: FlatModule, inputs: Tensor) -> int:

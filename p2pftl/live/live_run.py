@@ -19,7 +19,7 @@ from p2pftl.experiments.runner.evaluation import describe_test_set, is_evaluated
 from p2pftl.experiments.runner.event_sinks import EventSink
 from p2pftl.experiments.runner.model_card import complete_cards, describe_models
 from p2pftl.experiments.runner.run_folder import MODELS_FOLDER
-from p2pftl.experiments.runner.run_pass import PassOutcome, RunFlaws, summarize_reasons
+from p2pftl.experiments.runner.run_pass import PassOutcome, RunProblemCollector, summarize_reasons
 from p2pftl.experiments.runner.signals import InterruptHandler
 from p2pftl.learning.tasks.network_task import NetworkTask
 from p2pftl.live.membership.source_model import (
@@ -127,7 +127,7 @@ class LiveResults:
         self._predictions = (
             RunPredictionSet(describe_test_set(plan)) if plan and plan.shards else None
         )
-        self._flaws = RunFlaws(plan, self.summary.last_state) if plan else None
+        self._flaws = RunProblemCollector(plan, self.summary.last_state) if plan else None
         own_sinks = [self.summary, *(self._flaws.sinks if self._flaws else ())]
         own_sinks.append(EventLogger(self.summary.last_state))
         self.journal = Journal(folder, planned, [*own_sinks, *sinks])

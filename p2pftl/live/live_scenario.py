@@ -20,12 +20,12 @@ from p2pftl.learning.config import PretrainedSpec
 from p2pftl.learning.standardisation import DISCLOSURE, find_standardised_head
 from p2pftl.live.membership.consent import LOCAL_KEYS
 from p2pftl.live.membership.descriptions import describe_data, describe_network, is_body_shared
-from p2pftl.live.membership.federation_file import ENDLESS_ROUNDS, Outline
+from p2pftl.live.membership.federation_file import ENDLESS_ROUNDS, ScenarioSummary
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.parsing.yaml_text import parse_yaml
 from p2pftl.scenario.participant_factory import ParticipantFactory
 from p2pftl.scenario.plan import Plan
-from p2pftl.scenario.pretraining import pin_scenario
+from p2pftl.scenario.pretraining import pin_pretrained_model
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_scenario, dump_yaml
 from p2pftl.topology.graph import CLOUD
@@ -39,7 +39,7 @@ ROUND_TRIPS_PER_DEADLINE = 6
 OUTLINED_ROUNDS = 1000
 
 
-def make_live_values(scenario: Scenario) -> tuple[dict[str, Any], list[str]]:
+def make_live_settings(scenario: Scenario) -> tuple[dict[str, Any], list[str]]:
     """Return a scenario's settings for live mode as a dict, with notes on the changes made.
 
     Raises:
@@ -47,7 +47,7 @@ def make_live_values(scenario: Scenario) -> tuple[dict[str, Any], list[str]]:
     """
     for key, problem, fix in _find_unsupported_settings(scenario):
         raise ScenarioError(codes.NOT_FOR_LIVE_MODE, problem, where=key, fix=fix)
-    scenario = pin_scenario(scenario)
+    scenario = pin_pretrained_model(scenario)
     values = parse_yaml(dump_scenario(scenario), scenario.name).value
     ignored = [
         key for key in SIMULATED_KEYS if getattr(scenario, key) not in (None, (), False, Link())
@@ -76,7 +76,7 @@ def force_safe_settings(values: dict[str, Any]) -> None:
     values["checkpoint"] = {"every": 1}
 
 
-def load_values(values: Mapping[str, object], path: Path) -> Scenario:
+def load_scenario_from_dict(values: Mapping[str, object], path: Path) -> Scenario:
     """Load a scenario from a dict, as if the dict were the content of the file `path`.
 
     This runs any Python files that the scenario refers to.
@@ -89,10 +89,10 @@ def load_values(values: Mapping[str, object], path: Path) -> Scenario:
     scenario = load_scenario(path, document=document)
     for key, problem, fix in _find_unsupported_settings(scenario):
         raise ScenarioError(codes.NOT_FOR_LIVE_MODE, problem, where=key, fix=fix)
-    return pin_scenario(scenario)
+    return pin_pretrained_model(scenario)
 
 
-def outline_plan(plan: Plan) -> Outline:
+def outline_plan(plan: Plan) -> ScenarioSummary:
     """Summarise a plan for the federation terms, which sites read before loading the scenario."""
     scenario = plan.scenario
     settings = plan.settings
@@ -121,7 +121,7 @@ def outline_plan(plan: Plan) -> Outline:
     if scenario.cloud and not scenario.gossips:
         deadline = scenario.cloud.deadline
     secure = scenario.secure_aggregation
-    return Outline(
+    return ScenarioSummary(
         rounds=scenario.rounds,
         receivers={name: tuple(sorted(others)) for name, others in receivers.items()},
         shared=max(count_elements(plan.layout.ranges(tensors)) for tensors in shared),
@@ -152,7 +152,7 @@ def _describe_disclosure(plan: Plan) -> tuple[str, ...]:
 def make_live_factory(
     plan: Plan,
     keys: KeyStore,
-    outline: Outline,
+    outline: ScenarioSummary,
     previews: Path | None = None,
     site: Path | None = None,
     min_patients: int = 1,

@@ -20,15 +20,15 @@ from p2pftl.core.plugins.registry import find_policy, list_policies
 from p2pftl.experiments.runner.model_card import STAYS_AT_SITE
 from p2pftl.learning.distillation.extension import strip_extra_layout
 from p2pftl.learning.networks.model_file import read_card, read_model_file
-from p2pftl.live.live_scenario import make_live_values, outline_plan
+from p2pftl.live.live_scenario import make_live_settings, outline_plan
 from p2pftl.live.membership.cards import Card, MemberList, Members, check_cards
 from p2pftl.live.membership.consent import ConsentStore, find_paths
 from p2pftl.live.membership.federation_file import (
     SCENARIO_ENTRY,
     SOURCE_WEIGHTS,
     FederationFile,
-    Outline,
-    Sequel,
+    ScenarioSummary,
+    SeriesPosition,
     SourceModel,
     Terms,
     read_federation,
@@ -76,7 +76,7 @@ def create_federation(
     site: Site,
     out: Path,
     days: int,
-    sequel: Sequel | None = None,
+    sequel: SeriesPosition | None = None,
 ) -> tuple[FederationFile, list[str]]:
     """Write a federation file. No data are read.
 
@@ -92,7 +92,7 @@ def create_federation(
         P2pftlError: if the scenario cannot run live, or the site cards do not match it
     """
     scenario, source, source_notes = _resolve_source(scenario, site)
-    values, notes = make_live_values(scenario)
+    values, notes = make_live_settings(scenario)
     notes += source_notes + _remove_local_data_settings(values)
     # Plan the run as a site would, but without data. Each site checks the outline later.
     plan = add_network(build_site_federation(load_site_scenario(values, path)))
@@ -150,7 +150,7 @@ def propose_experiment(
         raise UsageError(codes.NOT_A_MEMBER, problem, fix=fix)
     store = ProposalStore(site.folder, terms)
     number = max(terms.number, store.read_number()) + 1
-    sequel = Sequel(consortium=terms.consortium, number=number)
+    sequel = SeriesPosition(consortium=terms.consortium, number=number)
     file, notes = create_federation(scenario, path, members.listed.cards, site, out, days, sequel)
     store.publish(number, out.read_bytes(), site.read_signing_keys().values())
     return file, notes
@@ -239,7 +239,7 @@ def _resolve_source(
     return replace(scenario.with_weights(str(weights), head=False), source=None), source, notes
 
 
-def _check_enough_sites(cards: Sequence[Card], outline: Outline) -> None:
+def _check_enough_sites(cards: Sequence[Card], outline: ScenarioSummary) -> None:
     """Raise E131 if the federation has too few sites for secure aggregation.
 
     Each twin that no site runs yet counts as one additional site.

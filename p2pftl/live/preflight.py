@@ -215,7 +215,7 @@ async def _swap_profiles(
         return Swap.model_validate_json(reply)
 
     try:
-        board.take_swap(await send(Swap(statuses={}, members_version=version)))
+        board.merge_status_exchange(await send(Swap(statuses={}, members_version=version)))
         is_member = admission.members.cards.get(card.site) == card  # by the newest list
         if is_member and not board.earlier and any(twin.profile for twin in own.values()):
             log = AppendLog(admission.folder / SENT_STATUSES)

@@ -23,7 +23,12 @@ from p2pftl.experiments.runner.run_folder import (
 from p2pftl.experiments.runner.run_pass import PassOutcome, create_planned_event
 from p2pftl.experiments.runner.signals import InterruptHandler, block_signals
 from p2pftl.live.live_run import Hosts, LiveResults, open_hosts
-from p2pftl.live.live_scenario import load_values, make_live_factory, make_live_values, outline_plan
+from p2pftl.live.live_scenario import (
+    load_scenario_from_dict,
+    make_live_factory,
+    make_live_settings,
+    outline_plan,
+)
 from p2pftl.live.membership.cards import MemberList, Members
 from p2pftl.live.membership.records import Signed
 from p2pftl.live.membership.site import Site, create_site
@@ -63,8 +68,8 @@ def rehearse(
         P2pftlError: E645 if the scenario cannot run live, or any other error that the user can
             correct
     """
-    values, notes = make_live_values(scenario)
-    scenario = replace(load_values(values, path), sinks=scenario.sinks)
+    values, notes = make_live_settings(scenario)
+    scenario = replace(load_scenario_from_dict(values, path), sinks=scenario.sinks)
     check_sinks(scenario.sinks)
     for note in notes:
         view.show_note(f"note {note}")

@@ -9,7 +9,11 @@ from pathlib import Path
 
 from p2pftl.live.admission import Admission
 from p2pftl.live.membership.site import Site
-from p2pftl.live.privacy.ledger_file import STATE_VARIABLE, get_state_home, make_copy_folder
+from p2pftl.live.privacy.ledger_file import (
+    STATE_VARIABLE,
+    get_state_home,
+    make_ledger_backup_folder,
+)
 
 _UNIT = """\
 # Save as /etc/systemd/system/p2pftl-{name}.service, then: systemctl enable --now p2pftl-{name}
@@ -49,7 +53,7 @@ WantedBy=multi-user.target
 """
 
 
-def format_unit(admission: Admission) -> str:
+def format_systemd_unit(admission: Admission) -> str:
     """Return a systemd unit that runs the node as the site's owner, with read-only data."""
     site = admission.site
     file = admission.file.path.absolute()
@@ -84,7 +88,7 @@ def _format_state(site: Site) -> str:
     """
     if site.folder.stat().st_uid == os.geteuid():
         home = get_state_home()
-        access = f"ReadWritePaths={_quote(make_copy_folder(site))}"
+        access = f"ReadWritePaths={_quote(make_ledger_backup_folder(site))}"
     else:  # the owner may have no home
         name = f"p2pftl-{site.config.name}"
         home = Path("/var/lib", name)

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.live.node.view import NetworkView
-from p2pftl.live.pacs.overview import AnswerCounts, SiteOverview, TwinOverview
+from p2pftl.live.pacs.overview import PacsResultCounts, SiteOverview, TwinOverview
 from p2pftl.live.pacs.store import ScannerStatus
 from p2pftl.reporting.report.figures.figure import Figure
 from p2pftl.reporting.report.figures.scanner_charts import ControlChart
@@ -93,7 +93,7 @@ def list_scanner_concerns(
             yield Concern("warn", f"No phantom of {name} has been judged", advice)
 
 
-def list_answer_concerns(answers: AnswerCounts, now: float) -> Iterator[Concern]:
+def list_pacs_result_concerns(answers: PacsResultCounts, now: float) -> Iterator[Concern]:
     """Yield alerts for PACS results that are overdue or were lost in the last 24 hours.
 
     `now` is a POSIX time in seconds.
@@ -224,7 +224,7 @@ def build_peer_table(view: NetworkView, own: str) -> Table:
     return Table(headings, rows)
 
 
-def build_answer_table(answers: AnswerCounts) -> Table:
+def build_pacs_result_table(answers: PacsResultCounts) -> Table:
     """Return a table that counts PACS results by delivery state and by warning flag."""
     rows = [(state, answers.states[state]) for state in ("sent", "queued", *_LOST_ANSWERS)]
     rows.append(("of all these, flagged for unusual input", answers.unusual))

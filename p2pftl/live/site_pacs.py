@@ -13,7 +13,7 @@ from p2pftl.core import codes, events
 from p2pftl.core.errors import P2pftlError
 from p2pftl.live.admission import Admission
 from p2pftl.live.node.view import NetworkView
-from p2pftl.live.pacs.answers.service import AnswerService
+from p2pftl.live.pacs.answers.service import PacsResultService
 from p2pftl.live.pacs.intake.service import Intake
 from p2pftl.live.pacs.models import offer_model
 from p2pftl.live.pacs.store import Tone
@@ -60,12 +60,12 @@ class SitePacs(ExitStack):
         self._offers: dict[str, tuple[Path, int, Plan]] = {}
         self._stop = threading.Event()
         self._error: list[Exception] = []
-        self._answers: AnswerService | None = None
+        self._answers: PacsResultService | None = None
         # If a service fails to start, the stack stops the services started before it.
         with ExitStack() as stack:
             self._start_thread(stack, self._refresh_page)
             if settings.answers:
-                answers = AnswerService(
+                answers = PacsResultService(
                     settings,
                     site.open_store,
                     run_with_torch,

@@ -104,7 +104,7 @@ class SitePage:
         logged, _ = self._scanner_pages.summary
         pages = self._scanner_pages.folder.relative_to(self._site.folder).as_posix()
         links = {name: f"{pages}/{watch_pages.get_page_link(name)}" for name in logged}
-        watch = watch_pages.Watch(
+        watch = watch_pages.PageRefreshInfo(
             watch_pages.format_local_time(now), now + watch_pages.WATCH_LIFETIME_S
         )
         return render_page(
@@ -126,7 +126,7 @@ class SitePage:
             models=[*self._list_models(overview)],
             peers=content.build_peer_table(view, config.name),
             profiles=tabulate_profiles(view.profiles),
-            answers=content.build_answer_table(overview.answers),
+            answers=content.build_pacs_result_table(overview.answers),
             log=content.build_log_table(log),
         )
 
@@ -140,7 +140,7 @@ class SitePage:
         logs = shlex.quote(str(self._store.scanners))
         only_answering = [name for name, twin in twins.items() if not twin.learns_from_scanner]
         yield from content.list_scanner_concerns(overview, logs, only_answering)
-        yield from content.list_answer_concerns(overview.answers, now)
+        yield from content.list_pacs_result_concerns(overview.answers, now)
         yield from content.list_model_concerns(overview)
         yield from content.list_network_concerns(view, self._site.config.name)
         if problem := self._scanner_pages.summary[1]:

@@ -17,7 +17,12 @@ from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import Catalogue, DataSource, Shard
 from p2pftl.data.findings import DataWarning
 from p2pftl.data.holdout.site import get_declared_classes, list_site_samples
-from p2pftl.live.live_scenario import SIMULATED_KEYS, force_safe_settings, load_values, outline_plan
+from p2pftl.live.live_scenario import (
+    SIMULATED_KEYS,
+    force_safe_settings,
+    load_scenario_from_dict,
+    outline_plan,
+)
 from p2pftl.live.membership.descriptions import describe_data
 from p2pftl.live.membership.federation_file import SCENARIO_ENTRY, SOURCE_WEIGHTS, FederationFile
 from p2pftl.live.membership.site import SITE_FILE, Site, SiteTwin, open_site
@@ -88,7 +93,7 @@ def load_site_scenario(
     """Load the scenario from the federation terms, using one site's data paths.
 
     Args:
-        path: see `load_values`
+        path: see `load_scenario_from_dict`
         files: the site's values for DATA_KEYS, or None to load the scenario without data
         cache: the site's folder for decoded images
 
@@ -104,7 +109,7 @@ def load_site_scenario(
     )
     values |= {"previews": False, "save_predictions": False}
     force_safe_settings(values)
-    scenario = drop_unused_settings(load_values(values, path))
+    scenario = drop_unused_settings(load_scenario_from_dict(values, path))
     get_declared_classes(scenario.data.source)
     if scenario.task.needs_target_scale:
         problem = "the scenario must give the scale of the targets, as no site sees all targets"

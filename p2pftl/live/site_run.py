@@ -41,7 +41,7 @@ from p2pftl.live.membership.site import Site
 from p2pftl.live.node.append_log import SENT_STATUSES, AppendLog
 from p2pftl.live.node.driver import HostedParticipant, RunClock
 from p2pftl.live.node.host import Host, HostDied
-from p2pftl.live.node.network_view import view_network
+from p2pftl.live.node.network_view import build_network_view
 from p2pftl.live.node.node import TICK_SECONDS, Node
 from p2pftl.live.node.remote_events import RemoteEventFeed, explain_absence
 from p2pftl.live.node.status_accumulator import StatusAccumulator
@@ -280,7 +280,7 @@ class _SiteRun:
         if (self.folder / MODELS_FOLDER).is_dir():
             ended.lines.append(f"models {self.folder / MODELS_FOLDER}")
         # Leave a marker file, so that the next start knows that the federation is over.
-        if self._is_over and not self.node.presence.list_unfinished():
+        if self._is_over and not self.node.presence.list_unfinished_twins():
             (self.folder / FINISHED_FILE).touch()
         elif self._is_over and get_today() > self.admission.file.terms.ends:
             (self.folder / EXPIRED_FILE).touch()
@@ -308,7 +308,7 @@ class _SiteRun:
         await self._save_results()
         # There is no await below, so the report and the decision to stop see the same statuses.
         self._remote_events.update()
-        unfinished = node.presence.list_unfinished()
+        unfinished = node.presence.list_unfinished_twins()
         if self._has_report and not unfinished and not node.board.leaving:
             node.board.leaving = True
             node.client.urgent.notify()
@@ -367,7 +367,7 @@ class _SiteRun:
                     self._saved_models.add(name)
             if self._has_report or self._saved_models != self.node.site.config.twins.keys():
                 return
-            if self._saved_models and self.node.presence.list_unfinished():
+            if self._saved_models and self.node.presence.list_unfinished_twins():
                 self._remote_events.update()
                 wall = self.results.journal.wall_seconds
                 outcome = self._compute_outcome(None)
@@ -449,11 +449,15 @@ class _SiteRun:
 
     def _explain_waiting(self) -> str:
         node = self.node
-        if not node.started.is_set() and (awaited := node.presence.list_awaited()):
+        if not node.started.is_set() and (awaited := node.presence.list_awaited_participants()):
             return f"waiting for {', '.join(map(self._explain_twin, awaited))}"
         if {driver.state for name, driver in node.drivers.items() if name != CLOUD} == {"idle"}:
             return f"idle until a twin has {node.outline.describe_cycle_trigger()}"
-        if self._saved_models and self._has_report and (twins := node.presence.list_unfinished()):
+        if (
+            self._saved_models
+            and self._has_report
+            and (twins := node.presence.list_unfinished_twins())
+        ):
             return f"done here, and serving until {', '.join(twins)} finished; Ctrl-C loses nothing"
         return ""
 
@@ -471,7 +475,9 @@ class _SiteRun:
         """
         node = self.node
         self._saved_at = time.monotonic()
-        self.network = view_network(node, self._explain_waiting(), self.links, self._own_profiles)
+        self.network = build_network_view(
+            node, self._explain_waiting(), self.links, self._own_profiles
+        )
         if self.pacs:
             self.pacs.view = self.network
         twins = self.network.model_dump(mode="json")["sites"][node.site.config.name]["twins"]
@@ -489,7 +495,7 @@ class _SiteRun:
 
     def _compute_outcome(self, error: Exception | None) -> PassOutcome:
         reasons = list(self._list_low_participation())
-        unfinished = self.node.presence.list_unfinished()
+        unfinished = self.node.presence.list_unfinished_twins()
         if self.node.outline.cycle:  # there is no last round, so the end date is the normal end
             return self.results.judge(self._is_over or self.is_replaced, reasons, error)
         if unfinished and get_today() > (ends := self.admission.file.terms.ends):

@@ -223,8 +223,10 @@ def trim_coordinates(models: Sequence[Vector], count: int) -> Combination:
         values = np.array([model[columns] for model in models])
         kept = np.sort(values, axis=0)[count : len(models) - count]
         merged[columns] = kept.mean(axis=0, dtype=np.float64)
-        is_kept = (values >= kept[0]) & (values <= kept[-1])
-        shares += (is_kept / np.maximum(1, is_kept.sum(axis=0))).sum(axis=1)  # 0 for NaN
+        is_model_stored = (values >= kept[0]) & (values <= kept[-1])
+        shares += (is_model_stored / np.maximum(1, is_model_stored.sum(axis=0))).sum(
+            axis=1
+        )  # 0 for NaN
     return merged, shares / size
 
 

@@ -31,7 +31,7 @@ from p2pftl.policies.attacks.script import find_attack_conflicts
 from p2pftl.scanner.simulator.section import find_fault_conflicts
 from p2pftl.scenario.parsing.yaml_text import KeyPath
 from p2pftl.scenario.pretraining import EXAMPLE_MODEL, find_weights_conflicts, find_window_conflicts
-from p2pftl.scenario.robustness import find_rule_conflicts
+from p2pftl.scenario.robustness import find_aggregator_conflicts
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.sections import CloudSection, DataSection
 from p2pftl.topology.device_incidents import KernelChange, SoftwareUpgrade, convert_to_seconds
@@ -97,7 +97,7 @@ def find_conflicts(scenario: Scenario, text: Mapping[str, Any]) -> Iterator[Conf
         return
     yield from _check_site_tests(scenario, topology.names)
     yield from find_attack_conflicts(scenario, topology.names)
-    yield from _caused_by("topology", find_rule_conflicts(scenario, topology))
+    yield from _caused_by("topology", find_aggregator_conflicts(scenario, topology))
     yield from _check_twin_names(scenario, topology.names)
     yield from _check_incidents(scenario, topology, text)
 

@@ -73,7 +73,7 @@ def _predict_exchange_cost(
 ) -> Cost:
     """Estimate the traffic and duration of a run that uses an `exchange` policy."""
     rounds = federation.scenario.rounds
-    values = np.zeros(count_shared(federation, layout, rounds - 1), np.float32)
+    values = np.zeros(count_shared_parameters(federation, layout, rounds - 1), np.float32)
     payload = federation.settings.codec.encode(values).nbytes
     graph = federation.topology.union_graph()
     exchanges = rounds - federation.scenario.fine_tune
@@ -203,7 +203,7 @@ def predict_training_time(federation: Federation, layout: ParameterLayout, name:
     return samples * federation.settings.seconds_per_sample / federation.scanners[name].speed
 
 
-def count_shared(federation: Federation, layout: ParameterLayout, round: int) -> int:
+def count_shared_parameters(federation: Federation, layout: ParameterLayout, round: int) -> int:
     """Count the parameter values that a twin shares in a given round."""
     return count_elements(layout.ranges(federation.transfer.plan(round, layout).shared))
 

@@ -32,8 +32,12 @@ from p2pftl.learning.transfer import Transfer
 from p2pftl.policies.attacks.script import check_backdoor_target
 from p2pftl.policies.partners import NoPartners
 from p2pftl.scanner.simulator.section import check_devices
-from p2pftl.scenario.pretraining import measure_backbone_bytes, pin_scenario
-from p2pftl.scenario.process_packing import Packing, order_by_neighbours, pack_participants
+from p2pftl.scenario.pretraining import measure_backbone_bytes, pin_pretrained_model
+from p2pftl.scenario.process_packing import (
+    ProcessAssignment,
+    order_by_neighbours,
+    pack_participants,
+)
 from p2pftl.scenario.schema import Scenario
 from p2pftl.topology.device_incidents import convert_to_seconds
 from p2pftl.topology.graph import CLOUD, Topology, build_static_topology
@@ -234,7 +238,7 @@ class Federation:
         """The transfer policy, which selects the parameters that a twin trains and shares."""
         return extend_transfer(self.scenario.transfer, self.scenario.knowledge)
 
-    def pack_processes(self, cores: int) -> Packing:
+    def pack_processes(self, cores: int) -> ProcessAssignment:
         """Assign the twins and the cloud to worker processes.
 
         A crash ends a whole process. So the cloud and every twin with a scripted crash each get a
@@ -385,7 +389,7 @@ def build_federation(scenario: Scenario) -> Federation:
         TopologyError: the topology cannot be built
         DataError: the data cannot be used
     """
-    scenario = drop_unused_settings(pin_scenario(scenario))
+    scenario = drop_unused_settings(pin_pretrained_model(scenario))
     data = scenario.data
     cloud = scenario.cloud
     topology = scenario.topology.build(scenario.seed)

@@ -20,7 +20,7 @@ from p2pftl.core.plugins.requirements import Conflict
 from p2pftl.data.kernel_table import Kernel
 from p2pftl.scenario.checks import check_kernel_names, find_conflicts
 from p2pftl.scenario.methods import (
-    apply_within_method,
+    apply_overrides_keeping_method,
     describe_overridden_method,
     drop_replaced_proximal,
     expand_method,
@@ -43,7 +43,7 @@ from p2pftl.scenario.parsing.overrides import (
     set_value,
     split_variants,
 )
-from p2pftl.scenario.parsing.validation import Section, is_path_text, parse_dataclass
+from p2pftl.scenario.parsing.validation import Section, parse_dataclass, refers_to_file_or_folder
 from p2pftl.scenario.parsing.yaml_text import Document, KeyPath, read_document
 from p2pftl.scenario.pretraining import fit_data_to_model
 from p2pftl.scenario.schema import Scenario
@@ -71,7 +71,7 @@ def load_scenario(
 
     All variants are validated, not only the chosen one. Relative paths are resolved against the
     scenario's folder, or against the working folder if the file exists only there. No model is
-    downloaded yet (see `pin_scenario`).
+    downloaded yet (see `pin_pretrained_model`).
 
     Args:
         overrides: changes such as "training.lr=0.1", applied after those of the variant
@@ -228,7 +228,7 @@ def _apply_variant(
     if (method := changes.value.get("method")) is not None:
         document = switch_method(document, method, changes.place(("method",)))
     document = drop_replaced_proximal(document, changes)
-    apply = apply_overrides if is_chosen or method is None else apply_within_method
+    apply = apply_overrides if is_chosen or method is None else apply_overrides_keeping_method
     overrides = overrides if is_chosen else select_overrides(overrides, changes)
     changed = expand_method(apply(merge_variant(document, changes), overrides))
     return drop_cloud_incidents(changed) if had_cloud else changed
@@ -320,7 +320,7 @@ def _expand_data_paths(document: Document) -> Document:
     folder = os.environ.get("P2PFTL_DATA")
     for path, text in iterate_strings(document.value):
         names_model = path[-1] == "model" or path[-2:] in (("model", "use"), ("model", "backbone"))
-        is_path = names_model or is_path_text(str(path[-1]), text)
+        is_path = names_model or refers_to_file_or_folder(str(path[-1]), text)
         if is_path and (found := DATA_PATTERN.match(text)):
             if not folder:
                 problem = "P2PFTL_DATA is not set"

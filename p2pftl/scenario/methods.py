@@ -34,7 +34,7 @@ Invariants:
 - A method is identified by the effective settings, never by the `method` key.
 - A preset stays recognisable (`is_preset`), and carries the file location of the `method` key. An
   error about a preset can therefore point at a line that the user wrote.
-- `apply_within_method` never changes the result of `identify_method`.
+- `apply_overrides_keeping_method` never changes the result of `identify_method`.
 
 References:
 
@@ -322,7 +322,7 @@ def switch_method(document: Document, name: object, place: str) -> Document:
     return document
 
 
-def apply_within_method(document: Document, overrides: Sequence[str]) -> Document:
+def apply_overrides_keeping_method(document: Document, overrides: Sequence[str]) -> Document:
     """Apply only the KEY=VALUE overrides that do not change the scenario's method.
 
     This lets one list of overrides serve all methods of a comparison: `cloud.every=2` is skipped if

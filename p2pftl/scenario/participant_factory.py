@@ -181,7 +181,7 @@ class ParticipantFactory:
 
     def describe(self, name: str, cohorts: Mapping[str, Cohort]) -> dict[str, Any]:
         """Return the fields of a twin's `TwinReady` event (see `describe_twin`)."""
-        from p2pftl.learning.networks.precision import expect_device  # imports torch
+        from p2pftl.learning.networks.precision import resolve_device_name  # imports torch
 
         description = describe_twin(
             self.shards[name],
@@ -190,7 +190,7 @@ class ParticipantFactory:
             simulated=self.simulated,
             permuted=name in self.scenario.data.permuted_labels,
         )
-        description["compute_device"] = expect_device(self.scenario.compute.device)
+        description["compute_device"] = resolve_device_name(self.scenario.compute.device)
         if isinstance(cohorts["train"], VolumeCohort):
             description["labels"] = cohorts["train"].count_contours()
         elif isinstance(test := cohorts["test"], Cohort):  # scores are weighted by test cases

@@ -31,7 +31,7 @@ from p2pftl.learning.tasks.model_info import NetworkFacts, inspect_network
 from p2pftl.policies.attacks.script import describe_attacks
 from p2pftl.policies.partners import NoPartners
 from p2pftl.scanner.simulator.section import describe_devices, list_invisible_faults
-from p2pftl.scenario.cost import SAMPLED_ROUNDS, count_shared, predict_cost
+from p2pftl.scenario.cost import SAMPLED_ROUNDS, count_shared_parameters, predict_cost
 from p2pftl.scenario.federation import Federation, build_federation, drop_unused_settings
 from p2pftl.scenario.participant_factory import ParticipantFactory, describe_twin
 from p2pftl.scenario.pretraining import describe_pretraining
@@ -197,7 +197,7 @@ class Plan(Federation):
         facts: ModelFacts = {
             "backbone": scenario.network,
             "parameters": layout.size + layout.frozen,
-            "shared": count_shared(self, self.layout, 0),
+            "shared": count_shared_parameters(self, self.layout, 0),
             "digest": self.layout.digest,
             "precision": self.compute.precision,
             "device": self.compute_device,

@@ -101,7 +101,7 @@ def _suggest_weights_file(file: Path) -> str:
     return suggest_name(file.name, names) if names else "the folder contains no .safetensors file"
 
 
-def pin_scenario(scenario: Scenario) -> Scenario:
+def pin_pretrained_model(scenario: Scenario) -> Scenario:
     """Fetch the pretrained model if needed, and pin its version in the returned scenario."""
     model = pin_model(scenario.model)
     scenario = replace(scenario, model=model)

@@ -13,8 +13,8 @@ from p2pftl.core.params import ParameterLayout
 from p2pftl.data.cohort import Shard
 from p2pftl.learning.distillation.extension import strip_extra_layout
 from p2pftl.learning.lda.class_statistics import get_last_weight_shape
-from p2pftl.learning.lda.projection import count_axes
-from p2pftl.learning.privacy.accounting import MAX_NOISE, find_noise, round_up
+from p2pftl.learning.lda.projection import count_projected_dims
+from p2pftl.learning.privacy.accounting import MAX_NOISE, find_noise_multiplier, round_up
 from p2pftl.learning.privacy.settings import (
     GaussianMechanism,
     Privacy,
@@ -102,7 +102,7 @@ def _choose_mechanism(
     units = group_privacy_units(shard.train, privacy.unit)
     rate = min(1.0, batch / len(shard.train))
     _check_delta(privacy, name, len(units))
-    noise = privacy.noise or find_noise(rate, privacy.epsilon, steps, privacy.delta)
+    noise = privacy.noise or find_noise_multiplier(rate, privacy.epsilon, steps, privacy.delta)
     if noise is None:
         problem = (
             f"{name} cannot stay below the epsilon budget for {steps} steps, even with noise"
@@ -151,7 +151,7 @@ def describe_release(federation: Federation, layout: ParameterLayout) -> StoredF
     sites = len(federation.topology.names)
     honest = max(1, sites - count_colluders(sites)) if scenario.secure_aggregation else 1
     release: ReleaseFacts = {
-        "axes": count_axes(get_last_weight_shape(strip_extra_layout(layout))[1]),
+        "axes": count_projected_dims(get_last_weight_shape(strip_extra_layout(layout))[1]),
         "has_public_images": privacy.public is not None,
         "is_shared": scenario.secure_aggregation is not None,
         "total_noise": round(noise * math.sqrt(sites / honest), 3),

@@ -32,7 +32,7 @@ BACKBONE_COPIES = 3
 
 
 @dataclass(frozen=True)
-class Packing:
+class ProcessAssignment:
     """An assignment of participants to processes."""
 
     workers: tuple[tuple[str, ...], ...]
@@ -45,7 +45,7 @@ def pack_participants(
     twins_per_process: int | Literal["auto"],
     cores: int,
     backbone_bytes: int = 0,
-) -> Packing:
+) -> ProcessAssignment:
     """Distribute participants to processes.
 
     Every process gets fast and slow twins in the same proportion, so that all finish at about the
@@ -75,7 +75,7 @@ def pack_participants(
         reason += f", shared by up to {math.ceil(count / processes)} twins, {why}"
         if isolated:
             reason += f"; {len(isolated)} for the cloud or scripted crashes"
-    return Packing(tuple(workers), reason)
+    return ProcessAssignment(tuple(workers), reason)
 
 
 def order_by_neighbours(topology: Topology) -> list[str]:

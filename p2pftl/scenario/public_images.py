@@ -28,7 +28,7 @@ from p2pftl.data.dicom.folder import FolderReader
 from p2pftl.data.files import describe_file_by_position, resize_to_square
 from p2pftl.data.findings import Notes
 from p2pftl.data.sources.images import Images, select_images
-from p2pftl.learning.lda.projection import Projection, count_axes, fit_projection
+from p2pftl.learning.lda.projection import Projection, count_projected_dims, fit_projection
 from p2pftl.learning.tasks.interfaces import DataShape, TaskPolicy
 from p2pftl.scanner.synthetic.sources.thorax import SyntheticCT
 
@@ -111,7 +111,7 @@ def read_projection(file: str, width: int) -> Projection:
     Raises:
         DataError: E127 if the file does not contain such a projection
     """
-    shapes = {"mean": (width,), "matrix": (width, count_axes(width))}
+    shapes = {"mean": (width,), "matrix": (width, count_projected_dims(width))}
     try:
         parts = safetensors.numpy.load_file(file)
     except (OSError, TypeError, SafetensorError):

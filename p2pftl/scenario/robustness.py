@@ -27,7 +27,7 @@ Labels = Mapping[str, Mapping[str, int]]
 """Number of training images by twin and class."""
 
 
-def find_rule_conflicts(scenario: Scenario, topology: Topology) -> Iterator[Conflict]:
+def find_aggregator_conflicts(scenario: Scenario, topology: Topology) -> Iterator[Conflict]:
     """Yield E130 for a robust aggregator that would never receive enough updates to merge."""
     rule, cloud_rule = _get_rules(scenario)
     if rule:

@@ -96,7 +96,7 @@ class CheckpointStore:
         content: LedgerContent = unpack_state(_read_file(file, "ledger"), LEDGER_TYPES)
         return content
 
-    def save_privacy(self, peer: Peer, outputs: Iterable[Output]) -> None:
+    def save_dp_step_count(self, peer: Peer, outputs: Iterable[Output]) -> None:
         """Save the DP-SGD step count of the last `PrivacySpent` event in `outputs` to disk.
 
         Raises:
@@ -109,7 +109,7 @@ class CheckpointStore:
                 make_private_folder(file.parent)
                 write_atomically(file, f"{spent[-1]}\n", durable=True)
 
-    def load_privacy(self, peer: Peer) -> None:
+    def load_dp_step_count(self, peer: Peer) -> None:
         """Restore a newly built twin's DP-SGD step count from disk.
 
         Raises:

@@ -16,7 +16,7 @@ MAX_HELD_EVENTS = 100_000
 SCRIPTED = -1
 
 
-class HeldEvents:
+class OrderedEventBuffer:
     """An event buffer ordered deterministically by time, participant and sequence number."""
 
     def __init__(self, max_held: int) -> None:

@@ -290,7 +290,7 @@ class SafeTimes:
     """Tracks how far each participant can advance without missing an incoming message.
 
     Call `update` when a participant has changed, and `watch` when a participant is blocked by its
-    safe time. `pop_passed` applies the updates and returns the participants that are unblocked.
+    safe time. `pop_unblocked` applies the updates and returns the participants that are unblocked.
     """
 
     def __init__(self, reachability: Reachability) -> None:
@@ -331,7 +331,7 @@ class SafeTimes:
             self._reaction_times.set(name, reaction_time)
 
     def safe_time(self, name: str) -> float:
-        """Return the earliest time a new message can reach `name`, as of the last `pop_passed`."""
+        """Return the earliest time a new message can reach `name`, as of `pop_unblocked`."""
         if name == CLOUD:
             return self._safe_time_of_cloud()
         crowd_latency = self._reachability.crowd_latency
@@ -347,7 +347,7 @@ class SafeTimes:
         if self._common_bound() <= t:
             self._parked.set(name, t)
 
-    def pop_passed(self) -> list[str]:
+    def pop_unblocked(self) -> list[str]:
         """Recompute the time bounds, and return the waiting participants that can now advance.
 
         They are no longer watched.

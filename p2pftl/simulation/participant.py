@@ -238,7 +238,7 @@ class SimulatedParticipant:
         twin = self.twin
         if twin is None or twin.exchange.replies_at_once:
             return upcoming, 0.0
-        if twin.sends_no_more:
+        if twin.has_sent_last_update:
             return math.inf, math.inf
         training_end = self.event_queue.next_time_of(QueueEventKind.TRAINED)
         earliest = min(training_end, upcoming + self._min_training_time)

@@ -64,7 +64,7 @@ from dataclasses import replace
 from p2pftl.core.errors import P2pftlError
 from p2pftl.core.events import Crashed, Event, TwinDone, TwinLost
 from p2pftl.simulation.event_queue import StepResult
-from p2pftl.simulation.held_events import MAX_HELD_EVENTS, SCRIPTED, HeldEvents
+from p2pftl.simulation.held_events import MAX_HELD_EVENTS, SCRIPTED, OrderedEventBuffer
 from p2pftl.simulation.interfaces import (
     Executor,
     MessageDelivered,
@@ -133,7 +133,7 @@ class Scheduler:
         self._pause_at = math.inf
         self._interval_end = 0.0
         self._rounds: int | None = None
-        self._held = HeldEvents(max_held)
+        self._held = OrderedEventBuffer(max_held)
         if saved is not None:
             self._restore_state(saved)
             scripted = [event for event in scripted if event.t >= saved.released_until]
@@ -280,13 +280,13 @@ class Scheduler:
         if self._draining:
             return True
         self._drop_crashes_if_done()
-        self._candidates.update(dict.fromkeys(self._safe_times.pop_passed()))
+        self._candidates.update(dict.fromkeys(self._safe_times.pop_unblocked()))
         # Execute the scripted crashes that are due. One crash can unblock another.
         while crashing := [name for name in self._crashing_names if self._may_crash(name)]:
             for name in crashing:
                 self._crash(name)
             self._process_changes()
-            self._candidates.update(dict.fromkeys(self._safe_times.pop_passed()))
+            self._candidates.update(dict.fromkeys(self._safe_times.pop_unblocked()))
         # Wake the participants that were waiting for the event buffer to shrink.
         time_limit = self._held.update_time_limit(self._earliest_events.peek()[0])
         while self._beyond_limit.peek()[0] <= time_limit and self._beyond_limit.peek()[1]:

@@ -125,7 +125,7 @@ class Worker:
     def _build(self, name: str) -> SimulatedParticipant:
         build = self.build_participant
         peer = build(name)
-        self.store.load_privacy(peer)
+        self.store.load_dp_step_count(peer)
         return SimulatedParticipant(peer, build.simulated_network, build.get_speed(name))
 
     def begin(self, names: Iterable[str]) -> list[StepResult]:
@@ -228,7 +228,9 @@ class Worker:
         member = self.members[name]
         ledger_before = member.ledger.content
         step = member.advance(until)
-        self.store.save_privacy(member.peer, step.events)  # before the step's messages are sent
+        self.store.save_dp_step_count(
+            member.peer, step.events
+        )  # before the step's messages are sent
         if member.ledger.content is not ledger_before:
             self.store.save_ledger(name, member.ledger.content)
         unsaved = self._unsaved.get(name, 0) + step.round_done

@@ -26,9 +26,9 @@ from p2pftl.twin.cloud_interfaces import (
 )
 from p2pftl.twin.endpoint import Endpoint
 from p2pftl.twin.interfaces import DeviceStatus
-from p2pftl.twin.merging import drop_overflows, filter_uploads
+from p2pftl.twin.merging import drop_non_finite_scores, filter_uploads
 from p2pftl.twin.message_checks import find_round_limit
-from p2pftl.twin.messaging import number_message
+from p2pftl.twin.messaging import make_message_number
 from p2pftl.twin.security.keys import ParticipantKeys
 from p2pftl.twin.settings import ProtocolSettings
 from p2pftl.twin.transport.mailbox import Mailbox, ReceivedUpdate
@@ -159,13 +159,13 @@ class Cloud:
         )
         self._outputs.append(event)
         if update is not None:
-            self.take_message(t, update)
+            self.receive_upload(t, update)
 
     def emit(self, output: io.Output) -> None:
         """Queue an event or action for `handle` to return."""
         self._outputs.append(output)
 
-    def take_message(self, t: float, update: ReceivedUpdate) -> None:
+    def receive_upload(self, t: float, update: ReceivedUpdate) -> None:
         """Store a validated upload, and aggregate if all twins have now uploaded."""
         if not self.uploads:
             closes = t + self.cloud_settings.deadline
@@ -292,7 +292,7 @@ class Cloud:
         if not is_last and rounds_to_evaluation >= self.cloud_settings.every:
             return {}
         model = np.where(is_known, self.model, self.task.initial_parameters())
-        scores = drop_overflows(self.task.score(model, "test", CurrentData(), number))
+        scores = drop_non_finite_scores(self.task.score(model, "test", CurrentData(), number))
         keys = self.settings.metrics.keys
         return {key: float(scores[key]) for key in keys if scores.get(key) is not None}
 
@@ -330,7 +330,7 @@ class Cloud:
             closes=0.0,
             last_merged=median_low(self.latest_rounds.values()),
             sent_at=float(t),
-            reply_to=number_message(upload.header.incarnation, upload.header.seq),
+            reply_to=make_message_number(upload.header.incarnation, upload.header.seq),
             device_status=DeviceStatus(),
             sha256=hash_payload(payload),
         )

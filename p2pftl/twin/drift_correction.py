@@ -82,7 +82,7 @@ class Drift:
             -training_config.at_round(round).lr * self._fade(round)
         )
 
-    def count_lagging(self, now: float, merged: Iterable[tuple[float, float]]) -> Drift:
+    def with_stale_weight(self, now: float, merged: Iterable[tuple[float, float]]) -> Drift:
         """Return a copy that records the total weight of stale models in an asynchronous merge.
 
         A stale model lacks the last round's progress, which must not be mistaken for drift. It is
@@ -124,7 +124,7 @@ class Drift:
         return scatter_ranges(np.zeros(size, np.float32), self.ranges, self.values)
 
 
-def check_shifted(result: LocalTrainingResult, data: CurrentData) -> LocalTrainingResult:
+def check_drift_corrected(result: LocalTrainingResult, data: CurrentData) -> LocalTrainingResult:
     """Check that local training applied the drift correction, and return its result.
 
     Raises:

@@ -14,8 +14,8 @@ from p2pftl.core.errors import MessageError
 from p2pftl.core.events import MessageReceived, MessageRefused
 from p2pftl.topology.graph import Topology
 from p2pftl.twin.io import Received, Send
-from p2pftl.twin.message_checks import check_claims
-from p2pftl.twin.messaging import number_message
+from p2pftl.twin.message_checks import check_header_plausible
+from p2pftl.twin.messaging import make_message_number
 from p2pftl.twin.security.encryption import ENCRYPTED_MAGIC
 from p2pftl.twin.security.keys import ParticipantKeys
 from p2pftl.twin.security.signing import MessageSigner
@@ -55,7 +55,7 @@ class Endpoint:
             forged: header that an attacker puts into the message instead
         """
         message = self.signer.sign(forged or header, payload)
-        number = number_message(header.incarnation, header.seq)
+        number = make_message_number(header.incarnation, header.seq)
         size = len(message.head) + message.payload.nbytes
         if not self.settings.encrypt:
             return Send(header, message, number, size, patience, header.sha256)
@@ -93,7 +93,7 @@ class Endpoint:
             # Neighbours' own signatures supply one witness. Further witnesses have to be forwarded.
             if header.kind != "update" or header.round > round or self.settings.witnesses > 1:
                 self.signer.verify_witnesses(message)
-            check_claims(update, self.settings, self.topology, self.signer.proofs)
+            check_header_plausible(update, self.settings, self.topology, self.signer.proofs)
             update = _convert_times(update, received.sent_at)
             if header.kind in ROUND_KINDS:
                 mailbox.check_first_of_round(update)

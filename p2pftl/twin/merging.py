@@ -121,7 +121,7 @@ def build_merged_event(
     )
 
 
-def drop_overflows(scores: Mapping[str, Any]) -> dict[str, Any]:
+def drop_non_finite_scores(scores: Mapping[str, Any]) -> dict[str, Any]:
     """Replace non-finite scores, which can occur under attack, by None."""
     return {
         key: None if isinstance(value, float) and not math.isfinite(value) else value
@@ -147,7 +147,7 @@ def score_twin_model(
     """
     saves_predictions = settings.save_predictions and round + 1 >= settings.rounds
     for split in ("validation", "test"):
-        metrics = drop_overflows(task.score(vector, split, data, round))
+        metrics = drop_non_finite_scores(task.score(vector, split, data, round))
         predictions = metrics.pop("answers", None)
         own_predictions = None
         known = {"own": metrics.pop("own_test", None)}
@@ -159,7 +159,7 @@ def score_twin_model(
                 scores = known.get(metric.test) or task.score(
                     vector, f"{metric.test}_test", data, round
                 )
-                metrics[metric.key] = drop_overflows(scores).get(metric.tested_key)
+                metrics[metric.key] = drop_non_finite_scores(scores).get(metric.tested_key)
                 if metric.test == "own":
                     own_predictions = scores.get("answers")
                     comparison = scores.get("own_prior")

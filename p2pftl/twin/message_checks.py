@@ -11,7 +11,7 @@ from p2pftl.twin.transport.messages import FROM_CLOUD, TO_CLOUD, MessageHeader
 from p2pftl.twin.transport.round_proofs import RoundProofs
 
 
-def check_claims(
+def check_header_plausible(
     update: ReceivedUpdate, settings: ProtocolSettings, topology: Topology, proofs: RoundProofs
 ) -> None:
     """Reject a message whose header could not have come from an honest sender.

@@ -73,7 +73,7 @@ class RoundState:
         arrival_times: when this twin's message reached each receiver, according to the receipts
         closes: deadline for messages of peers
         cloud_deadline: deadline for the cloud's reply, or -inf if no reply is expected
-        upload_number: message number of the upload, see `number_message`
+        upload_number: message number of the upload, see `make_message_number`
         cloud_reply: the cloud's reply, None until it has arrived
         device_status: status of the device that this round's messages carry
         withheld: whether the twin holds its update back, and merges none
@@ -124,7 +124,7 @@ class StartedTraining:
     shared_ranges: Ranges
 
 
-def number_message(incarnation: int, seq: int) -> int:
+def make_message_number(incarnation: int, seq: int) -> int:
     """Return a message number that is unique for its sender, also after a restart."""
     return incarnation << 40 | seq
 
@@ -212,7 +212,7 @@ def draft_message_header(
     )
 
 
-def check_in_time(
+def check_arrived_in_time(
     update: ReceivedUpdate,
     current: RoundState | None,
     settings: ProtocolSettings,

@@ -79,7 +79,7 @@ class PlainExchange(Exchange[None]):
             weights = {CLOUD: 1.0}
         if twin.drift:
             ages = [(weights.get(update.sender, 0.0), update.staleness) for update in weighted]
-            twin.drift = twin.drift.count_lagging(now, ages)
+            twin.drift = twin.drift.with_stale_weight(now, ages)
         twin.set_shared_model(twin.shared_model)
         twin.emit(
             build_merged_event(now, twin.name, current, weights, reply, weighted, unused | refused)

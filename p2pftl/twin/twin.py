@@ -48,7 +48,7 @@ from p2pftl.twin.checkpoint import (
     TwinState,
     identify_initial_model,
 )
-from p2pftl.twin.drift_correction import Drift, Trained, check_shifted
+from p2pftl.twin.drift_correction import Drift, Trained, check_drift_corrected
 from p2pftl.twin.endpoint import Endpoint
 from p2pftl.twin.interfaces import Bytes, SharedModel, WeightedUpdate
 from p2pftl.twin.merging import align_aggregator_state, next_round, score_twin_model
@@ -56,14 +56,14 @@ from p2pftl.twin.message_checks import find_round_limit
 from p2pftl.twin.messaging import (
     RoundState,
     StartedTraining,
-    check_in_time,
+    check_arrived_in_time,
     collect_teachers,
     draft_message_header,
     find_missed_round,
     find_round_partners,
     find_settled_peers,
     is_ready_to_merge,
-    number_message,
+    make_message_number,
 )
 from p2pftl.twin.privacy_budget import PrivacyBudget
 from p2pftl.twin.security.keys import ParticipantKeys
@@ -171,7 +171,7 @@ class Twin:
         return RoundPhase.MERGING if self.exchange.is_aggregating else RoundPhase.WAITING
 
     @property
-    def sends_no_more(self) -> bool:
+    def has_sent_last_update(self) -> bool:
         """Whether the twin has sent its final round's updates. It may still reply to peers."""
         if (phase := self.phase) is RoundPhase.RETIRED:
             return True
@@ -249,7 +249,7 @@ class Twin:
             result = self.task.train_locally(vector, number, data, self.optimizer_state, **options)
         except TrainingDiverged as error:
             return error
-        return check_shifted(result, data)
+        return check_drift_corrected(result, data)
 
     def end_after(self, rounds: int) -> None:
         """Set the total number of rounds, which must exceed the number already completed."""
@@ -451,7 +451,7 @@ class Twin:
             )
         self.exchange.check(update)
         if update.header.kind in ROUND_KINDS:
-            check_in_time(
+            check_arrived_in_time(
                 update, self.current_round, self.settings, self.completed, retired=self.retired
             )
 
@@ -536,7 +536,7 @@ class Twin:
         """Send a message with the next sequence number, and return its unique message number."""
         self.seq += 1
         header = replace(header, seq=self.seq)
-        number = number_message(self.incarnation, self.seq)
+        number = make_message_number(self.incarnation, self.seq)
         carried = self.attack_hooks.edit_header(header)
         if not self.keys.knows(header.receiver):  # not a current member: report a loss
             self._own_receipts.append(io.Receipt(number, None))

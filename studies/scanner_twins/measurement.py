@@ -26,7 +26,7 @@ from p2pftl.experiments.runner.restored_plan import restore_plan
 from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
-from p2pftl.scenario.pretraining import pin_scenario
+from p2pftl.scenario.pretraining import pin_pretrained_model
 from studies import public_images
 from studies.measure import compare_variants
 from studies.study import Experiment, Results, Variants
@@ -71,7 +71,7 @@ def measure(scenarios: Path, out: Path, repeats: int) -> Results:
         file = scenarios / f"{name}.yaml"
         projection = out / f"{name}.safetensors"
         if not projection.exists():  # once, instead of in every private run
-            plan = compile_plan(pin_scenario(load_scenario(file)))
+            plan = compile_plan(pin_pretrained_model(load_scenario(file)))
             projection.write_bytes(public_images.project(plan, str(public)).to_bytes())
         results[name] = _compare(CrossValidation(file, out / name, min(FOLDS, repeats + 1)))
     return results

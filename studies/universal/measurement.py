@@ -150,7 +150,9 @@ def list_encoders(
     for variant in VARIANTS:
         encoders[variant] = {n: read_encoder(folder / variant, members[n]) for n in members}
     # Eight runs with `data.left_out` would train the same local models again.
-    sent = {n: members[n].attach_sums(encoders["local"][n], 0, CurrentData()) for n in members}
+    sent = {
+        n: members[n].append_gram_matrices(encoders["local"][n], 0, CurrentData()) for n in members
+    }
     first = next(iter(members))
 
     def merge(left_out: str | None) -> Vector:

@@ -10,7 +10,7 @@ from itertools import pairwise
 import numpy as np
 
 from p2pftl.core import events
-from p2pftl.experiments.runner.round_check import RoundCheck
+from p2pftl.experiments.runner.round_check import ForgedRoundCheck
 from p2pftl.policies.exchanges.tree_sweep import DEADLINES_PER_TWIN
 from p2pftl.topology.graph import CLOUD
 from p2pftl.topology.incidents import CutLink, Partition
@@ -157,7 +157,7 @@ def _separates(incident: object, ends: set[str]) -> bool:
 
 def _find_unreached_rounds(outcome: Outcome, scenario: FaultScenario) -> Iterator[str]:
     """Find a skip that would be blamed on attackers, although there are none."""
-    check = RoundCheck(frozenset())
+    check = ForgedRoundCheck(frozenset())
     for event in outcome.events:
         check(event)
     yield from check.reasons

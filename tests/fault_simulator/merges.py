@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from p2pftl.twin.interfaces import Aggregator, SharedModel, WeightedUpdate
-from p2pftl.twin.messaging import number_message
+from p2pftl.twin.messaging import make_message_number
 from p2pftl.twin.transport.mailbox import Mailbox, ReceivedUpdate
 from p2pftl.twin.twin import Twin
 from tests.fault_simulator.violation import InvariantViolation
@@ -154,4 +154,4 @@ def check_mean(
 
 def identify_message(update: ReceivedUpdate) -> MessageId:
     """Return the identifier of the message that an update came with."""
-    return update.header.sender, number_message(update.header.incarnation, update.header.seq)
+    return update.header.sender, make_message_number(update.header.incarnation, update.header.seq)

@@ -35,7 +35,7 @@ from p2pftl.twin.transport.messages import (
     MessageHeader,
     pack_message_header,
 )
-from p2pftl.twin.transport.round_proofs import pack_proofs
+from p2pftl.twin.transport.round_proofs import pack_round_proofs
 from tests.fault_simulator.scenario import draw_scenario
 from tests.fault_simulator.simulate import MemoryStore
 from tests.fault_simulator.task import GoalTask
@@ -148,12 +148,12 @@ class FuzzedRun:
         if self.mode == "forged":
             header, payload = draw_lie(generator, header, payload, self.toy.settings, NORM_LAYOUT)
         head = pack_message_header(header, payload)
-        witnesses = pack_proofs(signer.proofs.find_witnesses(self.attacker))
+        witnesses = pack_round_proofs(signer.proofs.find_witnesses(self.attacker))
         if generator.random() < 0.1:
             witnesses = mutate_bytes(generator, witnesses)
         elif self.mode == "mutated":
             head = mutate_bytes(generator, head)
-        message: Message = signer.sign_head(head, payload, max(header.round, 0), witnesses)
+        message: Message = signer.sign_packed_header(head, payload, max(header.round, 0), witnesses)
         return message
 
 

@@ -22,7 +22,7 @@ from p2pftl.learning.config import ModelSpec, TrainingConfig
 from p2pftl.learning.distillation.extension import extend_layout
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.lda.class_statistics import get_class_counts
-from p2pftl.learning.lda.key_slices import PASSES, measure_offsets, select_key_slices
+from p2pftl.learning.lda.key_slices import PASSES, measure_logit_offsets, select_key_slices
 from p2pftl.learning.lda.projection import Projection
 from p2pftl.learning.privacy.settings import Privacy
 from p2pftl.learning.transfer import Head, Phase
@@ -63,7 +63,7 @@ def choose_rows(task: LdaLearner, cohort: Cohort) -> tuple[Vector, np.ndarray]:
     """Return a twin's vector after its first round's training, and the images that it sends."""
     vector = task.train_locally(task.initial_parameters(), 0, DATA, None).vector
     marked = task.mark_key_slices(task.split_vector(vector)[0], cohort, 0)
-    return vector, task.select_batch(marked, np.ones(len(cohort), bool))
+    return vector, task.select_images_to_release(marked, np.ones(len(cohort), bool))
 
 
 def test_key_slice_selection_picks_lesion_slice_of_each_positive_study() -> None:
@@ -95,7 +95,7 @@ def test_key_slice_selection_keeps_all_slices_when_head_lacks_a_class() -> None:
     logits = np.column_stack((np.full(40, -1e6), np.arange(40.0)))
     assert cohort.bags is not None
     assert select_key_slices(logits, cohort.labels, cohort.bags).all()
-    assert measure_offsets(logits, cohort.labels, cohort.bags) == ()
+    assert measure_logit_offsets(logits, cohort.labels, cohort.bags) == ()
 
 
 def test_key_slice_logit_offset_is_half_of_score_gain_on_negative_studies() -> None:
@@ -103,7 +103,7 @@ def test_key_slice_logit_offset_is_half_of_score_gain_on_negative_studies() -> N
     logits = np.zeros((60, 2))
     logits[[5, 25, 45], 1] = 20, 1000, 60
     assert cohort.bags is not None
-    assert measure_offsets(logits, cohort.labels, cohort.bags) == (0, (40 - 2) / 2)
+    assert measure_logit_offsets(logits, cohort.labels, cohort.bags) == (0, (40 - 2) / 2)
 
 
 @pytest.mark.parametrize(("min_patients", "is_exposed"), [(1, True), (10, False)])
@@ -150,7 +150,7 @@ def test_dp_key_slice_statistics_have_per_patient_sensitivity_of_one() -> None:
         cohort = draw_studies(patients, finding=20)
         task = build_task(cohort, policy, projection=projection)
         vector, rows = choose_rows(task, cohort)
-        releases.append(task.compute_batch(vector, 0, DATA, rows, noise_share=1e-12))
+        releases.append(task.compute_release_statistics(vector, 0, DATA, rows, noise_share=1e-12))
     for other in releases[1:]:
         assert np.linalg.norm(other - releases[0]) == pytest.approx(1, abs=1e-3)
 

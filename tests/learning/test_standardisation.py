@@ -9,7 +9,7 @@ from PIL import Image
 from safetensors.numpy import load_file, save_file
 
 import p2pftl
-from p2pftl.experiments.comparison.bounds import make_bound
+from p2pftl.experiments.comparison.bounds import make_reference_variant
 from p2pftl.experiments.comparison.methods import load_methods
 from p2pftl.learning.config import CLASSIFICATION_METRICS, ModelSpec
 from p2pftl.learning.interfaces import CurrentData
@@ -135,7 +135,7 @@ def test_baselines_of_secure_aggregation_run_skip_feature_standardisation(file, 
     secure = summarize("secure", method="fedavg", secure_aggregation={}, local_baseline=True)
     assert secure["local_baseline"]["mean"]["loss"] == pytest.approx(plain["mean"]["loss"])
     scenario = load_scenario(file, ["method=fedavg", "secure_aggregation={}"])
-    for row in (make_bound(name, scenario, file) for name in ("local", "pooled")):
+    for row in (make_reference_variant(name, scenario, file) for name in ("local", "pooled")):
         assert find_standardised_head(compile_plan(row.scenario).layout) is None
 
 

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from p2pftl.core import events
-from p2pftl.live.membership.federation_file import ENDLESS_ROUNDS, Outline
+from p2pftl.live.membership.federation_file import ENDLESS_ROUNDS, ScenarioSummary
 from p2pftl.live.membership.records import Signed
 from p2pftl.live.membership.site import create_site
 from p2pftl.live.network.peer_server import MIN_SWAP_PAUSE
@@ -55,7 +55,7 @@ class North:
         self.sites, self.completed, self.suspects = sites, 2 * cycle, list[str]()
         key, members = sites.by_name["north"].keys.signing, sites.list_members()
         self.board = StatusBoard("north", key, members, 60, lambda: {"n": TwinStatus(state="idle")})
-        outline = Outline(
+        outline = ScenarioSummary(
             rounds=cycle, receivers={}, shared=1, deadline=60, start_with=start_with, new_studies=1
         )
         self.presence = Presence(self.board, outline)
@@ -63,7 +63,7 @@ class North:
 
     def hear(self, site: str, **fields: Any) -> None:
         twins = dict.fromkeys(TWINS[site], TwinStatus(**{"state": "idle"} | fields))
-        self.board.take_swap(sign_status(self.sites, site, twins))
+        self.board.merge_status_exchange(sign_status(self.sites, site, twins))
 
     def step(self, times: int = 1) -> None:
         for _ in range(times):
@@ -168,18 +168,18 @@ def test_twin_catches_up_only_to_round_confirmed_by_two_sites(sites: Sites) -> N
 def test_false_restart_count_from_one_site_does_not_start_first_round(sites: Sites) -> None:
     north = North(sites)
     north.hear("west", incarnation=7)
-    assert north.presence.list_awaited() == ["e", "s"]
+    assert north.presence.list_awaited_participants() == ["e", "s"]
     north.hear("south", incarnation=1)
-    assert north.presence.list_awaited() == []
+    assert north.presence.list_awaited_participants() == []
 
 
 def test_first_round_starts_when_peer_has_started_and_absent_sites_were_ready(sites: Sites) -> None:
     north = North(sites)
     for site in ("south", "east"):  # they have died since
         ready = dict.fromkeys(TWINS[site], TwinStatus(state="ready"))
-        north.board.take_swap(sign_status(sites, site, ready, age=1e3))
+        north.board.merge_status_exchange(sign_status(sites, site, ready, age=1e3))
     north.hear("west", incarnation=1)
-    assert north.presence.list_awaited() == []
+    assert north.presence.list_awaited_participants() == []
 
 
 def test_status_flood_throttles_only_its_sender(tmp_path: Path) -> None:
@@ -280,7 +280,7 @@ def test_nodes_ignore_repeated_false_round_numbers_but_train_on_new_data(tmp_pat
         for number in count(1000):
             twins = {"ct-03": TwinStatus(state="idle", round=number, incarnation=1)}
             for name in honest:
-                cycles.live.nodes[name].board.take_swap(
+                cycles.live.nodes[name].board.merge_status_exchange(
                     sign_status(cycles.live.sites, "ct-03", twins)
                 )
             await asyncio.sleep(0.2)
@@ -343,7 +343,9 @@ def test_absent_peer_with_flapping_status_is_reported_once(tmp_path: Path) -> No
         node.clock = driver.RunClock(100.0)
         for state in ("idle", "done") * 10:
             twins = {"ct-03": TwinStatus(state=state)}
-            node.board.take_swap(sign_status(cycles.live.sites, "ct-03", twins, age=1e6))
+            node.board.merge_status_exchange(
+                sign_status(cycles.live.sites, "ct-03", twins, age=1e6)
+            )
             feed.update()
 
     with ThreadPoolExecutor(1) as pool:

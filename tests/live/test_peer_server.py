@@ -208,10 +208,10 @@ def test_relay_cannot_forge_or_replay_site_status(sites: Sites) -> None:
     old, new = b.make_swap(1), b.make_swap(1)
     status = SiteStatus(version=(9, 9), process=b"", leaving=True, twins={})
     forged = Signed.sign(status, sites.by_name["a"].keys.signing, FINGERPRINT)
-    a.take_swap(new)
-    c.take_swap(a.make_swap(1))
-    c.take_swap(old)
-    c.take_swap(
+    a.merge_status_exchange(new)
+    c.merge_status_exchange(a.make_swap(1))
+    c.merge_status_exchange(old)
+    c.merge_status_exchange(
         new.model_copy(
             update={"statuses": {"b": new.statuses["b"].model_copy(update={"status": forged})}}
         )
@@ -225,18 +225,18 @@ def test_relayed_stale_status_cannot_make_online_site_appear_offline(sites: Site
     aged = polled.model_copy(
         update={"statuses": {"a": polled.statuses["a"].model_copy(update={"age": 1e6})}}
     )
-    b.take_swap(aged)
+    b.merge_status_exchange(aged)
     assert not b.is_present("a")
-    b.take_swap(direct)
-    b.take_swap(aged)
+    b.merge_status_exchange(direct)
+    b.merge_status_exchange(aged)
     assert b.is_present("a")
 
 
 def test_restored_site_continues_with_higher_status_version(sites: Sites) -> None:
     a, before, restored = (sites.make_transport(name).board for name in "abb")
-    a.take_swap([before.make_swap(1) for _ in range(5)][-1])
-    restored.take_swap(a.make_swap(1))
-    a.take_swap(restored.make_swap(1))
+    a.merge_status_exchange([before.make_swap(1) for _ in range(5)][-1])
+    restored.merge_status_exchange(a.make_swap(1))
+    a.merge_status_exchange(restored.make_swap(1))
     assert restored.earlier.version == (1, 5)
     assert a.get_status("b").version == (2, 1)
 

@@ -190,20 +190,20 @@ def test_replayed_status_cannot_make_offline_site_appear_online(sites: Sites) ->
     c, d = (sites.make_transport(name).board for name in "cd")
     c.absent_after = 0.05
     older, last = d.make_swap(1), d.make_swap(1)
-    c.take_swap(last)
+    c.merge_status_exchange(last)
     time.sleep(2 * c.absent_after)
     for replayed in (older, last):  # each with an age of 0
-        c.take_swap(replayed)
+        c.merge_status_exchange(replayed)
         assert not c.is_present("d")
     c.absent_after = c.measure_age("d")
-    c.take_swap(d.make_swap(1))
+    c.merge_status_exchange(d.make_swap(1))
     assert c.is_present("d")
 
 
 def forge(node: Node, number: int) -> None:
     """Put junk in the name of ct-03 into the inbox, as the client does for the relay ct-01."""
     state, message = node.transport_state, MessageId("ct-02", "ct-03", number, number, "ct-01")
-    (part := state.inbox.open_part("ct-01", message, 4)).write_bytes(b"junk")
+    (part := state.inbox.prepare_partial_file("ct-01", message, 4)).write_bytes(b"junk")
     state.accept("ct-01", message, part)
 
 

@@ -13,7 +13,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
-from p2pftl.scenario.pretraining import pin_scenario
+from p2pftl.scenario.pretraining import pin_pretrained_model
 from p2pftl.scenario.serialize import dump_scenario
 from tests.support import hub
 from tests.support.live.nodes import write_pictures
@@ -48,7 +48,7 @@ def downloads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 def load(folder: Path, **changes: Any) -> Any:
-    return pin_scenario(load_scenario(write_scenario(folder, BASE, **changes)))
+    return pin_pretrained_model(load_scenario(write_scenario(folder, BASE, **changes)))
 
 
 def refusal(folder: Path, **changes: Any) -> P2pftlError:
@@ -69,12 +69,12 @@ def test_pretrained_model_is_downloaded_once_and_pinned_by_hash(
     assert scenario.data.source.size == hub.SIDE
     (resolved := tmp_path / "resolved.yaml").write_text(dump_scenario(scenario))
     assert str(tmp_path / "cache") not in resolved.read_text()
-    assert pin_scenario(load_scenario(resolved)) == scenario
+    assert pin_pretrained_model(load_scenario(resolved)) == scenario
     compile_plan(load(tmp_path))
     assert downloads == ["config.json", "model.safetensors"]
     Path(model.checkpoint).write_bytes(weights[:-4] + bytes(4))
     with pytest.raises(P2pftlError, match="SHA-256") as caught:
-        pin_scenario(load_scenario(resolved))
+        pin_pretrained_model(load_scenario(resolved))
     assert caught.value.code == codes.INVALID_WEIGHTS
 
 
@@ -85,12 +85,12 @@ def test_local_pretrained_model_loads_without_hub_download(
     scenario = load(tmp_path, model=name, data=BASE["data"] | {"size": 16})
     assert (scenario.data.source.size, scenario.model.size, downloads) == (16, hub.SIDE, [])
     (resolved := tmp_path / "resolved.yaml").write_text(dump_scenario(scenario))
-    assert pin_scenario(load_scenario(resolved)) == scenario
+    assert pin_pretrained_model(load_scenario(resolved)) == scenario
     assert len(compile_plan(scenario).facts()["model"]["notes"]) == 1  # images are enlarged
     config = tmp_path / "tiny/config.json"
     config.write_text(config.read_text().replace("{", '{"global_pool": "max", ', 1))
     with pytest.raises(P2pftlError, match="pinned"):
-        pin_scenario(load_scenario(resolved))
+        pin_pretrained_model(load_scenario(resolved))
 
 
 @pytest.mark.parametrize(
@@ -120,7 +120,7 @@ def test_model_ct_windows_determine_hu_range_of_data_source(
     scenario = load(tmp_path, model=model, data="synthetic_ct")
     assert (scenario.data.source.window, scenario.data.source.size) == ((-25, 2650), 128)
     (resolved := tmp_path / "resolved.yaml").write_text(dump_scenario(scenario))
-    assert pin_scenario(load_scenario(resolved)) == scenario
+    assert pin_pretrained_model(load_scenario(resolved)) == scenario
     data = {"use": "synthetic_ct", "window": [40, 400]}
     assert refusal(tmp_path, model=model, data=data).code == codes.CONFLICTING_SETTINGS
 

@@ -105,7 +105,7 @@ def test_incremental_lookahead_matches_dijkstra_after_random_updates(seed: int) 
         for name in chance.choice(everybody, int(chance.integers(1, 4))).tolist():
             said[name] = something(chance, step / 4)
             horizon.update(name, *said[name])
-        horizon.pop_passed()
+        horizon.pop_unblocked()
         assert {name: horizon.safe_time(name) for name in everybody} == oracle(ways, said)
 
 
@@ -120,7 +120,7 @@ def test_lookahead_wakes_waiting_twin_exactly_when_safe_to_advance(seed: int) ->
     said: Said = dict.fromkeys(everybody, (0.0, 1.0))
     for name in everybody:
         horizon.update(name, *said[name])
-    horizon.pop_passed()
+    horizon.pop_unblocked()
     waiting: dict[str, float] = {}
     for step in range(80):
         safe = oracle(ways, said)
@@ -132,7 +132,7 @@ def test_lookahead_wakes_waiting_twin_exactly_when_safe_to_advance(seed: int) ->
             said[name] = something(chance, step / 4)
             horizon.update(name, *said[name])
         safe = oracle(ways, said)
-        passed = horizon.pop_passed()
+        passed = horizon.pop_unblocked()
         assert sorted(passed) == sorted(name for name, t in waiting.items() if safe[name] > t)
         for name in passed:
             del waiting[name]

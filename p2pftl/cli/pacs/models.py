@@ -26,9 +26,9 @@ def models(folder: SiteFolder = DEFAULT_FOLDER) -> int:
     """List the stored models, their validation scores, and which one serves the PACS."""
     from p2pftl.live.pacs.models import (
         explain_promotion_blocker,
-        get_serving,
+        get_serving_model,
         is_at_chance,
-        is_kept,
+        is_model_stored,
     )
     from p2pftl.reporting.report.terminal.console import TerminalConsole, format_table
     from p2pftl.reporting.results.table import Table
@@ -40,9 +40,9 @@ def models(folder: SiteFolder = DEFAULT_FOLDER) -> int:
         for row in store.query("SELECT * FROM models ORDER BY twin, rowid"):
             twin = row["twin"]
             hash = row["hash"]
-            if not is_kept(store, twin, hash):
+            if not is_model_stored(store, twin, hash):
                 continue
-            serving, is_pinned = get_serving(store, twin)
+            serving, is_pinned = get_serving_model(store, twin)
             why = explain_promotion_blocker(store, twin, hash)
             obstacles[twin] = why and f"{twin}: model {hash} {why}"
             states = {

@@ -102,12 +102,12 @@ def _choose_twin(site: Site, named: str | None) -> str:
 
 
 def _report_problems(report: Path, problems: Mapping[CohortLine, str], twin: str) -> None:
-    from p2pftl.live.pacs.pull.cohort import write_missing
+    from p2pftl.live.pacs.pull.cohort import write_failed_rows
     from p2pftl.live.pacs.pull.puller import PROBLEMS
 
     for problem, count in Counter(problems.values()).most_common():
         print_text(f"{count:>6}  {PROBLEMS[problem]}")
-    write_missing(report, {line: PROBLEMS[problem] for line, problem in problems.items()})
+    write_failed_rows(report, {line: PROBLEMS[problem] for line, problem in problems.items()})
     print_text(f"{report} lists them; the same command tries them again")
     if not twin and "unusable" in problems.values():
         print_text("studies of other scanners are dropped unless --twin assigns them to a twin")

@@ -21,7 +21,7 @@ def study(
     ] = False,
 ) -> int:
     """Prompt for an accession number or study UID, and show how that study was processed."""
-    from p2pftl.live.pacs.study_history import describe_study, find_study_keys, resend_answers
+    from p2pftl.live.pacs.study_history import describe_study, find_study_keys, resend_pacs_results
 
     site = open_receiving_site(folder)
     are_answers_on = bool(site.config.pacs and site.config.pacs.answers)
@@ -41,7 +41,9 @@ def study(
                 lines.append(f"study {number} of {len(studies)} with this number")
             lines += describe_study(store, key, are_answers_on=are_answers_on)
             if resend:
-                lines += resend_answers(store, key) or ["no series qualifies for a PACS result"]
+                lines += resend_pacs_results(store, key) or [
+                    "no series qualifies for a PACS result"
+                ]
             for line in lines:
                 print_text(line)
     return 0

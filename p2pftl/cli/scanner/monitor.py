@@ -91,11 +91,11 @@ def write_pages(
         out: folder to write to, None for `pages` in `place`
         days: number of past days to show in the charts
     """
-    from p2pftl.reporting.report.scanner.watch_pages import PAGES_FOLDER, write_watch_pages
+    from p2pftl.reporting.report.scanner.watch_pages import PAGES_FOLDER, write_monitoring_pages
 
     now = time.time()
     scanners = load_scanner_records(place, names, run, now, days)
-    return write_watch_pages(out or place / PAGES_FOLDER, scanners, now)
+    return write_monitoring_pages(out or place / PAGES_FOLDER, scanners, now)
 
 
 def load_scanner_records(

@@ -38,7 +38,7 @@ def get_cache_folder(chosen: str = "") -> Path:
     return usual
 
 
-def make_cache_part(part: Part, chosen: str = "") -> Path:
+def make_cache_subfolder(part: Part, chosen: str = "") -> Path:
     """Create and return a subfolder of the cache that only its owner can read.
 
     Raises:

@@ -31,7 +31,7 @@ from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.core.utils.cache_folder import (
     ORIGIN_FILE,
     get_cache_folder,
-    make_cache_part,
+    make_cache_subfolder,
     translate_cache_errors,
 )
 from p2pftl.core.utils.state_codec import pack_state, unpack_state
@@ -201,7 +201,7 @@ class DecodeCache:
             return np.zeros(shape, dtype)
         with translate_cache_errors(self.folder):
             return entry_file.create_temporary_memmap(
-                shape, dtype, make_cache_part("decoded", self.folder)
+                shape, dtype, make_cache_subfolder("decoded", self.folder)
             )
 
 
@@ -239,7 +239,7 @@ class _EntryStore(Generic[Item, Facts]):
         return _Slot(item, name, _stamp_files(files))
 
     def read_facts(self, slot: _Slot[Item]) -> Any:
-        head = self._is_stored and entry_file.read_head(self._get_path(slot))
+        head = self._is_stored and entry_file.read_entry_header(self._get_path(slot))
         if head and head["stamp"] == slot.stamp:
             return self.unpack_facts(head, slot.item)
         return _MISSING
@@ -306,7 +306,7 @@ class _EntryStore(Generic[Item, Facts]):
 
     def _make_folder(self) -> None:
         if not self._folder.is_dir():
-            make_cache_part("decoded", self.cache.folder)
+            make_cache_subfolder("decoded", self.cache.folder)
             make_private_folder(self._folder.parent)
             origin = self._folder.parent / ORIGIN_FILE
             write_atomically(origin, os.fsencode(self._origin), mode=0o600)
@@ -335,7 +335,7 @@ def _delete_orphans(folder: Path, used: Set[str]) -> bool:
 def _is_orphan(path: str) -> bool:
     if path.endswith(".part"):
         return time.time() - os.stat(path).st_mtime > ABANDONED_SECONDS
-    if (head := entry_file.read_head(path)) is None:
+    if (head := entry_file.read_entry_header(path)) is None:
         return True
     return bool(head["stamp"] != _stamp_files([Path(os.fsdecode(f)) for f in head["files"]]))
 

@@ -55,7 +55,7 @@ def unpack_entry_header(start: bytes | memoryview) -> dict[str, Any]:
     return head
 
 
-def read_head(path: str) -> dict[str, Any] | None:
+def read_entry_header(path: str) -> dict[str, Any] | None:
     """Read only the header of a cache entry, or return None if it is missing or damaged."""
     with suppress(OSError, CheckpointError, ValueError), open(path, "rb") as file:
         return _read_head(file)

@@ -80,7 +80,7 @@ class ObjectLabel:
         }
 
 
-def read_source(path: Path, where: str, keywords: Sequence[str] = ()) -> Dataset:
+def read_source_header(path: Path, where: str, keywords: Sequence[str] = ()) -> Dataset:
     """Read and repair the patient, study and UID elements of a source DICOM image.
 
     Call this function inside `silence_pydicom`. Texts keep their raw bytes if their character set
@@ -138,7 +138,7 @@ def encode_object(derived: Dataset, source: Dataset, texts: Sequence[str]) -> by
     return content.getvalue()
 
 
-def fit_text(text: str, limit: int = LONG_TEXT) -> str:
+def sanitize_dicom_text(text: str, limit: int = LONG_TEXT) -> str:
     """Sanitise and truncate a text to a single DICOM value of at most `limit` bytes."""
     plain = re.sub(r"[\x00-\x1f\x7f]", " ", text).replace("\\", "/")
     return plain.encode()[:limit].decode(errors="ignore")
@@ -190,6 +190,6 @@ _REPAIRS: dict[str, Callable[[str], str]] = {
     "StudyTime": _make_date_time_repairer(TM, r"[: ]|(?<=\.\d{6})\d+"),
     "StudyID": _drop_if_invalid,
     "AccessionNumber": _drop_if_invalid,
-    "StudyDescription": fit_text,
-    "ReferringPhysicianName": lambda text: "^".join(fit_text(text).split("^")[:5]),
+    "StudyDescription": sanitize_dicom_text,
+    "ReferringPhysicianName": lambda text: "^".join(sanitize_dicom_text(text).split("^")[:5]),
 }

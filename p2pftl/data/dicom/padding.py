@@ -13,7 +13,7 @@ _PATCH = 5  # pixels per side; noise reaches any value, but not in whole patches
 def find_padding(hu: npt.NDArray[np.floating]) -> npt.NDArray[np.bool_]:
     """Return a mask of the padding pixels of an image [n, m] in HU.
 
-    A pixel is padding if it is NaN (see `read_marked_hounsfield`), is at most UNMEASURED_HU, or
+    A pixel is padding if it is NaN (see `read_hu_with_nan_padding`), is at most UNMEASURED_HU, or
     lies in a constant area that touches the border. Such areas are the outside of a reconstruction
     circle of any size and position, and air that is clipped to the lowest value. The mask is
     dilated by two pixels, because its edge is ragged.

@@ -93,7 +93,7 @@ def read_hounsfield(
     return np.ascontiguousarray(header.turn.reorient_image(hu)), reasons
 
 
-def read_marked_hounsfield(
+def read_hu_with_nan_padding(
     header: SliceHeader, data: BinaryIO, where: str
 ) -> npt.NDArray[np.float32]:
     """Read a slice in HU for measurements, without clipping and with NaN for padding.

@@ -228,7 +228,7 @@ class CocoBoxes(_BoxSource):
                 items.append(_make_item(image, file, image_facts.fingerprint))
                 facts.append(image_facts)
         if not items:
-            raise notes.make_empty_error("image", self.annotations)
+            raise notes.make_no_usable_data_error("image", self.annotations)
         self._image_source.check_images(facts, _STRETCHED, self.path, notes)
         has_patients = any(listed[item.index].patient is not None for item in items)
         if not has_patients:

@@ -226,7 +226,7 @@ class Dicom(DicomSource):
             error = DataError(codes.INVALID_LABEL, problem, where=entry.file.where, fix=fix)
             notes.leave_out("slices", error)
         if not labelled:
-            raise notes.make_empty_error("CT slice", self.path)
+            raise notes.make_no_usable_data_error("CT slice", self.path)
         entries = [entry for entry, _ in labelled]
         keys = _find_patients(entries, manifest, notes, self.independent_patients)
         return [(_make_item(*own, key), own[0]) for own, key in zip(labelled, keys, strict=True)]

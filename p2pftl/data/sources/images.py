@@ -155,7 +155,7 @@ class Images(SiteSource):
             with notes.skipping("files"):
                 facts[row.file] = unwrap(result)
         if not facts:
-            raise notes.make_empty_error("image", root)
+            raise notes.make_no_usable_data_error("image", root)
         self.check_images([*facts.values()], _STRETCHED if self.stretch else _FILLED, root, notes)
         rows.sort(key=lambda row: natural_sort_key(str(row.file)))
         # Skipped files are included here, so that skipping a file does not shift the blocks.

@@ -132,7 +132,7 @@ class LabelledVolumes(VolumeSource):
             volumes, results, self.window, independent=self.independent_patients
         )
         if not used:
-            raise notes.make_empty_error("volume", self.manifest)
+            raise notes.make_no_usable_data_error("volume", self.manifest)
         items = [self._make_item(*found[k], facts) for k, facts in used.items()]
         unused = lines - len({item.row for item in items})
         problem = "of the table have no volume that is used"

@@ -9,7 +9,7 @@ from typing import Literal
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
-from p2pftl.data.bags import BagPlace, Unit, group_rows, number_keys
+from p2pftl.data.bags import BagPlace, Unit, encode_keys_as_integers, group_rows
 from p2pftl.data.class_names import number_classes, unify_spellings
 from p2pftl.data.cohort import Catalogue, Group, Sample, SiteSource
 from p2pftl.data.findings import DataWarning, Reason
@@ -172,8 +172,8 @@ def group_into_bags(
     unit = _infer_label_unit(
         [[items[row].series for row in rows] for rows in groups], manifest, column
     )
-    bags = number_keys(keys).tolist()
-    series = number_keys(item.series for item in items).tolist()
+    bags = encode_keys_as_integers(keys).tolist()
+    series = encode_keys_as_integers(item.series for item in items).tolist()
     for item, *numbers in zip(items, bags, series, strict=True):
         item.place = BagPlace(unit, *numbers)
     return ()

@@ -21,7 +21,7 @@ from p2pftl.data.sources.listing import (
     build_catalogue,
     pseudonymize_patients,
 )
-from p2pftl.data.volumes.dicom_series import make_changed_error
+from p2pftl.data.volumes.dicom_series import make_files_changed_error
 from p2pftl.data.volumes.nifti import require_volume_readers
 from p2pftl.data.volumes.volume_finder import VolumeFinder
 from p2pftl.data.volumes.volume_reader import VolumeDecoder, VolumeFiles
@@ -64,7 +64,7 @@ class VolumeSource(DicomSource):
         entries = self.open_cache().load(decoder, [sample.files for sample in listed])
         for sample, decoded in zip(listed, entries, strict=True):
             if decoded.facts.checksum != sample.checksum:
-                raise make_changed_error(sample.files.where)
+                raise make_files_changed_error(sample.files.where)
             yield decoded
 
 

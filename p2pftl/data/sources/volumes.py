@@ -249,7 +249,7 @@ class Volumes(VolumeSource):
         )
         total = len(listing.cases)
         if not used:
-            raise finder.notes.make_empty_error("volume", self.path)
+            raise finder.notes.make_no_usable_data_error("volume", self.path)
         problem = "have no volume that is used"
         finder.notes.add_counted_warning(
             codes.INVALID_VOLUME, problem, total - len(used), total, "cases"

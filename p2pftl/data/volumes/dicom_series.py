@@ -100,13 +100,13 @@ def read_series(
         with open_slices(path, where) as (present, data):
             for _, frame in places:
                 if frame >= len(present):
-                    raise make_changed_error(where)
+                    raise make_files_changed_error(where)
                 headers.append(header := present[frame])
                 # The first slice determines the shape of the volume.
                 if len(headers) == 1:
                     hu = allocate((len(slices), *_measure_shape(header)), np.int16)
                 elif _measure_shape(header) != hu.shape[1:]:
-                    raise make_changed_error(where)
+                    raise make_files_changed_error(where)
                 try:
                     image, changes = read_hounsfield(header, data, where)
                 except NotASliceError:
@@ -117,7 +117,7 @@ def read_series(
                 reasons += changes
                 fingerprints.append(fingerprint_slice(image, header, path))
     if find_series_fault(headers):
-        raise make_changed_error(where)
+        raise make_files_changed_error(where)
     reasons += [_AFTER_GAP] * int((_measure_gaps(headers) > WIDE_GAP).sum())
     return hu, _compute_geometry(headers), fingerprints, reasons
 
@@ -129,7 +129,7 @@ def _measure_shape(header: SliceHeader) -> tuple[int, int]:
     return header.rows, header.columns
 
 
-def make_changed_error(where: str) -> DataError:
+def make_files_changed_error(where: str) -> DataError:
     """Build the error for a volume whose files have changed since they were listed."""
     problem = "the volume's files have changed since the start of the run"
     return DataError(codes.INVALID_VOLUME, problem, where=where, fix="run again")

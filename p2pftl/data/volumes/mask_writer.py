@@ -22,8 +22,8 @@ from p2pftl.data.dicom.derived_object import (
     MANUFACTURER,
     ObjectLabel,
     encode_object,
-    fit_text,
-    read_source,
+    read_source_header,
+    sanitize_dicom_text,
 )
 from p2pftl.data.dicom.elements import silence_pydicom
 from p2pftl.data.findings import Reason
@@ -158,7 +158,7 @@ def encode_segmentation(
     tissue = concepts.SCT.Tissue
     segments = [
         highdicom.seg.SegmentDescription(number, name, tissue, tissue, "AUTOMATIC", algorithm)
-        for number, name in enumerate(map(fit_text, structures), 1)
+        for number, name in enumerate(map(sanitize_dicom_text, structures), 1)
     ]
     # Restore the frame order and orientation of the source files.
     order = np.argsort([frame for _, frame in volume.slices], kind="stable")
@@ -178,14 +178,14 @@ def encode_segmentation(
             **label.to_arguments(),
         )
         if label.remarks:
-            segmentation.ImageComments = fit_text(" ".join(label.remarks), COMMENT)
+            segmentation.ImageComments = sanitize_dicom_text(" ".join(label.remarks), COMMENT)
         return encode_object(segmentation, sources[0], [*structures, *label.remarks])
     return b""
 
 
 def _read_sources(volume: VolumeFiles, slice_mm: float) -> list[Dataset]:
     """Read and repair the headers of a series, using `slice_mm` for a missing thickness."""
-    sources = [read_source(path, volume.where, _SOURCE_KEYWORDS) for path in volume.paths]
+    sources = [read_source_header(path, volume.where, _SOURCE_KEYWORDS) for path in volume.paths]
     frame_of_reference = sources[0].get("FrameOfReferenceUID") or generate_uid()
     for source in sources:
         source.FrameOfReferenceUID = frame_of_reference

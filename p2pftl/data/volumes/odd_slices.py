@@ -17,7 +17,7 @@ FEW_SHARE = 0.05
 MAX_SHARE = 0.2
 
 
-def select_stack(
+def select_consistent_slices(
     slices: Sequence[SliceHeader], are_equal: Callable[[int, int], bool] = lambda *_: False
 ) -> list[int]:
     """Return the indices of a series' slices without outliers, sorted by position.

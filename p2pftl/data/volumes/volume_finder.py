@@ -21,7 +21,7 @@ from p2pftl.data.files import check_regular_file, list_files
 from p2pftl.data.findings import DataWarning, Reason, Unit, unwrap
 from p2pftl.data.volumes.dicom_series import FileKind, KindDecoder, find_series_fault
 from p2pftl.data.volumes.nifti import get_stem, is_nifti
-from p2pftl.data.volumes.odd_slices import select_stack
+from p2pftl.data.volumes.odd_slices import select_consistent_slices
 from p2pftl.data.volumes.scales import (
     check_intensity_scale,
     choose_expected_scale,
@@ -261,7 +261,9 @@ def _drop_odd_slices(slices: Sequence[ListedSlice]) -> tuple[ListedSlice, ...]:
             return read(slices[first]) == read(slices[second])
         return False
 
-    stack = tuple(slices[k] for k in select_stack([entry.header for entry in slices], are_equal))
+    stack = tuple(
+        slices[k] for k in select_consistent_slices([entry.header for entry in slices], are_equal)
+    )
     return () if find_series_fault([entry.header for entry in stack]) else stack
 
 

@@ -32,7 +32,7 @@ from torch.utils.data import (
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.core.utils.atomic_write import make_private_folder
-from p2pftl.core.utils.cache_folder import make_cache_part, translate_cache_errors
+from p2pftl.core.utils.cache_folder import make_cache_subfolder, translate_cache_errors
 from p2pftl.core.utils.logs import notices
 from p2pftl.data.sources.images import Images
 from p2pftl.experiments.api import images
@@ -99,7 +99,7 @@ def copy_datasets(data: Mapping[Any, Any]) -> tuple[dict[str, Any], list[str]]:
     sites = {name: _get_dataset(data[key], f"data[{name!r}]") for key, name in names.items()}
     survey = _survey_datasets(sites)
     with translate_cache_errors():
-        root = make_cache_part("datasets")
+        root = make_cache_subfolder("datasets")
         # Write to a temporary folder first, so that only complete, valid copies get a final name.
         with tempfile.TemporaryDirectory(prefix=".p2pftl-", dir=root) as temporary:
             unfinished = Path(temporary, "images")
@@ -315,7 +315,7 @@ def _write_images(sites: Mapping[str, _Dataset], survey: _Survey, folder: Path) 
     with _fix_random_state():
         for index, item in enumerate(_read_items(sites)):
             levels = images.scale_to_grey(item.values, survey.value_range, item.where)
-            pixels = images.round_levels(levels)
+            pixels = images.round_grey_levels(levels)
             changes[item.site].append((np.abs(levels - pixels).max(), int(np.ptp(pixels))))
             Image.fromarray(pixels).save(folder / f"{index}.png", compress_level=1)
             patient = item.patient and numbers.setdefault((item.site, item.patient), len(numbers))

@@ -88,7 +88,7 @@ def scale_to_grey(values: Values, value_range: ValueRange, where: str) -> Values
     return levels[0]  # type: ignore[no-any-return]
 
 
-def round_levels(levels: Values) -> npt.NDArray[np.uint8]:
+def round_grey_levels(levels: Values) -> npt.NDArray[np.uint8]:
     """Clip grey levels to 0..255 and round them to uint8."""
     return np.asarray(np.rint(levels.clip(0, 255)), np.uint8)
 

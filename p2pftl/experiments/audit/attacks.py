@@ -30,7 +30,7 @@ import numpy as np
 
 from p2pftl.core.params import Vector, gather_ranges, scatter_ranges
 from p2pftl.core.utils.rng import derive_seed, make_generator
-from p2pftl.experiments.audit.candidates import Candidates, Flags
+from p2pftl.experiments.audit.candidates import CandidatePatients, Flags
 from p2pftl.experiments.audit.statistics import Scores, compute_likelihood_ratios
 from p2pftl.learning.interfaces import TrainingDiverged
 from p2pftl.learning.phase_optimizer import FlatOptimizerState
@@ -41,7 +41,7 @@ LEAST_LOSS = 1e-7  # the float32 resolution of a cross-entropy near 0
 
 def score_patients(
     scenario: Scenario,
-    twins: Mapping[str, Candidates],
+    twins: Mapping[str, CandidatePatients],
     models: Mapping[str, Vector],
     shadows: int,
     progress: Callable[[int], None],
@@ -75,7 +75,7 @@ def score_patients(
     return scores
 
 
-def _draw_halves(twin: Candidates, shadows: int, seed: int) -> Flags:
+def _draw_halves(twin: CandidatePatients, shadows: int, seed: int) -> Flags:
     """Draw the training patients of each shadow model as a mask [shadows, patients].
 
     Every patient is in exactly half of the shadow models.
@@ -87,7 +87,10 @@ def _draw_halves(twin: Candidates, shadows: int, seed: int) -> Flags:
 
 
 def _train_shadows(
-    scenario: Scenario, twins: Mapping[str, Candidates], inside: Mapping[str, Flags], seed: int
+    scenario: Scenario,
+    twins: Mapping[str, CandidatePatients],
+    inside: Mapping[str, Flags],
+    seed: int,
 ) -> dict[str, Vector]:
     """Train one shadow model per twin, approximating the run's exchange by a global mean."""
     vectors = {name: twin.task.initial_parameters() for name, twin in twins.items()}
@@ -110,7 +113,7 @@ def _train_shadows(
     return vectors
 
 
-def _convert_to_confidences(twin: Candidates, losses: Scores) -> Scores:
+def _convert_to_confidences(twin: CandidatePatients, losses: Scores) -> Scores:
     """Convert losses [models, images] to roughly normal confidences [models, patients].
 
     For cross-entropy, the confidence is the logit of the true class, as in Carlini et al. Each

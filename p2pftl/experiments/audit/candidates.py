@@ -30,7 +30,7 @@ LARGEST_LOSS = 1e30  # replaces a loss that is NaN or infinite
 
 
 @dataclass(frozen=True)
-class Candidates:
+class CandidatePatients:
     """The training and validation patients of a twin.
 
     Attributes:

@@ -24,8 +24,8 @@ import numpy as np
 
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.experiments.audit.leverage import compute_log_leverage, whiten
-from p2pftl.experiments.audit.senders import Patients, Sender
-from p2pftl.experiments.audit.statistics import Outcome, Scores
+from p2pftl.experiments.audit.senders import AuditedTwin, Patients
+from p2pftl.experiments.audit.statistics import AttackScores, Scores
 from p2pftl.learning.lda.projection import Floats
 from p2pftl.learning.privacy.ledger import RowMask
 from p2pftl.policies.knowledge.lda import PrivateLdaLearner
@@ -39,7 +39,7 @@ VERSIONS = 4  # version differences attacked per twin; each costs an eigendecomp
 
 
 @dataclass(frozen=True)
-class Part:
+class TwinContribution:
     """One twin's contribution to an attacked message, and the patients to be scored.
 
     Attributes:
@@ -48,25 +48,27 @@ class Part:
         others: validation patients (non-members) whom the attacker scores
     """
 
-    sender: Sender
+    sender: AuditedTwin
     rows: RowMask
     members: Patients
     others: Patients
 
 
 @dataclass(frozen=True)
-class View:
+class ObservedStatistics:
     """Statistics that an attacking twin receives, or derives by subtracting two versions."""
 
     total: Floats
-    parts: Sequence[Part]
+    parts: Sequence[TwinContribution]
 
     @property
     def patients(self) -> int:
         return sum(len(part.sender.list_patients(part.rows)) for part in self.parts)
 
 
-def list_views(plan: Plan, senders: Mapping[str, Sender]) -> dict[str, list[View]]:
+def list_observed_statistics(
+    plan: Plan, senders: Mapping[str, AuditedTwin]
+) -> dict[str, list[ObservedStatistics]]:
     """Return the statistics visible to each attack, including after simulated data changes."""
     secure = plan.scenario.secure_aggregation
     names = list(senders)
@@ -96,7 +98,7 @@ def list_views(plan: Plan, senders: Mapping[str, Sender]) -> dict[str, list[View
     return views
 
 
-def attack_by_leverage(views: Sequence[View]) -> list[Outcome]:
+def attack_by_leverage(views: Sequence[ObservedStatistics]) -> list[AttackScores]:
     """Score each twin's patients by their leverage under each set of observed statistics.
 
     Scores are relative to the leverage under other patients' images, because an unusual image
@@ -111,7 +113,7 @@ def attack_by_leverage(views: Sequence[View]) -> list[Outcome]:
     return outcomes
 
 
-def attack_knowing_all_others(plan: Plan, senders: Mapping[str, Sender]) -> Outcome:
+def attack_knowing_all_others(plan: Plan, senders: Mapping[str, AuditedTwin]) -> AttackScores:
     """Simulate the worst-case attack on one set of noisy statistics, `TRIALS` times.
 
     The attacker subtracts all other patients and the colluders' noise. The remainder is noise, with
@@ -132,29 +134,35 @@ def attack_knowing_all_others(plan: Plan, senders: Mapping[str, Sender]) -> Outc
         draws = range(first, TRIALS, 2)
         return np.array([vector @ sender.release(rows, honest_share, draw) for draw in draws])
 
-    return Outcome.join(score_trials(rows, 0), score_trials(nobody, 1))
+    return AttackScores.join(score_trials(rows, 0), score_trials(nobody, 1))
 
 
-def _score_patients(part: Part, whitening: Floats) -> Outcome:
+def _score_patients(part: TwinContribution, whitening: Floats) -> AttackScores:
     sender = part.sender
     by_image = sender.usual_leverage - compute_log_leverage(sender.features, whitening)
-    members = [by_image[sender.find_rows(one) & part.rows].mean() for one in part.members]
+    members = [by_image[sender.mask_patient_images(one) & part.rows].mean() for one in part.members]
     # Key slices are unusual images, so compare the members' key slices only with key slices.
     is_key = sender.cohort.find_key_slices()
-    others = [by_image[sender.find_rows(one) & is_key].mean() for one in part.others]
-    return Outcome.join(np.array(members), np.array(others))
+    others = [by_image[sender.mask_patient_images(one) & is_key].mean() for one in part.others]
+    return AttackScores.join(np.array(members), np.array(others))
 
 
-def _make_first_part(sender: Sender) -> Part:
-    rows = sender.with_new_ledger().select_batch(sender.is_training)
-    return Part(sender, rows, sender.list_patients(rows), sender.list_patients(~sender.is_training))
+def _make_first_part(sender: AuditedTwin) -> TwinContribution:
+    rows = sender.with_new_ledger().select_images_to_release(sender.is_training)
+    return TwinContribution(
+        sender, rows, sender.list_patients(rows), sender.list_patients(~sender.is_training)
+    )
 
 
-def _sum_releases(plan: Plan, parts: Mapping[str, Part], draw: int = 0) -> View:
+def _sum_releases(
+    plan: Plan, parts: Mapping[str, TwinContribution], draw: int = 0
+) -> ObservedStatistics:
     """Sum the statistics that the twins send, rounded to float32 as in a message."""
     shares = _compute_noise_shares(plan, list(parts))
     total = sum(part.sender.release(part.rows, shares[name], draw) for name, part in parts.items())
-    return View(np.asarray(total, np.float32).astype(np.float64), list(parts.values()))
+    return ObservedStatistics(
+        np.asarray(total, np.float32).astype(np.float64), list(parts.values())
+    )
 
 
 def _compute_noise_shares(plan: Plan, names: Sequence[str]) -> dict[str, float]:
@@ -169,29 +177,29 @@ def _count_colluders(plan: Plan) -> int:
     return count_colluders(len(plan.topology.names))
 
 
-def _subtract_records(sender: Sender, *, adds: bool) -> Iterator[View]:
+def _subtract_records(sender: AuditedTwin, *, adds: bool) -> Iterator[ObservedStatistics]:
     """Yield the changes in a twin's exact statistics as patients are added or withdrawn."""
 
     def list_differences() -> Iterator[tuple[RowMask, Floats]]:
         twin = sender.with_new_ledger()
         offers = _list_offers(sender, adds=adds)
-        before = twin.select_batch(next(offers))
-        for after in map(twin.select_batch, offers):
+        before = twin.select_images_to_release(next(offers))
+        for after in map(twin.select_images_to_release, offers):
             if before.any() and (before != after).any():
                 yield before != after, twin.release(after, 1.0) - twin.release(before, 1.0)
             before = after
 
     for number, (rows, difference) in enumerate(islice(list_differences(), VERSIONS)):
-        yield View(difference, [_make_later_part(sender, rows, number)])
+        yield ObservedStatistics(difference, [_make_later_part(sender, rows, number)])
 
 
-def _list_later_batches(sender: Sender) -> list[Part]:
+def _list_later_batches(sender: AuditedTwin) -> list[TwinContribution]:
     """Simulate arriving patients, and return a twin's later batches of shared statistics."""
     twin = sender.with_new_ledger()
     released = np.zeros_like(sender.is_training)
     batches = []
     for offered in _list_offers(sender, adds=True):
-        if (rows := twin.select_batch(offered, released)).any():
+        if (rows := twin.select_images_to_release(offered, released)).any():
             batches.append(rows)
             released = released | rows
         if len(batches) > VERSIONS:
@@ -199,17 +207,17 @@ def _list_later_batches(sender: Sender) -> list[Part]:
     return [_make_later_part(sender, rows, number) for number, rows in enumerate(batches[1:])]
 
 
-def _list_offers(sender: Sender, *, adds: bool) -> Iterator[RowMask]:
+def _list_offers(sender: AuditedTwin, *, adds: bool) -> Iterator[RowMask]:
     """Yield masks of the available training images as patients are added or removed.
 
     With `adds`, the set grows from half of the patients to all. Otherwise it shrinks from all.
     """
     order = _shuffle(sender, sender.is_training)
     counts = range(len(order) // 2, len(order) + 1) if adds else range(len(order), 0, -1)
-    return (sender.find_rows(order[:count]) for count in counts)
+    return (sender.mask_patient_images(order[:count]) for count in counts)
 
 
-def _make_later_part(sender: Sender, rows: RowMask, number: int) -> Part:
+def _make_later_part(sender: AuditedTwin, rows: RowMask, number: int) -> TwinContribution:
     """Select equally many members and non-members to attack one change in the statistics.
 
     Each difference `number` uses different non-members.
@@ -217,15 +225,15 @@ def _make_later_part(sender: Sender, rows: RowMask, number: int) -> Part:
     members = _shuffle(sender, rows)
     others = _shuffle(sender, ~sender.is_training)
     others = others[number::VERSIONS][: len(members)]
-    return Part(sender, rows, members[: len(others)], others)
+    return TwinContribution(sender, rows, members[: len(others)], others)
 
 
-def _shuffle(sender: Sender, rows: RowMask) -> Patients:
+def _shuffle(sender: AuditedTwin, rows: RowMask) -> Patients:
     generator = make_generator(0, "audit", "patients", sender.task.base.name)
     return generator.permutation(sender.list_patients(rows))
 
 
-def _seed_noise(sender: Sender) -> Sender:
+def _seed_noise(sender: AuditedTwin) -> AuditedTwin:
     """Return a copy of the sender that draws its privacy noise from the seed.
 
     The secure sampler is too slow for an audit: it needs 0.2 s per release.
@@ -236,7 +244,7 @@ def _seed_noise(sender: Sender) -> Sender:
     return replace(sender, task=replace(task, policy=policy))
 
 
-def _list_units(sender: Sender) -> Iterator[tuple[Sender, RowMask]]:
+def _list_units(sender: AuditedTwin) -> Iterator[tuple[AuditedTwin, RowMask]]:
     """Yield the sender with the image mask of each privacy unit (patient or image)."""
     assert isinstance(sender.task, PrivateLdaLearner)
     by_image = sender.task.privacy.unit == "image"

@@ -24,18 +24,18 @@ from p2pftl.core.params import Vector
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.experiments.audit.attacks import score_patients
-from p2pftl.experiments.audit.candidates import Candidates
+from p2pftl.experiments.audit.candidates import CandidatePatients
 from p2pftl.experiments.audit.release_attacks import (
     INFORMED,
     TRIALS,
-    View,
+    ObservedStatistics,
     attack_by_leverage,
     attack_knowing_all_others,
-    list_views,
+    list_observed_statistics,
 )
-from p2pftl.experiments.audit.senders import read_senders
+from p2pftl.experiments.audit.senders import load_audited_twins
 from p2pftl.experiments.audit.statistics import (
-    Outcome,
+    AttackScores,
     bound_epsilon,
     convert_to_quantiles,
     measure_attack,
@@ -54,7 +54,7 @@ RISK = 0.05  # probability that any attack's lower bound on epsilon is too high
 PATCH_DRAWS = 8
 ENOUGH_NON_MEMBERS = 100
 
-Outcomes = Mapping[str, Sequence[Outcome]]
+Outcomes = Mapping[str, Sequence[AttackScores]]
 """The outcomes of each attack, by attack name."""
 
 
@@ -102,7 +102,7 @@ def audit_run(
     scenario = replace(plan.scenario, rounds=summary.get("stopped_after") or plan.scenario.rounds)
     scores = score_patients(scenario, twins, models, shadows, progress)
     on_models = {
-        attack: [Outcome(own, twins[name].is_member) for name, own in by_twin.items()]
+        attack: [AttackScores(own, twins[name].is_member) for name, own in by_twin.items()]
         for attack, by_twin in scores.items()
     }
     on_messages, views = _attack_messages(plan, summary)
@@ -121,7 +121,7 @@ def audit_run(
     return document
 
 
-def _read_candidates(plan: Plan) -> Iterator[tuple[str, Candidates]]:
+def _read_candidates(plan: Plan) -> Iterator[tuple[str, CandidatePatients]]:
     """Yield the name and the candidate patients of each twin that trained."""
     factory = plan.make_participant_factory(None)
     source = plan.scenario.data.source
@@ -140,7 +140,7 @@ def _read_candidates(plan: Plan) -> Iterator[tuple[str, Candidates]]:
         labels = np.array([samples[rows[0]].label for rows in patients])
         mechanism = plan.privacy[name].mechanism if plan.privacy else None
         draws = PATCH_DRAWS if source.has_masks else 1
-        yield name, Candidates(task, patients, is_member, labels, mechanism, draws)
+        yield name, CandidatePatients(task, patients, is_member, labels, mechanism, draws)
 
 
 def _load_vector(task: Learner, file: Path) -> Vector:
@@ -165,7 +165,7 @@ def _load_vector(task: Learner, file: Path) -> Vector:
 
 def _attack_messages(
     plan: Plan, summary: Mapping[str, Any]
-) -> tuple[Outcomes, Mapping[str, Sequence[View]]]:
+) -> tuple[Outcomes, Mapping[str, Sequence[ObservedStatistics]]]:
     """Attack the sent class statistics, and return each attack's outcomes and inputs."""
     scenario = plan.scenario
     if not (scenario.sends_statistics_once and scenario.exchanges):
@@ -173,8 +173,8 @@ def _attack_messages(
     names = [name for name in plan.shards if name not in plan.held_out_twins]
     if scenario.privacy:
         names = [name for name in names if summary["privacy"]["twins"][name]["steps"]]
-    senders = dict(read_senders(plan, names))
-    views = list_views(plan, senders)
+    senders = dict(load_audited_twins(plan, names))
+    views = list_observed_statistics(plan, senders)
     outcomes = {name: found for name, seen in views.items() if (found := attack_by_leverage(seen))}
     if scenario.privacy and views:
         outcomes[INFORMED] = [attack_knowing_all_others(plan, senders)]
@@ -241,7 +241,7 @@ def _list_notes(plan: Plan, document: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _list_message_notes(
-    plan: Plan, document: Mapping[str, Any], views: Mapping[str, Sequence[View]]
+    plan: Plan, document: Mapping[str, Any], views: Mapping[str, Sequence[ObservedStatistics]]
 ) -> Iterator[str]:
     """Yield caveats about the attacks on messages, including which were not attacked."""
     scenario = plan.scenario

@@ -39,7 +39,7 @@ class _EmbeddedLearner:
 
 
 @dataclass(frozen=True)
-class Sender:
+class AuditedTwin:
     """An audited twin that can compute its shared statistics for any subset of its patients.
 
     Attributes:
@@ -56,7 +56,7 @@ class Sender:
     features: Floats
     usual_leverage: Floats
 
-    def find_rows(self, patients: Patients) -> RowMask:
+    def mask_patient_images(self, patients: Patients) -> RowMask:
         """Return a mask of the images that belong to the given patients."""
         return np.isin(self.cohort.get_patients(), patients)
 
@@ -64,11 +64,13 @@ class Sender:
         """Return the unique patients of the images selected by `rows`."""
         return np.unique(self.cohort.get_patients()[rows])
 
-    def with_new_ledger(self) -> Sender:
+    def with_new_ledger(self) -> AuditedTwin:
         """Return a copy of the sender that has no record of having shared any statistics."""
         return replace(self, task=replace(self.task, ledger=SimulatedLedger()))
 
-    def select_batch(self, offered: RowMask, released: RowMask | None = None) -> RowMask:
+    def select_images_to_release(
+        self, offered: RowMask, released: RowMask | None = None
+    ) -> RowMask:
         """Return a mask of the `offered` images whose statistics the twin would share.
 
         The twin's ledger records the selected groups of patients.
@@ -80,12 +82,14 @@ class Sender:
         if offered.any():
             images = self.cohort.select(np.flatnonzero(offered))
             unreleased = offered if released is None else ~released
-            selected[offered] = self.task.select_batch(images, unreleased[offered])
+            selected[offered] = self.task.select_images_to_release(images, unreleased[offered])
         return selected
 
     def release(self, rows: RowMask, noise_share: float, draw: int = 0) -> Floats:
         """Compute the statistics to share for the images `rows`, with new noise per `draw`."""
-        return self.task.compute_batch(self.vector, draw, CurrentData(), rows, noise_share)
+        return self.task.compute_release_statistics(
+            self.vector, draw, CurrentData(), rows, noise_share
+        )
 
     def unpack_products(self, total: npt.NDArray[np.floating]) -> Floats:
         """Extract the sum of feature outer products from the twins' summed statistics."""
@@ -95,8 +99,8 @@ class Sender:
         return unpack_statistics(total, classes)[1]
 
 
-def read_senders(plan: Plan, names: Sequence[str]) -> Iterator[tuple[str, Sender]]:
-    """Yield the name and `Sender` of each named twin that has data to release."""
+def load_audited_twins(plan: Plan, names: Sequence[str]) -> Iterator[tuple[str, AuditedTwin]]:
+    """Yield the name and `AuditedTwin` of each named twin that has data to release."""
 
     def project(embeddings: Floats) -> Floats:
         return project_to_sphere(embeddings, plan.projection) if plan.projection else embeddings
@@ -122,6 +126,6 @@ def read_senders(plan: Plan, names: Sequence[str]) -> Iterator[tuple[str, Sender
         cohort = task.mark_key_slices(model, cohort, 0)
         task = replace(task, base=cast(Any, _EmbeddedLearner(task.base, embeddings)))
         is_training = np.arange(len(samples)) < len(shard.train)
-        sender = Sender(task, vector, cohort, is_training, features, usual)
-        if sender.with_new_ledger().select_batch(is_training).any():
+        sender = AuditedTwin(task, vector, cohort, is_training, features, usual)
+        if sender.with_new_ledger().select_images_to_release(is_training).any():
             yield name, sender

@@ -31,14 +31,14 @@ THRESHOLDS = np.array([0.02, 0.05, 0.1, 0.2, 0.5, 0.8, 0.9, 0.95, 0.98])
 MIN_GAP = 0.1  # in standard deviations
 
 
-class Outcome(NamedTuple):
+class AttackScores(NamedTuple):
     """Mutually comparable scores of one attack, with each patient's true membership."""
 
     scores: Scores
     is_member: npt.NDArray[np.bool_]
 
     @classmethod
-    def join(cls, members: Scores, others: Scores) -> Outcome:
+    def join(cls, members: Scores, others: Scores) -> AttackScores:
         """Build an outcome from the scores of members and of non-members."""
         scores = np.concatenate((members, others))
         return cls(scores, np.arange(len(scores)) < len(members))

@@ -22,7 +22,7 @@ POOLED_VARIANT = "pooled"
 BOUNDS: dict[str, Bound] = {LOCAL_VARIANT: "lower", POOLED_VARIANT: "upper"}
 
 
-def add_bounds(rows: Sequence[Variant], file: Path) -> list[Variant]:
+def add_reference_variants(rows: Sequence[Variant], file: Path) -> list[Variant]:
     """Add or mark local-only and pooled training as a comparison's lower and upper reference.
 
     A missing bound is the scenario of the first variant with that method.
@@ -43,10 +43,10 @@ def add_bounds(rows: Sequence[Variant], file: Path) -> list[Variant]:
             )
         variants.append(replace(row, bound=BOUNDS.get(row.name, "")))
     missing = [name for name in BOUNDS if all(row.name != name for row in rows)]
-    return [*variants, *(make_bound(name, rows[0].scenario, file) for name in missing)]
+    return [*variants, *(make_reference_variant(name, rows[0].scenario, file) for name in missing)]
 
 
-def make_bound(name: str, scenario: Scenario, file: Path) -> Variant:
+def make_reference_variant(name: str, scenario: Scenario, file: Path) -> Variant:
     """Build the `local` or `pooled` reference variant of a scenario loaded from `file`."""
     document = parse_yaml(dump_scenario(scenario), str(file), fixed_place=str(file))
     bound = load_scenario(file, document=document, method=name)

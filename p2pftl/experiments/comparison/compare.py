@@ -26,7 +26,7 @@ from p2pftl.experiments.comparison.analysis.run_results import (
 )
 from p2pftl.experiments.comparison.analysis.table import ComparisonResults
 from p2pftl.experiments.comparison.analysis.targets import parse_target
-from p2pftl.experiments.comparison.bounds import add_bounds, apply_seed
+from p2pftl.experiments.comparison.bounds import add_reference_variants, apply_seed
 from p2pftl.experiments.comparison.fairness_checks import check_fairness
 from p2pftl.experiments.comparison.methods import load_methods
 from p2pftl.experiments.comparison.output import html_report, result_files
@@ -44,7 +44,7 @@ from p2pftl.experiments.comparison.run_matrix import (
     count_folds,
     expand_grid,
     list_source_runs,
-    load_first_point,
+    load_first_grid_point,
     load_variants,
     select_variants,
 )
@@ -147,7 +147,7 @@ def run_comparison(options: ComparisonOptions, make_display: DisplayFactory) -> 
     Raises:
         P2pftlError: if the scenario or an option is invalid; raised before any run starts
     """
-    scenario = load_first_point(options.file, options.settings, options.axes)
+    scenario = load_first_grid_point(options.file, options.settings, options.axes)
     tuning = scenario.tune
     if tuning and options.methods and read_document(options.file).value.get("variants"):
         # Per-variant tuning values belong to the file's variants. They would give an advantage to a
@@ -246,7 +246,7 @@ def _load_rows(options: ComparisonOptions, tuning: TuningSection | None) -> list
                 _require_known_name(name, "tune.variants", names)
         if options.variants is not None:
             rows = select_variants(rows, options.variants)
-    return add_bounds(rows, options.file) if options.bounds else rows
+    return add_reference_variants(rows, options.file) if options.bounds else rows
 
 
 @dataclass

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from p2pftl.experiments.comparison.bounds import BOUNDS, make_bound
+from p2pftl.experiments.comparison.bounds import BOUNDS, make_reference_variant
 from p2pftl.experiments.comparison.run_matrix import Variant, load_variant
 from p2pftl.scenario.methods import METHODS, find_method, list_unequal_settings
 from p2pftl.scenario.schema import Scenario
@@ -40,7 +40,7 @@ def load_methods(file: Path, settings: Sequence[str], names: str) -> list[Varian
     }
     first = next(iter(scenarios.values()))
     rows = [
-        make_bound(name, first, file)
+        make_reference_variant(name, first, file)
         if name in BOUNDS
         else Variant(name, scenarios[name], METHODS[name].summary)
         for name in chosen

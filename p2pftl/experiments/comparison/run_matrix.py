@@ -54,7 +54,7 @@ from p2pftl.scenario.methods import (
 )
 from p2pftl.scenario.parsing.overrides import apply_overrides, set_value
 from p2pftl.scenario.parsing.yaml_text import Document, read_document
-from p2pftl.scenario.pretraining import pin_scenario
+from p2pftl.scenario.pretraining import pin_pretrained_model
 from p2pftl.scenario.schema import NAME_PATTERN, Scenario
 from p2pftl.scenario.serialize import dump_method, dump_scenario
 
@@ -305,7 +305,7 @@ def expand_grid(file: Path, settings: Sequence[str], axes: Sequence[str]) -> lis
     return variants
 
 
-def load_first_point(file: Path, settings: Sequence[str], axes: Sequence[str]) -> Scenario:
+def load_first_grid_point(file: Path, settings: Sequence[str], axes: Sequence[str]) -> Scenario:
     """Load the scenario with the settings of the first grid point.
 
     The scenario file alone may be invalid without the keys that the grid sets.
@@ -345,7 +345,7 @@ def choose_seeds(
         UsageError: E613 if `requested` is neither a number nor a list of different seeds
         P2pftlError: if the scenario is invalid
     """
-    scenario = load_first_point(file, settings, axes)
+    scenario = load_first_grid_point(file, settings, axes)
     if requested is not None and "," in requested:
         return _parse_seed_list(requested)
     if requested is not None and not (requested.isdecimal() and 1 <= int(requested) <= 1000):
@@ -429,7 +429,7 @@ def _build_source_run(scenario: Scenario, out: Path) -> RunSpec | None:
     """
     if scenario.source is None or scenario.source.folder is not None:
         return None
-    task = pin_scenario(load_source_task(scenario))  # as its run will record it
+    task = pin_pretrained_model(load_source_task(scenario))  # as its run will record it
     # Without the seed, so that all seeds of one source task share a parent folder.
     content = f"{scenario.source.overlap} {dump_scenario(replace(task, seed=0))}"
     name = f"{task.name}-{hashlib.sha256(content.encode()).hexdigest()[:8]}"
@@ -445,7 +445,7 @@ def _prepare_run_scenario(scenario: Scenario, file: Path, settings: Sequence[str
     has_models = "models" in apply_overrides(read_document(file), settings).value
     models = scenario.models if has_models else "none"
     return replace(
-        pin_scenario(scenario),
+        pin_pretrained_model(scenario),
         local_baseline=False,
         source=scenario.source and replace(scenario.source, baseline=False),
         variants={},

@@ -22,7 +22,7 @@ from p2pftl.data.boxes import BoxCohort
 from p2pftl.data.cohort import attach_bags
 from p2pftl.experiments.inference.prediction import Example, predict_cohort
 from p2pftl.experiments.inference.saliency import GradCam
-from p2pftl.experiments.inference.series import KEY_SLICES, UNFAMILIAR, Row, join_group
+from p2pftl.experiments.inference.series import KEY_SLICES, UNFAMILIAR, Row, pool_group_predictions
 from p2pftl.experiments.inference.trained_model import (
     TrainedModel,
     list_model_files,
@@ -32,7 +32,7 @@ from p2pftl.experiments.inference.trained_model import (
 from p2pftl.experiments.runner.restored_plan import restore_plan
 from p2pftl.experiments.runner.run_folder import CASES_FILE
 from p2pftl.learning.tasks.box_metrics import match_detections
-from p2pftl.learning.tasks.probes import draw_probes
+from p2pftl.learning.tasks.probes import make_probe_images
 from p2pftl.reporting.report.page import render_page
 from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.scenario.federation import Federation
@@ -80,7 +80,7 @@ class CasePage:
             raise UsageError(codes.CANNOT_USE_MODEL, problem, where=str(model.path), fix=fix)
         require_extra("explain", "a saliency map")
         self.model = model
-        self.grad_cam = GradCam(model.network, draw_probes(model.task, model.data)[:1])
+        self.grad_cam = GradCam(model.network, make_probe_images(model.task, model.data)[:1])
 
     def write(self, file: Path, groups: Mapping[str, Sequence[Example]], **counts: int) -> None:
         """Write groups of images to a page that only its owner can read, or raise E510."""
@@ -214,7 +214,9 @@ def _shorten_path(file: str) -> str:
     return str(Path(*Path(file).parts[-2:]))
 
 
-def write_run_cases(run: Path, restore_at_site: Callable[[Path, str], Federation]) -> Path:
+def write_example_predictions(
+    run: Path, restore_at_site: Callable[[Path, str], Federation]
+) -> Path:
     """Write a page with a twin's worst test errors and some of its correct predictions.
 
     The honest twin that completed the most rounds is used.
@@ -266,7 +268,7 @@ def _summarise_bag(model: TrainedModel, rows: Sequence[Row]) -> Row:
 
     That slice is the first key slice, or the middle slice if there are no key slices.
     """
-    prediction = join_group(model, rows)
+    prediction = pool_group_predictions(model, rows)
     shown: Row = prediction.get(KEY_SLICES, rows[len(rows) // 2 :])[0]
     return shown | prediction
 

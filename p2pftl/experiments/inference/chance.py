@@ -38,7 +38,7 @@ Numbers = npt.NDArray[np.int64]
 
 
 @dataclass(frozen=True)
-class Evidence:
+class ChanceTestResult:
     """The result of testing whether a model is better than chance.
 
     Attributes:
@@ -51,7 +51,9 @@ class Evidence:
     reason: str
 
 
-def judge_classes(truth: Numbers, predicted: Numbers, patients: Numbers) -> Evidence:
+def compare_classifier_to_chance(
+    truth: Numbers, predicted: Numbers, patients: Numbers
+) -> ChanceTestResult:
     """Test whether a classifier predicts some class better than chance.
 
     The class must be predicted more often where it is true than elsewhere. All arrays are [cases].
@@ -63,9 +65,9 @@ def judge_classes(truth: Numbers, predicted: Numbers, patients: Numbers) -> Evid
     predicted = predicted[rows]
     classes, sizes = np.unique(truth, return_counts=True)
     if len(classes) < 2:
-        return Evidence("unproven", "all validation patients are of one class")
+        return ChanceTestResult("unproven", "all validation patients are of one class")
     if len(set(predicted.tolist())) == 1:
-        return Evidence("chance", "it names the same class for all validation patients")
+        return ChanceTestResult("chance", "it names the same class for all validation patients")
     test = boschloo_exact if len(rows) <= _MAX_BOSCHLOO else fisher_exact
     # With two classes, both tests would be the same one.
     tested = classes[1:] if len({*classes, *predicted}) == 2 else classes
@@ -79,7 +81,9 @@ def judge_classes(truth: Numbers, predicted: Numbers, patients: Numbers) -> Evid
     return _conclude(measured, recall - 1 / len(classes), values, np.sort(sizes)[-2])
 
 
-def judge_labels(truth: Floats, shares: Floats, patients: Numbers) -> Evidence:
+def compare_multilabel_to_chance(
+    truth: Floats, shares: Floats, patients: Numbers
+) -> ChanceTestResult:
     """Test whether a multi-label model ranks some label better than chance.
 
     `truth` and the predicted probabilities are [cases, labels]. An unknown true label is NaN.
@@ -99,15 +103,19 @@ def judge_labels(truth: Floats, shares: Floats, patients: Numbers) -> Evidence:
             areas.append(result.statistic / (len(positive) * len(negative)))
             sizes.append(min(len(positive), len(negative)))
     if not values:
-        return Evidence("unproven", "no label has both positive and negative validation patients")
+        return ChanceTestResult(
+            "unproven", "no label has both positive and negative validation patients"
+        )
     measured = f"AUROC {np.mean(areas):.2f} against 0.50 by chance"
     return _conclude(measured, float(np.mean(areas)) - 0.5, values, max(sizes))
 
 
-def judge_estimates(truth: Floats, estimates: Floats, patients: Numbers) -> Evidence:
+def compare_regression_to_chance(
+    truth: Floats, estimates: Floats, patients: Numbers
+) -> ChanceTestResult:
     """Test whether a regression model beats the best constant. All arrays are [cases]."""
     if len(set(truth.tolist())) < 2:
-        return Evidence("unproven", "all validation patients have the same value")
+        return ChanceTestResult("unproven", "all validation patients have the same value")
     errors = _average_by_patient(np.abs(estimates - truth), patients)
     weights = 1 / np.bincount(patients)[patients]
     median = np.quantile(truth, 0.5, weights=weights, method="inverted_cdf")
@@ -116,9 +124,9 @@ def judge_estimates(truth: Floats, estimates: Floats, patients: Numbers) -> Evid
     return _compare_pairs(measured, (1 - MARGIN) * trivial - errors)
 
 
-def judge_masks(
+def compare_masks_to_chance(
     dice: Mapping[str, Sequence[float | None]], cohort: VolumeCohort, patients: Numbers
-) -> Evidence:
+) -> ChanceTestResult:
     """Test whether a segmentation's Dice beats that of marking the whole volume or body.
 
     Args:
@@ -128,14 +136,16 @@ def judge_masks(
     trivial = np.array([_score_trivial_masks(cohort, row) for row in range(len(cohort))])
     known = np.isfinite(own)
     if not trivial[known].any():
-        return Evidence("unproven", "no validation patient has any of the structures")
+        return ChanceTestResult("unproven", "no validation patient has any of the structures")
     owners = patients[known.nonzero()[0]]
     model, chance = (_average_by_patient(values[known], owners) for values in (own, trivial))
     measured = f"Dice {model.mean():.2f} against {chance.mean():.2f} of marking everything"
     return _compare_pairs(measured, model - chance - MARGIN)
 
 
-def judge_boxes(detections: Detections, cohort: BoxCohort, patients: Numbers) -> Evidence:
+def compare_boxes_to_chance(
+    detections: Detections, cohort: BoxCohort, patients: Numbers
+) -> ChanceTestResult:
     """Test whether boxes hit more findings in their own image than in another patient's.
 
     The boxes are those up to one false positive per image. A model that knows only where findings
@@ -143,7 +153,7 @@ def judge_boxes(detections: Detections, cohort: BoxCohort, patients: Numbers) ->
     """
     rows = np.array([row for row in np.argsort(patients, kind="stable") if len(cohort.kinds[row])])
     if not len(rows) or len({*patients[rows]}) < 2:
-        return Evidence("unproven", "fewer than two validation patients have a finding")
+        return ChanceTestResult("unproven", "fewer than two validation patients have a finding")
     limit = match_detections(detections, cohort).find_threshold(1.0)
     truth = cohort.without_pixels().select(rows)
     shares = []
@@ -184,19 +194,21 @@ def _average_by_patient(values: Floats, patients: Numbers) -> Floats:
     return np.asarray(np.bincount(numbers, values) / np.bincount(numbers), np.float64)
 
 
-def _compare_pairs(measured: str, gains: Floats) -> Evidence:
+def _compare_pairs(measured: str, gains: Floats) -> ChanceTestResult:
     from scipy.stats import wilcoxon
 
     value = wilcoxon(gains[gains != 0], alternative="greater").pvalue if gains.any() else 1.0
     return _conclude(measured, float(gains.mean()), [value], len(gains))
 
 
-def _conclude(measured: str, gain: float, values: Sequence[float], patients: int) -> Evidence:
+def _conclude(
+    measured: str, gain: float, values: Sequence[float], patients: int
+) -> ChanceTestResult:
     """Decide the verdict from the gain over chance and Bonferroni-corrected p values."""
     if gain <= 1e-9:
-        return Evidence("chance", measured)
+        return ChanceTestResult("chance", measured)
     value = min(1.0, min(values) * len(values))
     reason = f"{measured}, p = {value:.2g}"
     if value <= LEVEL:
-        return Evidence("better", reason)
-    return Evidence("chance" if patients >= ENOUGH_PATIENTS else "unproven", reason)
+        return ChanceTestResult("better", reason)
+    return ChanceTestResult("chance" if patients >= ENOUGH_PATIENTS else "unproven", reason)

@@ -60,9 +60,9 @@ from p2pftl.experiments.inference.series import (
     UNFAMILIAR,
     Row,
     add_group_predictions,
-    choose_level,
-    join_rows,
-    name_key_slices,
+    choose_grouping_level,
+    format_key_slices,
+    pool_predictions_by_group,
 )
 from p2pftl.experiments.inference.trained_model import TrainedModel
 from p2pftl.learning.model_card import (
@@ -181,10 +181,10 @@ class Predictions:
             self.rows = tabulate_findings(self.slices)
             self.notes += describe_gaps(self.slices)
             return
-        self.rows = join_rows(model, self.slices, by)
+        self.rows = pool_predictions_by_group(model, self.slices, by)
         for row in (row for row in self.rows if KEY_SLICES in row):
             self.key_slices += row[KEY_SLICES]
-            row[KEY_SLICES] = name_key_slices(row.pop(KEY_SLICES))
+            row[KEY_SLICES] = format_key_slices(row.pop(KEY_SLICES))
 
     def format_messages(self) -> list[str]:
         """Return the notes and the warning as lines for the terminal."""
@@ -226,7 +226,7 @@ def predict_files(
     """
     import torch
 
-    by = choose_level(model, by)
+    by = choose_grouping_level(model, by)
     images = model.card["input"]
     result = Predictions()
     size = images.get("read_size") or images["size"]
@@ -437,7 +437,7 @@ def _read_slices(
         pixel_mm = measure_pixel_mm(facts, size)
         yield [*origins], Cohort(np.stack(pixels), labels, "HU", window, pixel_mm)
     if is_empty:
-        raise reader.notes.make_empty_error("CT slice", str(paths[0]))
+        raise reader.notes.make_no_usable_data_error("CT slice", str(paths[0]))
     notes += reader.notes.format()
 
 
@@ -486,7 +486,7 @@ def _read_image_files(path: Path, images: CardInput, notes: list[str]) -> _Batch
             yield [_Origin({"file": str(file)}, restore)], cohort
     if is_empty:
         fix = "this model was trained on ordinary images: give it PNG or JPEG, not DICOM or NIfTI"
-        raise own.make_empty_error("image", str(path), fix)
+        raise own.make_no_usable_data_error("image", str(path), fix)
     notes += own.format()
 
 
@@ -547,7 +547,7 @@ def _read_volumes(
         if finder.check_volumes([volume], [facts], get_window(images)):
             yield volume, hu, facts.geometry
     if not finder.volume_count:
-        raise finder.notes.make_empty_error("CT volume", str(path))
+        raise finder.notes.make_no_usable_data_error("CT volume", str(path))
     notes += finder.format_notes()
 
 

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from p2pftl.data.bags import number_keys
+from p2pftl.data.bags import encode_keys_as_integers
 from p2pftl.data.cohort import Sample, attach_bags
 from p2pftl.experiments.inference import chance
-from p2pftl.experiments.inference.chance import Evidence
+from p2pftl.experiments.inference.chance import ChanceTestResult
 from p2pftl.experiments.inference.trained_model import TrainedModel
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ _TINY = 1e-30  # keeps the odds of the thresholds 0 and 1 finite
 
 def score_model(
     model: TrainedModel, cohort: Any, samples: Sequence[Sample]
-) -> tuple[float | None, Evidence]:
+) -> tuple[float | None, ChanceTestResult]:
     """Return the leading metric of the model's task, and whether the model beats chance.
 
     A classifier decides by its threshold. The metric is None if it is undefined, or if an output
@@ -58,7 +58,7 @@ def score_model(
     with torch.no_grad():
         scores = task.score(network, cohort)
         if not is_finite:
-            return None, Evidence("chance", "its outputs are not numbers")
+            return None, ChanceTestResult("chance", "its outputs are not numbers")
         evidence = _test_against_chance(task, network, cohort, samples, scores)
     score = scores.get(task.metrics.leading.key)
     return float(score) if score is not None and math.isfinite(score) else None, evidence
@@ -93,25 +93,31 @@ def _test_against_chance(
     cohort: Any,
     samples: Sequence[Sample],
     scores: Mapping[str, Any],
-) -> Evidence:
-    patients = number_keys(sample.patient for sample in samples)
+) -> ChanceTestResult:
+    patients = encode_keys_as_integers(sample.patient for sample in samples)
     if "dice_by_patient" in scores:
-        return chance.judge_masks(scores["dice_by_patient"], cohort, patients)
+        return chance.compare_masks_to_chance(scores["dice_by_patient"], cohort, patients)
     if task.answer_kind == "boxes":
-        return chance.judge_boxes(task.list_answers(network, cohort)[1], cohort, patients)
+        return chance.compare_boxes_to_chance(
+            task.list_answers(network, cohort)[1], cohort, patients
+        )
     if task.is_classifier:
         truth, shares = task.list_answers(network, cohort)
-        return chance.judge_classes(truth, shares.argmax(1), patients[cohort.case_rows])
+        return chance.compare_classifier_to_chance(
+            truth, shares.argmax(1), patients[cohort.case_rows]
+        )
     if task.answer_kind == "labels":
         truth, shares = task.list_answers(network, cohort)
-        return chance.judge_labels(truth, shares, patients[cohort.case_rows])
+        return chance.compare_multilabel_to_chance(truth, shares, patients[cohort.case_rows])
     if task.answer_kind == "values":
         rows = cohort.case_rows[np.isfinite(cohort.targets[cohort.case_rows, 0])]
         truth, estimates = task.list_answers(network, cohort)
-        return chance.judge_estimates(truth, estimates, patients[rows])
+        return chance.compare_regression_to_chance(truth, estimates, patients[rows])
     # Other tasks have no significance test. Only a score at or below chance is conclusive.
     metric = task.metrics.leading
     score = scores.get(metric.key)
     if None not in (score, metric.chance) and metric.improvement(metric.chance, score) <= 0:
-        return Evidence("chance", f"{metric.title} {score:.3g} against {metric.chance:g} by chance")
-    return Evidence("unproven", "its task has no test against chance")
+        return ChanceTestResult(
+            "chance", f"{metric.title} {score:.3g} against {metric.chance:g} by chance"
+        )
+    return ChanceTestResult("unproven", "its task has no test against chance")

@@ -11,7 +11,7 @@ import numpy as np
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
-from p2pftl.data.bags import Bags, Rows, group_rows, number_keys
+from p2pftl.data.bags import Bags, Rows, encode_keys_as_integers, group_rows
 from p2pftl.experiments.inference.trained_model import TrainedModel
 
 UNFAMILIAR = "unlike training"
@@ -27,7 +27,7 @@ LEVEL_COLUMNS = {
 Row = dict[str, Any]
 
 
-def choose_level(model: TrainedModel, by: str | None) -> str:
+def choose_grouping_level(model: TrainedModel, by: str | None) -> str:
     """Choose whether to report predictions per image or per group, such as a series.
 
     Raises:
@@ -49,7 +49,7 @@ def choose_level(model: TrainedModel, by: str | None) -> str:
     return by
 
 
-def join_rows(model: TrainedModel, rows: Sequence[Row], by: str) -> list[Row]:
+def pool_predictions_by_group(model: TrainedModel, rows: Sequence[Row], by: str) -> list[Row]:
     """Group per-image rows at the level `by`, and return one pooled prediction per group.
 
     A group is flagged as unlike the training data if most of its images are. The optional entry
@@ -65,19 +65,19 @@ def join_rows(model: TrainedModel, rows: Sequence[Row], by: str) -> list[Row]:
     return [
         _name_group(rows[group[0]], "folder")  # easier to recognise than UIDs
         | names[group[0]]
-        | join_group(model, [rows[k] for k in group])
+        | pool_group_predictions(model, [rows[k] for k in group])
         for group in group_rows(tuple(name.values()) for name in names)
     ]
 
 
-def join_group(model: TrainedModel, rows: Sequence[Row]) -> Row:
+def pool_group_predictions(model: TrainedModel, rows: Sequence[Row]) -> Row:
     """Pool the per-image rows of one group, such as a series, into a single prediction."""
     # Start from the mean of each numeric column. The model's pooling rule, if any, overrides it.
     numbers = [key for key, value in rows[0].items() if isinstance(value, float)]
     prediction: Row = {key: fmean(row[key] for row in rows) for key in numbers}
     if pooling := model.pooling:
         outputs = np.stack([row[OUTPUTS] for row in rows])
-        series = number_keys(
+        series = encode_keys_as_integers(
             row.get("series") or _name_group(row, "folder")["folder"] for row in rows
         )
         bags = Bags(model.label_unit, np.zeros(len(rows), np.int64), series, pooling)
@@ -106,13 +106,14 @@ def add_group_predictions(model: TrainedModel, rows: Sequence[Row]) -> None:
         named = [row for row in rows if all(_name_group(row, by).values())]
         keys = LEVEL_COLUMNS[by]
         predictions = {
-            tuple(map(r.get, keys)): r["prediction"] for r in join_rows(model, named, by)
+            tuple(map(r.get, keys)): r["prediction"]
+            for r in pool_predictions_by_group(model, named, by)
         }
         for row in named:
             row[f"{by} prediction"] = predictions[tuple(map(row.get, keys))]
 
 
-def name_key_slices(rows: Sequence[Row]) -> str:
+def format_key_slices(rows: Sequence[Row]) -> str:
     """Format key slices as a list of files, with frame numbers for multi-frame files."""
     return "; ".join(
         f"{row['file']} frame {row.get('frame')}" if row.get("frames", 1) > 1 else row["file"]

@@ -37,7 +37,7 @@ from p2pftl.learning.tasks.interfaces import DataShape, TaskPolicy
 from p2pftl.learning.tasks.probes import (
     PROBE_COUNT,
     TOLERANCE,
-    draw_probes,
+    make_probe_images,
     measure_difference,
     select_probe_values,
 )
@@ -213,7 +213,7 @@ class TrainedModel:
         from p2pftl.learning.networks.structure import iterate_tensors
 
         with torch.no_grad():
-            return list(iterate_tensors(predict(draw_probes(self.task, self.data))))
+            return list(iterate_tensors(predict(make_probe_images(self.task, self.data))))
 
     def _check_shapes(
         self, tensors: Mapping[str, Vector], shapes: Mapping[str, tuple[int, ...]]

@@ -28,7 +28,7 @@ from p2pftl.learning.networks.model_file import (
 from p2pftl.learning.standardisation import find_standardised_head, fold_standardisation
 from p2pftl.learning.tasks.interfaces import DataShape, TaskPolicy
 from p2pftl.learning.tasks.model_info import read_constants
-from p2pftl.learning.tasks.out_of_distribution import record_reference
+from p2pftl.learning.tasks.out_of_distribution import compute_ood_reference
 from p2pftl.learning.tasks.probes import record_probe_predictions
 from p2pftl.learning.tasks.thresholds import ThresholdRule
 from p2pftl.policies.attacks.interfaces import list_attackers
@@ -44,7 +44,7 @@ MAX_REPEATED_BYTES = 1_000_000
 
 
 @dataclass(frozen=True)
-class FrozenPart:
+class FrozenWeights:
     """The frozen parameters and constant buffers that model files embed or refer to.
 
     Attributes:
@@ -61,7 +61,7 @@ def save_final_models(
     executor: ModelSource,
     folder: Path,
     cards: Mapping[str, Mapping[str, object]],
-    frozen: FrozenPart,
+    frozen: FrozenWeights,
     run_digest: str | None,
     min_patients: int = 1,
 ) -> float | None:
@@ -93,7 +93,7 @@ def save_final_models(
     least = max(min_patients, (knowledge.min_patients if knowledge else None) or 1)
     # The reference statistics have no privacy noise, so a DP-SGD model must not include them.
     is_checked = plan.scenario.task.checks_inputs and not plan.scenario.uses_dp_sgd
-    familiar = partial(record_reference, least, plan.last_round) if is_checked else None
+    familiar = partial(compute_ood_reference, least, plan.last_round) if is_checked else None
     describe = partial(_describe_model, plan.scenario.task, plan.data_shape, decisions, familiar)
     query = ModelQuery(describe)
     distance = _ConsensusDistance(_find_compared_ranges(plan))
@@ -152,7 +152,7 @@ def _find_compared_ranges(plan: Plan) -> Ranges:
 
 def store_frozen_layers(
     plan: Plan, folder: Path, run_with_torch: RunWithTorch = call
-) -> FrozenPart:
+) -> FrozenWeights:
     """Write the frozen layers of a run's network once for all twins, unless they are small.
 
     Args:
@@ -163,20 +163,20 @@ def store_frozen_layers(
     """
     scenario = plan.scenario
     if scenario.models != "all" or not plan.has_constants:
-        return FrozenPart({})
+        return FrozenWeights({})
     constants = run_with_torch(
         partial(read_constants, scenario.task, plan.data_shape, scenario.seed)
     )
     size = sum(tensor.nbytes for tensor in constants.values())
     if size <= MAX_REPEATED_BYTES:
-        return FrozenPart(constants)
+        return FrozenWeights(constants)
     digest = hash_tensors(constants)
     try:
         make_private_folder(folder)
         _write_safetensors(constants, folder / BACKBONE_FOLDER / name_backbone_file(digest), None)
     except OSError as error:
         raise _make_disk_error(folder, size, error) from error
-    return FrozenPart({}, digest)
+    return FrozenWeights({}, digest)
 
 
 def _select_tensors(plan: Plan, vector: Vector, names: Set[str]) -> dict[str, Vector]:

@@ -8,7 +8,7 @@ from p2pftl.core import events
 from p2pftl.reporting.results.suspicion import abbreviate_names
 
 
-class RoundCheck:
+class ForgedRoundCheck:
     """An event sink that detects twins that were tricked into skipping rounds.
 
     Without attackers, the first twin to enter a round has completed the previous round. The check

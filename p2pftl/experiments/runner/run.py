@@ -43,7 +43,7 @@ from p2pftl.reporting.results.profiles import write_profiles
 from p2pftl.reporting.results.scanners.device_logs import DeviceLogWriter
 from p2pftl.scenario.federation import Federation, build_federation, profile_twins
 from p2pftl.scenario.plan import Plan, add_network
-from p2pftl.scenario.pretraining import describe_cache, pin_scenario
+from p2pftl.scenario.pretraining import describe_cache, pin_pretrained_model
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_scenario
 from p2pftl.simulation import processes
@@ -90,7 +90,7 @@ def run_scenario(
         P2pftlError: for any error that a user can correct
     """
     check_sinks((*scenario.sinks, *sinks))
-    scenario = pin_scenario(scenario)  # here, where a download can show its progress
+    scenario = pin_pretrained_model(scenario)  # here, where a download can show its progress
     reaper = start_reaper()
     if executor == "ray":
         check_address(address)

@@ -23,12 +23,12 @@ from p2pftl.experiments.runner.evaluation import collect_predictions, save_detec
 from p2pftl.experiments.runner.event_sinks import DivergedRounds, EventDispatcher, EventSink
 from p2pftl.experiments.runner.exchange_check import ExchangeCheck
 from p2pftl.experiments.runner.final_models import (
-    FrozenPart,
+    FrozenWeights,
     save_final_models,
     store_frozen_layers,
 )
 from p2pftl.experiments.runner.model_card import complete_cards, describe_models
-from p2pftl.experiments.runner.round_check import RoundCheck
+from p2pftl.experiments.runner.round_check import ForgedRoundCheck
 from p2pftl.experiments.runner.run_folder import (
     DETECTIONS_FOLDER,
     MODELS_FOLDER,
@@ -104,7 +104,7 @@ class RunPass:
     resume: bool = False
     on_cluster: bool = False
     has_started: bool = False
-    frozen: FrozenPart | None = None
+    frozen: FrozenWeights | None = None
 
     def run(self, sinks: Sequence[EventSink]) -> PassOutcome:
         """Execute the plan until it finishes, fails or is interrupted, keeping partial results.
@@ -116,7 +116,7 @@ class RunPass:
         scenario = self.plan.scenario
         point = find_resume_point(self.folder, scenario) if self.resume else None
         run_summary = summary.RunSummary()
-        flaws = RunFlaws(self.plan, run_summary.last_state)
+        flaws = RunProblemCollector(self.plan, run_summary.last_state)
         saver = RunSaver(
             self.folder,
             scenario.rounds,
@@ -220,7 +220,7 @@ class RunPass:
         dispatch: EventDispatcher,
         saver: RunSaver,
         early_stopping: EarlyStopping | None,
-        flaws: RunFlaws,
+        flaws: RunProblemCollector,
     ) -> tuple[float | None, RunPredictionSet]:
         """Drive the scheduler to the end with periodic checkpoints, then save the final models.
 
@@ -242,7 +242,7 @@ class RunPass:
             if self.plan.scenario.models != "none":
                 self._save_models(scheduler, complete_cards(cards, flaws.state), None)
 
-        with self.interrupts.save_first():
+        with self.interrupts.defer_stop_for_checkpoint():
             while True:
                 for event in scheduler:
                     dispatch(event)
@@ -284,7 +284,7 @@ class RunPass:
         )
 
 
-class RunFlaws:
+class RunProblemCollector:
     """A collector of the problems that mark a run as degraded.
 
     Attributes:
@@ -309,7 +309,7 @@ class RunFlaws:
         )
         self._has_faults = bool(scenario.attacks or self._exchange.has_incidents)
         self._gossips = scenario.gossips
-        self._skips = RoundCheck(list_attackers(scenario.attacks))
+        self._skips = ForgedRoundCheck(list_attackers(scenario.attacks))
         self.state = state
         self.sinks: list[EventSink] = [self._diverged, self._exchange, self._attacks]
         if not scenario.at_site:  # a site does not see every round of the others

@@ -39,7 +39,8 @@ class InterruptHandler:
 
     Within `allow_interrupts()` a signal raises KeyboardInterrupt at once. Elsewhere it is stored,
     and the next `allow_interrupts()` raises it. Afterwards the run cleans up, and further signals
-    are ignored for GRACE seconds. Within `save_first()` the run may save itself before it ends.
+    are ignored for GRACE seconds. Within `defer_stop_for_checkpoint()` the run may save itself
+    before it ends.
 
     Args:
         time_limit: seconds after which the run ends as if by a signal; None for no limit
@@ -101,7 +102,7 @@ class InterruptHandler:
             self._is_interruptible = False
 
     @contextmanager
-    def save_first(self) -> Iterator[None]:
+    def defer_stop_for_checkpoint(self) -> Iterator[None]:
         """Delay interrupts within the `with` block, so that the run can save a checkpoint.
 
         The first signal sets `stop_requested`, and raises KeyboardInterrupt only after
@@ -185,8 +186,8 @@ class InterruptHandler:
         self._interrupt(is_first=is_first)
 
     def _interrupt(self, *, is_first: bool) -> None:
-        # Within `save_first`, the first signal only starts a timer. Its alarm then acts as a second
-        # signal.
+        # Within `defer_stop_for_checkpoint`, the first signal only starts a timer. Its alarm then
+        # acts as a second signal.
         if self._saves_first and is_first:
             signal.setitimer(signal.ITIMER_REAL, SAVE_PATIENCE)
             self._ignore_until = time.monotonic() + REPEAT_SECONDS

@@ -34,7 +34,7 @@ from p2pftl.scanner.synthetic.sources.phantom_cache import UNRENDERED
 from p2pftl.scenario.federation import Federation, build_federation
 from p2pftl.scenario.load import load_source_task
 from p2pftl.scenario.plan import Plan, add_network
-from p2pftl.scenario.pretraining import pin_scenario
+from p2pftl.scenario.pretraining import pin_pretrained_model
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_scenario
 from p2pftl.scenario.source_task import MEAN_MODEL, SourceTask
@@ -56,7 +56,7 @@ class SourceStage:
             ScenarioError: E120, unknown source model; E128, other classes; E136, shared studies;
                 and the errors of `build_federation`
         """
-        scenario = pin_scenario(load_source_task(target.scenario))
+        scenario = pin_pretrained_model(load_source_task(target.scenario))
         stage = cls(target, scenario, build_federation(scenario))
         stage._check_compatible()
         return stage

@@ -14,7 +14,7 @@ import numpy as np
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.core.utils.terminal_text import join_names
-from p2pftl.data.bags import Bags, Rows, Unit, number_keys
+from p2pftl.data.bags import Bags, Rows, Unit, encode_keys_as_integers
 from p2pftl.data.cache.progress import report_progress
 from p2pftl.data.class_names import simplify_spelling
 from p2pftl.data.cohort import (
@@ -113,7 +113,7 @@ class LabelledData:
     @cached_property
     def patients(self) -> Rows:
         """The patient index of each scored sample."""
-        return number_keys(case.patient for case in self.cases)
+        return encode_keys_as_integers(case.patient for case in self.cases)
 
     @cached_property
     def labels(self) -> Rows:

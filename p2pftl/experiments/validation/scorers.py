@@ -12,7 +12,7 @@ from torch import Tensor
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
-from p2pftl.data.bags import Floats, Rows, number_keys
+from p2pftl.data.bags import Floats, Rows, encode_keys_as_integers
 from p2pftl.data.boxes import BoxCohort, concatenate_box_annotations
 from p2pftl.data.cache.progress import report_progress
 from p2pftl.data.cohort import stack_targets
@@ -80,7 +80,7 @@ class PredictionScorer:
         targets = stack_targets(data.cases)
 
         def score(rows: Rows) -> Any:
-            patients = number_keys(data.patients[rows].tolist())
+            patients = encode_keys_as_integers(data.patients[rows].tolist())
             return task.estimate_scores(
                 PredictedCases(results[rows], targets[rows], patients, self._classes)
             )

@@ -148,7 +148,7 @@ class NoDistillation:
         pass
 
 
-def draw_teacher(student: Student, teachers: Sequence[Teacher]) -> Teacher:
+def choose_random_teacher(student: Student, teachers: Sequence[Teacher]) -> Teacher:
     """Choose one of the received models at random as the teacher for distillation."""
     seed, twin, round = student.key
     # The stream name "tutor" seeds the generator. Renaming it would change the trained models.

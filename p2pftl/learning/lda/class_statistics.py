@@ -211,7 +211,7 @@ def set_head_from_statistics(
 ) -> Vector:
     """Return `model` with its last layer replaced by the LDA head fitted to `statistics`.
 
-    The model is returned unchanged if no head can be fitted, see `solve_statistics`.
+    The model is returned unchanged if no head can be fitted, see `fit_head_to_statistics`.
 
     Args:
         statistics: class statistics, see the module
@@ -220,13 +220,13 @@ def set_head_from_statistics(
         shrink: see `fit_linear_discriminant`
         towards: see `fit_linear_discriminant`
     """
-    head = solve_statistics(statistics, layout.shapes[-1][0], shrink, towards)
+    head = fit_head_to_statistics(statistics, layout.shapes[-1][0], shrink, towards)
     if head is None:
         return model
     return np.concatenate((model[: layout.spans[-2][0]], head[0].ravel(), head[1]))
 
 
-def solve_statistics(
+def fit_head_to_statistics(
     statistics: Vector, classes: int, shrink: float | None, towards: ShrinkageTarget
 ) -> tuple[Vector, Vector] | None:
     """Return the weight and bias of the LDA head, or None if no head can be fitted.

@@ -62,7 +62,7 @@ class EmbeddedImages:
         return selected
 
     @property
-    def can_choose(self) -> bool:
+    def can_compare_heads(self) -> bool:
         """Whether every class has enough patients (MIN_PATIENTS) to compare heads."""
         patients = (np.unique(self.patients[self.labels == k]) for k in range(self.classes))
         return min(map(len, patients)) >= MIN_PATIENTS

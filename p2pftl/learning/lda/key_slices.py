@@ -76,7 +76,7 @@ def fit_key_slice_head(
     return weight, bias
 
 
-def measure_offsets(logits: Floats, labels: Rows, bags: Bags) -> tuple[float, ...]:
+def measure_logit_offsets(logits: Floats, labels: Rows, bags: Bags) -> tuple[float, ...]:
     """Return per-class logit offsets that adapt a slice-level head to whole series or studies.
 
     The head's boundary lies midway between the key slices of positive bags and all slices of

@@ -66,7 +66,7 @@ def project_to_sphere(embeddings: Floats, projection: Projection) -> Floats:
     return np.where(is_sound[:, None], units, 0.0)
 
 
-def sum_clipped(units: Floats, labels: Labels, patients: Labels, classes: int) -> Floats:
+def sum_clipped_statistics(units: Floats, labels: Labels, patients: Labels, classes: int) -> Floats:
     """Clip each patient's class statistics to L2 norm 1, and sum them over the patients.
 
     Each array has one row per image.
@@ -93,7 +93,9 @@ def sum_clipped(units: Floats, labels: Labels, patients: Labels, classes: int) -
     return plain * _compute_scales(classes, axes)
 
 
-def make_release(clipped: Floats, noise: float, generator: np.random.Generator | None) -> Floats:
+def make_noisy_statistics(
+    clipped: Floats, noise: float, generator: np.random.Generator | None
+) -> Floats:
     """Add Gaussian noise to the clipped statistics, and append the noise variance."""
     return np.append(add_noise(clipped, noise, generator), noise**2)
 

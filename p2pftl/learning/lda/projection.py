@@ -34,7 +34,7 @@ class Projection:
         )
 
 
-def count_axes(width: int) -> int:
+def count_projected_dims(width: int) -> int:
     """Return the number of dimensions to which embeddings of this width are projected."""
     return min(width, MAX_AXES)
 
@@ -53,7 +53,7 @@ def fit_projection(public: Floats, covariates: Sequence[str] = ()) -> Projection
     # An element that hardly varies in the public images may vary in the private ones.
     deviation = deviation + 0.1 * deviation.mean()
     values, vectors = np.linalg.eigh(np.atleast_2d(np.cov(((public - mean) / deviation).T)))
-    axes = count_axes(len(mean) + len(covariates)) - len(covariates)
+    axes = count_projected_dims(len(mean) + len(covariates)) - len(covariates)
     values = np.maximum(values[-axes:], 1e-6 * values[-1])
     matrix = vectors[:, -axes:] / values**WHITENING_POWER / deviation[:, None]
     length = np.sqrt(np.square((public - mean) @ matrix).sum(1).mean())

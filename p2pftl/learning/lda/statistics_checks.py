@@ -106,7 +106,7 @@ def judge_statistics(
         else:
             mean_squares[site] = mean_square
     # Compare the sites with each other: first their scale, then their effect on the head.
-    wrong = find_wrong_lengths(mean_squares, is_normalised=checks.is_normalised)
+    wrong = find_implausible_norms(mean_squares, is_normalised=checks.is_normalised)
     refused |= dict.fromkeys(wrong, "its trace does not fit its count")
     valid = {site: values for site, values in statistics.items() if site not in refused}
     key = checks.shrink, checks.towards, *((site, hashes[site]) for site in valid)
@@ -141,7 +141,7 @@ def inspect_statistics(statistics: Vector, classes: int) -> tuple[str, float]:
     return "", float(trace / counts.sum() / len(products))
 
 
-def find_wrong_lengths(mean_squares: Mapping[str, float], *, is_normalised: bool) -> list[str]:
+def find_implausible_norms(mean_squares: Mapping[str, float], *, is_normalised: bool) -> list[str]:
     """Return the sites whose embeddings have an implausible mean squared length.
 
     Args:

@@ -22,7 +22,7 @@ from p2pftl.learning.networks.inputs import (
     IMAGENET_STD,
     Normalise,
 )
-from p2pftl.learning.networks.multilevel_head import replace_with_linear_head, run_level
+from p2pftl.learning.networks.multilevel_head import replace_with_linear_head, run_group_and_pool
 from p2pftl.learning.networks.structure import GroupedNetwork, read_structure
 
 HEAD_STD = 0.01
@@ -72,7 +72,7 @@ class StagedNetwork(GroupedNetwork):
             if self.is_multilevel and depth < head:
                 group = partial(self._run_group, depth)
                 widths = self.output_channels[:depth]
-                values = run_level(group, values, widths, last=depth == head - 1)
+                values = run_group_and_pool(group, values, widths, last=depth == head - 1)
             else:
                 values = self._run_group(depth, values)
         return values

@@ -36,7 +36,11 @@ from p2pftl.learning.networks.structure import (
     read_structure,
     trace_structure,
 )
-from p2pftl.learning.networks.trial import find_tail, returns_probabilities, try_step
+from p2pftl.learning.networks.trial import (
+    dry_run_training_step,
+    find_head_layers,
+    returns_probabilities,
+)
 from p2pftl.learning.networks.weights import load_module_weights
 from p2pftl.learning.transfer import Full, PartialTransfer, Transfer
 
@@ -188,15 +192,15 @@ class NetworkBuilder:
         if compute.precision == "bf16":
             _keep_in_32_bits(network.head, network.device)
         try:
-            try_step(network, self.example)
+            dry_run_training_step(network, self.example)
         except RuntimeError:
             if not network.layout.channels_last:
                 raise
             # `view` cannot flatten channels-last features.
             structure = replace(structure, layout=replace(structure.layout, channels_last=False))
             network = FlatModule(module, structure, compute, preprocess, select)
-            try_step(network, self.example)
-        network.tail = find_tail(network, self.example)
+            dry_run_training_step(network, self.example)
+        network.tail = find_head_layers(network, self.example)
         return network
 
     def _add_windows(self, module: nn.Module, preprocess: nn.Module | None) -> nn.Module | None:

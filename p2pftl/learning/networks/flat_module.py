@@ -165,9 +165,11 @@ class FlatModule:
     def prepare_input(self, inputs: Tensor) -> Tensor:
         """Move inputs to the network's device, and preprocess them."""
         inputs = inputs.to(self.device)
-        return self.order_memory(inputs if self.preprocess is None else self.preprocess(inputs))
+        return self.apply_memory_format(
+            inputs if self.preprocess is None else self.preprocess(inputs)
+        )
 
-    def order_memory(self, values: Tensor) -> Tensor:
+    def apply_memory_format(self, values: Tensor) -> Tensor:
         """Convert a batch to the channels-last memory format if the network uses that format."""
         if not self.layout.channels_last or values.dim() not in _CHANNELS_LAST:
             return values
@@ -245,7 +247,7 @@ class FlatModule:
         """Return the parameter vector, which on the CPU shares memory with the model."""
         return self._numbers if self.device.type == "cpu" else self.flat.cpu().numpy()
 
-    def named_views(self, flat: Tensor, depth: int = 0) -> dict[str, Tensor]:
+    def split_into_tensors(self, flat: Tensor, depth: int = 0) -> dict[str, Tensor]:
         """Split a flat vector into named tensor views, for layer group `depth` and later ones.
 
         Args:
@@ -290,7 +292,7 @@ class FlatModule:
             else:
                 entry.module.training = entry.group in active_groups
 
-    def fix_statistics(self) -> None:
+    def freeze_norm_statistics(self) -> None:
         """Freeze the running statistics of norm layers until the next `set_trainable` call."""
         for entry in self._entries:
             if entry.statistics:
@@ -314,7 +316,7 @@ class FlatModule:
         self.module.to(self.device)
         self.flat = values.to(self.device)  # on the CPU both share their memory
         self.grad = torch.zeros_like(self.flat)
-        gradients = self.named_views(self.grad)
+        gradients = self.split_into_tensors(self.grad)
         self.parameters: Mapping[str, nn.Parameter] = {
             name: parameter
             for name, parameter in self.module.named_parameters()
@@ -322,7 +324,7 @@ class FlatModule:
         }
         # Look the tensors up again, because moving a module to a device replaces its buffers.
         tensors = dict(self.module.named_parameters()) | dict(self.module.named_buffers())
-        for name, view in self.named_views(self.flat).items():
+        for name, view in self.split_into_tensors(self.flat).items():
             tensors[name].data = view
         for name, parameter in self.module.named_parameters():
             if name in gradients:
@@ -330,7 +332,9 @@ class FlatModule:
             else:
                 values = parameter.requires_grad_(False).data
                 is_ordered = self.layout.channels_last and values.dim() in _CHANNELS_LAST
-                parameter.data = self.order_memory(values) if is_ordered else values.contiguous()
+                parameter.data = (
+                    self.apply_memory_format(values) if is_ordered else values.contiguous()
+                )
 
 
 def _list_entries(module: nn.Module, structure: Structure) -> Iterable[ModuleEntry]:

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 
 
-def run_level(
+def run_group_and_pool(
     group: Callable[[Tensor], Tensor], values: Tensor, widths: Sequence[int], *, last: bool
 ) -> Tensor:
     """Run a layer group, and return its features with the pooled features of all groups so far.

@@ -42,7 +42,7 @@ def choose_precision(compute: Compute, backbone: str) -> Precision:
     if compute.precision != "auto":
         return compute.precision
     faster = FASTER_IN_BF16.get(detect_bf16_instructions(), ())
-    return "bf16" if expect_device(compute.device) == "cpu" and backbone in faster else "fp32"
+    return "bf16" if resolve_device_name(compute.device) == "cpu" and backbone in faster else "fp32"
 
 
 def autocast_compute(compute: Compute) -> contextlib.AbstractContextManager[object]:
@@ -64,7 +64,7 @@ def detect_bf16_instructions() -> str:
     return "avx512_bf16" if capabilities.get("avx512_bf16") else ""
 
 
-def expect_device(choice: DeviceChoice) -> Device:
+def resolve_device_name(choice: DeviceChoice) -> Device:
     """Resolve `auto` for this machine, without checking that a requested GPU exists.
 
     The machine that plans a cluster run may have no GPU of its own.
@@ -90,4 +90,4 @@ def choose_device(choice: DeviceChoice, setting: str = "compute.device") -> Devi
             where=f"{setting} = cuda",
             fix="use auto or cpu",
         )
-    return expect_device(choice)
+    return resolve_device_name(choice)

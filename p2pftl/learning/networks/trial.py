@@ -15,7 +15,7 @@ from p2pftl.learning.standardisation import STATISTICS
 
 
 @torch.enable_grad()
-def try_step(network: FlatModule, example: Tensor) -> None:
+def dry_run_training_step(network: FlatModule, example: Tensor) -> None:
     """Run a forward and a backward pass in training mode, and undo what they change."""
     vector = network.to_vector()
     network.set_trainable(network.layout.names)
@@ -28,7 +28,7 @@ def try_step(network: FlatModule, example: Tensor) -> None:
 
 
 @torch.no_grad()
-def find_tail(network: FlatModule, example: Tensor) -> nn.Sequential | None:
+def find_head_layers(network: FlatModule, example: Tensor) -> nn.Sequential | None:
     """Return the head and any layers after it, or None if they cannot run on cached features.
 
     They can if they alone compute the output vector, if a sample's features do not depend on its

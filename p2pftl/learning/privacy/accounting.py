@@ -52,7 +52,9 @@ def compute_epsilon(
 
 
 @lru_cache(maxsize=4096)
-def find_noise(sampling_rate: float, epsilon: float, steps: int, delta: float) -> float | None:
+def find_noise_multiplier(
+    sampling_rate: float, epsilon: float, steps: int, delta: float
+) -> float | None:
     """Return the smallest noise multiplier, to 0.1 %, that keeps `steps` steps within epsilon.
 
     The result is None if even `MAX_NOISE` is not enough. See `compute_epsilon` for the arguments.

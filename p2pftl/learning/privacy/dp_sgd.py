@@ -92,7 +92,7 @@ def sum_clipped_gradients(gradients: Tensor, clip: float) -> Tensor:
     return factors @ gradients.nan_to_num(0.0, 0.0, 0.0)
 
 
-def drop_statistics(phase: Phase, network: FlatNetwork) -> Phase:
+def exclude_norm_statistics(phase: Phase, network: FlatNetwork) -> Phase:
     """Return the phase with running statistics frozen, since DP noise does not protect them."""
     return replace(phase, trained=tuple(n for n in phase.trained if n in network.parameters))
 
@@ -135,7 +135,7 @@ class PrivateTraining:
         network = self.network
         keeps_state = not self.training_config.reset_optimizer
         network.load(start)
-        phase = drop_statistics(plan.phase, network)
+        phase = exclude_norm_statistics(plan.phase, network)
         anchor = {name: network.parameters[name].detach().clone() for name in phase.trained}
         state = optimizer_state if optimizer_state and keeps_state else {}
         try:
@@ -159,14 +159,14 @@ class PrivateTraining:
         The network and the objective must be ready for the phase.
 
         Args:
-            phase: a phase without norm statistics, see `drop_statistics`
+            phase: a phase without norm statistics, see `exclude_norm_statistics`
             anchor: trained parameters by name, as they were when training began
         """
         network = self.network
         objective = self.objective
         mechanism = self.mechanism
         parameters = {name: network.parameters[name] for name in phase.trained}
-        gradients = UnitGradients(
+        gradients = PrivacyUnitGradients(
             network, objective, parameters, self.training_config.batch, self.source
         )
         clip = mechanism.privacy.clip
@@ -233,7 +233,7 @@ class PrivateTraining:
             )
 
 
-class UnitGradients:
+class PrivacyUnitGradients:
     """Computes a separate gradient for each privacy unit (a patient or an image).
 
     Args:

@@ -55,7 +55,9 @@ class ReleaseLedger(ABC):
         """Return the most recently stored state, or empty bytes if there is none."""
 
     @abstractmethod
-    def select_exact(self, cohort: Cohort, allowed: RowMask, min_patients: int) -> RowMask:
+    def select_for_exact_release(
+        self, cohort: Cohort, allowed: RowMask, min_patients: int
+    ) -> RowMask:
         """Choose and record the `allowed` images whose noise-free statistics may be shared.
 
         See `select_groups`. With `min_patients` 1 these are all key slices that are allowed.
@@ -103,7 +105,9 @@ class SimulatedLedger(ReleaseLedger):
     def read_state(self) -> bytes:
         return self.content.state
 
-    def select_exact(self, cohort: Cohort, allowed: RowMask, min_patients: int) -> RowMask:
+    def select_for_exact_release(
+        self, cohort: Cohort, allowed: RowMask, min_patients: int
+    ) -> RowMask:
         is_key = cohort.find_key_slices()
         if min_patients == 1:
             return allowed & is_key

@@ -40,7 +40,7 @@ def resample_scores(score: Callable[[Bools], Mapping[str, Any]], patients: Integ
     return estimate_by_jackknife(lambda kept: _flatten_scores(score(kept)), patients)
 
 
-def average_parts(scores: Scores, keys: Iterable[str], parts: Sequence[str]) -> Scores:
+def add_macro_averages(scores: Scores, keys: Iterable[str], parts: Sequence[str]) -> Scores:
     """Add an overall score for each metric in `keys`: its mean over labels or structures."""
     return scores | {(key, ""): average_estimates([scores[key, p] for p in parts]) for key in keys}
 

@@ -62,14 +62,14 @@ def inspect_network(
             E118 or E126 if the optimizer cannot be used
     """
     from p2pftl.learning.networks.build import describe_normalisation
-    from p2pftl.learning.networks.precision import choose_precision, expect_device
+    from p2pftl.learning.networks.precision import choose_precision, resolve_device_name
     from p2pftl.learning.torch_optimizers import check_optimizer
 
     check_optimizer(training_config)
     if isinstance(training_config.loss, OwnFunction) or training_config.augment is not None:
-        from p2pftl.learning.tasks.own_functions import try_functions
+        from p2pftl.learning.tasks.own_functions import check_custom_functions
 
-        try_functions(training_config, task, data)
+        check_custom_functions(training_config, task, data)
     network = task.build_inference_network(data, 0)
     if network is not None and knowledge is not None and knowledge.uses_embeddings:
         check_embeddings(network, data.model)
@@ -91,7 +91,7 @@ def inspect_network(
     has_constants = network is not None and bool(network.list_constants())
     layout = extend_layout(layout, data.model, knowledge)
     return NetworkFacts(
-        layout, compute, normalisation, has_constants, expect_device(compute.device)
+        layout, compute, normalisation, has_constants, resolve_device_name(compute.device)
     )
 
 

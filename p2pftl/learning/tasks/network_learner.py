@@ -253,14 +253,14 @@ class NetworkLearner(Learner):
             return vector
         # These statistics are sent without noise, so the ledger chooses the patients.
         everyone = np.ones(len(cohort), np.bool_)
-        rows = self.ledger.select_exact(cohort, everyone, self.transfer.min_patients)
+        rows = self.ledger.select_for_exact_release(cohort, everyone, self.transfer.min_patients)
         if rows.sum() < 2:
             return vector
         features = self.embed_images(vector, cohort, round)[rows, : len(tensors[head + MEAN])]
         own = {MEAN: features.mean(0), VARIANCE: features.var(0), SHARE: np.ones(1)}
         return self.layout.flatten(tensors | {head + k: own[k].astype(np.float32) for k in own})
 
-    def count_frozen(self, round: int) -> int:
+    def count_cacheable_groups(self, round: int) -> int:
         """Count the leading frozen layer groups, or return 0 if caching them would not help."""
         trained = self.training_plan(round).phase.trained
         return count_frozen_groups(self.layout, trained) if self.policy.repeats_inputs else 0
@@ -296,7 +296,7 @@ class NetworkLearner(Learner):
         """Load `vector` and return an inference function, valid until the network is reused."""
         self.model.load(vector)
         self.model.freeze()
-        layers = self.cache.freeze(self.count_frozen(round))
+        layers = self.cache.freeze(self.count_cacheable_groups(round))
 
         @torch.inference_mode()
         def predict(inputs: Tensor) -> Tensor:
@@ -307,14 +307,14 @@ class NetworkLearner(Learner):
 
     def embed_images(self, vector: Vector, cohort: Cohort, round: int) -> npt.NDArray[np.float64]:
         """Return the embeddings [N, width]; outputs of layers frozen in `round` may be cached."""
-        return compute_embeddings(self.cache, vector, cohort, self.count_frozen(round))
+        return compute_embeddings(self.cache, vector, cohort, self.count_cacheable_groups(round))
 
     @torch.no_grad()
     def compute_outputs(self, vector: Vector, images: Tensor) -> list[Tensor]:
         """Return the model's outputs for `images` by the same path as `score`, but in float32."""
         self.model.load(vector)
         self.model.freeze()
-        layers = self.cache.freeze(self.count_frozen(self.last_round))
+        layers = self.cache.freeze(self.count_cacheable_groups(self.last_round))
         with self.model.use_32_bits():
             return [self.model.forward_from(layers.look_up_batch(images), layers.depth).cpu()]
 

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from p2pftl.core.plugins.policy_files import OwnFunction
 from p2pftl.core.utils.rng import make_generator
-from p2pftl.learning.augmentation import ImageMoves, call_augmentation
+from p2pftl.learning.augmentation import ShiftsAndFlips, call_augmentation
 from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.feature_cache import CachedFeatures, View
 from p2pftl.learning.interfaces import Batch
@@ -64,7 +64,7 @@ class NetworkObjective(Objective):
         if self._augments and training_config.views is not None:
             number = (round + epoch) % training_config.views
             generator = make_generator(seed, "view", twin, number)
-            moves = ImageMoves.draw(len(self.cohort), training_config, generator)
+            moves = ShiftsAndFlips.draw(len(self.cohort), training_config, generator)
             self._view = View(
                 self.cohort,
                 moves,
@@ -97,13 +97,13 @@ class NetworkObjective(Objective):
     def compute_outputs(self, batch: Batch) -> Any:
         # With batch size 1, batch statistics would normalise away the image's brightness.
         if len(batch.inputs) == 1 and self._takes_images:
-            self.network.fix_statistics()
+            self.network.freeze_norm_statistics()
         try:
             return self.network.forward_from(batch.inputs, batch.depth)
         except ValueError:
             if len(batch.inputs) > 1:
                 raise
-            self.network.fix_statistics()  # a single value has no variance
+            self.network.freeze_norm_statistics()  # a single value has no variance
             return self.network.forward_from(batch.inputs, batch.depth)
 
     def list_drawn_labels(self) -> npt.NDArray[np.int64]:

@@ -39,7 +39,7 @@ Floats = npt.NDArray[np.float64]
 Integers = npt.NDArray[np.int64]
 
 
-def record_reference(
+def compute_ood_reference(
     min_patients: int, round: int, task: Task, vector: Vector, data: CurrentData
 ) -> dict[str, object] | None:
     """Compute a twin's reference statistics for out-of-distribution detection.
@@ -71,14 +71,14 @@ def record_reference(
     rows = _choose_rows(patients, max(MAX_IMAGES, min_patients))
     if isinstance(cohort, VolumeCohort):
         features = [compute_histogram(cohort.volumes[row], cohort.window) for row in rows]
-        return fit_reference(np.stack(features), patients[rows])
+        return fit_ood_reference(np.stack(features), patients[rows])
     sample = cohort.select(rows)
     with torch.random.fork_rng(devices=[]):
         try:
             embeddings = task.embed_images(vector, sample, round)
         except Exception:  # an error in user code must not keep a finished run from saving
             return None
-    return fit_reference(embeddings, patients[rows])
+    return fit_ood_reference(embeddings, patients[rows])
 
 
 def compute_histogram(volume: Volume, window: tuple[float, float]) -> Floats:
@@ -106,7 +106,7 @@ def _crop_to_body(volume: Volume, floor: float) -> Volume:
     return volume[tuple(box)]
 
 
-def fit_reference(embeddings: Floats, patients: Integers) -> dict[str, object] | None:
+def fit_ood_reference(embeddings: Floats, patients: Integers) -> dict[str, object] | None:
     """Return each feature's `mean` and `std`, and the distance `limit` for flagging an image.
 
     The limit is found by cross-validation by patient: images of one patient are alike.

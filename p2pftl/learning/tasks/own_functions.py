@@ -16,7 +16,9 @@ from p2pftl.learning.tasks.interfaces import DataShape
 from p2pftl.learning.tasks.network_task import NetworkTask
 
 
-def try_functions(training_config: TrainingConfig, network: object, data: DataShape) -> None:
+def check_custom_functions(
+    training_config: TrainingConfig, network: object, data: DataShape
+) -> None:
     """Test the custom loss and augmentation by calling each once on a batch of noise.
 
     Args:

@@ -29,7 +29,7 @@ ScoredPredictions = list[list[float]]
 """For each probe image, some of the network's outputs."""
 
 
-def draw_probes(policy: TaskPolicy, data: DataShape) -> Tensor:
+def make_probe_images(policy: TaskPolicy, data: DataShape) -> Tensor:
     """Return fixed synthetic test images [PROBE_COUNT, ...], each a bright spot in noise."""
     import torch
 
@@ -64,7 +64,7 @@ def record_probe_predictions(
 
     with torch.random.fork_rng(devices=[]), torch.no_grad():
         try:
-            images = draw_probes(policy, data)
+            images = make_probe_images(policy, data)
             random_state = torch.get_rng_state()
             outputs = task.compute_outputs(vector, images)  # type: ignore[attr-defined]
             predictions = select_probe_values(policy, outputs)

@@ -9,7 +9,7 @@ from p2pftl.core.errors import UsageError
 from p2pftl.live.admission import Admission, AskConsent, admit
 from p2pftl.live.membership.cards import Card, Members
 from p2pftl.live.membership.consent import ConsentStore, check_fingerprint, list_settings
-from p2pftl.live.membership.federation_file import FederationFile, Sequel, read_federation
+from p2pftl.live.membership.federation_file import FederationFile, SeriesPosition, read_federation
 from p2pftl.live.membership.proposals import ProposalStore
 from p2pftl.live.membership.records import format_fingerprint
 from p2pftl.live.membership.site import Site
@@ -36,7 +36,7 @@ def approve_proposal(site: Site, present: ConsentStore, ask: AskConsent) -> Admi
         raise UsageError(codes.NO_PROPOSAL, problem, fix=fix)
     number, path = store.unpack()
     file = read_federation(path)
-    if file.terms.sequel != Sequel(consortium=present.terms.consortium, number=number):
+    if file.terms.sequel != SeriesPosition(consortium=present.terms.consortium, number=number):
         problem = "the federation file is not the experiment that was proposed"
         fix = "tell the organiser"
         raise UsageError(codes.INVALID_FEDERATION, problem, where=str(path), fix=fix)

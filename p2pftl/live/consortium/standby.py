@@ -16,7 +16,7 @@ from p2pftl.live.admission import Admission
 from p2pftl.live.membership.cards import format_new_card_notice
 from p2pftl.live.membership.proposals import PROPOSED
 from p2pftl.live.node.driver import RunClock
-from p2pftl.live.node.network_view import view_network
+from p2pftl.live.node.network_view import build_network_view
 from p2pftl.live.node.node import Node
 from p2pftl.live.node.view import VIEW_FILE
 from p2pftl.live.organiser import get_today
@@ -99,5 +99,5 @@ def _save_state(admission: Admission, node: Node, waiting: str) -> None:
     admission.save_members()
     with suppress(OSError):  # if the disk is full, the next call tries again
         node.save_statuses()
-        view = view_network(node, waiting, {})
+        view = build_network_view(node, waiting, {})
         write_atomically(admission.folder / VIEW_FILE, view.model_dump_json())

@@ -28,7 +28,7 @@ def _check_exchange_key(key: bytes) -> bytes:
     return key
 
 
-class Seat(StrictModel):
+class ParticipantEntry(StrictModel):
     """The public keys and maximum training sample count of one twin or the cloud."""
 
     signing: Key
@@ -54,7 +54,7 @@ class Card(StrictModel):
     via: tuple[Name, ...]
     certificate: Annotated[bytes, AfterValidator(check_certificate)]
     key: Key
-    seats: dict[Name, Seat]
+    seats: dict[Name, ParticipantEntry]
 
     @property
     def fingerprint(self) -> str:
@@ -138,7 +138,7 @@ class Members:
         return self._by_seat.get(participant)
 
     @property
-    def seats(self) -> dict[str, Seat]:
+    def seats(self) -> dict[str, ParticipantEntry]:
         """The keys and sample limit of each twin or cloud run by a confirmed member, by name."""
         return {name: card.seats[name] for name, card in self._by_seat.items()}
 

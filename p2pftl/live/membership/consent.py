@@ -181,7 +181,7 @@ def list_consents(site: Site) -> list[ConsentStore]:
     return [ConsentStore(site, consent.terms) for consent in consents]
 
 
-def find_current_file(site: Site, file: FederationFile) -> FederationFile:
+def find_current_federation_file(site: Site, file: FederationFile) -> FederationFile:
     """Return the most recently approved successor of a federation, or `file` if it has none."""
     while successor := ConsentStore(site, file.terms).find_successor():
         file = read_federation(successor)

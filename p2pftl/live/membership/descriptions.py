@@ -1,6 +1,6 @@
 """Describe the data that a scenario reads and the network it builds, for the federation terms.
 
-Each site recomputes these texts and compares them with the organiser's `Outline`. They must
+Each site recomputes these texts and compares them with the organiser's summary. They must
 therefore contain no paths, and rewording them invalidates existing federation files. Names chosen
 by the organiser are quoted.
 """
@@ -22,7 +22,7 @@ from p2pftl.data.sources.volumes import Volumes
 from p2pftl.learning.config import CustomModelSpec, PretrainedSpec
 from p2pftl.learning.distillation.extension import strip_extra_layout
 from p2pftl.scenario.federation import Federation
-from p2pftl.scenario.parsing.validation import PATH_KEYS, is_path_text
+from p2pftl.scenario.parsing.validation import PATH_KEYS, refers_to_file_or_folder
 from p2pftl.scenario.plan import Plan
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_sections
@@ -90,7 +90,9 @@ def describe_network(plan: Plan) -> tuple[str, ...]:
     elif is_tasks_own and not scenario.task.is_detector:
         del sections["model"]
     for key in sections:  # a file has another path at each site
-        sections[key] = {n: v for n, v in sections[key].items() if not is_path_text(n, str(v))}
+        sections[key] = {
+            n: v for n, v in sections[key].items() if not refers_to_file_or_folder(n, str(v))
+        }
     settings = {key: _list_settings(section) for key, section in sections.items()}
     return (", ".join(facts), *(f"{key}: {text}" for key, text in settings.items() if text))
 

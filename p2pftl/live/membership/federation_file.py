@@ -38,7 +38,7 @@ _EntryName = Annotated[
 _Sha256 = Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
 
 
-class Outline(StrictModel):
+class ScenarioSummary(StrictModel):
     """A summary of the scenario that a site can read without running the scenario's code.
 
     After consent, the site loads the scenario and verifies that the summary is accurate.
@@ -103,7 +103,7 @@ class Outline(StrictModel):
         return f"{self.new_studies} new labelled studies"
 
 
-class Sequel(StrictModel):
+class SeriesPosition(StrictModel):
     """The position of a follow-up experiment in a consortium's series of experiments.
 
     Attributes:
@@ -147,10 +147,10 @@ class Terms(StrictModel):
     organiser: Key
     ends: date
     salt: Key
-    outline: Outline
+    outline: ScenarioSummary
     cards: tuple[Annotated[str, Field(pattern="^[0-9a-f-]{39}$")], ...]
     files: dict[_EntryName, _Sha256]
-    sequel: Sequel | None = None
+    sequel: SeriesPosition | None = None
     source: SourceModel | None = None
 
     @property

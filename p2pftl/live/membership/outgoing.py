@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from p2pftl.core.utils.terminal_text import format_count, quote_text
-from p2pftl.live.membership.federation_file import Outline
+from p2pftl.live.membership.federation_file import ScenarioSummary
 from p2pftl.live.membership.site import SiteConfig
 
 HEADER_VALUES = {
@@ -72,7 +72,7 @@ KEPT_AT_SITE = frozenset({"samples", "train", "busy_seconds", "model", "scores"}
 
 
 def list_outgoing_values(
-    outline: Outline, config: SiteConfig, *, has_privacy: bool
+    outline: ScenarioSummary, config: SiteConfig, *, has_privacy: bool
 ) -> Iterator[str]:
     """Yield lines that describe the information in a site's outgoing messages and status."""
     kinds = {*outline.messages}
@@ -113,7 +113,7 @@ def list_outgoing_values(
     yield "no image file, file name or private key"
 
 
-def list_reconstruction_risks(outline: Outline) -> Iterator[str]:
+def list_reconstruction_risks(outline: ScenarioSummary) -> Iterator[str]:
     """Yield warnings about who could reconstruct images without differential privacy."""
     yield (
         "whoever made the weights or the network can have made them so that images and their labels"

@@ -21,7 +21,7 @@ from p2pftl.core.errors import UsageError
 from p2pftl.core.events import SinkPolicy
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.core.utils.connections import is_loopback
-from p2pftl.live.membership.cards import URL_PATTERN, Card, Seat
+from p2pftl.live.membership.cards import URL_PATTERN, Card, ParticipantEntry
 from p2pftl.live.membership.certificates import make_tls_context, read_certificate, write_identity
 from p2pftl.live.pacs.settings import PacsSettings, ScannerRule, split_address
 from p2pftl.live.pacs.store import StudyStore
@@ -369,7 +369,7 @@ class Site:
         for name in config.seats:
             keys = read_private_keys(self.keys_folder, name).derive_public_keys()
             max_samples = config.twins[name].max_samples if name != CLOUD else 0
-            seats[name] = Seat(
+            seats[name] = ParticipantEntry(
                 signing=keys.signing, exchange=keys.exchange, max_samples=max_samples
             )
         try:

@@ -120,7 +120,7 @@ class PeerClient:
         if sender is None or sender.done():
             self._senders[message.pair] = self._tasks.create_task(self._send_all(message.pair))
 
-    async def swap_with_all(self) -> None:
+    async def exchange_statuses_with_all(self) -> None:
         """Exchange statuses once with every member site that has a URL."""
         await asyncio.gather(*(self._swap(remote, 0) for remote in self._remotes.values()))
 
@@ -165,7 +165,7 @@ class PeerClient:
             body = await remote.call("POST", "/status", seconds, MAX_SWAP_BYTES, data=request)
             with self._delay_next_swap(site):
                 reply = Swap.model_validate_json(body)
-                board.take_swap(reply)
+                board.merge_status_exchange(reply)
         except RequestFailed as error:
             self.problems[site] = str(error)
             # The error reply may contain the signed member list that removed this site.
@@ -294,7 +294,7 @@ class PeerClient:
         return True
 
     async def _download(self, remote: Remote, message: MessageId, size: int) -> None:
-        part = self.transport_state.inbox.open_part(remote.card.site, message, size)
+        part = self.transport_state.inbox.prepare_partial_file(remote.card.site, message, size)
         if (held := part.stat().st_size) < size:
             headers = {"Range": f"bytes={held}-"}
             async with remote.open("GET", f"/messages/{message}", None, headers=headers) as reply:

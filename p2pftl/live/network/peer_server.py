@@ -188,7 +188,7 @@ class PeerServer:
             raise web.HTTPRequestEntityTooLarge(transport_state.inbox.message_bytes, size)
         if transport_state.inbox.has_completed(caller.site, message):
             return web.Response(text=str(size))
-        part = transport_state.inbox.open_part(caller.site, message, size)
+        part = transport_state.inbox.prepare_partial_file(caller.site, message, size)
         # A chunk at the wrong offset is ignored. The reply tells the sender where to resume.
         if offset == _read_file_size(part):
             async for piece in self._read_body(request, min(MAX_PIECE_BYTES, size - offset)):
@@ -255,7 +255,7 @@ class PeerServer:
         # Build the reply first: a caller restored from a backup needs its previous status, which
         # its new status would replace.
         reply = board.make_swap(swap.members_version)
-        board.take_swap(swap)
+        board.merge_status_exchange(swap)
         self.transport_state.news.notify()
         return reply.model_dump_json()
 

@@ -114,7 +114,7 @@ class Spool:
         """Return whether the site `source` has delivered this message lately."""
         return (source, message) in self._completed
 
-    def open_part(self, source: str, message: MessageId, size: int) -> Path:
+    def prepare_partial_file(self, source: str, message: MessageId, size: int) -> Path:
         """Return the partial file for an incoming message, making room for it if it is new.
 
         Raises:

@@ -215,7 +215,7 @@ class StatusBoard:
         entry = self._entries.get(site)
         return time.monotonic() - entry.heard_at if entry else None
 
-    def has_run_twice(self, site: str) -> bool:
+    def has_duplicate_node(self, site: str) -> bool:
         """Return whether a site's node has detected a second node running with the same keys."""
         status = self.get_status(site)
         return bool(status and status.copies)
@@ -246,7 +246,7 @@ class StatusBoard:
         listed = members.signed if known_members_version < version else None
         return Swap(statuses=statuses, members_version=version, members=listed)
 
-    def take_swap(self, swap: Swap) -> None:
+    def merge_status_exchange(self, swap: Swap) -> None:
         """Adopt newer statuses and a newer member list from a peer, ignoring invalid entries."""
         self.swapped_at = time.monotonic()
         if swap.members:

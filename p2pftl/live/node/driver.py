@@ -28,7 +28,7 @@ from p2pftl.live.network.spool import MessageId
 from p2pftl.live.network.status import TwinState, TwinStatus
 from p2pftl.live.network.transport_state import Signal, TransportState
 from p2pftl.live.node.cycles import CyclePlanner
-from p2pftl.live.node.host import Arrival, Host, HostDied, HostHandle, Step
+from p2pftl.live.node.host import Arrival, Host, HostDied, HostHandle, HostOutputs
 from p2pftl.live.node.presence import Presence
 from p2pftl.live.node.status_accumulator import StatusAccumulator
 from p2pftl.live.pacs.store import Tone
@@ -171,7 +171,7 @@ class Driver:
                 self._record_notice(f"the process of {self.name} died; it is started again", "bad")
             except* _Superseded:
                 board = self.node.transport_state.board
-                if not (board.is_copy or board.has_run_twice(board.site)):
+                if not (board.is_copy or board.has_duplicate_node(board.site)):
                     self._record_notice(
                         f"{self.name} was restored from a backup, and continues from there"
                     )
@@ -297,15 +297,15 @@ class Driver:
         if self._recall_earlier().incarnation >= self._incarnation:
             raise _Superseded
 
-    async def _handle(self, at: float, event: io.Input | Arrival) -> Step:
+    async def _handle(self, at: float, event: io.Input | Arrival) -> HostOutputs:
         """Pass one input to the host, and dispatch the resulting messages, timers and events."""
         presence = self.node.presence
         began = time.monotonic()
         self._now = max(self._now, at)
         # Finished twins are no longer waited for, but their last updates are still merged.
         senders = {message.sender for message in self._held}
-        reachable = presence.find_running() | (presence.find_done() & senders)
-        serving = presence.find_serving()
+        reachable = presence.find_running() | (presence.find_finished_twins() & senders)
+        serving = presence.find_finished_online_twins()
         # The event is handled once. If the disk is full, only its writes are repeated.
         step = await self._wait_for_disk(
             lambda: self.host.call(Host.handle, self._now, event, reachable, serving),
@@ -332,7 +332,7 @@ class Driver:
             for at, order, event in self._queue
         )
 
-    def _release_messages(self, event: io.Input | Arrival, step: Step) -> None:
+    def _release_messages(self, event: io.Input | Arrival, step: HostOutputs) -> None:
         """Delete processed messages from the inbox. Pending ones stay for crash recovery."""
         if isinstance(event, Arrival):
             self._held.add(event.message)
@@ -340,7 +340,7 @@ class Driver:
             self._held.remove(message)
             self.node.transport_state.inbox.remove(message)
 
-    def _update_state(self, event: io.Input | Arrival, step: Step) -> None:
+    def _update_state(self, event: io.Input | Arrival, step: HostOutputs) -> None:
         if step.completed > self._completed and not isinstance(event, io.Start):
             self._failures = 0
         self._completed = step.completed

@@ -41,7 +41,7 @@ from p2pftl.simulation.checkpoint_store import PRIVATE, CheckpointStore, transla
 from p2pftl.simulation.worker import ModelQuery, convert_error, query_twin_models
 from p2pftl.twin import io
 from p2pftl.twin.cloud import Cloud
-from p2pftl.twin.messaging import number_message
+from p2pftl.twin.messaging import make_message_number
 from p2pftl.twin.security.keys import KeyRing
 from p2pftl.twin.settings import ProtocolSettings
 from p2pftl.twin.transport.mailbox import Mailbox
@@ -65,7 +65,7 @@ class Arrival:
 
 
 @dataclass
-class Step:
+class HostOutputs:
     """The events, timers, messages and training request that result from one input to a twin.
 
     Attributes:
@@ -94,7 +94,7 @@ class Host:
         self.name = name
         self._outcome: io.TrainingOutcome = None
         self._writes: deque[Callable[[], None]] = deque()
-        self._step = Step()
+        self._step = HostOutputs()
 
     def call(self, method: str, /, *args: Any, **kwargs: Any) -> Any:
         """Call a method by name. Errors are stripped of patient data and returned, not raised."""
@@ -117,7 +117,7 @@ class Host:
         self._outbox = folder / OUTBOX_FOLDER
         self._record = AppendLog(folder / SENT_FOLDER / f"messages-{self.name}.jsonl")
         self._store = CheckpointStore(folder / STATE_FOLDER, 1, folder / PRIVACY_FOLDER, True)
-        self._store.load_privacy(self.peer)
+        self._store.load_dp_step_count(self.peer)
         self._has_trained = False
         self._baseline_file = folder / LOCAL_BASELINE_FOLDER / f"{self.name}.state"
         link = self.peer.device_link if isinstance(self.peer, Twin) else None
@@ -201,7 +201,7 @@ class Host:
 
     def handle(
         self, now: float, first: io.Input | Arrival, reachable: Set[str], serving: Set[str]
-    ) -> Step:
+    ) -> HostOutputs:
         """Pass one input to the participant, write its outputs to disk and return them.
 
         An outgoing message counts as delivered immediately if its receiver is in `reachable`.
@@ -216,12 +216,12 @@ class Host:
             try:
                 first = io.Received(first.message.sender, _read_message(first.file), first.at)
             except FileNotFoundError:  # a newer message has displaced it
-                return Step(held=self._step.held, completed=self.peer.completed)
+                return HostOutputs(held=self._step.held, completed=self.peer.completed)
         elif isinstance(first, io.TrainingEnded):
             first = io.TrainingEnded(self._outcome)
             self._outcome = None
         peer = self.peer
-        step = Step()
+        step = HostOutputs()
         completed = self.peer.completed
         if isinstance(first, io.Start) and isinstance(peer, Twin) and peer.incarnation > 1:
             step.events += _describe_again(peer, now)
@@ -245,12 +245,14 @@ class Host:
         if self._ledger:
             self._update_ledger(self._ledger, step, now)
         # The spent privacy budget is written before the messages, and the checkpoint after them.
-        self._writes.appendleft(partial(self._store.save_privacy, peer, step.events))
+        self._writes.appendleft(partial(self._store.save_dp_step_count, peer, step.events))
         if peer.completed > completed or isinstance(first, io.Start):
             self._writes.append(partial(self._store.save, self.name, peer.snapshot()))
         _limit_waiting(peer.mailbox)
         headers = [update.header for update in peer.mailbox.waiting]
-        step.held = frozenset((h.sender, number_message(h.incarnation, h.seq)) for h in headers)
+        step.held = frozenset(
+            (h.sender, make_message_number(h.incarnation, h.seq)) for h in headers
+        )
         if isinstance(peer, Twin) and peer.settings.pace.lockstep and not peer.current_round:
             step.is_behind = peer.endpoint.signer.proofs.highest >= peer.completed
         step.completed = peer.completed
@@ -272,7 +274,7 @@ class Host:
             )
         ]
 
-    def _update_ledger(self, ledger: TwinLedger, step: Step, now: float) -> None:
+    def _update_ledger(self, ledger: TwinLedger, step: HostOutputs, now: float) -> None:
         """Record DP-SGD's privacy cost in the ledger, and add the ledger's notices to `step`."""
         kinds = {type(event) for event in step.events}
         budget = self._budget
@@ -283,11 +285,11 @@ class Host:
         settings = self.peer.settings
         ended = (event.round for event in step.events if isinstance(event, events.RoundDone))
         if any(map(settings.ends_cycle, ended)):
-            ledger.note_waiting(_explain_waiting(settings))
+            ledger.report_waiting_patients(_explain_waiting(settings))
         while ledger.notes:
             step.events.append(events.Notice(t=now, twin=self.name, text=ledger.notes.popleft()))
 
-    def flush(self) -> Step:
+    def flush(self) -> HostOutputs:
         """Finish the pending file writes of the last `handle` call and return its result."""
         while self._writes:
             with translate_disk_errors(f"a message of {self.name}"):
@@ -343,7 +345,7 @@ class Host:
         assert isinstance(self.peer, Twin)
         return query_twin_models(self.peer, query)
 
-    def _queue_message(self, send: io.Send, step: Step, reachable: Set[str]) -> io.Receipt:
+    def _queue_message(self, send: io.Send, step: HostOutputs, reachable: Set[str]) -> io.Receipt:
         """Queue an outgoing message, even if its receiver is offline and must catch up later."""
         header = send.header
         head = send.message.head

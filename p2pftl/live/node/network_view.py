@@ -12,7 +12,7 @@ from p2pftl.live.node.view import NetworkView, SiteView
 from p2pftl.reporting.results.profiles import Profiles
 
 
-def view_network(
+def build_network_view(
     node: Node, waiting: str, links: dict[str, str], own_profiles: Profiles | None = None
 ) -> NetworkView:
     """Return a node's current view of all members. See `NetworkView` for the arguments."""
@@ -32,7 +32,9 @@ def view_network(
 def _view_site(node: Node, name: str) -> SiteView:
     status = node.board.get_status(name)
     is_present = node.board.is_present(name)
-    problem = RAN_TWICE if node.board.has_run_twice(name) else node.client.problems.get(name, "")
+    problem = (
+        RAN_TWICE if node.board.has_duplicate_node(name) else node.client.problems.get(name, "")
+    )
     age = node.board.measure_age(name)
     return SiteView(
         present=is_present,

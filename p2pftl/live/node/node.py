@@ -14,7 +14,7 @@ from p2pftl.core.errors import UsageError
 from p2pftl.core.events import Event
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.live.membership.cards import Card, Members
-from p2pftl.live.membership.federation_file import Outline
+from p2pftl.live.membership.federation_file import ScenarioSummary
 from p2pftl.live.membership.proposals import ProposalStore
 from p2pftl.live.membership.site import Site
 from p2pftl.live.network.peer_client import PeerClient
@@ -44,7 +44,7 @@ class Node:
     """
 
     site: Site
-    outline: Outline
+    outline: ScenarioSummary
     members: Members
     folder: Path
     hosted: Mapping[str, HostedParticipant]
@@ -101,7 +101,9 @@ class Node:
                 result = await watch(self)
                 # Publish the final status before shutting down.
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(self.client.swap_with_all(), LAST_SWAP_SECONDS)
+                    await asyncio.wait_for(
+                        self.client.exchange_statuses_with_all(), LAST_SWAP_SECONDS
+                    )
                 for task in running:
                     task.cancel()
                 self.client.stop()
@@ -121,7 +123,7 @@ class Node:
             saved = Swap.model_validate_json((self.folder / STATUSES_FILE).read_bytes())
             # Give saved statuses the maximum age, so that they do not make a site look present.
             old = {s: one.model_copy(update={"age": 1e9}) for s, one in saved.statuses.items()}
-            self.board.take_swap(saved.model_copy(update={"statuses": old}))
+            self.board.merge_status_exchange(saved.model_copy(update={"statuses": old}))
 
     async def _supervise(self) -> None:
         """Apply membership changes, start the first round, and stop if the node is a duplicate."""
@@ -132,7 +134,7 @@ class Node:
                 raise UsageError(codes.SITE_RUNS_TWICE, f"{problem}, so this one stops", fix=fix)
             if self.members.cards != self._known_cards:
                 self._apply_members()
-            if not self.started.is_set() and not self.presence.list_awaited():
+            if not self.started.is_set() and not self.presence.list_awaited_participants():
                 self.clock.start()
                 self.started.set()
             await self.transport_state.news.wait(TICK_SECONDS)

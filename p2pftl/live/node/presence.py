@@ -6,7 +6,7 @@ import math
 from collections.abc import Container
 from dataclasses import dataclass
 
-from p2pftl.live.membership.federation_file import Outline
+from p2pftl.live.membership.federation_file import ScenarioSummary
 from p2pftl.live.network.status import StatusBoard, TwinStatus
 from p2pftl.topology.graph import CLOUD
 
@@ -18,7 +18,7 @@ class Presence:
     """One site's current view of which participants are online, running or finished."""
 
     board: StatusBoard
-    outline: Outline
+    outline: ScenarioSummary
 
     def find_running(self, states: Container[str] = RUNNING) -> set[str]:
         """Return the participants at online sites whose state is one of `states`."""
@@ -26,18 +26,18 @@ class Presence:
         statuses = filter(None, map(self.board.get_status, sites))
         return {n for s in statuses for n, twin in s.twins.items() if twin.state in states}
 
-    def find_serving(self) -> set[str]:
+    def find_finished_online_twins(self) -> set[str]:
         """Return the finished twins whose site is still online, so that they can reply."""
         return self.find_running(("done",))
 
-    def find_done(self) -> set[str]:
+    def find_finished_twins(self) -> set[str]:
         """Return the twins that have finished their rounds, whether online or not."""
         statuses = filter(None, map(self.board.get_status, self.board.members.cards))
         return {n for s in statuses for n, twin in s.twins.items() if twin.state == "done"}
 
-    def list_unfinished(self) -> list[str]:
+    def list_unfinished_twins(self) -> list[str]:
         """Return the names of all twins that have not finished their rounds."""
-        return sorted(self.board.members.seats.keys() - self.find_done() - {CLOUD})
+        return sorted(self.board.members.seats.keys() - self.find_finished_twins() - {CLOUD})
 
     def group_other_twins_by_site(self, name: str) -> dict[str, list[TwinStatus]]:
         """Return the statuses of the other twins that are running, by site."""
@@ -65,9 +65,9 @@ class Presence:
         """Return whether a twin has a running or finished partner, or needs no partners."""
         receivers = self.outline.receivers
         partners = {*receivers[name], *(other for other in receivers if name in receivers[other])}
-        return not partners or bool(partners & (self.find_running() | self.find_done()))
+        return not partners or bool(partners & (self.find_running() | self.find_finished_twins()))
 
-    def list_awaited(self) -> list[str]:
+    def list_awaited_participants(self) -> list[str]:
         """Return the participants that must still come online before the first round starts."""
         seats = self.board.members.seats
         running = self.find_running()

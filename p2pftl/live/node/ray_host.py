@@ -10,7 +10,7 @@ import ray
 from ray.exceptions import RayError
 
 from p2pftl.core.errors import P2pftlError
-from p2pftl.live.node.host import Host, HostDied, Step, raise_if_error
+from p2pftl.live.node.host import Host, HostDied, HostOutputs, raise_if_error
 from p2pftl.simulation.ray.actor_log import log_events, open_actor_log
 
 P = ParamSpec("P")
@@ -25,7 +25,7 @@ class TwinActor(Host):
         open_actor_log()
         super().__init__(name)
 
-    def flush(self) -> Step:
+    def flush(self) -> HostOutputs:
         step = super().flush()
         log_events(self.name, step.events)
         return step

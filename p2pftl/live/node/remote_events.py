@@ -111,7 +111,9 @@ class RemoteEventFeed:
             elif site not in members.pending:
                 yield events.Notice(t=t, text=f"the organiser has removed {site}")
         self._members = set(members.cards)
-        for site in filter(self.node.board.has_run_twice, sorted(self._members - self._doubled)):
+        for site in filter(
+            self.node.board.has_duplicate_node, sorted(self._members - self._doubled)
+        ):
             self._doubled.add(site)
             yield events.Notice(t=t, text=f"{site}: {RAN_TWICE}", tone="bad")
         for site, card in members.pending.items():

@@ -22,7 +22,7 @@ UNANSWERED = f"""{ANSWERABLE} AND NOT EXISTS (
 """SQL: whether the PACS result for a row of `series` has yet to be created."""
 
 
-def get_answer(store: StudyStore, series: sqlite3.Row) -> sqlite3.Row | None:
+def get_pacs_result(store: StudyStore, series: sqlite3.Row) -> sqlite3.Row | None:
     """Return the database row of a series' up-to-date PACS result, or None if it has none."""
     sql = "SELECT * FROM answers WHERE series = ? AND images = ? AND state != 'void'"
     return next(iter(store.query(sql, series["key"], series["images"])), None)
@@ -34,12 +34,12 @@ def has_originals(store: StudyStore, series: sqlite3.Row) -> bool:
     return bool(files >= series["images"])
 
 
-def void_unsent_answers(store: StudyStore, condition: str, *values: object) -> None:
+def invalidate_unsent_pacs_results(store: StudyStore, condition: str, *values: object) -> None:
     """Invalidate the unsent PACS results that match an SQL condition."""
-    void_answers(store, f"state IN {UNSENT} AND {condition}", *values)
+    invalidate_pacs_results(store, f"state IN {UNSENT} AND {condition}", *values)
 
 
-def void_answers(store: StudyStore, condition: str, *values: object) -> None:
+def invalidate_pacs_results(store: StudyStore, condition: str, *values: object) -> None:
     """Invalidate the PACS results that match an SQL condition, and delete their files.
 
     Their series become eligible for new results, which get different UIDs.
@@ -47,7 +47,7 @@ def void_answers(store: StudyStore, condition: str, *values: object) -> None:
     _delete_files(store, f"UPDATE answers SET state = 'void' WHERE {condition}", *values)
 
 
-def delete_undelivered_answers(store: StudyStore, series: str) -> bool:
+def delete_undelivered_pacs_results(store: StudyStore, series: str) -> bool:
     """Delete a series' refused, failed or expired PACS results so they can be recreated.
 
     Returns:

@@ -113,7 +113,7 @@ def delete_other_models(models: Path, twin: str, kept: Collection[str]) -> None:
             file.unlink()
 
 
-def load_copy(file: Path, device: DeviceChoice) -> TrainedModel:
+def load_stored_model(file: Path, device: DeviceChoice) -> TrainedModel:
     """Load a stored model and build its network. Runs in the PyTorch process."""
     from p2pftl.experiments.inference.trained_model import load_model
 
@@ -127,7 +127,7 @@ def load_copy(file: Path, device: DeviceChoice) -> TrainedModel:
 def load_serving(twin: str, file: Path, device: DeviceChoice) -> TrainedModel:
     """Return a twin's serving model, which is cached until the model path changes."""
     if twin not in _serving or _serving[twin].path != file:
-        _serving[twin] = load_copy(file, device)
+        _serving[twin] = load_stored_model(file, device)
     return _serving[twin]
 
 

@@ -21,18 +21,18 @@ from p2pftl.core.errors import P2pftlError, UsageError
 from p2pftl.core.metrics import Metric
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import DataSource, Sample
-from p2pftl.experiments.inference.chance import Evidence
+from p2pftl.experiments.inference.chance import ChanceTestResult
 from p2pftl.learning.config import DeviceChoice
 from p2pftl.learning.model_card import ModelCard
-from p2pftl.live.pacs.answer_records import void_unsent_answers
+from p2pftl.live.pacs.answer_records import invalidate_unsent_pacs_results
 from p2pftl.live.pacs.model_files import (
     MAX_DEATHS,
     copy_model,
     delete_other_models,
     hash_model,
     hide_error_text,
-    load_copy,
     load_serving,
+    load_stored_model,
     locate_model,
     require_card,
 )
@@ -61,9 +61,9 @@ class Scores:
 
     metric: Metric
     new: float | None
-    evidence: Evidence
+    evidence: ChanceTestResult
     present: float | None = None
-    present_evidence: Evidence | None = None
+    present_evidence: ChanceTestResult | None = None
     mismatch: str = ""
 
     @property
@@ -109,7 +109,7 @@ def offer_model(
             if store.query(_MEASURED, twin, hash, patients):
                 return False
             copy = locate_model(store.models, twin, hash)
-            present = get_serving(store, twin)[0]
+            present = get_serving_model(store, twin)[0]
             if not copy.exists():
                 copy_model(file, copy)
             if hash_model(require_card(copy)) != hash:
@@ -126,7 +126,7 @@ def offer_model(
                 _delete_old_models(store, twin)
 
 
-def get_serving(store: StudyStore, twin: str) -> tuple[str, bool]:
+def get_serving_model(store: StudyStore, twin: str) -> tuple[str, bool]:
     """Return the hash of a twin's serving model ("" if none), and whether it is pinned."""
     rows = store.query("SELECT hash, is_pinned FROM serving WHERE twin = ?", twin)
     return (rows[0][0], bool(rows[0][1])) if rows else ("", False)
@@ -154,7 +154,7 @@ def is_at_chance(store: StudyStore, twin: str, hash: str) -> bool:
     return row is not None and row["verdict"] == "chance"
 
 
-def is_kept(store: StudyStore, twin: str, hash: str) -> bool:
+def is_model_stored(store: StudyStore, twin: str, hash: str) -> bool:
     """Return whether a model's file is still stored."""
     return locate_model(store.models, twin, hash).exists()
 
@@ -170,9 +170,11 @@ def pin_model(store: StudyStore, twin: str, prefix: str = "") -> str:
             level
     """
     with store.transaction():
-        wanted = prefix.lower() or get_serving(store, twin)[0]
+        wanted = prefix.lower() or get_serving_model(store, twin)[0]
         known = [row[0] for row in store.query("SELECT hash FROM models WHERE twin = ?", twin)]
-        found = [hash for hash in known if hash.startswith(wanted) and is_kept(store, twin, hash)]
+        found = [
+            hash for hash in known if hash.startswith(wanted) and is_model_stored(store, twin, hash)
+        ]
         if not wanted or len(found) != 1:
             problem = f"{twin} keeps {format_count(len(found), 'model')} with the hash {wanted}"
             if not wanted:
@@ -195,7 +197,7 @@ def roll_back_model(store: StudyStore, twin: str) -> str:
     with store.transaction():
         rows = store.query("SELECT * FROM served WHERE twin = ? ORDER BY place DESC", twin)
         rows = [row for row in rows if not is_at_chance(store, twin, row["hash"])]
-        if not rows or not is_kept(store, twin, rows[0]["hash"]):
+        if not rows or not is_model_stored(store, twin, rows[0]["hash"]):
             problem = (
                 f"{twin} has no previously served model to roll back to (deleted models and"
                 " models at chance level are excluded)"
@@ -217,14 +219,14 @@ def _get_verdict(store: StudyStore, twin: str, hash: str) -> sqlite3.Row | None:
 
 
 def _record_verdict(
-    store: StudyStore, twin: str, hash: str, evidence: Evidence, patients: int
+    store: StudyStore, twin: str, hash: str, evidence: ChanceTestResult, patients: int
 ) -> bool:
     """Record whether a model beats guessing, and return whether it was taken out of service."""
     row = twin, hash, evidence.verdict, evidence.reason, patients
     store.query("REPLACE INTO verdicts VALUES (?, ?, ?, ?, ?)", *row)
     if evidence.verdict != "chance":
         return False
-    void_unsent_answers(
+    invalidate_unsent_pacs_results(
         store, "model = ? AND series IN (SELECT key FROM series WHERE twin = ?)", hash, twin
     )
     sql = "DELETE FROM serving WHERE twin = ? AND hash = ? RETURNING hash"
@@ -232,7 +234,7 @@ def _record_verdict(
 
 
 def _serve(store: StudyStore, twin: str, hash: str, *, is_pinned: bool) -> None:
-    if (present := get_serving(store, twin)[0]) not in ("", hash):
+    if (present := get_serving_model(store, twin)[0]) not in ("", hash):
         store.query("INSERT INTO served (twin, hash) VALUES (?, ?)", twin, present)
     store.query("REPLACE INTO serving VALUES (?, ?, ?)", twin, hash, is_pinned)
 
@@ -269,7 +271,7 @@ def _decide(
             for one, evidence in tested.items()
             if evidence and _record_verdict(store, twin, one, evidence, patients)
         ]
-        present, is_pinned = get_serving(store, twin)
+        present, is_pinned = get_serving_model(store, twin)
         # The operator may have chosen another model meanwhile.
         is_held = is_pinned or present not in (rival, "")
         is_fit = scores.evidence.verdict == "better" and scores.new is not None
@@ -318,7 +320,7 @@ def _describe_scores(scores: Scores, rival: str, patients: int) -> str:
 
 def _delete_old_models(store: StudyStore, twin: str) -> None:
     with store.transaction():  # so that none is pinned meanwhile
-        kept = {get_serving(store, twin)[0]}
+        kept = {get_serving_model(store, twin)[0]}
         for table in ("models", "served"):
             sql = f"SELECT hash FROM {table} WHERE twin = ? ORDER BY rowid DESC LIMIT ?"
             kept.update(row[0] for row in store.query(sql, twin, KEPT_MODELS))
@@ -336,13 +338,13 @@ def _score_models(
     """Score a new model and the serving model. Runs in the PyTorch process."""
     from p2pftl.experiments.inference.scoring import score_model
 
-    model = load_copy(file, device)
+    model = load_stored_model(file, device)
     metric = model.task.metrics.leading
     if not samples:
-        return Scores(metric, None, Evidence("unproven", "the twin has none"))
+        return Scores(metric, None, ChanceTestResult("unproven", "the twin has none"))
     if model.is_classifier and len({sample.label for sample in samples}) < 2:
         # A model that always predicts this class would get a perfect score.
-        return Scores(metric, None, Evidence("unproven", "all of them are of one class"))
+        return Scores(metric, None, ChanceTestResult("unproven", "all of them are of one class"))
     with hide_error_text("scoring"):
         cohort = source.read(samples)
         new = score_model(model, cohort, samples)

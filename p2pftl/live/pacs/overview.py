@@ -88,7 +88,7 @@ class TwinOverview:
 
 
 @dataclass(frozen=True)
-class AnswerCounts:
+class PacsResultCounts:
     """Counts of PACS results by state and warning flag.
 
     Attributes:
@@ -119,7 +119,7 @@ class SiteOverview:
     """
 
     twins: dict[str, TwinOverview]
-    answers: AnswerCounts
+    answers: PacsResultCounts
     outcomes: dict[str, int]
     unreadable: int
     unmatched_labels: int
@@ -195,13 +195,13 @@ def _count_studies(store: StudyStore, twin: str, scanner: ScannerStatus) -> Stud
     return StudyCounts(**{StudyCounts._fields[field]: count for field, count in rows})
 
 
-def _count_answers(store: StudyStore, now: float) -> AnswerCounts:
+def _count_answers(store: StudyStore, now: float) -> PacsResultCounts:
     rows = store.query(
         "SELECT state, count(*) AS total, sum(created > ?) AS recent, min(created) AS oldest,"
         " sum(is_unusual) AS unusual, sum(in_quarantine) AS marked FROM answers GROUP BY state",
         now - RECENT_S,
     )
-    return AnswerCounts(
+    return PacsResultCounts(
         states=Counter({row["state"]: row["total"] for row in rows}),
         recent=Counter({row["state"]: row["recent"] for row in rows}),
         unusual=sum(row["unusual"] for row in rows),

@@ -96,7 +96,7 @@ class AnswerSettings:
     tls: Annotated[DicomTls, Section()] | None = None
 
     def __post_init__(self) -> None:
-        if not split_peer(self.to):
+        if not parse_dicom_address(self.to):
             problem = "answers.to is not AE@HOST:PORT"
             fix = "for example PACS@pacs.example:104"
             raise UsageError(codes.INVALID_SITE, problem, fix=fix)
@@ -118,7 +118,7 @@ class ArchiveSettings:
     credentials: Path | None = None
 
     def __post_init__(self) -> None:
-        address = split_address(self.at, 443) if self.is_web else split_peer(self.at)
+        address = split_address(self.at, 443) if self.is_web else parse_dicom_address(self.at)
         is_plain = self.at.startswith("http://")
         for is_wrong, problem, fix in (
             (
@@ -227,7 +227,7 @@ class PacsSettings:
         return address
 
 
-def split_peer(text: str) -> tuple[str, str, int] | None:
+def parse_dicom_address(text: str) -> tuple[str, str, int] | None:
     """Parse AE@HOST:PORT into AE title, host and port, or return None if it is malformed."""
     title, _, rest = text.rpartition("@")
     address = split_address(f"//{rest}", None)

@@ -159,7 +159,7 @@ CREATE TABLE IF NOT EXISTS models (
 CREATE TABLE IF NOT EXISTS verdicts (  -- the latest test of each model against chance
     twin TEXT NOT NULL,
     hash TEXT NOT NULL,
-    verdict TEXT NOT NULL,           -- with the reason, an `Evidence`
+    verdict TEXT NOT NULL,           -- with the reason, a `ChanceTestResult`
     reason TEXT NOT NULL,
     patients INTEGER NOT NULL,
     PRIMARY KEY (twin, hash)

@@ -13,7 +13,7 @@ from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.live.pacs import answer_records as records
 from p2pftl.live.pacs.answers.series_list import read_series_name
 from p2pftl.live.pacs.intake.inbox import Inbox
-from p2pftl.live.pacs.models import get_serving
+from p2pftl.live.pacs.models import get_serving_model
 from p2pftl.live.pacs.store import StudyStore
 
 SEND_AGAIN = "send the series again from the PACS"
@@ -89,7 +89,7 @@ def describe_study(store: StudyStore, study: str, *, are_answers_on: bool) -> It
         yield f"{format_count(waiting, 'object')} not filed yet; the node does that when it runs"
 
 
-def resend_answers(store: StudyStore, study: str) -> list[str]:
+def resend_pacs_results(store: StudyStore, study: str) -> list[str]:
     """Schedule a study's PACS results for resending, and return a status line per series."""
     with store.transaction():
         rows = store.query(f"SELECT * FROM series WHERE study = ? AND {records.ANSWERABLE}", study)
@@ -98,10 +98,10 @@ def resend_answers(store: StudyStore, study: str) -> list[str]:
 
 def _resend_answer(store: StudyStore, series: sqlite3.Row) -> str:
     """Requeue a series' PACS result or schedule a new one, and describe the action."""
-    answer = records.get_answer(store, series)
+    answer = records.get_pacs_result(store, series)
     later = "a running node sends it within seconds"
     state = answer["state"] if answer else ""
-    model = get_serving(store, series["twin"])[0]
+    model = get_serving_model(store, series["twin"])[0]
     has_originals = records.has_originals(store, series)
     if answer and state in ("queued", "refused", "sent"):
         if (store.outgoing / f"{answer['uid']}.dcm").exists():
@@ -111,8 +111,8 @@ def _resend_answer(store: StudyStore, series: sqlite3.Row) -> str:
             store.query("DELETE FROM answers WHERE uid = ?", answer["uid"])
             return f"its answer is made again with the same UID; {later}"
         # The PACS may hold the old one, and a UID must not stand for two results.
-        records.void_answers(store, "uid = ?", answer["uid"])
-    records.delete_undelivered_answers(store, series["key"])
+        records.invalidate_pacs_results(store, "uid = ?", answer["uid"])
+    records.delete_undelivered_pacs_results(store, series["key"])
     if not has_originals:
         return f"its answer and its originals are gone; {SEND_AGAIN}, and it is answered anew"
     if not model:
@@ -152,7 +152,7 @@ def _describe_answers(store: StudyStore, series: sqlite3.Row, are_on: bool) -> I
         }
         facts = f"model {row['model']}", _format_time(row["created"]), *filter(flags.get, flags)
         yield f"{_ANSWERS[row['state']]} ({', '.join(facts)})"
-    answer = records.get_answer(store, series)
+    answer = records.get_pacs_result(store, series)
     if answer is None:
         yield _explain_no_answer(store, series, are_on)
     elif answer["state"] in ("failed", "expired"):
@@ -169,7 +169,7 @@ def _explain_no_answer(store: StudyStore, series: sqlite3.Row, are_on: bool) -> 
         return "none in this state"
     if not records.has_originals(store, series):
         return f"cannot be made, as the originals are gone; {SEND_AGAIN}"
-    if not get_serving(store, series["twin"])[0]:
+    if not get_serving_model(store, series["twin"])[0]:
         return "waits for a model; see p2pftl site models"
     return "waits for the node to make it"
 

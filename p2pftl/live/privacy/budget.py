@@ -71,7 +71,7 @@ def check_budget(site: Site, plans: Mapping[str, Plan], fingerprint: bytes) -> i
             for twin, _, training in twins:  # in one transaction, as they may share patients
                 twin.stage_training_charges(ledger, training)
             return 0
-        counts = [twin.count_budgets(ledger, training) for twin, _, training in twins]
+        counts = [twin.count_patients_by_budget(ledger, training) for twin, _, training in twins]
     # Batches skip patients without budget, so fail only if none is eligible and none can arrive.
     gets_patients = any(twin.learns_from_scanner for twin in site.config.twins.values())
     if not any(left for left, _ in counts) and not gets_patients:

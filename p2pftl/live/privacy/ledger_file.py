@@ -97,7 +97,7 @@ def get_state_home() -> Path:
     return Path(chosen if os.path.isabs(chosen) else os.path.expanduser("~/.local/state"))
 
 
-def make_copy_folder(site: Site) -> Path:
+def make_ledger_backup_folder(site: Site) -> Path:
     """Create and return the folder for the backup copy of the privacy ledger.
 
     Raises:
@@ -134,14 +134,14 @@ def open_transaction(site: Site, *, verify: bool = False) -> Iterator[Transactio
 
     Raises:
         P2pftlError: E511 if the ledger or its copy is missing, damaged or replaced, E510 if they
-            cannot be written, or any error of `make_copy_folder`
+            cannot be written, or any error of `make_ledger_backup_folder`
     """
     ledger = _find_ledger(site)
     if _has_old_accounts(site):  # ignoring them would give the patients their budget back
         problem = "the folder has privacy accounts of p2pftl 0.2.0, which this version cannot read"
         fix = "import them with `p2pftl site check` of version 0.3.0, then remove the .json files"
         raise _refuse(ledger.parent, problem, fix)
-    copy = make_copy_folder(site) / LEDGER_FILE
+    copy = make_ledger_backup_folder(site) / LEDGER_FILE
     with _translate_errors(ledger, copy), ExitStack() as stack:
         # The second lock is for a copied site folder, which shares only the ledger's copy.
         for path in (site.secret_file, copy.parent):

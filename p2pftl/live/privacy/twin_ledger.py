@@ -24,8 +24,8 @@ The ledger is used in three ways:
 2. Batches of noisy or securely summed statistics. `find_unreleased` skips patients who lack the
    budget or are already in a batch of this federation, and `book` charges the chosen patients. The
    batches are disjoint, so a patient pays once per federation (parallel composition).
-3. Statistics without noise. `select_exact` records which patients were released together, so that
-   subtracting two versions cannot isolate fewer than `min_patients` patients.
+3. Statistics without noise. `select_for_exact_release` records which patients were released
+   together, so that subtracting two versions cannot isolate fewer than `min_patients` patients.
 
 Example: a site with a budget of epsilon 8 runs three twins. Twin A has the patients P and Q, twin B
 has Q and R, and twin C has S. The table shows each patient's total epsilon.
@@ -193,7 +193,7 @@ class TwinLedger(ReleaseLedger):
         self._waiting -= len(chosen)
         return True
 
-    def note_waiting(self, reason: str) -> None:
+    def report_waiting_patients(self, reason: str) -> None:
         """Queue a notice that counts the patients whose statistics are waiting to be shared."""
         self._note_held_back({reason: self._waiting})
 
@@ -217,7 +217,9 @@ class TwinLedger(ReleaseLedger):
 
     # ------------------------------------------------------------------ statistics without noise
 
-    def select_exact(self, cohort: Cohort, allowed: RowMask, min_patients: int) -> RowMask:
+    def select_for_exact_release(
+        self, cohort: Cohort, allowed: RowMask, min_patients: int
+    ) -> RowMask:
         rows = np.flatnonzero(allowed)
         key = self._site.secret
         classes = [simplify_spelling(name) for name in self._release.classes]
@@ -281,7 +283,9 @@ class TwinLedger(ReleaseLedger):
             raise self.make_budget_error(len(exhausted))
         self._charge(ledger, patients)
 
-    def count_budgets(self, ledger: Transaction, training: TrainingPatients) -> tuple[int, int]:
+    def count_patients_by_budget(
+        self, ledger: Transaction, training: TrainingPatients
+    ) -> tuple[int, int]:
         """Return the numbers of patients with and without enough budget for this federation."""
         patients = {*self._recognise(ledger, training)}
         exhausted = self._find_exhausted(ledger, patients) - self._list_charged(ledger)

@@ -70,10 +70,10 @@ from p2pftl.learning.transfer import Head
 from p2pftl.policies.aggregators import WeightedMean
 from p2pftl.policies.exchanges.lda_batches import (
     StatisticsSummand,
-    adopt_total,
-    compute_batch,
-    find_batch,
-    find_released_part,
+    compute_release_statistics,
+    find_own_contribution,
+    find_releasable_images,
+    install_head_from_sum,
     record_release,
 )
 from p2pftl.policies.exchanges.lda_choice import HeadRule, adopt_best_head
@@ -607,15 +607,15 @@ class PrivateRecordExchange(RecordExchange):
         twin = self.twin
         self.store.drop_former_members()
         own = np.frombuffer(twin.ledger.read_state(), "<f4")
-        if (rows := find_batch(twin)).any():
-            release = compute_batch(twin, rows, noise_share=1.0)
+        if (rows := find_releasable_images(twin)).any():
+            release = compute_release_statistics(twin, rows, noise_share=1.0)
             grown = (release + own if len(own) else release).astype("<f4")
             own = grown if record_release(twin, now, rows, grown.tobytes()) else own
         self._publish(now, STATISTICS, own)
 
     def _find_contribution(self) -> Contribution | None:
         verdict, total = self._pool_statistics()
-        return find_released_part(self.twin, total, is_member=self.twin.name in verdict.weights)
+        return find_own_contribution(self.twin, total, is_member=self.twin.name in verdict.weights)
 
     def _measure_losses(self) -> None:
         return None
@@ -632,4 +632,4 @@ class PrivateRecordExchange(RecordExchange):
         )
 
     def _adopt(self, verdict: StatisticsCheckResult, total: Vector) -> tuple[str, float]:
-        return adopt_total(self.twin, total if verdict.weights else None)
+        return install_head_from_sum(self.twin, total if verdict.weights else None)

@@ -40,11 +40,11 @@ class StatisticsSummand(Summand):
         return count_elements(self.learner.layout.ranges(self.learner.layout.extra_names))
 
     def has_value(self) -> bool:
-        return bool(find_batch(self.twin).any())
+        return bool(find_releasable_images(self.twin).any())
 
     def compute_value(self, noise_share: float) -> Values:
-        self._rows = find_batch(self.twin)
-        values = compute_batch(self.twin, self._rows, noise_share)
+        self._rows = find_releasable_images(self.twin)
+        values = compute_release_statistics(self.twin, self._rows, noise_share)
         # Private statistics always fit the fixed-point range. Exact statistics that exceed it come
         # from a network that overflows, so they are replaced by zeros.
         twins = len(self.twin.settings.everyone)
@@ -62,7 +62,7 @@ class StatisticsSummand(Summand):
         total = (
             weighted_sum([one.values for one in totals], [1.0] * len(totals)) if totals else None
         )
-        head, temperature = adopt_total(twin, total)
+        head, temperature = install_head_from_sum(twin, total)
         known = filter(twin.keys.knows, twin.settings.everyone)
         twin.emit(
             events.RecordsMerged(
@@ -73,12 +73,12 @@ class StatisticsSummand(Summand):
             )
         )  # fmt: skip
         if total is not None:
-            find = partial(find_released_part, twin, total, is_member=twin.name in members)
+            find = partial(find_own_contribution, twin, total, is_member=twin.name in members)
             adopt_best_head(twin, now, self._head, find)
         return {name: 1 / len(members) for name in sorted(members - {twin.name})}
 
 
-def find_batch(twin: Twin) -> RowMask:
+def find_releasable_images(twin: Twin) -> RowMask:
     """Return a mask of the training images whose statistics a twin may share now."""
     learner = cast(LdaLearner, twin.task)
     cohort = learner.base.cohort("train", twin.get_data())
@@ -87,10 +87,10 @@ def find_batch(twin: Twin) -> RowMask:
     marked = learner.mark_key_slices(
         learner.split_vector(twin.vector)[0], cohort, twin.get_round().number
     )
-    return learner.select_batch(marked, twin.ledger.find_unreleased(cohort))
+    return learner.select_images_to_release(marked, twin.ledger.find_unreleased(cohort))
 
 
-def find_released_part(twin: Twin, total: Vector, *, is_member: bool) -> Contribution | None:
+def find_own_contribution(twin: Twin, total: Vector, *, is_member: bool) -> Contribution | None:
     """Return which of a twin's images are in the summed statistics, or None if that is unknown."""
     learner = cast(LdaLearner, twin.task)
     cohort = learner.base.cohort("train", twin.get_data())
@@ -100,11 +100,13 @@ def find_released_part(twin: Twin, total: Vector, *, is_member: bool) -> Contrib
     return Contribution(total, twin.ledger.find_released(cohort) & is_member)
 
 
-def compute_batch(twin: Twin, rows: RowMask, noise_share: float) -> Values:
+def compute_release_statistics(twin: Twin, rows: RowMask, noise_share: float) -> Values:
     """Compute the class statistics to release for the training images `rows`."""
     learner = cast(LdaLearner, twin.task)
     number = twin.get_round().number
-    values = learner.compute_batch(twin.vector, number, twin.get_data(), rows, noise_share)
+    values = learner.compute_release_statistics(
+        twin.vector, number, twin.get_data(), rows, noise_share
+    )
     return np.asarray(twin.attack_hooks.present_model(values), np.float64)  # type: ignore[arg-type]
 
 
@@ -133,11 +135,11 @@ def record_release(twin: Twin, now: float, rows: RowMask, state: bytes) -> bool:
     return True
 
 
-def adopt_total(twin: Twin, total: Vector | None) -> tuple[str, float]:
+def install_head_from_sum(twin: Twin, total: Vector | None) -> tuple[str, float]:
     """Fit the twin's head to the summed statistics; return their hash and softmax temperature."""
     learner = cast(LdaLearner, twin.task)
     number = twin.get_round().number
-    vector, temperature = learner.apply_total(twin.vector, number, twin.get_data(), total)
+    vector, temperature = learner.fit_head_to_sum(twin.vector, number, twin.get_data(), total)
     twin.set_vector(vector)
     content = b"" if total is None else total.tobytes()
     return hashlib.sha256(content).hexdigest()[:16], temperature

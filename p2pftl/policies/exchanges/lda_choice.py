@@ -38,12 +38,14 @@ def adopt_best_head(
     judged = train
     aurocs = dict[str, Estimate]()
     basis = "fixed" if rule == "shared" else "too few"
-    if rule == "best" and train.can_choose:
+    if rule == "best" and train.can_compare_heads:
         if contribution := find_contribution():
-            fit = partial(learner.solve_without, contribution, train)
+            fit = partial(learner.fit_head_without_images, contribution, train)
             (aurocs, logits) = cross_validate_heads(train, fit)
             basis = "cross-validation"
-        elif (judged := learner.embed_cohort(twin.vector, "validation", number, data)).can_choose:
+        elif (
+            judged := learner.embed_cohort(twin.vector, "validation", number, data)
+        ).can_compare_heads:
             logits = {name: judged.compute_logits(h) for name, h in train.fit_heads(shared).items()}
             aurocs = judged.estimate_aurocs(logits)
             basis = "validation"

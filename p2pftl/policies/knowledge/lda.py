@@ -83,23 +83,23 @@ from p2pftl.learning.lda.class_statistics import (
     apply_temperature,
     choose_temperature,
     compute_class_statistics,
+    fit_head_to_statistics,
     fit_linear_discriminant,
     get_class_counts,
     get_last_weight_shape,
     get_statistics_shapes,
     set_head_from_statistics,
-    solve_statistics,
     sum_log_losses,
 )
 from p2pftl.learning.lda.head_choice import BLEND, OWN, SHARED, EmbeddedImages, assign_folds
 from p2pftl.learning.lda.key_slices import (
     PASSES,
     fit_key_slice_head,
-    measure_offsets,
+    measure_logit_offsets,
     select_key_slices,
 )
 from p2pftl.learning.lda.private_statistics import get_release_shapes
-from p2pftl.learning.lda.projection import Floats, Projection, count_axes
+from p2pftl.learning.lda.projection import Floats, Projection, count_projected_dims
 from p2pftl.learning.lda.statistics_checks import Checks
 from p2pftl.learning.privacy.ledger import ReleaseLedger, RowMask, SimulatedLedger
 from p2pftl.learning.privacy.settings import Privacy, report_leak
@@ -213,7 +213,7 @@ class LdaHead(ParameterExtension):
         classes, width = get_last_weight_shape(layout)[:2]
         shapes = get_statistics_shapes(classes, width)
         if self.privacy:
-            shapes = get_release_shapes(classes, count_axes(width))
+            shapes = get_release_shapes(classes, count_projected_dims(width))
         parts = ("sum", "product", "count", "noise")[: len(shapes)]
         names = tuple(self.prefix + part for part in parts)
         groups = (layout.depth - 1,) * len(parts)
@@ -301,7 +301,7 @@ class LdaLearner(ExtendedLearner[LdaHead]):
 
         def measure(bags: Bags) -> Bags:
             logits = self.base.compute_image_logits(model, images, round).double().numpy()
-            return _with_offsets(bags, measure_offsets(logits, images.labels, bags))
+            return _with_offsets(bags, measure_logit_offsets(logits, images.labels, bags))
 
         bags = images.bags
         return (
@@ -339,7 +339,7 @@ class LdaLearner(ExtendedLearner[LdaHead]):
         among = np.ones(len(images), np.bool_) if among is None else among
         counts = np.bincount(images.labels, among & images.find_key_slices())[images.labels]
         is_allowed = among & (counts >= self.policy.min_images_per_class)
-        return self.ledger.select_exact(images, is_allowed, self.policy.min_patients)
+        return self.ledger.select_for_exact_release(images, is_allowed, self.policy.min_patients)
 
     def compute_own_statistics(self, model: Vector, images: Cohort, round: int) -> Vector:
         """Return the class statistics of the twin's own images."""
@@ -477,7 +477,7 @@ class LdaLearner(ExtendedLearner[LdaHead]):
 
     def _pool_held_out(self, logits: Floats, labels: private.Labels, bags: Bags) -> Floats:
         """Pool cross-validated slice logits into one row per labelled series or study."""
-        offsets = measure_offsets(logits, labels, bags)
+        offsets = measure_logit_offsets(logits, labels, bags)
         is_negative = labels == bags.pooling.negative
         pooled = _with_offsets(bags, offsets).pool(logits)
         if self.policy.min_patients == 1 or not is_negative.any():
@@ -491,11 +491,11 @@ class LdaLearner(ExtendedLearner[LdaHead]):
         """The privacy cost of a release for each patient, or None without differential privacy."""
         return None
 
-    def select_batch(self, images: Cohort, unreleased: RowMask) -> RowMask:
+    def select_images_to_release(self, images: Cohort, unreleased: RowMask) -> RowMask:
         """Return a mask of the training images whose statistics the twin will share next."""
         return self.select_rows(images, unreleased)
 
-    def compute_batch(
+    def compute_release_statistics(
         self, vector: Vector, round: int, data: CurrentData, rows: RowMask, noise_share: float
     ) -> Floats:
         """Compute the class statistics to release for the training images `rows`.
@@ -507,7 +507,7 @@ class LdaLearner(ExtendedLearner[LdaHead]):
         statistics = compute_class_statistics(embeddings, labels, self.base.classes, rows)
         return statistics.astype(np.float64)
 
-    def apply_total(
+    def fit_head_to_sum(
         self, vector: Vector, round: int, data: CurrentData, total: Vector | None
     ) -> tuple[Vector, float]:
         """Fit the head to the summed statistics; return the parameters and softmax temperature.
@@ -559,10 +559,12 @@ class LdaLearner(ExtendedLearner[LdaHead]):
         """Fit the shared head to merged statistics, or return None if they are insufficient."""
         policy = self.policy
         total = -total if self._is_set_aside(total) else total
-        head = solve_statistics(total, self.base.classes, policy.effective_shrink, policy.towards)
+        head = fit_head_to_statistics(
+            total, self.base.classes, policy.effective_shrink, policy.towards
+        )
         return None if head is None else (head[0].astype(np.float64), head[1].astype(np.float64))
 
-    def solve_without(
+    def fit_head_without_images(
         self, own: Contribution, train: EmbeddedImages, held_out: RowMask
     ) -> private.LinearHead | None:
         """Fit the shared head with the twin's `held_out` images removed from the statistics."""
@@ -682,13 +684,13 @@ class PrivateLdaLearner(LdaLearner):
         loss = float(self.score(vector, "train", data, round)["loss"])
         return LocalTrainingResult(vector, loss, 0, 0, 0.0)
 
-    def select_batch(self, images: Cohort, unreleased: RowMask) -> RowMask:
+    def select_images_to_release(self, images: Cohort, unreleased: RowMask) -> RowMask:
         # Members can see whether a batch is released. A minimum therefore applies only at a site
         # that allows exact counts to be disclosed.
         patients = len(np.unique(images.get_patients()[unreleased]))
         return unreleased & (patients >= self.policy.min_patients)
 
-    def compute_batch(
+    def compute_release_statistics(
         self, vector: Vector, round: int, data: CurrentData, rows: RowMask, noise_share: float
     ) -> Floats:
         privacy = self.privacy
@@ -697,13 +699,15 @@ class PrivateLdaLearner(LdaLearner):
         is_seeded = privacy.randomness == "seed"
         generator = make_generator(task.seed, "release", task.name, round) if is_seeded else None
         noise = privacy.plan_release()[0] * math.sqrt(noise_share)
-        return private.make_release(clipped, noise, generator)
+        return private.make_noisy_statistics(clipped, noise, generator)
 
     def _sum_clipped(self, train: EmbeddedImages, rows: RowMask) -> Floats:
         assert self.projection is not None
         owners = np.arange(len(rows)) if self.privacy.unit == "image" else train.patients
         units = private.project_to_sphere(train.embeddings[rows], self.projection)
-        return private.sum_clipped(units, train.labels[rows], owners[rows], train.classes)
+        return private.sum_clipped_statistics(
+            units, train.labels[rows], owners[rows], train.classes
+        )
 
     def solve(self, total: Vector, train: EmbeddedImages) -> private.LinearHead | None:
         """Fit the shared head to the sum of noisy releases, scaled for the local embeddings."""
@@ -716,13 +720,13 @@ class PrivateLdaLearner(LdaLearner):
             head = private.unproject_head(head, self.projection, train.embeddings[train.is_fitted])
         return head if np.isfinite(head[0]).all() else None
 
-    def solve_without(
+    def fit_head_without_images(
         self, own: Contribution, train: EmbeddedImages, held_out: RowMask
     ) -> private.LinearHead | None:
         part = np.append(self._sum_clipped(train, own.rows & held_out), 0.0)  # the noise stays
         return self.solve((own.total - part).astype(np.float32), train)
 
-    def apply_total(
+    def fit_head_to_sum(
         self, vector: Vector, round: int, data: CurrentData, total: Vector | None
     ) -> tuple[Vector, float]:
         """Install the blend of the shared and local heads. Return the vector and temperature."""

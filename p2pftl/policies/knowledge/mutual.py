@@ -19,7 +19,7 @@ from annotated_types import Interval
 from p2pftl.learning.distillation.interfaces import (
     DistillationPolicy,
     Student,
-    draw_teacher,
+    choose_random_teacher,
 )
 from p2pftl.learning.interfaces import (
     DistillationLoss,
@@ -56,7 +56,7 @@ class Mutual(DistillationPolicy):
 
         return PeerModel(
             student,
-            draw_teacher(student, teachers).vector,
+            choose_random_teacher(student, teachers).vector,
             self.kl_weight,
             keep_peer=self.keep == "received",
         )

@@ -171,9 +171,9 @@ class RegMeanLearner(ExtendedLearner[RegMean]):
         """
         result = self.train_model_only(vector, round, data, optimizer_state)
         model = self.split_vector(result.vector)[0]
-        return replace(result, vector=self.attach_sums(model, round, data))
+        return replace(result, vector=self.append_gram_matrices(model, round, data))
 
-    def attach_sums(self, model: Vector, round: int, data: CurrentData) -> Vector:
+    def append_gram_matrices(self, model: Vector, round: int, data: CurrentData) -> Vector:
         """Return `model` with its Gram matrices and weight-Gram products appended."""
         tensors = self.layout.unflatten(self._pad(model))
         changes = self.base.layout.unflatten(model - self.base.start)
@@ -237,7 +237,9 @@ class RegMeanLearner(ExtendedLearner[RegMean]):
         task = self.base
         cohort = self.base.cohort("train", data)
         everyone = np.ones(len(cohort), np.bool_)
-        rows = np.flatnonzero(task.ledger.select_exact(cohort, everyone, self.policy.min_patients))
+        rows = np.flatnonzero(
+            task.ledger.select_for_exact_release(cohort, everyone, self.policy.min_patients)
+        )
         if not len(rows):
             return None
         recorder = GramRecorder({n: task.model.parameters[n] for n in self._list_layers(round)})

@@ -184,7 +184,7 @@ class LinearCorrection(NoDistillation):
 
         super().__init__(start)
         self.model = model
-        self.gradients = model.named_views(torch.from_numpy(gradient).to(model.device))
+        self.gradients = model.split_into_tensors(torch.from_numpy(gradient).to(model.device))
 
     def begin_phase(self, phase: Phase) -> None:
         self.trained = [name for name in phase.trained if name in self.model.parameters]

@@ -13,9 +13,9 @@ from p2pftl.reporting.results.formatting import (
     format_count,
     format_metric,
     format_percent,
+    format_repeat_count,
     format_seconds,
     format_sentence,
-    format_times,
 )
 from p2pftl.reporting.results.history import IncidentSpan, RunHistory
 from p2pftl.reporting.results.run_state import CLOUD, RunState
@@ -153,12 +153,12 @@ def describe_cloud_result(document: SummaryDict, spans: Sequence[IncidentSpan]) 
     if "sites" in document:  # a site sees only the merges and missed replies that happen there
         sentences = []
         if cloud["merges"]:
-            sentences.append(f"The cloud here merged {format_times(cloud['merges'])}.")
+            sentences.append(f"The cloud here merged {format_repeat_count(cloud['merges'])}.")
         if cloud["missed"]:
-            missed = format_times(cloud["missed"])
+            missed = format_repeat_count(cloud["missed"])
             sentences.append(f"Twins here went on without the cloud's reply {missed}.")
         return " ".join(sentences)
-    merges = f"merged {format_times(cloud['merges'])}" if cloud["merges"] else "never merged"
+    merges = f"merged {format_repeat_count(cloud['merges'])}" if cloud["merges"] else "never merged"
     # Find the failures from which the cloud never recovered.
     failures = [
         span.start
@@ -174,7 +174,8 @@ def describe_cloud_result(document: SummaryDict, spans: Sequence[IncidentSpan]) 
         )
     elif cloud["missed"]:
         words.append(
-            f"The cloud {merges}; twins went on without its reply {format_times(cloud['missed'])}."
+            f"The cloud {merges}; twins went on without its reply"
+            f" {format_repeat_count(cloud['missed'])}."
         )
     if (score := (cloud.get("test") or {}).get(lead.key)) is not None:
         model = (
@@ -315,7 +316,7 @@ def _describe_cloud_outage(history: RunHistory, start: float, until: float) -> s
     if missed:
         words = (
             f"{format_count(len(set(missed)), 'twin')} went on without its reply,"
-            f" {format_times(len(missed))} in all."
+            f" {format_repeat_count(len(missed))} in all."
         )
     else:
         words = "No twin had to go on without it."
@@ -336,7 +337,7 @@ def _describe_twin_outage(history: RunHistory, span: IncidentSpan, until: float)
         if span.start <= t <= until and name in receivers and not absent & senders
     )
     if count:
-        return f"Its neighbours merged {format_times(count)} without it."
+        return f"Its neighbours merged {format_repeat_count(count)} without it."
     return "No neighbour had to merge without it."
 
 

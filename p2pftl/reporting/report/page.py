@@ -96,7 +96,7 @@ def _create_environment() -> Environment:
         "sentence": formatting.format_sentence,
         "setting": formatting.format_setting,
         "thousands": "{:,}".format,
-        "times": formatting.format_times,
+        "times": formatting.format_repeat_count,
     }
     macros = vars(environment.get_template("macros.html").module)
     environment.globals |= {name: macro for name, macro in macros.items() if name[0] != "_"}

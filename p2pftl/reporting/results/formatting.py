@@ -72,7 +72,7 @@ def format_sentence(text: str) -> str:
     return text + "."
 
 
-def format_times(count: int) -> str:
+def format_repeat_count(count: int) -> str:
     """Format how often something happened: "once", "8 times"."""
     return "once" if count == 1 else f"{count:,} times"
 

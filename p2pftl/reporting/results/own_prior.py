@@ -13,7 +13,7 @@ from p2pftl.core.events import OwnPriorCompared
 Scores = dict[str, float | None]
 
 
-def summarize_own_prior(sites: Iterable[OwnPriorCompared]) -> dict[str, Scores]:
+def summarize_site_prior_scores(sites: Iterable[OwnPriorCompared]) -> dict[str, Scores]:
     """Summarise the test scores with and without each site's class prior.
 
     The result also scores a baseline that always predicts the site's most frequent class. It is

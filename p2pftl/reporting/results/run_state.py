@@ -225,19 +225,19 @@ class RunState:
         return "elapsed time" if self.is_live else "virtual time"
 
     @property
-    def own_rows(self) -> list[ParticipantStatus]:
+    def local_twin_statuses(self) -> list[ParticipantStatus]:
         """The status of each local twin, excluding the twins of other sites."""
         return [row for row in self.rows.values() if not row.is_remote]
 
     @property
     def has_one_own_twin(self) -> bool:
         """Whether the run is at a site that has exactly one twin."""
-        return bool(self.site) and len(self.own_rows) == 1
+        return bool(self.site) and len(self.local_twin_statuses) == 1
 
     @property
-    def honest_rows(self) -> list[ParticipantStatus]:
+    def honest_twin_statuses(self) -> list[ParticipantStatus]:
         """The local twins that are not scripted attackers. Mean scores use only these."""
-        return [row for row in self.own_rows if row.name not in self.attackers]
+        return [row for row in self.local_twin_statuses if row.name not in self.attackers]
 
     @property
     def is_endless(self) -> bool:
@@ -253,7 +253,7 @@ class RunState:
         """
         plan = self.early_stop or self.plan
         if plan and self.is_endless:
-            rows = self.own_rows or self.rows.values()
+            rows = self.local_twin_statuses or self.rows.values()
             return max(1, -(-max(row.round for row in rows) // plan.rounds)) * plan.rounds
         return plan.rounds if plan else 0
 
@@ -277,7 +277,7 @@ class RunState:
         members' twins if it has none.
         """
         if self.site:
-            rows = self.own_rows or [row for row in self.rows.values() if row.site]
+            rows = self.local_twin_statuses or [row for row in self.rows.values() if row.site]
             return fmean(row.round for row in rows) / self.rounds if rows else 0.0
         if self.status in ("done", "degraded"):
             return 1.0
@@ -368,12 +368,16 @@ class RunState:
 
     def score_range(self, split: str) -> tuple[float, float, float] | None:
         """Return mean, lowest and highest of the honest twins' last scores on `split`."""
-        values = [value for row in self.honest_rows if (value := row.last_score(split)) is not None]
+        values = [
+            value
+            for row in self.honest_twin_statuses
+            if (value := row.last_score(split)) is not None
+        ]
         return (fmean(values), min(values), max(values)) if values else None
 
     def mean_loss(self) -> float | None:
         """Return the mean of the honest twins' last training losses."""
-        values = [row.loss for row in self.honest_rows if row.loss is not None]
+        values = [row.loss for row in self.honest_twin_statuses if row.loss is not None]
         return fmean(values) if values else None
 
     def all_participants(self) -> Iterator[ParticipantStatus]:
@@ -547,7 +551,7 @@ class RunState:
             row.tested_after = self.round_number(event.round)
         elif event.twin not in self.attackers and not row.is_remote:
             self._validation.setdefault(event.round, {})[event.twin] = event.metrics
-        if not (row.is_remote and self.own_rows):
+        if not (row.is_remote and self.local_twin_statuses):
             self.score_counts[event.split] += 1
         self.metrics = self.metrics.add_undeclared(event.metrics)
         row.update_best_score(event, self.headline_metric)

@@ -16,7 +16,7 @@ from typing import Any
 from p2pftl.core.events import Event
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.core.utils.atomic_write import write_atomically
-from p2pftl.reporting.results.own_prior import summarize_own_prior
+from p2pftl.reporting.results.own_prior import summarize_site_prior_scores
 from p2pftl.reporting.results.privacy import summarize_privacy
 from p2pftl.reporting.results.run_state import ParticipantStatus, RunState
 from p2pftl.reporting.results.scanners.fleet import ScannerState
@@ -82,9 +82,9 @@ class RunSummary:
                 **_summarize_twin(row, metrics, run_state.fleet.find_scanner(row.name)),
                 "best": _summarize_best_model(row, run_state),
             }
-            for row in run_state.own_rows
+            for row in run_state.local_twin_statuses
         }
-        honest = {row.name: twins[row.name] for row in run_state.honest_rows}
+        honest = {row.name: twins[row.name] for row in run_state.honest_twin_statuses}
         content: SummaryDict = {
             "name": run_state.plan.name if run_state.plan else "",
             "seed": run_state.plan.seed if run_state.plan else None,
@@ -134,13 +134,13 @@ class RunSummary:
         if run_state.facts.secure_aggregation:
             content["secure_aggregation"] = run_state.secure_sums.to_dict()
         if run_state.own_prior:
-            content["own_prior"] = summarize_own_prior(run_state.own_prior.values())
+            content["own_prior"] = summarize_site_prior_scores(run_state.own_prior.values())
         if run_state.records.last:
             content["records"] = run_state.records.to_dict()
         if local_baseline:
             baseline_twins = {
                 row.name: _summarize_twin(row, metrics)
-                for row in local_baseline.last_state.honest_rows
+                for row in local_baseline.last_state.honest_twin_statuses
             }
             content["local_baseline"] = compare_with_local_baseline(twins, baseline_twins, metrics)
         if run_state.facts.source:

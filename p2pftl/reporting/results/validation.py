@@ -46,7 +46,7 @@ Scores = Mapping[str, Mapping[str, Any]]
 """The validation metrics of one round, by twin."""
 
 
-class Skill(NamedTuple):
+class ChanceAdjustedAccuracy(NamedTuple):
     """Chance-adjusted balanced accuracy, with an upper bound on its standard error."""
 
     value: float
@@ -132,7 +132,7 @@ def diagnose_convergence(history: Mapping[int, Scores], metric: Metric) -> str:
 
 def estimate_adjusted_balanced_accuracy(
     confusions: Sequence[Sequence[Sequence[int]]],
-) -> Skill | None:
+) -> ChanceAdjustedAccuracy | None:
     """Estimate the chance-adjusted balanced accuracy (skill) of the twins' models.
 
     Under label skew, twins that each predict their most common class look good when pooled, while a
@@ -146,20 +146,22 @@ def estimate_adjusted_balanced_accuracy(
     estimates = []
     if within := [skill for skill in map(_compute_skill, confusions) if skill]:
         weights = [skill.error**-2 for skill in within]
-        estimates.append(Skill(fmean([s.value for s in within], weights), sum(weights) ** -0.5))
+        estimates.append(
+            ChanceAdjustedAccuracy(fmean([s.value for s in within], weights), sum(weights) ** -0.5)
+        )
     if len(set(map(len, confusions))) == 1 and (pooled := _compute_skill(np.sum(confusions, 0))):
         estimates.append(pooled)
     return min(estimates, key=lambda skill: skill.upper_limit, default=None)
 
 
-def _compute_skill(confusion: Sequence[Sequence[int]]) -> Skill | None:
+def _compute_skill(confusion: Sequence[Sequence[int]]) -> ChanceAdjustedAccuracy | None:
     counts = np.sum(confusion, axis=1)
     present = counts > 0
     if (others := int(present.sum()) - 1) < 1:
         return None
     recalls = np.diagonal(confusion)[present] / counts[present]
     variance = np.sum(0.25 / counts[present])  # p (1 - p) is at most 0.25
-    return Skill(float(recalls.sum() - 1) / others, math.sqrt(variance) / others)
+    return ChanceAdjustedAccuracy(float(recalls.sum() - 1) / others, math.sqrt(variance) / others)
 
 
 def _judge_classifier(rounds: Sequence[Sequence[Mapping[str, Any]]]) -> tuple[bool, bool]:

@@ -92,10 +92,10 @@ def _record_exam(
         data = {"exam": study, "dose": new.get("dose")}
         if old:
             data["replaces"] = "estimate" if old["source"] == "header" else "report"
-        store.queue_fact(device, "exam", (new or old)["t"], new.get("source", "rdsr"), data)
+        store.queue_log_entry(device, "exam", (new or old)["t"], new.get("source", "rdsr"), data)
     if new.get("sources", 1) > old.get("sources", 1):
         values = {"attributes.tube.sources": new["sources"]}
-        store.queue_fact(device, "observed", new["t"], "rdsr", {"values": values})
+        store.queue_log_entry(device, "observed", new["t"], "rdsr", {"values": values})
 
 
 def _record_tube_loads(
@@ -111,7 +111,7 @@ def _record_tube_loads(
     """
     for t, _, kvp, ma, seconds, source in added:
         load = {"kvp": kvp, "ma": ma, "s": seconds, "quality": _QUALITY[source]}
-        store.queue_fact(device, "exposed", t, source, load)
+        store.queue_log_entry(device, "exposed", t, source, load)
     installed = state.get("tube.installed")
     last = device.last_exposure
     in_order = not added or all(t is None or t < added[0][0] for t in (installed, last))
@@ -132,7 +132,9 @@ def _record_tube_loads(
     for start, _, kvp, ma, seconds, _ in loads:
         tube = tube.cool_until(start).expose(kvp, ma, seconds)
     totals = {name: getattr(tube, name) for name in ("t", *TUBE_TOTALS)}
-    store.queue_fact(device, "recounted", t, source, {"tube": totals, "quality": _QUALITY[source]})
+    store.queue_log_entry(
+        device, "recounted", t, source, {"tube": totals, "quality": _QUALITY[source]}
+    )
 
 
 def _record_newest_dose(store: IngestStore, device: DeviceRecord) -> None:
@@ -154,7 +156,7 @@ def _record_newest_dose(store: IngestStore, device: DeviceRecord) -> None:
         "config.ctdi_phantom": dose.get("ctdi_phantom"),
         "config.ssde_mGy": exam.get("ssde"),
     }
-    store.queue_fact(device, "observed", t, source, {"values": values})
+    store.queue_log_entry(device, "observed", t, source, {"values": values})
     quality = "derived" if dose.get("estimated") else "measured"
     total = {"config.dlp_mGy_cm": dose.get("dlp")}
-    store.queue_fact(device, "observed", t, source, {"values": total, "quality": quality})
+    store.queue_log_entry(device, "observed", t, source, {"values": total, "quality": quality})

@@ -25,7 +25,7 @@ from p2pftl.scanner.monitor.exam_log import record_changed_exams
 from p2pftl.scanner.monitor.ingest_outcomes import (
     FILE_GONE,
     classify_refusal,
-    is_counted_outcome,
+    is_successful_read,
     open_readable,
 )
 from p2pftl.scanner.monitor.ingest_store import (
@@ -149,7 +149,7 @@ class DicomIngest:
                 if new_phantom and not readings:
                     self.store.count_outcome(UNJUDGED_PHANTOM)
         # Update the outcome counts, so that a file that is read again still counts once.
-        counted_before = is_counted_outcome(previous_outcome)
+        counted_before = is_successful_read(previous_outcome)
         if result.outcome == FILE_GONE or (result.outcome == "again" and counted_before):
             return result
         if previous_outcome and not counted_before:
@@ -190,7 +190,7 @@ class DicomIngest:
         self, name: str, kind: str, t: float, source: str, data: Mapping[str, object]
     ) -> None:
         """Queue a log entry, such as a service, for twin `name`. `commit` writes the entry."""
-        self.store.queue_fact(self.store.device_records[name], kind, t, source, data)
+        self.store.queue_log_entry(self.store.device_records[name], kind, t, source, data)
 
     def commit(self) -> None:
         """Save the store and append the queued entries to the device logs.
@@ -218,7 +218,7 @@ class DicomIngest:
                 append_log_entries(self.log_path(name), log, since)
                 self.logs[name] = log
                 heads[name] = log.head_hash
-        self.store.remove_written_facts(pending, heads)
+        self.store.dequeue_written_entries(pending, heads)
         self.store.commit()
 
     # ------------------------------------------------------------------ reading
@@ -295,7 +295,7 @@ class DicomIngest:
         return self.logs[name].state if name in self.logs else DeviceState()
 
     def _count_duplicate(self, device: DeviceRecord, previous_outcome: str) -> IngestResult:
-        if not is_counted_outcome(previous_outcome):
+        if not is_successful_read(previous_outcome):
             device.duplicates += 1
         self.store.mark_changed(device)
         return IngestResult("again", device.name)
@@ -321,7 +321,7 @@ class DicomIngest:
             name = at_station
             devices[at_station].serial = file.serial
             values = {"attributes.serial_hmac": file.serial}
-            self.store.queue_fact(devices[name], "observed", t, "header", {"values": values})
+            self.store.queue_log_entry(devices[name], "observed", t, "header", {"values": values})
         if name is None and (known := self.store.find_study(study)):
             candidate = devices[known]
             if candidate.vendor == file.vendor and (candidate.anonymous or file.anonymous):
@@ -338,13 +338,13 @@ class DicomIngest:
         name = name or f"{file.vendor.lower()}-{1 + vendors.count(file.vendor)}"
         device = DeviceRecord(name, file.vendor, file.model, file.serial, file.anonymous)
         self.store.add_device(device)
-        self.store.queue_fact(device, "created", t, "header", {})
+        self.store.queue_log_entry(device, "created", t, "header", {})
         values = {
             "attributes.vendor": file.vendor,
             "attributes.model": file.model,
             "attributes.serial_hmac": file.serial,
         }
-        self.store.queue_fact(device, "observed", t, "header", {"values": values})
+        self.store.queue_log_entry(device, "observed", t, "header", {"values": values})
         return name
 
     # ------------------------------------------------------------------ recording
@@ -378,8 +378,8 @@ class DicomIngest:
             for values in (measured, derived):
                 if path in values:
                     values[path] = value
-        self.store.queue_fact(device, "observed", t, "header", {"values": measured})
-        self.store.queue_fact(
+        self.store.queue_log_entry(device, "observed", t, "header", {"values": measured})
+        self.store.queue_log_entry(
             device, "observed", t, "header", {"values": derived, "quality": "derived"}
         )
         device.last_configuration = configuration
@@ -415,7 +415,7 @@ class DicomIngest:
     def _record_counts(self, device: DeviceRecord, now: float) -> None:
         values = {f"sync.{name}": getattr(device, name) for name in _COUNTS + _LATEST}
         if values != device.recorded_counts:
-            self.store.queue_fact(device, "observed", now, "log", {"values": values})
+            self.store.queue_log_entry(device, "observed", now, "log", {"values": values})
             device.recorded_counts = values
 
     # ------------------------------------------------------------------ after a stop

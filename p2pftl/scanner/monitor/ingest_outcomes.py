@@ -37,7 +37,7 @@ def open_readable(path: Path, where: str) -> Iterator[BinaryIO]:
     raise problem
 
 
-def is_counted_outcome(outcome: str) -> bool:
+def is_successful_read(outcome: str) -> bool:
     """Return whether a file with this outcome was read successfully."""
     return outcome in ("image", "phantom", "report", "again")
 

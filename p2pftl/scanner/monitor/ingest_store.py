@@ -106,7 +106,7 @@ class DeviceRecord:
 
 
 @dataclass(frozen=True)
-class PendingFact:
+class QueuedLogEntry:
     """A queued entry for the log of device `name`, to be written at index `entry`."""
 
     id: int
@@ -428,7 +428,7 @@ class IngestStore:
 
     # ------------------------------------------------------------------ facts
 
-    def queue_fact(
+    def queue_log_entry(
         self, device: DeviceRecord, kind: str, t: float, source: str, data: Mapping[str, object]
     ) -> None:
         """Queue an entry for the log of `device`."""
@@ -437,17 +437,19 @@ class IngestStore:
         device.entry_count += 1
         self.mark_changed(device)
 
-    def pending_facts(self) -> list[PendingFact]:
+    def pending_facts(self) -> list[QueuedLogEntry]:
         """Return the queued log entries in the order in which they were queued."""
         rows = self._execute(
             "SELECT id, name, entry, kind, t, source, data FROM outbox ORDER BY id"
         )
         return [
-            PendingFact(row[0], row[1], row[2], row[3], row[4], row[5], json.loads(row[6]))
+            QueuedLogEntry(row[0], row[1], row[2], row[3], row[4], row[5], json.loads(row[6]))
             for row in rows
         ]
 
-    def remove_written_facts(self, pending: list[PendingFact], heads: Mapping[str, str]) -> None:
+    def dequeue_written_entries(
+        self, pending: list[QueuedLogEntry], heads: Mapping[str, str]
+    ) -> None:
         """Dequeue written log entries. `heads` maps each twin to the hash of its last entry."""
         self._db.executemany("DELETE FROM outbox WHERE id = ?", [(fact.id,) for fact in pending])
         for name, head in heads.items():

@@ -29,7 +29,7 @@ _REFUSALS = {
 }
 
 
-def format_left_out(
+def format_skip_reasons(
     refused: Mapping[str, int], set_aside: Mapping[str, int], odd_values: Mapping[str, int]
 ) -> list[str]:
     """Return one line of text for each reason why files or values were skipped.

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from p2pftl.scanner.monitor.ingest import DicomIngest
 
 
-def judge_pending_phantoms(
+def check_pending_phantom_scans(
     ingest: DicomIngest, now: float, *, series_timeout: float = 0.0, policy: QaPolicy | None = None
 ) -> None:
     """Check the phantom scans of completed studies, and record overdue scans.

@@ -28,7 +28,7 @@ from p2pftl.core.utils.optional import require_extra
 from p2pftl.data.dicom.dicom_file import FileMeta, read_data_set
 from p2pftl.data.dicom.elements import silence_pydicom
 from p2pftl.data.dicom.file_kinds import CT_IMAGE_CLASSES, DOSE_REPORT_CLASSES
-from p2pftl.scanner.monitor.storage_contexts import assign_to_storage, offer_contexts
+from p2pftl.scanner.monitor.storage_contexts import accept_storage_classes, assign_to_storage
 
 if TYPE_CHECKING:
     from pynetdicom import AE, association
@@ -257,7 +257,7 @@ class DicomReceiver:
             self._associations = [link for link in self._associations if link.is_alive()]
             if len(self._associations) < MAX_ASSOCIATIONS:
                 self._associations.append(event.assoc)
-                offer_contexts(event.assoc)
+                accept_storage_classes(event.assoc)
                 return
         self._note_refusal("busy", event)
         event.assoc.acse.send_reject(*LOCAL_LIMIT_EXCEEDED)

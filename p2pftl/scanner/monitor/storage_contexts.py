@@ -20,7 +20,7 @@ _PREFERRED = (
 )
 
 
-def offer_contexts(link: Any) -> None:
+def accept_storage_classes(link: Any) -> None:
     """Accept each storage class that a sender proposes, in the best proposed transfer syntax."""
     from pynetdicom import build_context
 

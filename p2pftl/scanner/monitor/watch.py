@@ -25,10 +25,10 @@ from p2pftl.core.errors import DataError, UsageError
 from p2pftl.core.utils.logs import notices
 from p2pftl.data.files import translate_os_error
 from p2pftl.scanner.monitor.ingest import DOSE_REPORT_WAIT_S, SERIES_QUIET_S, DicomIngest
-from p2pftl.scanner.monitor.ingest_outcomes import FILE_GONE, NOT_DICOM, is_counted_outcome
-from p2pftl.scanner.monitor.left_out import ODD_VALUE, SET_ASIDE, format_left_out
+from p2pftl.scanner.monitor.ingest_outcomes import FILE_GONE, NOT_DICOM, is_successful_read
+from p2pftl.scanner.monitor.left_out import ODD_VALUE, SET_ASIDE, format_skip_reasons
 from p2pftl.scanner.monitor.phantom_reading import UNJUDGED_PHANTOM
-from p2pftl.scanner.monitor.phantoms import judge_pending_phantoms
+from p2pftl.scanner.monitor.phantoms import check_pending_phantom_scans
 from p2pftl.scanner.monitor.service import record_queued_services
 from p2pftl.scanner.qa.verdicts import QaPolicy
 from p2pftl.scanner.readers.headers import NO_SITE_RULE, SitePhantomRule
@@ -91,7 +91,7 @@ class SyncTotals:
         lines += [
             f"{name}: {_format_count(images, 'image')}" for name, images in self.twins.items()
         ]
-        lines += format_left_out(self.refused, self.set_aside, self.odd_values)
+        lines += format_skip_reasons(self.refused, self.set_aside, self.odd_values)
         if self.other:
             files = _format_count(self.other, "other file")
             lines.append(f"{files} left alone: not DICOM (unpack archives)")
@@ -226,7 +226,7 @@ class FolderWatcher:
         outcome = result.outcome
         if outcome == FILE_GONE:
             return 0
-        if outcome == "again" and is_counted_outcome(file.previous_outcome):
+        if outcome == "again" and is_successful_read(file.previous_outcome):
             outcome = file.previous_outcome
         self.ingest.store.save_file(file.row, file.inode, file.place, file.marks, outcome)
         return 1
@@ -401,7 +401,7 @@ def update_twins(
     record_queued_services(ingest)
     ingest.finish_series(now, series_timeout=series_timeout, report_timeout=report_timeout)
     ingest.commit()
-    judge_pending_phantoms(ingest, now, series_timeout=series_timeout, policy=policy)
+    check_pending_phantom_scans(ingest, now, series_timeout=series_timeout, policy=policy)
     ingest.commit()
 
 

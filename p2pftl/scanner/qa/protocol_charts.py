@@ -113,7 +113,9 @@ def find_failure(
         values = _judge_module(scan, rules)["values"]
         return str(values["reason"]) if values["status"] == "fail" else ""
     charts = qa.restore_qa_charts(log.state.protocols.get(protocol.label, DeviceState()))
-    verdict = qa.judge_phantom(PhantomReading(**scan.values), *charts, apply_rules(policy, rules))
+    verdict = qa.assess_phantom_reading(
+        PhantomReading(**scan.values), *charts, apply_rules(policy, rules)
+    )
     return "; ".join(verdict.reasons) if verdict.status == "fail" else ""
 
 
@@ -143,7 +145,7 @@ def _judge_water(
     if same_day and chart.get("qa.status") == "warn" and chart.get("qa.alarms"):
         verdict = _judge_repeat(log, label, reading, policy)
     else:
-        verdict = qa.judge_phantom(reading, *qa.restore_qa_charts(chart), policy)
+        verdict = qa.assess_phantom_reading(reading, *qa.restore_qa_charts(chart), policy)
     place = _name_protocol_briefly(label, log.state.protocols)
     reasons = tuple(_insert_protocol_name(reason, place) for reason in verdict.reasons)
     # This protocol becomes the main one if it has a longer baseline, or if the main protocol has
@@ -168,7 +170,7 @@ def _judge_repeat(
     values = {f.name: entry.fact.data["values"][f"last.{f.name}"] for f in fields(PhantomReading)}
     first = PhantomReading(**{name: math.nan if v is None else v for name, v in values.items()})
     before = replay_facts(extract_facts(log.entries[: entry.n])).protocols[label]
-    return qa.judge_phantom(first, *qa.restore_qa_charts(before), policy, repeat)
+    return qa.assess_phantom_reading(first, *qa.restore_qa_charts(before), policy, repeat)
 
 
 def _judge_module(scan: PhantomScan, rules: Sequence[LimitRule]) -> dict[str, Any]:

@@ -36,9 +36,9 @@ def record_phantom(
             alarm. Without it an alarm gives a warning.
     """
     baseline, charts = qa.restore_qa_charts(log.state)
-    verdict = qa.judge_phantom(reading, baseline, charts, policy)
+    verdict = qa.assess_phantom_reading(reading, baseline, charts, policy)
     if verdict.alarms and scan_repeat is not None:
-        verdict = qa.judge_phantom(reading, baseline, charts, policy, scan_repeat())
+        verdict = qa.assess_phantom_reading(reading, baseline, charts, policy, scan_repeat())
     log.record("qa", t, source, {"values": qa.build_qa_values(reading, verdict, t, expected)})
     values = {"sync.last_qa": t}
     if expected is not None:

@@ -77,7 +77,7 @@ class QaVerdict:
     alarms: tuple[str, ...] = ()
 
 
-def judge_phantom(
+def assess_phantom_reading(
     reading: PhantomReading,
     baseline: PhantomBaseline,
     charts: ControlCharts,

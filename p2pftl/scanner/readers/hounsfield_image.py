@@ -11,7 +11,7 @@ import numpy.typing as npt
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
-from p2pftl.data.dicom.pixels import read_marked_hounsfield
+from p2pftl.data.dicom.pixels import read_hu_with_nan_padding
 from p2pftl.data.dicom.slice_file import parse_headers
 from p2pftl.scanner.readers.headers import AcquisitionParameters
 
@@ -49,7 +49,7 @@ def measure_frames(
             )
             raise DataError(codes.UNKNOWN_PHANTOM, problem, where=where)
         try:
-            hu = read_marked_hounsfield(header, data, where)
+            hu = read_hu_with_nan_padding(header, data, where)
             results.append(measure(hu, header.spacing[0], frame))
         except DataError as error:
             problems.append(error)

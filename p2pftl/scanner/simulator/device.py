@@ -52,7 +52,7 @@ from p2pftl.scanner.state.tube import (
     SECONDS_PER_DAY,
     Tube,
     TubeConstants,
-    draw_tube_lifetime,
+    sample_tube_lifetime,
     simulate_exposures,
 )
 from p2pftl.scanner.synthetic.hardware_condition import HardwareCondition
@@ -128,7 +128,7 @@ class SimulatedScanner:
         log = DeviceLog.create(name, installed, wear=wear)
         truth = ScannerGroundTruth(
             Tube(wear=config.wear),
-            draw_tube_lifetime(config.wear, make_generator(seed, "device", name, "tube", 1)),
+            sample_tube_lifetime(config.wear, make_generator(seed, "device", name, "tube", 1)),
             scanner,
             pattern=_draw_ring_pattern(seed, name),
         )
@@ -447,7 +447,7 @@ class SimulatedScanner:
         if kind in lifecycle.REBASELINING_SERVICES:
             self.recent_noise = ()
         generator = self._make_generator("tube", self.tube_count)
-        fails_at = draw_tube_lifetime(self.config.wear, generator)
+        fails_at = sample_tube_lifetime(self.config.wear, generator)
         self.truth = apply_service(self.truth, kind, fails_at)
         fixed = FAULTS_FIXED_BY_SERVICE.get(kind, frozenset())
         self.ongoing_faults = frozenset(

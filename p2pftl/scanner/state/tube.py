@@ -192,7 +192,7 @@ def compute_tube_damage(wear: TubeConstants, power: float, seconds: float, heat:
     )
 
 
-def draw_tube_lifetime(wear: TubeConstants, generator: np.random.Generator) -> float:
+def sample_tube_lifetime(wear: TubeConstants, generator: np.random.Generator) -> float:
     """Sample the lifetime of a new X-ray tube, in seconds of use at reference power."""
     return float(wear.eta_s * generator.exponential() ** (1 / wear.beta))
 

@@ -413,13 +413,16 @@ def resolve_path(path: Path, folder: Path | None) -> Path:
     return path
 
 
-def is_path_text(key: str, text: str) -> bool:
+def refers_to_file_or_folder(key: str, text: str) -> bool:
     """Return whether the value of a key names a file or folder."""
     return key in PATH_KEYS or text.endswith(".safetensors")
 
 
 def _resolve_value(name: str, value: object, folder: Path | None) -> object:
-    if not (isinstance(value, Path) or (isinstance(value, str) and is_path_text(name, value))):
+    if not (
+        isinstance(value, Path)
+        or (isinstance(value, str) and refers_to_file_or_folder(name, value))
+    ):
         return value
     path = resolve_path(Path(value), folder)
     try:

@@ -211,10 +211,10 @@ class SecureCloud(Cloud):
             )
         wire.read_array(body, "<u8", len(pending.total))
 
-    def take_message(self, t: float, update: ReceivedUpdate) -> None:
+    def receive_upload(self, t: float, update: ReceivedUpdate) -> None:
         pending = self.pending
         if update.header.kind != MASKED:
-            super().take_message(t, update)
+            super().receive_upload(t, update)
             return
         assert pending is not None
         words = self._wire.read_roster(update.payload.raw)[1].view("<u8")

@@ -1,6 +1,6 @@
 """Signatures of messages (Ed25519, RFC 8032).
 
-signature of a message: round u64 | Ed25519 signature | witnesses (see `pack_proofs`)
+signature of a message: round u64 | Ed25519 signature | witnesses (see `pack_round_proofs`)
 
 The signature covers the run's nonce, the round, and a hash of the header and the witnesses. The
 header states the sender, receiver, kind, round and incarnation, and the hash of the payload.
@@ -23,8 +23,8 @@ from p2pftl.twin.transport.messages import Message, MessageHeader, pack_message_
 from p2pftl.twin.transport.round_proofs import (
     RoundProof,
     RoundProofs,
-    pack_proofs,
-    unpack_proofs,
+    pack_round_proofs,
+    unpack_round_proofs,
 )
 
 _SIGNATURE = struct.Struct(f">Q{SIGNATURE_BYTES}s")
@@ -49,11 +49,13 @@ class MessageSigner:
 
     def sign(self, header: MessageHeader, payload: npt.NDArray[np.uint8]) -> Message:
         """Sign a message with this participant's key, even if the header names another sender."""
-        witnesses = pack_proofs(self.proofs.find_witnesses(self.keys.name))
+        witnesses = pack_round_proofs(self.proofs.find_witnesses(self.keys.name))
         round = max(header.round, 0)  # a simulated attacker may write anything
-        return self.sign_head(pack_message_header(header, payload), payload, round, witnesses)
+        return self.sign_packed_header(
+            pack_message_header(header, payload), payload, round, witnesses
+        )
 
-    def sign_head(
+    def sign_packed_header(
         self, head: bytes, payload: npt.NDArray[np.uint8], round: int, witnesses: bytes
     ) -> Message:
         """Sign an already serialised header, and return the complete message.
@@ -91,7 +93,9 @@ class MessageSigner:
         Raises:
             MessageError: E423 if a proof is forged or malformed
         """
-        for proof in unpack_proofs(message.signature[_SIGNATURE.size :], self.proofs.witnesses):
+        for proof in unpack_round_proofs(
+            message.signature[_SIGNATURE.size :], self.proofs.witnesses
+        ):
             # The sender may know a member that this site has not confirmed yet.
             is_unconfirmed = proof.signer in self.twins and not self.keys.knows(proof.signer)
             if is_unconfirmed or not self.proofs.is_new(proof):

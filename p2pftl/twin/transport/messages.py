@@ -114,7 +114,7 @@ class MessageHeader:
         last_merged: last round in which the sender merged an update from the receiver, or -1. In a
             cloud reply, the lower median of the twins' current rounds.
         sent_at: seconds on the sender's clock
-        reply_to: in a cloud reply, the message number of the upload (see `number_message`).
+        reply_to: in a cloud reply, the message number of the upload (see `make_message_number`).
             Otherwise -1.
         device_status: status of the sender's scanner. A sender that withholds its update sends no
             ranges, no payload and quality 0, so that no twin waits for it. An upload of this form

@@ -60,14 +60,14 @@ class RoundProof:
         return cls(packed[_PROOF.size :].decode(errors="replace"), *_PROOF.unpack_from(packed))
 
 
-def pack_proofs(proofs: Iterable[RoundProof]) -> bytes:
+def pack_round_proofs(proofs: Iterable[RoundProof]) -> bytes:
     """Serialise several signed round numbers, each prefixed with its length."""
     parts = (proof.to_bytes() for proof in proofs)
     return b"".join(len(part).to_bytes(_LENGTH_BYTES, "big") + part for part in parts)
 
 
-def unpack_proofs(packed: bytes, max_proofs: int) -> list[RoundProof]:
-    """Deserialise the output of `pack_proofs` without verifying the signatures.
+def unpack_round_proofs(packed: bytes, max_proofs: int) -> list[RoundProof]:
+    """Deserialise the output of `pack_round_proofs` without verifying the signatures.
 
     Raises:
         MessageError: E423 if the proofs are malformed or there are more than `max_proofs`

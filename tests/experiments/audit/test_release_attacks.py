@@ -131,11 +131,15 @@ def test_audit_reports_exposure_without_dp_violation_at_huge_epsilon(
 def test_audit_detects_dp_violation_from_faulty_noise_or_clipping(
     fault: str, private_run: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    clip = private_statistics.sum_clipped
+    clip = private_statistics.sum_clipped_statistics
     module, name, faulty = {
         "no noise": (private_statistics, "add_noise", lambda values, *_: values),
         "small share": (release_attacks, "compute_noise_share", lambda *_: 0.01),
-        "no clipping": (private_statistics, "sum_clipped", lambda *given: 6 * clip(*given)),
+        "no clipping": (
+            private_statistics,
+            "sum_clipped_statistics",
+            lambda *given: 6 * clip(*given),
+        ),
     }[fault]
     monkeypatch.setattr(module, name, faulty)
     monkeypatch.setattr(release_attacks, "TRIALS", 1000)

@@ -9,9 +9,13 @@ import numpy as np
 import pytest
 
 from p2pftl.experiments.audit import release_attacks
-from p2pftl.experiments.audit.candidates import Candidates
-from p2pftl.experiments.audit.release_attacks import Part, View, attack_by_leverage
-from p2pftl.experiments.audit.senders import read_senders
+from p2pftl.experiments.audit.candidates import CandidatePatients
+from p2pftl.experiments.audit.release_attacks import (
+    ObservedStatistics,
+    TwinContribution,
+    attack_by_leverage,
+)
+from p2pftl.experiments.audit.senders import load_audited_twins
 from p2pftl.experiments.runner.restored_plan import restore_plan
 from p2pftl.learning.privacy.settings import group_privacy_units
 from p2pftl.learning.tasks.learner import Learner
@@ -44,11 +48,13 @@ def test_audit_detects_membership_leak_in_noise_free_study_level_statistics(
 
 def test_leverage_attack_score_is_independent_of_membership_label(exact_run: Path) -> None:
     """Else the attack would tell key slices from other slices, with or without a leak."""
-    ((_, sender),) = read_senders(restore_plan(exact_run), ["ct-01"])
-    rows = sender.with_new_ledger().select_batch(sender.is_training)
+    ((_, sender),) = load_audited_twins(restore_plan(exact_run), ["ct-01"])
+    rows = sender.with_new_ledger().select_images_to_release(sender.is_training)
     assert rows.sum() < sender.is_training.sum()
     patients = sender.list_patients(rows)
-    view = View(sender.release(rows, 1.0), [Part(sender, rows, patients, patients)])
+    view = ObservedStatistics(
+        sender.release(rows, 1.0), [TwinContribution(sender, rows, patients, patients)]
+    )
     ((scores, is_member),) = attack_by_leverage([view])
     assert scores[is_member] == pytest.approx(scores[~is_member])
 
@@ -63,7 +69,7 @@ def test_audit_uses_one_pooled_loss_for_all_slices_of_study(
     assert isinstance(task, Learner)
     patients = group_privacy_units(samples, "patient")
     labels = np.array([samples[rows[0]].label for rows in patients])
-    candidates = Candidates(task, patients, np.ones(len(patients), np.bool_), labels, None)
+    candidates = CandidatePatients(task, patients, np.ones(len(patients), np.bool_), labels, None)
     losses = candidates.compute_losses(task.initial_parameters(), 0)
     # 5 % of at most 28 slices is one key slice
     assert {len(set(losses[list(rows)])) for rows in patients} == {1}

@@ -9,7 +9,7 @@ import pytest
 
 from p2pftl.core.errors import UsageError
 from p2pftl.experiments.comparison.bounds import (
-    add_bounds,
+    add_reference_variants,
     apply_seed,
     match_training_budget,
 )
@@ -45,11 +45,11 @@ FILE = Path("eight.yaml")  # only its folder matters
 
 
 def make_local_bound(scenario: Scenario) -> Scenario:
-    return add_bounds([Variant("method", scenario)], FILE)[1].scenario
+    return add_reference_variants([Variant("method", scenario)], FILE)[1].scenario
 
 
 def make_pooled_bound(scenario: Scenario) -> Scenario:
-    return add_bounds([Variant("method", scenario)], FILE)[2].scenario
+    return add_reference_variants([Variant("method", scenario)], FILE)[2].scenario
 
 
 @pytest.fixture
@@ -156,27 +156,27 @@ def test_baseline_scenarios_round_trip_through_yaml(
 def test_local_and_pooled_baselines_are_added_once_and_their_names_are_reserved(
     eight: Path, method: Scenario
 ) -> None:
-    rows = add_bounds([Variant("hybrid", method)], FILE)
+    rows = add_reference_variants([Variant("hybrid", method)], FILE)
     assert [(row.name, row.bound, row.match_budget) for row in rows] == [
         ("hybrid", "", False),
         ("local", "lower", False),
         ("pooled", "upper", True),
     ]
     own = Variant("local", make_local_bound(method))
-    assert [row.name for row in add_bounds([Variant("hybrid", method), own], FILE)] == [
+    assert [row.name for row in add_reference_variants([Variant("hybrid", method), own], FILE)] == [
         "hybrid",
         "local",
         "pooled",
     ]
     for name in ("local", "pooled"):
         with pytest.raises(UsageError, match="E617"):
-            add_bounds([Variant("hybrid", method), Variant(name, method)], FILE)
+            add_reference_variants([Variant("hybrid", method), Variant(name, method)], FILE)
 
 
 def test_fairness_check_rejects_local_baseline_with_different_round_count(
     eight: Path, method: Scenario, tmp_path: Path
 ) -> None:
-    rows = add_bounds(
+    rows = add_reference_variants(
         [
             Variant("hybrid", method),
             Variant("local", replace(make_local_bound(method), rounds=9)),

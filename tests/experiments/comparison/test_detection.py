@@ -18,7 +18,7 @@ from p2pftl.experiments.comparison.analysis.run_results import (
 )
 from p2pftl.experiments.comparison.analysis.table import ComparisonResults
 from p2pftl.experiments.comparison.analysis.targets import parse_target
-from p2pftl.experiments.comparison.bounds import add_bounds, apply_seed
+from p2pftl.experiments.comparison.bounds import add_reference_variants, apply_seed
 from p2pftl.experiments.comparison.compare import ComparisonOptions
 from p2pftl.experiments.comparison.fairness_checks import check_fairness, get_fairness_conditions
 from p2pftl.experiments.comparison.output.html_report import ComparisonInfo, render_comparison_page
@@ -181,7 +181,7 @@ def test_fairness_check_reports_different_detector_stages_and_width(
 
 
 def test_detection_baselines_use_same_training_and_test_data(file: Path) -> None:
-    rows = add_bounds(load_variants(file, ()), file)
+    rows = add_reference_variants(load_variants(file, ()), file)
     assert [row.name for row in rows][-2:] == ["local", "pooled"]
     plans = {
         row.name: compile_plan(apply_seed(row, 1))

@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 
 from p2pftl.cli.main import app
 from p2pftl.core.errors import UsageError
-from p2pftl.experiments.comparison.bounds import add_bounds, apply_seed
+from p2pftl.experiments.comparison.bounds import add_reference_variants, apply_seed
 from p2pftl.experiments.comparison.fairness_checks import (
     describe_differences,
     get_fairness_conditions,
@@ -87,7 +87,7 @@ def test_pretraining_run_with_initial_weights_file_is_recognized_as_finished(
 def test_local_and_pooled_baselines_add_no_extra_pretraining_run(
     file: Path, tmp_path: Path
 ) -> None:
-    rows = add_bounds(load_variants(file, ())[:1], file)
+    rows = add_reference_variants(load_variants(file, ())[:1], file)
     assert len(list_source_runs(build_run_specs(rows, [4], tmp_path / "out", apply_seed))) == 1
 
 

@@ -19,12 +19,17 @@ from p2pftl.cli.main import app
 from p2pftl.core.errors import P2pftlError
 from p2pftl.experiments.inference.card_checks import check_card, check_card_for_task
 from p2pftl.experiments.inference.prediction import MAX_EXAMPLES, predict_files
-from p2pftl.experiments.inference.series import KEY_SLICES, OUTPUTS, UNFAMILIAR, join_rows
+from p2pftl.experiments.inference.series import (
+    KEY_SLICES,
+    OUTPUTS,
+    UNFAMILIAR,
+    pool_predictions_by_group,
+)
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.experiments.runner.run_folder import RunFolder
 from p2pftl.learning.tasks.out_of_distribution import (
     compute_histogram,
-    fit_reference,
+    fit_ood_reference,
     measure_distances,
 )
 from tests.support.data.hospital import write_studies
@@ -41,7 +46,7 @@ def run(pictures: Path, tmp_path_factory: pytest.TempPathFactory) -> p2pftl.Run:
 def test_ood_threshold_generalizes_to_new_patients_despite_correlated_images() -> None:
     generator, patients = np.random.default_rng(0), np.repeat(np.arange(12), 20)
     embeddings = generator.normal(size=(12, 50))[patients] + generator.normal(0, 0.01, (240, 50))
-    reference = fit_reference(embeddings, patients)
+    reference = fit_ood_reference(embeddings, patients)
     assert reference is not None
     new = generator.normal(size=(500, 50))
     assert (measure_distances(reference, new) > reference["limit"]).mean() < 0.05
@@ -50,10 +55,10 @@ def test_ood_threshold_generalizes_to_new_patients_despite_correlated_images() -
 
 def test_ood_reference_mean_weights_patients_equally() -> None:
     patients = np.array([0] * 91 + [*range(1, 10)])
-    reference = fit_reference(patients[:, None] ** 2.0, patients)
+    reference = fit_ood_reference(patients[:, None] ** 2.0, patients)
     assert reference is not None
     assert reference["mean"] == [28.5]
-    assert fit_reference(np.ones((100, 3)), patients) is None
+    assert fit_ood_reference(np.ones((100, 3)), patients) is None
 
 
 def test_volume_histogram_applies_window_and_excludes_surrounding_air() -> None:
@@ -137,10 +142,15 @@ def test_series_prediction_pools_top_slices_and_takes_majority_ood_flag(run: p2p
     ]
     columns = ("images", "prediction", "p(lesion)", UNFAMILIAR)
     # Nothing says which of the classes is a finding, so the mean of the logits counts.
-    assert join_rows(model, rows, "series")[0]["p(lesion)"] == pytest.approx(0.6135, abs=1e-4)
+    assert pool_predictions_by_group(model, rows, "series")[0]["p(lesion)"] == pytest.approx(
+        0.6135, abs=1e-4
+    )
     pooling = {"unit": "image", "share": 0.05, "negative": 0, "offsets": []}
     model = replace(model, card={**model.card, "pooling": pooling})
-    found = [*join_rows(model, rows, "series"), *join_rows(model, rows, "study")]
+    found = [
+        *pool_predictions_by_group(model, rows, "series"),
+        *pool_predictions_by_group(model, rows, "study"),
+    ]
     assert [[row[key] for key in columns] for row in found] == [
         [3, "lesion", pytest.approx(0.9), True],
         [1, "clear", pytest.approx(0.1), False],

@@ -15,7 +15,7 @@ import p2pftl
 from p2pftl.data.boxes import find_bounding_slices, project_boxes
 from p2pftl.data.dicom.derived_object import ObjectLabel
 from p2pftl.data.sources.boxes import DicomBoxes
-from p2pftl.experiments.inference.cases import BoxPage, write_run_cases
+from p2pftl.experiments.inference.cases import BoxPage, write_example_predictions
 from p2pftl.experiments.inference.prediction import predict_files
 from p2pftl.experiments.inference.trained_model import TrainedModel, load_model
 from p2pftl.live.pacs.answers import compose
@@ -79,10 +79,10 @@ def test_dicom_structured_report_has_roi_per_detection_and_quarantine_label(
 ) -> None:
     monkeypatch.setattr(compose, "load_serving", lambda *_: model)
     save_series(series := scan_spheres(1, spheres), tmp_path)
-    order = compose.AnswerRequest(
+    order = compose.PacsResultRequest(
         "ct-01", model.path, tmp_path, ObjectLabel(model="a"), quarantine="Yes."
     )
-    report = highdicom.sr.srread(BytesIO(compose.compose_answer(order).content))
+    report = highdicom.sr.srread(BytesIO(compose.create_pacs_result(order).content))
     assert "QUARANTINE" in report.SeriesDescription
     assert read_regions(report, series) == pytest.approx(np.array(spheres), abs=PIXEL_MM)
     assert len(report.get_evidence()) == len(series)
@@ -100,7 +100,7 @@ def test_detection_report_distinguishes_hits_misses_and_false_positives(
 
 
 def test_detection_case_report_draws_all_test_lesions(detector: p2pftl.Run) -> None:
-    page = write_run_cases(detector.path, pytest.fail).read_text()
+    page = write_example_predictions(detector.path, pytest.fail).read_text()
     drawn = page.count('class="hit"') + page.count('class="miss"')
     assert drawn >= detector.summary["evaluation"]["detector"]["all"]["findings"] > 0
 

@@ -257,7 +257,7 @@ def test_interrupt_handler_defers_signal_until_interruptible_section() -> None:
 
 def test_interrupt_handler_protects_save_only_if_started_before_signal() -> None:
     def save() -> None:
-        with interrupts.save_first(), interrupts.allow_interrupts():
+        with interrupts.defer_stop_for_checkpoint(), interrupts.allow_interrupts():
             reached.append("saved")
             os.kill(os.getpid(), signal.SIGTERM)
             reached.append("still saved")

@@ -86,7 +86,7 @@ def test_parameters_and_gradients_share_memory_with_flat_vectors(
     model.set_trainable(model.layout.names)
     model.grad.zero_()
     model(torch.rand(2, 1, 64, 64)).square().sum().backward()  # type: ignore[no-untyped-call]
-    inside = model.named_views(model.grad)
+    inside = model.split_into_tensors(model.grad)
     for name, (start, _) in zip(model.layout.names, model.layout.spans, strict=True):
         if name in model.parameters:
             gradient = model.parameters[name].grad

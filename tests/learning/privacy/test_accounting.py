@@ -8,7 +8,7 @@ import sys
 import numpy as np
 import pytest
 
-from p2pftl.learning.privacy.accounting import RENYI_ORDERS, compute_epsilon, find_noise
+from p2pftl.learning.privacy.accounting import RENYI_ORDERS, compute_epsilon, find_noise_multiplier
 
 SETTINGS = (
     (0.6, 100, 1e-5), (0.8, 1000, 1e-6), (1, 1, 1e-5), (1, 200, 1e-5), (1.1, 10000, 1e-5),
@@ -76,8 +76,8 @@ assert not logging.getLogger().handlers
 
 
 def test_find_noise_returns_smallest_multiplier_meeting_target_epsilon() -> None:
-    noise = find_noise(0.05, 8.0, 400, 1e-5)
+    noise = find_noise_multiplier(0.05, 8.0, 400, 1e-5)
     assert noise is not None
     spent, with_less = (compute_epsilon(0.05, each, 400, 1e-5) for each in (noise, noise / 1.002))
     assert spent <= 8 < with_less
-    assert find_noise(1.0, 1e-4, 400, 1e-5) is None
+    assert find_noise_multiplier(1.0, 1e-4, 400, 1e-5) is None

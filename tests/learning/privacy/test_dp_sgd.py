@@ -14,7 +14,7 @@ from p2pftl.core.params import gather_ranges
 from p2pftl.data.cohort import Cohort
 from p2pftl.learning.config import ModelSpec, TrainingConfig
 from p2pftl.learning.networks.build import build_model
-from p2pftl.learning.privacy.dp_sgd import NoiseSource, PrivateTraining, UnitGradients
+from p2pftl.learning.privacy.dp_sgd import NoiseSource, PrivacyUnitGradients, PrivateTraining
 from p2pftl.learning.privacy.settings import GaussianMechanism, Privacy
 from p2pftl.learning.tasks.classification.policy import Classification
 from p2pftl.learning.tasks.network_objective import NetworkObjective
@@ -104,7 +104,9 @@ def test_dp_noise_is_reproducible_only_when_seeded() -> None:
 
 def test_dp_sgd_uses_poisson_sampling_of_patients(monkeypatch: pytest.MonkeyPatch) -> None:
     sizes: list[int] = []
-    monkeypatch.setattr(UnitGradients, "iterate", lambda _, units: sizes.append(len(units)) or ())
+    monkeypatch.setattr(
+        PrivacyUnitGradients, "iterate", lambda _, units: sizes.append(len(units)) or ()
+    )
     train_locally(training_config=replace(ONE_STEP, steps=600), transfer=Head(), rate=0.25)
     assert np.mean(sizes) == pytest.approx(4 * 0.25, abs=0.1)
     assert np.var(sizes) == pytest.approx(4 * 0.25 * 0.75, abs=0.15)
@@ -119,7 +121,9 @@ def test_per_patient_gradients_from_vmap_match_loop(units: Any) -> None:
     objective.begin_phase(phase, 0)
     objective.begin_epoch(0)
     for uses_vmap in (True, False):
-        gradients = UnitGradients(MODEL, objective, dict(MODEL.parameters), 12, NoiseSource(KEY))
+        gradients = PrivacyUnitGradients(
+            MODEL, objective, dict(MODEL.parameters), 12, NoiseSource(KEY)
+        )
         gradients.uses_vmap = uses_vmap
         found.append(torch.cat([stack for stack, _ in gradients.iterate(units)]))
         assert gradients.uses_vmap == uses_vmap

@@ -23,7 +23,9 @@ def publish(ledger: SimulatedLedger, patients: Iterable[int], least: int = LEAST
     """Return the patients in a version. Each has one image; those with odd numbers are ill."""
     numbers = np.array([*patients])
     cohort = Cohort(EMBEDDINGS[numbers], numbers % 2, "grey", patients=numbers)
-    return numbers[ledger.select_exact(cohort, np.ones(len(cohort), bool), least)].tolist()
+    return numbers[
+        ledger.select_for_exact_release(cohort, np.ones(len(cohort), bool), least)
+    ].tolist()
 
 
 def attack(before: list[int], after: list[int], target: int) -> float:

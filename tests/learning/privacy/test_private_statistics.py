@@ -60,8 +60,8 @@ def test_clipped_class_statistics_have_per_patient_sensitivity_of_one(
     labels = generator.integers(classes, size=images + 5)
     patients = np.minimum(np.arange(images + 5), 5)
     units = private.project_to_sphere(embeddings, IDENTITY)
-    whole = private.sum_clipped(units, labels, patients, classes)
-    without = private.sum_clipped(units[:5], labels[:5], patients[:5], classes)
+    whole = private.sum_clipped_statistics(units, labels, patients, classes)
+    without = private.sum_clipped_statistics(units[:5], labels[:5], patients[:5], classes)
     distance = np.linalg.norm(whole - without)
     assert distance <= 1 + 1e-9
     assert scale != 1 or distance > 0.7  # the budget is used
@@ -72,9 +72,12 @@ def test_membership_attack_on_dp_statistics_matches_theoretical_auc() -> None:
     generator, noise = np.random.default_rng(0), calibrate_noise(3, 1e-5)
     assert noise is not None
     units = private.project_to_sphere(generator.normal(size=(3, WIDTH)), IDENTITY)
-    patient = private.sum_clipped(units, np.array([1, 1, 0]), np.zeros(3, np.int64), 2)
+    patient = private.sum_clipped_statistics(units, np.array([1, 1, 0]), np.zeros(3, np.int64), 2)
     is_member = np.arange(8000) % 2
-    scores = [private.make_release(m * patient, noise, generator)[:-1] @ patient for m in is_member]
+    scores = [
+        private.make_noisy_statistics(m * patient, noise, generator)[:-1] @ patient
+        for m in is_member
+    ]
     assert 0.66 < roc_auc_score(is_member, scores) <= 0.72
 
 
@@ -85,8 +88,10 @@ def test_linear_head_from_dp_statistics_reaches_near_optimal_accuracy(classes: i
     embeddings = 5 + centres[labels] + generator.normal(size=(2000, WIDTH))
     projection = fit_projection(5 + generator.normal(size=(500, WIDTH)))
     units = private.project_to_sphere(embeddings, projection)
-    clipped = private.sum_clipped(units, labels, np.arange(2000), classes)
-    head = private.fit_shared_head(private.make_release(clipped, 1.4, generator), classes, WIDTH)
+    clipped = private.sum_clipped_statistics(units, labels, np.arange(2000), classes)
+    head = private.fit_shared_head(
+        private.make_noisy_statistics(clipped, 1.4, generator), classes, WIDTH
+    )
     weight, bias = private.unproject_head(head, projection, embeddings)
     best = np.linalg.norm(embeddings[:, None] - 5 - centres, axis=2).argmin(1)
     accuracy = ((embeddings @ weight.T + bias).argmax(1) == labels).mean()

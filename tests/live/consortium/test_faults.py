@@ -32,8 +32,8 @@ def sites(tmp_path: Path) -> Sites:
 
 def swap(caller: StatusBoard, server: StatusBoard) -> None:
     request, reply = caller.make_swap(1), server.make_swap(1)
-    server.take_swap(request)
-    caller.take_swap(reply)
+    server.merge_status_exchange(request)
+    caller.merge_status_exchange(reply)
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -45,9 +45,9 @@ def test_duplicate_site_instance_stops_and_peers_detect_duplication(
         if not board.is_copy:
             swap(board, relay)
     (survivor,) = (board for board in copies if not board.is_copy)
-    assert survivor.has_run_twice("b")
-    assert relay.has_run_twice("b")
-    assert not relay.has_run_twice("a")
+    assert survivor.has_duplicate_node("b")
+    assert relay.has_duplicate_node("b")
+    assert not relay.has_duplicate_node("a")
 
 
 def test_exactly_one_duplicate_site_instance_survives_simultaneous_detection(sites: Sites) -> None:
@@ -73,10 +73,10 @@ def test_replayed_old_statuses_do_not_trigger_duplicate_site_detection(sites: Si
             swap(board, relay)
             kept.append(relay.make_swap(1))
     for old in (*kept, *reversed(kept)):
-        board.take_swap(old)
+        board.merge_status_exchange(old)
         swap(board, relay)
     assert not board.is_copy
-    assert not relay.has_run_twice("b")
+    assert not relay.has_duplicate_node("b")
 
 
 @pytest.mark.slow

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from p2pftl.core import codes
-from p2pftl.live.membership.consent import find_current_file
+from p2pftl.live.membership.consent import find_current_federation_file
 from p2pftl.live.membership.federation_file import Terms, read_federation
 from p2pftl.live.membership.proposals import ProposalStore
 from p2pftl.live.membership.records import format_fingerprint
@@ -49,7 +49,7 @@ def carry(sites_folder: Path) -> None:
 def find_running(sites_folder: Path) -> Terms:
     """Return the terms that `p2pftl run lung.federation` runs at south."""
     file = read_federation(sites_folder / "lung.federation")
-    return find_current_file(get_site(sites_folder, "south"), file).terms
+    return find_current_federation_file(get_site(sites_folder, "south"), file).terms
 
 
 @asynccontextmanager

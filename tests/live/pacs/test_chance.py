@@ -14,7 +14,7 @@ from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.experiments.inference import chance
 from p2pftl.experiments.inference.prediction import predict_files
 from p2pftl.experiments.inference.trained_model import load_model
-from p2pftl.live.pacs.models import get_serving, pin_model, roll_back_model
+from p2pftl.live.pacs.models import get_serving_model, pin_model, roll_back_model
 from tests.support.live.answering import (
     TWIN,
     LoggedStore,
@@ -47,30 +47,45 @@ def test_chance_level_check_gives_expected_verdict_for_class_predictions(
     truth: str, named: str, verdict: str
 ) -> None:
     columns = (np.array([*text], np.int64) for text in (truth, named))
-    assert chance.judge_classes(*columns, np.arange(len(truth))).verdict == verdict
+    assert chance.compare_classifier_to_chance(*columns, np.arange(len(truth))).verdict == verdict
 
 
 def test_chance_level_check_is_inconclusive_for_many_studies_of_few_patients() -> None:
     patients = np.repeat(np.arange(4), 50)
     values = (patients % 2).astype(np.float64)
     for numbers, verdict in ((patients, "unproven"), (np.arange(200), "better")):
-        assert chance.judge_classes(patients % 2, patients % 2, numbers).verdict == verdict
-        assert chance.judge_labels(values[:, None], values[:, None], numbers).verdict == verdict
-        assert chance.judge_estimates(values, values, numbers).verdict == verdict
+        assert (
+            chance.compare_classifier_to_chance(patients % 2, patients % 2, numbers).verdict
+            == verdict
+        )
+        assert (
+            chance.compare_multilabel_to_chance(values[:, None], values[:, None], numbers).verdict
+            == verdict
+        )
+        assert chance.compare_regression_to_chance(values, values, numbers).verdict == verdict
 
 
 def test_chance_level_check_passes_at_most_5_percent_of_random_classifiers() -> None:
     rng, patients = np.random.default_rng(0), np.arange(120)
     trials = rng.integers(3, size=(300, 2, 120))
-    assert sum(chance.judge_classes(*one, patients).verdict == "better" for one in trials) <= 15
+    assert (
+        sum(
+            chance.compare_classifier_to_chance(*one, patients).verdict == "better"
+            for one in trials
+        )
+        <= 15
+    )
 
 
 def test_constant_or_biased_predictions_are_rated_chance_level() -> None:
     values, patients = np.arange(12.0), np.arange(12)
     for estimates in (np.full(12, 5.5), values + 10):
-        assert chance.judge_estimates(values, estimates, patients).verdict == "chance"
+        assert chance.compare_regression_to_chance(values, estimates, patients).verdict == "chance"
     labels = np.column_stack([values % 2, np.full(12, np.nan)])
-    assert chance.judge_labels(labels, np.full((12, 2), 0.3), patients).verdict == "chance"
+    assert (
+        chance.compare_multilabel_to_chance(labels, np.full((12, 2), 0.3), patients).verdict
+        == "chance"
+    )
 
 
 @pytest.mark.parametrize(("dice", "verdict"), [(0.0, "chance"), (0.4, "chance"), (0.6, "better")])
@@ -80,7 +95,9 @@ def test_segmentation_must_beat_whole_body_mask_to_be_rated_above_chance(
     hu, mask = np.full((1, 1, 40), -1000, np.int16), np.zeros((1, 1, 40), np.uint8)
     hu[..., :4], mask[..., 0] = 0, 1  # the body has a Dice of 0.4
     cohort = VolumeCohort([hu] * 6, [mask] * 6, np.ones((6, 1), bool), (1, 1, 1), (0, 1), ("a",))
-    assert chance.judge_masks({"a": [dice] * 6}, cohort, np.arange(6)).verdict == verdict
+    assert (
+        chance.compare_masks_to_chance({"a": [dice] * 6}, cohort, np.arange(6)).verdict == verdict
+    )
 
 
 @pytest.fixture
@@ -126,7 +143,7 @@ def test_pinned_model_stops_serving_when_validation_shows_chance_level(
     assert len(answer_all(logged_store)) == 1
     logged_store.offer(always if is_offered_again else perfect)
     assert any("stops answering" in line for line in logged_store.lines)
-    assert get_serving(logged_store.store, TWIN) == (
+    assert get_serving_model(logged_store.store, TWIN) == (
         "" if is_offered_again else perfect.hash,
         False,
     )

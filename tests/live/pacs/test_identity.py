@@ -175,7 +175,7 @@ def test_pending_patient_id_correction_blocks_sending_of_prediction(bench: Bench
     bench.work()
     answer(bench)
     bench.receive(make_series(PatientID="RIGHT")[:1])
-    link = PacsLink.for_answers(PacsSettings(("PACS",), answers=ANSWERS))
+    link = PacsLink.for_result_destination(PacsSettings(("PACS",), answers=ANSWERS))
     link.associate = lambda: pytest.fail("it sends")  # type: ignore[method-assign]
     Outbox(bench.store, link, 100, lambda *_: None, threading.Event()).work(1)
 

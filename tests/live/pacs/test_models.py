@@ -22,7 +22,13 @@ from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.learning.networks.model_file import encode_card, hash_tensors, name_backbone_file
 from p2pftl.live.membership.site import create_site
 from p2pftl.live.pacs.model_files import locate_model, require_card
-from p2pftl.live.pacs.models import KEPT_MODELS, get_serving, is_kept, pin_model, roll_back_model
+from p2pftl.live.pacs.models import (
+    KEPT_MODELS,
+    get_serving_model,
+    is_model_stored,
+    pin_model,
+    roll_back_model,
+)
 from tests.support.experiments.trained_models import train
 from tests.support.live.answering import (
     TWIN,
@@ -68,7 +74,7 @@ def test_new_model_is_deployed_only_if_no_worse_than_current_model(
     ]
     assert all(part in logged_store.lines[2] for part in ("0.25", "0.75", "4 validation patients"))
     assert not logged_store.offer(hardly.change(tmp_path, caveats=["the same model"]))
-    assert (get_serving(logged_store.store, TWIN), len(logged_store.lines)) == (
+    assert (get_serving_model(logged_store.store, TWIN), len(logged_store.lines)) == (
         (hardly.hash, False),
         4,
     )
@@ -116,7 +122,10 @@ def test_model_is_not_deployed_without_usable_validation_score(
     for scale in (1e30, 2e30) if case == "not a number" else (0.9, 1.1):
         last = model.change(tmp_path, scale)
         assert not logged_store.offer(replace(last, samples=samples))
-    assert (get_serving(logged_store.store, TWIN), len(logged_store.lines)) == (("", False), 1)
+    assert (get_serving_model(logged_store.store, TWIN), len(logged_store.lines)) == (
+        ("", False),
+        1,
+    )
     logged_store.offer(last)  # the same model, with more patients
     assert (get_scores(logged_store, last)[0] is None) == (case == "not a number")
 
@@ -201,7 +210,9 @@ def test_model_cleanup_keeps_recent_pinned_and_rollback_models(
     pin_model(logged_store.store, TWIN)
     assert not any([*map(logged_store.offer, models[2:])])
     assert get_scores(logged_store, models[-1]) == (0.75, 0.75, False)
-    kept = [k for k, model in enumerate(models) if is_kept(logged_store.store, TWIN, model.hash)]
+    kept = [
+        k for k, model in enumerate(models) if is_model_stored(logged_store.store, TWIN, model.hash)
+    ]
     assert kept == [0, 1, *range(7 - KEPT_MODELS, 7)]
     with pytest.raises(UsageError, match=codes.INVALID_OPTIONS):
         pin_model(logged_store.store, TWIN, models[2].hash)
@@ -221,7 +232,7 @@ def test_site_commands_pin_unpin_and_roll_back_deployed_model(
     def command(*words: str) -> tuple[int, str, bool]:
         result = CliRunner().invoke(app, ["site", *words, "--site", str(tmp_path / "site")])
         logged_store.lines[:] = result.output.splitlines()
-        return result.exit_code, *get_serving(logged_store.store, TWIN)
+        return result.exit_code, *get_serving_model(logged_store.store, TWIN)
 
     a, b, c, d = (with_threshold(trained("classifier"), tmp_path, 1 - k / 1e6) for k in range(4))
     with closing(logged_store.store):

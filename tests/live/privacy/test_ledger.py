@@ -19,7 +19,7 @@ from p2pftl.data.cohort import Cohort
 from p2pftl.data.patients import make_identity
 from p2pftl.live.membership.site import Site, SiteLimits, create_site, open_site
 from p2pftl.live.privacy.budget import describe_budget
-from p2pftl.live.privacy.ledger_file import make_copy_folder
+from p2pftl.live.privacy.ledger_file import make_ledger_backup_folder
 from p2pftl.live.privacy.twin_ledger import Release, TrainingPatients, TwinLedger
 
 LEDGER = "privacy/ledger.sqlite"
@@ -136,7 +136,7 @@ def test_missing_or_corrupt_privacy_ledger_is_detected(
     site: Site, damage: str, has_copy: bool
 ) -> None:
     release(site, "one", make_cohort(range(4)))
-    file, copy = site.folder / LEDGER, make_copy_folder(site) / "ledger.sqlite"
+    file, copy = site.folder / LEDGER, make_ledger_backup_folder(site) / "ledger.sqlite"
     content = file.read_bytes()
     if damage == "other site":
         release(other := make_site(site.folder.with_name("other")), "one", make_cohort([9]))
@@ -204,7 +204,7 @@ def test_site_with_legacy_privacy_accounts_is_refused(site: Site) -> None:
 
 def test_patient_anonymity_groups_persist_across_federations_twins_and_renames(site: Site) -> None:
     def publish(ledger: TwinLedger, cohort: Cohort, least: int = 10) -> int:
-        return int(ledger.select_exact(cohort, np.ones(len(cohort), bool), least).sum())
+        return int(ledger.select_for_exact_release(cohort, np.ones(len(cohort), bool), least).sum())
 
     assert publish(open_ledger(site, "one"), make_cohort(range(40)), least=1) == 40
     ledger = open_ledger(site, "two", "b")

@@ -23,7 +23,7 @@ from p2pftl.core.errors import DataError
 from p2pftl.data.cohort import Catalogue, Cohort, Sample
 from p2pftl.data.holdout.site import list_site_samples, split_site_independently
 from p2pftl.data.patients import make_identity
-from p2pftl.learning.lda.private_statistics import sum_clipped
+from p2pftl.learning.lda.private_statistics import sum_clipped_statistics
 from p2pftl.live.membership.site import create_site
 from p2pftl.live.pacs.training_data import LabelledSeries, select_series
 from p2pftl.live.privacy.patients import group_files
@@ -61,7 +61,7 @@ def compute_release(catalogue: Catalogue, train: Sequence[Sample]) -> np.ndarray
         units[row] = embedding / np.linalg.norm(embedding)
     labels = np.array([sample.label for sample in train], np.int64)
     patients = np.array([sample.patient for sample in train])
-    return sum_clipped(units, labels, patients, classes=2)
+    return sum_clipped_statistics(units, labels, patients, classes=2)
 
 
 def make_labelled_series(case: str) -> list[tuple[list[Dataset], str]]:

@@ -112,7 +112,7 @@ def get_total(outcome: Outcome, name: str = "ct-02") -> np.ndarray:
 
 def sum_exactly(cohorts: list[Cohort]) -> np.ndarray:
     parts = [
-        private.sum_clipped(
+        private.sum_clipped_statistics(
             private.project_to_sphere(one.pixels, PROJECTION),
             one.labels,
             one.get_patients(),

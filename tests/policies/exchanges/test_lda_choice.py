@@ -76,7 +76,7 @@ def test_lda_head_selection_needs_enough_patients_regardless_of_image_count(
 ) -> None:
     owners = np.arange(patients).repeat(20)
     images = EmbeddedImages(np.zeros((len(owners), 3)), owners % 2, owners, None, 2)
-    assert images.can_choose is expected
+    assert images.can_compare_heads is expected
 
 
 @pytest.mark.slow

@@ -13,7 +13,7 @@ from p2pftl.core.errors import CheckpointError, UsageError
 from p2pftl.reporting.results.scanners.record import ScannerRecord
 from p2pftl.scanner.monitor.external_phantoms import check_phantom_files
 from p2pftl.scanner.monitor.ingest import DicomIngest
-from p2pftl.scanner.monitor.phantoms import judge_pending_phantoms
+from p2pftl.scanner.monitor.phantoms import check_pending_phantom_scans
 from p2pftl.scanner.monitor.service import record_service
 from p2pftl.scanner.monitor.watch import collect_sync_totals, watch_folder
 from p2pftl.scanner.qa import water_phantom
@@ -202,7 +202,7 @@ def test_pending_phantom_scan_is_evaluated_after_restart(tmp_path: Path) -> None
             intake.ingest_file(path, "a file", at(0.3))
         intake.finish_series(at(0.3))
         intake.commit()
-        judge_pending_phantoms(intake, at(0.3) + 1, series_timeout=5.0)  # more images may come
+        check_pending_phantom_scans(intake, at(0.3) + 1, series_timeout=5.0)  # more images may come
         intake.commit()
         assert intake.logs["siemens-1"].state.get("qa.status") is None
     assert took(tmp_path / "out", [], at(0.4)).get("qa.status") == "pass"

@@ -11,7 +11,7 @@ from p2pftl.core.utils.rng import make_generator
 from p2pftl.scanner.qa import verdicts as qa
 from p2pftl.scanner.qa.charts import ChartPolicy, ControlCharts, PhantomBaseline
 from p2pftl.scanner.qa.protocol import PhantomReading
-from p2pftl.scanner.qa.verdicts import QaLimits, QaPolicy, judge_phantom
+from p2pftl.scanner.qa.verdicts import QaLimits, QaPolicy, assess_phantom_reading
 
 POLICY = ChartPolicy()
 BASE = PhantomBaseline(0.0, 5.7, 20)
@@ -104,13 +104,13 @@ def test_ewma_control_limit_is_about_4_percent():
 def test_repeat_phantom_scan_clears_false_alarm_and_confirms_true_alarm():
     policy, near = QaPolicy(), ControlCharts(cusum_up=5.8)
     off = replace(SOUND, mean=1.0)
-    assert judge_phantom(off, BASE, near, policy).status == "warn"
-    cleared = judge_phantom(off, BASE, near, policy, repeat=SOUND)
+    assert assess_phantom_reading(off, BASE, near, policy).status == "warn"
+    cleared = assess_phantom_reading(off, BASE, near, policy, repeat=SOUND)
     assert (cleared.status, cleared.alarms, cleared.charts.cusum_up) == ("pass", (), 0.0)
-    confirmed = judge_phantom(off, BASE, near, policy, repeat=off)
+    confirmed = assess_phantom_reading(off, BASE, near, policy, repeat=off)
     assert confirmed.status == "fail"
     assert "confirmed" in confirmed.reasons[0]
-    broken = judge_phantom(
+    broken = assess_phantom_reading(
         replace(off, mean=9.0), BASE, near, policy, repeat=replace(off, mean=8.5)
     )
     assert [reason.split(",")[0] for reason in broken.reasons] == [
@@ -123,7 +123,7 @@ def test_qa_baseline_uses_first_passing_scans_and_excludes_failures():
     policy, baseline, charts = QaPolicy(), PhantomBaseline(), ControlCharts()
     for number in range(30):
         reading = replace(SOUND, mean=40.0 if number == 3 else 0.5)
-        verdict = judge_phantom(reading, baseline, charts, policy)
+        verdict = assess_phantom_reading(reading, baseline, charts, policy)
         baseline, charts = verdict.baseline, verdict.charts
         assert verdict.status == ("fail" if number == 3 else "pass")
     assert baseline.n == policy.charts.days
@@ -147,7 +147,7 @@ def test_qa_baseline_uses_first_passing_scans_and_excludes_failures():
 )
 def test_phantom_reading_outside_daily_limits_warns_or_fails(change, expected):
     assert (
-        judge_phantom(replace(SOUND, **change), BASE, ControlCharts(), QaPolicy()).status
+        assess_phantom_reading(replace(SOUND, **change), BASE, ControlCharts(), QaPolicy()).status
         == expected
     )
 

@@ -12,7 +12,7 @@ from p2pftl.core.errors import DataError
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.scanner.qa.charts import ControlCharts, PhantomBaseline
 from p2pftl.scanner.qa.protocol import PhantomProtocol, PhantomReading
-from p2pftl.scanner.qa.verdicts import QaPolicy, judge_phantom
+from p2pftl.scanner.qa.verdicts import QaPolicy, assess_phantom_reading
 from p2pftl.scanner.qa.water_phantom import (
     locate_water_phantom,
     measure_water_phantom,
@@ -56,7 +56,7 @@ def summarize_phantoms(condition=NO_FAULTS, protocol=DAILY, images=IMAGES):
 
 
 def status(reading):
-    return judge_phantom(reading, KNOWN, ControlCharts(), POLICY).status
+    return assess_phantom_reading(reading, KNOWN, ControlCharts(), POLICY).status
 
 
 def test_fault_free_water_phantom_measures_zero_hu_and_predicted_noise():

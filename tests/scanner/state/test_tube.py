@@ -19,7 +19,7 @@ from p2pftl.scanner.state.tube import (
     SECONDS_PER_DAY,
     Tube,
     TubeConstants,
-    draw_tube_lifetime,
+    sample_tube_lifetime,
     simulate_exposures,
 )
 
@@ -135,13 +135,15 @@ def test_simulated_tube_fails_from_age_after_short_remaining_life_forecast():
 
 
 def test_sampled_tube_lifetimes_match_weibull_median():
-    lives = [draw_tube_lifetime(WEAR, make_generator(3, number)) for number in range(2000)]
+    lives = [sample_tube_lifetime(WEAR, make_generator(3, number)) for number in range(2000)]
     assert np.median(lives) == pytest.approx(WEAR.eta_s * math.log(2) ** (1 / 3), rel=0.03)
 
 
 def test_remaining_tube_life_quantiles_are_calibrated():
     tube = replace(Tube(), damage=3e5)
-    ends = np.array([draw_tube_lifetime(WEAR, make_generator(7, number)) for number in range(6000)])
+    ends = np.array(
+        [sample_tube_lifetime(WEAR, make_generator(7, number)) for number in range(6000)]
+    )
     left = (ends[ends > tube.damage] - tube.damage) / 330.0
     life = tube.remaining_life(330.0)
     assert [(left < days).mean() for days in (life.p10, life.p50, life.p90)] == pytest.approx(
@@ -166,7 +168,7 @@ def lives_of(tubes):
     for number in range(tubes):
         tube, fails, day, peak, generator = (
             Tube(),
-            draw_tube_lifetime(WEAR, make_generator(4, "life", number)),
+            sample_tube_lifetime(WEAR, make_generator(4, "life", number)),
             0,
             0.0,
             make_generator(5, "days", number),

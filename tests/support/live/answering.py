@@ -17,7 +17,7 @@ from safetensors.numpy import load_file, save_file
 
 from p2pftl.data.cohort import DataSource, Sample
 from p2pftl.data.dicom.elements import silence_pydicom
-from p2pftl.experiments.inference.chance import Evidence
+from p2pftl.experiments.inference.chance import ChanceTestResult
 from p2pftl.learning.networks.model_file import encode_card
 from p2pftl.live.pacs.model_files import hash_model, require_card
 from p2pftl.live.pacs.models import Scores, offer_model
@@ -124,7 +124,7 @@ def trained(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Trained
 
 def take_for_proven(job: Callable[[], Scores]) -> Scores:
     """Score models as if each had beaten chance."""
-    return replace(job(), evidence=Evidence("better", ""), present_evidence=None)
+    return replace(job(), evidence=ChanceTestResult("better", ""), present_evidence=None)
 
 
 @dataclass

@@ -24,7 +24,7 @@ from p2pftl.cli.main import app
 from p2pftl.core import events
 from p2pftl.core.errors import P2pftlError
 from p2pftl.live.membership.cards import Card, MemberList, Members
-from p2pftl.live.membership.federation_file import Outline
+from p2pftl.live.membership.federation_file import ScenarioSummary
 from p2pftl.live.membership.records import Signed
 from p2pftl.live.membership.site import Site, create_site
 from p2pftl.live.network.peer_server import PeerServer
@@ -151,7 +151,7 @@ class LiveToy:
 
     def make_node(self, name: str, pool: ThreadPoolExecutor, training: ThreadPoolExecutor) -> Node:
         run, site, members = self.run, self.sites.by_name[name], self.sites.list_members()
-        outline = Outline(
+        outline = ScenarioSummary(
             rounds=run.settings.rounds,
             receivers={
                 one: tuple(other for other in run.names if other != one) for one in run.names

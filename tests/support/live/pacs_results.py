@@ -10,14 +10,14 @@ from typing import Any
 
 from pydicom.dataset import Dataset
 
-from p2pftl.live.pacs.answers.answerer import Answerer
+from p2pftl.live.pacs.answers.answerer import PacsResultProducer
 from tests.support.live.answering import (
     LoggedStore,
 )
 
 
-def make_answerer(logged_store: LoggedStore, run: Any = operator.call) -> Answerer:
-    return Answerer(logged_store.store, run, logged_store.say, threading.Event())
+def make_answerer(logged_store: LoggedStore, run: Any = operator.call) -> PacsResultProducer:
+    return PacsResultProducer(logged_store.store, run, logged_store.say, threading.Event())
 
 
 def answer_all(logged_store: LoggedStore, run: Any = operator.call) -> list[Path]:

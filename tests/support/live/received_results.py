@@ -7,8 +7,8 @@ from typing import Any
 
 from pydicom import dcmread
 
-from p2pftl.live.pacs.answers.answerer import Answerer
-from p2pftl.live.pacs.answers.compose import Answer
+from p2pftl.live.pacs.answers.answerer import PacsResultProducer
+from p2pftl.live.pacs.answers.compose import PacsResult
 from tests.support.live.pacs_studies import (
     TWIN,
     Bench,
@@ -22,12 +22,12 @@ def answer(bench: Bench, meanwhile: Any = lambda: None) -> list[Any]:
     def run(call: Any) -> Any:
         if not (folder := getattr(call.args[0], "folder", None)):
             return None  # the model is loaded
-        made = Answer(min(folder.iterdir()).read_bytes(), None, 9001)
+        made = PacsResult(min(folder.iterdir()).read_bytes(), None, 9001)
         meanwhile()
         return made
 
     bench.store.query("REPLACE INTO serving VALUES (?, 'model', 0)", TWIN)
-    answerer = Answerer(bench.store, run, lambda *_: None, threading.Event())
+    answerer = PacsResultProducer(bench.store, run, lambda *_: None, threading.Event())
     while answerer.work(0):
         pass
     return [*map(dcmread, list_files(bench.store.outgoing))]

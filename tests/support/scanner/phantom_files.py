@@ -9,7 +9,7 @@ from typing import Any
 
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.scanner.monitor.ingest import DicomIngest
-from p2pftl.scanner.monitor.phantoms import judge_pending_phantoms
+from p2pftl.scanner.monitor.phantoms import check_pending_phantom_scans
 from p2pftl.scanner.qa import water_phantom
 from p2pftl.scanner.qa.protocol import PhantomProtocol
 from p2pftl.scanner.qa.verdicts import QaPolicy
@@ -72,7 +72,7 @@ def took(
             intake.ingest_file(path, "a file", now)
         intake.finish_series(now)
         intake.commit()
-        judge_pending_phantoms(intake, now, policy=QUICK)
+        check_pending_phantom_scans(intake, now, policy=QUICK)
         intake.commit()
         return intake.logs["siemens-1"].state
 

@@ -11,7 +11,7 @@ from p2pftl.policies.codecs import Dense
 from p2pftl.twin.security.keys import KeyRing, KeyStore
 from p2pftl.twin.security.signing import MessageSigner
 from p2pftl.twin.transport.messages import Message
-from p2pftl.twin.transport.round_proofs import RoundProof, pack_proofs
+from p2pftl.twin.transport.round_proofs import RoundProof, pack_round_proofs
 from tests.support.twin.mail import PART, header
 
 TWINS = frozenset({"ct-01", "ct-02", "ct-03"})
@@ -55,7 +55,10 @@ def test_message_signature_is_bound_to_signer_header_and_run() -> None:
 
 def test_claimed_round_is_confirmed_only_by_valid_signature_of_another_twin() -> None:
     def confirm(witness: bytes) -> int:
-        message, receiver = signer("ct-02").sign_head(b"head", PAYLOAD, 9, witness), signer("ct-01")
+        message, receiver = (
+            signer("ct-02").sign_packed_header(b"head", PAYLOAD, 9, witness),
+            signer("ct-01"),
+        )
         receiver.verify(message, "ct-02")
         receiver.verify_witnesses(message)
         return receiver.proofs.confirmed
@@ -64,10 +67,12 @@ def test_claimed_round_is_confirmed_only_by_valid_signature_of_another_twin() ->
         proof = RoundProof(name, 8, bytes(32))
         return replace(proof, signature=KEYS.get_keys(name).sign(proof.content))
 
-    true = pack_proofs([prove("ct-03")])
+    true = pack_round_proofs([prove("ct-03")])
     assert confirm(true) == 8
-    assert confirm(pack_proofs([prove("ct-02")])) == confirm(b"") == -1
-    forged = (pack_proofs([proof]) for proof in (prove("cloud"), replace(prove("ct-03"), round=9)))
+    assert confirm(pack_round_proofs([prove("ct-02")])) == confirm(b"") == -1
+    forged = (
+        pack_round_proofs([proof]) for proof in (prove("cloud"), replace(prove("ct-03"), round=9))
+    )
     for false in (*forged, true[:-1], true + true, b"\0\0"):
         with pytest.raises(MessageError, match="E423"):
             confirm(false)

@@ -11,7 +11,7 @@ import numpy as np
 from p2pftl.core.metrics import Metric
 from p2pftl.experiments.comparison.analysis.predictions import SITE_AUROC, RunPredictions
 from p2pftl.experiments.comparison.analysis.run_results import ALL_TWINS, Evaluation, RunResult
-from p2pftl.reporting.results.evaluation.partial_scores import PartialScores
+from p2pftl.reporting.results.evaluation.partial_scores import PerCaseScores
 
 SITE_METRIC = Metric(
     SITE_AUROC,
@@ -48,7 +48,7 @@ def join_folds(folds: Sequence[RunResult], sites: Container[str] = ALL_TWINS) ->
         test_scores={},
         test_train_ratio=1 / (len(folds) - 1),
         partial_scores={
-            key: PartialScores.join([fold.partial_scores[key] for fold in folds])
+            key: PerCaseScores.join([fold.partial_scores[key] for fold in folds])
             for key in first.partial_scores
             if all(key in fold.partial_scores for fold in folds)
         },

@@ -12,7 +12,7 @@ def describe_interval(ratio: Ratio) -> str:
     return f"95 % interval {100 * ratio.interval[0]:.0f} to {100 * ratio.interval[1]:.0f} %"
 
 
-def describe_gap(variant: str, gap: Ratio) -> str:
+def describe_gap_to_pooled(variant: str, gap: Ratio) -> str:
     """Describe how much of the gap between local and pooled training a variant closes."""
     if gap.share is None:
         return f"{variant} has no gap to close: pooled training is not above local-only training."

@@ -19,7 +19,7 @@ from p2pftl.experiments.comparison.analysis.predictions import (
     join_predictions,
 )
 from p2pftl.reporting.results.evaluation.partial_scores import (
-    PartialScores,
+    PerCaseScores,
     average_scores_over_twins,
 )
 from p2pftl.reporting.results.finished_run import RunRecord
@@ -120,7 +120,7 @@ class RunResult:
     predictions: RunPredictions | None = None
     test_scores: Mapping[str, Mapping[str, object]] = field(default_factory=dict)
     test_train_ratio: float = 0.0
-    partial_scores: Mapping[str, PartialScores] = field(default_factory=dict)
+    partial_scores: Mapping[str, PerCaseScores] = field(default_factory=dict)
     suspects: frozenset[str] = frozenset()
     epsilon: float = 0.0
     is_unconverged: bool = False
@@ -253,7 +253,7 @@ def _compute_test_train_ratio(facts: PlanFacts) -> float:
     return float(facts.data.get("test", 0) / training) if training else 0.0
 
 
-def list_tabled_metrics(measured: MetricSet) -> MetricSet:
+def list_metrics_for_tables(measured: MetricSet) -> MetricSet:
     """Return the metrics for the result tables, adding one for the weakest twin's score."""
     lead = measured.leading
     worst = replace(lead, key=f"worst_{lead.key}", title=f"{lead.title} of the weakest twin")

@@ -19,7 +19,7 @@ from p2pftl.experiments.comparison.analysis.run_results import (
     PATIENT_METRICS,
     RunResult,
     TwinSelection,
-    list_tabled_metrics,
+    list_metrics_for_tables,
 )
 from p2pftl.experiments.comparison.analysis.statistics import (
     Interval,
@@ -123,7 +123,7 @@ class ComparisonResults:
                 metric for metric in run.metrics if metric.key not in measured
             )
         self.headline_metric = measured.leading
-        tabled = list_tabled_metrics(measured)
+        tabled = list_metrics_for_tables(measured)
         for key in PATIENT_METRICS:
             if any(run.values.get(key) is not None for run in runs):
                 metric = measured[key.removeprefix("patient_")]
@@ -200,7 +200,7 @@ class ComparisonResults:
         corrected = correct_p_values(p_values)
         return [replace(row, p_value=p) for row, p in zip(rows, corrected, strict=True)]
 
-    def iterate_parts(self) -> Iterator[tuple[str, str, list[VariantRow]]]:
+    def iterate_score_breakdowns(self) -> Iterator[tuple[str, str, list[VariantRow]]]:
         """Yield (metric, part, rows) for each structure or site that has separate scores."""
         for metric, parts in self.runs[0].parts.items():
             if metric not in self.metrics:

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from statistics import fmean
 
-from p2pftl.experiments.comparison.analysis.gap import describe_gap, describe_interval
+from p2pftl.experiments.comparison.analysis.gap import describe_gap_to_pooled, describe_interval
 from p2pftl.experiments.comparison.analysis.table import ComparisonResults
 from p2pftl.experiments.comparison.output import figures, tables
 from p2pftl.experiments.comparison.tuning import TrialResult
@@ -56,7 +56,7 @@ def render_comparison_page(results: ComparisonResults, info: ComparisonInfo) -> 
         rows=rows,
         key_rows=[rows[name] for name in dict.fromkeys(key_names) if name in rows],
         gaps=results.compute_gaps(),
-        describe_gap=describe_gap,
+        describe_gap_to_pooled=describe_gap_to_pooled,
         describe_interval=describe_interval,
         charts=charts,
         curves=curves[:MAX_CURVE_CHARTS],

@@ -11,7 +11,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import UsageError, describe_os_error
 from p2pftl.core.metrics import HEADLINE_SIZE
 from p2pftl.core.utils.atomic_write import write_atomically
-from p2pftl.experiments.comparison.analysis.gap import describe_gap
+from p2pftl.experiments.comparison.analysis.gap import describe_gap_to_pooled
 from p2pftl.experiments.comparison.analysis.predictions import SITE_AUROC
 from p2pftl.experiments.comparison.analysis.statistics import Interval
 from p2pftl.experiments.comparison.analysis.table import ComparisonResults
@@ -43,7 +43,7 @@ def write_result_files(results: ComparisonResults, info: ComparisonInfo, out: Pa
     with suppress(OSError):
         if (out / figures.CHARTS_FILE).read_bytes() != contents[figures.CHARTS_FILE].encode():
             remove_figures(out)
-    if parts_csv := format_parts_csv(results):
+    if parts_csv := format_breakdown_csv(results):
         contents["parts.csv"] = parts_csv
     for name, text in contents.items():
         try:
@@ -70,7 +70,7 @@ def list_terminal_lines(results: ComparisonResults, info: ComparisonInfo) -> Ite
         yield from _indent(table)
     if results.unequal_variants:
         yield "* not under the same conditions as the baseline: see Fairness checks"
-    yield from (describe_gap(*item) for item in results.compute_gaps().items())
+    yield from (describe_gap_to_pooled(*item) for item in results.compute_gaps().items())
     yield from (f"note {caveat}" for caveat in results.list_caveats())
     yield from (f"{run} failed: {reason}" for run, reason in info.failed.items())
 
@@ -111,7 +111,7 @@ def format_summary_csv(results: ComparisonResults) -> str:
     return tables.tabulate(records).to_csv()
 
 
-def format_parts_csv(results: ComparisonResults) -> str:
+def format_breakdown_csv(results: ComparisonResults) -> str:
     """Return the CSV of scores per structure or site, or "" if there are no such scores."""
     records = [
         {
@@ -119,7 +119,7 @@ def format_parts_csv(results: ComparisonResults) -> str:
             **_name_limits("{}", row.interval),
             **_name_limits("{}_difference", row.difference.interval if row.difference else None),
         }
-        for metric, part, rows in results.iterate_parts()
+        for metric, part, rows in results.iterate_score_breakdowns()
         for row in rows
         if row.values
     ]  # fmt: skip

@@ -64,10 +64,10 @@ def build_overview(results: ComparisonResults, keys: Sequence[str]) -> Table:
     return Table(["variant", *(f">{results.metrics[key].title}" for key in keys)], lines)
 
 
-def build_part_tables(results: ComparisonResults) -> dict[str, Table]:
+def build_breakdown_tables(results: ComparisonResults) -> dict[str, Table]:
     """Return, for each metric, a table of the variants' scores per structure or site."""
     lines: dict[str, list[list[object]]] = {}
-    for key, part, rows in results.iterate_parts():
+    for key, part, rows in results.iterate_score_breakdowns():
         lines.setdefault(key, []).append([part, *map(_make_judged_cell, rows)])
     names = [f">{row.name}" for row in results.finished_variants]
     return {

@@ -64,7 +64,7 @@ class ClassificationLearner(NetworkLearner):
         """Return the logits [images, classes] of a cohort, which may be empty."""
         if not len(cohort):
             return torch.empty(0, self.classes)
-        batches = iterate_logits(self.cache, vector, cohort, self.count_frozen(round))
+        batches = iterate_logits(self.cache, vector, cohort, self.count_cacheable_groups(round))
         return join_batches(batches, len(cohort))
 
     def score_outputs(self, logits: Tensor, split: str, data: CurrentData) -> Mapping[str, Any]:

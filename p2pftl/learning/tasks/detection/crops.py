@@ -18,7 +18,7 @@ MAX_OFFSET = 0.3  # fraction of the side of a crop
 MAX_WHOLE_OFFSET = 0.08  # fraction of the side of a whole image
 
 
-def draw_crops(
+def sample_crops(
     cohort: BoxCohort, rows: RowIndices, side: int, flip: bool, generator: np.random.Generator
 ) -> Batch:
     """Return a zoomed crop of each image, [B, 1, side, side], and a `Target` for each.

@@ -202,10 +202,10 @@ class Detection(NetworkTask):
         training_config: TrainingConfig,
         generator: np.random.Generator,
     ) -> Batch:
-        from p2pftl.learning.tasks.detection.crops import draw_crops
+        from p2pftl.learning.tasks.detection.crops import sample_crops
 
         assert self.crop is not None
-        return draw_crops(cohort, rows, self.crop, training_config.flip, generator)
+        return sample_crops(cohort, rows, self.crop, training_config.flip, generator)
 
     def compute_loss(self, outputs: Tensor, targets: object) -> Tensor:
         """Return the sum of the losses, which are the output of the network in training."""

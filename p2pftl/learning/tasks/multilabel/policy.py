@@ -19,7 +19,12 @@ from p2pftl.core.intervals import estimate_auroc, estimate_proportion
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.data.bags import KEY_SHARE, Pooling
 from p2pftl.data.cohort import Catalogue, Cohort
-from p2pftl.learning.tasks.estimates import PredictedCases, Scores, average_parts, resample_scores
+from p2pftl.learning.tasks.estimates import (
+    PredictedCases,
+    Scores,
+    add_macro_averages,
+    resample_scores,
+)
 from p2pftl.learning.tasks.interfaces import AnswerKind
 from p2pftl.learning.tasks.target_task import TargetTask
 
@@ -109,7 +114,7 @@ class Multilabel(TargetTask):
             )
             scores["sensitivity", name] = estimate_proportion(has * (own > 0), has, patients)
             scores["specificity", name] = estimate_proportion(lacks * (own <= 0), lacks, patients)
-        return average_parts(scores, ("auroc", "sensitivity", "specificity"), names)
+        return add_macro_averages(scores, ("auroc", "sensitivity", "specificity"), names)
 
     def tabulate_outputs(self, outputs: Values, card: ModelCard) -> dict[str, list[Any]]:
         """Return the probability of each label."""

@@ -31,7 +31,7 @@ class PatchTargets:
     contoured: Tensor
 
 
-def draw_patches(
+def sample_patches(
     cohort: VolumeCohort,
     rows: RowIndices,
     window: tuple[int, ...],
@@ -62,8 +62,8 @@ def draw_patches(
         ]
         for _ in range(count):
             corner = _draw_corner(present, mask.shape, box, focus, generator)
-            image = cut_input(volume, corner, window, context)
-            target = cut_box(mask, corner, box)
+            image = extract_input_patch(volume, corner, window, context)
+            target = extract_subvolume(mask, corner, box)
             if flip and generator.random() < 0.5:
                 image = image[..., ::-1]
                 target = target[..., ::-1]
@@ -85,7 +85,7 @@ def scale_to_window(hu: npt.NDArray[np.int16], window: tuple[float, float]) -> T
     return torch.from_numpy(np.clip(values, 0, 1, out=values))
 
 
-def cut_input(
+def extract_input_patch(
     volume: npt.NDArray[np.int16], corner: Corner, window: tuple[int, ...], context: int = 0
 ) -> npt.NDArray[np.int16]:
     """Extract one input patch [1 + 2 context, ...] from a volume.
@@ -99,10 +99,14 @@ def cut_input(
     """
     box = (1,) * (3 - len(window)) + window
     slices = np.clip(np.arange(-context, context + 1) + corner[0], 0, len(volume) - 1)
-    return np.stack([cut_box(volume, (int(z), *corner[1:]), box).reshape(window) for z in slices])
+    return np.stack(
+        [extract_subvolume(volume, (int(z), *corner[1:]), box).reshape(window) for z in slices]
+    )
 
 
-def cut_box(volume: npt.NDArray[Scalar], corner: Corner, box: Corner) -> npt.NDArray[Scalar]:
+def extract_subvolume(
+    volume: npt.NDArray[Scalar], corner: Corner, box: Corner
+) -> npt.NDArray[Scalar]:
     """Return a part of a volume; beyond the border, the last voxel is repeated."""
     limits = zip(corner, box, volume.shape, strict=True)
     part = volume[tuple(slice(start, min(start + side, size)) for start, side, size in limits)]

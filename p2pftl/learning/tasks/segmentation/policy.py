@@ -19,7 +19,7 @@ from p2pftl.core.errors import ScenarioError
 from p2pftl.core.intervals import Floats, estimate_mean, estimate_proportion
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.learning.config import TrainingConfig
-from p2pftl.learning.tasks.estimates import PredictedCases, Scores, average_parts
+from p2pftl.learning.tasks.estimates import PredictedCases, Scores, add_macro_averages
 from p2pftl.learning.tasks.interfaces import (
     UNSUPPORTED_SETTINGS,
     Batch,
@@ -173,9 +173,9 @@ class Segmentation(NetworkTask):
         training_config: TrainingConfig,
         generator: np.random.Generator,
     ) -> Batch:
-        from p2pftl.learning.tasks.segmentation.patches import draw_patches
+        from p2pftl.learning.tasks.segmentation.patches import sample_patches
 
-        return draw_patches(
+        return sample_patches(
             cohort,
             rows,
             self.window,
@@ -220,7 +220,7 @@ class Segmentation(NetworkTask):
                 scores[key, name] = estimate_mean(own, cases.patients, ~np.isnan(own))
             hits, trials = np.nan_to_num([found, lesions])
             scores["lesion_sensitivity", name] = estimate_proportion(hits, trials, cases.patients)
-        return average_parts(scores, SEGMENTATION_METRICS.keys, cases.classes)
+        return add_macro_averages(scores, SEGMENTATION_METRICS.keys, cases.classes)
 
     def list_answers(
         self, network: Callable[[Tensor], Tensor], cohort: VolumeCohort

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from p2pftl.data.volumes.cohort import VolumeCohort
-from p2pftl.learning.tasks.segmentation.patches import cut_input, scale_to_window
+from p2pftl.learning.tasks.segmentation.patches import extract_input_patch, scale_to_window
 
 OVERLAP = 0.25  # minimum overlap of neighbouring windows, as a fraction of a window
 BATCH_VOXELS = 2**17  # voxels per batch; larger batches need more memory and are no faster
@@ -42,7 +42,9 @@ def segment_volumes(
         size = max(1, BATCH_VOXELS // weights.numel())
         for start in range(0, len(corners), size):
             batch = corners[start : start + size]
-            patches = np.stack([cut_input(volume, corner, window, context) for corner in batch])
+            patches = np.stack(
+                [extract_input_patch(volume, corner, window, context) for corner in batch]
+            )
             probabilities = network(scale_to_window(patches, cohort.window)).softmax(1)
             if total is None:
                 padded = map(max, volume.shape, box)

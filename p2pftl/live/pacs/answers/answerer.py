@@ -14,9 +14,14 @@ from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.dicom.derived_object import ObjectLabel
 from p2pftl.learning.config import DeviceChoice
 from p2pftl.live.pacs.answer_records import UNANSWERED, UNSENT, has_originals
-from p2pftl.live.pacs.answers.compose import Answer, AnswerRequest, compose_answer, prepare_model
+from p2pftl.live.pacs.answers.compose import (
+    PacsResult,
+    PacsResultRequest,
+    create_pacs_result,
+    prepare_model,
+)
 from p2pftl.live.pacs.model_files import MAX_DEATHS, locate_model
-from p2pftl.live.pacs.models import get_serving, is_at_chance
+from p2pftl.live.pacs.models import get_serving_model, is_at_chance
 from p2pftl.live.pacs.store import NoticeCallback, StudyStore
 from p2pftl.simulation.interfaces import RunWithTorch
 
@@ -25,7 +30,7 @@ RELOAD_S = 30.0  # pause before a model that could not be loaded is tried again
 _WAITING = f"SELECT series.* FROM series JOIN serving USING (twin) WHERE {UNANSWERED}"
 
 
-class Answerer:
+class PacsResultProducer:
     """Creates the PACS results for complete series, oldest series first.
 
     Args:
@@ -69,7 +74,7 @@ class Answerer:
         expired = 0
         try:
             for series in waiting:
-                hash = get_serving(self._store, series["twin"])[0]
+                hash = get_serving_model(self._store, series["twin"])[0]
                 if self._stopped.is_set() or self._loaded.get(series["twin"]) != hash:
                     continue
                 if not has_originals(self._store, series):
@@ -114,7 +119,7 @@ class Answerer:
         key = series["key"]
         order = self._make_order(series, hash)
         try:
-            answer: Answer = self._run(partial(compose_answer, order))
+            answer: PacsResult = self._run(partial(create_pacs_result, order))
         except P2pftlError as error:
             if error.code == codes.PROCESS_DIED:
                 # The loaded models were lost with the process. Retry up to MAX_DEATHS times.
@@ -130,7 +135,7 @@ class Answerer:
         del self._deaths[key]
         return self._record(series, hash, now, "queued", answer, bool(order.quarantine))
 
-    def _make_order(self, series: sqlite3.Row, hash: str) -> AnswerRequest:
+    def _make_order(self, series: sqlite3.Row, hash: str) -> PacsResultRequest:
         """Collect the inputs that the PyTorch process needs to create a series' PACS result."""
         store = self._store
         key = series["key"]
@@ -151,7 +156,7 @@ class Answerer:
             quarantine = "The scanner was in quarantine when it acquired this series."
         elif scanner.is_out_of_service:
             quarantine = f"The scanner is out of service ({scanner.lifecycle})."
-        return AnswerRequest(
+        return PacsResultRequest(
             twin,
             locate_model(store.models, twin, hash),
             store.originals / key,
@@ -196,7 +201,7 @@ class Answerer:
         hash: str,
         now: float,
         state: str,
-        answer: Answer | None = None,
+        answer: PacsResult | None = None,
         in_quarantine: bool = False,
     ) -> bool:
         """Store a PACS result's file and database row, and return whether they were stored.

@@ -13,7 +13,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError, UsageError
 from p2pftl.data.dicom.derived_object import ObjectLabel
 from p2pftl.learning.config import DeviceChoice
-from p2pftl.live.pacs.answers.series_list import name_answer, read_series_name
+from p2pftl.live.pacs.answers.series_list import name_result_series, read_series_name
 from p2pftl.live.pacs.model_files import hide_error_text, load_serving
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ _UNUSUAL = {True: "yes", False: "no", None: "not checked"}
 
 
 @dataclass(frozen=True)
-class AnswerRequest:
+class PacsResultRequest:
     """A request to create the PACS result for one series.
 
     Attributes:
@@ -52,7 +52,7 @@ class AnswerRequest:
 
 
 @dataclass(frozen=True)
-class Answer:
+class PacsResult:
     """A PACS result, encoded as a DICOM file.
 
     Attributes:
@@ -81,7 +81,7 @@ def prepare_model(twin: str, file: Path, device: DeviceChoice) -> None:
     preload_dicom_tables()
 
 
-def compose_answer(order: AnswerRequest) -> Answer:
+def create_pacs_result(order: PacsResultRequest) -> PacsResult:
     """Predict on a series and encode a DICOM SEG (segmentation) or SR (other tasks).
 
     Raises:
@@ -95,7 +95,7 @@ def compose_answer(order: AnswerRequest) -> Answer:
         return compose(model, order)
 
 
-def _compose_report(model: TrainedModel, order: AnswerRequest) -> Answer:
+def _compose_report(model: TrainedModel, order: PacsResultRequest) -> PacsResult:
     """Predict a series' class or target values, and encode them as a structured report."""
     from p2pftl.experiments.inference.prediction import predict_files
     from p2pftl.experiments.inference.series import UNFAMILIAR
@@ -123,10 +123,12 @@ def _compose_report(model: TrainedModel, order: AnswerRequest) -> Answer:
     ]
     findings = Findings(choices | {"Unusual input": _UNUSUAL[is_unusual]}, numbers, images, keys)
     label = _complete_label(model, order, is_unusual, predictions.notes)
-    return Answer(encode_report(findings, files, label, order.replaces), is_unusual, label.number)
+    return PacsResult(
+        encode_report(findings, files, label, order.replaces), is_unusual, label.number
+    )
 
 
-def _compose_detections(model: TrainedModel, order: AnswerRequest) -> Answer:
+def _compose_detections(model: TrainedModel, order: PacsResultRequest) -> PacsResult:
     """Run a detector on a series, and encode the findings as a structured report."""
     from p2pftl.experiments.inference.findings import join_boxes
     from p2pftl.experiments.inference.prediction import predict_files
@@ -143,10 +145,10 @@ def _compose_detections(model: TrainedModel, order: AnswerRequest) -> Answer:
     findings = Findings({}, numbers, len(slices), located=found[:MAX_FINDINGS])
     files = sorted({file for file, _ in slices})
     label = _complete_label(model, order, None, notes)
-    return Answer(encode_report(findings, files, label, order.replaces), None, label.number)
+    return PacsResult(encode_report(findings, files, label, order.replaces), None, label.number)
 
 
-def _compose_segmentation(model: TrainedModel, order: AnswerRequest) -> Answer:
+def _compose_segmentation(model: TrainedModel, order: PacsResultRequest) -> PacsResult:
     import torch
 
     from p2pftl.data.volumes.mask_writer import encode_segmentation
@@ -158,7 +160,7 @@ def _compose_segmentation(model: TrainedModel, order: AnswerRequest) -> Answer:
     volume, mask, geometry, is_unusual = _take_only(volumes)
     label = _complete_label(model, order, is_unusual, notes)
     if content := encode_segmentation(mask, geometry, volume, list_structures(model), label):
-        return Answer(content, is_unusual, label.number)
+        return PacsResult(content, is_unusual, label.number)
     problem = "the series lacks DICOM elements that are required to write a segmentation (SEG)"
     raise DataError(codes.MALFORMED_HEADER, problem)
 
@@ -171,7 +173,7 @@ def _take_only(parts: Sequence[T]) -> T:
 
 
 def _complete_label(
-    model: TrainedModel, order: AnswerRequest, is_unusual: bool | None, notes: Sequence[str]
+    model: TrainedModel, order: PacsResultRequest, is_unusual: bool | None, notes: Sequence[str]
 ) -> ObjectLabel:
     """Add the series number, description and warnings to a PACS result's metadata.
 
@@ -198,5 +200,5 @@ def _complete_label(
         remarks.append(f"The series has grown: this replaces {order.replaces.instance}.")
     remarks += [f"Note: {note}." for note in notes]
     source = read_series_name(order.folder)
-    number, description = name_answer(source, [*filter(marks.get, marks)], order.taken)
+    number, description = name_result_series(source, [*filter(marks.get, marks)], order.taken)
     return replace(order.label, description=description, remarks=tuple(remarks), number=number)

@@ -14,7 +14,7 @@ from pydicom.uid import ComprehensiveSRStorage, ImplicitVRLittleEndian, Segmenta
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.optional import require_extra
-from p2pftl.live.pacs.settings import DicomTls, PacsSettings, split_peer
+from p2pftl.live.pacs.settings import DicomTls, PacsSettings, parse_dicom_address
 from p2pftl.scanner.monitor.receive import VERIFICATION
 
 if TYPE_CHECKING:
@@ -50,7 +50,7 @@ class PacsLink:
 
     def __init__(self, title: str, name: str, tls: DicomTls | None, classes: Sequence[str]) -> None:
         require_extra("pacs", "calling a PACS", code=codes.DICOMNET_EXTRA_MISSING)
-        destination = split_peer(name)
+        destination = parse_dicom_address(name)
         assert destination is not None
         self.name = name
         self._title = title
@@ -65,7 +65,7 @@ class PacsLink:
         self._is_rejected = False
 
     @classmethod
-    def for_answers(cls, settings: PacsSettings) -> PacsLink:
+    def for_result_destination(cls, settings: PacsSettings) -> PacsLink:
         """Create the link to the PACS that receives results (`pacs.answers.to`)."""
         assert settings.answers is not None
         classes = VERIFICATION, *ANSWER_CLASSES.values()

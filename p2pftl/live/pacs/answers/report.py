@@ -20,8 +20,8 @@ from p2pftl.data.dicom.derived_object import (
     MANUFACTURER,
     ObjectLabel,
     encode_object,
-    fit_text,
-    read_source,
+    read_source_header,
+    sanitize_dicom_text,
 )
 from p2pftl.data.dicom.dicom_file import read_elements
 from p2pftl.data.dicom.elements import silence_pydicom
@@ -68,7 +68,7 @@ def encode_report(
         replaces: the earlier report for this series
     """
     with silence_pydicom():
-        source = read_source(files[0], _WHERE)
+        source = read_source_header(files[0], _WHERE)
         evidence = [source, *(_read_reference(source, file) for file in files[1:])]
         earlier = replaces and _refer(
             source, replaces.series, ComprehensiveSRStorage, replaces.instance
@@ -190,7 +190,7 @@ def _refer_to_slice(source: Dataset, file: Path, frame: int) -> sr.SourceImageFo
 def _make_code(meaning: str) -> Code:
     """Derive a private DICOM code from a text, so that all sites use the same code."""
     value = hashlib.sha256(meaning.encode()).hexdigest()[:12].upper()
-    return Code(value, SCHEME, fit_text(meaning))
+    return Code(value, SCHEME, sanitize_dicom_text(meaning))
 
 
 def _derive_uid(text: str) -> str:

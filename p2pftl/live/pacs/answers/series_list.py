@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from p2pftl.core.errors import DataError
-from p2pftl.data.dicom.derived_object import LONG_TEXT, fit_text
+from p2pftl.data.dicom.derived_object import LONG_TEXT, sanitize_dicom_text
 from p2pftl.data.dicom.dicom_file import read_elements
 from p2pftl.data.dicom.elements import parse_decimal, silence_pydicom
 
@@ -43,10 +43,10 @@ def _read_name(image: Path) -> SeriesName:
     # The result inherits the source's character set, and ASCII is valid in all of them.
     plain = unicodedata.normalize("NFKD", text).encode("ascii", "ignore").decode()
     usable = int(number) if number is not None and 0 <= number < MAX_SOURCE_NUMBER else None
-    return SeriesName(usable, " ".join(fit_text(plain).split()))
+    return SeriesName(usable, " ".join(sanitize_dicom_text(plain).split()))
 
 
-def name_answer(
+def name_result_series(
     source: SeriesName, marks: Sequence[str], taken: Collection[int]
 ) -> tuple[int, str]:
     """Return the SeriesNumber and SeriesDescription for a PACS result.

@@ -12,7 +12,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError
 from p2pftl.core.plugins.policy_files import locate_error
 from p2pftl.learning.config import DeviceChoice
-from p2pftl.live.pacs.answers.answerer import Answerer
+from p2pftl.live.pacs.answers.answerer import PacsResultProducer
 from p2pftl.live.pacs.answers.link import ANSWER_CLASSES, PacsLink, list_accepted_classes
 from p2pftl.live.pacs.answers.outbox import LONGEST_PAUSE_S, Outbox
 from p2pftl.live.pacs.settings import PacsSettings
@@ -24,7 +24,7 @@ POLL_S = 1.0  # polling picks up changes made by the operator's commands
 STOP_TIMEOUT_S = 1.0
 
 
-class AnswerService:
+class PacsResultService:
     """A context manager that creates and sends a PACS result for each complete series.
 
     Args:
@@ -43,15 +43,15 @@ class AnswerService:
         say: NoticeCallback,
         device: DeviceChoice = "cpu",
     ) -> None:
-        self._link = PacsLink.for_answers(settings)
+        self._link = PacsLink.for_result_destination(settings)
         self._open_store = open_store
         self._say = say
         self._stopped, self._has_series, self._has_answers = (threading.Event() for _ in range(3))
         self._error: P2pftlError | None = None
         retention_s = settings.retention_days * 86_400
 
-        def make_answerer(store: StudyStore) -> Answerer:
-            return Answerer(store, run_with_torch, say, self._stopped, device)
+        def make_answerer(store: StudyStore) -> PacsResultProducer:
+            return PacsResultProducer(store, run_with_torch, say, self._stopped, device)
 
         def make_outbox(store: StudyStore) -> Outbox:
             return Outbox(store, self._link, retention_s, say, self._stopped)
@@ -89,7 +89,9 @@ class AnswerService:
         if self._error:
             raise self._error
 
-    def _run(self, make: Callable[[StudyStore], Answerer | Outbox], woken: threading.Event) -> None:
+    def _run(
+        self, make: Callable[[StudyStore], PacsResultProducer | Outbox], woken: threading.Event
+    ) -> None:
         try:
             with closing(self._open_store()) as store:
                 self._repeat(make(store).work, woken)
@@ -126,9 +128,9 @@ def check_destination(settings: PacsSettings) -> str:
 
     Raises:
         UsageError: E646 if the PACS does not reply or accepts no result type, otherwise as
-            `AnswerService`
+            `PacsResultService`
     """
-    link = PacsLink.for_answers(settings)
+    link = PacsLink.for_result_destination(settings)
     with link.associate() as association:
         accepted = list_accepted_classes(association)
         kinds = [kind for kind, uid in ANSWER_CLASSES.items() if uid in accepted]

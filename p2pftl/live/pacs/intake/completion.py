@@ -27,9 +27,9 @@ from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.dicom.slice_file import open_slices
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.volumes.dicom_series import MIN_GAP_MM, WIDE_GAP
-from p2pftl.data.volumes.odd_slices import select_stack
-from p2pftl.live.pacs.answer_records import UNSENT, void_answers
-from p2pftl.live.pacs.intake.corrections import correct_copies, is_corrected
+from p2pftl.data.volumes.odd_slices import select_consistent_slices
+from p2pftl.live.pacs.answer_records import UNSENT, invalidate_pacs_results
+from p2pftl.live.pacs.intake.corrections import correct_patient_pseudonym, is_corrected
 from p2pftl.live.pacs.store import NoticeCallback, StudyStore
 
 FINAL_STATES = ("complete", "unselected", "monitoring")
@@ -73,7 +73,7 @@ def finish_study(
     rows = store.query(_SERIES, study)
     if is_corrected(store, study):
         for row in rows:
-            correct_copies(store.studies / row["twin"] / row["key"], row["patient"])
+            correct_patient_pseudonym(store.studies / row["twin"] / row["key"], row["patient"])
     # Classify each series, then apply `pick` to the complete ones.
     states = {row["key"]: _judge_series(store, row) for row in rows}
     states |= dict.fromkeys(_find_monitoring(store, rows, states), "monitoring")
@@ -92,7 +92,7 @@ def finish_study(
             _drop_partial_originals(store.originals / row["key"], row["images"])
             store.query("UPDATE series SET state = ? WHERE key = ?", states[row["key"]], row["key"])
             if states[row["key"]] == "complete":  # replace a result that is marked INCOMPLETE
-                void_answers(store, _MARKED, row["key"], row["images"])
+                invalidate_pacs_results(store, _MARKED, row["key"], row["images"])
     for row in changed:
         _report_state(row, states[row["key"]], say)
     return any(states[row["key"]] in ("complete", "doubtful") for row in changed)
@@ -119,7 +119,7 @@ def delete_expired_originals(store: StudyStore, oldest: float) -> None:
             _delete_folder(folder)
 
 
-def delete_expired_answers(store: StudyStore, oldest: float) -> None:
+def delete_expired_pacs_results(store: StudyStore, oldest: float) -> None:
     """Delete the unsent PACS results created before `oldest` (POSIX seconds)."""
     for file in store.outgoing.iterdir():
         sql = f"UPDATE answers SET state = 'expired' WHERE uid = ? AND state IN {UNSENT}"
@@ -173,7 +173,7 @@ def _list_positions(store: StudyStore, row: sqlite3.Row) -> list[float]:
 def _stack_lacks_slices(folder: Path) -> bool:
     """Return whether slices are still missing after ignoring images outside the main stack."""
     headers = _read_headers(folder)
-    stack = [headers[k] for k in select_stack(headers)]
+    stack = [headers[k] for k in select_consistent_slices(headers)]
     numbers = [h.instance_number for h in stack]
     positions = [h.position for h in stack]
     return len(stack) in (0, len(headers)) or lacks_slices(numbers, positions)

@@ -16,7 +16,7 @@ from p2pftl.core.errors import DataError
 from p2pftl.data.dicom.dicom_file import read_elements
 from p2pftl.data.dicom.elements import Elements
 from p2pftl.data.dicom.issuers import simplify_issuer
-from p2pftl.live.pacs.answer_records import void_unsent_answers
+from p2pftl.live.pacs.answer_records import invalidate_unsent_pacs_results
 from p2pftl.live.pacs.intake.deidentify import replace_patient
 from p2pftl.live.pacs.intake.inbox import Entry
 from p2pftl.live.pacs.intake.withdrawal import delete_paths
@@ -50,7 +50,7 @@ def apply_identity_correction(store: StudyStore, entry: Entry, identity: str) ->
         stale = {
             row["key"] for row in rows if not may_be_same_patient(row["patient"], keys.patient)
         }
-        withhold_answers(store, stale)
+        withhold_pacs_results(store, stale)
     elif not may_be_same_patient(own["patient"], keys.patient) or own["identity"] not in (
         None,
         identity,
@@ -80,14 +80,14 @@ def add_alias(store: StudyStore, patient: str, study: str) -> None:
     store.query("REPLACE INTO aliases VALUES (?, ?)", patient, study)
 
 
-def withhold_answers(store: StudyStore, series: Iterable[str]) -> None:
+def withhold_pacs_results(store: StudyStore, series: Iterable[str]) -> None:
     """Delete the original files and unsent results of series whose patient is uncertain."""
     for key in series:
-        void_unsent_answers(store, "series = ?", key)
+        invalidate_unsent_pacs_results(store, "series = ?", key)
         delete_paths([store.originals / key])
 
 
-def correct_copies(folder: Path, patient: str) -> None:
+def correct_patient_pseudonym(folder: Path, patient: str) -> None:
     """Write the corrected patient pseudonym into a series' de-identified images."""
     for path in folder.glob("*.dcm"):
         with suppress(DataError, FileNotFoundError):  # a concurrent withdrawal may delete the file
@@ -115,7 +115,7 @@ def _correct_study(
     else:
         store.query("DELETE FROM aliases WHERE patient = ? AND study = ?", former, keys.study)
     add_alias(store, patient, keys.study)
-    withhold_answers(store, (row["key"] for row in stale))
+    withhold_pacs_results(store, (row["key"] for row in stale))
     for key, study, _, old in stale:
         if old:
             store.query("REPLACE INTO former_identities VALUES (?, ?)", study, old)

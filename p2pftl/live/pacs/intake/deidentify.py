@@ -102,7 +102,7 @@ def deidentify(
     return copy.getvalue()
 
 
-def list_drawings(data: bytes) -> list[Drawing]:
+def list_mask_regions(data: bytes) -> list[Drawing]:
     """Return the regions or segments in a mask file. Errors are the same as in `deidentify`."""
     with silence_pydicom():
         dataset = dcmread(BytesIO(data), specific_tags=[*_NAMES])

@@ -23,8 +23,8 @@ from p2pftl.data.volumes.mask_choice import read_creation_time
 from p2pftl.live.pacs import answer_records as records
 from p2pftl.live.pacs.intake import corrections
 from p2pftl.live.pacs.intake.completion import FINAL_STATES
-from p2pftl.live.pacs.intake.deidentify import deidentify, list_drawings
-from p2pftl.live.pacs.intake.inbox import NO_SCANNER, Entry, Keys
+from p2pftl.live.pacs.intake.deidentify import deidentify, list_mask_regions
+from p2pftl.live.pacs.intake.inbox import NO_SCANNER, Entry, ObjectPseudonyms
 from p2pftl.live.pacs.intake.objects import ReceivedObject, inspect_object
 from p2pftl.live.pacs.intake.outcomes import OutcomeLog
 from p2pftl.live.pacs.intake.structure_names import match_structures
@@ -140,7 +140,7 @@ class StudyWriter:
         source = self.source
         if not isinstance(source, Volumes):
             return PreparedEntry(entry, "mask_unmatched")
-        drawn = [d for d in list_drawings(data) if match_structures(d.name, source.structures)]
+        drawn = [d for d in list_mask_regions(data) if match_structures(d.name, source.structures)]
         if not any(source.automatic_masks or not drawing.is_automatic for drawing in drawn):
             return PreparedEntry(entry, "mask_automatic" if drawn else "mask_unmatched")
         copy = deidentify(data, entry.keys.patient, self.store.pseudonymize_uid, source.structures)
@@ -216,7 +216,7 @@ class StudyWriter:
         sql = "DELETE FROM interruptions WHERE series = ? AND found < ?"
         store.query(sql, keys.series, entry.arrived)
         if series and series["state"] == "doubtful":
-            records.delete_undelivered_answers(store, keys.series)
+            records.delete_undelivered_pacs_results(store, keys.series)
         # Keep the original for the PACS result. `file` moves it after the commit.
         is_answered = self.keeps_originals and not pull
         if is_answered and not corrections.was_replaced(store, keys.study, item.identity):
@@ -225,9 +225,9 @@ class StudyWriter:
             return "corrected"
         return "repeated" if known else ""
 
-    def _withhold_conflict(self, keys: Keys, others: Set[str]) -> None:
+    def _withhold_conflict(self, keys: ObjectPseudonyms, others: Set[str]) -> None:
         """Withhold the PACS results of series whose UIDs reappeared in another study or series."""
-        corrections.withhold_answers(self.store, others)
+        corrections.withhold_pacs_results(self.store, others)
         self._drop_moves(others)
         for key in others:
             for (study,) in self.store.query("SELECT study FROM series WHERE key = ?", key):
@@ -236,7 +236,7 @@ class StudyWriter:
     def _drop_moves(self, series: Set[str]) -> None:
         self._moves = {e: to for e, to in self._moves.items() if e.keys.series not in series}
 
-    def _lacks_original(self, keys: Keys) -> bool:
+    def _lacks_original(self, keys: ObjectPseudonyms) -> bool:
         """Return whether an identity correction has deleted the series' original files."""
         is_wanted = self.keeps_originals and corrections.is_corrected(self.store, keys.study)
         return is_wanted and not (self.store.originals / keys.series).is_dir()
@@ -257,7 +257,7 @@ class StudyWriter:
         """Return whether a resent series must be stored again to produce its PACS result."""
         if not self.keeps_originals:
             return False
-        if records.delete_undelivered_answers(self.store, series):
+        if records.delete_undelivered_pacs_results(self.store, series):
             return True
         rows = self.store.query(
             f"SELECT * FROM series WHERE key = ? AND {records.UNANSWERED}", series

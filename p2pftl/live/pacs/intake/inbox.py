@@ -27,7 +27,7 @@ _NAME = re.compile(rf"(\d{{20}})_(\w{{8}})_([0-9a-f-]+)_{_UID}_{_UID}_{_UID}_(.*
 
 
 @dataclass(frozen=True)
-class Keys:
+class ObjectPseudonyms:
     """The pseudonymous identifiers of a DICOM object.
 
     For a mask, `series` is the image series that it was drawn on.
@@ -53,7 +53,7 @@ class Entry:
     path: Path
     arrived: float
     association: str
-    keys: Keys
+    keys: ObjectPseudonyms
     twin: str
     is_cut: bool
 
@@ -70,7 +70,7 @@ class Inbox:
         self.has_news = threading.Event()
         self._waiting = 0  # may be off by the few objects that are being written
         self._lock = threading.Lock()
-        self._unwritten_cuts: dict[str, tuple[str, Keys]] = {}
+        self._unwritten_cuts: dict[str, tuple[str, ObjectPseudonyms]] = {}
 
     def find_shortage(self, size: int) -> str:
         """Return "backlog" or "disk_full" if there is no room for `size` bytes, else ""."""
@@ -78,7 +78,7 @@ class Inbox:
             return "backlog"
         return "disk_full" if shutil.disk_usage(self.folder).free < RESERVE_BYTES + size else ""
 
-    def add(self, association: str, keys: Keys, twin: str, data: bytes) -> None:
+    def add(self, association: str, keys: ObjectPseudonyms, twin: str, data: bytes) -> None:
         """Add a DICOM object to the queue, and sync it to disk.
 
         Raises:
@@ -88,7 +88,7 @@ class Inbox:
         with self._lock:
             self._unwritten_cuts.pop(keys.series, None)
 
-    def mark_aborted(self, association: str, keys: Keys) -> None:
+    def mark_aborted(self, association: str, keys: ObjectPseudonyms) -> None:
         """Queue a marker that a series' transfer was aborted.
 
         If the disk is full, `write_abort_markers` writes the marker later.
@@ -118,14 +118,16 @@ class Inbox:
                 self.folder / name[0],
                 int(name[1]) / 1e9,
                 name[2],
-                Keys(name[3], *(f"{_UID_ROOT}{int(uid, 16)}" for uid in name.group(4, 5, 6))),
+                ObjectPseudonyms(
+                    name[3], *(f"{_UID_ROOT}{int(uid, 16)}" for uid in name.group(4, 5, 6))
+                ),
                 name[7],
                 name[8] == "cut",
             )
             for name in names
         ]
 
-    def _write(self, association: str, keys: Keys, end: str, data: bytes) -> None:
+    def _write(self, association: str, keys: ObjectPseudonyms, end: str, data: bytes) -> None:
         uids = (f"{int(uid.removeprefix(_UID_ROOT)):032x}" for uid in astuple(keys)[1:])
         name = "_".join((f"{time.time_ns():020d}", association, keys.patient, *uids, end))
         write_atomically(self.folder / name, data, mode=0o600, durable=True)

@@ -64,7 +64,7 @@ class LabelWatcher:
                 return store.pseudonymize_accession(row.id)
             return store.pseudonymize_uid(row.id)
 
-        cells = [(row, make_cells(row, self._source)) for row in manifest.rows]
+        cells = [(row, normalise_label_values(row, self._source)) for row in manifest.rows]
         if unknown := [row for row, own in cells if own is None]:
             classes = ", ".join(self._source.get_declared_classes())
             lines = format_count(len(unknown), "such line")
@@ -76,7 +76,7 @@ class LabelWatcher:
         }
 
 
-def make_cells(row: ManifestRow, source: DicomSource) -> dict[str, str] | None:
+def normalise_label_values(row: ManifestRow, source: DicomSource) -> dict[str, str] | None:
     """Return a row's label values in the federation's spelling, or None for an unknown class."""
     if source.targets:
         texts = ("" if value is None else repr(value) for value in row.targets)

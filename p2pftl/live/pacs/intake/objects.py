@@ -23,7 +23,7 @@ from p2pftl.data.dicom.patient_ids import is_placeholder_id
 from p2pftl.data.dicom.pixels import can_decode
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.volumes.dicom_series import find_references
-from p2pftl.live.pacs.intake.inbox import Keys
+from p2pftl.live.pacs.intake.inbox import ObjectPseudonyms
 from p2pftl.live.pacs.store import StudyStore
 
 SEGMENTATION_CLASSES = ("1.2.840.10008.5.1.4.1.1.66.4", "1.2.840.10008.5.1.4.1.1.66.7")
@@ -60,7 +60,7 @@ class ReceivedObject:
     elements: Elements
     slices: tuple[SliceHeader, ...] = ()
 
-    def make_keys(self, store: StudyStore) -> Keys:
+    def make_keys(self, store: StudyStore) -> ObjectPseudonyms:
         """Return the object's pseudonymous identifiers.
 
         Without a PatientID, each study counts as one patient.
@@ -75,7 +75,9 @@ class ReceivedObject:
             person = store.pseudonymize_patient(f"\\{study}")  # no PatientID holds a backslash
         else:
             person = store.pseudonymize_patient(patient, text("IssuerOfPatientID"))
-        return Keys(person, *map(store.pseudonymize_uid, (study, series, text("SOPInstanceUID"))))
+        return ObjectPseudonyms(
+            person, *map(store.pseudonymize_uid, (study, series, text("SOPInstanceUID")))
+        )
 
 
 def inspect_object(data: bytes) -> ReceivedObject:

@@ -10,7 +10,7 @@ from weakref import WeakKeyDictionary
 
 from p2pftl.core.errors import CheckpointError
 from p2pftl.data.dicom.elements import Elements
-from p2pftl.live.pacs.intake.inbox import NO_SCANNER, Inbox, Keys
+from p2pftl.live.pacs.intake.inbox import NO_SCANNER, Inbox, ObjectPseudonyms
 from p2pftl.live.pacs.intake.objects import MASK_CLASSES, ReceivedObject, inspect_object
 from p2pftl.live.pacs.intake.open_transfers import close_transfer, open_transfer
 from p2pftl.live.pacs.intake.outcomes import OutcomeLog
@@ -45,14 +45,14 @@ class _Transfer:
         noted: series that have a marker file on disk (see `open_transfers`)
     """
 
-    last: Keys | None = None
-    refused: dict[str, Keys] = field(default_factory=dict)
-    seen: dict[str, Keys] = field(default_factory=dict)
+    last: ObjectPseudonyms | None = None
+    refused: dict[str, ObjectPseudonyms] = field(default_factory=dict)
+    seen: dict[str, ObjectPseudonyms] = field(default_factory=dict)
     is_mixed: bool = False
     noted: set[str] = field(default_factory=set)
 
     @property
-    def unfinished(self) -> dict[str, Keys]:
+    def unfinished(self) -> dict[str, ObjectPseudonyms]:
         """The most recent image of each series that may still receive more images."""
         if (last := self.last) is None:
             return {}
@@ -116,7 +116,7 @@ class Reception:
                 close_transfer(self._store, association.token, series)
 
     def _queue(
-        self, found: ReceivedObject, keys: Keys, data: bytes, association: Association
+        self, found: ReceivedObject, keys: ObjectPseudonyms, data: bytes, association: Association
     ) -> str:
         """Add an object to the inbox and return "", or return the reason (see `OUTCOMES`)."""
         if found.kind in _NOT_QUEUED:
@@ -148,7 +148,7 @@ class Reception:
             close_transfer(self._store, association.token, series)
             own.noted.remove(series)
 
-    def _is_pulled_for_twin(self, keys: Keys) -> bool:
+    def _is_pulled_for_twin(self, keys: ObjectPseudonyms) -> bool:
         sql = "SELECT 1 FROM pulls WHERE series = ? AND study = ? AND twin != ''"
         with self._lock:
             return bool(self._store.query(sql, keys.series, keys.study))
@@ -163,7 +163,9 @@ class Reception:
         }
         return [twin for twin, count in conditions.items() if count == max(conditions.values())]
 
-    def _track_transfer(self, association: Association, keys: Keys | None, outcome: str) -> None:
+    def _track_transfer(
+        self, association: Association, keys: ObjectPseudonyms | None, outcome: str
+    ) -> None:
         """Remember which series the association would leave unfinished if it ended now."""
         with self._lock:
             own = self._transfers.setdefault(association, _Transfer())
@@ -183,7 +185,7 @@ class Reception:
         if is_first_gap:  # at once, since the association may outlast the quiet time
             self._inbox.mark_aborted(association.token, keys)
 
-    def _take_over_series(self, current: _Transfer, keys: Keys) -> None:
+    def _take_over_series(self, current: _Transfer, keys: ObjectPseudonyms) -> None:
         """Clear an accepted image's refusals, and detach its series from other associations."""
         for transfer in self._transfers.values():
             if transfer.refused.get(keys.series) == keys:

@@ -13,7 +13,7 @@ from p2pftl.core.errors import DataError
 from p2pftl.core.utils.cache_folder import SITE_CACHE
 from p2pftl.data.cache.inventory import delete_item, list_cache
 from p2pftl.data.dicom.dicom_file import read_elements
-from p2pftl.live.pacs.intake.inbox import Inbox, Keys
+from p2pftl.live.pacs.intake.inbox import Inbox, ObjectPseudonyms
 from p2pftl.live.pacs.patient_keys import drop_issuer, may_be_same_patient
 from p2pftl.live.pacs.store import StudyStore
 
@@ -98,7 +98,7 @@ def withdraw_patient(store: StudyStore, patient: str) -> Withdrawal:
     return result
 
 
-def erase_moved_study(store: StudyStore, keys: Keys) -> bool:
+def erase_moved_study(store: StudyStore, keys: ObjectPseudonyms) -> bool:
     """Delete a study that was resent under a withdrawn patient, and return whether it was.
 
     Call this inside a transaction. Errors are the same as in `withdraw_patient`.
@@ -116,7 +116,7 @@ def erase_moved_study(store: StudyStore, keys: Keys) -> bool:
     return True
 
 
-def _collect_studies(store: StudyStore, images: Iterable[Keys]) -> set[str]:
+def _collect_studies(store: StudyStore, images: Iterable[ObjectPseudonyms]) -> set[str]:
     """Return the studies of these images, according to both their headers and the database."""
     sql = "SELECT study FROM instances JOIN series ON series = series.key WHERE instances.key = ?"
     sql += " UNION SELECT ?"

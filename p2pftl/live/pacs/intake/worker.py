@@ -8,8 +8,8 @@ from collections.abc import Callable, Sequence
 from p2pftl.core.utils.atomic_write import remove_unfinished_files
 from p2pftl.data.dicom.folder import DicomSource
 from p2pftl.live.pacs.intake.completion import (
-    delete_expired_answers,
     delete_expired_originals,
+    delete_expired_pacs_results,
     finish_study,
 )
 from p2pftl.live.pacs.intake.filing import StudyWriter
@@ -157,5 +157,5 @@ class Worker:
             oldest = now - self._settings.retention_days * SECONDS_PER_DAY
             delete_expired_originals(self._store, oldest if self._settings.answers else math.inf)
             if not self._settings.answers:  # no outbox runs, but an earlier start may have had one
-                delete_expired_answers(self._store, oldest)
+                delete_expired_pacs_results(self._store, oldest)
             self._swept = now

@@ -16,7 +16,7 @@ from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.data.dicom.folder import DicomSource
 from p2pftl.data.manifest import find_id_column, parse_manifest
 from p2pftl.data.tables import Table, read_table
-from p2pftl.live.pacs.intake.labels import make_cells
+from p2pftl.live.pacs.intake.labels import normalise_label_values
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 
 UID = re.compile(r"[0-9][0-9.]{0,63}")
@@ -66,7 +66,7 @@ def read_cohort(path: Path, source: DicomSource) -> list[CohortLine]:
     return [*lines.values()]
 
 
-def write_missing(path: Path, problems: Mapping[CohortLine, str]) -> None:
+def write_failed_rows(path: Path, problems: Mapping[CohortLine, str]) -> None:
     """Write the failed cohort rows and their problems to a CSV file with mode 0600.
 
     Raises:
@@ -95,7 +95,7 @@ def _parse_labels(table: Table, source: DicomSource) -> dict[str, str] | None:
     labelled = replace(table, lines=lines)
     labels = {}
     for row in parse_manifest(labelled, None, source.targets, allow_ids=True, at_site=True).rows:
-        if (cells := make_cells(row, source)) is None:
+        if (cells := normalise_label_values(row, source)) is None:
             fix = f"use {', '.join(source.get_declared_classes())}, or leave the cell empty"
             problem = "the label is not one of the federation's classes"
             raise DataError(codes.INVALID_LABEL, problem, where=row.where, fix=fix)

@@ -102,7 +102,7 @@ class InboxFeeder(ExitStack):
             fix = "free some space, then run the same command again to resume"
             raise CheckpointError(codes.DISK_FULL, problem, where=str(self.store.site), fix=fix)
 
-    def wait_until_filed(self) -> None:
+    def wait_until_stored(self) -> None:
         """Wait until the queued objects are stored and the pulled series have been checked."""
         names = {entry.path.name for entry in self._inbox.list_entries()}
         self._wait(lambda: len(names.intersection(os.listdir(self._inbox.folder))))

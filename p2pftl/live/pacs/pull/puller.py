@@ -88,7 +88,7 @@ class Puller:
                     results[line] = self._pull_line(archive, line)
             finally:
                 self._give_up_unfinished()
-        self.feeder.wait_until_filed()
+        self.feeder.wait_until_stored()
         show_progress(len(cohort))
         problems = {line: own or self._judge(studies) for line, (own, studies) in results.items()}
         return {line: problem for line, problem in problems.items() if problem}
@@ -104,7 +104,7 @@ class Puller:
     def _settle(self) -> None:
         """Finish processing an earlier pull's objects, so that the database is up to date."""
         self._give_up_unfinished()
-        self.feeder.wait_until_filed()
+        self.feeder.wait_until_stored()
 
     def _give_up_unfinished(self) -> None:
         self._store.query("UPDATE pulls SET progress = 'failed' WHERE progress = 'fetching'")

@@ -32,7 +32,7 @@ def list_scanner_charts(run: RunRecord) -> Charts:
     yield from _list_all_charts("scanners", run.scanners, run.history)
 
 
-def list_watch_figures(scanners: Sequence[ScannerRecord]) -> dict[str, Figure]:
+def list_monitoring_figures(scanners: Sequence[ScannerRecord]) -> dict[str, Figure]:
     """Return the figures of the scanners monitored by `p2pftl twin watch`, by name."""
     real = [scanner for scanner in scanners if scanner.history.dated]
     simulated = [scanner for scanner in scanners if not scanner.history.dated]

@@ -45,7 +45,7 @@ def list_exchange_charts(run: RunRecord) -> Charts:
     senders = list(state.rows)
     if state.cloud:
         senders.append(CLOUD)
-    twins = [r.name for r in state.own_rows]
+    twins = [r.name for r in state.local_twin_statuses]
     if history.influence:
         weights = [[history.influence.get((a, b), 0.0) for b in senders] for a in twins]
         labels = ("receiver", "sender", "weight over all merges")

@@ -49,7 +49,7 @@ def describe_benefit(document: SummaryDict, group: str) -> Iterator[str]:
         yield f"in use: {describe_chosen_heads(choices)}{reason}"
 
 
-def tabulate_benefit(run: RunRecord) -> Table:
+def tabulate_shared_vs_local(run: RunRecord) -> Table:
     """Tabulate each site's test score with the shared model and with its local model."""
     entry = run.benefit
     metric = get_metric(run.summary)
@@ -81,7 +81,7 @@ def _judge_difference(site: SummaryDict, metric: Metric) -> str:
     return SHARED if metric.is_better(value, 0.0) else OWN
 
 
-def tabulate_choices(run: RunRecord) -> Table:
+def tabulate_chosen_heads(run: RunRecord) -> Table:
     """Tabulate which classification head each twin chose to use, and why."""
     rows = [
         [name, one["head"], *map(one["aurocs"].get, HEADS), _explain_choice(one, run.facts.group)]

@@ -12,7 +12,7 @@ from p2pftl.core.utils.terminal_text import pluralize
 from p2pftl.reporting.report.pages.verdict import AUROC, Interval, format_limits, format_value
 from p2pftl.reporting.results.finished_run import RunRecord
 from p2pftl.reporting.results.formatting import format_count, format_metric
-from p2pftl.reporting.results.own_prior import summarize_own_prior
+from p2pftl.reporting.results.own_prior import summarize_site_prior_scores
 from p2pftl.reporting.results.table import Cell, Table
 
 SEPARATOR = "_by_"
@@ -142,14 +142,14 @@ def split_data_notes(run: RunRecord) -> tuple[list[str], list[tuple[str, str]]]:
     return left_out, others
 
 
-def tabulate_own_prior(run: RunRecord) -> Table:
+def tabulate_site_prior_scores(run: RunRecord) -> Table:
     """Tabulate the scores at each twin's site with and without the site's class prior."""
-    summary = summarize_own_prior(run.state.own_prior.values())
+    summary = summarize_site_prior_scores(run.state.own_prior.values())
     if not summary:
         return Table([], [])
     scores = {title: summary[key] for key, title in _PRIOR_ROWS.items()}
     if run.local_baseline and (local := run.local_baseline.last_state.own_prior):
-        with_prior = summarize_own_prior(local.values())["with"]
+        with_prior = summarize_site_prior_scores(local.values())["with"]
         scores["local-only baseline with the site's prior"] = with_prior
     rare = format_count(int(summary["with"]["rare_images"] or 0), f"test {run.unit}")
     return Table(
@@ -162,7 +162,7 @@ def tabulate_own_prior(run: RunRecord) -> Table:
     )
 
 
-def tabulate_parts(run: RunRecord) -> Iterator[tuple[Metric, str, Table]]:
+def tabulate_score_breakdowns(run: RunRecord) -> Iterator[tuple[Metric, str, Table]]:
     """Yield a table for each metric that has a breakdown, such as Dice by structure.
 
     Each item is (metric, kind of part, table).
@@ -189,7 +189,7 @@ def _tabulate_part(run: RunRecord, metric: Metric, key: str, parts: list[str]) -
     rows = []
     known_pairs = []
     has_unknown = False
-    for twin in run.state.honest_rows:
+    for twin in run.state.honest_twin_statuses:
         values = twin.metrics.get("test", {}).get(key, {})
         validation = twin.metrics.get("validation", {}).get(key, {})
         local = baseline[twin.name].metrics.get("test", {}).get(key, {}) if baseline else {}

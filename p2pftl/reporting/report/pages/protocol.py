@@ -82,7 +82,7 @@ def tabulate_privacy(spent: privacy.PrivacySummary) -> Table:
     return Table(["twin", f">{spent['unit']}s", ">in a step", ">noise", ">steps", ">epsilon"], rows)
 
 
-def tabulate_releases(spent: privacy.PrivacySummary) -> Table:
+def tabulate_private_statistics(spent: privacy.PrivacySummary) -> Table:
     """Tabulate which twins released differentially private statistics, and their epsilon.
 
     Patient counts are omitted, because the plan has only the counts from the start of the run.
@@ -124,7 +124,7 @@ def tabulate_graph(run: RunRecord) -> Table:
     return Table(["planned graph" if run.site else "graph", ">"], rows)
 
 
-def tabulate_message(run: RunRecord) -> Table:
+def tabulate_message_size(run: RunRecord) -> Table:
     """Tabulate the codec and size of a message, compared with uncompressed float32."""
     state = run.state
     facts = run.facts
@@ -149,7 +149,7 @@ def tabulate_message(run: RunRecord) -> Table:
     return Table(["message", ""], rows)
 
 
-def tabulate_outcomes(run: RunRecord) -> Table:
+def tabulate_message_outcomes(run: RunRecord) -> Table:
     """Tabulate the numbers of sent, delivered, lost and refused messages, with reasons."""
     state = run.state
     history = run.history

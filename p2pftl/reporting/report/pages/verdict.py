@@ -155,7 +155,7 @@ def _describe_classifier(run: RunRecord) -> str:
         tested += f" of {format_count(scores['patients'], 'patient')}"
     if run.site:
         tested += " of this site"
-    models = {row.model for row in run.state.honest_rows}
+    models = {row.model for row in run.state.honest_twin_statuses}
     who = "the model" if len(models) <= 1 else "a twin's model, on average,"
     # Without a positive class, or with only one class in the test set, report the accuracy.
     if positive is None or not scores["auroc"]:
@@ -329,7 +329,7 @@ def _list_limits(run: RunRecord) -> Iterator[str]:
     if run.detector:
         yield "False positives are per image, so a whole scan has many times more."
     state = run.state
-    honest = run.state.honest_rows
+    honest = run.state.honest_twin_statuses
     if state.status and (early := sum(row.round < state.rounds for row in honest)):
         yield f"{early} of {format_count(len(honest), 'twin')} did not do all rounds."
     if run.facts.has_partners and state.status and not run.history.has_merged:

@@ -48,7 +48,7 @@ PAGE_SCRIPT = (
 
 
 @dataclass(frozen=True)
-class Watch:
+class PageRefreshInfo:
     """Update time, expiry time and reload settings of the scanner monitoring pages.
 
     Attributes:
@@ -93,7 +93,7 @@ def format_local_time(t: float) -> str:
     return time.strftime("%Y-%m-%d %H:%M %Z", time.localtime(t))
 
 
-def write_watch_pages(
+def write_monitoring_pages(
     folder: Path,
     scanners: Sequence[ScannerRecord],
     now: float,
@@ -133,7 +133,9 @@ def _render_pages(
     scanners = sorted(scanners, key=lambda scanner: TONES.index(scanner.tone))
     real = [scanner for scanner in scanners if scanner.history.dated]
     simulated = [scanner for scanner in scanners if not scanner.history.dated]
-    watch = Watch(format_local_time(now), None if simulated and not real else now + lifetime)
+    watch = PageRefreshInfo(
+        format_local_time(now), None if simulated and not real else now + lifetime
+    )
     pages = {}
     for scanner in scanners:
         name = scanner.name
@@ -218,7 +220,7 @@ class PageUpdater:
         lifetime = self._lifetime
         try:
             scanners = [ScannerRecord.from_log(name, logs[name], now) for name in sorted(logs)]
-            write_watch_pages(self._folder, scanners, now, lifetime, self._drawn)
+            write_monitoring_pages(self._folder, scanners, now, lifetime, self._drawn)
             self.problem = ""
         except UsageError as problem:
             self.problem = f"pages not updated: {problem}"

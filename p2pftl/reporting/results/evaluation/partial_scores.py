@@ -15,7 +15,7 @@ SUFFIX = "_by_patient"
 
 
 @dataclass(frozen=True)
-class PartialScores:
+class PerCaseScores:
     """Values of a metric per test case and part (such as an organ), averaged over the twins.
 
     Attributes:
@@ -28,7 +28,7 @@ class PartialScores:
     patients: Integers
 
     @classmethod
-    def join(cls, folds: Sequence[PartialScores]) -> PartialScores:
+    def join(cls, folds: Sequence[PerCaseScores]) -> PerCaseScores:
         """Concatenate the scores of several test sets."""
         values = np.concatenate([fold.values for fold in folds], 1)
         return cls(folds[0].parts, values, np.concatenate([fold.patients for fold in folds]))
@@ -43,7 +43,7 @@ class PartialScores:
 
 def average_scores_over_twins(
     test_scores: Mapping[str, Mapping[str, Any]], patients: Sequence[int] | Integers = ()
-) -> dict[str, PartialScores]:
+) -> dict[str, PerCaseScores]:
     """Average the per-patient scores over the twins, for each metric that all twins report.
 
     Args:
@@ -59,5 +59,5 @@ def average_scores_over_twins(
             values = np.array([[other[key][part] for part in parts] for other in scores], float)
             cases = values.shape[-1]
             owners = np.array(patients) if len(patients) == cases else np.arange(cases)
-            averaged[key.removesuffix(SUFFIX)] = PartialScores(parts, values.mean(0), owners)
+            averaged[key.removesuffix(SUFFIX)] = PerCaseScores(parts, values.mean(0), owners)
     return averaged

@@ -73,7 +73,7 @@ class ScoredPredictions:
         return np.eye(self.probabilities.shape[2])[self.labels]
 
     @property
-    def judged_classes(self) -> list[int]:
+    def scored_classes(self) -> list[int]:
         """The classes to score: the positive class if there is one, else all classes present."""
         return np.unique(self.labels).tolist() if self.positive is None else [self.positive]
 
@@ -129,7 +129,7 @@ class ScoredPredictions:
 
         The Brier score is from 0 to 1 for two classes and from 0 to 2 for more, as in scikit-learn.
         """
-        by_class = [self.score_class(label) for label in self.judged_classes]
+        by_class = [self.score_class(label) for label in self.scored_classes]
         scores = {key: average_estimates([one[key] for one in by_class]) for key in by_class[0]}
         # Averaging without a class that is never predicted would overstate the predictive values.
         for key in ("ppv", "npv"):
@@ -213,9 +213,9 @@ def _simplify_curve(x: Floats, y: Floats) -> Curve:
     """Round a curve, and drop the points that lie within a horizontal or vertical stretch."""
     points = np.stack([x, y], 1).round(DIGITS)
     points = points[np.r_[True, np.diff(points, axis=0).any(1)]]
-    is_kept = np.ones(len(points), bool)
-    is_kept[1:-1] = (points[2:] != points[:-2]).all(1)
-    return points[is_kept, 0].tolist(), points[is_kept, 1].tolist()
+    is_model_stored = np.ones(len(points), bool)
+    is_model_stored[1:-1] = (points[2:] != points[:-2]).all(1)
+    return points[is_model_stored, 0].tolist(), points[is_model_stored, 1].tolist()
 
 
 def list_largest_subgroups(names: Sequence[str]) -> list[str]:

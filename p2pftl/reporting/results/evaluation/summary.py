@@ -338,7 +338,7 @@ def _describe(predictions: ScoredPredictions) -> dict[str, object]:
 def _describe_classes(predictions: ScoredPredictions, classes: Sequence[str]) -> dict[str, object]:
     """Return the one-vs-rest scores and curves of each evaluated class."""
     described: dict[str, object] = {}
-    for label in predictions.judged_classes:
+    for label in predictions.scored_classes:
         entry = described[classes[label]] = list_intervals(predictions.score_class(label))
         entry["images"] = int(predictions.truth[:, label].sum())
         if entry["auroc"]:
@@ -358,7 +358,9 @@ def _describe_subgroups(predictions: ScoredPredictions, names: Sequence[str]) ->
 
 def estimate_leading_metric(test: HeldOutSet, state: RunState) -> Estimate | None:
     """Estimate the leading test metric from per-case scores, or return None without them."""
-    scores = {row.name: row.metrics["test"] for row in state.honest_rows if "test" in row.metrics}
+    scores = {
+        row.name: row.metrics["test"] for row in state.honest_twin_statuses if "test" in row.metrics
+    }
     if len(set(test.owners)) > 1:  # their test sets differ
         return None
     by_part = average_scores_over_twins(scores, test.patients).get(state.headline_metric.key)

@@ -50,6 +50,6 @@ def _estimate(predictions: RunPredictionSet, state: RunState, metric: str) -> Es
         return average_models([detector.score().get(metric) for detector in detectors])
     if estimate := estimate_leading_metric(predictions.test, state):
         return estimate
-    scores = [row.metrics.get("test", {}).get(metric) for row in state.honest_rows]
+    scores = [row.metrics.get("test", {}).get(metric) for row in state.honest_twin_statuses]
     known = [score for score in scores if score is not None and np.isfinite(score)]
     return Estimate(float(np.mean(known)), np.zeros(1), 0) if known else None

@@ -173,7 +173,7 @@ class DeviceHistory:
         return self.day(0.0)
 
     @property
-    def days_lived(self) -> float:
+    def days_since_installation(self) -> float:
         """The number of days since the scanner was installed, on the scanner's clock."""
         return self.day(self.daily_values[-1][0]) + 1 if self.daily_values else 0.0
 

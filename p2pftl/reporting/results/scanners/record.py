@@ -53,7 +53,7 @@ class ScannerRecord:
     @classmethod
     def from_run(cls, name: str, history: DeviceHistory, twin: TwinFacts) -> ScannerRecord:
         """Return the record of a simulated scanner at the end of its run."""
-        days = 0.0, max(1.0, history.days_lived)
+        days = 0.0, max(1.0, history.days_since_installation)
         return cls(name, history, format_scanner(twin.scanner), days, _read_policy(twin))
 
     @classmethod
@@ -77,7 +77,7 @@ class ScannerRecord:
         for entry in log.entries:
             history.add_fact(entry.fact.kind, entry.fact.t, entry.fact.data)
         first = 0.0
-        last = history.days_lived
+        last = history.days_since_installation
         if history.dated:
             # files come in any order, so the log may have been created later than its first phantom
             times = [t for t, _, _ in history.lifecycle_changes] + [t for t, _ in history.services]

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from p2pftl.scanner.synthetic.anatomy.build import PatientBuild
+from p2pftl.scanner.synthetic.anatomy.build import BodyMeasurements
 from p2pftl.scanner.synthetic.anatomy.outlines import (
     FAR,
     LEFT_DOME,
@@ -42,7 +42,7 @@ class UpperAbdomen:
 
 
 def outline_upper_abdomen(
-    build: PatientBuild, x: Plane, y: Plane, u: float, chest: OrganOutlines
+    build: BodyMeasurements, x: Plane, y: Plane, u: float, chest: OrganOutlines
 ) -> UpperAbdomen:
     """Outline liver, stomach and spleen at slice level `u`, avoiding the chest organs."""
     if u <= RIGHT_DOME:
@@ -61,7 +61,7 @@ def outline_upper_abdomen(
 
 
 def paint_upper_abdomen(
-    canvas: Canvas, build: PatientBuild, tissue: Tissue, organs: UpperAbdomen
+    canvas: Canvas, build: BodyMeasurements, tissue: Tissue, organs: UpperAbdomen
 ) -> None:
     """Paint the liver, spleen and stomach, with the stomach gas in front as when supine."""
     added = 40 * build.enhancement + 5 * tissue.grain

@@ -13,7 +13,7 @@ NATIVE_BLOOD_HU = 44.0
 
 
 @dataclass(frozen=True)
-class PatientBuild:
+class BodyMeasurements:
     """Body measurements of one synthetic patient.
 
     Attributes:
@@ -82,7 +82,7 @@ class PatientBuild:
         return math.ceil(2 * max(self.body_width, self.body_depth + 20) / 10 + 1) * 10.0
 
 
-def draw_patient_build(seed: int, kvp: float = REFERENCE_KV) -> PatientBuild:
+def draw_patient_build(seed: int, kvp: float = REFERENCE_KV) -> BodyMeasurements:
     """Sample a patient's body measurements, with CT numbers for tube voltage `kvp` in kV."""
     generator = make_generator(seed, "build")
     sex: Literal["F", "M"] = "F" if generator.random() < 0.5 else "M"
@@ -90,7 +90,7 @@ def draw_patient_build(seed: int, kvp: float = REFERENCE_KV) -> PatientBuild:
     size = (0.95 if sex == "F" else 1.03) * generator.normal(1, 0.035)
     contrast = generator.random() < 0.2
     smoker = generator.random() < 0.2 and age > 40
-    build = PatientBuild(
+    build = BodyMeasurements(
         sex=sex,
         age=age,
         scale=float(min(max(size, 0.85), 1.15)),

@@ -15,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pftl.core.utils.rng import make_generator
-from p2pftl.scanner.synthetic.anatomy.build import PatientBuild
+from p2pftl.scanner.synthetic.anatomy.build import BodyMeasurements
 from p2pftl.scanner.synthetic.anatomy.outlines import outline_organs
 from p2pftl.scanner.synthetic.anatomy.shapes import Plane, find_window
 from p2pftl.scanner.synthetic.anatomy.texture import PATCHES, SEPTA, Texture
@@ -211,7 +211,7 @@ class Opacity:
 Lesion = Nodule | Opacity
 
 
-def draw_lesions(build: PatientBuild, seed: int, pathology: Pathology) -> tuple[Lesion, ...]:
+def sample_lesions(build: BodyMeasurements, seed: int, pathology: Pathology) -> tuple[Lesion, ...]:
     """Sample the lesions of a patient, largest first. A "normal" patient has none."""
     if pathology == "normal":
         return ()
@@ -226,7 +226,7 @@ def choose_lesion_levels(lesions: Sequence[Lesion], count: int) -> list[float]:
     return [centre + half * share for share in ((np.arange(count) + 0.5) / count - 0.5) * 0.9]
 
 
-def _draw_nodules(build: PatientBuild, seed: int) -> tuple[Nodule, ...]:
+def _draw_nodules(build: BodyMeasurements, seed: int) -> tuple[Nodule, ...]:
     """Sample two to seven nodules of 8 to 34 mm at similar heights in the lungs."""
     generator = make_generator(seed, "nodules")
     count = int(generator.integers(2, 8))
@@ -239,7 +239,7 @@ def _draw_nodules(build: PatientBuild, seed: int) -> tuple[Nodule, ...]:
 
 
 def _draw_nodule(
-    build: PatientBuild, generator: np.random.Generator, level: float, min_diameter: float
+    build: BodyMeasurements, generator: np.random.Generator, level: float, min_diameter: float
 ) -> Nodule:
     kinds, shares = zip(*NODULE_KIND_SHARES, strict=True)
     kind = generator.choice(kinds, p=shares)
@@ -259,7 +259,7 @@ def _draw_nodule(
     )
 
 
-def _draw_opacity(build: PatientBuild, seed: int, pathology: Pathology) -> Opacity:
+def _draw_opacity(build: BodyMeasurements, seed: int, pathology: Pathology) -> Opacity:
     """Sample an opacity of two to six foci, mostly near the ribs and the back."""
     generator = make_generator(seed, "opacity")
     count = int(generator.integers(2, 7))
@@ -288,7 +288,7 @@ def _draw_opacity(build: PatientBuild, seed: int, pathology: Pathology) -> Opaci
 
 
 def _draw_lung_position(
-    build: PatientBuild,
+    build: BodyMeasurements,
     generator: np.random.Generator,
     level: float,
     spread: float,

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from p2pftl.scanner.synthetic.anatomy.build import PatientBuild
+from p2pftl.scanner.synthetic.anatomy.build import BodyMeasurements
 from p2pftl.scanner.synthetic.anatomy.shapes import (
     Canvas,
     Plane,
@@ -41,7 +41,7 @@ class TubularOrgan:
     from_spine: bool = False
 
     def cross_section(
-        self, build: PatientBuild, u: float
+        self, build: BodyMeasurements, u: float
     ) -> tuple[float, float, float, float] | None:
         """Return the organ's (x, y, half width, half depth) in mm at level `u`, or None."""
         levels = [row[0] for row in self.rows]
@@ -219,7 +219,7 @@ MAIN_BRONCHI = (
 
 
 def paint_mediastinum(
-    canvas: Canvas, build: PatientBuild, u: float, tissue: Tissue, heart: Plane
+    canvas: Canvas, build: BodyMeasurements, u: float, tissue: Tissue, heart: Plane
 ) -> None:
     """Paint vessels, oesophagus, heart and airways at level `u`, from apex (0) to base (1)."""
     blood = build.blood_hu + 5 * tissue.grain
@@ -240,7 +240,7 @@ def paint_mediastinum(
 
 
 def _outline_tubes(
-    canvas: Canvas, build: PatientBuild, u: float, tubes: Iterable[TubularOrgan]
+    canvas: Canvas, build: BodyMeasurements, u: float, tubes: Iterable[TubularOrgan]
 ) -> list[Plane]:
     """Return a signed distance map in mm for each tubular organ present at level `u`."""
     return [
@@ -251,7 +251,7 @@ def _outline_tubes(
 
 
 def _paint_tube(
-    canvas: Canvas, build: PatientBuild, u: float, tube: TubularOrgan, hu: float | Plane
+    canvas: Canvas, build: BodyMeasurements, u: float, tube: TubularOrgan, hu: float | Plane
 ) -> None:
     section = tube.cross_section(build, u)
     if section:
@@ -264,13 +264,13 @@ def _paint_connective_tissue(canvas: Canvas, tissue: Tissue) -> None:
     canvas.blend(np.clip(tissue.grain - 1.1, 0, 0.7) * is_fat, 25.0)
 
 
-def _paint_arch(canvas: Canvas, build: PatientBuild, u: float, blood: Plane) -> None:
+def _paint_arch(canvas: Canvas, build: BodyMeasurements, u: float, blood: Plane) -> None:
     if parts := _outline_tubes(canvas, build, u, AORTIC_ARCH):
         canvas.paint(parts[0] if len(parts) == 1 else smooth_union(parts[0], parts[1], 5), blood)
 
 
 def _paint_heart(
-    canvas: Canvas, build: PatientBuild, u: float, tissue: Tissue, blood: Plane, outline: Plane
+    canvas: Canvas, build: BodyMeasurements, u: float, tissue: Tissue, blood: Plane, outline: Plane
 ) -> None:
     if u < 0.45:
         return

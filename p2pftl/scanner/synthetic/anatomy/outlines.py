@@ -12,7 +12,7 @@ from typing import Literal
 
 import numpy as np
 
-from p2pftl.scanner.synthetic.anatomy.build import PatientBuild
+from p2pftl.scanner.synthetic.anatomy.build import BodyMeasurements
 from p2pftl.scanner.synthetic.anatomy.shapes import (
     Level,
     Plane,
@@ -51,7 +51,7 @@ class OrganOutlines:
         return np.maximum(np.maximum(self.cavity + 2, -self.mediastinum), -self.diaphragm)
 
 
-def outline_organs(build: PatientBuild, x: Plane, y: Plane, u: Level) -> OrganOutlines:
+def outline_organs(build: BodyMeasurements, x: Plane, y: Plane, u: Level) -> OrganOutlines:
     """Compute the signed distance from each point to each chest organ."""
     heart = outline_heart(build, x, y, u)
     return OrganOutlines(
@@ -63,7 +63,7 @@ def outline_organs(build: PatientBuild, x: Plane, y: Plane, u: Level) -> OrganOu
     )
 
 
-def outline_cavity(build: PatientBuild, x: Plane, y: Plane, u: Level) -> Plane:
+def outline_cavity(build: BodyMeasurements, x: Plane, y: Plane, u: Level) -> Plane:
     """Return the signed distance to the chest cavity, a rounded box with two rear bulges."""
     s = build.scale
     taper = interpolate_levels(u, CAVITY_LEVELS, CAVITY_WIDTH)
@@ -78,12 +78,12 @@ def outline_cavity(build: PatientBuild, x: Plane, y: Plane, u: Level) -> Plane:
     return chest
 
 
-def sternum_y(build: PatientBuild, u: Level) -> Level:
+def sternum_y(build: BodyMeasurements, u: Level) -> Level:
     """Return the y coordinate of the inner surface of the sternum in mm."""
     return 4 * build.scale - build.chest_depth * interpolate_levels(u, CAVITY_LEVELS, CAVITY_DEPTH)
 
 
-def outline_heart(build: PatientBuild, x: Plane, y: Plane, u: Level) -> Plane:
+def outline_heart(build: BodyMeasurements, x: Plane, y: Plane, u: Level) -> Plane:
     """Return the signed distance to the heart.
 
     The shape starts at the level of the valves and has no lower end. `outline_organs` closes it.
@@ -102,7 +102,9 @@ def outline_heart(build: PatientBuild, x: Plane, y: Plane, u: Level) -> Plane:
     return shape
 
 
-def outline_mediastinum(build: PatientBuild, x: Plane, y: Plane, u: Level, heart: Plane) -> Plane:
+def outline_mediastinum(
+    build: BodyMeasurements, x: Plane, y: Plane, u: Level, heart: Plane
+) -> Plane:
     """Return the signed distance to the mediastinum: spine, great vessels, hila and heart."""
     s = build.scale
     spine = build.spine_y
@@ -126,20 +128,20 @@ def outline_mediastinum(build: PatientBuild, x: Plane, y: Plane, u: Level, heart
     return smooth_union(shape, heart, 7 * s)
 
 
-def outline_right_dome(build: PatientBuild, x: Plane, y: Plane, u: Level) -> Plane:
+def outline_right_dome(build: BodyMeasurements, x: Plane, y: Plane, u: Level) -> Plane:
     """Return the signed distance to the dome of the diaphragm above the liver."""
     right_lobe = outline_dome(build, x, y, u, RIGHT_DOME, (-64, 0, 72, 86))
     left_lobe = outline_dome(build, x, y, u, HEART_FLOOR - 0.07, (5, -50, 72, 40))
     return smooth_union(right_lobe, left_lobe, 20)
 
 
-def outline_left_dome(build: PatientBuild, x: Plane, y: Plane, u: Level) -> Plane:
+def outline_left_dome(build: BodyMeasurements, x: Plane, y: Plane, u: Level) -> Plane:
     """Return the signed distance to the dome of the diaphragm above stomach and spleen."""
     return outline_dome(build, x, y, u, LEFT_DOME, (68, 16, 66, 84))
 
 
 def outline_dome(
-    build: PatientBuild,
+    build: BodyMeasurements,
     x: Plane,
     y: Plane,
     u: Level,

@@ -10,19 +10,19 @@ import numpy.typing as npt
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.contrast import REFERENCE_KV
 from p2pftl.scanner.synthetic.anatomy.abdomen import outline_upper_abdomen, paint_upper_abdomen
-from p2pftl.scanner.synthetic.anatomy.build import PatientBuild, draw_patient_build
+from p2pftl.scanner.synthetic.anatomy.build import BodyMeasurements, draw_patient_build
 from p2pftl.scanner.synthetic.anatomy.lesions import (
     LungSlice,
     Pathology,
     choose_lesion_levels,
-    draw_lesions,
+    sample_lesions,
 )
 from p2pftl.scanner.synthetic.anatomy.mediastinum import paint_mediastinum
 from p2pftl.scanner.synthetic.anatomy.outlines import outline_organs
 from p2pftl.scanner.synthetic.anatomy.shapes import Canvas, Plane, interpolate_levels
 from p2pftl.scanner.synthetic.anatomy.texture import GRAIN, PATCHES, RELIEF, Texture
-from p2pftl.scanner.synthetic.anatomy.vessels import grow_lung_trees, rasterize_beads
-from p2pftl.scanner.synthetic.anatomy.wall import Tissue, paint_wall
+from p2pftl.scanner.synthetic.anatomy.vessels import grow_lung_trees, rasterize_vessels
+from p2pftl.scanner.synthetic.anatomy.wall import Tissue, paint_chest_wall
 
 # Tissue values in HU.
 PARENCHYMA = -872.0
@@ -61,10 +61,10 @@ class SyntheticPatient:
         self.seed = seed
         self.pathology = pathology
         self.size = size
-        self.build: PatientBuild = draw_patient_build(seed, kvp)
+        self.build: BodyMeasurements = draw_patient_build(seed, kvp)
         self.fov_mm = fov_mm or self.build.fov_mm
         self.trees = grow_lung_trees(self.build, seed)
-        self.lesions = draw_lesions(self.build, seed, pathology)
+        self.lesions = sample_lesions(self.build, seed, pathology)
         self.grain = Texture(GRAIN, seed)
         self.patches = Texture(PATCHES, seed)
         self.relief = Texture(RELIEF, seed)
@@ -85,7 +85,7 @@ class SyntheticPatient:
         if not lesions:
             generator = make_generator(self.seed, "imagined")
             imagined = IMAGINED_LESIONS[int(generator.integers(len(IMAGINED_LESIONS)))]
-            lesions = draw_lesions(self.build, self.seed, imagined)
+            lesions = sample_lesions(self.build, self.seed, imagined)
         return choose_lesion_levels(lesions, count)
 
     def render_slice(self, z_mm: float, thickness: float) -> tuple[Plane, Mask, Mask]:
@@ -133,12 +133,12 @@ class SyntheticPatient:
         shapes = outline_organs(build, canvas.x, canvas.y, u)
         abdomen = outline_upper_abdomen(build, canvas.x, canvas.y, u, shapes)
         # Paint everything outside the lungs first.
-        paint_wall(canvas, build, u, tissue, shapes.cavity)
+        paint_chest_wall(canvas, build, u, tissue, shapes.cavity)
         paint_mediastinum(canvas, build, u, tissue, shapes.heart)
         paint_upper_abdomen(canvas, build, tissue, abdomen)
         # Render the lungs and their lesions separately, then blend them in.
         inside = canvas.coverage(shapes.lungs)
-        vessels = rasterize_beads(self.trees.vessels, z, thickness, self.size, self.pixel_mm)
+        vessels = rasterize_vessels(self.trees.vessels, z, thickness, self.size, self.pixel_mm)
         lung = self._render_lung(canvas, z, thickness, tissue, vessels)
         hu = lung.hu
         lesion_share = np.zeros_like(inside)
@@ -160,7 +160,7 @@ class SyntheticPatient:
         parenchyma = self._render_parenchyma(canvas, z / self.build.lung_mm, tissue)
         hu = parenchyma + vessels * (self.build.blood_hu - parenchyma)
         with_wall, lumen = (
-            rasterize_beads(self.trees.bronchi, z, thickness, self.size, self.pixel_mm, widening)
+            rasterize_vessels(self.trees.bronchi, z, thickness, self.size, self.pixel_mm, widening)
             for widening in (1.45, 1.0)
         )
         hu = hu + 0.7 * np.clip(with_wall - lumen, 0, 1) * (BRONCHUS_WALL - hu)

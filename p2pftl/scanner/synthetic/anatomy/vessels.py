@@ -16,7 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pftl.core.utils.rng import make_generator
-from p2pftl.scanner.synthetic.anatomy.build import PatientBuild
+from p2pftl.scanner.synthetic.anatomy.build import BodyMeasurements
 from p2pftl.scanner.synthetic.anatomy.outlines import outline_organs
 from p2pftl.scanner.synthetic.anatomy.shapes import Plane
 
@@ -34,7 +34,7 @@ STAMP_HALF_WIDTHS = (1, 2, 3, 5, 8, 13)
 
 
 @dataclass(frozen=True)
-class Beads:
+class VesselSpheres:
     """A vessel tree as overlapping spheres sorted by z: centres [N, 3] and radii [N] in mm."""
 
     centre: Plane
@@ -61,11 +61,11 @@ class Branches:
 class LungTrees:
     """Pulmonary vessels, and the bronchi beside the arteries."""
 
-    vessels: Beads
-    bronchi: Beads
+    vessels: VesselSpheres
+    bronchi: VesselSpheres
 
 
-def grow_lung_trees(build: PatientBuild, seed: int) -> LungTrees:
+def grow_lung_trees(build: BodyMeasurements, seed: int) -> LungTrees:
     """Grow arteries, veins and bronchi in both lungs of a patient."""
     vessels = []
     bronchi = []
@@ -86,8 +86,8 @@ def grow_lung_trees(build: PatientBuild, seed: int) -> LungTrees:
     return LungTrees(_sort_beads(np.concatenate(vessels)), _sort_beads(np.concatenate(bronchi)))
 
 
-def rasterize_beads(
-    beads: Beads, z: float, thickness: float, n: int, pixel: float, widening: float = 1.0
+def rasterize_vessels(
+    beads: VesselSpheres, z: float, thickness: float, n: int, pixel: float, widening: float = 1.0
 ) -> Plane:
     """Return the fraction of each pixel of an axial slice covered by a vessel tree, [n, n].
 
@@ -141,7 +141,7 @@ def _draw_discs(row: Plane, column: Plane, radius: Plane, share: Plane, n: int) 
     return image.reshape(width, width)[margin:-margin, margin:-margin]
 
 
-def _scatter_points(build: PatientBuild, side: int, seed: int, lung: str) -> Points:
+def _scatter_points(build: BodyMeasurements, side: int, seed: int, lung: str) -> Points:
     """Sample [SEED_POINTS, 3] points in one lung, in mm, at least 2 mm from its surface."""
     generator = make_generator(seed, "seeds", lung)
     points: list[Points] = []
@@ -229,6 +229,6 @@ def _shift_to_bronchus(beads: Points, side: int) -> Points:
     return shifted
 
 
-def _sort_beads(beads: Points) -> Beads:
+def _sort_beads(beads: Points) -> VesselSpheres:
     ordered = beads[np.argsort(beads[:, 2])].astype(np.float32)
-    return Beads(ordered[:, :3], ordered[:, 3])
+    return VesselSpheres(ordered[:, :3], ordered[:, 3])

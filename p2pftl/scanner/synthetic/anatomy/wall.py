@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from p2pftl.scanner.synthetic.anatomy.build import PatientBuild
+from p2pftl.scanner.synthetic.anatomy.build import BodyMeasurements
 from p2pftl.scanner.synthetic.anatomy.outlines import outline_cavity, sternum_y
 from p2pftl.scanner.synthetic.anatomy.shapes import (
     Canvas,
@@ -44,7 +44,9 @@ class Tissue:
     relief: Plane
 
 
-def paint_wall(canvas: Canvas, build: PatientBuild, u: float, tissue: Tissue, inner: Plane) -> None:
+def paint_chest_wall(
+    canvas: Canvas, build: BodyMeasurements, u: float, tissue: Tissue, inner: Plane
+) -> None:
     """Paint the patient table and the skin, fat, muscles and bones around the chest cavity.
 
     Args:
@@ -67,7 +69,7 @@ def paint_wall(canvas: Canvas, build: PatientBuild, u: float, tissue: Tissue, in
     _paint_scapulae(canvas, build, u, marrow, tissue, np.maximum(skin + 4, 9 - inner))
 
 
-def _paint_table(canvas: Canvas, build: PatientBuild) -> None:
+def _paint_table(canvas: Canvas, build: BodyMeasurements) -> None:
     x = canvas.straight_x
     y = canvas.straight_y
     cradle = np.abs(ellipse_distance(x, y, 0, build.body_depth + 15 - 400, 430, 406)) - 2.2
@@ -75,7 +77,7 @@ def _paint_table(canvas: Canvas, build: PatientBuild) -> None:
     canvas.paint(np.where(y > 20, cradle, 99), TABLE)
 
 
-def _outline_skin(canvas: Canvas, build: PatientBuild, u: float) -> Plane:
+def _outline_skin(canvas: Canvas, build: BodyMeasurements, u: float) -> Plane:
     """Return the outline of the body, with breasts and shoulders."""
     x = canvas.x
     y = canvas.y
@@ -98,7 +100,7 @@ def _outline_skin(canvas: Canvas, build: PatientBuild, u: float) -> Plane:
 
 
 def _paint_muscles(
-    canvas: Canvas, build: PatientBuild, u: float, tissue: Tissue, inner: Plane, skin: Plane
+    canvas: Canvas, build: BodyMeasurements, u: float, tissue: Tissue, inner: Plane, skin: Plane
 ) -> None:
     x = canvas.x
     y = canvas.y
@@ -145,7 +147,9 @@ def _paint_bone(
     canvas.paint_within(where, outline + shell, inside)
 
 
-def _paint_ribs(canvas: Canvas, build: PatientBuild, u: float, marrow: Plane, skin: Plane) -> None:
+def _paint_ribs(
+    canvas: Canvas, build: BodyMeasurements, u: float, marrow: Plane, skin: Plane
+) -> None:
     """Paint the ribs, which run obliquely.
 
     An axial slice cuts several ribs. From one slice to the next below, the section of a rib moves
@@ -180,7 +184,7 @@ def _paint_ribs(canvas: Canvas, build: PatientBuild, u: float, marrow: Plane, sk
 
 
 def _project_on_cavity(
-    build: PatientBuild, side: int, angles: npt.NDArray[np.float64], u: float
+    build: BodyMeasurements, side: int, angles: npt.NDArray[np.float64], u: float
 ) -> Plane:
     """Return the [N, 2] points just outside the chest cavity in the directions `angles`.
 
@@ -195,7 +199,7 @@ def _project_on_cavity(
 
 
 def _paint_vertebra(
-    canvas: Canvas, build: PatientBuild, u: float, marrow: Plane, tissue: Tissue
+    canvas: Canvas, build: BodyMeasurements, u: float, marrow: Plane, tissue: Tissue
 ) -> None:
     """Paint the vertebra or disc at level `u`, with its arch, processes and spinal canal."""
     s = build.scale
@@ -232,7 +236,7 @@ def _paint_vertebra(
     canvas.paint_ellipse(0, y0 + 25 * s, 6 * s, 5 * s, 38)  # cord
 
 
-def _paint_sternum(canvas: Canvas, build: PatientBuild, u: float, marrow: Plane) -> None:
+def _paint_sternum(canvas: Canvas, build: BodyMeasurements, u: float, marrow: Plane) -> None:
     s = build.scale
     front = sternum_y(build, u)
     if u > 0.06:
@@ -255,7 +259,7 @@ def _paint_sternum(canvas: Canvas, build: PatientBuild, u: float, marrow: Plane)
 
 
 def _paint_scapulae(
-    canvas: Canvas, build: PatientBuild, u: float, marrow: Plane, tissue: Tissue, room: Plane
+    canvas: Canvas, build: BodyMeasurements, u: float, marrow: Plane, tissue: Tissue, room: Plane
 ) -> None:
     """Paint the scapulae, their muscles and the humeral heads between ribs and skin."""
     size = interpolate_levels(u, (0, 0.2, 0.5, 0.64), (1, 1, 0.75, 0.1))

@@ -26,7 +26,7 @@ from p2pftl.scanner.synthetic.sources.thorax import (
     TASK_CLASSES,
     SyntheticTask,
     choose_pathology,
-    draw_labels,
+    sample_patient_labels,
 )
 
 if TYPE_CHECKING:
@@ -78,7 +78,7 @@ class SyntheticBoxes(SyntheticSource):
         """
         samples = tuple(
             Sample(f"{UNRENDERED}{patient}", index, label, f"p{patient:04d}")
-            for patient, label in enumerate(draw_labels(self.task, self.patients, seed))
+            for patient, label in enumerate(sample_patient_labels(self.task, self.patients, seed))
             for index in range(self._images_per_patient)
         )
         return Catalogue(samples, TASK_CLASSES[self.task], synthetic=True, unit=self._unit)

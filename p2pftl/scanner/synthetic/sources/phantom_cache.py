@@ -25,7 +25,11 @@ import numpy.typing as npt
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
-from p2pftl.core.utils.cache_folder import get_cache_folder, make_cache_part, translate_cache_errors
+from p2pftl.core.utils.cache_folder import (
+    get_cache_folder,
+    make_cache_subfolder,
+    translate_cache_errors,
+)
 from p2pftl.core.utils.rng import derive_seed, make_generator
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cache import entry_file
@@ -151,7 +155,7 @@ def _store_cases(
     progress(stored, len(distinct))
     if missing:  # a cache that is complete may be read-only
         with translate_cache_errors(place):
-            make_cache_part("synthetic", place)
+            make_cache_subfolder("synthetic", place)
     with closing(map_in_processes(methodcaller("render"), [*missing.values()])) as results:
         for done, (folder, rendered) in enumerate(zip(missing, results, strict=True), stored + 1):
             case = missing[folder].finish(rendered)

@@ -88,7 +88,7 @@ class SyntheticCT(SyntheticSource):
         """
         samples = tuple(
             Sample(f"{UNRENDERED}{patient * self.slices + index}", index, label, f"p{patient:04d}")
-            for patient, label in enumerate(draw_labels(self.task, self.patients, seed))
+            for patient, label in enumerate(sample_patient_labels(self.task, self.patients, seed))
             for index in range(self.slices)
         )
         return Catalogue(samples, TASK_CLASSES[self.task], synthetic=True, unit="HU")
@@ -155,7 +155,7 @@ class SyntheticCT(SyntheticSource):
         return replace(sample, file=file, index=0, scanner=group, acquisition=group)
 
 
-def draw_labels(task: SyntheticTask, patients: int, seed: int) -> list[int]:
+def sample_patient_labels(task: SyntheticTask, patients: int, seed: int) -> list[int]:
     """Return the label of each patient; all classes are equally frequent.
 
     Raises:

@@ -11,7 +11,7 @@ from p2pftl.core.utils.rng import make_generator
 from p2pftl.experiments.comparison.analysis.run_results import RunResult
 from p2pftl.experiments.comparison.analysis.table import ComparisonResults
 from p2pftl.experiments.comparison.run_matrix import Variant
-from p2pftl.reporting.results.evaluation.partial_scores import PartialScores
+from p2pftl.reporting.results.evaluation.partial_scores import PerCaseScores
 from tests.support.experiments.compared_predictions import judged
 
 pytestmark = pytest.mark.slow
@@ -35,7 +35,7 @@ def simulate_scores(trial: int, seeds: int, is_shared: bool) -> list[RunResult]:
         for name, expected in zip(NAMES, patients, strict=True):
             scores = expected + rng.normal(0, 0.02) + rng.normal(0, 0.08, PATIENTS)
             by_patient = (
-                {"accuracy": PartialScores(("all",), scores[None], np.arange(PATIENTS))}
+                {"accuracy": PerCaseScores(("all",), scores[None], np.arange(PATIENTS))}
                 if is_shared
                 else {}
             )

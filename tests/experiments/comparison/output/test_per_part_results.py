@@ -13,11 +13,11 @@ import pytest
 from p2pftl.experiments.comparison.analysis.run_results import RunResult
 from p2pftl.experiments.comparison.analysis.table import ComparisonResults
 from p2pftl.experiments.comparison.output.html_report import ComparisonInfo, render_comparison_page
-from p2pftl.experiments.comparison.output.result_files import format_parts_csv
+from p2pftl.experiments.comparison.output.result_files import format_breakdown_csv
 from p2pftl.experiments.comparison.run_matrix import Variant, load_variants
 from p2pftl.learning.tasks.segmentation.policy import SEGMENTATION_METRICS
 from p2pftl.reporting.results.evaluation.partial_scores import (
-    PartialScores,
+    PerCaseScores,
     average_scores_over_twins,
 )
 
@@ -68,7 +68,7 @@ def results(tmp_path: Path) -> ComparisonResults:
 
 
 def test_per_structure_mean_excludes_patients_without_that_structure() -> None:
-    scores = PartialScores(
+    scores = PerCaseScores(
         ("liver", "tumour"), np.array([LIVER, TUMOUR], float), np.arange(len(LIVER))
     )
     assert scores.estimate("tumour").value == pytest.approx(0.4)
@@ -80,7 +80,7 @@ def test_per_structure_dice_has_confidence_interval_over_patients(
 ) -> None:
     rows = {
         (row["part"], row["variant"]): row
-        for row in csv.DictReader(io.StringIO(format_parts_csv(results)))
+        for row in csv.DictReader(io.StringIO(format_breakdown_csv(results)))
     }
     assert list(rows) == [
         (part, name) for part in ("liver", "tumour") for name in ("alone", "gossip")

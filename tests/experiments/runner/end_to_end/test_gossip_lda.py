@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 from p2pftl.cli.main import app
 from p2pftl.core import codes, events
 from p2pftl.core.errors import ScenarioError
-from p2pftl.reporting.results.own_prior import summarize_own_prior
+from p2pftl.reporting.results.own_prior import summarize_site_prior_scores
 from p2pftl.scenario.load import load_scenario
 from tests.support.live.nodes import write_pictures
 from tests.support.runs import CliResult, run_locally, write_scenario
@@ -99,7 +99,7 @@ def test_class_prior_summary_reports_per_twin_and_per_image_averages() -> None:
             frequent=frequent,
         )
 
-    summary = summarize_own_prior(
+    summary = summarize_site_prior_scores(
         [
             compare([[4, 2], [0, 2]], [[6, 0], [1, 1]], 0),
             compare([[1, 0], [1, 0]], [[0, 1], [0, 1]], 1),

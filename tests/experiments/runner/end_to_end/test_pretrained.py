@@ -20,7 +20,7 @@ from p2pftl.core.errors import P2pftlError
 from p2pftl.experiments.inference.export import export_model
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.learning.networks.model_file import encode_card, read_model_file
-from p2pftl.live.live_scenario import load_values
+from p2pftl.live.live_scenario import load_scenario_from_dict
 from tests.support import hub
 from tests.support.live import nodes
 from tests.support.runs import CliResult, keep_fast, run_locally, write_scenario
@@ -247,5 +247,5 @@ def test_federation_file_bundles_pretrained_weights_and_site_rejects_tampering(
 def test_live_mode_rejects_model_from_hub_or_local_path(folder: Path, model: Any) -> None:
     values = yaml.safe_load(write_scenario(folder, BASE, model=model).read_text())
     with pytest.raises(P2pftlError) as caught:
-        load_values(values, folder / "scenario.yaml")
+        load_scenario_from_dict(values, folder / "scenario.yaml")
     assert caught.value.code == codes.NOT_FOR_LIVE_MODE

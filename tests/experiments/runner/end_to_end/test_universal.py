@@ -205,7 +205,7 @@ def test_sites_without_gram_matrices_do_not_count_toward_secure_aggregation_quor
     def select(self: SimulatedLedger, cohort: Any, allowed: Any, least: int) -> Any:
         return allowed & (cohort.labels.max() == 3)  # the sum would show the matrices of "four"
 
-    monkeypatch.setattr(SimulatedLedger, "select_exact", select)
+    monkeypatch.setattr(SimulatedLedger, "select_for_exact_release", select)
     monkeypatch.setattr(ModelSummand, "compute_value", lambda *_: pytest.fail("a sum was formed"))
     assert tapped(make(), method, "secure_aggregation={}")[1]
 
@@ -221,7 +221,9 @@ def test_shared_encoder_training_is_invariant_to_initial_head_bias(make: Make) -
 def test_gram_matrices_are_data_independent_below_min_patients(make: Make) -> None:
     def send_gram(name: str, least: int) -> bytes:
         task = build_task(make(knowledge={"min_patients": least}), name)
-        tensors = task.layout.unflatten(task.attach_sums(task.base.start, 0, CurrentData()))
+        tensors = task.layout.unflatten(
+            task.append_gram_matrices(task.base.start, 0, CurrentData())
+        )
         return bytes(tensors[task.layout.extra_names[0]])
 
     assert send_gram("two", 99) == send_gram("three", 99) != send_gram("three", 5)
@@ -233,7 +235,7 @@ def test_gram_matrices_are_data_independent_below_min_patients(make: Make) -> No
 def test_malformed_regmean_statistics_do_not_corrupt_merged_encoder(
     make: Make, monkeypatch: pytest.MonkeyPatch, method: str, part: str, factor: float
 ) -> None:
-    honest = RegMeanLearner.attach_sums
+    honest = RegMeanLearner.append_gram_matrices
 
     def forge(self: RegMeanLearner, *arguments: Any) -> Vector:
         tensors = self.layout.unflatten(honest(self, *arguments))
@@ -241,7 +243,7 @@ def test_malformed_regmean_statistics_do_not_corrupt_merged_encoder(
             tensors[name] *= factor if self.base.name == "two" and name.startswith(part) else 1
         return self.layout.flatten(tensors)
 
-    monkeypatch.setattr(RegMeanLearner, "attach_sums", forge)
+    monkeypatch.setattr(RegMeanLearner, "append_gram_matrices", forge)
     file = make()
     found = read_encoders(file, method)
     without = "data.left_out=two" if np.isnan(factor) else "knowledge=null"

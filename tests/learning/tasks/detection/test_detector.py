@@ -18,7 +18,7 @@ from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.flat_module import CPU_FP32, FlatModule
 from p2pftl.learning.networks.pretrained.hub import pin_model
-from p2pftl.learning.tasks.detection.crops import draw_crops
+from p2pftl.learning.tasks.detection.crops import sample_crops
 from p2pftl.learning.tasks.detection.policy import Detection
 from p2pftl.learning.tasks.interfaces import DataShape, TwinSetup
 from p2pftl.learning.transfer import Full
@@ -74,7 +74,7 @@ def test_detector_backbone_has_no_unused_parameters(model: ModelSpec) -> None:
     network = build(model)
     assert [level.shape[-1] for level in network.module.body(IMAGES)] == [16, 8]
     network.set_trainable(network.layout.names)
-    batch = draw_crops(squares(2), np.arange(2), 64, False, np.random.default_rng(0))
+    batch = sample_crops(squares(2), np.arange(2), 64, False, np.random.default_rng(0))
     loss = network.module.compute_losses(batch.inputs, batch.targets).sum()
     gradients = torch.autograd.grad(loss, [*network.parameters.values()])  # raises for unused ones
     assert all(gradient.isfinite().all() for gradient in gradients)
@@ -119,7 +119,7 @@ def test_detector_without_cascade_predicts_same_boxes_as_torchvision() -> None:
 
 @pytest.mark.parametrize("side", [64, 128])
 def test_detection_crops_keep_boxes_aligned_with_objects(side: int) -> None:
-    batch = draw_crops(squares(40, 128), np.arange(80) % 40, side, True, np.random.default_rng(0))
+    batch = sample_crops(squares(40, 128), np.arange(80) % 40, side, True, np.random.default_rng(0))
     assert sum(len(target["boxes"]) for target in batch.targets) > 20
     for (image,), target in zip(batch.inputs, batch.targets, strict=True):
         boxes = torch.cat((target["boxes"], target["ignored"])).round().int().tolist()
@@ -133,7 +133,7 @@ def test_detection_crops_keep_boxes_aligned_with_objects(side: int) -> None:
 def test_detection_crops_are_independent_of_other_patients() -> None:
     cohort, rows = squares(20, 128), np.zeros(30, np.int64)
     crops = [
-        draw_crops(own, rows, 64, True, np.random.default_rng(0)).inputs
+        sample_crops(own, rows, 64, True, np.random.default_rng(0)).inputs
         for own in (cohort, cohort.select([0]))
     ]
     assert torch.equal(*crops)
@@ -143,7 +143,7 @@ def test_detection_loss_does_not_treat_ignored_region_as_background() -> None:
     network, empty = build().module, squares(4).select([3, 3])
 
     def compute_loss(cohort: BoxCohort) -> float:
-        batch = draw_crops(cohort, np.arange(2), 64, False, np.random.default_rng(0))
+        batch = sample_crops(cohort, np.arange(2), 64, False, np.random.default_rng(0))
         return float(network.compute_losses(batch.inputs, batch.targets).sum())
 
     everything = np.array([[-64, -64, 128, 128, 1]], np.float32)

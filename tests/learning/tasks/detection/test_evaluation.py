@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from p2pftl.data.boxes import BoxCohort
-from p2pftl.experiments.inference.chance import judge_boxes
+from p2pftl.experiments.inference.chance import compare_boxes_to_chance
 from p2pftl.learning.tasks.box_metrics import compute_detection_metrics
 from p2pftl.learning.tasks.thresholds import ThresholdRule
 from p2pftl.reporting.results.evaluation.detections import ScoredDetections, summarize_detections
@@ -72,9 +72,9 @@ def test_detection_score_threshold_follows_configured_rule(
 def test_detector_predicting_constant_location_is_rated_chance_level() -> None:
     patients, truth = np.arange(24), squares(24, empty=False)
     exact = detect(*([(box, 0.9) for box in own] for own in truth.boxes))
-    assert judge_boxes(exact, truth, patients).verdict == "better"
+    assert compare_boxes_to_chance(exact, truth, patients).verdict == "better"
     fixed = detect(*[[(SMALL, 0.9)]] * 24)
-    assert judge_boxes(fixed, make_truth(*[[SMALL]] * 24), patients).verdict == "chance"
+    assert compare_boxes_to_chance(fixed, make_truth(*[[SMALL]] * 24), patients).verdict == "chance"
 
 
 @pytest.mark.slow

@@ -5,7 +5,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from p2pftl.learning.tasks.segmentation.patches import cut_input, draw_patches
+from p2pftl.learning.tasks.segmentation.patches import extract_input_patch, sample_patches
 from p2pftl.learning.tasks.segmentation.sliding_window import segment_volumes
 from tests.support.learning.spheres import make_spheres
 
@@ -14,7 +14,7 @@ ROWS = np.array([2, 0])
 
 @pytest.mark.parametrize("window", [(16, 16), (4, 16, 16), (8, 40, 8)])
 def test_foreground_patches_contain_structure_with_aligned_mask(window: tuple[int, ...]) -> None:
-    batch = draw_patches(make_spheres(3), ROWS, window, 5, 1.0, True, np.random.default_rng(1))
+    batch = sample_patches(make_spheres(3), ROWS, window, 5, 1.0, True, np.random.default_rng(1))
     masks = batch.targets.masks
     assert batch.inputs.shape == (10, 1, *window)
     assert masks.shape == (10, *window)
@@ -25,7 +25,7 @@ def test_foreground_patches_contain_structure_with_aligned_mask(window: tuple[in
 
 def test_patch_sampling_is_deterministic_for_same_seed() -> None:
     first, again = (
-        draw_patches(make_spheres(3), ROWS, (16, 16), 5, 0.5, True, np.random.default_rng(1))
+        sample_patches(make_spheres(3), ROWS, (16, 16), 5, 0.5, True, np.random.default_rng(1))
         for _ in range(2)
     )
     assert torch.equal(first.inputs, again.inputs)
@@ -52,6 +52,6 @@ def test_sliding_window_inference_covers_whole_volume_for_any_window_size(
 def test_neighbouring_slices_become_input_channels_with_edge_padding() -> None:
     volume = np.arange(4, dtype=np.int16)[:, None, None] * np.ones((1, 8, 8), np.int16)
     for z, expected in ((0, [0, 0, 1]), (2, [1, 2, 3]), (3, [2, 3, 3])):
-        patch = cut_input(volume, (z, 0, 0), (8, 8), context=1)
+        patch = extract_input_patch(volume, (z, 0, 0), (8, 8), context=1)
         assert patch.shape == (3, 8, 8)
         assert patch[:, 0, 0].tolist() == expected

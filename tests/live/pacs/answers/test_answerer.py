@@ -23,7 +23,7 @@ from p2pftl.data.dicom.elements import silence_pydicom
 from p2pftl.experiments.inference.prediction import predict_files
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.live.pacs.answers.answerer import RELOAD_S
-from p2pftl.live.pacs.answers.series_list import RESEARCH, SeriesName, name_answer
+from p2pftl.live.pacs.answers.series_list import RESEARCH, SeriesName, name_result_series
 from p2pftl.live.pacs.model_files import locate_model, require_card
 from p2pftl.live.pacs.store import ScannerStatus
 from tests.support.data.ct_volume import SECRET, make_volume
@@ -337,7 +337,7 @@ def test_predictions_in_same_study_get_distinct_series_numbers(
 
 def test_prediction_series_description_fits_all_warnings_in_64_characters() -> None:
     marks = ["QUARANTINE", "UNUSUAL", "INCOMPLETE", "REVISED"]
-    _, description = name_answer(SeriesName(999_999_999, "x" * 64), marks, ())
+    _, description = name_result_series(SeriesName(999_999_999, "x" * 64), marks, ())
     assert len(description) <= 64
     assert all(word in description for word in ("RESEARCH", *marks, "#999999999"))
 

@@ -32,7 +32,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError, P2pftlError, UsageError
 from p2pftl.live.pacs.answers.link import VERIFICATION, PacsLink
 from p2pftl.live.pacs.answers.outbox import LONGEST_PAUSE_S, REFUSED_PAUSE_S, Outbox
-from p2pftl.live.pacs.answers.service import AnswerService, check_destination
+from p2pftl.live.pacs.answers.service import PacsResultService, check_destination
 from p2pftl.live.pacs.settings import AnswerSettings, DicomTls, PacsSettings
 from tests.support.data.ct_volume import SECRET, make_volume, write_series
 from tests.support.live.answering import SEGMENTATION, TWIN, LoggedStore, Trained, write_images
@@ -43,7 +43,7 @@ ABORT = -1
 NODE = """
 import multiprocessing, pickle, sys, time
 from concurrent.futures import ProcessPoolExecutor
-from p2pftl.live.pacs.answers.service import AnswerService
+from p2pftl.live.pacs.answers.service import PacsResultService
 from p2pftl.live.pacs.models import offer_model
 from p2pftl.live.pacs.store import StudyStore
 
@@ -54,7 +54,7 @@ with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
     offer_model(open_store, *offer, run, print)
     store.query("REPLACE INTO serving SELECT twin, hash, 0 FROM models")
     store.query("DELETE FROM verdicts")  # it is too small to beat chance
-    with AnswerService(settings, open_store, run, print) as service:
+    with PacsResultService(settings, open_store, run, print) as service:
         while not store.query("SELECT 1 FROM answers WHERE state != 'queued'"):
             service.check()
             time.sleep(0.05)
@@ -130,7 +130,7 @@ def queue(
 def make_outbox(logged_store: LoggedStore, settings: PacsSettings) -> Outbox:
     return Outbox(
         logged_store.store,
-        PacsLink.for_answers(settings),
+        PacsLink.for_result_destination(settings),
         DAY_S,
         logged_store.say,
         threading.Event(),
@@ -318,7 +318,9 @@ def test_prediction_service_sends_result_for_received_series_to_pacs(
         loaded.set()
         return job()
 
-    with AnswerService(pacs.describe(), logged_store.open_store, run, logged_store.say) as service:
+    with PacsResultService(
+        pacs.describe(), logged_store.open_store, run, logged_store.say
+    ) as service:
         assert loaded.wait(PATIENCE)  # before the first series
         logged_store.receive("1", write_series(tmp_path / "s", make_volume()[0]))
         service.wake()
@@ -332,7 +334,7 @@ def test_prediction_service_shuts_down_despite_unresponsive_pacs(
     queue(logged_store, "1.1", time.time())
     with socket.create_server(("127.0.0.1", pacs.port)) as server:
         server.settimeout(PATIENCE)
-        with AnswerService(
+        with PacsResultService(
             pacs.describe(), logged_store.open_store, operator.call, logged_store.say
         ):
             connection = server.accept()[0]
@@ -356,7 +358,7 @@ def test_prediction_service_propagates_background_thread_error(
             errors.append(error)
         return bool(errors)
 
-    with AnswerService(
+    with PacsResultService(
         pacs.describe(), logged_store.open_store, operator.call, logged_store.say
     ) as service:
         wait_for(has_failed)

@@ -41,7 +41,7 @@ MOMENTS = [
     (LEARN, 1, False, 0.1),
     (LEARN, 1, True, 0.5),  # the state and the model are saved
     ("p2pftl.live.pacs.models:offer_model", 1, False, 0.2),
-    ("p2pftl.live.pacs.answers.compose:compose_answer", 4, True, 0.01),
+    ("p2pftl.live.pacs.answers.compose:create_pacs_result", 4, True, 0.01),
 ]
 
 

@@ -20,7 +20,7 @@ from examples.hospital.network import find_free_port, wait_until
 from p2pftl.core.errors import P2pftlError
 from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.sources.dicom import Dicom
-from p2pftl.live.pacs.answers.answerer import Answerer
+from p2pftl.live.pacs.answers.answerer import PacsResultProducer
 from p2pftl.live.pacs.intake import inbox, service, worker
 from p2pftl.live.pacs.intake.service import Intake
 from p2pftl.live.pacs.intake.withdrawal import withdraw_patient
@@ -188,7 +188,7 @@ def test_node_predicts_on_pushed_studies_but_not_on_pulled_studies(rig: Rig) -> 
     for file in list_files(rig.store.originals):
         file.unlink()
     rig.store.query("INSERT INTO serving VALUES (?, 'hash', 0)", TWIN)
-    Answerer(rig.store, bool, rig.say, threading.Event()).work(time.time())
+    PacsResultProducer(rig.store, bool, rig.say, threading.Event()).work(time.time())
     assert [row[0] for row in rig.store.query("SELECT series FROM answers")] == [key]
 
 

@@ -17,10 +17,10 @@ from pathlib import Path
 import pytest
 
 from p2pftl.reporting.report.figures import Figure
-from p2pftl.reporting.report.figures.devices import list_watch_figures
+from p2pftl.reporting.report.figures.devices import list_monitoring_figures
 from p2pftl.reporting.report.figures.scanner_charts import ControlChart
 from p2pftl.reporting.report.scanner import watch_pages
-from p2pftl.reporting.report.scanner.watch_pages import PageUpdater, write_watch_pages
+from p2pftl.reporting.report.scanner.watch_pages import PageUpdater, write_monitoring_pages
 from p2pftl.reporting.results.scanners.record import ScannerRecord
 from p2pftl.scanner.state.text_view import load_twin_log
 from tests.support.cli.twin_commands import run_twin_command
@@ -83,7 +83,7 @@ def read_section(page: Path, title: str) -> str:
 def test_scanner_page_charts_each_protocol_with_own_limits_and_dates(pages: Path) -> None:
     page = pages / "scanner-ge-1.html"
     log = load_twin_log(pages.parent, "ge-1")
-    figures = list_watch_figures([ScannerRecord.from_log("ge-1", log, at(40))])
+    figures = list_monitoring_figures([ScannerRecord.from_log("ge-1", log, at(40))])
 
     def read_rows(start: str, series: str) -> list[Sequence[object]]:
         (name,) = (name for name in figures if name.startswith(f"ge-1/{start}"))
@@ -162,7 +162,7 @@ def test_documented_qatrack_script_parses_exported_csv_tables(pages: Path) -> No
 def test_scanner_csv_escapes_formula_injection_but_keeps_negative_numbers(tmp_path: Path) -> None:
     log = make_log(-2.0)
     log.record("happened", at(1), "manual", {"kind": "note", "text": "=1+1"})
-    write_watch_pages(tmp_path, [ScannerRecord.from_log("ge-1", log, at(1))], at(1))
+    write_monitoring_pages(tmp_path, [ScannerRecord.from_log("ge-1", log, at(1))], at(1))
     assert read_table(tmp_path / "incidents.csv", "ge-1")[-1]["text"] == "'=1+1"
     assert read_table(tmp_path / "phantoms.csv", "ge-1")[0]["water_hu"] == "-2.0"
 
@@ -174,7 +174,7 @@ def test_scanner_page_hides_hashed_names_and_shows_software_change_date(tmp_path
         log.record(
             "observed", at(day), "header", {"values": values | {"config.software": software}}
         )
-    write_watch_pages(tmp_path, [ScannerRecord.from_log("ge-1", log, at(4))], at(4))
+    write_monitoring_pages(tmp_path, [ScannerRecord.from_log("ge-1", log, at(4))], at(4))
     for name in ("index.html", "scanner-ge-1.html"):
         page = (tmp_path / name).read_text()
         assert has_parts(page, "(model not", "software version not", "2024-02-02")
@@ -246,7 +246,7 @@ def test_monitor_pages_are_all_refreshed_but_only_changed_charts_are_redrawn(
     def write(now: float) -> str:
         drawn.clear()
         records = [ScannerRecord.from_log(name, log, now) for name, log in logs.items()]
-        write_watch_pages(tmp_path, records, now, drawn=kept)
+        write_monitoring_pages(tmp_path, records, now, drawn=kept)
         return (tmp_path / "scanner-ge-2.html").read_text()
 
     first = write(at(2))
@@ -289,7 +289,7 @@ def test_scanner_pages_render_auto_reload_and_flag_staleness_in_browser(
         pytest.skip(f"no browser on PATH; looked for {', '.join(BROWSERS)}")
     then = time.time() - watch_pages.WATCH_LIFETIME_S - 1
     records = [ScannerRecord.from_log("ge-1", make_log(0, 0), then)]
-    old = write_watch_pages(tmp_path, records, then, lifetime=watch_pages.WATCH_LIFETIME_S)
+    old = write_monitoring_pages(tmp_path, records, then, lifetime=watch_pages.WATCH_LIFETIME_S)
     run_twin_command("page", pages.parent, "--out", tmp_path / "drawn")
     page = (tmp_path / "drawn" / "scanner-ge-1.html").as_uri()
     frames = [

@@ -14,7 +14,7 @@ from p2pftl.scanner.synthetic.anatomy.mediastinum import AORTIC_ROOT, DESCENDING
 from p2pftl.scanner.synthetic.anatomy.outlines import outline_left_dome, outline_organs
 from p2pftl.scanner.synthetic.anatomy.patient import SyntheticPatient
 from p2pftl.scanner.synthetic.anatomy.shapes import ellipse_distance
-from p2pftl.scanner.synthetic.anatomy.vessels import rasterize_beads
+from p2pftl.scanner.synthetic.anatomy.vessels import rasterize_vessels
 from p2pftl.scanner.synthetic.sources.volumes import VolumeCase
 
 LINE = np.arange(-170, 170, 4, dtype=np.float32)
@@ -121,7 +121,7 @@ def test_synthetic_lung_vessels_have_blood_hu_with_and_without_contrast(seed, co
     patient = SyntheticPatient(seed, size=256)
     z = 0.45 * patient.build.lung_mm
     hu, lung, _ = patient.render_slice(z, 1)
-    filled = rasterize_beads(patient.trees.vessels, z, 1, 256, patient.pixel_mm) == 1
+    filled = rasterize_vessels(patient.trees.vessels, z, 1, 256, patient.pixel_mm) == 1
     assert (patient.build.blood_hu > 150) == contrast
     assert np.median(hu[filled & lung]) == pytest.approx(patient.build.blood_hu, abs=5)
 

@@ -8,7 +8,7 @@ from p2pftl.scanner.synthetic.anatomy.outlines import outline_organs
 from p2pftl.scanner.synthetic.anatomy.patient import SyntheticPatient
 from p2pftl.scanner.synthetic.anatomy.shapes import pixel_centres
 from p2pftl.scanner.synthetic.anatomy.texture import GRAIN, Texture
-from p2pftl.scanner.synthetic.anatomy.vessels import rasterize_beads
+from p2pftl.scanner.synthetic.anatomy.vessels import rasterize_vessels
 
 NONE = np.zeros((0, 3), np.float32)
 
@@ -152,7 +152,7 @@ def test_synthetic_anatomy_is_consistent_across_resolutions():
 
 def test_synthetic_vessels_reach_lung_periphery(healthy):
     build, z, n = healthy.build, middle(healthy), 256
-    vessels = rasterize_beads(healthy.trees.vessels, z, 3.0, n, healthy.fov_mm / n)
+    vessels = rasterize_vessels(healthy.trees.vessels, z, 3.0, n, healthy.fov_mm / n)
     line = pixel_centres(n, healthy.fov_mm)
     x, y = (plane.astype(np.float32) for plane in np.meshgrid(line, line))
     shapes = outline_organs(build, x, y, 0.5)
