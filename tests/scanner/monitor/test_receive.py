@@ -7,7 +7,9 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from io import BytesIO
+from logging.handlers import BufferingHandler
 from pathlib import Path
 from typing import Any
 
@@ -340,14 +342,18 @@ def test_dicom_receiver_close_frees_port_despite_open_connection() -> None:
 def test_dicom_receiver_does_not_print_received_header_values(
     receiver: DicomReceiver, caplog: pytest.LogCaptureFixture, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    with caplog.at_level(logging.DEBUG):
+    # caplog also listens to loggers that do not propagate. An application's handler does not.
+    handler = BufferingHandler(capacity=100_000)
+    with caplog.at_level(logging.DEBUG), ExitStack() as stack:
+        logging.getLogger().addHandler(handler)
+        stack.callback(logging.getLogger().removeHandler, handler)
         odd = {
             0x00180060: ("DS", text(SECRET)),
             0x00080022: ("DA", text(SECRET)),
             0x00083010: ("UI", text(SECRET)),
         }
         assert send(receiver.port, ct(tags=odd)) == [0]
-    receiver_log = [record for record in caplog.records if record.threadName != "MainThread"]
+    receiver_log = [record for record in handler.buffer if record.threadName != "MainThread"]
     assert receiver_log == []
     assert SECRET not in "".join(capfd.readouterr())
 
