@@ -129,7 +129,7 @@ BREAKAGES = {
 
 
 @pytest.mark.parametrize("breakage", BREAKAGES)
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 def test_fault_simulator_detects_injected_bug(
     breakage: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

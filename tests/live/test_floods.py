@@ -109,6 +109,7 @@ def test_gateway_closes_stalled_connection(
     ],
     ids=["slow body", "no end of TLS", "unread body"],
 )
+@pytest.mark.slow_after_first
 def test_gateway_limits_file_descriptors_per_member(
     sites: Sites, port: int, line: str, header: str, body: bytes
 ) -> None:
@@ -159,6 +160,7 @@ def test_connection_limit_treats_ipv6_subnet_as_one_client() -> None:
 
 
 @pytest.mark.parametrize("greeting", [b"", b"GET /metr"], ids=["silent", "half a request"])
+@pytest.mark.slow_after_first
 def test_metrics_endpoint_stays_available_during_connection_flood(greeting: bytes) -> None:
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     with (

@@ -104,7 +104,7 @@ def test_outbound_only_sites_exchange_models_through_relay(tmp_path: Path) -> No
     ],
     ids=["longer than the deadline", "unequal with secure aggregation"],
 )
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 def test_slow_or_uneven_training_does_not_change_final_models(
     options: dict[str, Any], tmp_path: Path
 ) -> None:

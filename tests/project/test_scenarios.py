@@ -23,10 +23,15 @@ SCENARIOS = sorted((ROOT / "scenarios").rglob("*.yaml"))
 
 
 # those on real data read every file
+def is_slow_to_plan(path: Path) -> bool:
+    """Return whether planning a scenario reads real data or otherwise takes seconds."""
+    return "$P2PFTL_DATA" in path.read_text() or path.stem.startswith(("detection", "private"))
+
+
 @pytest.mark.parametrize(
     "path",
     [
-        pytest.param(path, marks=[pytest.mark.slow] * ("$P2PFTL_DATA" in path.read_text()))
+        pytest.param(path, marks=pytest.mark.slow if is_slow_to_plan(path) else ())
         for path in SCENARIOS
     ],
     ids=lambda path: path.stem,

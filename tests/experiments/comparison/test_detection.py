@@ -169,6 +169,7 @@ def test_detection_run_result_has_worst_twin_score_and_learning_curves() -> None
     assert [list(row) for row in found.confusion] == [[5, 5], [2, 8]]
 
 
+@pytest.mark.slow
 def test_fairness_check_reports_different_detector_stages_and_width(
     file: Path, tmp_path: Path
 ) -> None:

@@ -23,7 +23,7 @@ from tests.support.policies.head_choice import SITES, describe_scenario, write_s
 
 
 @pytest.mark.parametrize("folds", [2, "sites"])
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 def test_cross_validation_scores_each_site(tmp_path: Path, folds: int | str) -> None:
     import pandas
 

@@ -44,7 +44,7 @@ def name(use: str, **arguments: object) -> CustomModelSpec:
 
 
 @pytest.mark.parametrize("network", MONAI)
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 def test_monai_networks_work_for_volume_segmentation(network: str) -> None:
     pytest.importorskip("monai")
     if network == "UNETR":

@@ -37,6 +37,7 @@ def model(request: pytest.FixtureRequest) -> FlatModule:
     return build_model(request.param, classes=3, seed=5)
 
 
+@pytest.mark.slow_after_first
 def test_parameter_vector_round_trip_returns_independent_copy(model: FlatModule) -> None:
     vector = np.random.default_rng(0).standard_normal(model.layout.size).astype(np.float32)
     vector.flags.writeable = False  # as Ray hands it out
@@ -47,6 +48,7 @@ def test_parameter_vector_round_trip_returns_independent_copy(model: FlatModule)
     assert np.array_equal(model.to_vector(), vector)
 
 
+@pytest.mark.slow_after_first
 def test_state_dict_tensors_match_their_slices_of_parameter_vector(
     model: FlatModule,
 ) -> None:

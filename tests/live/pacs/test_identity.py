@@ -125,6 +125,7 @@ def test_label_for_ambiguous_patient_id_requires_issuer(
 
 @pytest.mark.parametrize("right", CORRECTIONS)
 @pytest.mark.parametrize("state", ["not filed", "not made", "queued", "sent"])
+@pytest.mark.slow_after_first
 def test_prediction_uses_corrected_patient_identity_after_study_is_resent(
     bench: Bench, right: dict[str, Any], state: str
 ) -> None:
@@ -149,6 +150,7 @@ def test_prediction_uses_corrected_patient_identity_after_study_is_resent(
 
 @pytest.mark.parametrize("right", CORRECTIONS)
 @pytest.mark.parametrize("is_filed", [True, False])
+@pytest.mark.slow_after_first
 def test_predictions_are_withheld_while_patient_identity_correction_is_partial(
     bench: Bench, right: dict[str, Any], is_filed: bool
 ) -> None:

@@ -205,6 +205,7 @@ def test_identifiable_originals_expire_after_7_days_including_late_slices(bench:
 @pytest.mark.parametrize(
     ("state", "kept"), [("expired", 6), ("refused", 6), ("failed", 6), ("void", 6), ("sent", 0)]
 )
+@pytest.mark.slow_after_first
 def test_resent_series_is_eligible_for_prediction_unless_already_delivered(
     tmp_path: Path, state: str, kept: int
 ) -> None:
@@ -268,6 +269,7 @@ def test_series_interrupted_by_full_disk_is_marked_incomplete(
 
 @pytest.mark.parametrize("step", ["fsync", "replace"])
 @pytest.mark.parametrize("survived", [0, 2, 3, 5])
+@pytest.mark.slow_after_first
 def test_dicom_intake_recovers_from_write_failure_without_loss_or_duplicates(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str, survived: int
 ) -> None:

@@ -84,6 +84,7 @@ def test_label_is_ignored_when_accession_number_matches_multiple_patients(tmp_pa
     [("SeriesInstanceUID", "series", 3), ("StudyInstanceUID", "study", 2),
      ("AccessionNumber", "patient", 1), ("PatientID", "patient", 1)],
 )  # fmt: skip
+@pytest.mark.slow_after_first
 def test_series_sharing_label_row_form_one_multiple_instance_bag(
     tmp_path: Path, column: str, unit: str, bags: int
 ) -> None:

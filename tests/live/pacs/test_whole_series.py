@@ -66,6 +66,7 @@ def test_planning_slice_of_bolus_monitoring_series_is_excluded(tmp_path: Path) -
 
 @pytest.mark.parametrize("end", ["killed", "killed after filing", "stopped"])
 @pytest.mark.parametrize("arrived", [3, 6])
+@pytest.mark.slow_after_first
 def test_series_interrupted_by_shutdown_is_excluded_from_training_until_resent(
     tmp_path: Path, end: str, arrived: int
 ) -> None:

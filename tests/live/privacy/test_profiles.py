@@ -107,6 +107,7 @@ def make_desk(sites_folder: Path, limits: dict[str, Any], **changes: Any) -> Non
     ("limits", "epsilon"),
     [({}, None), ({"share_profile": False}, None), ({}, 3), ({"allow_non_private": False}, 3)],
 )
+@pytest.mark.slow_after_first
 def test_data_profile_is_shared_only_when_site_allows_and_dp_is_off(
     tmp_path: Path, limits: dict[str, Any], epsilon: int | None
 ) -> None:

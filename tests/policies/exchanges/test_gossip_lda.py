@@ -211,6 +211,7 @@ FORGERIES = {
 
 
 @pytest.mark.parametrize("forgery", FORGERIES)
+@pytest.mark.slow_after_first
 def test_gossip_lda_excludes_implausible_statistics_at_all_twins(
     forgery: str, tmp_path: Path
 ) -> None:

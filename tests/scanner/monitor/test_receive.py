@@ -260,6 +260,7 @@ def test_dicom_receiver_stores_large_objects_one_at_a_time(monkeypatch: pytest.M
     ],
     ids=["silent", "half a request", "half a long request", "a request of 4 GB"],
 )
+@pytest.mark.slow_after_first
 def test_dicom_receiver_stays_available_under_flood_of_incomplete_requests(
     greeting: bytes, limit: int
 ) -> None:

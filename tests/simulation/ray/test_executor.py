@@ -212,6 +212,7 @@ class TellsItsKeys(Toy):
         return twin
 
 
+@pytest.mark.slow
 def test_ray_actor_holds_only_own_private_keys_and_encryption_preserves_results(
     executor: RayExecutor, tmp_path: Path
 ) -> None:

@@ -152,6 +152,7 @@ def test_detection_loss_does_not_treat_ignored_region_as_background() -> None:
     )
 
 
+@pytest.mark.slow
 def test_detector_learns_two_classes_of_synthetic_squares() -> None:
     cohorts = {"train": squares(64, kinds=2), "test": squares(16, seed=1, kinds=2)}
     # Converged, since a result on the way there depends on how the processor rounds.

@@ -274,6 +274,7 @@ def test_pacs_outbox_deletes_expired_corrupt_and_orphaned_files(
 
 
 @pytest.mark.parametrize("case", ["trusted", "trusted leaf", "not trusted", "of another host"])
+@pytest.mark.slow_after_first
 def test_tls_connection_verifies_pacs_certificate_and_host(
     pacs: Pacs, tmp_path: Path, case: str
 ) -> None:

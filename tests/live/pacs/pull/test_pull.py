@@ -173,6 +173,7 @@ def test_pacs_pull_marks_series_with_corrupt_image_incomplete(rig: Rig) -> None:
     assert rig.list_series() == [("incomplete", 1)]
 
 
+@pytest.mark.slow_after_first
 def test_node_predicts_on_pushed_studies_but_not_on_pulled_studies(rig: Rig) -> None:
     rig.settings = replace(rig.settings, quiet_seconds=0.1)
     sent, _ = rig.add("sent", 0), rig.add("pulled", 1)
@@ -263,6 +264,7 @@ def test_pacs_pull_aborts_on_concurrent_pull_or_unknown_move_destination(rig: Ri
     ("secret", "header"),
     [("me:se:sam", f"Basic {b64encode(b'me:se:sam').decode()}"), ("sesam", "Bearer sesam")],
 )
+@pytest.mark.slow_after_first
 def test_dicomweb_credentials_are_read_from_owner_only_file(
     rig: Rig, tmp_path: Path, secret: str, header: str
 ) -> None:
