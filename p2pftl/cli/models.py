@@ -166,7 +166,7 @@ def _check_are_free(outputs: list[Path], force: bool) -> None:
     if taken := [path for path in outputs if path.exists() and not force]:
         fix = "choose another --out, or --force"
         raise UsageError(
-            codes.OUTPUT_EXISTS, "the output path exists", where=str(taken[0]), fix=fix
+            codes.OUTPUT_EXISTS, "the output path already exists", where=str(taken[0]), fix=fix
         )
 
 

@@ -393,7 +393,9 @@ def federate(
         raise UsageError(codes.OUTPUT_EXISTS, problem, where=str(out), fix=fix)
     if os.path.lexists(out) and not force:
         fix = "--force makes a new federation; --update changes its members"
-        raise UsageError(codes.OUTPUT_EXISTS, "the output file exists", where=str(out), fix=fix)
+        raise UsageError(
+            codes.OUTPUT_EXISTS, "the output file already exists", where=str(out), fix=fix
+        )
     if after:
         present = find_current_federation_file(site, read_federation(after))
         file, notes = propose_experiment(scenario, path, present, site, out, days)

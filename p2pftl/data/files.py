@@ -82,7 +82,7 @@ def _walk_folder(folder: str | Path, root: str, seen: set[tuple[int, int]]) -> I
     if (status.st_dev, status.st_ino) in seen:
         raise DataError(
             codes.NOT_A_REGULAR_FILE,
-            "the same folder is reached twice, through a link",
+            "the same folder is reached twice, through a link, so its files would be read twice",
             where=root,
             fix="remove the link",
         )

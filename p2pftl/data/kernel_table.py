@@ -66,5 +66,7 @@ def find_kernel(name: str, kernels: Mapping[str, Kernel]) -> Kernel:
     table = {group: Kernel(group) for group in BUILT_IN_KERNELS} | dict(kernels)
     if name not in table:
         fix = f"allowed: {', '.join(table)}, or a kernel that you add under `kernels`"
-        raise ScenarioError(codes.OUT_OF_RANGE, f"unknown kernel {name[:32]}", fix=fix)
+        raise ScenarioError(
+            codes.OUT_OF_RANGE, f"CT reconstruction: unknown kernel {name[:32]}", fix=fix
+        )
     return table[name]

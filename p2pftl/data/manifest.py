@@ -157,7 +157,12 @@ def parse_manifest(
         row = _parse_manifest_row(cells, f"{manifest}:{number}", folder, columns, key)
         if has_labels and not (row.label or targets):
             fix = "name a class or delete the line"
-            raise DataError(codes.INVALID_LABEL, "the label is empty", where=row.where, fix=fix)
+            raise DataError(
+                codes.INVALID_LABEL,
+                "the label is empty in this line of the manifest",
+                where=row.where,
+                fix=fix,
+            )
         if further != NO_COLUMNS:
             covariates = further.encode_line(table, cells, row.where)
             subgroups = tuple(read_cell(table, cells, name) for name in further.subgroups)
@@ -313,7 +318,8 @@ def _parse_manifest_row(
     if any(len(cells.get(column, "")) > TEXT_CAP for column in ("label", "patient", "scanner")):
         raise DataError(
             codes.INVALID_MANIFEST,
-            f"label, patient or scanner has more than {TEXT_CAP} characters",
+            f"label, patient or scanner has more than {TEXT_CAP} characters in this line of the "
+            "manifest",
             where=where,
         )
     return ManifestRow(
@@ -344,7 +350,7 @@ def _parse_number(cell: str, where: str) -> float | None:
             return value
     raise DataError(
         codes.INVALID_LABEL,
-        "the target value is not a number",
+        "the target value is not a number in this line of the manifest",
         where=where,
         fix="write numbers without thousands separators, and leave unknown values empty",
     )

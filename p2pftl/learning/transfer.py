@@ -214,7 +214,8 @@ class LastBlocks(PartialTransfer):
         if self.blocks >= layout.depth:
             raise ScenarioError(
                 codes.OUT_OF_RANGE,
-                f"the model has only {layout.depth - 1} layer groups below its head",
+                f"the model has only {layout.depth - 1} layer groups below its head, fewer than "
+                "transfer.blocks asks for",
                 where=f"transfer.blocks = {self.blocks}",
                 fix="use fewer blocks, or transfer: full",
             )

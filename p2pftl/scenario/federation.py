@@ -426,7 +426,7 @@ def build_federation(scenario: Scenario) -> Federation:
     if scenario.stop and not any(shard.validation for shard in shards.values()):
         raise DataError(
             codes.TOO_FEW_PATIENTS,
-            "no twin has validation images, which `stop` needs",
+            "no twin has validation images, which `stop` needs to decide on early stopping",
             fix="give twins at least two patients, or leave `stop` out",
         )
     if scenario.pooled:

@@ -124,7 +124,8 @@ def _require_policy_name(interface: str, policy: object) -> str:
     if not name:
         raise ScenarioError(
             codes.UNKNOWN_POLICY,
-            f"{type(policy).__qualname__} is not registered for {interface}",
+            f"{type(policy).__qualname__} is not registered for {interface}, so it has no name "
+            "to write in a scenario file",
             fix=f"add an entry point to p2pftl.{interface}",
         )
     return name

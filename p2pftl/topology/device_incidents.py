@@ -58,7 +58,7 @@ class DeviceIncident(Incident):
         if self.at is None and self.day is None:
             raise ScenarioError(
                 codes.WRONG_TYPE,
-                f"the incident {self.kind} has no time",
+                f"the incident {self.kind} has no start time",
                 fix="give `at` in virtual seconds, or `day` in device days",
             )
         until, until_day = self._end_times()
@@ -243,7 +243,8 @@ class RingArtefact(LastingDeviceIncident):
         if (self.hu > 0) == (self.eps > 0):
             raise ScenarioError(
                 codes.CONFLICTING_SETTINGS,
-                "the ring incident needs either hu or eps above 0, but not both",
+                "the ring incident needs either hu or eps above 0, but not both (each sets the "
+                "strength of the ring artefact)",
                 fix="give one of them",
             )
 

@@ -436,11 +436,12 @@ def check_connected(graph: Graph, *, where: str = "", fix: str = "") -> None:
             ", ".join(part[:4]) + (f" and {len(part) - 4} more" if len(part) > 4 else "")
             for part in parts[:4]
         )
-        rest = f" | and {len(parts) - 4} more parts" if len(parts) > 4 else ""
+        rest = f" | and {len(parts) - 4} more groups" if len(parts) > 4 else ""
         how = "not strongly connected" if directed else "disconnected"
         raise TopologyError(
             codes.DISCONNECTED_GRAPH,
-            f"the graph is {how}, {len(parts)} parts: {shown}{rest}",
+            f"the graph is {how}: the twins form {len(parts)} groups that cannot all reach each "
+            f"other: {shown}{rest}",
             where=where,
             fix=fix,
         )

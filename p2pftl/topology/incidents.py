@@ -221,7 +221,8 @@ class Absences(Incident):
         if (self.until - self.at) / self.length > MAX_DRAWS:
             raise ScenarioError(
                 codes.INVALID_INCIDENT_TIME,
-                f"absences: the absent twins would be drawn more than {MAX_DRAWS} times",
+                f"absences: the absent twins would be drawn more than {MAX_DRAWS} times, because"
+                " each absence is too short for the period covered",
                 fix="increase `length`",
             )
 

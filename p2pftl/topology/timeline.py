@@ -107,7 +107,7 @@ def _check_groups(partition: Partition, topology: Topology, where: str) -> None:
     if len(partition.groups) == 1 and not set(topology.names) - set(named):
         raise ScenarioError(
             codes.INVALID_PARTITION,
-            "the network partition has one group that holds every twin",
+            "the network partition has one group that holds every twin, so it separates nothing",
             where=where,
             fix="name only one side of the split",
         )
@@ -135,7 +135,7 @@ def _check_departures(incidents: Sequence[Incident], topology: Topology) -> None
             if (incident.kind, name) in seen:
                 raise ScenarioError(
                     codes.CONFLICTING_SETTINGS,
-                    f"{name} has two {incident.kind} incidents",
+                    f"{name} has two {incident.kind} incidents, but a twin can have only one",
                     where=where,
                     fix="use outage for a temporary absence",
                 )

@@ -234,8 +234,8 @@ class Clusters(TopologyPolicy):
             fix = "bridges must be at least 1 and at most the number of hospitals in a region"
             raise TopologyError(
                 codes.IMPOSSIBLE_GRAPH,
-                f"clusters: cannot build {self.bridges} bridges for {self.hospitals} hospitals"
-                " per region",
+                f"clusters: cannot build {self.bridges} bridges (links between regions) for "
+                f"{self.hospitals} hospitals per region",
                 fix=fix,
             )
         size = self.hospitals

@@ -175,7 +175,8 @@ class TwinState:
         if not covers_vector(self.ranges, self.size):
             raise CheckpointError(
                 codes.DAMAGED_STATE,
-                "this saved state contains only the parameters that differ from the initial model",
+                "this saved state contains only the parameters that differ from the initial "
+                "model, so it cannot be restored without that model",
                 fix="run the scenario again",
             )
         return self.values

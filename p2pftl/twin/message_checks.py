@@ -41,7 +41,8 @@ def check_header_plausible(
         # Only the cloud knows this for sure: a twin may have been told to stop early.
         if header.kind == "upload":
             raise MessageError(
-                codes.INVALID_ROUND, "the upload's round is beyond the end of the run"
+                codes.INVALID_ROUND,
+                "the model uploaded to the cloud is for a round beyond the end of the run",
             )
     elif header.kind == "update" and header.sender not in topology.in_neighbours(
         header.receiver, header.round

@@ -241,7 +241,10 @@ def check_arrived_in_time(
             raise MessageError(codes.LATE_MESSAGE, "the cloud's reply came too late")
         return
     if retired or header.round >= settings.rounds:
-        raise MessageError(codes.LATE_MESSAGE, "no round is left to merge the message in")
+        raise MessageError(
+            codes.LATE_MESSAGE,
+            "the message arrived too late: this twin has no round left in which to use it",
+        )
     if (
         settings.pace.lockstep
         and not settings.aggregator.requires_every_update

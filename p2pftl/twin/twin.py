@@ -447,7 +447,8 @@ class Twin:
             # Otherwise the exchange could reply to a request, although the site agreed to no
             # sharing.
             raise MessageError(
-                codes.FORBIDDEN_MESSAGE_KIND, "twins do not exchange messages in this run"
+                codes.FORBIDDEN_MESSAGE_KIND,
+                "a message arrived, but twins do not exchange messages in this run",
             )
         self.exchange.check(update)
         if update.header.kind in ROUND_KINDS:

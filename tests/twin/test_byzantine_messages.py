@@ -118,7 +118,7 @@ def test_impersonation_rejection_names_signer_and_claimed_sender(
 ) -> None:
     outcome = simulate_with_attacker(four(rounds=1), lambda header: {"sender": name})
     reasons = {one.reason for one in outcome.of(events.MessageRefused)}
-    assert reasons == {f"ct-04 signed the message, but used the name of {shown}"}
+    assert reasons == {f"ct-04 signed the message, but used the name of {shown} as its sender"}
 
 
 @pytest.mark.parametrize("cloud", [None, WITH_CLOUD])

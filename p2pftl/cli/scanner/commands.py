@@ -408,7 +408,9 @@ def service(
     t = at.timestamp() if at else time.time()
     if at and t > time.time():
         fix = "report a service when it is done"
-        raise UsageError(codes.INVALID_OPTIONS, "--at is in the future", fix=fix)
+        raise UsageError(
+            codes.INVALID_OPTIONS, "the service time given with --at is in the future", fix=fix
+        )
     state = record_service(place, name, kind, t, by=by, part=part, note=note, downtime_h=hours)
     result = f"recorded, now {state.lifecycle}" if state else "handed to the running watch"
     print_text(f"{name}: {kind.replace('_', ' ')} {result}")

@@ -81,7 +81,7 @@ def unpack_state(
     except (KeyError, TypeError, ValueError, msgpack.exceptions.UnpackException) as error:
         raise CheckpointError(
             codes.INCOMPATIBLE_VERSION,
-            "a saved state has fields that are not known",
+            "a saved state has fields that are not known to this version of p2pftl",
             fix=VERSION_HINT,
         ) from error
 

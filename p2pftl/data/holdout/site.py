@@ -364,7 +364,8 @@ def _check_untrained(tested: Sequence[Sequence[str]], record: Mapping[str, str])
     if count := sum(any(record[image] != "test" for image in own) for own in tested):
         raise DataError(
             codes.PATIENT_IDENTITY,
-            f"the test set has {format_count(count, 'image')} from earlier training or validation",
+            f"the test set has {format_count(count, 'image')} from earlier training or "
+            "validation at this site, which would inflate the test scores",
             where="data",
             fix="undo the change of the column split or the fold; mark only new patients as test",
         )

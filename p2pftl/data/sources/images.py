@@ -141,7 +141,10 @@ class Images(SiteSource):
         if root is None:
             fix = "give a folder or a table"
             raise DataError(
-                codes.DATA_NOT_FOUND, "neither path nor manifest is given", where="data", fix=fix
+                codes.DATA_NOT_FOUND,
+                "neither path nor manifest is given, so the location of the images is unknown",
+                where="data",
+                fix=fix,
             )
         check_has_table(self.targets, self.manifest, self.columns)
         notes = Notes(self.broken)

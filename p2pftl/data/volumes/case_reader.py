@@ -78,7 +78,7 @@ def find_case_files(case: Case, finder: VolumeFinder) -> VolumeFiles | None:
     if not mask_files:
         raise DataError(
             codes.MISSING_MASK,
-            "the case has no mask",
+            "the case has no mask (no segmentation was found for this CT volume)",
             where=case.where,
             fix="add a NIfTI, RTSTRUCT or DICOM SEG file, or leave this volume out",
         )

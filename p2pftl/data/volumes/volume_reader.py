@@ -159,7 +159,11 @@ def _convert_to_hu(voxels: Array, where: str) -> tuple[Array, list[Reason]]:
         is_filled |= not finite.all()
         hu[k] = np.where(finite, np.rint(values.clip(-(2**15), 2**15 - 1)), PADDING_HU)
     if high <= low:
-        raise NotASliceError(codes.CONSTANT_IMAGE, "every voxel has the same value", where=where)
+        raise NotASliceError(
+            codes.CONSTANT_IMAGE,
+            "every voxel has the same value, so the volume is blank",
+            where=where,
+        )
     if max(-low, high) < MAX_NORMALISED:
         raise DataError(
             codes.NOT_HOUNSFIELD,

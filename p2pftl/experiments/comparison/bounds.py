@@ -38,7 +38,8 @@ def add_reference_variants(rows: Sequence[Variant], file: Path) -> list[Variant]
         if row.name in BOUNDS and identify_method(dump_method(row.scenario)) != row.name:
             raise UsageError(
                 codes.UNFAIR_BOUND,
-                f"with --bounds, the variant {row.name} must have method: {row.name}",
+                f"with --bounds, the variant {row.name} must have method: {row.name}, because "
+                "--bounds reserves that name for a reference run with that method",
                 fix="give the variant another name",
             )
         variants.append(replace(row, bound=BOUNDS.get(row.name, "")))

@@ -275,7 +275,7 @@ def expand_grid(file: Path, settings: Sequence[str], axes: Sequence[str]) -> lis
     if count > MAX_VARIANTS:
         raise UsageError(
             codes.INVALID_OPTIONS,
-            f"the grid has {count:,} points; allowed: up to {MAX_VARIANTS}",
+            f"the grid has {count:,} combinations of settings; allowed: up to {MAX_VARIANTS}",
             where="--grid",
             fix="give fewer values",
         )
@@ -298,7 +298,8 @@ def expand_grid(file: Path, settings: Sequence[str], axes: Sequence[str]) -> lis
     if len({variant.name for variant in variants}) < len(variants):
         raise UsageError(
             codes.INVALID_OPTIONS,
-            "two points of the grid have the same name",
+            "two points of the grid have the same name (each combination of --grid values needs"
+            " its own)",
             where="--grid",
             fix="give every value once",
         )

@@ -268,7 +268,7 @@ def check_resumable(folder: Path, scenario: Scenario) -> None:
         if old != new and key.split(".")[0] not in CHANGEABLE_KEYS and not _are_paths(old, new):
             raise UsageError(
                 codes.CANNOT_RESUME,
-                f"{key} is {_format_value(new)}, the run was started with {_format_value(old)}",
+                f"{key} is {_format_value(new)}, but the run was started with {_format_value(old)}",
                 where=str(folder),
                 fix="restore the original value, or start a new run",
             )

@@ -190,7 +190,8 @@ class RunFolder:
         if conflicts and not has_run:
             raise UsageError(
                 codes.OUTPUT_EXISTS,
-                f"the output folder holds {conflicts[0]}, but no run that could be overwritten",
+                f"the output folder holds {conflicts[0]}, but no run that could be overwritten "
+                "(only the files of an earlier run may be replaced)",
                 where=where,
                 fix=fix,
             )

@@ -134,7 +134,8 @@ class SourceStage:
             fix = suggest_name(self.task.model, (*names, MEAN_MODEL))
             raise ScenarioError(
                 codes.UNKNOWN_TWIN,
-                f"source.model: {self.task.model} is not a twin of {self.scenario.name}",
+                f"source.model: {self.task.model} is not a twin of {self.scenario.name} (the "
+                "pretraining scenario), so it has no pretrained model to start from",
                 fix=fix,
             )
 
@@ -210,7 +211,7 @@ class SourceStage:
         except OSError as error:
             raise UsageError(
                 codes.OUTPUT_NOT_WRITABLE,
-                f"the target's initial weights cannot be written ({describe_os_error(error)})",
+                f"the pretrained initial weights cannot be written ({describe_os_error(error)})",
                 where=str(file),
                 fix="free some space",
             ) from error
@@ -237,7 +238,7 @@ def read_source_summary(folder: Path, scenario: Scenario) -> Mapping[str, Any]:
     except (OSError, ValueError):
         raise UsageError(
             codes.SOURCE_RUN_INCOMPLETE,
-            "the folder holds no complete run of the source task",
+            "the folder holds no complete run of the source task (the pretraining scenario)",
             where=str(folder),
             fix=again,
         ) from None

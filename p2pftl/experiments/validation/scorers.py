@@ -65,7 +65,10 @@ class PredictionScorer:
     def make_scorer(self) -> Scorer:
         """Return a function that scores subsets of cases, for models other than classifiers."""
         if not isinstance(self._task, NetworkTask):
-            raise self._refuse("the model's task cannot be scored outside a run")
+            raise self._refuse(
+                "the model's task cannot be scored outside a run: it does not support "
+                "evaluation on external data"
+            )
         return self._score_by_case() if self._task.has_estimates else self._score_by_task()
 
     def _score_by_case(self) -> Scorer:

@@ -302,7 +302,8 @@ def _restore_buffers(
         if buffer is not same_object:
             raise ScenarioError(
                 codes.OUT_OF_RANGE,
-                f"the forward pass replaces the buffer {name}",
+                f"the forward pass replaces the buffer {name} with a new tensor, but buffers "
+                "must be updated in place",
                 fix=f"change it in place: self.{name}.copy_(...)",
             )
         if not torch.equal(buffer, value):

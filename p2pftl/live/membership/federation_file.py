@@ -245,7 +245,11 @@ def read_federation(path: Path) -> FederationFile:
             infos = archive.infolist()
             is_stored = all(info.compress_type == zipfile.ZIP_STORED for info in infos)
             if not is_stored or sum(info.file_size for info in infos) > path.stat().st_size:
-                raise _refuse(path, "the federation file was packed again by another zip tool")
+                raise _refuse(
+                    path,
+                    "the federation file was packed again by another zip tool, so it is no "
+                    "longer the organiser's original",
+                )
             terms = Terms.model_validate_json(_read_entry(archive, _TERMS_ENTRY, _MAX_RECORD_BYTES))
             members = _read_entry(archive, _MEMBERS_ENTRY, _MAX_RECORD_BYTES)
             signed = Signed.model_validate_json(members)
@@ -276,7 +280,11 @@ def _read_entry(archive: zipfile.ZipFile, entry: str, limit: int) -> bytes:
 def _check_entries(path: Path, archive: zipfile.ZipFile, terms: Terms) -> None:
     expected_entries = [_TERMS_ENTRY, _MEMBERS_ENTRY, *terms.files]
     if sorted(archive.namelist()) != sorted(expected_entries) or SCENARIO_ENTRY not in terms.files:
-        raise _refuse(path, "the federation file contains other files than its terms list")
+        raise _refuse(
+            path,
+            "the federation file is inconsistent: the files in this zip archive differ from the"
+            " file list that the organiser signed",
+        )
     for entry, expected in terms.files.items():
         digest = hashlib.sha256()
         with archive.open(entry) as file:

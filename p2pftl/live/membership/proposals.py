@@ -95,7 +95,7 @@ class ProposalStore:
             OSError: if the proposal cannot be written
         """
         if sender in self._senders:  # one transfer for each site bounds the disk space
-            raise ValueError("another transfer of a proposal from this site is under way")
+            raise ValueError("the sending site is already uploading a proposed federation file")
         self._senders.add(sender)
         part = self.file.with_name(f".{self.file.name}.{sender}.part")
         try:
@@ -117,7 +117,7 @@ class ProposalStore:
                 proposal = self._open(file.readline(MAX_HEAD_BYTES))
                 content = file.read()
             if hashlib.sha256(content).digest() != proposal.sha256:
-                raise ValueError("the proposed file does not match its signed hash")
+                raise ValueError("the proposed federation file does not match its signed hash")
         except (OSError, ValueError):
             problem = "the stored proposal is damaged"
             fix = "remove the file; the node fetches it again"
@@ -143,24 +143,29 @@ class ProposalStore:
             file.write(head + first)
             async for piece in pieces:
                 if (size := size + len(piece)) > proposal.size:
-                    raise ValueError("the proposed file is longer than its signed size")
+                    raise ValueError(
+                        "the proposed federation file is longer than the size that the "
+                        "organiser signed"
+                    )
                 digest.update(piece)
                 file.write(piece)
             if digest.digest() != proposal.sha256:
-                raise ValueError("the proposed file does not match its signed hash")
+                raise ValueError("the proposed federation file does not match its signed hash")
             file.flush()
             os.fsync(file.fileno())
         return proposal
 
     def _check_newer(self, proposal: Proposal) -> None:
         if proposal.number <= self.read_number():
-            raise ValueError("the proposal is not newer than the stored proposal")
+            raise ValueError(
+                "the proposed federation file is not newer than the one already received"
+            )
 
     def _open(self, head: bytes) -> Proposal:
         for signed in Head.model_validate_json(head).signed:
             with suppress(ValueError):
                 return signed.open(Proposal, self.terms.organiser, self.terms.consortium)
-        raise ValueError("the proposal is not signed by the organiser")
+        raise ValueError("the proposed federation file is not signed by the organiser")
 
 
 async def _split_head(pieces: AsyncIterator[bytes]) -> tuple[bytes, bytes]:

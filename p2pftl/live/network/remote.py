@@ -98,7 +98,7 @@ class Remote:
             RequestFailed: for an error status, or a connection error inside the `with` block
         """
         if self._session.closed:  # the site's card may be removed during an upload
-            raise RequestFailed("the remote site is no longer a member")
+            raise RequestFailed("the remote site is no longer a member of the federation")
         timeout = aiohttp.ClientTimeout(seconds, connect=STALL_SECONDS, sock_read=STALL_SECONDS)
         try:
             async with self._session.request(

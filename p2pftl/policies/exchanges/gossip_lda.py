@@ -303,7 +303,9 @@ class RecordExchange(Exchange[RecordExchangeState]):
             self.store.read_inventory(payload)
         elif len(payload):
             raise MessageError(
-                codes.INVALID_PAYLOAD, "the update message must have an empty payload"
+                codes.INVALID_PAYLOAD,
+                "the update message must have an empty payload, because gossip LDA sends its "
+                "statistics in separate messages",
             )
 
     def receive(self, now: float, update: ReceivedUpdate) -> bool:

@@ -120,7 +120,8 @@ class RecordStore:
         if body.nbytes != HEAD_BYTES or same != [key, version] or other_digest == digest:
             raise MessageError(
                 codes.INVALID_PAYLOAD,
-                "the payload is neither a statistics record nor two conflicting signed headers",
+                "the payload is neither a statistics record nor two conflicting signed headers "
+                "(evidence that a twin published two different records)",
             )
         return StatisticsRecord((key[0], self.conflict), _CONFLICT_STAMP, packed, signer)
 
@@ -135,7 +136,8 @@ class RecordStore:
         signed = self._context + head[: _SIGNED.size]
         if not self._keys.knows(origin):  # not yet, or no longer, in live mode
             raise MessageError(
-                codes.UNKNOWN_SENDER, "the record comes from a twin that is not a member"
+                codes.UNKNOWN_SENDER,
+                "the statistics record comes from a twin that is not a member of the federation",
             )
         if not self._keys.is_signed_by(origin, signed, head[_SIGNED.size :]):
             # The sender may be honest: it may not know yet that the origin's name has a new owner.
@@ -203,7 +205,10 @@ class RecordStore:
             MessageError: E414 if the payload has the wrong size
         """
         if packed.nbytes != _STAMP.size * len(self._origins) * (self.conflict + 1):
-            raise MessageError(codes.INVALID_PAYLOAD, "the peer's record list has the wrong size")
+            raise MessageError(
+                codes.INVALID_PAYLOAD,
+                "the peer's list of the statistics records it holds has the wrong size",
+            )
         stamps = zip(self._iterate_keys(), _STAMP.iter_unpack(packed.data), strict=True)
         return {key: stamp for key, stamp in stamps if stamp[0]}
 

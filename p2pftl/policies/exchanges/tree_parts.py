@@ -200,7 +200,9 @@ def read_message(
         )
     if has_mean and mask and not _can_have_samples(partial_mean, settings):
         raise MessageError(
-            codes.INVALID_SAMPLE_COUNT, "the sample count is impossible for the twins in the mean"
+            codes.INVALID_SAMPLE_COUNT,
+            "the received model average claims a number of training samples that its "
+            "contributing twins cannot have",
         )
     order = header.incarnation, header.seq
     return TreeStatus(header.round, (attempt, root), flags, order, mask.bit_count()), partial_mean

@@ -210,10 +210,15 @@ class TreeExchange(Exchange[TreeExchangeState]):
             raise MessageError(codes.NOT_A_NEIGHBOUR, "the sender is not a neighbour")
         tree.read_message(update, self.twin.settings)
         if not self.twin.settings.has_exchange(header.round):
-            raise MessageError(codes.LATE_MESSAGE, "no round is left to merge the message in")
+            raise MessageError(
+                codes.LATE_MESSAGE,
+                "the message belongs to a round in which this twin exchanges no models",
+            )
         if header.ranges != self._find_ranges(header.round):
             raise MessageError(
-                codes.MODEL_MISMATCH, "the message's tensors differ from those shared in its round"
+                codes.MODEL_MISMATCH,
+                "the message does not hold the set of model tensors that twins exchange in that"
+                " round",
             )
 
     def receive(self, now: float, update: ReceivedUpdate) -> bool:

@@ -188,7 +188,8 @@ def locate_water_phantom(image: Pixels, pixel_mm: float) -> PhantomPosition:
     core = _extract_region(image, position, pixel_mm, 0, 0, 0.5 * position.radius_mm)
     if not WATER_HU[0] < core.mean() < WATER_HU[1]:
         raise make_phantom_error(
-            f"the inside of the object is not within {WATER_HU[0]:g}..{WATER_HU[1]:g} HU"
+            f"the inside of the object is not within {WATER_HU[0]:g}..{WATER_HU[1]:g} HU, so it "
+            "is not a water phantom"
         )
     return position
 

@@ -340,7 +340,7 @@ def _set_values(
     quality: ValueQuality = "measured",
 ) -> DeviceState:
     if quality not in QUALITIES:
-        raise ValueError(f"a device log entry has an unknown value quality: {quality}")
+        raise ValueError(f"a device log entry has an unknown quality flag for a value: {quality}")
     records = dict(state.records)
     for path, value in values.items():
         unit = STATE_SCHEMA[path].unit

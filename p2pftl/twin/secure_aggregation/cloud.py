@@ -201,13 +201,15 @@ class SecureCloud(Cloud):
         if update.header.kind != MASKED:
             if len(payload):
                 raise MessageError(
-                    codes.INVALID_PAYLOAD, "an unmasked upload must have an empty payload"
+                    codes.INVALID_PAYLOAD,
+                    "with secure aggregation, an unmasked upload must have an empty payload",
                 )
             return
         roster, body = self._wire.read_roster(payload)
         if not (pending and roster == pending.roster and update.header.sender in pending.silent):
             raise MessageError(
-                codes.LATE_MESSAGE, "no pending secure sum expects this masked model"
+                codes.LATE_MESSAGE,
+                "a masked model arrived, but no secure aggregation in progress is waiting for it",
             )
         wire.read_array(body, "<u8", len(pending.total))
 

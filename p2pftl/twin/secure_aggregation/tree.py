@@ -300,7 +300,9 @@ class TreeSum(Exchange[TreeSumState]):
             return status, None
         if status.roster is None or not self.twin.settings.has_exchange(status.roster.round):
             raise MessageError(
-                codes.INVALID_PAYLOAD, "the masked values have no valid list of contributors"
+                codes.INVALID_PAYLOAD,
+                "the secure-aggregation message has no valid list of the twins that contributed"
+                " to its masked sum",
             )
         size = self.summand.count_values(status.roster.round) + 1
         return status, wire.read_array(body, "<u8", size)
@@ -310,7 +312,8 @@ class TreeSum(Exchange[TreeSumState]):
         if roster.round > update.header.round or not self.twin.settings.has_exchange(roster.round):
             raise MessageError(
                 codes.LATE_MESSAGE,
-                "the secure sum's result belongs to a future round or one without exchange",
+                "the secure-aggregation result is for a future round, or for a round in which "
+                "no models are exchanged",
             )
         if len(roster.members) < self.contributor.k:  # former members may be in it
             raise MessageError(

@@ -226,7 +226,8 @@ def read_message_header(
         # Quote only known names: untrusted header text must not reach logs or terminals.
         name = header.sender if header.sender in expectation.peers else "an unknown participant"
         raise MessageError(
-            codes.IMPERSONATION, f"{signer} signed the message, but used the name of {name}"
+            codes.IMPERSONATION,
+            f"{signer} signed the message, but used the name of {name} as its sender",
         )
     if header.run != expectation.run or header.receiver != expectation.me:
         raise MessageError(

@@ -147,7 +147,8 @@ def test_sweep_reads_seeds_from_scenario_valid_only_with_grid_overrides(tiny: Pa
 @pytest.mark.parametrize(
     ("axes", "code"),
     [
-        ([f"rounds={MANY}", f"training.steps={MANY}"], "1,681 points; allowed: up to 1000"),
+        ([f"rounds={MANY}", f"training.steps={MANY}"],
+         "1,681 combinations of settings; allowed: up to 1000"),
         (["rounds"], "E613"), (["=1"], "E613"), (["rounds=1,,2"], "E613"), (["rounds=2,2"], "E613"),
         (["rouds=1,2"], "E109"), (["rounds=1,x"], "E1"),
     ],

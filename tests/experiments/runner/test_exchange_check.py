@@ -22,7 +22,7 @@ from tests.support.runs import FAULTY_SCENARIO, run_locally, write_scenario
 from tests.support.toys import Toy, conduct, make_faulty_run, toy
 
 BROKEN = ("E412", "header key closes has an impossible value")
-LATE = ("E409", "no round is left to merge the message in")
+LATE = ("E409", "the message arrived too late: this twin has no round left in which to use it")
 DUPLICATE = ("E407", "duplicate")
 
 

@@ -128,7 +128,8 @@ class Segmentation(NetworkTask):
         if len(self.window) != self.dimensions:
             raise ScenarioError(
                 codes.OUT_OF_RANGE,
-                f"task.patch has {len(self.window)} sides, but dimensions is {self.dimensions}",
+                f"task.patch has {len(self.window)} sides, but dimensions is {self.dimensions}: "
+                "the patch needs one side length per dimension",
                 fix=f"for example patch: {list(DEFAULT_PATCHES[self.dimensions])}",
             )
 

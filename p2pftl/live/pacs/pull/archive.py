@@ -106,7 +106,9 @@ def _query(
     found = archive.query(level, keyword, value, fields)
     key = f"{level.title()}InstanceUID"
     if len(found) > MAX_MATCHES:
-        raise RequestFailed(f"the archive returned more than {MAX_MATCHES} matches for one value")
+        raise RequestFailed(
+            f"the archive returned more than {MAX_MATCHES} matches for one search value"
+        )
     if not all(UID.fullmatch(match[key]) for match in found):  # an empty one would fetch all
         raise RequestFailed("the archive returned a match without a valid UID")
     return [*{(match[key], match.get("PatientID")): match for match in found}.values()]

@@ -82,7 +82,9 @@ class InboxFeeder(ExitStack):
         try:
             for count, data in enumerate(files, 1):
                 if (status := self._reception.store(data, association)) != SUCCESS:
-                    raise RequestFailed(f"a fetched object was refused (status 0x{status:04X})")
+                    raise RequestFailed(
+                        f"a DICOM object fetched from the PACS was refused (status 0x{status:04X})"
+                    )
                 if not count % ROOM:
                     self.wait_for_room()
         finally:

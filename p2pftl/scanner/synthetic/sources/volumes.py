@@ -153,7 +153,7 @@ class SyntheticVolumes(SyntheticSource):
             if name not in twins:
                 raise DataError(
                     codes.SCANNER_MISMATCH,
-                    f"{name} is not a twin",
+                    f"{name} is not a twin of this scenario",
                     where="data.contours",
                     fix=suggest_name(name, twins),
                 )
