@@ -124,7 +124,10 @@ def init(
         problem = "--scanner and --caller must be used together"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
     if share_profile and not allow_non_private:
-        problem = "a shared data profile has no differential privacy"
+        problem = (
+            "a shared data profile has no differential privacy, so it could leak information "
+            "about patients"
+        )
         fix = "sharing it needs --allow-non-private"
         raise UsageError(codes.INVALID_OPTIONS, problem, where="--share-profile", fix=fix)
     if callers:

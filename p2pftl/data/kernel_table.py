@@ -44,13 +44,18 @@ class Kernel:
         if not self.mtf:
             return
         if any(low[0] >= high[0] for low, high in pairwise(self.mtf)):
-            problem = "the frequencies of mtf must be strictly increasing"
+            problem = (
+                "the frequencies of the kernel's mtf (modulation transfer function) must be "
+                "strictly increasing"
+            )
             fix = "sort the points"
         elif not any(f <= MAX_MTF50 and value <= 0.5 for f, value in self.mtf):
             problem = f"mtf must fall to 0.5 or less by {MAX_MTF50}/mm, the simulation's limit"
             fix = "give frequencies in 1/mm: 4 lp/cm are 0.4"
         elif self.mtf[-1][1] > MAX_LAST_MTF:
-            problem = f"the mtf curve ends above {MAX_LAST_MTF}"
+            problem = (
+                f"the kernel's mtf curve (modulation transfer function) ends above {MAX_LAST_MTF}"
+            )
             fix = "add the frequency at which the modulation transfer is 0.1"
         else:
             return

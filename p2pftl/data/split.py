@@ -303,10 +303,10 @@ class ByScanner(PatientSplit):
         # An explicit assignment must name exactly the twins, and each entry needs patients.
         for name in sorted(set(self.twins) ^ set(names)):
             if name in names:
-                problem = f"twin {name} has no scanner"
+                problem = f"twin {name} has no scanner assigned to it in split.twins"
                 fix = suggest_name(name, groups)
             else:
-                problem = f"{name} is not a twin"
+                problem = f"{name} is not a twin of this scenario"
                 fix = suggest_name(name, names)
             raise DataError(codes.SCANNER_MISMATCH, problem, where="data.split.twins", fix=fix)
         texts = {name: ", ".join(own) for name, own in self._list_prefixes().items()}

@@ -427,7 +427,10 @@ class TrainingConfig(Component):
             problem = f"{self.optimizer} has betas instead of momentum"
             yield Conflict("training.momentum", problem, fix)
         if self.decay < 1 and self.schedule == "cosine":
-            problem = "decay and schedule: cosine both lower the learning rate"
+            problem = (
+                "`decay` and `schedule: cosine` both lower the learning rate, so only one may "
+                "be set"
+            )
             yield Conflict("training.decay", problem, "keep one of them")
         if self.warmup >= self.rounds:
             problem = f"the warm-up must be shorter than the run (rounds: {self.rounds})"

@@ -203,7 +203,10 @@ def _find_unsupported_settings(scenario: Scenario) -> Iterator[tuple[str, str, s
         problem = "early stopping needs all sites' scores, which no process sees in live mode"
         yield "stop", problem, "set stop: null"
     if scenario.source:
-        problem = "a rehearsal has no earlier experiment to start from"
+        problem = (
+            "a rehearsal (a trial of live mode on one machine) has no earlier experiment to "
+            "start from"
+        )
         yield "source", problem, "rehearse with --set source=null"
     if scenario.releases_private_statistics and not scenario.exchanges:
         problem = "privacy is set, but without partners there is no release to protect"

@@ -171,7 +171,10 @@ def read_site_data(file: FederationFile, site: Site, folder: Path) -> dict[str, 
     federations = {"": build_site_federation(load_site_scenario(values, path))}
     # Verify the description that the operator consented to before reading any data.
     if describe_data(federations[""]) != file.terms.outline.data:
-        problem = "the scenario reads other data than the federation terms state"
+        problem = (
+            "the scenario uses a data source that differs from the one in the signed federation"
+            " terms"
+        )
         fix = "do not use this file"
         raise UsageError(codes.INVALID_FEDERATION, problem, where=str(file.path), fix=fix)
     for name in site.config.twins:

@@ -323,7 +323,7 @@ def _expand_data_paths(document: Document) -> Document:
         is_path = names_model or refers_to_file_or_folder(str(path[-1]), text)
         if is_path and (found := DATA_PATTERN.match(text)):
             if not folder:
-                problem = "P2PFTL_DATA is not set"
+                problem = "the environment variable P2PFTL_DATA is not set"
                 fix = "export P2PFTL_DATA=FOLDER_WITH_THE_DATA"
                 raise make_scenario_error(codes.ENVIRONMENT_VARIABLE, path, problem, fix, document)
             text = str(Path(folder).expanduser().absolute() / text[found.end() :])

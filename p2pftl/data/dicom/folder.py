@@ -215,7 +215,9 @@ class FolderReader:
             patients[entry.header.accession].add(entry.header.patient)
         shared = {row.id: row.where for row in manifest.rows if len(patients[row.id]) > 1}
         if shared and (independent or self.broken == "refuse"):
-            problem = "several patients have this accession number"
+            problem = (
+                "several patients have this accession number, so it does not identify one study"
+            )
             where = next(iter(shared.values()))
             fix = "use StudyInstanceUID, or remove the line"
             if not independent:

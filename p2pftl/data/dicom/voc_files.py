@@ -46,7 +46,9 @@ def find_boxed_slices(folder: str, wanted: Container[BoxKey] | None = None) -> d
         match = re.fullmatch(r"(.+)_(\d+)", path.stem)
         key = (match[1], int(match[2])) if match else (path.stem, None)
         if key[1] == 0:  # zero-based names would shift every box to the neighbouring frame
-            problem = "the name of the Pascal VOC file refers to frame 0"
+            problem = (
+                "the name of the Pascal VOC file refers to frame 0, but frames are counted from 1"
+            )
             fix = "count frames from 1, as DICOM does, in the names of all files"
             raise DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
         if (wanted is None or key in wanted) and _has_voc_box(path, where):

@@ -235,7 +235,7 @@ def split_site_independently(
 
     train, held_out, tested = (_join_distinct(members[part], identities) for part in _PARTS)
     if not train:
-        problem = "no patient of this site was drawn for training"
+        problem = "after the random split, no patient of this site was drawn for training"
         raise DataError(codes.TOO_FEW_PATIENTS, problem, where="data", fix="add patients")
     return Shard(train, held_out, tested, own_test=tested), dict(sorted(record.items()))
 
@@ -292,7 +292,9 @@ def _open_record(earlier: Mapping[str, str], key: bytes) -> dict[str, str]:
     """Copy the record of earlier splits, after checking that it was made with `key`."""
     proof = _sign(key, b"key", b"")
     if earlier and proof not in earlier:
-        problem = "the record of the earlier split was made with another key"
+        problem = (
+            "the record of the earlier training/test split was made with another key of this site"
+        )
         fix = "restore the key of the site, or start again without the record and the models"
         raise DataError(codes.PATIENT_IDENTITY, problem, where="data", fix=fix)
     return {**earlier, proof: "train"}

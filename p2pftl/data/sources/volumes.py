@@ -275,7 +275,7 @@ class Volumes(VolumeSource):
                 fix = "escape brackets and other special characters with \\"
         unknown = sorted(set(self.complete) - set(texts))
         if not texts:
-            problem = "no structures are named"
+            problem = "no structures are named, so there is nothing to segment"
             fix = "for example structures: {liver: (?i)liver}"
         elif len(texts) > MAX_STRUCTURES:
             problem = f"{len(texts)} structures are too many"

@@ -262,7 +262,7 @@ def _find_ct_channel(content: Any, where: str) -> tuple[int | None, tuple[DataWa
         doubt = DataWarning(codes.NOT_HOUNSFIELD, f"the channel in {NNUNET_FILE} is not called CT")
         return None, () if found else (doubt,)
     if not found:
-        problem = f"none of the {len(names)} channels is called CT"
+        problem = f"none of the {len(names)} channels of the nnU-Net data set is called CT"
         fix = "rename the CT channel to CT"
         raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
     problem = f"of {len(names)} channels in {NNUNET_FILE} only the CT in channel {found[0]} is read"

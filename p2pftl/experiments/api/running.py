@@ -80,7 +80,7 @@ def run(
     # A folder is an earlier run, which resumes from the scenario saved in it.
     if isinstance(source, Path) and source.is_dir():
         if folder:
-            problem = "out cannot be changed when a run is resumed"
+            problem = "the output folder `out` cannot be changed when a run is resumed"
             raise UsageError(codes.INVALID_OPTIONS, problem, fix="omit the argument `out`")
         folder = source
         source = source / SCENARIO_FILE

@@ -144,7 +144,10 @@ def _name_twins(twins: list[str], topology: Any) -> dict[str, Any]:
     """Return the overrides that set the topology's twin names, or {} if they already match."""
     keys = topology if isinstance(topology, Mapping) else {"use": topology}
     if keys.get("use") == "file":
-        problem = "a topology from a file cannot take the names of the datasets"
+        problem = (
+            "a topology from a file has its own twin names, so the twins cannot be named after "
+            "the datasets"
+        )
         raise UsageError(codes.INVALID_OPTIONS, problem, fix="choose another topology")
     if set(keys.get("names") or ()) == set(twins):
         return {}

@@ -450,7 +450,9 @@ def _select_twins(options: ComparisonOptions, rows: Sequence[Variant]) -> TwinSe
     names = tuple(dict.fromkeys((*names, *attackers)))
     if set(names) >= set(known):
         if attackers:
-            problem = "no twin is left that is honest in all variants"
+            problem = (
+                "no twin is left to score: each is excluded, or is an attacker in some variant"
+            )
             raise UsageError(
                 codes.INVALID_OPTIONS, problem, fix="select the twins to score with --twins"
             )

@@ -379,7 +379,7 @@ def count_folds(rows: Sequence[Variant]) -> int:
         for one in (row.scenario for row in rows)
     }
     if len(counts) > 1:
-        problem = "the variants have different folds"
+        problem = "the variants have different cross-validation folds"
         fix = "give all variants the same twins and data.folds"
         raise UsageError(codes.INVALID_OPTIONS, problem, where="--folds", fix=fix)
     return counts.pop()

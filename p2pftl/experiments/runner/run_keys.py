@@ -55,7 +55,7 @@ def load_run_keys(state: Path) -> KeyStore:
         check_permissions(file)
         saved = read_state_file(file)
     except (OSError, CheckpointError):
-        problem = "the keys of the run are missing or damaged"
+        problem = "the cryptographic keys of the run are missing or damaged"
         fix = "restore the file, or start a new run"
         raise UsageError(codes.INVALID_KEY_FILE, problem, where=str(file), fix=fix) from None
     public = {name: PublicKeys(*pair) for name, pair in saved["public"].items()}

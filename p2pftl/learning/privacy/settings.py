@@ -63,7 +63,9 @@ class Privacy(Component):
             ScenarioError: E129
         """
         if self.epsilon is None and self.noise is None:
-            problem = "neither epsilon nor noise is given"
+            problem = (
+                "neither epsilon nor noise is given, but differential privacy needs one of them"
+            )
             raise ScenarioError(
                 codes.INVALID_PRIVACY_BUDGET, problem, fix="for example privacy: {epsilon: 8}"
             )

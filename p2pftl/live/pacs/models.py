@@ -178,7 +178,9 @@ def pin_model(store: StudyStore, twin: str, prefix: str = "") -> str:
         if not wanted or len(found) != 1:
             problem = f"{twin} keeps {format_count(len(found), 'model')} with the hash {wanted}"
             if not wanted:
-                problem = f"{twin} has no serving model to pin"
+                problem = (
+                    f"{twin} has no serving model to pin (no model is in use for incoming studies)"
+                )
             fix = "choose a hash listed by p2pftl site models"
             raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
         if is_at_chance(store, twin, found[0]):

@@ -203,7 +203,10 @@ class LdaHead(ParameterExtension):
         if self.privacy:
             for key in ("shrink", "towards"):
                 if getattr(self, key) not in (getattr(LdaHead, key), SHRINK):
-                    problem = "with privacy, the shrinkage is derived from the noise level"
+                    problem = (
+                        "with privacy, the shrinkage is derived from the noise level, so it "
+                        "cannot be set by hand"
+                    )
                     yield Conflict(f"knowledge.{key}", problem)
 
     def with_privacy(self, privacy: Privacy | None) -> LdaHead:

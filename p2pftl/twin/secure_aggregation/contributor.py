@@ -134,7 +134,7 @@ class Contributor:
     def check_roster(self, roster: Roster) -> None:
         """Raise E430 if a sum would have fewer than `k` sites, or E405 if keys are also missing."""
         if self.twin.keys.ring.count_sites(roster.names) < self.k:
-            problem = f"the secure sum's roster has fewer than {self.k} sites"
+            problem = f"the secure sum's list of contributors has fewer than {self.k} sites"
             is_known = all(map(self.twin.keys.knows, roster.names))
             raise MessageError(codes.INVALID_ROSTER if is_known else codes.UNKNOWN_SENDER, problem)
 

@@ -127,7 +127,7 @@ class DimseArchive:
                 (_ANY_ADDRESS.get(host, host), port), CONNECT_TIMEOUT_S
             ).close()
         except OSError:
-            problem = "the node's receiver has stopped"
+            problem = "the node's DICOM receiver has stopped"
             fix = "run the same command again to resume"
             raise UsageError(codes.SITE_CHECK_FAILED, problem, fix=fix) from None
 

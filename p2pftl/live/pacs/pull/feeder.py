@@ -133,7 +133,10 @@ class InboxFeeder(ExitStack):
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            problem = "another pull is running"
+            problem = (
+                "another pull is running (only one process may fetch studies from the PACS at a"
+                " time)"
+            )
             where = str(self.store.site)
             fix = "wait for the other pull to finish"
             raise UsageError(codes.FOLDER_LOCKED, problem, where=where, fix=fix) from None
