@@ -116,7 +116,7 @@ def _list_features(value: object) -> Iterator[object]:
 
 
 def _check_feature(scenario: Scenario, key: str, feature: Component) -> Iterator[Conflict]:
-    """Yield the conflicts from a policy's or section's `requires` and `find_conflicts`."""
+    """Yield the conflicts between one policy or section and the rest of the scenario."""
     for wanted in feature.requires:
         try:
             if not wanted.is_met(scenario):
@@ -199,7 +199,7 @@ def _check_metrics(scenario: Scenario) -> Iterator[Conflict]:
 
 
 def _check_extension(scenario: Scenario) -> Iterator[Conflict]:
-    """Check that the task can apply a knowledge policy that adds parameters."""
+    """Yield a conflict if the knowledge policy adds parameters that the task cannot use."""
     if has_extra_parameters(scenario.knowledge) and not scenario.task.applies_extensions:
         name = get_policy_name(scenario.knowledge)
         problem = f"{name} adds parameters to the model, which a custom build_task does not apply"

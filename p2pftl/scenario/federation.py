@@ -157,7 +157,7 @@ class Federation:
 
     @property
     def test_cases(self) -> Sequence[Sample]:
-        """The test samples to score: every image, or one per group that shares a label.
+        """The test samples to score. Images that are labelled together count as one sample.
 
         At a live site, each twin numbers its bags separately, so they are grouped per twin.
         """
@@ -334,7 +334,7 @@ class Federation:
         return self.catalogue.label_unit if is_pooled else "image"
 
     def list_cases(self, samples: Sequence[Sample]) -> Sequence[Sample]:
-        """Return the samples to score: every image, or the first of each labelled group."""
+        """Return the samples to score, keeping one of each group of images labelled together."""
         if self.label_unit == "image":
             return samples
         return [samples[rows[0]] for rows in self.group_cases(samples)]

@@ -248,7 +248,7 @@ def _check_variant(
 def _check_scenario(
     document: Document, path: Path, suffix: str = "", *, skip_source_task: bool
 ) -> Scenario:
-    """Build and validate the scenario of a document, appending `suffix` to its name."""
+    """Build and validate a scenario from parsed YAML. `suffix` is added to its name."""
     document = expand_method(_expand_data_paths(document))
     value = {"name": _derive_name(path), **document.value}
     if suffix:
@@ -294,7 +294,7 @@ def _create_scenario(document: Document, folder: Path) -> tuple[Scenario, Confli
 
 
 def _point_at_written_key(conflict: Conflict, document: Document) -> Conflict:
-    """Attribute a conflict in a preset or default to a key that the user actually wrote."""
+    """Make a settings error point to a key that the user wrote, rather than to a default."""
     path = _split_path(conflict)
     cause = conflict.cause
     is_cause_written = cause in document.value and not is_preset(document, (cause,))

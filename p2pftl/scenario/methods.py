@@ -80,14 +80,14 @@ _CLOUD_LINK_KEYS = ("wait", "deadline", "links")
 
 
 class _PresetPlace(str):
-    """A file location that marks a value as a method's preset rather than user input.
+    """A marker for scenario values that the learning method filled in, rather than the user.
 
     The marker stays with the value when the document is edited.
     """
 
 
 class _TranslatedPlace(str):
-    """A file location that marks `training.proximal` as translated from `transfer: fedprox`."""
+    """A marker for a `training.proximal` value that came from the old `transfer: fedprox`."""
 
 
 @dataclass(frozen=True)

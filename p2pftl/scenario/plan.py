@@ -60,7 +60,7 @@ POLICIES = (
 
 @dataclass(frozen=True, kw_only=True)
 class Plan(Federation):
-    """A federation together with the model that it trains.
+    """The plan of a run: its participants, their data and the model that they train.
 
     Attributes:
         layout: parameter layout of a twin: its model, followed by the extra parameters of the

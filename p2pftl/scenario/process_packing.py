@@ -117,7 +117,10 @@ def _distribute_twins(speeds: Mapping[str, float], processes: int) -> list[list[
 
 
 def _count_processes(twins: int, isolated: int, cores: int, backbone_bytes: int) -> tuple[int, str]:
-    """Choose the number of worker processes, with the reason to show if twins share them."""
+    """Choose the number of worker processes, and return it with an explanation for the user.
+
+    The explanation applies only if twins have to share processes.
+    """
     machines = math.ceil(cores / count_usable_cores())  # assumes identical cluster machines
     memory = measure_usable_memory()
     each = PROCESS_BYTES + BACKBONE_COPIES * backbone_bytes

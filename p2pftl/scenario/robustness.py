@@ -90,7 +90,10 @@ def _get_rules(scenario: Scenario) -> list[RobustAggregator | None]:
 
 
 def _list_senders(scenario: Scenario, topology: Topology) -> list[Senders]:
-    """Return each twin's senders in the first rounds, matching `find_round_partners`."""
+    """Return who sends updates to each twin in each of the first rounds.
+
+    This must agree with `find_round_partners`.
+    """
     partners = scenario.partners
     names = topology.names
     both_ways = scenario.pace.lockstep and not (partners.directed or topology.directed)
@@ -152,7 +155,7 @@ def _warn_of_absences(rule: RobustAggregator, rounds: Sequence[Senders]) -> Iter
 
 
 def _warn_of_skew(scenario: Scenario, rule: RobustAggregator, labels: Labels) -> Iterator[str]:
-    """Yield warnings if label skew may make the rule mistake honest twins for attackers."""
+    """Yield warnings if label skew may make honest twins look like attackers to the aggregator."""
     twins = [name for name, counts in labels.items() if any(counts.values())]
     if len(twins) < 2 or not rule.attackers + rule.tolerates_more:
         return

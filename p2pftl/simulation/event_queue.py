@@ -90,7 +90,7 @@ class Envelope:
 
 @dataclass(frozen=True)
 class StepResult:
-    """The events, messages and time bounds that a participant reports after advancing.
+    """What a participant did in one simulation step, and when it can next act.
 
     Times are virtual seconds.
 

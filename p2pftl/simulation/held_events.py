@@ -45,11 +45,11 @@ class OrderedEventBuffer:
         return count, event
 
     def list_unscripted(self) -> list[tuple[int, Event]]:
-        """Return the buffered non-scripted events in order, with their sequence numbers."""
+        """Return the buffered events as sorted (sequence number, event), except scripted ones."""
         return [(count, event) for _, _, count, _, event in sorted(self._heap) if count != SCRIPTED]
 
     def update_time_limit(self, earliest: float) -> float:
-        """Return the virtual time beyond which participants must wait, to bound the buffer.
+        """Return how far the simulation may run ahead before too many events are buffered.
 
         The limit is infinite unless the buffer is over capacity. It is then the median time of the
         buffered events, and is recomputed when all participants have passed it or many more events

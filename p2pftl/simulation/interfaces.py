@@ -95,7 +95,9 @@ class Executor(ModelSource, Protocol):
         store: CheckpointStore,
         checkpoint: Checkpoint | None = None,
     ) -> list[StepResult]:
-        """Build all participants, and return each one's first `StepResult`. May be repeated.
+        """Create and start all participants, and return the result of each one's first step.
+
+        This may be called more than once.
 
         Args:
             worker_groups: names of the participants; each group shares a process
@@ -149,7 +151,10 @@ class Executor(ModelSource, Protocol):
         ...
 
     def end_after(self, names: Sequence[str], rounds: int) -> None:
-        """Set the total number of rounds for idle twins that have completed fewer rounds."""
+        """Make the given twins stop after `rounds` rounds in total.
+
+        They must be idle, and must have completed fewer rounds than that.
+        """
         ...
 
     def stop(self) -> None:

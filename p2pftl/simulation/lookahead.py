@@ -132,7 +132,7 @@ class LookaheadGraph:
         self._updated: dict[int, None] = {}
 
     def update(self, node: int, earliest_send: float, reaction_time: float) -> None:
-        """Record a participant's send-time bounds, to be applied by `recompute`.
+        """Record how soon a participant could send a message. `recompute` applies the change.
 
         Args:
             earliest_send: earliest virtual time at which it sends if it receives nothing new
@@ -198,7 +198,10 @@ class LookaheadGraph:
             self._children[node] = set()
 
     def _attach(self, node: int, risen: Mapping[int, None]) -> None:
-        """Recompute a node's earliest message arrival from the senders with valid bounds."""
+        """Recompute the earliest time at which a message could reach a participant.
+
+        Senders in `risen` are ignored, because their send times are out of date.
+        """
         safe_time = math.inf
         parent = -1
         for sender, latency in self.senders[node]:
@@ -331,7 +334,10 @@ class SafeTimes:
             self._reaction_times.set(name, reaction_time)
 
     def safe_time(self, name: str) -> float:
-        """Return the earliest time a new message can reach `name`, as of `pop_unblocked`."""
+        """Return the earliest virtual time at which a new message could reach a participant.
+
+        The value is as of the last call to `pop_unblocked`.
+        """
         if name == CLOUD:
             return self._safe_time_of_cloud()
         crowd_latency = self._reachability.crowd_latency
@@ -342,7 +348,10 @@ class SafeTimes:
         return min(from_twins, self._earliest_from_cloud())
 
     def watch(self, name: str, t: float) -> None:
-        """Mark `name` as waiting until no new message can reach it at or before time `t`."""
+        """Register a participant as waiting to process an event at virtual time `t`.
+
+        It waits until no new message can reach it at or before `t`.
+        """
         self._watched[name] = t
         if self._common_bound() <= t:
             self._parked.set(name, t)

@@ -137,7 +137,7 @@ class SimulatedParticipant:
         )
 
     def load_checkpoint(self, saved: ParticipantCheckpoint) -> StepResult:
-        """Restore the participant from a checkpoint, and return a step without events.
+        """Restore the participant from a checkpoint, and return its status for the scheduler.
 
         Raises:
             CheckpointError: E502 if the state belongs to another model or device
@@ -148,7 +148,7 @@ class SimulatedParticipant:
         return self._build_step_result(round_done=False)
 
     def _feed(self, t: float, first: io.Input) -> None:
-        """Pass an input to the peer, execute its outputs, and feed back delivery receipts."""
+        """Pass an input to the peer's state machine, and carry out the actions it requests."""
         inputs = deque([first])
         while inputs:
             for output in self.peer.handle(t, inputs.popleft()):
@@ -234,7 +234,7 @@ class SimulatedParticipant:
         return step
 
     def _bound_next_send(self, upcoming: float) -> tuple[float, float]:
-        """Return lower bounds on the next send time and on the delay from receiving to sending."""
+        """Return the participant's earliest next send time, and its shortest reply delay."""
         twin = self.twin
         if twin is None or twin.exchange.replies_at_once:
             return upcoming, 0.0

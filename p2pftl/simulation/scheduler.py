@@ -248,7 +248,7 @@ class Scheduler:
         self._interval_end = saved.interval_end
 
     def _try_to_pause(self) -> bool:
-        """Work towards a pending pause, and return whether all participants have reached it.
+        """If a pause was requested, return whether all participants have now reached it.
 
         First the running steps finish. Then the participants behind the latest event catch up.
         """
@@ -268,7 +268,10 @@ class Scheduler:
     # ------------------------------------------------------------------ advancing participants
 
     def _dispatch(self) -> bool:
-        """Start a step for each participant that can advance, returning False at a pause or end."""
+        """Start a simulation step for each participant that is ready.
+
+        Returns False if the run has paused or ended.
+        """
         # Restart dead participants, but only once all running steps have finished.
         if self._dead:
             if self._advancing:
@@ -312,7 +315,7 @@ class Scheduler:
         return False
 
     def _advance_if_safe(self, name: str, time_limit: float) -> None:
-        """Advance a participant if no message can precede its next event, else retry later."""
+        """Let a participant process its next event, unless an earlier message may yet arrive."""
         state = self.participants[name]
         next_event_at = state.next_event_at
         if state.advancing_until is not None or next_event_at == math.inf:

@@ -129,7 +129,7 @@ class Worker:
         return SimulatedParticipant(peer, build.simulated_network, build.get_speed(name))
 
     def begin(self, names: Iterable[str]) -> list[StepResult]:
-        """Build the participants `names`, and return their first steps, at virtual time 0."""
+        """Create and start the named participants, and return their first step results."""
         steps = []
         for name in names:
             self.members[name] = self._build(name)
@@ -208,7 +208,7 @@ class Worker:
         return step
 
     def _note_started_training(self, name: str) -> Twin | None:
-        """Record the end time of a twin's pending training, and return the twin (else None)."""
+        """If a twin has started training, record when it will finish and return the twin."""
         member = self.members[name]
         if (ends_at := member.training_ends_at) is None:
             return None

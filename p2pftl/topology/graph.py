@@ -103,7 +103,7 @@ class Topology:
         return self.period == 1
 
     def graph(self, round: int = 0) -> Graph:
-        """Return the frozen graph of `round`; a directed one is an nx.DiGraph."""
+        """Return a round's communication graph as a read-only networkx Graph or DiGraph."""
         key = round % self.period if self.period else round
         graph = self._graphs.get(key)
         if graph is None:
@@ -141,7 +141,10 @@ class Topology:
         return tuple(other for other in self.names if other != name)
 
     def union_graph(self) -> Graph:
-        """Return the undirected graph of all rounds' edges; complete if the graph never repeats."""
+        """Return an undirected graph of all links that can exist in any round.
+
+        If the topology never repeats, this is the complete graph.
+        """
         return self._union_graph
 
     @cached_property
@@ -278,7 +281,7 @@ def _freeze_graph(graph: Graph) -> Graph:
 def build_graph(
     names: Sequence[str], edges: Iterable[tuple[int, int]], *, directed: bool = False
 ) -> Graph:
-    """Return the frozen graph over `names`, with nodes and edges sorted.
+    """Build a read-only networkx graph of the twins, with sorted nodes and edges.
 
     Args:
         edges: pairs of positions in `names`

@@ -324,7 +324,10 @@ def _check_link_value(key: str, value: object, where: str) -> float:
 
 
 def _strip_attributes(drawn: nx.Graph[str]) -> Graph:
-    """Return the graph without attributes, sorted; undirected if every edge has its opposite."""
+    """Return a sorted copy of a graph that keeps only its nodes and edges.
+
+    The copy is undirected if every edge exists in both directions.
+    """
     edges = sorted(drawn.edges)
     directed = drawn.is_directed() and not all(drawn.has_edge(b, a) for a, b in edges)
     graph: Graph = nx.DiGraph() if directed else nx.Graph()

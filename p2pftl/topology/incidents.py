@@ -154,7 +154,10 @@ class Incident(Component, ABC):
 
     @abstractmethod
     def participants(self) -> tuple[str, ...]:
-        """Return the names of the affected participants. The first reports the incident."""
+        """Return the names of the participants that the incident affects.
+
+        The incident is reported under the first name.
+        """
         ...
 
     @abstractmethod

@@ -157,7 +157,7 @@ def _get_dataset(value: Any, where: str) -> Any:
 
 
 def _are_columns(value: Sequence[object]) -> bool:
-    """Return whether `value` holds columns (images, labels) rather than dataset items."""
+    """Return whether data are given as (all images, all labels) instead of item by item."""
     is_long = all(isinstance(part, Sized) for part in value)
     return is_long and not isinstance(value[0], tuple)
 
@@ -330,7 +330,7 @@ def _write_images(sites: Mapping[str, _Dataset], survey: _Survey, folder: Path) 
 def _report_rounding(
     changes: Mapping[str, Sequence[tuple[float, int]]], value_range: images.ValueRange
 ) -> None:
-    """Log the error of rounding to 8 bits, and raise if a site keeps too little contrast.
+    """Log how much 8-bit rounding changes the images, and raise if too little contrast remains.
 
     Args:
         changes: site -> for each image its largest change and its contrast, in grey levels

@@ -63,7 +63,9 @@ def describe_network(model: Any) -> tuple[dict[str, Any], PolicyFile | None]:
 
 
 def register_network(model: object) -> dict[str, object]:
-    """Register a factory or a module's copy in this process, and return its `model` section.
+    """Register a user's network for use in this process, and return its scenario settings.
+
+    `model` is a factory or a module. A module is copied.
 
     Raises:
         ScenarioError: E140 if no network can be built from `model`
@@ -166,7 +168,7 @@ def _list_attributes(network: nn.Module) -> Iterator[tuple[str, object]]:
 
 
 def _write_builder(factory: Callable[..., object], name: str) -> str:
-    """Return the source of a Python file whose function `name` calls `factory`.
+    """Generate a Python file's source with a function that builds the user's network.
 
     Raises:
         ScenarioError: E139 if the file could not stand alone

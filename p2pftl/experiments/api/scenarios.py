@@ -39,7 +39,9 @@ def provide_scenario(
     *,
     resume: bool = False,
 ) -> Iterator[tuple[Path, list[str]]]:
-    """Yield a scenario path and KEY=VALUE overrides, both valid within the `with` block.
+    """Turn Python API arguments into a scenario file path and KEY=VALUE overrides.
+
+    Both are valid only within the `with` block.
 
     Args:
         scenario: file or content; None for `DEFAULT_SCENARIO`
@@ -98,7 +100,10 @@ def _is_object(model: object) -> bool:
 
 
 def _convert_model(model: object, executor: str, files: list[PolicyFile]) -> dict[str, object]:
-    """Return the `model` section for an object, appending any generated source to `files`."""
+    """Convert a model given as a Python object to the `model` section of a scenario.
+
+    Any generated source file is appended to `files`.
+    """
     from p2pftl.experiments.api.networks import describe_network
 
     keys = model if isinstance(model, Mapping) else {"use": model}
@@ -155,7 +160,7 @@ def _name_twins(twins: list[str], topology: Any) -> dict[str, Any]:
 
 
 def _undo_scaling(value_range: list[list[float]]) -> dict[str, list[float]]:
-    """Return `mean` and `std` that turn images from 0 to 1 into the values of the datasets."""
+    """Return the `mean` and `std` that map 0..1 images back to their original value range."""
     return {
         "mean": [(0 - black) / (white - black) for black, white in value_range],
         "std": [1 / (white - black) for black, white in value_range],
@@ -163,7 +168,7 @@ def _undo_scaling(value_range: list[list[float]]) -> dict[str, list[float]]:
 
 
 def _refer_to_classes(value: object, classes: Mapping[str, object]) -> Any:
-    """Replace each name from `classes` in a nested value by its FILE:NAME reference."""
+    """Rewrite the names of user-defined classes in scenario settings as FILE:NAME references."""
     if isinstance(value, Mapping):
         return {k: v if k == "name" else _refer_to_classes(v, classes) for k, v in value.items()}
     if isinstance(value, list | tuple):

@@ -114,7 +114,9 @@ def _train_shadows(
 
 
 def _convert_to_confidences(twin: CandidatePatients, losses: Scores) -> Scores:
-    """Convert losses [models, images] to roughly normal confidences [models, patients].
+    """Convert per-image losses to per-patient confidence scores for membership inference.
+
+    The input is [models, images]. The result is [models, patients], and roughly Gaussian.
 
     For cross-entropy, the confidence is the logit of the true class, as in Carlini et al. Each
     model's median over a class is subtracted, because it reveals nothing about a single patient.

@@ -126,7 +126,7 @@ class CandidatePatients:
 
 
 class _ObjectiveSubset(Objective):
-    """A subset of an objective's rows that reuses the full objective's cached features."""
+    """A training objective restricted to some of its samples, reusing the cached features."""
 
     def __init__(self, whole: Objective, rows: RowIndices) -> None:
         self._whole = whole

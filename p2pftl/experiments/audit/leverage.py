@@ -18,7 +18,9 @@ REFERENCE_SHRINK = 0.003
 
 
 def whiten(products: Floats) -> Floats:
-    """Return the whitening matrix W with W W^T = |G|^-1, where G is `products`.
+    """Return the matrix that whitens features, given their Gram matrix `products`.
+
+    For a Gram matrix G, the result W satisfies W W^T = |G|^-1.
 
     Absolute eigenvalues are used because noise or a difference of sums can make some negative.
     """

@@ -40,7 +40,7 @@ VERSIONS = 4  # version differences attacked per twin; each costs an eigendecomp
 
 @dataclass(frozen=True)
 class TwinContribution:
-    """One twin's contribution to an attacked message, and the patients to be scored.
+    """The images that one twin put into a message, and the patients that an attacker tests.
 
     Attributes:
         rows: mask of the twin's images that are in the message
@@ -56,7 +56,7 @@ class TwinContribution:
 
 @dataclass(frozen=True)
 class ObservedStatistics:
-    """Statistics that an attacking twin receives, or derives by subtracting two versions."""
+    """Feature statistics that an attacker sees in a message, or by subtracting two messages."""
 
     total: Floats
     parts: Sequence[TwinContribution]
@@ -69,7 +69,10 @@ class ObservedStatistics:
 def list_observed_statistics(
     plan: Plan, senders: Mapping[str, AuditedTwin]
 ) -> dict[str, list[ObservedStatistics]]:
-    """Return the statistics visible to each attack, including after simulated data changes."""
+    """Return the shared statistics that the attacker sees in each kind of privacy attack.
+
+    Some attacks observe the change when a patient is added or withdrawn.
+    """
     secure = plan.scenario.secure_aggregation
     names = list(senders)
     if len(names) < (secure.k if secure else 1):
@@ -99,7 +102,7 @@ def list_observed_statistics(
 
 
 def attack_by_leverage(views: Sequence[ObservedStatistics]) -> list[AttackScores]:
-    """Score each twin's patients by their leverage under each set of observed statistics.
+    """Run a membership inference attack on shared statistics, using leverage scores.
 
     Scores are relative to the leverage under other patients' images, because an unusual image
     always has a high leverage.
@@ -114,7 +117,7 @@ def attack_by_leverage(views: Sequence[ObservedStatistics]) -> list[AttackScores
 
 
 def attack_knowing_all_others(plan: Plan, senders: Mapping[str, AuditedTwin]) -> AttackScores:
-    """Simulate the worst-case attack on one set of noisy statistics, `TRIALS` times.
+    """Simulate a membership inference attacker who knows every patient except the target.
 
     The attacker subtracts all other patients and the colluders' noise. The remainder is noise, with
     or without the patient's vector. Its dot product with that vector is the likelihood ratio test.
@@ -218,7 +221,7 @@ def _list_offers(sender: AuditedTwin, *, adds: bool) -> Iterator[RowMask]:
 
 
 def _make_later_part(sender: AuditedTwin, rows: RowMask, number: int) -> TwinContribution:
-    """Select equally many members and non-members to attack one change in the statistics.
+    """Choose equally many training and held-out patients for an attack on updated statistics.
 
     Each difference `number` uses different non-members.
     """
@@ -234,7 +237,7 @@ def _shuffle(sender: AuditedTwin, rows: RowMask) -> Patients:
 
 
 def _seed_noise(sender: AuditedTwin) -> AuditedTwin:
-    """Return a copy of the sender that draws its privacy noise from the seed.
+    """Return a copy of an audited twin that uses fast, seeded differential privacy noise.
 
     The secure sampler is too slow for an audit: it needs 0.2 s per release.
     """
@@ -245,7 +248,7 @@ def _seed_noise(sender: AuditedTwin) -> AuditedTwin:
 
 
 def _list_units(sender: AuditedTwin) -> Iterator[tuple[AuditedTwin, RowMask]]:
-    """Yield the sender with the image mask of each privacy unit (patient or image)."""
+    """Yield (twin, image mask) for each patient or image that differential privacy protects."""
     assert isinstance(sender.task, PrivateLdaLearner)
     by_image = sender.task.privacy.unit == "image"
     owners = np.arange(len(sender.cohort)) if by_image else sender.cohort.get_patients()

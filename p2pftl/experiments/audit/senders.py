@@ -65,13 +65,13 @@ class AuditedTwin:
         return np.unique(self.cohort.get_patients()[rows])
 
     def with_new_ledger(self) -> AuditedTwin:
-        """Return a copy of the sender that has no record of having shared any statistics."""
+        """Return a copy of this twin that behaves as if it had not shared any statistics yet."""
         return replace(self, task=replace(self.task, ledger=SimulatedLedger()))
 
     def select_images_to_release(
         self, offered: RowMask, released: RowMask | None = None
     ) -> RowMask:
-        """Return a mask of the `offered` images whose statistics the twin would share.
+        """Return a mask of the available images that the twin would include in its statistics.
 
         The twin's ledger records the selected groups of patients.
 
@@ -86,7 +86,10 @@ class AuditedTwin:
         return selected
 
     def release(self, rows: RowMask, noise_share: float, draw: int = 0) -> Floats:
-        """Compute the statistics to share for the images `rows`, with new noise per `draw`."""
+        """Compute the statistics that the twin would share for the selected images.
+
+        Each value of `draw` gives different noise.
+        """
         return self.task.compute_release_statistics(
             self.vector, draw, CurrentData(), rows, noise_share
         )

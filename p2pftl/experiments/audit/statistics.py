@@ -32,14 +32,14 @@ MIN_GAP = 0.1  # in standard deviations
 
 
 class AttackScores(NamedTuple):
-    """Mutually comparable scores of one attack, with each patient's true membership."""
+    """Membership inference scores on a common scale, with each patient's true membership."""
 
     scores: Scores
     is_member: npt.NDArray[np.bool_]
 
     @classmethod
     def join(cls, members: Scores, others: Scores) -> AttackScores:
-        """Build an outcome from the scores of members and of non-members."""
+        """Combine the attack scores of training patients and of held-out patients."""
         scores = np.concatenate((members, others))
         return cls(scores, np.arange(len(scores)) < len(members))
 
@@ -107,7 +107,9 @@ def bound_true_positive_rate(members: Scores, others: Scores) -> list[float]:
 
 
 def compute_chance_rate(others: int) -> float:
-    """Return the expected true positive rate of random guessing for `others` non-members.
+    """Return the true positive rate that an attacker would reach by guessing at random.
+
+    `others` is the number of non-members.
 
     This is the chance level of `compute_true_positive_rate`. It exceeds 1 % in small samples.
     """

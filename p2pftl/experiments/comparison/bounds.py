@@ -23,7 +23,7 @@ BOUNDS: dict[str, Bound] = {LOCAL_VARIANT: "lower", POOLED_VARIANT: "upper"}
 
 
 def add_reference_variants(rows: Sequence[Variant], file: Path) -> list[Variant]:
-    """Add or mark local-only and pooled training as a comparison's lower and upper reference.
+    """Ensure that a comparison includes local-only and pooled training as reference variants.
 
     A missing bound is the scenario of the first variant with that method.
 

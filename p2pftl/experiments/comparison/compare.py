@@ -219,7 +219,7 @@ def _apply_folds(options: ComparisonOptions) -> ComparisonOptions:
 
 
 def _require_two_twins(selected: TwinSelection, row: Variant) -> None:
-    """Raise E613 if only one twin is selected, so that its site cannot be left out."""
+    """Raise E613 if leave-one-site-out validation is requested with only one twin selected."""
     names = [
         name for name in row.scenario.topology.build(row.scenario.seed).names if name in selected
     ]
@@ -381,7 +381,7 @@ class _Comparison:
         return True
 
     def finish(self, runs: Sequence[RunResult], lines: list[str]) -> RunOutcome:
-        """Return the comparison's outcome, with the number of runs left after an interrupt."""
+        """Return the comparison's outcome. If it was interrupted, say how many runs remain."""
         if self.interrupted:
             left = sum(spec.summary is None for spec in self.all_specs)
             line = (

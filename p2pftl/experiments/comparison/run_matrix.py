@@ -439,7 +439,7 @@ def _build_source_run(scenario: Scenario, out: Path) -> RunSpec | None:
 
 
 def _prepare_run_scenario(scenario: Scenario, file: Path, settings: Sequence[str]) -> Scenario:
-    """Reset the scenario keys that the comparison handles, such as seeds and variants.
+    """Adapt a scenario for a single run of a comparison, removing its variants and seed list.
 
     Models are saved only if the file or the settings ask for it, since there are many runs.
     """

@@ -274,7 +274,7 @@ def _summarise_bag(model: TrainedModel, rows: Sequence[Row]) -> Row:
 
 
 def _rank_predictions(rows: Sequence[Row]) -> tuple[list[int], list[int]]:
-    """Return the indices of wrong and of correct rows, by rising true-class probability."""
+    """Return the indices of the wrong and of the correct predictions, each sorted worst first."""
     order = sorted(range(len(rows)), key=lambda k: rows[k][f"p({rows[k]['truth']})"])
     is_wrong = [row["prediction"] != row["truth"] for row in rows]
     return [k for k in order if is_wrong[k]], [k for k in order if not is_wrong[k]]

@@ -146,7 +146,9 @@ def compare_masks_to_chance(
 def compare_boxes_to_chance(
     detections: Detections, cohort: BoxCohort, patients: Numbers
 ) -> ChanceTestResult:
-    """Test whether boxes hit more findings in their own image than in another patient's.
+    """Test whether a detector locates findings better than chance.
+
+    Chance is the hit rate of the boxes that were predicted for another patient's image.
 
     The boxes are those up to one false positive per image. A model that knows only where findings
     usually are gains nothing.
@@ -168,7 +170,7 @@ def compare_boxes_to_chance(
 
 
 def _score_trivial_masks(cohort: VolumeCohort, row: int) -> list[float]:
-    """Return each structure's best trivial Dice, from marking the whole volume or body."""
+    """Return each structure's baseline Dice score, from marking the whole volume or body."""
     from p2pftl.data.volumes.cohort import list_structure_labels
 
     mask = cohort.masks[row]

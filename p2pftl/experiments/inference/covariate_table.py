@@ -22,7 +22,10 @@ from p2pftl.experiments.inference.trained_model import TrainedModel
 
 @dataclass(frozen=True, repr=False)
 class CovariateTable:
-    """The rows of a covariate table, indexed by file or DICOM id and then by issuer."""
+    """A lookup table of the covariates (non-image model inputs) of each image.
+
+    Rows are indexed by file or DICOM id, and then by the issuer of the id.
+    """
 
     name: str
     id_field: str

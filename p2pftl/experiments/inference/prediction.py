@@ -149,7 +149,7 @@ class Predictions:
     _step: int = 1
 
     def keep_examples(self, rows: Sequence[Row], cohort: Cohort) -> None:
-        """Count a batch of images, and keep an evenly spaced sample of them as examples."""
+        """Update the evenly spaced sample of images to display, given a new batch."""
         for k, row in enumerate(rows):
             if self.images % self._step == 0:
                 self.examples.append(Example.from_cohort(self.images + 1, row, cohort, k))
@@ -160,7 +160,7 @@ class Predictions:
             self.images += 1
 
     def keep_best_boxes(self, rows: Sequence[Row], cohort: Cohort) -> None:
-        """Count a batch of detector images, and keep the highest-scoring ones as examples."""
+        """Keep the images with the most confident detections for display, given a new batch."""
         by_image = {id(row["boxes"]): row for row in rows}.values()
         self.examples += [
             Example(self.images + k + 1, row, cohort.images([k])[0])
@@ -171,7 +171,7 @@ class Predictions:
         self.images += len(by_image)
 
     def finish(self, model: TrainedModel, by: str) -> None:
-        """Turn the per-image rows into the final table, grouped at the level `by`."""
+        """Build the final prediction table, per image or per group such as a series."""
         self.slices = self.rows
         if by == "image":
             add_group_predictions(model, self.slices)
@@ -352,7 +352,7 @@ def predict_cohort(model: TrainedModel, cohort: Cohort) -> list[Row]:
 
 
 def _flag_unfamiliar(model: TrainedModel, features: Floats, count: int) -> list[bool]:
-    """Return whether each of `count` inputs is unlike the training data; NaN counts as unlike."""
+    """Flag the inputs that are out of distribution, including those with NaN features."""
     reference = model.card["familiar"]
     if reference is None or features.shape != (count, len(reference["mean"])):
         raise make_card_error("familiar", str(model.path))
@@ -392,7 +392,7 @@ def _restore_slice_boxes(header: SliceHeader, size: int, boxes: Boxes) -> Boxes:
 
 
 def _restore_image_boxes(sides: tuple[int, int], size: int, boxes: Boxes) -> Boxes:
-    """Map boxes from the network's input to an image whose (width, height) is `sides`."""
+    """Rescale boxes from the network's input size to the original image's (width, height)."""
     return (boxes / size * (sides * 2)).astype(np.float32)
 
 

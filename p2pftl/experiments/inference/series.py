@@ -50,7 +50,7 @@ def choose_grouping_level(model: TrainedModel, by: str | None) -> str:
 
 
 def pool_predictions_by_group(model: TrainedModel, rows: Sequence[Row], by: str) -> list[Row]:
-    """Group per-image rows at the level `by`, and return one pooled prediction per group.
+    """Combine per-image predictions into one prediction per group, such as a series or study.
 
     A group is flagged as unlike the training data if most of its images are. The optional entry
     KEY_SLICES holds the rows of its key slices, most influential first.

@@ -146,7 +146,7 @@ class TrainedModel:
         return float(stored["value"]) if stored else DEFAULT_THRESHOLD
 
     def list_notes(self) -> list[str]:
-        """Return the model's caveats, and a note on a detector's or non-default threshold."""
+        """Return notes for the model's user on its limitations and its decision threshold."""
         notes = list(self.card["caveats"])
         threshold = self.card.get("threshold")
         if self.task.is_detector:
@@ -190,7 +190,7 @@ class TrainedModel:
         return next(layer for layer in layers if [*layer.parameters(recurse=False)])
 
     def measure_difference(self, predict: Callable[[Tensor], object]) -> float:
-        """Return how far `predict` deviates from the run's outputs for fixed check images.
+        """Return how much `predict` differs from the model's saved outputs on fixed inputs.
 
         If the run recorded no predictions, the outputs of `network` are the reference.
         """

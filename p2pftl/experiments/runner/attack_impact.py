@@ -15,7 +15,7 @@ from p2pftl.twin.interfaces import Aggregator
 
 
 class AttackImpactCheck:
-    """An event sink that reports merged malicious updates and twins unexpectedly suspected.
+    """An event sink that reports successful attacks, and unexpected suspicions against twins.
 
     A suspect that the scenario did not script is either an attacker whose other attacks may have
     passed, or an honest twin whose data were left out. Both degrade the run. For scripted attackers

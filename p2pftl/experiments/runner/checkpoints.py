@@ -221,7 +221,7 @@ def is_complete(folder: Path, scenario: Scenario) -> bool:
 def replay_past_events(
     point: ResumePoint, planned: events.RunPlanned, dispatcher: EventDispatcher
 ) -> float:
-    """Replay the events up to a resume point to the sinks, and record them again.
+    """Replay a resumed run's earlier events, to rebuild its event log and its sinks' state.
 
     Args:
         planned: replacement for the run's first event; it may have more rounds than before

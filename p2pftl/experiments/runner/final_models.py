@@ -180,7 +180,7 @@ def store_frozen_layers(
 
 
 def _select_tensors(plan: Plan, vector: Vector, names: Set[str]) -> dict[str, Vector]:
-    """Return the parameters `names` of a model, with the head that the twin is scored with."""
+    """Extract named tensors from a parameter vector, with the head as used for evaluation."""
     tensors = plan.layout.unflatten(_attach_class_head(plan, vector))
     if head := find_standardised_head(plan.layout):
         tensors = fold_standardisation(tensors, head)
@@ -196,7 +196,7 @@ def _save_model(
 
 
 def _attach_class_head(plan: Plan, vector: Vector) -> Vector:
-    """Return the parameter vector with its head set from the class statistics, if it has any."""
+    """Return a model's parameters with the head rebuilt from its class statistics, if any."""
     policy = plan.settings.knowledge
     if not has_extra_parameters(policy):
         return vector

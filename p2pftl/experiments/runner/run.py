@@ -140,7 +140,7 @@ def run_scenario(
 
 @dataclass(frozen=True)
 class _Stage:
-    """One stage of a run: the source task, or the target that starts from its weights.
+    """One stage of a run: either pretraining on a source task, or the main training.
 
     Attributes:
         federation: the scenario's federation, if it is already built
@@ -353,7 +353,10 @@ class _StageRunner:
 def _prepare_data(
     federation: Federation, progress: Callable[[int, int], None]
 ) -> Iterator[Future[Federation]]:
-    """Prepare the data in a thread until the block ends; finished studies stay in the cache."""
+    """Prepare the run's data in a background thread, and yield a future for the result.
+
+    The thread stops when the `with` block ends. Finished studies stay in the cache.
+    """
     stop = threading.Event()
 
     def show_progress(done: int, total: int) -> None:
@@ -412,7 +415,9 @@ def _start_executor(
     view: RunDisplay,
     previous: InterruptibleExecutor | None,
 ) -> tuple[Executor, int]:
-    """Start an executor, whose actors may still be starting; return it and its number of cores.
+    """Start the local or Ray executor, and return it with its number of CPU cores.
+
+    Ray actors may still be starting when this returns.
 
     The private Ray cluster of `previous`, the executor of a source task, is used again.
     """

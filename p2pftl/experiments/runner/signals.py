@@ -121,7 +121,7 @@ class InterruptHandler:
                 signal.setitimer(signal.ITIMER_REAL, 0)
 
     def continue_saving(self) -> None:
-        """Cancel the pending interrupt timeout, so that only another signal aborts saving."""
+        """Let a checkpoint finish saving after a stop signal, unless another signal arrives."""
         if self.stop_requested:
             signal.setitimer(signal.ITIMER_REAL, 0)
 
@@ -158,7 +158,9 @@ class InterruptHandler:
             raise
 
     def run_cleanup(self, clean_up: Callable[[], None]) -> None:
-        """Call `clean_up`, and call it again if a signal interrupts it after GRACE seconds.
+        """Run a cleanup function, and run it once more if a signal interrupts it.
+
+        Signals are ignored for the first GRACE seconds.
 
         Args:
             clean_up: ends the run; the second call must end it by force

@@ -100,7 +100,7 @@ class SourceStage:
             raise type(error)(error.code, problem, where=error.where, fix=error.fix) from None
 
     def load_target(self, folder: Path) -> Federation:
-        """Return the target, set to start from the weights of the source task.
+        """Return the main run's federation, set to start from the pretrained weights.
 
         The weights are written to a file in `folder`.
 
@@ -184,7 +184,7 @@ class SourceStage:
             )
 
     def _write_start_weights(self, folder: Path) -> Path:
-        """Write the parameters that the target starts from, and return their file.
+        """Save the pretrained weights that the main run starts from, and return the path.
 
         Its name depends on the parameters, and several runs may write it at the same time.
         """
@@ -305,7 +305,7 @@ def _load_source_model(
 def _collect_study_keys(
     federation: Federation, *, only_test: bool = False, but_test: bool = False
 ) -> set[tuple[object, ...]]:
-    """Return a key for each study: its place in a file, or seed and patient if synthetic.
+    """Return identifiers of a federation's studies, for detecting overlap between data sets.
 
     Args:
         but_test: all studies except those of the test split

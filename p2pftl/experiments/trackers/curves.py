@@ -40,7 +40,7 @@ class CurveBuilder:
         self._values: dict[int, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
 
     def add_event(self, event: events.Event) -> list[Point]:
-        """Return an event's curve points, plus the means over twins of any round it completes."""
+        """Convert an event to learning-curve points, adding the twins' mean when a round ends."""
         match event:
             case events.RunPlanned():
                 self._rounds_done = dict.fromkeys(event.facts["twins"], 0)

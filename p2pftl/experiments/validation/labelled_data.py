@@ -107,7 +107,7 @@ class LabelledData:
 
     @cached_property
     def cases(self) -> Sequence[Sample]:
-        """The samples to score: all, or the first of each group of images that share a label."""
+        """The samples to score. Images that are labelled together count as one sample."""
         return [self.samples[row] for row in self.bags.first_rows] if self.bags else self.samples
 
     @cached_property

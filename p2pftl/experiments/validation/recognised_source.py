@@ -67,7 +67,10 @@ def _choose_source(model: TrainedModel) -> str:
 
 
 def _find_table(path: Path, targets: tuple[str, ...]) -> Path | None:
-    """Return `path` if it is a table, or the table in that folder with all target columns."""
+    """Find the label table at `path`, which may be the table itself or its folder.
+
+    A table in a folder must have all the target columns.
+    """
     if path.suffix.lower() in _TABLE_SUFFIXES:
         return path
     tables = [file for suffix in _TABLE_SUFFIXES for file in path.glob(f"*{suffix}") if targets]
@@ -106,7 +109,7 @@ def _take_only(candidates: list[Path], folder: Path) -> Path | None:
 
 
 def _make_source(use: str, keys: Mapping[str, object]) -> DataSource:
-    """Build the data source `use`, ignoring any `keys` that it does not accept."""
+    """Create a data source by name, ignoring the settings that it does not accept."""
     kind = find_policy("data", use)
     known = {field.name: keys[field.name] for field in fields(kind) if field.name in keys}
     known |= {key: str(value) for key, value in known.items() if isinstance(value, Path)}

@@ -91,7 +91,7 @@ class PredictionScorer:
         return score
 
     def _score_by_task(self) -> Scorer:
-        """Return a scorer that resamples the task's `score` method, with cached outputs."""
+        """Return a function that computes the task's metrics, with uncertainty by resampling."""
         data = self._data
         known = dict[bytes, Any]()
 

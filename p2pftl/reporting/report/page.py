@@ -41,7 +41,7 @@ class _Outline:
         return Markup('<h2 id="{}">{}</h2>').format(anchor, escape_control_characters(title))
 
     def add_terms(self, *words: str, metrics: Iterable[Metric] = ()) -> str:
-        """Add terms and metrics to the glossary. Return "" so that nothing is rendered."""
+        """Add terms and metrics to the page's glossary. Returns "" for use in templates."""
         self.terms |= {word: TERMS[word] for word in words}
         self.terms |= {metric.title: text for metric in metrics if (text := explain_metric(metric))}
         return ""

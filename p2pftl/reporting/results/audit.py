@@ -33,7 +33,10 @@ Attack = Mapping[str, Any]
 
 
 def violates_privacy_claim(audit: Audit) -> bool:
-    """Return whether an attack covered by the privacy claim exceeds the claimed epsilon."""
+    """Return whether the audit measured more leakage than the claimed epsilon allows.
+
+    Only attacks that the privacy claim covers are considered.
+    """
     return any(
         attack["is_covered"] and attack["epsilon_bound"] > audit["claimed"]["epsilon"]
         for attack in audit["attacks"].values()
@@ -104,7 +107,7 @@ def _find_exposure(audit: Audit) -> Attack | None:
 
 
 def _stays_at_site(attack: Attack, audit: Audit) -> bool:
-    """Return whether an attack targets final models, but only messages are claimed private."""
+    """Return whether an attack targets models while the privacy claim covers only messages."""
     is_release = audit["claimed"] and audit["claimed"]["target"] == "messages"
     return bool(is_release and attack["target"] == "models")
 
@@ -131,7 +134,7 @@ def _compare_epsilons(audit: Audit) -> str:
 
 
 def describe_audit(audit: Audit) -> str:
-    """Describe the patients used in the audit and the intervals in its table."""
+    """Return a sentence that explains how the privacy audit was set up."""
     shadows = f", with {audit['shadows']} shadow models" if audit["shadows"] else ""
     return replace_patient_noun(
         f"the attacks try to tell {audit['members']} training patients from"

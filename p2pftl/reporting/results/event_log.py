@@ -92,7 +92,7 @@ class EventRecorder:
         self._write(event, self._clock() - self._start)
 
     def copy_event(self, event: Event, wall: float) -> None:
-        """Copy an earlier event of a resumed run, keeping its wall time `wall` in seconds."""
+        """Copy an event from before a run was resumed, keeping its original timestamp."""
         self._write(event, wall)
         self._start = self._clock() - wall
 
@@ -183,7 +183,10 @@ def add_wall_time(packed: bytes, wall: float) -> bytes:
 
 
 def event_log_matches_checksum(path: Path, size: int, checksum: int) -> bool:
-    """Return whether the `size` bytes after the log's first event have the given CRC-32."""
+    """Return whether the event log still matches a saved checksum.
+
+    The checksum is the CRC-32 of the `size` bytes that follow the first event.
+    """
     found = 0
     try:
         with path.open("rb") as file:

@@ -372,7 +372,7 @@ def aggregate_by_round(curves: Curves) -> list[CurveBand]:
 
 
 def aggregate_by_time(curves: Curves, steps: int = 160) -> list[CurveBand]:
-    """Return mean and range of the curves over virtual time, in at most `steps` positions.
+    """Return the mean and range of the twins' learning curves at up to `steps` virtual times.
 
     Each position takes the last value of every twin that has one by then. Positions at which less
     than half of the twins have a value are left out.

@@ -26,7 +26,7 @@ class RecordTracker:
         self.personalised: set[str] = set()
 
     def add(self, event: RecordsMerged) -> list[str]:
-        """Store a merge, and return any new warnings about excluded or suspect records."""
+        """Record that a twin merged class statistics, and return any new warnings."""
         known = set(self.list_findings()) if event.excluded or event.suspects else None
         self.last[event.twin] = event
         return [] if known is None else [one for one in _describe(event) if one not in known]
@@ -36,7 +36,7 @@ class RecordTracker:
         return sorted({one for event in self.last.values() for one in _describe(event)})
 
     def describe(self) -> str:
-        """Describe in one line whether the twins agree on a head and which records are missing."""
+        """Describe whether all twins have the same LDA head, and whose statistics are missing."""
         events = self.last.values()
         heads = len({event.head for event in events})
         used = sorted({e.used for e in events})

@@ -231,7 +231,7 @@ class RunState:
 
     @property
     def has_one_own_twin(self) -> bool:
-        """Whether the run is at a site that has exactly one twin."""
+        """Whether this is a live run in which the local site hosts exactly one twin."""
         return bool(self.site) and len(self.local_twin_statuses) == 1
 
     @property
@@ -241,7 +241,7 @@ class RunState:
 
     @property
     def is_endless(self) -> bool:
-        """Whether this is the run of a site in a federation without a last round."""
+        """Whether this is a live run that keeps learning from new studies indefinitely."""
         return bool(self.facts.live and self.facts.live.get("new_studies"))
 
     @property

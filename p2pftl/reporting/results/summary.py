@@ -258,7 +258,7 @@ def _summarize_best_model(row: ParticipantStatus, run_state: RunState) -> Summar
 
 
 def _summarize_device(scanner: ScannerState) -> SummaryDict:
-    """Return the last state of a device, and the images and updates that were left out."""
+    """Summarise a scanner's final status, with counts of excluded images and withheld updates."""
     return {
         "lifecycle": scanner.lifecycle,
         "quality": scanner.quality,
@@ -270,7 +270,7 @@ def _summarize_device(scanner: ScannerState) -> SummaryDict:
 
 
 def _fill_undefined(scores: Mapping[str, Any] | None, metrics: MetricSet) -> SummaryDict:
-    """Add None for declared metrics without a value; return {} for a twin that has no scores."""
+    """Return a twin's scores with None for each missing metric, or {} if it has no scores."""
     return {} if scores is None else {**dict.fromkeys(metrics.keys), **scores}
 
 

@@ -65,7 +65,7 @@ class SuspicionTracker:
         return _describe_reason(event) in self.refusals.get(event.sender, ())
 
     def add_refusal(self, event: MessageRefused | UpdateRefused) -> bool:
-        """Count a refusal, and return whether it makes its sender a suspect."""
+        """Count a refused message, and return whether its sender has just become a suspect."""
         if isinstance(event, UpdateRefused):
             rounds = self._filtered_rounds[event.sender]
             if event.reason != OUTLYING:

@@ -181,7 +181,10 @@ def _judge_classifier(rounds: Sequence[Sequence[Mapping[str, Any]]]) -> tuple[bo
 
 
 def _ranks_above_chance(twins: Sequence[Mapping[str, Any]]) -> bool:
-    """Return whether the mean AUROC is clearly above 0.5, by Mann and Whitney's variance."""
+    """Return whether the twins' mean AUROC is significantly better than chance.
+
+    The test uses the variance of the Mann-Whitney statistic.
+    """
     aurocs = []
     weights = []
     for twin in twins:

@@ -61,7 +61,7 @@ class Alarm:
 
 
 def find_alarms(log: DeviceLog, calendar: LogCalendar | None = None) -> list[Alarm]:
-    """Return the current alarm state of a scanner for each topic.
+    """Return a scanner's current alarms and all-clear notices.
 
     During a quarantine, warnings and overdue phantom scans are not reported.
 
@@ -98,7 +98,7 @@ def _find_quarantine_alarms(state: DeviceState, calendar: LogCalendar) -> list[A
 
 
 def _find_further_failures(log: DeviceLog, calendar: LogCalendar) -> list[Alarm]:
-    """Return an alarm for each failing protocol that did not itself trigger a quarantine."""
+    """Return alarms for scan protocols that fail while the scanner is already quarantined."""
     # Protocol -> first of its current consecutive failures, or None if a quarantine reports them.
     first_failures: dict[str, DeviceFact | None] = {}
     label = ""
@@ -154,7 +154,10 @@ def _find_late_failures(log: DeviceLog, calendar: LogCalendar) -> list[Alarm]:
 
 
 def _find_warnings(state: DeviceState, calendar: LogCalendar) -> list[Alarm]:
-    """Return a warning or all-clear for each protocol's latest scan, except expired warnings."""
+    """Return a warning or an all-clear for the latest phantom scan of each scan protocol.
+
+    Expired warnings are left out.
+    """
     charts = state.protocols or {"": state}
     newest = max(chart.get("qa.last.t", 0.0) for chart in charts.values())
     alarms = []

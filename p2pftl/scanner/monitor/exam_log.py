@@ -82,7 +82,10 @@ def _record_exam(
     old: StoredExam,
     new: StoredExam,
 ) -> None:
-    """Save an exam and log its dose if it changed. An empty `old` or `new` means no exam."""
+    """Save an exam, and log its radiation dose if the dose is new or has changed.
+
+    An empty `old` or `new` means that there is no exam.
+    """
     is_patient = bool(new) and new["dose"]["protocol"] != PHANTOM_PROTOCOL
     store.save_exam(device.name, study, new["t"] if is_patient else None, new)
     store.count_outcome("no load", new.get("no load", 0) - old.get("no load", 0))
@@ -105,7 +108,9 @@ def _record_tube_loads(
     added: list[Load],
     withdrawn: bool,
 ) -> None:
-    """Log new exposures, and recompute the tube totals if any are withdrawn or out of order.
+    """Log new X-ray exposures, and keep the X-ray tube's total wear up to date.
+
+    The totals are recomputed if an exposure was withdrawn or arrived out of order.
 
     The order matters because heat, and therefore wear, depends on the pauses between exposures.
     """

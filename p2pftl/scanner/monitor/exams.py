@@ -41,7 +41,9 @@ class Exam:
 def assess_exam(
     reports: Sequence[DoseReport], series: Sequence[SeriesSummary], arrived: float
 ) -> Exam | None:
-    """Combine a study's dose reports and series into an exam, or None without any exposure.
+    """Compute an exam's radiation dose from its dose reports and image headers.
+
+    The result is None if there is neither a report nor an exposure.
 
     Args:
         arrived: fallback exam time if the files contain no time, POSIX seconds

@@ -121,7 +121,10 @@ def check_phantom_files(
 
 
 def _group_by_scanner(slices: Sequence[_Slice]) -> dict[str, list[_Slice]]:
-    """Group slices by scanner, keyed by model name. Duplicate names get a file number."""
+    """Group phantom images by the scanner that acquired them.
+
+    The keys are model names, with a file number added if two scanners share a name.
+    """
     groups: dict[tuple[str, str], list[_Slice]] = {}
     for image in slices:
         device = image.acquisition.device
@@ -186,7 +189,10 @@ def _measure_phantom(
 def _combine_studies(
     images: Sequence[_Slice],
 ) -> tuple[list[PhantomScan], list[str]]:
-    """Return the scans of one scanner in order of time, and the reason for each image left out."""
+    """Combine one scanner's phantom images into scans, oldest first.
+
+    Also returns the reason for each image that was left out.
+    """
     studies: dict[str, list[MeasuredSlice]] = {}
     for image in images:
         studies.setdefault(image.acquisition.study, []).append(image.values)

@@ -161,7 +161,9 @@ class DicomIngest:
     def finish_series(
         self, now: float, *, series_timeout: float = 0.0, report_timeout: float = 0.0
     ) -> None:
-        """Record the settings and exposures of completed series, and update the file counts.
+        """Log the scan settings and X-ray exposures of image series that have fully arrived.
+
+        The file counts are updated too.
 
         Args:
             now: present time, POSIX seconds
@@ -189,7 +191,7 @@ class DicomIngest:
     def add_fact(
         self, name: str, kind: str, t: float, source: str, data: Mapping[str, object]
     ) -> None:
-        """Queue a log entry, such as a service, for twin `name`. `commit` writes the entry."""
+        """Queue an entry for a scanner's log, to be written by the next `commit`."""
         self.store.queue_log_entry(self.store.device_records[name], kind, t, source, data)
 
     def commit(self) -> None:
@@ -394,7 +396,7 @@ class DicomIngest:
     def _select_configuration_values(
         self, name: str, image: SeriesImage
     ) -> tuple[dict[str, object], dict[str, object]]:
-        """Return the measured and the derived values of an image to record in the state.
+        """Choose which of an image's measured and derived settings to record for its scanner.
 
         A missing value is dropped if it would overwrite a known scanner attribute or a measured
         value.
@@ -458,7 +460,10 @@ def _extract_image_values(image: AcquisitionParameters) -> SeriesImage:
 
 
 def _make_image_sort_key(image: SeriesImage) -> tuple[float, float, str]:
-    """Return a sort key of time and position. The first image represents its series."""
+    """Return a key that sorts images by time and then by position.
+
+    The first image in this order represents its series.
+    """
     numbers = [image["values"].get(path) for path in headers.NUMERIC_ATTRIBUTES]
     return (image["t"] or 0.0, image["z"] or 0.0, repr(numbers))
 

@@ -107,7 +107,7 @@ class DeviceRecord:
 
 @dataclass(frozen=True)
 class QueuedLogEntry:
-    """A queued entry for the log of device `name`, to be written at index `entry`."""
+    """An entry waiting to be written to a scanner's log. `entry` is its index in the log."""
 
     id: int
     name: str
@@ -119,7 +119,7 @@ class QueuedLogEntry:
 
 
 class SeriesImage(TypedDict):
-    """The image that represents a series; see `AcquisitionParameters`."""
+    """The header values of the one image that is kept to represent a DICOM series."""
 
     t: float | None
     z: float | None
@@ -257,7 +257,7 @@ class IngestStore:
         return self._select_value("SELECT 1 FROM seen WHERE key = ?", key) is not None
 
     def count_outcome(self, outcome: str, by: int = 1) -> None:
-        """Add `by` to the number of files whose reading ended with `outcome`."""
+        """Increase the count of files that were read with the given outcome."""
         upsert = "ON CONFLICT (outcome) DO UPDATE SET n = n + excluded.n"
         self._execute(f"INSERT INTO tally VALUES (?, ?) {upsert}", outcome, by)
 
@@ -270,7 +270,10 @@ class IngestStore:
         return {str(outcome): int(n) for outcome, n in rows}
 
     def find_file(self, inode: str) -> tuple[Any, ...] | None:
-        """Return (id, place, size, mtime, ctime, outcome) of the newest file with this inode."""
+        """Look up the most recently stored file with this inode, or return None.
+
+        The row is (id, place, size, mtime, ctime, outcome).
+        """
         query = (
             "SELECT id, place, size, mtime, ctime, outcome FROM files WHERE inode = ? ORDER BY id"
             " DESC LIMIT 1"
@@ -394,7 +397,10 @@ class IngestStore:
         return [(study, t, json.loads(body)) for study, t, body in self._execute(query, name)]
 
     def save_exam(self, name: str, study: str, t: float | None, body: StoredExam) -> None:
-        """Store an exam and mark it unchanged. `newest_exams` skips it if `t` is None."""
+        """Store an exam, and mark it as up to date.
+
+        If `t` is None, `newest_exams` skips the exam.
+        """
         query = "UPDATE exams SET changed = 0, t = ?, body = ? WHERE name = ? AND study = ?"
         self._execute(query, t, json.dumps(body), name, study)
 
@@ -450,7 +456,10 @@ class IngestStore:
     def dequeue_written_entries(
         self, pending: list[QueuedLogEntry], heads: Mapping[str, str]
     ) -> None:
-        """Dequeue written log entries. `heads` maps each twin to the hash of its last entry."""
+        """Remove entries from the queue once they have been written to the scanner logs.
+
+        `heads` maps each twin to the hash of its last entry.
+        """
         self._db.executemany("DELETE FROM outbox WHERE id = ?", [(fact.id,) for fact in pending])
         for name, head in heads.items():
             self.device_records[name].head_hash = head

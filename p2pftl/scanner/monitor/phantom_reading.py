@@ -31,7 +31,7 @@ MeasuredSlice = Mapping[str, Any]
 def measure_received_phantom(
     file: BinaryIO, frames: Sequence[AcquisitionParameters], now: float, where: str
 ) -> list[dict[str, Any]]:
-    """Apply `measure_phantom_slice` to each slice of a received file that shows a phantom.
+    """Measure each phantom image in a received DICOM file.
 
     Args:
         now: fallback time for images without an acquisition time, POSIX seconds
@@ -150,7 +150,7 @@ def combine_phantom_slices(slices: Sequence[MeasuredSlice]) -> tuple[list[Phanto
 
 
 def _name_phantom(image: MeasuredSlice, study: Sequence[MeasuredSlice]) -> str | None:
-    """Return `WATER` or the name of the phantom module in an image, or None if unsupported.
+    """Identify which kind of phantom an image shows, or return None if it is unsupported.
 
     A uniform image counts as a CatPhan or ACR module if the study shows that make of phantom.
     """

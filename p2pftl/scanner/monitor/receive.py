@@ -111,7 +111,7 @@ class Recipient(Protocol):
         """Record that the receiver refused or dropped an association or object."""
 
     def end_association(self, association: Association, is_cut: bool) -> None:
-        """Handle the end of an association. `is_cut` means that it broke off while in use."""
+        """Handle the end of a DICOM connection. `is_cut` is true if it broke off mid-use."""
 
 
 class DicomReceiver:
@@ -209,7 +209,7 @@ class DicomReceiver:
             self._release_large_object_slot(peer)
 
     def on_echo(self, event: Event) -> int:
-        """Count a request, reset the sender's byte count and report success."""
+        """Reply to a DICOM ping (C-ECHO) with success, and update the sender's counters."""
         peer = self._get_peer(event)
         peer.requests = peer.requests + 1
         peer.pending = 0
@@ -239,7 +239,9 @@ class DicomReceiver:
             self._release_large_object_slot(peer)
 
     def on_open(self, event: Any) -> None:
-        """Track a new connection's socket for `on_close`, and limit unfinished requests.
+        """Remember a new connection's socket, so that it can be closed later.
+
+        The socket also counts towards the limit on unfinished connection requests.
 
         pynetdicom leaves it open if the peer closes first (AssociationSocket._shutdown_socket).
         """
@@ -280,7 +282,7 @@ class DicomReceiver:
         self._recipient.end_association(peer, is_cut)
 
     def on_close(self, event: Any) -> None:
-        """Release the large-object slot, thread and socket of a closed connection."""
+        """Release the resources that a closed connection was using."""
         self._release_large_object_slot(self._get_peer(event))
         if event.assoc.requestor.primitive is None:
             # Its thread would wait for the request until the timeout, and count as an association.
@@ -295,7 +297,7 @@ class DicomReceiver:
             return self._peers[event.assoc]
 
     def _acquire_large_object_slot(self, peer: Association) -> bool:
-        """Wait for the single slot for large objects, and return whether `peer` acquired it."""
+        """Wait for a sender's turn to upload a large file, and return whether the turn came."""
         with self._turn:
             self._turn.wait_for(
                 lambda: self._large in (None, peer) or self._server is None, TURN_TIMEOUT_S
@@ -339,7 +341,10 @@ class DicomReceiver:
 def _create_application_entity(
     receiver: DicomReceiver, title: str, callers: Sequence[str]
 ) -> tuple[AE, list[EventHandlerType]]:
-    """Create an application entity for C-ECHO; `on_request` adds the storage classes."""
+    """Create the pynetdicom application entity and event handlers for the DICOM server.
+
+    It supports only C-ECHO until `on_request` adds the storage classes.
+    """
     require_extra("pacs", "receiving DICOM", code=codes.DICOMNET_EXTRA_MISSING)
     from pynetdicom import AE, evt
 

@@ -198,7 +198,7 @@ class FolderWatcher:
         return len(self._pending)
 
     def poll(self, now: float, tick: float, stop: Callable[[], bool] = lambda: False) -> int:
-        """Ingest the new files that were unchanged since the last poll, and return the count.
+        """Read the new files that have stopped changing, and return how many were read.
 
         Args:
             now: present time, POSIX seconds
@@ -294,7 +294,10 @@ class FolderWatcher:
             self.ingest.store.count_outcome(translate_os_error(failure, "").code)
 
     def _compare_with_store(self, entry: os.DirEntry[str]) -> tuple[_File | None, bool]:
-        """Look up a file in the store, and return (file to read or None, is processed)."""
+        """Check whether a file needs reading, by comparing it with the files already seen.
+
+        Returns the file to read (or None), and whether it has been processed already.
+        """
         try:
             status = entry.stat(follow_symlinks=False)
         except OSError:
@@ -335,7 +338,9 @@ def watch_folder(
     say: Callable[[str], None] = notices.info,
     on_update: UpdateHandler | None = None,
 ) -> SyncTotals:
-    """Ingest new files from `folder` into the logs in `out` until `stop`, Ctrl-C or SIGTERM.
+    """Watch a folder, and update the scanner logs in `out` from each new DICOM file.
+
+    Runs until `stop` is set, or until Ctrl-C or SIGTERM.
 
     Args:
         every: seconds between two polls

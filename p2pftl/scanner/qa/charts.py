@@ -54,7 +54,10 @@ class ChartPolicy:
 
     @property
     def ewma_limit(self) -> float:
-        """Steady-state alarm limit of the EWMA of ln(sd / baseline)."""
+        """The alarm limit for the moving average of the image noise.
+
+        This is the steady-state limit of the EWMA of ln(sd / baseline).
+        """
         return self.width * self.ln_sd * math.sqrt(self.weight / (2 - self.weight))
 
 

@@ -67,7 +67,7 @@ class LimitRule:
     inserts: HuRanges = field(default_factory=dict)
 
     def matches(self, names: Collection[str | None], protocol: QaProtocol | None) -> bool:
-        """Return whether the rule applies to `protocol` on a scanner known by `names`."""
+        """Return whether this rule applies to the given scanner and scan protocol."""
         protocol = protocol or QaProtocol(None, None, None, None)
         return (
             _is_among(self.scanner, names)
@@ -91,13 +91,16 @@ class SitePolicy(QaPolicy):
 def find_rules(
     policy: QaPolicy, names: Collection[str | None], protocol: QaProtocol | None = None
 ) -> list[LimitRule]:
-    """Return the limit rules that match a scanner's twin, model or vendor name and protocol."""
+    """Return the site's QA rules that apply to a scanner and scan protocol.
+
+    `names` are the scanner's twin, model and vendor names.
+    """
     rules = policy.rules if isinstance(policy, SitePolicy) else ()
     return [rule for rule in rules if rule.matches(names, protocol)]
 
 
 def apply_rules(policy: QaPolicy, rules: Collection[LimitRule]) -> QaPolicy:
-    """Return `policy` with the limits and chart parameters of `rules`."""
+    """Return a copy of a QA policy with its settings overridden by the given rules."""
     limits = policy.limits
     charts = policy.charts
     for rule in rules:

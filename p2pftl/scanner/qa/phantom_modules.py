@@ -123,7 +123,9 @@ def measure_acr_module(view: PhantomView) -> dict[str, float] | None:
 def _measure_ring(
     view: PhantomView, ring_mm: float, insert_mm: float, roi_mm: float, step: int
 ) -> Pixels | None:
-    """Return the mean HU of regions around a ring of inserts, starting at the air insert.
+    """Measure the mean HU at regular angles around a phantom's ring of material samples.
+
+    The first value is that of the air insert.
 
     The ring is fitted to the inserts, because the outline of the phantom may be out of view.
 
@@ -171,7 +173,7 @@ def _find_inserts(view: PhantomView, ring_mm: float, insert_mm: float) -> Pixels
 
 
 def _compute_radial_profile(view: PhantomView, step: float) -> tuple[Pixels, Pixels]:
-    """Return distances from the centre in steps of `step` mm, and the median at each, HU."""
+    """Return distances from the phantom's centre in mm, and the median HU at each distance."""
     inside = (view.distance < view.position.radius_mm) & np.isfinite(view.hu)
     bins = (view.distance[inside] / step).astype(np.int64)
     used = np.unique(bins)
@@ -180,7 +182,7 @@ def _compute_radial_profile(view: PhantomView, step: float) -> tuple[Pixels, Pix
 
 
 def _find_inner_radius(view: PhantomView, at: Pixels, profile: Pixels) -> float:
-    """Return the radius at which the wall begins, mm; the outer radius if there is no wall."""
+    """Return the phantom's inner radius in mm, or its outer radius if it has no wall."""
     radius = view.position.radius_mm
     outermost = radius - 2 * max(1.0, view.pixel_mm) - 1  # beyond it the air blurs in
     differs = np.abs(profile - np.interp(0.72 * radius, at, profile)) > WALL_HU
@@ -190,7 +192,10 @@ def _find_inner_radius(view: PhantomView, at: Pixels, profile: Pixels) -> float:
 
 
 def _has_housing(at: Pixels, profile: Pixels, radius: float) -> bool:
-    """Return whether the profile has a step at the edge of a CatPhan module, not just a slope."""
+    """Return whether a radial HU profile shows the outer casing of a CatPhan phantom.
+
+    The casing appears as a step at the module's edge, rather than as a slope.
+    """
     if not 90 < radius < 115 or at.max() < 88:
         return False
     bands = [profile[np.abs(at - CATPHAN_MODULE_MM - mm) <= 4] for mm in (-20, -7, 7)]
@@ -200,7 +205,7 @@ def _has_housing(at: Pixels, profile: Pixels, radius: float) -> bool:
 
 
 def _has_compact_part(mask: Mask, pixel_mm: float) -> bool:
-    """Return whether `mask` has a component as large and as compact as an insert."""
+    """Return whether a mask contains a blob that could be a material sample in a phantom."""
     labels, _ = ndimage.label(mask)
     for number, box in enumerate(ndimage.find_objects(labels), 1):
         part = labels[box] == number

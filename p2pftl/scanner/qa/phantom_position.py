@@ -95,7 +95,10 @@ def make_phantom_error(reason: str) -> DataError:
 
 
 def _fit_outline(body: Mask, padding: Mask, pixel_mm: float) -> Pixels | None:
-    """Fit a circle (row, column, radius in pixels) to `body`. Return None if it is not round."""
+    """Fit a circle to the phantom's mask, or return None if the mask is not round.
+
+    The circle is (row, column, radius) in pixels.
+    """
     # Find the outline along rays from the innermost point.
     depth = ndimage.distance_transform_edt(np.pad(body, 1))[1:-1, 1:-1]
     start = np.array(np.unravel_index(depth.argmax(), depth.shape), dtype=np.float64)
@@ -124,7 +127,7 @@ def _fit_outline(body: Mask, padding: Mask, pixel_mm: float) -> Pixels | None:
 
 
 def _refine_rim(smooth: Pixels, circle: Pixels, pixel_mm: float) -> tuple[Pixels, Mask]:
-    """Refine the circle to sub-pixel accuracy, and flag the rays where the rim borders air."""
+    """Refine the phantom's circular outline, and mark the directions in which it borders air."""
     reach = max(4 / pixel_mm, 3)
     steps = circle[2] + np.arange(-reach, reach, 0.25)
     rays = _sample_rays(smooth, circle[:2], steps, np.nan)

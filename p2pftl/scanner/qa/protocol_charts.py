@@ -125,7 +125,10 @@ def find_chart_label(log: DeviceLog, scan: PhantomScan) -> str:
 
 
 def _match_known_diameter(protocol: QaProtocol, known: Collection[str]) -> QaProtocol:
-    """Snap the phantom diameter to that of an existing chart within 1 cm, to absorb rounding."""
+    """Replace a measured phantom diameter by a known one if they differ by at most 1 cm.
+
+    This keeps rounding errors from starting a new control chart.
+    """
     if protocol.diameter_cm is None:
         return protocol
     near = (replace(protocol, diameter_cm=protocol.diameter_cm + step) for step in (0, -1, 1))
@@ -135,7 +138,10 @@ def _match_known_diameter(protocol: QaProtocol, known: Collection[str]) -> QaPro
 def _judge_water(
     log: DeviceLog, scan: PhantomScan, t: float, policy: QaPolicy, rules: Sequence[LimitRule]
 ) -> dict[str, Any]:
-    """Check a water phantom scan. A same-day scan after an alarm confirms or clears it."""
+    """Check a water phantom scan against the QA limits and control charts.
+
+    After an alarm, a second scan on the same day confirms or clears the alarm.
+    """
     label = scan.protocol.label
     reading = PhantomReading(**scan.values)
     chart = log.state.protocols.get(label, DeviceState())
@@ -164,7 +170,7 @@ def _judge_water(
 def _judge_repeat(
     log: DeviceLog, label: str, repeat: PhantomReading, policy: QaPolicy
 ) -> QaVerdict:
-    """Re-evaluate a protocol's last scan with a repeat scan, from the earlier chart state."""
+    """Use a repeated phantom scan to confirm or clear the previous scan's alarm."""
     scans = (entry for entry in reversed(log.entries) if entry.fact.kind == "qa")
     entry = next(entry for entry in scans if entry.fact.data.get("protocol") == label)
     values = {f.name: entry.fact.data["values"][f"last.{f.name}"] for f in fields(PhantomReading)}

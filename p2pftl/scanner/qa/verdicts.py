@@ -143,7 +143,7 @@ def find_limit_violations(
 
 
 def compute_qa_freshness(last: float | None, now: float, day_s: float, limits: QaLimits) -> float:
-    """Score the age of the last phantom scan: 1 up to a day, falling linearly to 0 at stale.
+    """Score how recent the last phantom scan is, from 1 (within a day) to 0 (overdue).
 
     Args:
         last: time of the last phantom, s; None if there is none
@@ -191,7 +191,7 @@ def build_qa_values(
 
 
 def restore_qa_charts(state: DeviceState) -> tuple[PhantomBaseline, ControlCharts]:
-    """Return the baseline and the control charts that `state` holds."""
+    """Read the QA baseline and control charts from a scanner's recorded state."""
     baseline = PhantomBaseline(
         state.get("qa.baseline.mean", 0.0),
         state.get("qa.baseline.sd", 0.0),

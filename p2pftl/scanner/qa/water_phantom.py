@@ -113,7 +113,9 @@ def measure_water_phantom(
 
 
 def measure_phantom_view(view: PhantomView, clear_mm: float) -> PhantomReading:
-    """Measure a uniform phantom in a real image; air and MTF50 are NaN where they are not in view.
+    """Measure image quality in a real scan of a uniform phantom.
+
+    The air value and MTF50 are NaN if the regions they need are out of view.
 
     Args:
         clear_mm: radius that is free of wall, air bubble and padding, mm
@@ -138,7 +140,7 @@ def _measure_water(
     roi_mm2: float = 400.0,
     edge_mm: float = 70.0,
 ) -> PhantomReading:
-    """Measure the water inside `position` and build a reading with `air` and `mtf50`."""
+    """Measure the water region of a phantom image, and return the complete QA reading."""
     far = min(edge_mm, 0.7 * position.radius_mm)
     radius = math.sqrt(roi_mm2 / math.pi)
     centre = _extract_region(image, position, pixel_mm, 0, 0, radius)
@@ -202,7 +204,7 @@ def _extract_region(
     right: float,
     radius: float,
 ) -> Pixels:
-    """Return the pixels within `radius` mm of a point `down` and `right` mm from the centre."""
+    """Return the pixels of a circular region, given in mm relative to the phantom's centre."""
     row = position.row + down / pixel_mm
     column = position.column + right / pixel_mm
     reach = radius / pixel_mm

@@ -188,7 +188,7 @@ class AcquisitionParameters:
     odd_values: tuple[str, ...] = ()
 
     def get(self, path: str) -> Any:
-        """Return the header value at `path`, falling back to the derived value or None."""
+        """Return a scan parameter as read from the header, else as derived, else None."""
         value = self.values.get(path)
         return self.derived.get(path) if value is None else value
 
@@ -297,7 +297,10 @@ def _parse_acquisition(
 def identify_device(
     maker: Vendor, model_text: str, serial: str, station: str, salt: Salt
 ) -> DeviceIdentity:
-    """Identify a scanner by vendor, model and serial number, or station name without a serial."""
+    """Identify a scanner by its vendor, model and serial number.
+
+    The station name is used if there is no serial number.
+    """
     model = ("device", maker, normalize_model_name(model_text))
     station_key = salt.hash_text(*model, "station", station)
     return DeviceIdentity(
@@ -434,7 +437,7 @@ class HeaderValues:
         )
 
     def dose_phantom(self) -> str | None:
-        """Return the phantom that CTDIvol refers to: code 113690 head, 113691 body."""
+        """Return which reference phantom (head or body) the dose index CTDIvol refers to."""
         items = self.elements.items("CTDIPhantomTypeCodeSequence")
         return CTDI_PHANTOMS.get(items[0].text("CodeValue")) if items else None
 

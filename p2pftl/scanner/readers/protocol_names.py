@@ -80,7 +80,9 @@ def clean_body_region(text: str) -> str:
 
 
 def label_protocol(names: Sequence[str], region: str, mode: str | None) -> str:
-    """Label an exam by protocol name, adding region and mode if the name is masked or empty.
+    """Return a display name for an exam's scan protocol.
+
+    The body region and scan mode are added if the name is empty or partly hidden.
 
     Args:
         names: results of `clean_protocol_name`, the most fitting first

@@ -186,7 +186,10 @@ def parse_dose_report(data: Elements, where: str, salt: Salt, site: SitePhantomR
 
 
 def _name_events(items: Sequence[ContentItem], report: str) -> list[str]:
-    """Return each event's UID, or `report` plus its index if the UID is missing or repeated."""
+    """Return a unique identifier for each X-ray exposure in a dose report.
+
+    A missing or repeated UID is replaced by `report` and the exposure's index.
+    """
     uids = [item.find_text(_EVENT_UID, "UID") for item in items]
     counts = Counter(uids)
     return [uid if uid and counts[uid] == 1 else f"{report} {n}" for n, uid in enumerate(uids)]
@@ -205,7 +208,10 @@ def _identify_scanner(header: HeaderValues, root: ContentItem, salt: Salt) -> De
 def _parse_irradiation_event(
     item: ContentItem, key: str, study: str, start: float | None
 ) -> IrradiationEvent:
-    """Parse one CT Acquisition container. `start` is the fallback time in POSIX seconds."""
+    """Parse one X-ray exposure from a dose report.
+
+    `start` is the time to use if the exposure has none, in POSIX seconds.
+    """
     t = item.find_datetime(_STARTED)
     mode = _MODES.get(item.find_code(_TYPE))
     sources = [child for child in item.descendants if child.code == _SOURCE] or [item]
@@ -258,7 +264,7 @@ class ContentItem:
 
     @cached_property
     def descendants(self) -> list[ContentItem]:
-        """All nested items in breadth-first order, excluding the contents of events."""
+        """All nested report items, breadth-first, except those inside an X-ray exposure."""
         return list(self.iterate_descendants(skip=(_EVENT,)))
 
     def iterate_descendants(self, skip: tuple[str, ...] = ()) -> Iterator[ContentItem]:
@@ -285,7 +291,7 @@ class ContentItem:
         return next((data.text(keyword) for data in self._find(code)), "")
 
     def find_code(self, code: str, keyword: str = "CodeValue") -> str:
-        """Return the value or meaning (`keyword`) of a CODE item, "" if missing."""
+        """Find a coded item in the report, and return its value or meaning ("" if missing)."""
         return next(
             (_read_code(data, "ConceptCodeSequence", keyword) for data in self._find(code)), ""
         )
@@ -328,5 +334,5 @@ class ContentItem:
 
 
 def _read_code(data: Elements, sequence: str, keyword: str = "CodeValue") -> str:
-    """Return element `keyword` of the first item of a code sequence, or "" if missing."""
+    """Read one field of the first item in a DICOM code sequence, or return "" if missing."""
     return next((code.text(keyword) for code in data.items(sequence)), "")

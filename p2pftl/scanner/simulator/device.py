@@ -191,7 +191,7 @@ class SimulatedScanner:
     # ------------------------------------------------------------------ faults
 
     def _apply_due_faults(self, upto: float) -> None:
-        """Begin and end the faults that are due by device day `upto`, in order of time."""
+        """Start and end the scheduled scanner faults that are due by the given day."""
         while (change := self._find_next_change()) is not None and change[0] <= upto:
             day, index, ends = change
             if ends:
@@ -319,7 +319,7 @@ class SimulatedScanner:
             self._record_values(day, output, quality="derived")
 
     def _scan_patients(self, day: int) -> None:
-        """Simulate the exposures of the day; a tube at the end of its life stops the scanner."""
+        """Simulate one day of patient scans, which wear the X-ray tube and may make it fail."""
         workload = self.config.workload
         generator = self._make_generator("patients", day)
         count = int(generator.poisson(workload.exams))
@@ -395,7 +395,7 @@ class SimulatedScanner:
         )
 
     def _estimate_output(self, reading: PhantomReading, verdict: QaVerdict) -> dict[str, object]:
-        """Return the state values of the estimated tube output, {} while it is unknown."""
+        """Estimate the X-ray tube's output from phantom noise, or return {} if not yet known."""
         if verdict.baseline.n < self.policy.charts.days:
             return {}
         noise = (reading.sd, verdict.baseline.sd)
@@ -425,7 +425,10 @@ class SimulatedScanner:
     # ------------------------------------------------------------------ service
 
     def _fail_tube(self, day: float, downtime_h: float) -> None:
-        """Take the scanner offline for a new tube. A `downtime_h` of 0 is drawn at random."""
+        """Take the scanner offline until its failed X-ray tube is replaced.
+
+        If `downtime_h` is 0, the downtime is chosen at random.
+        """
         hours = downtime_h or float(
             self._make_generator("failure", int(day)).uniform(*self.config.ageing.tube_h)
         )
@@ -467,7 +470,7 @@ class SimulatedScanner:
         return max(self.day - 1, 0)
 
     def _draw_daily_offset(self, day: int, number: int) -> float:
-        """Draw the random error of the water value for phantom `number` of a day, HU."""
+        """Sample the random HU offset of one water phantom scan."""
         generator = self._make_generator("jitter", day, number)
         return self.config.ageing.day_hu * float(generator.standard_normal())
 

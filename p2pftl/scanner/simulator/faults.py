@@ -334,7 +334,7 @@ def _check_fault_parameter(kind: str, name: str, value: float) -> None:
 
 
 def _change_protocol(truth: ScannerGroundTruth, **settings: Any) -> ScannerGroundTruth:
-    """Return a copy of `truth` with changed clinical scan settings.
+    """Return the simulated scanner's true state with the given scan settings changed.
 
     Raises:
         ScenarioError: E118 for settings outside the range of the simulation

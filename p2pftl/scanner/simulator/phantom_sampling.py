@@ -84,7 +84,10 @@ def sample_phantom_reading(
 def _measure_unit_rings(
     protocol: PhantomProtocol, pattern: int, channels: int
 ) -> tuple[float, float, tuple[float, ...]]:
-    """Measure a 1 HU ring artefact: mean and noise at the centre, and the four outer means."""
+    """Measure how a ring artefact of 1 HU affects the measurements of a phantom scan.
+
+    Returns the central region's mean and noise, and the means of the four outer regions.
+    """
     rings = make_ring_artefact(
         protocol.size, protocol.pixel_mm, TYPICAL_GEOMETRY.sample_mm, pattern, channels
     ).numpy()
@@ -101,7 +104,7 @@ def _measure_unit_rings(
 
 
 def adapt_qa_policy(policy: QaPolicy, protocol: PhantomProtocol) -> QaPolicy:
-    """Widen the limits of `policy` for phantoms with more noise than the reference protocol.
+    """Widen the QA limits for a scan protocol that produces noisier images than usual.
 
     The default limits are those of the reference protocol (6 HU of noise). A sharp kernel and thin
     slices have 30 HU, which alone changes the mean and the ring index.

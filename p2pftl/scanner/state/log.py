@@ -135,7 +135,9 @@ class DeviceLog:
         return log
 
     def extend(self, data: bytes, *, where: str = "") -> int:
-        """Verify and append the whole lines of `data`, and return their length in bytes.
+        """Verify and append serialised log entries, and return the number of bytes consumed.
+
+        An incomplete last line is not consumed.
 
         Raises:
             CheckpointError: E502, E505 as `read`

@@ -72,7 +72,7 @@ class LogCalendar:
 
     @classmethod
     def from_log(cls, log: DeviceLog, day_s: float = SECONDS_PER_DAY) -> LogCalendar:
-        """Return the calendar of `log`: device days if it was simulated, else dates."""
+        """Choose a log's time format: day numbers for a simulated scanner, otherwise dates."""
         first = log.entries[0].fact
         return cls(day_s, first.t if first.source == "sim" else None)
 

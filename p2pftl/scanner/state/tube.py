@@ -65,7 +65,7 @@ class TubeConstants:
 
     @property
     def cooling(self) -> float:
-        """Rate constant of Newton cooling, 1/s; gives the largest cooling rate at full heat."""
+        """The anode's exponential cooling constant in 1/s, derived from its peak cooling rate."""
         return self.cool_MHU_min / self.cap_MHU / 60
 
 
@@ -165,7 +165,7 @@ class Tube:
         return RemainingLife(*(self._remaining_damage(share) / rate for share in (0.1, 0.5, 0.9)))
 
     def _remaining_damage(self, share: float) -> float:
-        """Return the further damage by which a fraction `share` of such tubes have failed."""
+        """Return a quantile of the further wear that this X-ray tube can take before failing."""
         eta = self.wear.eta_s
         beta = self.wear.beta
         return float(

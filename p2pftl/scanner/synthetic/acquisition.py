@@ -122,7 +122,7 @@ def simulate_acquisition(
     condition: HardwareCondition = NO_FAULTS,
     dtype: NoiseDtype = np.float64,
 ) -> AcquiredImages:
-    """Simulate a scan: blur by the MTF, then noise, artefacts and calibration error.
+    """Simulate a CT scan by adding blur, noise, artefacts and calibration error to images.
 
     Args:
         hu: true anatomy [B, n, n] in HU
@@ -270,7 +270,10 @@ def ray_variance(photons: Tensor, kvp: float) -> Tensor:
 def image_noise(
     variance: Tensor, kvp: float, kernel: KernelCurve, geometry: Geometry = TYPICAL_GEOMETRY
 ) -> Tensor:
-    """Return the standard deviation in HU after filtered backprojection of rays with `variance`."""
+    """Convert the variance of detector readings to the noise of the CT image, in HU.
+
+    The noise is the standard deviation after filtered backprojection.
+    """
     gain = math.pi**2 / geometry.views * geometry.sample_mm * kernel_integral(kernel, geometry)
     return torch.sqrt(variance * (gain * (1000 / water_mu(kvp)) ** 2))
 
@@ -304,7 +307,7 @@ def interpolate_apodisation(
 def compute_mtf(
     kernel: KernelCurve, frequency: Spectrum, geometry: Geometry = TYPICAL_GEOMETRY
 ) -> Spectrum:
-    """Return the modulation transfer function at `frequency` (1/mm): kernel times aperture.
+    """Return the scanner's modulation transfer function (MTF) at frequencies in 1/mm.
 
     The focal spot is not modelled, so the result is optimistic.
     """
@@ -369,7 +372,10 @@ def _modulate_current(hu: Tensor, scanner: AcquisitionSettings, pixel_mm: float)
 
 @lru_cache(maxsize=64)
 def _fit_apodisation(kernel: KernelCurve, geometry: Geometry) -> tuple[Spectrum, Spectrum]:
-    """Tabulate a kernel as (frequency relative to Nyquist, gain relative to the ramp filter)."""
+    """Tabulate the frequency response of a reconstruction kernel.
+
+    Frequencies are relative to Nyquist, and gains are relative to the ramp filter.
+    """
     # imported here, as it takes 0.3 s and few processes simulate a scanner
     from scipy.interpolate import PchipInterpolator, make_interp_spline
 

@@ -26,7 +26,9 @@ BODY_WINDOW = 31
 def apply_artefacts(
     images: Tensor, anatomy: Tensor, condition: HardwareCondition, pixel_mm: float, sample_mm: float
 ) -> Tensor:
-    """Add rings and cupping inside the body, then gain and offset everywhere.
+    """Add the artefacts and calibration errors of a faulty scanner to CT images.
+
+    Rings and cupping affect only the body. Gain and offset affect the whole image.
 
     Args:
         images: [B, n, n] in HU
@@ -86,7 +88,7 @@ def make_ring_artefact(
 
 
 def make_cupping_artefact(side: int, pixel_mm: float, depth: float) -> Tensor:
-    """Return cupping [n, n] in HU: -depth (1 - (r / 100 mm)^2), with r / 100 mm at most 1.6."""
+    """Return an [n, n] cupping artefact, which darkens the image centre by `depth` HU."""
     return -depth * (1 - (_make_radius_map(side, pixel_mm) / 100).clamp(max=1.6) ** 2)
 
 

@@ -40,7 +40,7 @@ class HardwareCondition:
 
     @property
     def is_artefact_free(self) -> bool:
-        """Whether there are no artefacts; a low output only adds noise."""
+        """Whether the scanner produces no image artefacts. Extra noise does not count."""
         return not (self.gain or self.offset or self.cupping or self.ring)
 
 
@@ -68,6 +68,6 @@ def check_condition(condition: HardwareCondition) -> None:
 
 
 def ring_peak(gain_error: float, kernel: str, r_mm: float) -> float:
-    """Return the peak in HU of one faulty channel's ring of radius `r_mm`, for a kernel group."""
+    """Return the peak HU of the ring artefact that one faulty detector channel causes."""
     decay = math.sqrt(50 / max(r_mm, MIN_RING_RADIUS_MM))
     return RING_AT_50_MM[kernel] * (gain_error / 0.001) * decay

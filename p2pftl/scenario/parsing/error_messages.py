@@ -194,7 +194,7 @@ def _is_numeric(text: str) -> bool:
 
 
 def _locate_value(loc: Sequence[str | int], value: object) -> KeyPath:
-    """Return the prefix of a pydantic error location that is a key path in the document.
+    """Convert a pydantic error location to a key path by keeping only its leading keys.
 
     The remaining parts name the types that pydantic tried.
     """

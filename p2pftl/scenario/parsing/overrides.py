@@ -71,7 +71,7 @@ def split_variants(document: Document) -> tuple[Document, dict[str, Document]]:
 def _select_part(
     path: KeyPath, base: Document, changes: dict[str, Document]
 ) -> tuple[Document, KeyPath]:
-    """Return the base or variant document that contains `path`, and the relative path."""
+    """Return the document (base scenario or variant) that holds a key, and the key's path in it."""
     if path[:1] == ("variants",) and len(path) > 1:
         return changes[str(path[1])], path[2:]
     return base, path
@@ -115,7 +115,10 @@ def _concerns_cloud(incident: object) -> bool:
 def _merge_value(
     target: Document, source: Document, at: KeyPath, path: KeyPath, value: object
 ) -> Document:
-    """Merge `value`, which is at path `at` of `source`, into `target` at `path`."""
+    """Recursively merge a value from one YAML document into another.
+
+    `at` is the value's key path in `source`, and `path` is its key path in `target`.
+    """
     if not isinstance(value, dict) or (path and "use" in value):
         part = _extract_document(source, at, value)
         return set_value(target, path, part, source.place(at, key=True))

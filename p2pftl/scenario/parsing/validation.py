@@ -311,7 +311,7 @@ class Policy:
 
 @dataclass(frozen=True)
 class FunctionField:
-    """Pydantic annotation for a field that holds FILE:FUNCTION or one of `names`.
+    """Pydantic annotation for a function given by a built-in name or as FILE:FUNCTION.
 
     The file is read but not imported, because importing it would load torch.
     """
@@ -511,7 +511,7 @@ def _read_type_hints(cls: type) -> dict[str, object]:
 
 
 def _wrap_hint(hint: Any) -> Any:
-    """Add the annotation `Section` to a plain dataclass, and `Policy` to a nested policy.
+    """Annotate a type hint so that nested dataclasses and policies use p2pftl's validation.
 
     Without `Section`, pydantic would read the dataclass itself, without our error messages.
     """

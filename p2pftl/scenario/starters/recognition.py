@@ -268,7 +268,7 @@ def _find_label_table(
     images: Sequence[Path],
     headers: Sequence[ListedSlice],
 ) -> RecognisedData | None:
-    """Return `data` updated with the first table that labels the images, or None.
+    """Find a table of image labels, and return the data description with it added, or None.
 
     Raises:
         DataError: E333 or E334 if a table with the columns `file,label` is invalid
@@ -402,14 +402,14 @@ def _find_class_folders(
 
 
 def _find_word(name: str, pattern: re.Pattern[str]) -> str:
-    """Return group 1 of the first word in `name` that matches, "" without one."""
+    """Find the first word of a name that matches a regex, and return its first group or ""."""
     words = re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", name)
     matches = filter(None, (pattern.fullmatch(word.lower()) for word in words))
     return next((match[1] for match in matches), "")
 
 
 def _count_parents(paths: Sequence[Sequence[str]], level: int) -> Counter[str]:
-    """Count the distinct parent folder names of each name at depth `level`."""
+    """Count under how many differently named folders each name appears at a given depth."""
     pairs = {(parts[level - 1], parts[level].lower()) for parts in paths if len(parts) > level}
     return Counter(name for _, name in pairs)
 
@@ -494,7 +494,7 @@ def _describe_boxes(
 
 
 def _has_masks_by_patient(base: Path) -> bool:
-    """Return whether the first folders in `base` each hold one volume and its masks."""
+    """Return whether a folder seems to hold one subfolder per patient, with volume and masks."""
     with suppress(DataError):
         cases = list_cases(str(base), None).cases
         for case in cases[:2]:

@@ -56,7 +56,7 @@ MAX_INLINE_BYTES = 100_000  # larger payloads go through Ray's object store
 
 @dataclass(frozen=True)
 class _StagedStore(CheckpointStore):
-    """A checkpoint store that delays writes until the driver has the preceding reports.
+    """A checkpoint store that delays each write until the Ray driver knows of that round.
 
     Otherwise a restarted twin could resume after a round that is missing from the event log.
 
@@ -319,7 +319,7 @@ class WorkerActor:
             self._change.notify_all()
 
     def find_received(self, message_ids: Sequence[MessageId]) -> list[MessageId]:
-        """Return which messages from a dead sender have arrived, and drop any later arrivals."""
+        """Return which messages from a crashed sender have arrived, and refuse the others."""
         with self._change:
             received = {
                 envelope_id
@@ -429,7 +429,7 @@ class WorkerActor:
             self._worker.train_locally(name)
 
     def _report_failure(self, subject: str, act: Callable[[], T]) -> T | None:
-        """Return the result of `act`, or queue its error for the driver and return None.
+        """Call a function and return its result. On failure, tell the driver and return None.
 
         Args:
             act: called without arguments
@@ -474,7 +474,7 @@ class WorkerActor:
             self._report_failure("sending messages", lambda: _send_messages(run, actors, outgoing))  # noqa: B023
 
     def _wait_for_batch(self, is_ready: Callable[[], bool]) -> None:
-        """Wait until `is_ready()`, then up to BATCH_DELAY longer if steps are still running."""
+        """Wait until a report is ready, then briefly longer so that reports can be batched."""
         while not is_ready():
             self._change.wait()
         until = (self._outbox.since or time.monotonic()) + BATCH_DELAY

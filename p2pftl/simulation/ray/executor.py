@@ -268,7 +268,7 @@ class RayExecutor:
     def _get_first_steps(
         self, ref: FirstStepsRef, number: int, names: Sequence[str]
     ) -> list[StepResult]:
-        """Return the first steps of the participants in an actor.
+        """Wait for an actor to start its participants, and return their first step results.
 
         Raises:
             RayActorError: if the actor's process died
@@ -363,7 +363,7 @@ class RayExecutor:
         return reports
 
     def _send_orders(self) -> None:
-        """Send the buffered advance requests, and keep one report poll open on each actor."""
+        """Send the queued simulation requests to the actors, and ask each for its next report."""
         awaited = set(self._awaited.values())
         for number in set(self._actor_numbers.values()):
             orders = self._orders.pop(number, None)

@@ -43,7 +43,7 @@ class WorkerPlacement:
 def split_by_data_location(
     worker_groups: Sequence[Sequence[str]], machines: Collection[Machine]
 ) -> list[tuple[str, ...]]:
-    """Split groups so that twins share a process only if their data are on the same machines."""
+    """Split each worker's group of twins according to which machines hold their data."""
     parts: list[tuple[str, ...]] = []
     for group in worker_groups:
         names_by_location: dict[frozenset[str], list[str]] = {}
@@ -123,7 +123,7 @@ def _find_data_machines(name: str, machines: Collection[Machine]) -> list[str]:
 
 
 def _share_gpus(chosen: Sequence[str], machines: Collection[Machine]) -> Mapping[str, float]:
-    """Return each machine's GPU fraction per worker, given the workers' `chosen` machines."""
+    """Return, for each machine, the fraction of a GPU that each of its workers gets."""
     return {
         machine.id: compute_gpu_share(chosen.count(machine.id), machine.gpus)
         for machine in machines

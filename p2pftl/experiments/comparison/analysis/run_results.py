@@ -165,7 +165,10 @@ class RunResult:
         return estimate.value if estimate else None
 
     def find_target_round(self, metric: str, target: float) -> Evaluation | None:
-        """Return the first of ROUNDS_AT_TARGET consecutive evaluations that reach `target`."""
+        """Return the first evaluation at which a metric reliably reaches `target`, or None.
+
+        The target must hold for ROUNDS_AT_TARGET evaluations in a row.
+        """
         declared = self.metrics[metric]
         evaluations = self.evaluations.get(metric, ())
         for start in range(len(evaluations) - ROUNDS_AT_TARGET + 1):

@@ -82,7 +82,7 @@ class SeedEstimate:
 
     @property
     def interval(self) -> Interval | None:
-        """The 95 % interval; None if nothing varies, as with one seed and no `by_patient`."""
+        """The mean's 95 % confidence interval, or None if no variation was measured."""
         if len(self.by_patient) == 1 and self.by_patient[0].sizes:  # match the single run's report
             _, start, end = self.by_patient[0].interval
             return None if start is None or end is None else (start, end)

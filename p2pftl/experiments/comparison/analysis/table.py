@@ -184,7 +184,10 @@ class ComparisonResults:
         return f"{name} *" if name in self.unequal_variants else name
 
     def find_bound(self, kind: str) -> str | None:
-        """Return the name of the "lower" (local) or "upper" (pooled) variant, if it has a run."""
+        """Return the name of the variant that serves as the "lower" or "upper" reference.
+
+        These are local and pooled training. The result is None without a finished run.
+        """
         return next((row.name for row in self.finished_variants if row.bound == kind), None)
 
     def build_rows(self, metric: str, part: str | None = None) -> list[VariantRow]:
@@ -236,13 +239,19 @@ class ComparisonResults:
         }
 
     def _estimate_gains(self, metric: str, origin: str, *names: str) -> list[SeedEstimate]:
-        """Estimate each named variant's gain over `origin`, or [] if they share no seed."""
+        """Estimate how much each named variant improves on the variant `origin`.
+
+        The result is empty if they have no seed in common.
+        """
         estimates = self._estimate(metric, origin, *names)
         sign = 1 if self.metrics[metric].higher_is_better else -1
         return [(estimate - estimates[0]) * sign for estimate in estimates[1:]]
 
     def _estimate(self, metric: str, *names: str, part: str | None = None) -> list[SeedEstimate]:
-        """Estimate a metric for each named variant over their common seeds, or [] if none."""
+        """Estimate a metric for each named variant, using only the seeds that all have run.
+
+        The result is empty if they have no seed in common.
+        """
         variants = [self.runs_by_variant[name] for name in names]
         seeds = [
             seed

@@ -42,7 +42,7 @@ class TimeToTarget:
 def measure_target_times(
     results: ComparisonResults, metric: str, target: float | None
 ) -> list[TimeToTarget]:
-    """Measure when each variant reached `target`, and 95 % of each run's best score."""
+    """Measure how long each variant took to reach a target score and 95 % of its own best."""
     share = OWN_BEST_SHARE if results.metrics[metric].higher_is_better else 1 / OWN_BEST_SHARE
     absolute = []
     relative = []

@@ -152,7 +152,9 @@ def list_comparison_figures(folder: Path) -> dict[str, Figure]:
 def _list_learning_curves(
     results: ComparisonResults, metric: str
 ) -> Iterator[tuple[str, VariantCurves]]:
-    """Yield learning curves: `metric` against every x axis, other metrics against rounds.
+    """Yield the charts that compare the variants' learning curves.
+
+    `metric` is plotted against every kind of x axis, the other metrics only against rounds.
 
     A large grid instead gets one chart of `metric` for each value of its first axis.
     """

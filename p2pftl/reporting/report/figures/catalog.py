@@ -129,7 +129,7 @@ def _list_curves(run: RunRecord) -> Charts:
 
 
 def _extract_lines(curves: Curves, axis: str) -> dict[str, list[tuple[float, float]]]:
-    """Return each twin's sorted (x, value) points, taking x from the field named `axis`.
+    """Convert each twin's learning curve to sorted (x, y) points for the chosen x axis.
 
     If an x value is repeated, the last point is kept.
     """

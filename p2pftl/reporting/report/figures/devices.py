@@ -28,7 +28,7 @@ Scans = Sequence[tuple[float, Phantom]]  # (day, phantom scan)
 
 
 def list_scanner_charts(run: RunRecord) -> Charts:
-    """Yield the state timeline of a run's scanners and the charts of each scanner's page."""
+    """Yield all charts about the scanners of a run."""
     yield from _list_all_charts("scanners", run.scanners, run.history)
 
 
@@ -166,7 +166,7 @@ def _list_phantom_charts(scanner: ScannerRecord, protocol: str) -> ControlCharts
 
 
 def _list_water_charts(scans: Scans, policy: QaPolicy) -> ControlCharts:
-    """Yield the water phantom charts. Only scans that did not pass can be marked as alarms."""
+    """Yield the control charts of a scanner's water phantom scans, with alarms marked."""
 
     def collect(key: str) -> Points:
         return [(day, value) for day, scan in scans if (value := scan.values.get(key)) is not None]
@@ -201,7 +201,7 @@ def _list_water_charts(scans: Scans, policy: QaPolicy) -> ControlCharts:
 
 
 def _build_noise_chart(scans: Scans, policy: QaPolicy) -> ControlChart:
-    """Chart the noise relative to the baseline and the EWMA of its logarithm, in percent."""
+    """Chart the percentage change in image noise from its baseline, daily and smoothed."""
     limit = 100 * policy.limits.sd_share
     ewma_limit = 100 * policy.charts.ewma_limit
     daily = []

@@ -220,7 +220,10 @@ class NetworkChart:
 def _write_name(
     axes: Axes, name: str, place: tuple[float, float], angle: float, area: float
 ) -> None:
-    """Write a name beside a dot of `area` square points, in the direction `angle`."""
+    """Write a name next to a node of the network chart.
+
+    `angle` is the direction from the node, and `area` is the node's size in square points.
+    """
     dx = math.cos(angle)
     dy = math.sin(angle)
     distance = math.sqrt(area) / 2 + 2

@@ -130,7 +130,10 @@ def group_thresholds(run: RunRecord) -> dict[str, list[Mapping[str, object]]]:
 
 
 def split_data_notes(run: RunRecord) -> tuple[list[str], list[tuple[str, str]]]:
-    """Split the data loading notes into exclusion messages and other (text, code) notes."""
+    """Separate the notes about excluded data from the other notes on data loading.
+
+    The other notes are returned as (text, code).
+    """
     left_out = []
     others = []
     for note in run.summary.get("data_notes", ()):

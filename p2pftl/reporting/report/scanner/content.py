@@ -16,7 +16,7 @@ from p2pftl.scanner.qa.verdicts import QaPolicy
 
 @dataclass(frozen=True)
 class Overview:
-    """The states of several scanners over time, and a row of last values for each."""
+    """An overview of several scanners: status timelines and a table of latest values."""
 
     timelines: Sequence[Figure]
     table: Table

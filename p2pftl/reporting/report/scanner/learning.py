@@ -115,7 +115,7 @@ def _describe_rounds(run: RunRecord, events: Sequence[UpdateWithheld]) -> str:
 
 
 def _list_previews(run: RunRecord, name: str) -> list[tuple[str, Path]]:
-    """Return (caption, file) of a twin's sample slices from the start, incidents and end."""
+    """Return the caption and file of each preview image to show for a twin."""
     previews = run.folder / "previews"
     files = [("at the start, one slice of each class", previews / f"{name}.png")]
     pattern = re.compile(rf"{re.escape(name)}-({'|'.join(sorted(FAULT_KINDS))})(-\d+)?\.png")

@@ -64,7 +64,9 @@ def build_scanner_sections(record: RunRecord) -> ScannerSections | None:
 
 
 def write_scanner_pages(record: RunRecord, in_full: Collection[str] = ()) -> None:
-    """Write twins/NAME.html for the scanners of a run, with up to MAX_CHARTS charts among them.
+    """Write the HTML pages of a run's scanners, as twins/NAME.html.
+
+    By default, the pages have at most MAX_CHARTS charts in total.
 
     Args:
         in_full: names of scanners whose pages get all their charts, or "all"

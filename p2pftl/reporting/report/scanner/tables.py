@@ -48,7 +48,10 @@ def build_protocol_table(scanner: ScannerRecord) -> Table:
 
 
 def build_phantom_table(scanner: ScannerRecord, scans: Sequence[Phantom]) -> Table:
-    """Tabulate recent phantom scans, earlier scans that did not pass, and the value range."""
+    """Tabulate a scanner's latest phantom scans, plus earlier ones that did not pass.
+
+    With many scans, two extra rows give each measurement's minimum and maximum.
+    """
     columns = {name: (f"{name}, HU", 1) for name in scans[-1].inserts} or WATER_COLUMNS
     problems = [scan for scan in scans[:-LAST_PHANTOMS] if scan.problem]
     rows: list[Sequence[object]] = []
@@ -88,7 +91,10 @@ def build_dose_table(scanner: ScannerRecord) -> Table:
 
 
 def build_event_table(scanner: ScannerRecord) -> Table:
-    """Tabulate a scanner's recent events, newest first if real and oldest first if simulated."""
+    """Tabulate a scanner's recent events.
+
+    The newest event is first for a real scanner, and last for a simulated one.
+    """
     history = scanner.history
     events = scanner.history.list_events()
     rows = [(history.format_time(t), kind, text) for t, kind, text in events[-MAX_EVENTS:]]

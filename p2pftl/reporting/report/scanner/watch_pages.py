@@ -81,7 +81,7 @@ class _CachedFigure(Figure):
 
 
 def cache_figure(drawn: dict[object, Figure], key: object, figure: Figure) -> Figure:
-    """Return the cached figure `drawn[key]`, replacing it first if `figure` differs."""
+    """Return a cached version of a figure, so that an unchanged figure is not redrawn."""
     new = _CachedFigure(figure.title, figure.chart)
     if drawn.get(key) != new:
         drawn[key] = new

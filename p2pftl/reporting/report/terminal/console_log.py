@@ -53,7 +53,7 @@ class RunDisplay(Protocol):
         ...
 
     def show_progress(self, task: str, done: int, total_count: int) -> None:
-        """Show the progress of a side task, such as reading images, until done == total_count."""
+        """Show the progress of a task other than training, such as reading images."""
         ...
 
     def show_dashboard(self, url: str) -> None:
@@ -149,7 +149,7 @@ class PlainDisplay:
             )
 
     def _print_pending_note(self) -> None:
-        """Print the last note, which is held back to count how often it is repeated."""
+        """Print the status message that was delayed in order to count its repeats."""
         note = self._pending_note
         self._pending_note = None
         if note is not None:

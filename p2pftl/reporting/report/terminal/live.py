@@ -228,7 +228,10 @@ class LiveDisplay:
         return (self._now() - self._first_event_at) * (1 - progress) / done
 
     def _render_ticker(self, width: int, max_lines: int) -> list[RenderableType]:
-        """Render the latest notes. Long notes wrap into spare lines, newest note first."""
+        """Render the latest status messages in at most `max_lines` lines.
+
+        Spare lines are used to wrap long messages, starting with the newest.
+        """
         notes = list(self.run_state.notes)[-min(MAX_TICKER_NOTES, max_lines) :]
         lines: list[RenderableType] = []
         spare_lines = max_lines - len(notes)

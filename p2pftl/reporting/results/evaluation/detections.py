@@ -104,7 +104,9 @@ class ScoredDetections:
         }
 
     def score_findings(self, counted: Bools | None = None) -> Estimates:
-        """Estimate the sensitivity at 1 false positive per image and at the threshold.
+        """Estimate the detector's sensitivity at two operating points.
+
+        These are 1 false positive per image, and the model's decision threshold.
 
         `counted` is a boolean mask of the findings to include, [F]. By default, all are included.
         """
@@ -151,7 +153,10 @@ class ScoredDetections:
         return Estimate(value, influence, hits.patients, (min_size, max_size))
 
     def _measure_influence(self, level: int, kind: int) -> Floats:
-        """Return the gradient of one class's average precision in the image weights."""
+        """Return how much each image influences the average precision of one class.
+
+        The influence is the gradient with respect to the image's weight.
+        """
         matches = self.matches
         own = (matches.boxes[:, 5] == kind) & (matches.is_hit[level] | matches.is_false[level])
         hits = matches.is_hit[level, own]
@@ -214,7 +219,7 @@ def summarize_detections(
 
 
 def compare_detections(models: Models, others: Models) -> dict[str, object]:
-    """Return the scores of the baseline models `others` and the paired gain of `models`."""
+    """Score the baseline detectors `others`, and measure how much `models` improve on them."""
     ours, theirs = (_average(part, ScoredDetections.score) for part in (models, others))
     return {
         "all": _describe_images(others),

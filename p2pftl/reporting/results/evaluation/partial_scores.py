@@ -34,7 +34,7 @@ class PerCaseScores:
         return cls(folds[0].parts, values, np.concatenate([fold.patients for fold in folds]))
 
     def estimate(self, part: str | None = None) -> Estimate | None:
-        """Return the mean over the cases, and over the parts if `part` is None."""
+        """Estimate the mean test score for one part, such as an organ, or for all parts."""
         rows = self.values[[part in (None, name) for name in self.parts]]
         return average_estimates(
             [estimate_mean(row, self.patients, ~np.isnan(row)) for row in rows]

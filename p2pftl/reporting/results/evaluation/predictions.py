@@ -163,7 +163,7 @@ class ScoredPredictions:
         return _simplify_curve(sides.round() / negatives, np.mean(rates, axis=0))
 
     def compute_precisions(self, label: int) -> Floats:
-        """Return the precision at each recalled positive case, averaged over the models.
+        """Return a class's precision at each recall level, averaged over the models.
 
         The mean of the result is the average precision.
         """

@@ -119,7 +119,7 @@ class RunPredictionSet:
     """Predictions of the local-only models of a live site."""
 
     def without(self, twin: str, test: HeldOutSet) -> RunPredictionSet:
-        """Return a copy with the new test set `test` and without the predictions of `twin`."""
+        """Return a copy that omits one twin's predictions and uses the given test set."""
         by_twin = {key: value for key, value in vars(self).items() if isinstance(value, dict)}
         kept: dict[str, Any] = {
             key: {name: entry for name, entry in entries.items() if name != twin}
@@ -317,7 +317,10 @@ def _compare_classifiers(
 
 
 def _compare_auroc(predictions: ScoredPredictions, baseline: Floats) -> dict[str, object]:
-    """Return the AUROC of baseline probabilities [N, classes] and the model's paired gain."""
+    """Return a baseline's AUROC, and how much the model improves on it.
+
+    `baseline` holds probabilities for the same cases, [N, classes].
+    """
     other = replace(
         predictions, probabilities=baseline[None], thresholds=predictions.thresholds[:1]
     )
@@ -357,7 +360,7 @@ def _describe_subgroups(predictions: ScoredPredictions, names: Sequence[str]) ->
 
 
 def estimate_leading_metric(test: HeldOutSet, state: RunState) -> Estimate | None:
-    """Estimate the leading test metric from per-case scores, or return None without them."""
+    """Estimate the main test metric with its uncertainty, if per-case scores are available."""
     scores = {
         row.name: row.metrics["test"] for row in state.honest_twin_statuses if "test" in row.metrics
     }

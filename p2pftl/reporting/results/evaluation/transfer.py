@@ -16,7 +16,7 @@ EvaluatedRun = tuple[RunPredictionSet, RunState]
 
 
 def summarize_gains(run: EvaluatedRun, without: Mapping[str, EvaluatedRun]) -> dict[str, object]:
-    """Summarise a run's gains over its ablations in the leading metric and, if defined, AUROC.
+    """Summarise how much transfer learning and model exchange improved a run's test scores.
 
     Args:
         without: the ablated runs, under the key TRANSFER and optionally EXCHANGE

@@ -161,7 +161,7 @@ class ScannerRecord:
 
     @property
     def shown_exams(self) -> list[ExamDose]:
-        """The exams within `shown_days` of the latest exam."""
+        """The exams that are recent enough to be shown on the scanner's page."""
         seconds = self.shown_days * self.history.day_s
         return [exam for exam in self.exams if self.exams[-1].t - exam.t < seconds]
 
@@ -173,7 +173,7 @@ class ScannerRecord:
 
 
 def note_overdue_phantom(log: DeviceLog, now: float) -> None:
-    """Record in a real scanner's in-memory log if a phantom scan is overdue at time `now`."""
+    """If a real scanner's phantom scan is overdue, note this in its log (in memory only)."""
     if facts := [entry.fact for entry in log.entries if "limits" in entry.fact.data]:
         policy = Phantom(facts[-1].t, facts[-1].data).read_policy(QaPolicy())
         record_overdue_phantom(log, now, SECONDS_PER_DAY, policy)

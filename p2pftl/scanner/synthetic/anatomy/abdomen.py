@@ -44,7 +44,7 @@ class UpperAbdomen:
 def outline_upper_abdomen(
     build: BodyMeasurements, x: Plane, y: Plane, u: float, chest: OrganOutlines
 ) -> UpperAbdomen:
-    """Outline liver, stomach and spleen at slice level `u`, avoiding the chest organs."""
+    """Compute the outlines of the liver, stomach and spleen in one axial slice."""
     if u <= RIGHT_DOME:
         return UpperAbdomen(*[np.full_like(x, FAR)] * 3)
     s = build.scale

@@ -123,7 +123,7 @@ class Nodule:
         return hu, share
 
     def _surfaces(self, x: Plane, y: Plane, z: float) -> tuple[Plane, Plane]:
-        """Return the distances to the surface and to the solid core in mm."""
+        """Return each pixel's signed distance in mm to the nodule and to its solid core."""
         offset = np.stack(
             [x - self.centre[0], y - self.centre[1], np.full_like(x, z - self.centre[2])], -1
         )

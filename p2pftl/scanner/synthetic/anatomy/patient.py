@@ -98,7 +98,7 @@ class SyntheticPatient:
         return hu, lung > 0.5, (lesion > 0.5) & (lung > 0.5)
 
     def render_structures(self, z_mm: float, thickness: float) -> tuple[Plane, StructureMask]:
-        """Render an axial slice of `thickness` mm and the mask of its structures.
+        """Render an axial slice of `thickness` mm together with its segmentation mask.
 
         Returns:
             HU [n, n] float32, and [n, n] uint8: 0, or the number of a structure in STRUCTURES,
@@ -111,7 +111,10 @@ class SyntheticPatient:
         return hu, mask
 
     def _average_subslices(self, z_mm: float, thickness: float) -> npt.NDArray[np.float32]:
-        """Average thin slices into HU and per-structure coverage, [1 + structures, n, n]."""
+        """Render a thick slice by averaging several thin ones.
+
+        Returns HU followed by each structure's coverage, [1 + structures, n, n].
+        """
         count = min(SUBSLICES, max(1, math.ceil(thickness)))
         step = thickness / count
         subslices = [

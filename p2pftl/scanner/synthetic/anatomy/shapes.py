@@ -18,7 +18,7 @@ AIR_HU = -1000.0
 
 
 def interpolate_levels(u: Level, at: Sequence[float], values: Sequence[float]) -> Level:
-    """Linearly interpolate `values`, given at ascending levels `at`, at level `u`."""
+    """Linearly interpolate a quantity along the body axis, like `np.interp`."""
     if isinstance(u, np.ndarray):
         return np.interp(u, at, values).astype(np.float32)
     # the same result as np.interp, which takes ten times as long for a single number
@@ -133,7 +133,7 @@ class Canvas:
         self.blend(self.coverage(distance), hu)
 
     def blend(self, share: Plane, hu: float | Plane) -> None:
-        """Blend `hu` into the image with the per-pixel weight `share`."""
+        """Alpha-blend HU values into the image, using `share` as each pixel's opacity."""
         self.hu += share * (hu - self.hu)
 
     def window(self, cx: float, cy: float, reach: float) -> tuple[slice, slice]:
@@ -141,14 +141,17 @@ class Canvas:
         return find_window(self.n, self.pixel, cx, cy, reach)
 
     def paint_within(self, where: tuple[slice, slice], distance: Plane, hu: float | Plane) -> None:
-        """Paint a shape inside a window; `distance` and `hu` cover the window only."""
+        """Paint a shape into a rectangular part of the image.
+
+        Array arguments must have the size of that part.
+        """
         part = self.hu[where]
         part += self.coverage(distance) * (hu - part)
 
     def paint_ellipse(
         self, cx: float, cy: float, a: float, b: float, hu: float | Plane, angle: float = 0.0
     ) -> None:
-        """Paint an ellipse; see `ellipse_distance`. `hu` is a number or a whole image [n, n]."""
+        """Paint a filled ellipse with a constant HU value or with a full-size texture."""
         where = self.window(cx, cy, max(a, b) + 6 + self.pixel)
         if self.x[where].size:
             value = hu[where] if isinstance(hu, np.ndarray) else hu

@@ -15,7 +15,9 @@ from p2pftl.scanner.synthetic.anatomy.shapes import Plane, pixel_centres
 
 @dataclass(frozen=True)
 class TextureSpectrum:
-    """Power spectrum f^-exponent (in 3-D) between two wavelengths, on a periodic cube.
+    """The settings of a random 3-D tissue texture.
+
+    The texture is a periodic cube with the power spectrum f^-exponent between two wavelengths.
 
     Attributes:
         name: name of the texture, which seeds it
@@ -98,7 +100,7 @@ def _make_noise_cube(spectrum: TextureSpectrum) -> Plane:
 def _make_resampling_matrix(
     spectrum: TextureSpectrum, n: int, fov_mm: float, shift: float, sign: float
 ) -> Plane:
-    """Return the matrix [n, side] that resamples one periodic axis of the cube to `n` pixels.
+    """Return the [n, side] matrix that resamples one axis of a tiling texture to `n` pixels.
 
     Each pixel is the mean of a few points across its width, with linear interpolation.
     """

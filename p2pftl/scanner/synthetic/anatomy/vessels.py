@@ -115,7 +115,9 @@ def rasterize_vessels(
 
 
 def _draw_discs(row: Plane, column: Plane, radius: Plane, share: Plane, n: int) -> Plane:
-    """Draw discs of intensity `share` on an [n, n] image, taking the maximum at overlaps.
+    """Draw vessel cross sections as filled circles on a new [n, n] image.
+
+    `share` is each disc's intensity. Where discs overlap, the highest value is kept.
 
     Discs of similar size are drawn together, in patches of one size.
     """
@@ -203,7 +205,7 @@ def _halve_groups(groups: Points, centre: Points, branch: Points) -> Points:
 def _place_beads(
     tree: Branches, generator: np.random.Generator
 ) -> tuple[Points, npt.NDArray[np.int64]]:
-    """Place spheres about every BEAD_STEP_MM along slightly bent branches.
+    """Convert the branches of a vessel tree to slightly curved chains of spheres.
 
     Returns:
         (x, y, z, radius) of the beads in mm, [N, 4], and the level of their branch, [N]

@@ -139,7 +139,10 @@ class SyntheticCase(Case):
         return f"{derive_seed(self.seed, VERSION, *keys, bits=128):032x}"
 
     def render(self) -> StoredCase:
-        """Render the case as `pixels` [k, n, n], k arrays of `boxes` [m, 4] and `pixel_mm`."""
+        """Render the patient's images and the bounding boxes of their lesions.
+
+        The result holds `pixels` [k, n, n], k arrays of `boxes` [m, 4], and `pixel_mm`.
+        """
         # Imported here because it loads scipy, which list_samples() does not need.
         from p2pftl.scanner.synthetic.anatomy.patient import SyntheticPatient
 

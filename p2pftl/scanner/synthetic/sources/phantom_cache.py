@@ -206,7 +206,9 @@ def _write_case(folder: Path, case: StoredCase) -> None:
 def assign_scanners(
     shards: Mapping[str, Shard], scanners: Mapping[str, AcquisitionSettings]
 ) -> dict[SeriesKey, tuple[Sample, AcquisitionSettings]]:
-    """Map each (twin, patient) to one of the patient's samples and the scanner to use.
+    """Decide which scanner scans each synthetic patient.
+
+    The result maps (twin, patient) to one of the patient's samples and the scanner.
 
     Patients are scanned by the scanner of their twin, test patients that belong to no twin by all
     scanners in turn.
@@ -225,7 +227,7 @@ def assign_scanners(
 def map_shards(
     shards: Mapping[str, Shard], function: Callable[[SeriesKey, Sample], Sample]
 ) -> dict[str, Shard]:
-    """Return the shards with each sample replaced by `function((twin, patient), sample)`."""
+    """Apply a function to every sample of every twin, and return the new data shards."""
 
     def convert(twin: str, samples: Sequence[Sample]) -> tuple[Sample, ...]:
         return tuple(function((twin, sample.patient), sample) for sample in samples)

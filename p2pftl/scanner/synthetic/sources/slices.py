@@ -125,7 +125,10 @@ class SyntheticSlices(SyntheticSource):
         )
 
     def _add_targets(self, sample: Sample, known: Sequence[Structure]) -> Sample:
-        """Attach a slice's targets, using None where undefined or not labelled by its twin."""
+        """Return a sample with its training targets, computed from the slice's mask.
+
+        A target is None if it is undefined, or if the twin does not label it.
+        """
         areas = dict(zip(STRUCTURES, _measure_areas(sample.file)[sample.index], strict=True))
         values: dict[str, float] = {name: float(areas[name] >= MIN_AREA_MM2) for name in known}
         lung = areas["lungs"] + areas["lesions"]  # the mask of the lungs is without the lesions

@@ -101,7 +101,7 @@ class SyntheticVolumes(SyntheticSource):
         seed: int,
         progress: ProgressCallback,
     ) -> dict[str, Shard]:
-        """Render the volumes, and encode each twin's annotated structures in `Sample.index`."""
+        """Render the CT volumes, and record in each sample which structures are annotated."""
         contours = self.assign_contours(scanners, seed)
         return map_shards(
             super().prepare(shards, scanners, seed, progress),
@@ -180,7 +180,7 @@ class VolumeCase(Case):
         return f"{derive_seed(self.seed, VERSION, *keys, bits=128):032x}"
 
     def render(self) -> StoredCase:
-        """Return the acquired `volume` in HU and the `mask` of the true anatomy, [k, n, n] each."""
+        """Render the patient's CT volume in HU and its segmentation mask, each [k, n, n]."""
         # Imported here because it loads scipy, which list_samples() does not need.
         from p2pftl.scanner.synthetic.anatomy.patient import SyntheticPatient
 
