@@ -84,7 +84,7 @@ class Estimate:
 
     @property
     def standard_error(self) -> float:
-        """The standard error without `added_variance`, or 0 with fewer than two patients."""
+        """The standard error due to patient sampling alone, or 0 with under two patients."""
         variance = float(self.influence @ self.influence)
         count = self.patients
         return math.sqrt(variance * count / (count - 1)) if count > 1 else 0.0
@@ -121,7 +121,7 @@ class Estimate:
 
 
 def stack_influences(estimates: Sequence[Estimate]) -> Floats:
-    """Stack the estimates' per-patient influences as [estimates, patients], padded with 0."""
+    """Return a zero-padded matrix [estimates, patients] of each patient's effect on an estimate."""
     stacked = np.zeros((len(estimates), max(len(one.influence) for one in estimates)))
     for row, one in zip(stacked, estimates, strict=True):
         row[: len(one.influence)] = one.influence

@@ -198,7 +198,7 @@ class MetricSet:
         return replace(self, metrics=(*figures, *others))
 
     def add_undeclared(self, scores: Mapping[str, Any]) -> MetricSet:
-        """Return a copy with a default declaration for each undeclared number in `scores`.
+        """Return this set of metrics, extended by any other numeric metrics found in `scores`.
 
         So metrics that a task does not declare still appear in summary and report.
         """

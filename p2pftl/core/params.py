@@ -96,7 +96,7 @@ class ParameterLayout:
         return tuple(joined)
 
     def keep(self, names: Iterable[str]) -> ParameterLayout:
-        """Return the layout of the tensors `names` alone; all others count as frozen."""
+        """Return a parameter layout with only the named tensors, treating the rest as frozen."""
         wanted = frozenset(names)
         entries = zip(self.names, self.shapes, self.kinds, self.groups, strict=True)
         names, shapes, kinds, groups = zip(*(e for e in entries if e[0] in wanted), strict=True)
@@ -149,7 +149,7 @@ def gather_ranges(vector: Vector, ranges: Ranges) -> Vector:
 
 
 def scatter_ranges(vector: Vector, ranges: Ranges, part: Vector) -> Vector:
-    """Return `vector` with `part` in place of `ranges` (the inverse of `gather_ranges`).
+    """Return a vector with the values at the given index ranges replaced by those of `part`.
 
     It is `part` itself if the ranges cover the vector, else a copy.
     """

@@ -37,7 +37,7 @@ KEY_SHARE = 0.05
 
 
 class BagPlace(NamedTuple):
-    """The bag number and series number of an image, for multiple-instance learning.
+    """The series and the bag (a group of images with one label) that an image belongs to.
 
     The numbers are valid within one catalogue.
     """
@@ -152,7 +152,7 @@ class Bags:
         return found
 
     def pool(self, outputs: Floats) -> Floats:
-        """Pool the image outputs [N, K] into one output per bag, [bags, K]."""
+        """Pool per-image outputs into one output for each group of images that share a label."""
         pooled = np.zeros((len(self), outputs.shape[1]))
         scores = self.pooling.rank_images(outputs)
         for column, own in enumerate(scores.T):

@@ -39,7 +39,7 @@ class BoxCohort(Cohort):
         assert len(self.boxes) == len(self.kinds) == len(self.labels), "one list of boxes per image"
 
     def get_ignored(self, row: int) -> Boxes:
-        """Return the ignored regions of an image, [m, 5]."""
+        """Return the boxes [m, 5] that mark the regions of an image to ignore in detection."""
         return self.ignored[row] if self.ignored else np.empty((0, 5), np.float32)
 
     def select(self, rows: Sequence[int] | npt.NDArray[np.int64]) -> Self:

@@ -145,7 +145,7 @@ class Catalogue:
         return next((sample.place.unit for sample in self.samples if sample.place), "image")
 
     def map_identities(self) -> dict[Sample, Identity]:
-        """Return the identity of each sample; empty if there are no `identities`."""
+        """Map each sample to the hashes that identify it, if the catalogue has such hashes."""
         return dict(zip(self.samples, self.identities, strict=True)) if self.identities else {}
 
 
@@ -274,7 +274,7 @@ class Cohort:
 
 
 def attach_bags(cohort: Cohort, samples: Sequence[Sample], pooling: Pooling | None) -> Cohort:
-    """Add the bag grouping of `samples` to their cohort, for multiple-instance learning.
+    """Return the cohort with a record of which images share one label, as in a series.
 
     The cohort is unchanged if the samples have no bags or `pooling` is None.
     """
@@ -390,7 +390,7 @@ class DataSource(Component, ABC):
         seed: int,
         progress: ProgressCallback,
     ) -> dict[str, Shard]:
-        """Create the files that the shards need, and return the shards to use.
+        """Create any files that the twins need, and return each twin's share of the samples.
 
         `shards` and `scanners` are keyed by twin name.
         """
@@ -458,7 +458,7 @@ class SiteSource(DataSource):
         return None
 
     def open_cache(self) -> DecodeCache:
-        """Return the cache of the decoded files, which is named after `data_path`."""
+        """Return the cache that holds this data source's decoded files."""
         if self.cache_folder is None:
             return DecodeCache()
         return DecodeCache(self.data_path or type(self).__name__, self.cache_folder)

@@ -25,7 +25,7 @@ _MISSING = ("", "na", "n/a", "#n/a", "nan", "null")
 
 @dataclass(frozen=True)
 class Covariate:
-    """The encoding of a manifest column as additional inputs of the head.
+    """Settings for feeding a table column, such as age, to the network's head as extra inputs.
 
     The encoding does not depend on patient data, so all sites scale their values identically.
 

@@ -53,7 +53,7 @@ class NotASliceError(DataError):
 
 @dataclass(frozen=True)
 class Fault:
-    """A DataError without its location, in a form that the cache can store."""
+    """A cacheable copy of a `DataError` that omits where the error occurred."""
 
     code: str
     problem: str
@@ -127,7 +127,7 @@ class Notes:
 
     @contextmanager
     def skipping(self, unit: Unit, count: int = 1) -> Iterator[None]:
-        """Catch a DataError in the block, and record or re-raise it with `leave_out`."""
+        """Skip the data that raise a `DataError` in this block, if the settings allow skipping."""
         try:
             yield
         except DataError as error:

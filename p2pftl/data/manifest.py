@@ -190,7 +190,7 @@ def is_reserved_column(name: str) -> bool:
 
 
 def find_id_column(table: Table) -> tuple[str, str]:
-    """Return the column that identifies the images, and the matching SliceHeader field.
+    """Return the table column that identifies images, and the DICOM header field it refers to.
 
     The field is "" if the column holds file paths.
     """

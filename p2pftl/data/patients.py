@@ -55,7 +55,7 @@ def is_distinctive(hu: npt.NDArray[np.float32]) -> bool:
 
 
 def merge_keys(keys: Sequence[str], links: Iterable[Hashable]) -> list[str]:
-    """Merge keys that are connected by a shared link value, using union-find.
+    """Give one common key to linked items, such as two patients who share an image.
 
     Each item has a key, such as its patient, and a link, such as an image hash. Empty links are
     ignored. The result holds the merged key of each item.

@@ -199,7 +199,7 @@ class ScannerSplit(Protocol):
     """
 
     def group_by_scanner(self, patients: Patients) -> dict[str, tuple[str, list[Sample]]]:
-        """Map each patient to their scanner group and their images from that group."""
+        """Assign each patient to one scanner group, keeping only that group's images."""
         ...
 
 
@@ -402,14 +402,14 @@ def _apportion_patients(count: int, weights: npt.NDArray[np.float64], min_share:
 
 
 def _cut_evenly(order: Sequence[str], names: Sequence[str]) -> dict[str, list[str]]:
-    """Split `order` into one consecutive chunk per name, of equal length (+-1)."""
+    """Divide a list of patients among the twins in consecutive chunks of nearly equal size."""
     return _cut_into_chunks(order, _apportion_patients(len(order), np.ones(len(names)), 1), names)
 
 
 def _cut_into_chunks(
     order: Sequence[str], counts: Sequence[int] | npt.NDArray[np.int64], names: Sequence[str]
 ) -> dict[str, list[str]]:
-    """Split `order` into one consecutive chunk per name, with the lengths in `counts`."""
+    """Divide a list of patients among the twins in consecutive chunks of the given sizes."""
     ends = np.cumsum(counts)
     return {
         name: list(order[int(end) - int(n) : int(end)])

@@ -62,7 +62,7 @@ def split_into_batches(n: int, batch: int) -> list[slice]:
 def iterate_batches(
     n: int, training_config: TrainingConfig, phase: Phase
 ) -> Iterator[tuple[int, slice]]:
-    """Yield (epoch, rows) for each batch, where `rows` slices that epoch's image order.
+    """Yield the epoch number and the slice of sample positions for each training batch.
 
     The number of batches comes from the first of these that is set: `phase.epochs`,
     `training_config.steps`, `training_config.epochs`.

@@ -249,7 +249,7 @@ class PretrainedSpec(ModelSpec):
 
     @property
     def checkpoint(self) -> str | None:
-        """`weights` if set, else the downloaded weights file, or None before the download."""
+        """The weights to load: the user's choice, else the downloaded file, else None."""
         return self.weights or (self.hub_files[1] if self.hub_files[1:] else None)
 
 

@@ -85,7 +85,7 @@ class CachedFeatures:
         self._initial = (head, self._hash_frozen_values(head)) if self._folder else None
 
     def freeze(self, groups: int) -> FrozenLayers:
-        """Return a caching feature extractor made of at most the first `groups` layer groups.
+        """Wrap up to `groups` leading layer groups as a frozen, cached feature extractor.
 
         Fewer groups are used if the network cannot be cut at that point. They must stay in
         evaluation mode and unchanged while the result is in use.
@@ -111,7 +111,7 @@ class CachedFeatures:
 
     @torch.no_grad()
     def probe(self, depth: int, shape: tuple[int, ...]) -> Tensor:
-        """Return the features of a fixed noise image, cached after the first call."""
+        """Return example features, computed once by running the first layers on a noise image."""
         if (depth, shape) not in self._probes:
             noise = draw_noise(torch.empty(1, *shape))
             self._probes[depth, shape] = self.network.forward_until(noise, depth)[0].cpu()

@@ -129,7 +129,7 @@ class LastRoundTask(Protocol):
     """A task that needs to know the last round, which early stopping can bring forward."""
 
     def with_last_round(self, round: int) -> Task:
-        """Return the task for a run that ends with `round` (from 0)."""
+        """Return this task configured to treat `round` (from 0) as the run's last round."""
         ...
 
 
@@ -207,7 +207,7 @@ class DistillationLoss(Protocol):
     start: Vector
 
     def common_depth(self, frozen: int) -> int:
-        """Return how many of the first `frozen` layer groups are equal in all models used.
+        """Count the leading frozen layer groups that student and teachers have in common.
 
         Equal means bit for bit, so that their features have to be computed only once.
         """
@@ -218,7 +218,7 @@ class DistillationLoss(Protocol):
         ...
 
     def loss(self, loss: Tensor, logits: Tensor, batch: Batch) -> Tensor:
-        """Return the loss to minimise instead of `loss`, and train the other models on the batch.
+        """Return a batch's loss including distillation, and update any co-trained models.
 
         Args:
             logits: output of the twin's model, [B, classes, ...]

@@ -150,7 +150,7 @@ def score_logits(
 
 
 def flatten_score(score: Score) -> dict[str, object]:
-    """Return the standard and the extra metrics of `score` in one flat mapping."""
+    """Merge an evaluation's built-in and additional metrics into one flat dictionary."""
     flat: dict[str, object] = {key: value for key, value in score.items() if key != "extra"}
     return flat | score.get("extra", {})
 

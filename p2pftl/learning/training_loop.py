@@ -197,7 +197,7 @@ def add_proximal_term(
 
 
 def count_frozen_groups(layout: ParameterLayout, trained: Iterable[str]) -> int:
-    """Return how many layer groups at the input have no parameter in `trained`."""
+    """Count the frozen layer groups that come before the first trained parameter."""
     names = frozenset(trained)
     return min(
         (group for name, group in zip(layout.names, layout.groups, strict=True) if name in names),
@@ -326,7 +326,7 @@ class _Training:
         return {} if self.training_config.reset_optimizer else optimizer.collect_state()
 
     def check_finite(self, finite: bool) -> None:
-        """Raise TrainingDiverged unless `finite`."""
+        """Raise `TrainingDiverged` if the caller found a non-finite loss or weight."""
         if not finite:
             _, twin, round = self.key
             rate = self.training_config.lr

@@ -106,7 +106,7 @@ class Transfer(Component, ABC):
         return self
 
     def with_standardisation(self, *, is_allowed: bool) -> Transfer:
-        """Return the policy with feature standardisation on, if requested and `is_allowed`."""
+        """Return this policy set to standardise the head's input, if configured and allowed."""
         return self
 
     @abstractmethod

@@ -133,7 +133,7 @@ class LiveResults:
         self.journal = Journal(folder, planned, [*own_sinks, *sinks])
 
     def replace_test_set(self, name: str, whole: Plan) -> None:
-        """Discard a twin's outdated predictions, and switch to the test set of plan `whole`."""
+        """Switch to a new plan's test set, and discard one twin's outdated predictions."""
         if self._predictions:
             self._predictions = self._predictions.without(name, describe_test_set(whole))
 

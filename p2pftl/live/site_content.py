@@ -131,7 +131,7 @@ def list_network_concerns(view: NetworkView, own: str) -> Iterator[Concern]:
 
 
 def format_lifecycle(lifecycle: str) -> str:
-    """Return a lifecycle state in words that follow "the scanner is"."""
+    """Return the display text for a scanner's lifecycle state."""
     return "not heard yet" if lifecycle == "unknown" else LIFECYCLE_LABELS.get(lifecycle, lifecycle)
 
 

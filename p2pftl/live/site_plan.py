@@ -195,7 +195,7 @@ def plan_site(
     federations: Mapping[str, Federation],
     run_with_torch: RunWithTorch,
 ) -> SitePlan:
-    """Build a site's plans from `read_site_data` and verify them against the federation terms.
+    """Build a site's run plans, and check that they match the agreed federation terms.
 
     Raises:
         P2pftlError: E641 if the scenario differs from the outline shown to the operator
@@ -260,7 +260,7 @@ def restore_source(run: Path) -> DataSource:
 def _load_twin_data(
     values: Mapping[str, Any], path: Path, site: Site, name: str, *, keep: bool
 ) -> Federation:
-    """List and split one twin's data. `keep` saves the split, see `split_patients`."""
+    """List one twin's samples and split them by patient, saving the split if `keep` is set."""
     twin = site.config.twins[name]
     cache = str(site.folder.absolute() / SITE_CACHE)
     if twin.learns_from_scanner:

@@ -67,7 +67,7 @@ class RandomNeighbours(Partners):
 def _draw_neighbour_positions(
     count: int, among: int, me: str, round: int, seed: int
 ) -> tuple[int, ...]:
-    """Draw `count` of `among` neighbour indices without replacement, and return them sorted.
+    """Pick `count` distinct neighbours at random, and return their indices in sorted order.
 
     The result is cached because in synchronous rounds each neighbour repeats the same draw.
     """

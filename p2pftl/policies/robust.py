@@ -88,7 +88,7 @@ class RobustAggregator(Aggregator):
         return 2 * attackers
 
     def count_possible_attackers(self, neighbours: int) -> int:
-        """Return the largest valid `attackers` for this number of neighbours, or -1 if none."""
+        """Return the most attackers tolerable among this many neighbours (-1 if too few)."""
         return sum(self.count_needed_neighbours(f) <= neighbours for f in range(neighbours + 1)) - 1
 
     def count_tolerated_attackers(self, neighbours: int) -> int:
@@ -97,7 +97,7 @@ class RobustAggregator(Aggregator):
         return possible if self.tolerates_more else min(self.attackers, possible)
 
     def discount_attackers(self, refused: int) -> RobustAggregator:
-        """Return a copy that expects one attacker fewer for each update already rejected."""
+        """Return a copy of this rule with the rejected updates deducted from `attackers`."""
         return replace(self, attackers=max(0, self.attackers - refused))
 
     @abstractmethod
@@ -197,7 +197,7 @@ def measure_all_distances(models: Sequence[Vector]) -> Numbers:
 
 
 def mix_models(models: Sequence[Vector], shares: Numbers) -> Combination:
-    """Return the weighted sum of the models, together with the weights `shares`."""
+    """Return the weighted sum of the models, and the weights that were used."""
     return weighted_sum(models, shares.tolist()), shares
 
 

@@ -252,7 +252,7 @@ class Cloud:
         return {name: upload for name, upload in uploads.items() if name not in refused}
 
     def _are_late(self, uploads: Mapping[str, Upload]) -> bool:
-        """Return whether all uploads belong to past rounds and can be sent the stored model.
+        """Return whether all uploads are late, so the cloud can reply with its stored model.
 
         A round claimed by only one twin is ignored. It could make all other twins late for ever.
         """
@@ -299,7 +299,7 @@ class Cloud:
     def _send_models(
         self, t: float, models: Mapping[str, Vector], without_upload: Set[str]
     ) -> None:
-        """Send each twin its model. Twins in `without_upload` get the first twin's model."""
+        """Send each twin its merged model, or the first twin's if it is in `without_upload`."""
         first = min(models)
         for receiver in sorted(models.keys() | without_upload):
             source = first if receiver in without_upload else receiver

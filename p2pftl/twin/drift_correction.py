@@ -73,7 +73,7 @@ class Drift:
     lagging: float = 0.0
 
     def realign(self, ranges: Ranges, size: int) -> Drift:
-        """Return the drift estimate mapped to new shared `ranges` of a model of `size` values."""
+        """Adapt the client drift estimate to a change in which parameters are shared."""
         return Drift(ranges, gather_ranges(self._expand(size), ranges), self.round)
 
     def compute_shift(self, training_config: TrainingConfig, round: int, size: int) -> Vector:
@@ -83,7 +83,7 @@ class Drift:
         )
 
     def with_stale_weight(self, now: float, merged: Iterable[tuple[float, float]]) -> Drift:
-        """Return a copy that records the total weight of stale models in an asynchronous merge.
+        """Return this drift estimate with a record of how much weight stale models got.
 
         A stale model lacks the last round's progress, which must not be mistaken for drift. It is
         therefore compared with the local model that is closest in time.

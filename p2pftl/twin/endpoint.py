@@ -122,7 +122,7 @@ class Endpoint:
 
 
 def _convert_times(update: ReceivedUpdate, sent_at: float) -> ReceivedUpdate:
-    """Shift a header's times to the receiver's clock, so that only their differences count."""
+    """Convert a received update's timestamps from the sender's clock to the receiver's."""
     header = update.header
     offset = sent_at - update.header.sent_at
     if not offset:

@@ -38,7 +38,7 @@ from p2pftl.twin.transport.mailbox import ReceivedUpdate
 
 
 def align_update(update: ReceivedUpdate, shared_ranges: Ranges, vector: Vector) -> Vector:
-    """Map a received update onto the parameter ranges that the receiver shares.
+    """Pad or trim a received update so that it covers exactly the receiver's shared parameters.
 
     Elements that the update does not contain keep the receiver's values.
 
@@ -82,7 +82,7 @@ def next_round(
 
 
 def find_merge_round(number: int, reply: ReceivedUpdate | None, settings: ProtocolSettings) -> int:
-    """Return the round number to merge in, which the cloud's reply may move forward.
+    """Return a twin's round number for merging, skipping ahead if the cloud is further on.
 
     In synchronous mode, a twin that was offline skips from round `number` to the round in `reply`.
     """

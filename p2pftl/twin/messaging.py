@@ -271,7 +271,7 @@ def find_settled_peers(waiting: Iterable[ReceivedUpdate], number: int) -> set[st
 def is_ready_to_merge(
     update: ReceivedUpdate, current: RoundState, settings: ProtocolSettings
 ) -> bool:
-    """Return whether a waiting update should be taken from the mailbox in this round.
+    """Return whether a received update is due in this round, rather than in a later one.
 
     In lockstep, updates of later rounds keep waiting. If the aggregator needs every update, all
     updates keep waiting while the twin withholds its own.

@@ -197,7 +197,7 @@ class SimulatedScannerLink:
         ).images
 
     def _report_quarantine(self, t: float) -> Iterator[Event]:
-        """Report quarantine windows that opened or closed, with the images newly left out.
+        """Yield an event when a scanner's quarantine starts or ends, counting excluded images.
 
         Windows that closed before the start of the run are not reported.
         """

@@ -112,7 +112,7 @@ class ProtocolSettings:
 
     @cached_property
     def witnesses(self) -> int:
-        """The number of other twins that must confirm the round that a sender claims."""
+        """The number of other twins that must confirm a sender's round number."""
         return max(1, min(self.pace.witnesses, len(self.everyone) - 2))
 
     @cached_property

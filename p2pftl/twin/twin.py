@@ -333,7 +333,7 @@ class Twin:
                 self._finish_sharing(t)
 
     def _finish_sharing(self, t: float) -> None:
-        """Use the delivery receipts to choose which peers to wait for, then upload if due."""
+        """After sending the model, decide which peers to await, and upload to the cloud if due."""
         current = self.get_round()
         cloud = self.settings.cloud
         receivers, senders, _ = self.find_partners(current.number)
@@ -654,7 +654,7 @@ class Twin:
         return header
 
     def take_updates(self) -> list[ReceivedUpdate]:
-        """Pop the updates to merge, first skipping ahead if the twin has missed its round."""
+        """Take the updates to merge from the mailbox, skipping rounds if the twin lags behind."""
         current = self.get_round()
         if self.settings.pace.catch_up and not self.settings.aggregator.requires_every_update:
             limit = self.find_round_limit(current.number, in_step=False)

@@ -49,7 +49,7 @@ class Exchange(ABC, Generic[State]):
 
     @property
     def is_aggregating(self) -> bool:
-        """Whether `aggregate` has begun and the round is not finished."""
+        """Whether this round's aggregation has started but not yet finished."""
         return False
 
     def finish_sharing(self, receivers: tuple[str, ...]) -> None:

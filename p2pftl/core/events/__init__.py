@@ -71,7 +71,7 @@ def pack_event(event: Event) -> bytes:
 
 
 def select_digest_bytes(event: Event, packed: bytes) -> bytes:
-    """Return the bytes of `event` that enter the run's digest, given its `packed` form."""
+    """Return the serialised fields of an event that count towards the hash of the run."""
     names = _DIGEST_FIELDS[type(event)]
     return packed if names == _FIELDS[type(event)] else _pack_fields(event, names)
 

@@ -173,7 +173,7 @@ class TwinPrivacyFacts(TypedDict):
 
 
 class ReleaseFacts(TypedDict):
-    """The release of private class statistics.
+    """The settings with which a run shares differentially private class statistics.
 
     Attributes:
         axes: number of dimensions of the projection
@@ -209,7 +209,7 @@ class PrivacyFacts(PrivacySettings):
 
 
 class LiveFacts(TypedDict, total=False):
-    """A live site and the twins that it hosts. It is empty when a live run is only simulated.
+    """A description of a deployed site and its twins. It is empty if the sites are simulated.
 
     Attributes:
         fingerprint: the fingerprint of the federation terms

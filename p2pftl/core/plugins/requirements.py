@@ -72,7 +72,7 @@ class Requires:
 
 
 class Component:
-    """Base class of all policies, and of the sections that depend on other keys of a scenario."""
+    """Base class of policies and settings that can place requirements on the rest of a scenario."""
 
     @property
     def requires(self) -> tuple[Requires, ...]:
@@ -80,5 +80,5 @@ class Component:
         return ()
 
     def find_conflicts(self, scenario: Any) -> Iterable[Conflict]:
-        """Return the conflicts with a `Scenario` that `requires` cannot express."""
+        """Return the scenario's incompatible settings, for checks too complex for `requires`."""
         return ()

@@ -14,7 +14,7 @@ KeyPart = str | int | float
 
 
 def make_generator(seed: int, *key_parts: KeyPart) -> np.random.Generator:
-    """Return the random generator for `key_parts` under `seed`.
+    """Return a reproducible random generator that depends only on the seed and the given key.
 
     The same key gives the same numbers on every machine and in every process:
     `make_generator(7, "link", "ct-01", "ct-02", 3).random()`.

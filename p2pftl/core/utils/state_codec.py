@@ -111,7 +111,7 @@ def check_state_file(data: memoryview) -> None:
 
 
 def join_pieces(pieces: Sequence[bytes | memoryview]) -> memoryview:
-    """Concatenate all pieces in a numpy array, which is allocated five times as fast as `bytes`."""
+    """Concatenate byte chunks into one buffer, using NumPy for faster allocation."""
     joined = np.empty(sum(map(len, pieces)), np.uint8)
     offset = 0
     for piece in pieces:
@@ -218,7 +218,7 @@ class _ArrayReader:
         self._arrays: dict[tuple[Any, ...], Any] = {}
 
     def read(self, place: Mapping[str, Any]) -> Any:
-        """Return the array that is stored at `place`."""
+        """Restore an array, given its offset, shape and type in the serialised data."""
         key = (place["at"], place["bytes"], place["first"], place["dtype"], *place["shape"])
         if place["scalar"] or not place["bytes"]:
             return self._load(place)

@@ -106,7 +106,7 @@ class Decoder(ABC, Generic[Item, Facts]):
         """
 
     def describe_item(self, item: Item) -> str:
-        """Return extra cache-key text for inputs other than the files and the settings."""
+        """Return extra text for an item's cache key. By default there is none."""
         return ""
 
 
@@ -210,7 +210,7 @@ _MISSING: Any = object()
 
 @dataclass(frozen=True, slots=True)
 class _Slot(Generic[Item]):
-    """The name and the staleness stamp of one item's cache entry.
+    """An item to decode, with the hashes that locate its cache entry and detect changes.
 
     Attributes:
         name: hash of the item's paths and of `Decoder.describe_item`
@@ -270,7 +270,7 @@ class _EntryStore(Generic[Item, Facts]):
             yield self.build(slot)
 
     def build(self, slot: _Slot[Item]) -> bytes | DataError:
-        """Decode and cache an item, and return the packed entry header or the error."""
+        """Decode and cache an item; return its serialised metadata or the decoding error."""
         try:
             decoded = self.decoder.decode(slot.item)
         except NotASliceError as error:

@@ -107,7 +107,7 @@ class Elements:
 
     @classmethod
     def from_dataset(cls, dataset: Dataset, parent: Elements | None = None) -> Elements:
-        """Wrap a freshly read pydicom data set whose values have not been accessed yet."""
+        """Wrap a pydicom data set. Call this before any of its values is accessed."""
         return cls({int(tag): element for tag, element in dataset.items()}, parent)
 
     def __len__(self) -> int:

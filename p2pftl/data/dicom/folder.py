@@ -193,7 +193,7 @@ class FolderReader:
     def accept_pixels(
         self, entry: ListedSlice, frames: Sequence[SliceFacts | Fault] | DataError
     ) -> SliceFacts | None:
-        """Store the decoding result in a slice's entry, and return the slice's metadata.
+        """Record the result of decoding a slice's pixels, and return the slice's metadata.
 
         Return None if the slice is skipped as damaged or blank.
         """

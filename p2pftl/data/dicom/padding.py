@@ -26,7 +26,7 @@ def find_padding(hu: npt.NDArray[np.floating]) -> npt.NDArray[np.bool_]:
 
 
 def _find_outer_patches(mask: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:
-    """Return the solid regions of `mask` that touch the border, including their thin tips."""
+    """Return the solid regions of a mask that touch the image border."""
     labels, _ = ndimage.label(ndimage.grey_opening(mask, _PATCH, mode="nearest"))
     border = np.concatenate([labels[0], labels[-1], labels[:, 0], labels[:, -1]])
     patches = np.isin(labels, border[border > 0])

@@ -176,7 +176,7 @@ class SeriesChoice:
 
 
 def _put_typical_first(series: Series) -> Series:
-    """Sort a series so that its first slice has the most common plane, kernel and thickness.
+    """Reorder a series so that a typical slice comes first and can represent the series.
 
     A reformatted series can begin with an atypical overview image.
     """

@@ -265,5 +265,5 @@ def _check_assignment(
 def _collect_samples(
     patients: Patients, keys: Collection[str], rank: Mapping[str, int]
 ) -> tuple[Sample, ...]:
-    """Return the samples of the patients `keys`, in order of `rank`."""
+    """Return all samples of the given patients, with the patients sorted by `rank`."""
     return tuple(sample for key in sorted(keys, key=rank.__getitem__) for sample in patients[key])

@@ -289,7 +289,7 @@ def _sign(key: bytes, purpose: bytes, content: bytes) -> str:
 
 
 def _open_record(earlier: Mapping[str, str], key: bytes) -> dict[str, str]:
-    """Copy the record of earlier splits, after checking that it was made with `key`."""
+    """Copy the record of earlier data splits, checking that the site's key is unchanged."""
     proof = _sign(key, b"key", b"")
     if earlier and proof not in earlier:
         problem = (
@@ -335,11 +335,11 @@ def _fill_parts(groups: Sequence[_Group], needs_test: bool, needs_validation: bo
     ordered = sorted(groups, key=lambda group: group.draw)
 
     def count_spare(parts: Collection[str]) -> int:
-        """Return how many more images the splits `parts` hold than training needs."""
+        """Count the images in the given splits beyond the minimum needed for training."""
         return sum(len(g.rows) for g in ordered if g.part in parts) - MIN_TRAINING_IMAGES
 
     def release(part: str, others: Collection[str]) -> None:
-        """Move patients from the split `part` to training until `others` have enough images."""
+        """Move held-out patients to the training set while there are too few images to train."""
         spare = count_spare(others)
         for group in reversed(ordered):
             if spare < 0 and group.part == part and (group.is_new or part == "val"):
@@ -347,7 +347,7 @@ def _fill_parts(groups: Sequence[_Group], needs_test: bool, needs_validation: bo
                 spare += len(group.rows)
 
     def hold_out_one(part: str, others: Collection[str]) -> None:
-        """If the split `part` is empty, move a new patient group into it from `others`."""
+        """Give an empty validation or test set one new patient group, if one can be spared."""
         spare = count_spare(others)
         free = [g for g in ordered if g.is_new and g.part in others and len(g.rows) <= spare]
         if free and all(group.part != part for group in ordered):

@@ -214,7 +214,7 @@ class Dicom(DicomSource):
         manifest: Manifest | None,
         notes: Notes,
     ) -> list[_Pair]:
-        """Pair each slice that has a label or targets with a new catalogue item."""
+        """Build a catalogue item for each labelled slice, and return (item, slice) pairs."""
         labelled = []
         for entry, name in zip(slices, self._read_labels(label, slices), strict=True):
             if name or self.targets:
@@ -366,7 +366,7 @@ def _warn_about_unused_boxes(folder: str, slices: Sequence[ListedSlice], notes: 
 
 
 def _find_series_faults(group: Sequence[SliceHeader]) -> Iterable[str]:
-    """Yield each inconsistency of a series, as text that follows "2 of 5 series"."""
+    """Yield a phrase for each inconsistency within a series, such as "mix image sizes"."""
     if len({(h.rows, h.columns) for h in group}) > 1:
         yield "mix image sizes"
     if len({h.spacing for h in group}) > 1:

@@ -315,7 +315,7 @@ def domain_of(sample: Sample) -> str:
 
 
 def _select_domain_samples(name: str, domain: Domain, full: Catalogue, seed: int) -> Catalogue:
-    """Return the part of a source's catalogue that belongs to the domain."""
+    """Restrict a source's samples to the classes and patients configured for one domain."""
     classes = domain.keep_classes or full.classes
     for class_name in classes:
         if class_name not in full.classes:
@@ -358,7 +358,7 @@ def _select_domain_samples(name: str, domain: Domain, full: Catalogue, seed: int
 
 
 def _select_patient_share(samples: Sequence[Sample], start: float, stop: float) -> Iterator[Sample]:
-    """Keep the patients between the fractions `start` and `stop` of each class and split."""
+    """Keep a fractional range of the patients, such as the first half, of each class and split."""
     kept: set[str] = set()
     for patients in _group_by_part_and_class(samples).values():
         kept |= set(patients[round(start * len(patients)) : round(stop * len(patients))])

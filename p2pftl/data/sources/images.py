@@ -219,7 +219,7 @@ class Images(SiteSource):
         return centre - width / 2, centre + width / 2
 
     def _list_rows(self, root: str, notes: Notes) -> tuple[list[ManifestRow], Manifest]:
-        """Return one row per image, and the manifest, which is empty if none is given."""
+        """List the images and their labels; also return the CSV manifest (empty if none)."""
         if not self.manifest:
             return self._list_class_folders(root, notes), Manifest(())
         manifest = read_manifest(
@@ -316,7 +316,7 @@ class Images(SiteSource):
         raise DataError(codes.UNREADABLE_IMAGE, f"16-bit images {problem}", where=root, fix=fix)
 
     def _assign_patients(self, rows: Sequence[ManifestRow]) -> tuple[Group, list[str]]:
-        """Return the unit of splitting (patient, block or image), and the key of each row."""
+        """Group images for splitting; return the kind of grouping and each image's group."""
         has_patients = any(row.patient for row in rows)
         if has_patients and self.block:
             raise DataError(

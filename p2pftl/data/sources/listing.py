@@ -92,7 +92,7 @@ def number_labels(items: Sequence[ListedItem], source: SiteSource, root: str) ->
 def find_originals(
     items: Sequence[ListedItem], *, same_patient: bool, within_patients: bool = False
 ) -> list[ListedItem]:
-    """Return, for each item, the first item with identical pixels (possibly itself).
+    """Detect duplicate images by mapping each item to the first one with identical pixels.
 
     With `within_patients`, an image is compared only with the images of the same patient.
 

@@ -100,7 +100,7 @@ class MedMnist(DataSource):
         return replace(catalogue, notes=(*catalogue.notes, str(_NO_PATIENTS)))
 
     def read(self, samples: Sequence[Sample]) -> Cohort:
-        """Read pixels as `Npz.read` does."""
+        """Read the pixels of the given samples from the data set's .npz file."""
         return self._archive.read(samples)
 
     def _download(self, path: Path) -> bool:
@@ -147,7 +147,7 @@ class MedMnist(DataSource):
 
 @dataclass(frozen=True)
 class _Md5Decoder(FileDecoder[str]):
-    """Compute the MD5 of a file, which the cache keeps until the file changes."""
+    """Computes a file's MD5 checksum. The checksum is cached until the file changes."""
 
     task: ClassVar[str] = "checksums"
 

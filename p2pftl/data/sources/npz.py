@@ -146,7 +146,7 @@ class Npz(SiteSource):
 
 @dataclass(frozen=True)
 class _Part:
-    """One split (train, val or test) of the .npz archive at the path `where`."""
+    """A reference to the training, validation or test split of an .npz file."""
 
     where: str
     name: str

@@ -132,7 +132,7 @@ def _find_classes(source: DataSource, catalogue: Catalogue, samples: Sequence[Sa
 
 
 def _count(patients: Iterable[Sequence[str]]) -> dict[str, int]:
-    """Return the most frequent names, sorted, with the number of patients who have each."""
+    """Count the patients in each of the most common categories, such as classes or kernels."""
     names = (sorted({name[:MAX_NAME_LENGTH] for name in own if name}) for own in patients)
     return dict(sorted(Counter(name for own in names for name in own).most_common(MAX_NAMES)))
 

@@ -293,7 +293,7 @@ class Volumes(VolumeSource):
 def _find_complete(
     listing: CaseList, patterns: Mapping[str, str], decoded: Sequence[CaseFacts | DataError]
 ) -> set[str]:
-    """Return the structures of a fully annotated data set, or an empty set for other data."""
+    """Return the names of the segmented structures, but only for a fully annotated data set."""
     if not listing.complete:
         return set()
     found = {name for facts in decoded if isinstance(facts, CaseFacts) for name in facts.boxes}
@@ -366,7 +366,7 @@ def _explain_missing_structures(
 
 
 def _check_labels(patterns: Mapping[str, str], labels: Collection[str], where: str) -> None:
-    """Raise E333 if a structure matches no nnU-Net label while a label is left unmatched."""
+    """Raise E333 if a requested structure seems to have another name in the nnU-Net labels."""
     matched = _match_labels(patterns, labels)
     missing = [name for name in patterns if name not in matched]
     unused = [label for label in labels if not _match_labels(patterns, [label])]

@@ -62,7 +62,7 @@ Account = Mapping[str, Mapping[str, int]]
 
 
 def sum_outcome_counts(accounts: Iterable[Account], outcome: VoxelOutcome) -> Counter[str]:
-    """Sum the counts of one `VoxelOutcome` over all volumes, by structure."""
+    """Total one mask-loading counter, such as lost voxels, over all volumes, per structure."""
     total: Counter[str] = Counter()
     for account in accounts:
         total.update(account.get(outcome.name, {}))

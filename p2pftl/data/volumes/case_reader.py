@@ -206,7 +206,7 @@ class CaseDecoder(VolumeDecoder[CaseFacts]):
     def _read_nifti(
         self, path: Path, geometry: Geometry, found: FoundStructures, has_numbers: bool
     ) -> None:
-        """Add the structures in a NIfTI file to `found`.
+        """Read the segmentation masks in a NIfTI file, and add them to `found`.
 
         A file named after a structure holds only that structure. Any other file is a label map.
 

@@ -178,7 +178,7 @@ def _find_slice(position: float, slices: int, where: str) -> int:
 def _group_contours_by_plane(
     roi: Dataset, geometry: Geometry, structures: Sequence[str], found: FoundStructures
 ) -> dict[float, list[tuple[Points, bool]]]:
-    """Group a region's closed contours by slice position, each with its XOR flag.
+    """Group the closed contours of an RTSTRUCT region by slice position.
 
     Raises:
         ValueError: if a contour is not finite, or far larger than any image
@@ -277,7 +277,7 @@ def _fill_contour(points: Points, k: int) -> Region:
 
 
 def _read_frame(dataset: Dataset, frame: int, wanted: Sequence[int]) -> dict[int, tuple[Mask, int]]:
-    """Return each wanted segment's mask and count of sub-threshold pixels in a SEG frame."""
+    """Decode a DICOM SEG frame into masks, counting the pixels lost to thresholding."""
     if dataset.SegmentationType == "LABELMAP":
         pixels = dataset.get_stored_frame(frame)
         return {number: (pixels == number, 0) for number in wanted}

@@ -47,7 +47,7 @@ _AFTER_GAP = Reason(
 
 @dataclass(frozen=True)
 class FileKind:
-    """Format and series of a file.
+    """A file's type (NIfTI or a DICOM modality) and the DICOM series that it belongs to.
 
     Attributes:
         name: "NIfTI", or the modality of a DICOM file, or "" for any other file

@@ -175,7 +175,7 @@ def restore_labels(labels: Array, grid: Grid, geometry: Geometry) -> Array:
 
 
 def _view_as_slices(array: Array, grid: Grid, like: Geometry) -> tuple[Array, Geometry]:
-    """Transpose a grid's array so that its slices are parallel to the slices of `like`."""
+    """Transpose a volume so that it is sliced along the same axis as a reference volume."""
     affine = np.array(grid.affine)
     first = int(np.abs(like.normal @ affine[:3, :3]).argmax())
     order = [first, *(axis for axis in range(3) if axis != first)]
@@ -184,7 +184,7 @@ def _view_as_slices(array: Array, grid: Grid, like: Geometry) -> tuple[Array, Ge
 
 
 def _match_slices(source: Geometry, target: Geometry) -> list[float]:
-    """Return the fractional index in `source` of each slice of `target`, clipped to range."""
+    """Return the position of each target slice as a fractional slice index of the source."""
     indices = source.find_slices(np.array(target.corners)).round(_DIGITS)
     return list(indices.clip(0, source.shape[0] - 1).tolist())
 

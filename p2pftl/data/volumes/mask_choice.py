@@ -85,7 +85,7 @@ class MaskChoice:
         self._by_people: frozenset[str] | None = None  # manual structures, set after the first pass
 
     def order_files(self, places: Mapping[Path, int]) -> Iterator[Path]:
-        """Yield the mask files newest first, repeating the pass if automatic masks are allowed.
+        """Yield mask files newest first: for manual masks, then for automatic ones if allowed.
 
         Args:
             places: position of each file in the user's list. If creation times are equal, the later
@@ -106,7 +106,7 @@ class MaskChoice:
             self._ages = {}
 
     def admit(self, drawing: Drawing) -> list[str]:
-        """Return the names of the structures for which this annotation is used as a mask."""
+        """Return the anatomical structures that should take their mask from this annotation."""
         found = self._found
         is_automatic_pass = self._by_people is not None
         structures = found.match(drawing.name)

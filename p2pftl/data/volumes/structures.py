@@ -42,14 +42,14 @@ class FoundStructures:
     def count(
         self, outcome: VoxelOutcome, structures: Iterable[str], number: SupportsInt = 1
     ) -> None:
-        """Count `number` voxels, contours or masks of each structure as kept, changed or lost."""
+        """Record how much of each structure's mask was kept, changed or lost during loading."""
         if not number:
             return
         for name in structures:
             self.account[outcome.name][name] += int(number)
 
     def add(self, structures: Sequence[str], parts: Sequence[Region], faint: int = 0) -> None:
-        """Merge one mask into the region of each given structure.
+        """Add a mask's voxels to each of the named anatomical structures.
 
         Args:
             parts: pieces of the mask, which may overlap and extend beyond the volume

@@ -151,7 +151,7 @@ class VolumeFinder(FolderReader):
         *,
         independent: bool = False,
     ) -> dict[int, VolumeFacts]:
-        """Return the metadata of the usable volumes by index, and record their warnings.
+        """Validate decoded volumes, record warnings, and return the usable volumes' metadata.
 
         Args:
             volumes: all volumes of the data set, or any subset if `scale` is already known
@@ -197,7 +197,7 @@ class VolumeFinder(FolderReader):
         return self.notes.format(self._count_volumes(*own) for own in sorted(self._doubts.items()))
 
     def _count_volumes(self, reason: Reason, numbers: Sequence[int]) -> DataWarning:
-        """Build a warning about several volumes, identifying the first by number, not name."""
+        """Build one warning for all volumes with the same problem, without naming any file."""
         total = self.volume_count
         first = f" (the first is number {numbers[0]})" if len(numbers) < total else ""
         return DataWarning(reason.code, reason.text + first, len(numbers), total, "volumes")

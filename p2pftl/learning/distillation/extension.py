@@ -36,11 +36,11 @@ class ParameterExtension(DistillationPolicy):
         )
 
     def relative_cost(self, teachers: int) -> float:
-        """Return 1, because `equivalent_samples` already accounts for the extra compute time."""
+        """Return a training-time factor of 1. Extra time is counted in `equivalent_samples`."""
         return 1.0
 
     def build_loss(self, student: Student, teachers: Sequence[Teacher]) -> DistillationLoss:
-        """Return the loss of local training. The default ignores `teachers`."""
+        """Build the loss for local training, by default without any distillation term."""
         return NoDistillation(student.vector)
 
     @abstractmethod
@@ -77,7 +77,7 @@ class ParameterExtension(DistillationPolicy):
         """
 
     def set_head(self, model: Vector, statistics: Vector, layout: ParameterLayout) -> Vector:
-        """Return `model` with a head computed from `statistics`. The default changes nothing."""
+        """Let a subclass fit the model's head to class statistics. By default, change nothing."""
         return model
 
     def without_exchange(self, *, is_pooled: bool) -> ParameterExtension | None:
@@ -110,7 +110,7 @@ def extend_layout(
 
 
 def strip_extra_layout(layout: ParameterLayout) -> ParameterLayout:
-    """Return the part of an extended layout that belongs to the model."""
+    """Return a parameter layout without the tensors that a knowledge policy appended."""
     model = layout.keep(layout.names[: -layout.extra]) if layout.extra else layout
     return replace(model, frozen=layout.frozen)
 

@@ -49,7 +49,7 @@ class Student:
 def require_task(
     is_suitable: Callable[[Any], bool], because: str, fix: str = LEAVE_OUT
 ) -> Requires:
-    """Return a requirement that refuses a knowledge policy unless the task is suitable."""
+    """Build a scenario check that allows a knowledge policy only with suitable tasks."""
     return Requires(
         "knowledge", None, because, fix, unless=lambda scenario: is_suitable(scenario.task)
     )
@@ -105,7 +105,7 @@ class DistillationPolicy(Component, ABC):
         return (require_task(lambda task: task.has_class_logits, problem, fix),)
 
     def with_privacy(self, privacy: Privacy | None) -> DistillationPolicy:
-        """Return the policy adapted to a single differentially private release of statistics."""
+        """Return this policy adapted to the differential privacy settings (default: as is)."""
         return self
 
     @abstractmethod
@@ -127,7 +127,7 @@ class DistillationPolicy(Component, ABC):
 
 
 class NoDistillation:
-    """Base class of distillation losses: sets the starting parameters and adds no loss term."""
+    """A distillation loss that leaves the task's loss unchanged. Other losses subclass it."""
 
     def __init__(self, start: Vector) -> None:
         self.start = start

@@ -54,7 +54,7 @@ def train_with_distillation(
     transfer: Transfer,
     optimizer_state: FlatOptimizerState | None = None,
 ) -> TrainingResult:
-    """Train the student's model with the given distillation loss, and close the loss.
+    """Train the student model with a distillation loss, and clean up afterwards.
 
     The optimizer state is not kept if training returns another model than the student's.
 

@@ -83,7 +83,7 @@ def compute_class_statistics(
 
 
 def get_class_counts(statistics: Vector, classes: int) -> Vector:
-    """Return the image count of each class, which merge weights may have scaled."""
+    """Extract the (possibly weighted) number of images per class from the LDA statistics."""
     return statistics[-classes:]
 
 
@@ -147,7 +147,7 @@ def get_shrinkage_target(
 def sum_log_losses(
     logits: npt.NDArray[np.float64], labels: npt.NDArray[np.int64], *, smooth: bool = False
 ) -> npt.NDArray[np.float64]:
-    """Return, by class, the number of images and their log loss at each inverse temperature.
+    """Sum each class's log loss at several softmax temperatures, for calibrating the head.
 
     These add up over sites. Images of a class that the head does not know are left out.
 
@@ -273,7 +273,7 @@ def _mask_upper(width: int) -> npt.NDArray[np.bool_]:
 
 
 def _solve_width(size: int, classes: int) -> int:
-    """Return the embedding width w that solves classes * w + w (w + 1) / 2 = size."""
+    """Infer the embedding width from the number of values in the class sums and outer products."""
     half = classes + 0.5
     return round(math.sqrt(half * half + 2 * size) - half)
 

@@ -101,7 +101,7 @@ class EmbeddedImages:
     def estimate_aurocs(
         self, logits: Mapping[str, Floats], folds: Labels | None = None
     ) -> dict[str, Estimate]:
-        """Return the AUROC of each head, given the results of `compute_logits`."""
+        """Estimate the AUROC of each candidate head from its logits."""
         labels = self.select_cases(self.labels)
         patients = self.select_cases(self.patients)
         return {

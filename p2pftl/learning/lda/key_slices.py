@@ -56,7 +56,7 @@ def fit_key_slice_head(
     shrink: float | None,
     towards: ShrinkageTarget,
 ) -> tuple[Vector, Vector]:
-    """Fit an LDA head by alternating key-slice selection and refitting. Return its weight and bias.
+    """Fit an LDA head's weight and bias by repeatedly refitting on the top-scoring slices.
 
     Args:
         embeddings: [N, width], of one site

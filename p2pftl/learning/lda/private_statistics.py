@@ -179,7 +179,7 @@ def blend_heads(
 
 
 def _compute_scales(classes: int, axes: int) -> Floats:
-    """Return the factor that scales each element of the statistics before noise is added.
+    """Return the factors that scale the class statistics before privacy noise is added.
 
     An off-diagonal element counts twice, because it stands for two entries of a symmetric matrix.
     """

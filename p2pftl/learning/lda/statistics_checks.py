@@ -225,7 +225,7 @@ class _LeaveOut:
         self._errors = self._count_errors(())
 
     def measure_gain(self, suspects: tuple[int, ...]) -> float:
-        """Return how much removing `suspects` lowers the balanced error, minus a penalty."""
+        """Return the drop in balanced error from excluding suspect sites, less a penalty each."""
         fewer = np.delete(self._errors, suspects, 0) - self._count_errors(suspects)
         counts = np.delete(self._counts, suspects, 0).sum(0)
         gain = (fewer.sum(0)[counts > 0] / counts[counts > 0]).mean()
@@ -233,7 +233,7 @@ class _LeaveOut:
         return float(gain - least * len(suspects))
 
     def _count_errors(self, suspects: tuple[int, ...]) -> Array:
-        """Return the expected errors [other sites, classes], assuming Gaussian embeddings."""
+        """Estimate each unsuspected site's errors per class under a head fitted to the rest."""
         from scipy.special import ndtr
 
         # For each remaining site, fit a head to all the other remaining sites.

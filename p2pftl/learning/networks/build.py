@@ -227,7 +227,7 @@ class NetworkBuilder:
         select: SelectOutputs | None,
         name: str,
     ) -> Structure:
-        """Load the weights, add the layers of the transfer policy, and return the structure."""
+        """Load a network's weights, add any adapter layers, and return its layer structure."""
         inputs = self.example if preprocess is None else preprocess(self.example)
         layers = self.spec.layers if isinstance(self.spec, CustomModelSpec) else ()
 

@@ -11,13 +11,13 @@ from p2pftl.learning.networks.structure import iterate_tensors
 
 
 class SeveralOutputs(tuple[Tensor, ...]):
-    """Outputs of the same shape, the main one first."""
+    """A network's main output, followed by its auxiliary outputs for deep supervision."""
 
 
 def choose_outputs(
     outputs: object, like: Tensor, chosen: str | int | None = None
 ) -> SeveralOutputs:
-    """Return the outputs that fit the task, largest first, with the rest upsampled to match.
+    """Select a network's main and auxiliary predictions, and upsample them to one size.
 
     Args:
         outputs: one tensor, or several in a tuple, list or mapping, or stacked along axis 1

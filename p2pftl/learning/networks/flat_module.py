@@ -116,7 +116,7 @@ class FlatModule:
         return self.forward_from(inputs, 0)
 
     def nearest_cut(self, depth: int) -> int:
-        """Return the greatest depth, up to `depth`, at which the forward pass can be split."""
+        """Round `depth` down to a layer boundary at which the forward pass can be split."""
         if isinstance(self.module, GroupedNetwork):
             return self.module.nearest_cut(depth)
         return depth if self.tail is not None and depth == self.layout.depth - 1 else 0
@@ -222,7 +222,7 @@ class FlatModule:
         }
 
     def share_constants(self, other: FlatModule) -> FlatModule:
-        """Share the memory of frozen tensors that are equal in `other`, and return `self`."""
+        """Save memory by reusing another model's identical frozen tensors, and return `self`."""
         theirs = other.list_constants()
         for name, tensor in self.list_constants().items():
             if name in theirs and tensor.shape == theirs[name].shape and tensor.equal(theirs[name]):

@@ -73,7 +73,7 @@ class GroupedNetwork(nn.Module):
         raise NotImplementedError
 
     def nearest_cut(self, depth: int) -> int:
-        """Return the largest number of layer groups up to `depth` that can be run alone."""
+        """Round `depth` down to a layer boundary at which the forward pass can be split."""
         return depth
 
 
@@ -313,7 +313,7 @@ def _restore_buffers(
 
 
 def _cut_layers(module: nn.Module, trace: _Trace, layers: Sequence[str]) -> list[int]:
-    """Return the positions at which layer groups 1, 2, ... begin.
+    """Divide a network into layer groups, and return where each group after the first starts.
 
     Raises:
         ScenarioError: E118 if the names in `layers` do not fit

@@ -156,7 +156,7 @@ def _list_tail(network: FlatModule) -> nn.Sequential:
 def _trace_tail(
     network: FlatModule, tail: nn.Sequential, inputs: Tensor
 ) -> tuple[list[Tensor], list[Tensor], list[Tensor]]:
-    """Run the network, and return the inputs and outputs of `tail` and the final outputs."""
+    """Run a network, and return its last layers' inputs and outputs and its final outputs."""
     before: list[Tensor] = []
     after: list[Tensor] = []
     with (

@@ -59,7 +59,7 @@ def load_pretrained_weights(
     optional: Set[str] = frozenset(),
     network: str = "",
 ) -> dict[str, Tensor]:
-    """Return the pretrained float32 values of every tensor in `body`.
+    """Load the pretrained weights of a backbone as float32 tensors, ignoring the head.
 
     Args:
         spec: the network; `spec.weights` is the source
@@ -90,7 +90,7 @@ def read_weights(spec: WeightsSource) -> dict[str, Tensor]:
 def check_weights(
     tensors: Mapping[str, Tensor], body: Mapping[str, tuple[int, ...]], network: str, where: str
 ) -> dict[str, Tensor]:
-    """Return the tensors as float32, if they are finite and have the names and shapes of `body`.
+    """Validate the names, shapes and finiteness of loaded weights, and return them as float32.
 
     Raises:
         ScenarioError: E127 otherwise
@@ -138,7 +138,7 @@ def read_weights_file(path: Path, where: str) -> dict[str, Tensor]:
 
 
 def find_torchvision_weights(name: str, weights: str, where: str) -> Any:
-    """Return the member `weights` of torchvision's enumeration for the network `name`.
+    """Look up a torchvision network's pretrained weights by name, such as IMAGENET1K_V1.
 
     Raises:
         ScenarioError: E127 if there is none
@@ -212,6 +212,6 @@ def _check_weights_match(
 
 
 def shorten_names(names: Sequence[str]) -> str:
-    """Return the first few names, and how many more there are."""
+    """Format a list of names for a message, shortening a long one with "and N more"."""
     more = len(names) - _MAX_NAMES
     return ", ".join(names[:_MAX_NAMES]) + (f" and {more} more" if more > 0 else "")

@@ -93,7 +93,7 @@ def sum_clipped_gradients(gradients: Tensor, clip: float) -> Tensor:
 
 
 def exclude_norm_statistics(phase: Phase, network: FlatNetwork) -> Phase:
-    """Return the phase with running statistics frozen, since DP noise does not protect them."""
+    """Freeze norm layers' running statistics in a training phase, as DP-SGD cannot protect them."""
     return replace(phase, trained=tuple(n for n in phase.trained if n in network.parameters))
 
 
@@ -263,7 +263,7 @@ class PrivacyUnitGradients:
         self.uses_vmap = isinstance(network, FlatModule)
 
     def iterate(self, units: Sequence[Unit]) -> Iterator[tuple[Tensor, float]]:
-        """Yield per-unit gradients [k, size] in chunks, each with the sum of its images' losses."""
+        """Yield chunks of per-patient or per-image gradients, with each chunk's total loss."""
         # vmap can batch only units with the same number of images.
         by_size: defaultdict[int, list[Unit]] = defaultdict(list)
         for unit in units:

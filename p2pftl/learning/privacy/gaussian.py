@@ -34,7 +34,7 @@ MAX_EPSILON = 200.0  # exp(epsilon) must not overflow; no noise above MIN_NOISE 
 
 @lru_cache(maxsize=64)
 def calibrate_noise(epsilon: float, delta: float) -> float | None:
-    """Return the standard deviation with which one release is (epsilon, delta)-private.
+    """Return the Gaussian noise scale that makes sharing a value once (epsilon, delta)-private.
 
     It is that of the analytic Gaussian mechanism (Balle and Wang 2018, theorem 8) times
     `NOISE_MARGIN`, and at least `MIN_NOISE`. None if even `MAX_NOISE` is too little.
@@ -53,7 +53,7 @@ def calibrate_noise(epsilon: float, delta: float) -> float | None:
 
 @lru_cache(maxsize=64)
 def compute_release_epsilon(noise: float, delta: float) -> float:
-    """Return the epsilon of one release with noise of at least `MIN_NOISE`."""
+    """Return the epsilon of sharing a value once with Gaussian noise of at least `MIN_NOISE`."""
     from scipy.optimize import brentq
 
     if _compute_delta(0.0, noise) <= delta:

@@ -39,7 +39,7 @@ class ReleaseLedger(ABC):
 
     @abstractmethod
     def book(self, cohort: Cohort, rows: RowMask, state: bytes) -> bool:
-        """Atomically spend privacy budget for the patients of `rows`, and save `state`.
+        """Charge the selected patients' privacy budgets and save `state`, in one atomic step.
 
         Returns:
             False, with nothing written, if one of the patients can no longer be released. This
@@ -58,7 +58,7 @@ class ReleaseLedger(ABC):
     def select_for_exact_release(
         self, cohort: Cohort, allowed: RowMask, min_patients: int
     ) -> RowMask:
-        """Choose and record the `allowed` images whose noise-free statistics may be shared.
+        """Choose and record the images whose class statistics may be shared without noise.
 
         See `select_groups`. With `min_patients` 1 these are all key slices that are allowed.
         """

@@ -48,7 +48,7 @@ class OfferedImage(NamedTuple):
 
 @dataclass(frozen=True)
 class ReleasedPatient:
-    """A patient's image hashes and labels at the time of the first release."""
+    """The image hashes and labels that a patient had when their statistics were first shared."""
 
     patient: int
     images: tuple[bytes, ...]
@@ -80,7 +80,7 @@ class Selection:
 def select_groups(
     groups: Sequence[PatientGroup], offered: Sequence[OfferedImage], min_patients: int
 ) -> Selection:
-    """Group patients for anonymity, and select the images of groups with no withdrawn patient.
+    """Select the images to share statistics of, in patient groups that hide each individual.
 
     A patient counts as withdrawn while one of the images first released is missing or relabelled.
     The same offer gives the same selection again.
@@ -141,7 +141,7 @@ def _drop_rare_classes(members: Sequence[ReleasedPatient], min_patients: int) ->
 
 
 def _split_group(group: PatientGroup, present: Set[bytes], min_patients: int) -> list[PatientGroup]:
-    """Split withdrawn patients off a group, together with enough others to hide them.
+    """Split withdrawn patients off a group, along with enough others to hide who withdrew.
 
     The others, called the cover, come from every class, so that the class counts do not reveal a
     withdrawn patient's label. The group stays whole if too few patients would remain.

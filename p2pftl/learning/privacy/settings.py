@@ -85,7 +85,7 @@ class Privacy(Component):
             yield report_leak("source.overlap", leak, fix)
 
     def plan_release(self) -> tuple[float, float]:
-        """Return the noise of a single release, and the epsilon that it spends.
+        """Return the noise scale and the epsilon for sharing class statistics once.
 
         Raises:
             ScenarioError: E129 if the release would exceed `epsilon`

@@ -69,7 +69,7 @@ class BagObjective(NetworkObjective):
         return outputs.double().numpy()[np.concatenate(bags).argsort()]
 
     def make_batch(self, rows: RowIndices, step: int) -> Batch:
-        """Build a batch from the top-scoring slices of the cases that the images `rows` are in.
+        """Build a training batch from the top-scoring slices of each sampled series or study.
 
         An extra target column marks the slices to pool together.
         """
@@ -96,7 +96,7 @@ class BagObjective(NetworkObjective):
         return replace(batch, targets=torch.cat((targets, marks), 1))
 
     def list_drawn_labels(self) -> Rows:
-        """Return the labels, repeated in proportion to how often they occur in batches."""
+        """Return labels whose class frequencies match those of the training batches."""
         counts = np.minimum([*map(len, self._key_rows[0])], SLICES_PER_BAG)
         return np.repeat(self.cohort.labels, counts[self._bags.numbers])
 

@@ -36,7 +36,7 @@ class PredictedCases(NamedTuple):
 
 
 def resample_scores(score: Callable[[Bools], Mapping[str, Any]], patients: Integers) -> Scores:
-    """Return jackknife estimates; `score` returns a task's scores for the selected cases."""
+    """Estimate a task's metrics and their uncertainty by jackknife resampling of patients."""
     return estimate_by_jackknife(lambda kept: _flatten_scores(score(kept)), patients)
 
 

@@ -69,7 +69,7 @@ class ExtendedLearner(Generic[P]):
     def compute_logits(
         self, vector: Vector, split: str, data: CurrentData, round: int
     ) -> tuple[Tensor, npt.NDArray[np.int64]]:
-        """Return the logits [N, classes] that the twin is scored with, and the labels [N]."""
+        """Return the model's logits [N, classes] and the true labels [N] for a data split."""
         return self.base.compute_logits(self.split_vector(vector)[0], split, data, round)
 
     def compute_outputs(self, vector: Vector, images: Tensor) -> list[Tensor]:
@@ -77,14 +77,14 @@ class ExtendedLearner(Generic[P]):
         return self.base.compute_outputs(self.split_vector(vector)[0], images)
 
     def split_vector(self, vector: Vector) -> tuple[Vector, Vector]:
-        """Return the parameters of the model and those of the policy."""
+        """Split a vector into the model's parameters and the knowledge policy's parameters."""
         size = self.base.layout.size
         return vector[:size], vector[size:]
 
     def train_model_only(
         self, vector: Vector, round: int, data: CurrentData, optimizer_state: OptimizerState | None
     ) -> LocalTrainingResult:
-        """Train the model without the policy, and leave the policy's parameters as they are.
+        """Run plain local training, leaving the knowledge policy's extra parameters unchanged.
 
         Raises:
             TrainingDiverged: E340

@@ -184,7 +184,7 @@ class TaskPolicy(Component, ABC):
 
     @property
     def applies_extensions(self) -> bool:
-        """Whether `build_task` applies a `ParameterExtension`, such as SCAFFOLD."""
+        """Whether the task supports methods that add parameters to a model, such as SCAFFOLD."""
         return False
 
     @property
@@ -194,7 +194,7 @@ class TaskPolicy(Component, ABC):
 
     @property
     def keys_from_data(self) -> tuple[str, ...]:
-        """The task keys that `fit_to_data` would derive from images.
+        """The names of the task settings whose values would be derived from the images.
 
         Live sites must set them explicitly.
         """
@@ -253,7 +253,7 @@ class TaskPolicy(Component, ABC):
         return f"network for {type(self).__name__}"
 
     def describe_source_network(self) -> str:
-        """Return the `describe_network` text that a compatible pretraining task must have."""
+        """Describe the network that a pretraining task must use to be compatible with this one."""
         return self.describe_network()
 
     def describe_goal(self, classes: tuple[str, ...]) -> str:
@@ -348,7 +348,7 @@ class NetworkPolicy(Protocol):
 
     @abstractmethod
     def describe_network(self) -> str:
-        """Return a few words about the network, see `TaskPolicy`."""
+        """Return a short description of the network, for the run plan and the report."""
         ...
 
     @abstractmethod
@@ -358,7 +358,7 @@ class NetworkPolicy(Protocol):
 
     @abstractmethod
     def make_example(self, data: DataShape) -> Tensor:
-        """Return an input of the network with two samples, see `TaskPolicy`."""
+        """Return an example input batch of two samples for the network."""
         ...
 
     @abstractmethod

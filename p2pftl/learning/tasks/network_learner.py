@@ -243,7 +243,7 @@ class NetworkLearner(Learner):
         return Student(self.model, peer_model, vector, cohort, training_config, key, make_objective)
 
     def measure_features(self, vector: Vector, round: int, data: CurrentData) -> Vector:
-        """Return `vector` with the head's feature mean and variance filled in, if still unset."""
+        """Return the parameters with the head's input mean and variance measured, if missing."""
         head = find_standardised_head(self.layout)
         cohort = self.cohort("train", data)
         if head is None or not len(cohort):
@@ -311,7 +311,7 @@ class NetworkLearner(Learner):
 
     @torch.no_grad()
     def compute_outputs(self, vector: Vector, images: Tensor) -> list[Tensor]:
-        """Return the model's outputs for `images` by the same path as `score`, but in float32."""
+        """Run the model on a batch of images as in evaluation, but always in float32."""
         self.model.load(vector)
         self.model.freeze()
         layers = self.cache.freeze(self.count_cacheable_groups(self.last_round))

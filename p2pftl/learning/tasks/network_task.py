@@ -57,7 +57,7 @@ class NetworkTask(TaskPolicy, NetworkPolicy):
 
     @property
     def has_estimates(self) -> bool:
-        """Whether the class that defines `score` also defines a matching `estimate_scores`."""
+        """Whether this task can compute confidence intervals for its metrics."""
         owner = next(kind for kind in type(self).__mro__ if "score" in vars(kind))
         return "estimate_scores" in vars(owner)
 

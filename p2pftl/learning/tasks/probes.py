@@ -101,7 +101,7 @@ def measure_difference(
 
 
 def select_probe_values(policy: TaskPolicy, outputs: Sequence[Tensor]) -> ScoredPredictions:
-    """Select the values to record per probe image: the top boxes, or a sample of each output."""
+    """Reduce the outputs for each synthetic test image to a few values for later comparison."""
     if policy.is_detector:
         return outputs[0][:, :MAX_BOXES].flatten(1).tolist()
     parts = []

@@ -258,7 +258,7 @@ def check_terms(file: FederationFile, site: Site) -> None:
 
 
 def _check_batch_size(terms: Terms, site: Site) -> None:
-    """Raise E644 if the site releases smaller patient batches than the federation requires.
+    """Raise E644 if the site would share statistics of fewer patients at a time than agreed.
 
     Each batch adds noise, so smaller batches would add more noise than the organiser planned.
     """
@@ -422,7 +422,7 @@ def _list_outgoing(file: FederationFile, cards: Iterable[Card], site: Site) -> I
 
 
 def _list_code(file: FederationFile) -> dict[str, str]:
-    """Map each bundled Python file or imported network to its required `limits.code` entry."""
+    """List the code that a federation would run, with the `limits.code` entries that allow it."""
     files = file.terms.files
     code = {name: files[name] for name in files if name.startswith(f"{CODE_FOLDER}/")}
     for path, text in iterate_strings(file.scenario.value):

@@ -95,7 +95,7 @@ def check_model_inputs(file: FederationFile, site: Site) -> None:
 
 
 def describe_model_inputs(file: FederationFile, site: Site) -> Iterator[str]:
-    """Yield the origin and hash of each `ModelInput`. Call `check_model_inputs` first."""
+    """Yield the origin and hash of each model file or argument; run `check_model_inputs` first."""
     for one in list_model_inputs(file):
         if publisher := _find_publisher(one, site):
             origin = f"as published in {publisher}"

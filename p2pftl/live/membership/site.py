@@ -277,7 +277,7 @@ class Site:
 
     @property
     def secret_file(self) -> Path:
-        """File with the site's original keys. It is never replaced, so it also serves as a lock."""
+        """The path of the site's original key file, which also serves as a lock file."""
         return self.identity_file.with_name("site.key")
 
     @cached_property
@@ -295,7 +295,7 @@ class Site:
 
     @property
     def keys(self) -> PrivateKeys:
-        """The site's current signing key, paired with its permanent `secret`."""
+        """The site's private keys: its newest signing key and its permanent secret."""
         return replace(self.first_keys, signing=[*self.read_signing_keys().values()][-1])
 
     def read_signing_keys(self) -> dict[bytes, bytes]:

@@ -180,7 +180,7 @@ def _locate_weights(site: Site, source: SourceModel) -> Path:
 
 
 def _locate_proof(site: Site, source: SourceModel) -> Path:
-    """Return the path of the marker file showing that a local model matched the source hash.
+    """Return the path of the file that marks an earlier experiment's model as verified.
 
     The marker remains valid after the earlier run folder is deleted.
     """

@@ -106,7 +106,7 @@ class Spool:
             self.remove(message)
 
     def drop_outdated(self, newest: MessageId) -> None:
-        """Remove outdated messages with the same sender, receiver and relay as `newest`."""
+        """Delete the messages of old rounds that took the same route as a new message."""
         last = newest.round - KEPT_ROUNDS
         self.remove_where(lambda other: other.route == newest.route and other.round <= last)
 

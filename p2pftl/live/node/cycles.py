@@ -31,7 +31,7 @@ _Evidence = tuple[int, dict[tuple[str, str], int]]  # a site's message counts: h
 def find_next_pause_round(
     completed: int, cycle: int, others: Sequence[TwinStatus], has_news: bool
 ) -> int:
-    """Return after how many total rounds a twin may pause training; `completed` means now.
+    """Return the number of completed rounds at which a twin may next pause its training.
 
     Args:
         cycle: number of rounds per cycle
@@ -74,7 +74,7 @@ class CyclePlan(NamedTuple):
 
 @dataclass
 class _Credit:
-    """Tracks the one training cycle that a site may request before it is seen to take part.
+    """A record that limits a site to one training request until it is seen to participate.
 
     Attributes:
         evidence: the site's message counts before the request
@@ -152,7 +152,7 @@ class CyclePlanner:
     def _count_ignored(
         self, by_site: Mapping[str, Sequence[TwinStatus]], completed: int
     ) -> list[str]:
-        """Count ignored claims per site and return the sites that just reached `patience`."""
+        """Count each site's ignored training requests; return the sites that just hit the limit."""
         suspects = []
         for site, twins in by_site.items():
             if any(max(twin.round, twin.goal) > completed for twin in twins):

@@ -44,7 +44,7 @@ MAX_RESTART_PAUSE = 30.0
 
 
 class RunClock:
-    """A clock that counts seconds since the first round. It stays at `base` until started."""
+    """A clock that counts the seconds since the first round, starting from an optional offset."""
 
     def __init__(self, base: float = 0.0) -> None:
         self._base = base
@@ -93,7 +93,7 @@ class DriverContext:
 
 
 class _Superseded(Exception):
-    """Other sites know of a later start of this twin, as happens after restoring a backup."""
+    """Raised when peers know a newer run of this twin, for example after a backup is restored."""
 
 
 class Driver:
@@ -287,7 +287,7 @@ class Driver:
             self._push(self.node.clock(), io.MembersChanged())
 
     async def _follow_earlier_starts(self) -> None:
-        """Catch up with DP-SGD steps and restarts that a restored backup does not contain.
+        """Update the twin's DP-SGD step and restart counts after restoring an outdated backup.
 
         The counts come from other sites, and may arrive only after the twin has started.
         """
@@ -388,7 +388,7 @@ class Driver:
     async def _wait_for_disk(
         self, write: Callable[[], Awaitable[T]], retry: Callable[[], Awaitable[T]] | None = None
     ) -> T:
-        """Call `write`, and repeat it, or `retry` if given, for as long as the disk is full.
+        """Run a write operation, and keep retrying for as long as the disk is full.
 
         Meanwhile the other twins continue without this one.
         """

@@ -129,7 +129,7 @@ class Host:
             self._budget.restore(self._ledger.read_steps(), crashes=0)
 
     def poll_for_work(self) -> tuple[bool, str]:
-        """Return (whether new data or updates justify a round, the scanner's lifecycle state)."""
+        """Return whether the twin has a reason to train, and its scanner's lifecycle state."""
         peer = self.peer
         assert isinstance(peer, Twin)
         # Consider updates for the next cycle, and for later rounds that signatures prove to exist.
@@ -260,7 +260,7 @@ class Host:
         return self.flush()
 
     def _recall_batches(self, now: float) -> list[events.Event]:
-        """Recreate the `PrivacySpent` event for patient batches already in the ledger.
+        """Report again the epsilon spent on class statistics, as stored in the privacy ledger.
 
         The original event is lost if the process crashes just after charging a batch.
         """
@@ -275,7 +275,7 @@ class Host:
         ]
 
     def _update_ledger(self, ledger: TwinLedger, step: HostOutputs, now: float) -> None:
-        """Record DP-SGD's privacy cost in the ledger, and add the ledger's notices to `step`."""
+        """Record DP-SGD's cost in the privacy ledger, and emit the ledger's notices as events."""
         kinds = {type(event) for event in step.events}
         budget = self._budget
         if budget and events.PrivacySpent in kinds:
@@ -290,7 +290,7 @@ class Host:
             step.events.append(events.Notice(t=now, twin=self.name, text=ledger.notes.popleft()))
 
     def flush(self) -> HostOutputs:
-        """Finish the pending file writes of the last `handle` call and return its result."""
+        """Finish the pending file writes, and return the outputs of the last handled input."""
         while self._writes:
             with translate_disk_errors(f"a message of {self.name}"):
                 self._writes[0]()
@@ -451,7 +451,7 @@ def _explain_waiting(settings: ProtocolSettings) -> str:
 
 
 def _describe_again(twin: Twin, now: float) -> list[events.Event]:
-    """Return a new `TwinReady` event for a restarted, unfinished twin, whose data may differ."""
+    """Return an event that describes a twin's data after a restart, unless the twin is done."""
     if twin.completed >= twin.settings.rounds:
         return []
     ready = events.TwinReady(

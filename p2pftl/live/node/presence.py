@@ -50,7 +50,7 @@ class Presence:
         return by_site
 
     def count_rounds_received_from(self, site: str) -> dict[tuple[str, str], int]:
-        """Map each (receiver, sender at `site`) to the number of rounds with a delivery."""
+        """Count the rounds in which a site's messages arrived, for each (receiver, sender)."""
         cards = self.board.members.cards
         statuses = filter(None, map(self.board.get_status, cards.keys() - {site}))
         return {

@@ -191,7 +191,7 @@ def pin_model(store: StudyStore, twin: str, prefix: str = "") -> str:
 
 
 def roll_back_model(store: StudyStore, twin: str) -> str:
-    """Pin the last earlier model not found to be as bad as guessing, and return its hash.
+    """Roll back to the previous serving model that is not at chance level; return its hash.
 
     Raises:
         UsageError: E613 if there is none, or its files are deleted

@@ -128,7 +128,7 @@ class SiteLink:
         return True
 
     def begin_round(self, begins_cycle: bool) -> None:
-        """Mark the loaded studies as used and, at the start of a cycle, as shared with peers."""
+        """Record which received studies the twin uses, so that new ones can be detected later."""
         if self._has_changed:
             record_series_splits(self._store, self.name, self.studies.shard)
         is_withheld = bool(self.withholding_reason)

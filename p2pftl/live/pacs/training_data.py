@@ -121,7 +121,7 @@ def _list_masks(store: StudyStore) -> dict[str, str]:
 
 
 def list_series(source: Any, twin: str, series: Sequence[LabelledSeries], seed: int) -> Catalogue:
-    """Build the sample catalogue of the given series, for a source from `locate_source`.
+    """Build the catalogue of samples for the labelled DICOM series that a twin has received.
 
     Raises:
         P2pftlError: E3xx if none of them can be used, E509 if the disk is full

@@ -198,7 +198,7 @@ class TwinLedger(ReleaseLedger):
         self._note_held_back({reason: self._waiting})
 
     def read_batch_epsilon(self) -> float | None:
-        """Return the epsilon per patient batch, or None if no noisy batch has been released."""
+        """Return the per-patient epsilon of the shared noisy statistics, or None if none exist."""
         if self._release.batch_epsilon is None:
             return None
         with open_transaction(self._site) as ledger:
@@ -337,7 +337,7 @@ class TwinLedger(ReleaseLedger):
     def _find_ineligible(
         self, ledger: Transaction, training: TrainingPatients
     ) -> tuple[set[object], set[object]]:
-        """Return (patients already charged for this release, others who lack the budget)."""
+        """Return the patients already charged, and those with too little privacy budget left."""
         epsilons = dict(ledger.query("SELECT name, epsilon FROM releases"))
         deltas = dict(ledger.query("SELECT name, delta FROM releases"))
         charges = find_charges(ledger, self._site.secret, training.keys, training.identities)

@@ -409,7 +409,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
         self._publish(now, STATISTICS, EMPTY_VECTOR if is_silent else own)
 
     def _publish_calibration(self, now: float) -> bool:
-        """Publish the twin's calibration losses if they are outdated. Return True if published."""
+        """Publish the twin's losses for temperature scaling if outdated; return True if so."""
         twin = self.twin
         basis = self._hash_statistics()
         if self._is_calibrated(twin.name, basis):

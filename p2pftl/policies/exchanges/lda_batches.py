@@ -111,7 +111,7 @@ def compute_release_statistics(twin: Twin, rows: RowMask, noise_share: float) ->
 
 
 def record_release(twin: Twin, now: float, rows: RowMask, state: bytes) -> bool:
-    """Record in the privacy ledger that statistics of `rows` are shared, and report the cost.
+    """Record in the privacy ledger whose class statistics are shared, and report the epsilon.
 
     Returns:
         False if the ledger refuses the release.
@@ -136,7 +136,7 @@ def record_release(twin: Twin, now: float, rows: RowMask, state: bytes) -> bool:
 
 
 def install_head_from_sum(twin: Twin, total: Vector | None) -> tuple[str, float]:
-    """Fit the twin's head to the summed statistics; return their hash and softmax temperature."""
+    """Fit a twin's head to summed class statistics; return the sum's hash and the temperature."""
     learner = cast(LdaLearner, twin.task)
     number = twin.get_round().number
     vector, temperature = learner.fit_head_to_sum(twin.vector, number, twin.get_data(), total)

@@ -18,7 +18,7 @@ HeadRule = Literal["best", "shared"]
 def adopt_best_head(
     twin: Twin, now: float, rule: HeadRule, find_contribution: Callable[[], Contribution | None]
 ) -> None:
-    """Give the twin the shared, local or blended head, if this round ends a training cycle.
+    """After a training cycle, choose a twin's head: the shared one, its own, or a blend of both.
 
     Args:
         find_contribution: returns the twin's contribution to the merged statistics, or None if it

@@ -169,7 +169,7 @@ class RecordStore:
         return self.records[key].stamp if key in self.records else NO_STAMP
 
     def select(self, part: int) -> dict[str, StatisticsRecord]:
-        """Return each twin's record of the type `part`, such as calibration, in name order.
+        """Return the stored records of one type, such as calibration, sorted by twin name.
 
         For a twin that signed conflicting records, only the proof of the conflict is available.
         """
@@ -190,7 +190,7 @@ class RecordStore:
         }
 
     def pack_inventory(self, keys: Sequence[Key] | None = None) -> Bytes:
-        """Serialise the list of stored record versions, or a request for the records `keys`."""
+        """Encode a message that lists the stored records or, given `keys`, requests records."""
         marked = None if keys is None else dict.fromkeys(keys, _WANTED)
         stamps = (
             self.get_stamp(key) if marked is None else marked.get(key, NO_STAMP)

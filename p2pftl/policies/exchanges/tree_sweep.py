@@ -329,7 +329,7 @@ class TreeExchange(Exchange[TreeExchangeState]):
                 sweep.sums[name] = status.wave, subtree
 
     def _reply_to_straggler(self, name: str, status: TreeStatus) -> None:
-        """Reply to a neighbour that is in a round which this twin has left."""
+        """Tell a lagging neighbour that its round is over, or send it the mean model."""
         number, wave, mean = self.result
         if number < status.round:  # skipped, or lost in a crash
             self._send(name, (tree.OVER, status.round, NO_WAVE, 0, PartialMean()))
@@ -408,7 +408,7 @@ class TreeExchange(Exchange[TreeExchangeState]):
     # ------------------------------------------------------------------ the tree
 
     def _begin(self, own: PartialMean, ranges: Ranges, *, is_late: bool) -> None:
-        """Start this round's tree aggregation, contributing `own` for the parameter `ranges`."""
+        """Start this round's averaging over the spanning tree, with the twin's model as input."""
         now = self._now
         twin = self.twin
         self.sweep = Sweep(
@@ -453,7 +453,7 @@ class TreeExchange(Exchange[TreeExchangeState]):
         self._drop_missing()
 
     def _choose_wave(self) -> None:
-        """Join the best spanning tree on offer, or start one if no neighbour is more central."""
+        """Join a neighbour's better spanning tree, or start one if no neighbour is more central."""
         sweep = self._get_sweep()
         ranks = self._ranks
         names = self.twin.settings.everyone
@@ -485,7 +485,7 @@ class TreeExchange(Exchange[TreeExchangeState]):
             self._join((attempt + 1, self._index), None)
 
     def _list_subtrees(self) -> dict[str, PartialMean]:
-        """Return each child's partial mean in the current tree, skipping any that overlap.
+        """Return the mean model of each child's subtree, without counting any twin twice.
 
         A twin that has restarted could otherwise be counted in two subtrees.
         """
@@ -508,7 +508,7 @@ class TreeExchange(Exchange[TreeExchangeState]):
     # ------------------------------------------------------------------ the mean
 
     def _has_my_mean(self, status: TreeStatus) -> bool:
-        """Return whether a neighbour reports a spanning tree that this twin joined this round."""
+        """Return whether a neighbour and this twin joined the same spanning tree this round."""
         return status.round == self._round and status.wave in self._get_sweep().joined
 
     def _choose_source(self) -> None:
@@ -543,7 +543,7 @@ class TreeExchange(Exchange[TreeExchangeState]):
         return self._has_my_mean(status) or (name == sweep.parent and status.round == self._round)
 
     def _finish(self, number: int, wave: Wave, mean: PartialMean, sender: str | None) -> None:
-        """Adopt and forward the mean of round `number`. At the root, `sender` is None."""
+        """Adopt a round's final mean model, and forward it to the neighbours that wait for it."""
         twin = self.twin
         sweep = self._get_sweep()
         current = self.twin.get_round()

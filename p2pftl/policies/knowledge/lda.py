@@ -119,7 +119,7 @@ LabelledLogits = tuple[Floats, private.Labels]
 
 @dataclass(frozen=True)
 class Contribution:
-    """A twin's part in the summed statistics `total`: its training images and their weight."""
+    """The summed class statistics, with the images and the weight that one twin contributed."""
 
     total: Vector
     rows: RowMask
@@ -233,7 +233,7 @@ class LdaHead(ParameterExtension):
         return replace(self, min_patients=1, min_images_per_class=1, is_local=not is_pooled)
 
     def set_head(self, model: Vector, statistics: Vector, layout: ParameterLayout) -> Vector:
-        """Return `model` with its head fitted to the statistics, or unchanged if there are none."""
+        """Return the model with an LDA head fitted to the class statistics, if there are any."""
         if self.privacy:  # only the twin can compute its blend, and has put it into the model
             return model
         return set_head_from_statistics(
@@ -298,7 +298,7 @@ class LdaLearner(ExtendedLearner[LdaHead]):
         return self._get_or_compute("keys", images, model, lambda: mark(bags)) if bags else images
 
     def find_bags(self, vector: Vector, data: CurrentData, round: int) -> Bags | None:
-        """Return the grouping of training slices into cases, with the head's logit offsets."""
+        """Group the training slices that share a label, and fit logit offsets for such groups."""
         images = self.base.cohort("train", data)
         model = self._attach_head(vector)
 
@@ -338,7 +338,7 @@ class LdaLearner(ExtendedLearner[LdaHead]):
         return np.concatenate((model[:start], np.append(*head), merged), dtype=np.float32)
 
     def select_rows(self, images: Cohort, among: RowMask | None = None) -> RowMask:
-        """Return a mask of the images, optionally within `among`, whose statistics may be sent."""
+        """Return a mask of the images whose class statistics may be shared with other twins."""
         among = np.ones(len(images), np.bool_) if among is None else among
         counts = np.bincount(images.labels, among & images.find_key_slices())[images.labels]
         is_allowed = among & (counts >= self.policy.min_images_per_class)
@@ -353,14 +353,14 @@ class LdaLearner(ExtendedLearner[LdaHead]):
     def compute_logits(
         self, vector: Vector, split: str, data: CurrentData, round: int
     ) -> tuple[Tensor, npt.NDArray[np.int64]]:
-        """Return the logits of the model with the head computed from the statistics."""
+        """Return the logits and the true labels for a data split, using the fitted LDA head."""
         logits, labels = self.base.compute_logits(self._attach_head(vector), split, data, round)
         if (bags := self.find_bags(vector, data, round)) and bags.pooling.offsets:
             logits = logits - logits.new_tensor(bags.pooling.offsets)
         return logits, labels
 
     def compute_outputs(self, vector: Vector, images: Tensor) -> list[Tensor]:
-        """Return the logits of the model with the head computed from the statistics."""
+        """Return the logits for a batch of images, using the fitted LDA head."""
         return self.base.compute_outputs(self._attach_head(vector), images)
 
     def _attach_head(self, vector: Vector) -> Vector:
@@ -491,7 +491,7 @@ class LdaLearner(ExtendedLearner[LdaHead]):
 
     @property
     def epsilon(self) -> float | None:
-        """The privacy cost of a release for each patient, or None without differential privacy."""
+        """The per-patient epsilon of sharing class statistics, or None if they get no noise."""
         return None
 
     def select_images_to_release(self, images: Cohort, unreleased: RowMask) -> RowMask:
@@ -501,7 +501,7 @@ class LdaLearner(ExtendedLearner[LdaHead]):
     def compute_release_statistics(
         self, vector: Vector, round: int, data: CurrentData, rows: RowMask, noise_share: float
     ) -> Floats:
-        """Compute the class statistics to release for the training images `rows`.
+        """Compute the class statistics of the selected training images, for sharing.
 
         Args:
             noise_share: fraction of the privacy noise's variance that this twin adds, if any
@@ -583,7 +583,7 @@ class LdaLearner(ExtendedLearner[LdaHead]):
         data: CurrentData,
         held_out: LabelledLogits | None = None,
     ) -> tuple[Vector, float]:
-        """Calibrate `head` and store it as the last layer. Return the vector and temperature."""
+        """Calibrate a head and put it in the model; return the parameters and the temperature."""
         start = self.base.layout.spans[-2][0]
         total = self.split_vector(vector)[1]
         kept = total if self.policy.privacy else -total
@@ -596,12 +596,12 @@ class LdaLearner(ExtendedLearner[LdaHead]):
         return assemble(temperature), temperature
 
     def _is_set_aside(self, total: Vector) -> bool:
-        """Return whether `install_head` has negated the statistics to mark them as inactive."""
+        """Return whether the class statistics are marked as unused, by having negative counts."""
         counts = get_class_counts(total, self.base.classes)
         return bool(counts.any() and (counts <= 0).all())
 
     def _restore_shared_head(self, vector: Vector, data: CurrentData) -> Vector:
-        """Undo `install_head`, so that the local head does not select which slices are shared."""
+        """Switch back to the shared head, so that the local head cannot affect what is shared."""
         total = self.split_vector(vector)[1]
         start = self.base.layout.spans[-2][0]
         if not self._is_set_aside(total):
@@ -713,7 +713,7 @@ class PrivateLdaLearner(LdaLearner):
         )
 
     def solve(self, total: Vector, train: EmbeddedImages) -> private.LinearHead | None:
-        """Fit the shared head to the sum of noisy releases, scaled for the local embeddings."""
+        """Fit the shared LDA head to the twins' noisy class statistics, or return None."""
         assert self.projection is not None
         if not total.any():
             return None

@@ -249,7 +249,7 @@ class RegMeanLearner(ExtendedLearner[RegMean]):
 
 
 def _solve(triangles: Vector, products: Vector) -> Vector:
-    """Return `products` times the inverse Gram matrices, [groups, outputs, d].
+    """Solve RegMean's linear system for a layer's merged weights, [groups, outputs, d].
 
     The result is NaN unless every Gram matrix is positive definite.
     """

@@ -196,6 +196,6 @@ class LinearCorrection(NoDistillation):
 
 
 def sum_step_lengths(training_config: TrainingConfig, steps: int) -> float:
-    """Return how far `steps` steps of SGD move along a constant gradient of length 1."""
+    """Return the sum of the effective learning rates over `steps` steps of SGD with momentum."""
     beta: float = training_config.optimizer_arguments["momentum"]
     return training_config.lr * sum((1 - beta**step) / (1 - beta) for step in range(1, steps + 1))

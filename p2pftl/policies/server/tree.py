@@ -48,7 +48,7 @@ class ClusterTree:
 
     @classmethod
     def from_memory(cls, memory: CoordinatorMemory) -> ClusterTree:
-        """Return the tree that `to_memory` saved, or a new one if the memory is empty."""
+        """Restore the cluster tree from the server's saved state, or start a new tree."""
         if not memory:
             return cls()
         clusters = [
@@ -168,7 +168,7 @@ class ClusterTree:
         return tuple(sorted(group for group in members if group))
 
     def _rebase_upload(self, model: Vector, number: int, name: str, upload: Upload) -> Upload:
-        """Return the upload as it would be if the twin had started with `model`."""
+        """Shift a twin's uploaded parameters as if its training had started from `model`."""
         started_with = self.last_sent_models.get(name, number)
         if started_with == number:
             return upload

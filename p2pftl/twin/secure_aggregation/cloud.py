@@ -233,7 +233,7 @@ class SecureCloud(Cloud):
             self._call_members(t, pending)
 
     def merge_uploads(self, t: float, uploads: Mapping[str, Upload], refused: int = 0) -> None:
-        """Start a secure sum among the twins that offer the most common parameter ranges."""
+        """Start a secure sum among the largest group of twins that share the same layers."""
         assert self.settings.secure_aggregation is not None
         offered = [uploads[name].ranges for name in sorted(uploads)]
         ranges = max(offered, key=offered.count)

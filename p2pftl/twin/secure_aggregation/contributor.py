@@ -90,11 +90,11 @@ class Summand(ABC):
 
     @abstractmethod
     def compute_value(self, noise_share: float) -> Values:
-        """Compute the twin's input, adding the fraction `noise_share` of any noise variance."""
+        """Compute the twin's vector for the secure sum, with its share of any privacy noise."""
 
     @abstractmethod
     def book(self, now: float, state: bytes) -> bool:
-        """Record the input as shared, with `state`, in the privacy ledger; False if refused."""
+        """Record the twin's contribution in the privacy ledger, and return False if refused."""
 
     @abstractmethod
     def summarize(self, total: Values, round: int) -> Vector:
@@ -102,7 +102,7 @@ class Summand(ABC):
 
     @abstractmethod
     def adopt(self, now: float, totals: tuple[Total, ...]) -> dict[str, float]:
-        """Update the twin's model at the end of a round, and return `Merged.weights`."""
+        """Apply the secure sums to the twin's model, and return the merge weights to report."""
 
 
 class Contributor:
@@ -125,14 +125,14 @@ class Contributor:
             self.state = unpack_state(saved, CONTRIBUTOR_TYPES)
 
     def offer(self) -> bool:
-        """Offer an input for this round's secure sum if possible, and return whether it did."""
+        """Volunteer this twin for the round's secure sum; return False if it cannot take part."""
         has_value = self._is_free() and self.summand.has_value()
         if has_value:
             self.state = replace(self.state, offered=self.twin.get_round().number)
         return has_value
 
     def check_roster(self, roster: Roster) -> None:
-        """Raise E430 if a sum would have fewer than `k` sites, or E405 if keys are also missing."""
+        """Reject a secure sum with fewer than `k` sites (E430, or E405 if a member is unknown)."""
         if self.twin.keys.ring.count_sites(roster.names) < self.k:
             problem = f"the secure sum's list of contributors has fewer than {self.k} sites"
             is_known = all(map(self.twin.keys.knows, roster.names))
@@ -174,7 +174,7 @@ class Contributor:
         return all(total.roster.key != key for total in self.state.totals)
 
     def add_total(self, total: Total) -> bool:
-        """Store a sum's result. Return False if it repeats a contribution to an earlier sum."""
+        """Store a secure sum's result, or return False if that would count an input twice."""
         state = self.state
         earlier = state.totals if self.summand.is_cumulative else ()
         if any({*total.roster.members} & {*other.roster.members} for other in earlier):

@@ -96,7 +96,7 @@ def compute_noise_share(roster: Roster, name: str, ring: KeyRing, colluders: int
 
 
 def fits_fixed_point(values: Values, members: int) -> bool:
-    """Return whether all values are finite, and `members` such values cannot overflow a sum."""
+    """Return whether values are finite and small enough not to overflow the secure sum."""
     return bool(np.abs(values).max(initial=0.0) <= MAX_TOTAL / members)
 
 

@@ -96,7 +96,7 @@ def compute_mean(total: Values, layout: ParameterLayout, ranges: Ranges) -> Vect
 
 @lru_cache(maxsize=16)
 def _find_sums(layout: ParameterLayout, ranges: Ranges) -> npt.NDArray[np.intp]:
-    """Return the indices, within `ranges`, of the elements of tensors of the kind "sum"."""
+    """Return the indices of the shared parameters that hold sums, such as class statistics."""
     sizes = [stop - start for start, stop in layout.spans]
     is_sum = np.repeat([kind == "sum" for kind in layout.kinds], sizes)
     return np.flatnonzero(gather_ranges(is_sum, ranges))

@@ -454,7 +454,7 @@ class TreeSum(Exchange[TreeSumState]):
         return is_open and oldest <= key[0] <= limit and self.contributor.lacks(key)
 
     def _choose_source(self) -> str | None:
-        """Choose a neighbour to ask for a missing result that the parent is not about to send."""
+        """Choose a neighbour to ask for a secure-sum result that this twin has missed."""
         state = self._get_round()
         parent = state.attempt.parent
         roster = state.attempt.roster
@@ -520,7 +520,7 @@ class TreeSum(Exchange[TreeSumState]):
             self._pass_on_subtotal()
 
     def _catch_up(self) -> None:
-        """Skip to a neighbour's later round, unless this twin has reported who can contribute."""
+        """Skip ahead to a neighbour's round, if the current secure sum is in its first stage."""
         twin = self.twin
         number = self._number
         if self._get_round().attempt.stage != CALLING:
@@ -570,7 +570,7 @@ class TreeSum(Exchange[TreeSumState]):
         state.attempt = Attempt(wave, parent)
 
     def _reply_to_roll_call(self) -> None:
-        """Combine this twin's offer of an input with the offers from its children's subtrees."""
+        """Work out which twins in this twin's subtree can contribute to the secure sum."""
         state = self._get_round()
         contributor = self.contributor
         name = self.twin.name
@@ -595,7 +595,7 @@ class TreeSum(Exchange[TreeSumState]):
         }
 
     def _filter_call(self, call: RollCall) -> RollCall:
-        """Drop an unfinished sum from a subtree's report if it cannot complete this round.
+        """Discard a subtree's request to resume a secure sum that cannot finish in this round.
 
         The root repeats an open roster under its own signature, so a false roster would make honest
         twins skip rounds or suspect each other. An invalid roster does not prove an attack. Its

@@ -185,7 +185,7 @@ class Wire:
 
 
 def read_array(body: Bytes, dtype: str, size: int) -> npt.NDArray[Any]:
-    """View a payload's body as `size` numbers, or raise E414 if its length is wrong."""
+    """Interpret message bytes as an array, or raise E414 if they do not hold `size` values."""
     if body.nbytes != size * np.dtype(dtype).itemsize:
         raise MessageError(
             codes.INVALID_PAYLOAD, "the secure-sum message has the wrong number of values"

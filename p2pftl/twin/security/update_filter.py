@@ -95,7 +95,7 @@ def filter_models(
 
 @lru_cache(maxsize=16)
 def _locate_kinds(layout: ParameterLayout, ranges: Ranges) -> Mapping[TensorKind, Ranges]:
-    """Return the index ranges of each filtered tensor kind within the shared vector."""
+    """Locate each kind of tensor that the update filter checks within the shared parameters."""
     positions: dict[TensorKind, list[tuple[int, int]]] = {}
     offset = 0
     for first, last in ranges:
@@ -116,7 +116,7 @@ def _measure_size(values: Vector) -> float:
 
 
 def _find_usual_size(sizes: Sequence[float], own: float | None) -> float:
-    """Return the reference magnitude: the models' median, but at least the receiver's."""
+    """Return the typical magnitude of the models, as a baseline for detecting outliers."""
     known = [*sizes] if own is None else [*sizes, own]
     if len(known) < 3:
         return SINGLE_MODEL_MARGIN * max(own or 0.0, 1.0)

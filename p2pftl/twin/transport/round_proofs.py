@@ -103,11 +103,11 @@ class RoundProofs:
 
     @property
     def confirmed(self) -> int:
-        """The latest round that at least `witnesses` + 1 twins have reached, or -1 if none."""
+        """The latest round that enough twins (`witnesses` + 1) have signed for, or -1."""
         return self.leaders[-1].round if len(self.leaders) > self.witnesses else -1
 
     def is_new(self, proof: RoundProof) -> bool:
-        """Return whether a signed round exceeds both `confirmed` and its signer's known round."""
+        """Return whether a twin's signed round number shows progress that is not yet known."""
         return proof.round > self.confirmed and not any(
             known.signer == proof.signer and known.round >= proof.round for known in self.leaders
         )

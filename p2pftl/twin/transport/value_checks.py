@@ -48,7 +48,7 @@ def check_variances(payload: DecodedPayload, layout: ParameterLayout, ranges: Ra
 
 
 def clip_variances(vector: Vector, layout: ParameterLayout, ranges: Ranges) -> Vector:
-    """Return `vector`, which covers `ranges`, with negative running variances set to zero.
+    """Return the parameters with any negative running variance of a norm layer set to zero.
 
     A merge that adds differences, as in clustered FL, can produce negative variances. They would
     make the model's predictions NaN, and other twins would treat this twin as an attacker.

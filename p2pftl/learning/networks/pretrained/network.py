@@ -41,13 +41,13 @@ Level = tuple[str, bool]
 
 
 def build_pretrained_network(spec: PretrainedSpec, outputs: int) -> tuple[PretrainedNetwork, bool]:
-    """Return a backbone with a new head, and whether `spec.weights` must still be loaded."""
+    """Build a pretrained backbone with a new head; also return whether it still needs weights."""
     backbone, lacks_weights = load_pretrained_backbone(spec)
     return PretrainedNetwork(backbone, spec, outputs), lacks_weights
 
 
 def load_pretrained_backbone(spec: PretrainedSpec) -> tuple[Backbone, bool]:
-    """Return the backbone of `spec`, and whether `spec.weights` must still be loaded.
+    """Build a pretrained backbone; also return whether the caller must still load its weights.
 
     Weights in the library's format are loaded here. Those from a p2pftl model file are left to the
     caller. `pin_model` must have completed `spec`.
@@ -162,7 +162,7 @@ class PretrainedNetwork(GroupedNetwork):
         return torch.cat([inputs.flatten(1), *map(self._summarize_level, earlier)], 1)
 
     def _run_from(self, values: Tensor, depth: int, shape: torch.Size) -> Tensor:
-        """Run the blocks from `depth` on a result of `_run_until`, and return the embedding."""
+        """Resume a forward pass from intermediate features, and return the embedding."""
         features = values[:, : shape.numel()]
         parts = [values[:, shape.numel() :]]
         features = features.reshape(-1, *shape).clone()
@@ -223,7 +223,7 @@ class PretrainedNetwork(GroupedNetwork):
     def _run_backbone(
         self, images: Tensor, levels: Sequence[Level], reduce: Callable[[Tensor], Tensor]
     ) -> tuple[Tensor, list[Tensor]]:
-        """Return the backbone's final embedding, and `reduce` of the features at each level."""
+        """Run the backbone, and return its embedding and the requested intermediate features."""
         if images.shape[-1] != self.image_size:
             shrinks = bool(images.shape[-1] > self.image_size)
             images = interpolate(images, self.image_size, mode="bilinear", antialias=shrinks)
@@ -289,7 +289,7 @@ class PretrainedNetwork(GroupedNetwork):
         return self._embed_slices(torch.zeros(1, 1, self.image_size, self.image_size)).shape[1]
 
     def _find_end(self, blocks: Sequence[str], number: int) -> Level:
-        """Return the point at which to read the output of block `number`.
+        """Return where to attach the hook that captures a backbone block's output.
 
         For a bare convolution this is the next block's input, to include the norm layer and ReLU.
         """

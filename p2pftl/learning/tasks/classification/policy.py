@@ -58,7 +58,7 @@ class Classification(NetworkTask):
         return True
 
     def choose_pooling(self, negative: int | None) -> Pooling:
-        """Return pooling over the top-scoring slices, or over all without a negative class."""
+        """Choose the slices to pool: the top-scoring ones, or all if no class is negative."""
         is_whole = negative is None or self.key_slices == 1
         return Pooling() if is_whole else Pooling(self.key_slices, negative)
 

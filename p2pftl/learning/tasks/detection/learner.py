@@ -33,7 +33,7 @@ KnownBoxes = UserDict[bytes, np.ndarray]
 
 
 class DetectionObjective(NetworkObjective):
-    """A training objective that passes the targets to the detector, which samples regions."""
+    """The training objective for object detection, where the network computes its own losses."""
 
     def compute_outputs(self, batch: Batch) -> Tensor:
         assert isinstance(self.network.module, CascadeRcnn)
@@ -43,7 +43,7 @@ class DetectionObjective(NetworkObjective):
 
 @dataclass(frozen=True, kw_only=True)
 class DetectionLearner(NetworkLearner):
-    """A detector's learner, which caches detections because whole images are slow to run.
+    """Trains and evaluates one twin's object detector, caching the predicted boxes for speed.
 
     Attributes:
         known: cached detections by model hash, weakly referenced and shared by a process's twins

@@ -97,7 +97,7 @@ class CascadeRcnn(GroupedNetwork):
         return torch.stack([self._detect(image) for image in torch.split(values, 1)])
 
     def compute_losses(self, images: Tensor, targets: Sequence[Target]) -> Tensor:
-        """Return the loss of the proposals and of each stage, for square crops of any size.
+        """Return the detector's losses: one for region proposals and one per cascade stage.
 
         It draws from torch's random state.
         """

@@ -60,7 +60,7 @@ class PrivateHeadLearner(ClassificationLearner):
         optimizer_state: OptimizerState | None,
         teachers: Sequence[Teacher] = (),
     ) -> LocalTrainingResult:
-        """Train with logits centred per batch, then fold the last batch's mean into the bias.
+        """Train for one round, centring each batch's logits to avoid distorting the encoder.
 
         Pooled features have a large common component. Without centring, the first steps would
         distort the encoder just to shift that component. This is mean-only batch normalisation

@@ -160,7 +160,7 @@ class Outbox:
         self._retry_at = now + self._pause
 
     def _finish(self, uid: str, state: str) -> bool:
-        """Move a result from the queue to a final state, and return whether it was queued."""
+        """Remove a PACS result from the send queue, and return whether it was still queued."""
         with self._store.transaction():
             sql = f"UPDATE answers SET state = ? WHERE uid = ? AND state IN {UNSENT} RETURNING uid"
             was_queued = bool(self._store.query(sql, state, uid))

@@ -66,7 +66,7 @@ def lacks_slices(numbers: Sequence[int | None], positions: Sequence[float | None
 def finish_study(
     store: StudyStore, study: str, choice: SeriesChoice | None, say: NoticeCallback
 ) -> bool:
-    """Set the state of each series in a study, and return whether any became ready to predict.
+    """Decide which series of a study are complete; return whether any became ready for inference.
 
     A late series can replace an earlier one as the series chosen by `data.series.pick`.
     """

@@ -156,7 +156,7 @@ class StudyWriter:
         return (self.source.series or SeriesChoice()).find_exclusion_reasons([slices]) == [None]
 
     def _file_entry(self, item: PreparedEntry) -> str:
-        """Store one entry, and return its key of `OUTCOMES` ("" if there is nothing to report)."""
+        """Store a received image or mask, and return the outcome to report ("" if none)."""
         entry = item.entry
         keys = item.entry.keys
         if entry.is_cut or (entry.twin and item.outcome == "unreadable"):
@@ -172,7 +172,7 @@ class StudyWriter:
         return self._file_image(item, item.copy)
 
     def _file_image(self, item: PreparedEntry, copy: bytes) -> str:
-        """Store one image and reopen its series, returning a key of `OUTCOMES` or ""."""
+        """Store a received image, reopen its series, and return any outcome to report."""
         store = self.store
         entry = item.entry
         keys = item.entry.keys
@@ -280,7 +280,7 @@ class StudyWriter:
         return ""
 
     def _mark_cut(self, entry: Entry) -> None:
-        """Mark a series' transfer as aborted, unless an earlier association had finished it."""
+        """Mark a series' transfer as aborted, unless the series had arrived in full earlier."""
         key = entry.keys.series
         if self.store.query(
             "SELECT 1 FROM series JOIN transfers ON series = key"

@@ -118,7 +118,7 @@ class Reception:
     def _queue(
         self, found: ReceivedObject, keys: ObjectPseudonyms, data: bytes, association: Association
     ) -> str:
-        """Add an object to the inbox and return "", or return the reason (see `OUTCOMES`)."""
+        """Add a DICOM object to the inbox. Return "" on success, or why it was not added."""
         if found.kind in _NOT_QUEUED:
             return found.kind
         twins = [""] if found.kind == "mask" else self._route(found.elements, association.caller)
@@ -137,7 +137,7 @@ class Reception:
         return ""
 
     def _note_transfers(self, association: Association, *coming: str) -> None:
-        """Keep a marker file on disk for each series that the association may continue."""
+        """Record on disk which series are still being received over a DICOM connection."""
         with self._lock:
             own = self._transfers.setdefault(association, _Transfer())
             wanted = {*own.unfinished.keys() & own.seen.keys(), *coming}
@@ -186,7 +186,7 @@ class Reception:
             self._inbox.mark_aborted(association.token, keys)
 
     def _take_over_series(self, current: _Transfer, keys: ObjectPseudonyms) -> None:
-        """Clear an accepted image's refusals, and detach its series from other associations."""
+        """Forget earlier failed transfers of an image that a new connection has delivered."""
         for transfer in self._transfers.values():
             if transfer.refused.get(keys.series) == keys:
                 del transfer.refused[keys.series]

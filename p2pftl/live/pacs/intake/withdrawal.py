@@ -99,7 +99,7 @@ def withdraw_patient(store: StudyStore, patient: str) -> Withdrawal:
 
 
 def erase_moved_study(store: StudyStore, keys: ObjectPseudonyms) -> bool:
-    """Delete a study that was resent under a withdrawn patient, and return whether it was.
+    """Delete a study that turns out to belong to a withdrawn patient; return True if deleted.
 
     Call this inside a transaction. Errors are the same as in `withdraw_patient`.
     """

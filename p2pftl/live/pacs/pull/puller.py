@@ -110,7 +110,7 @@ class Puller:
         self._store.query("UPDATE pulls SET progress = 'failed' WHERE progress = 'fetching'")
 
     def _pull_line(self, archive: Archive, line: CohortLine) -> tuple[str, list[str]]:
-        """Fetch one cohort row, and return its problem so far ("" if none) and study keys."""
+        """Fetch the studies named in a table row; return an error code or "", and their keys."""
         if not line.is_single_value:
             return "invalid", []
         try:
@@ -238,7 +238,7 @@ class Puller:
         return True
 
     def _judge(self, studies: Sequence[str]) -> str:
-        """Return the `PROBLEMS` key for a cohort row's stored studies, or "" if they are usable."""
+        """Return a code for why the fetched studies are unusable, or "" if they are usable."""
         sql = "SELECT state FROM series WHERE study = ?"
         states = {row[0] for study in studies for row in self._store.query(sql, study)}
         if states & {"incomplete", "doubtful"}:
