@@ -323,6 +323,7 @@ def test_cli_prints_no_traceback_on_broken_pipe() -> None:
 @pytest.mark.parametrize("arguments", ["--version", "validate nowhere.yaml", "--help", "nonsense"])
 @pytest.mark.parametrize("streams", [">&-", "2>&-", ">&- 2>&-", ">/dev/full"])
 @pytest.mark.slow_after_first
+@pytest.mark.nightly_after_first
 def test_cli_prints_no_traceback_when_output_stream_is_closed_or_full(
     arguments: str, streams: str
 ) -> None:

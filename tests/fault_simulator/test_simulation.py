@@ -45,8 +45,8 @@ def test_protocol_invariants_hold_under_random_faults() -> None:
     assert not [failure for seed in range(15) if (failure := check_seed(seed))]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("first", range(1000, 5000, 1000))
+@pytest.mark.nightly
 def test_protocol_invariants_hold_in_many_random_fault_scenarios(first: int) -> None:
     assert not [failure for seed in range(first, first + 1000) if (failure := check_seed(seed))]
 
@@ -60,8 +60,8 @@ def test_secure_aggregation_invariants_hold_under_faults(
     assert not [*tmp_path.iterdir()], "simulations side by side would share these files"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("first", range(FIRST_SECURE_SEED, FIRST_SECURE_SEED + 400, 100))
+@pytest.mark.nightly
 def test_secure_aggregation_invariants_hold_in_many_random_fault_scenarios(first: int) -> None:
     assert not [failure for seed in range(first, first + 100) if (failure := check_seed(seed))]
 
@@ -69,7 +69,7 @@ def test_secure_aggregation_invariants_hold_in_many_random_fault_scenarios(first
 # ---------------------------------------------------------------------- faults of ours are found
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_fault_simulator_detects_secure_aggregation_state_lost_in_crash(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -130,6 +130,7 @@ BREAKAGES = {
 
 @pytest.mark.parametrize("breakage", BREAKAGES)
 @pytest.mark.slow
+@pytest.mark.nightly_after_first
 def test_fault_simulator_detects_injected_bug(
     breakage: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

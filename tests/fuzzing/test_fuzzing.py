@@ -18,9 +18,11 @@ from tests.fuzzing.fuzz import Mode
         ("forged", 400, {"accepted", "E412", "E420", "E425"}),
         ("mutated", 1000, {"E401", "E412"}),
         ("damaged", 5000, {"E411", "E419"}),
-        pytest.param("forged", 100_000, {"E421", "E422", "E423", "E424"}, marks=pytest.mark.slow),
-        pytest.param("mutated", 250_000, {"E402", "E403", "E404"}, marks=pytest.mark.slow),
-        pytest.param("damaged", 750_000, {"E401", "E406"}, marks=pytest.mark.slow),
+        pytest.param(
+            "forged", 100_000, {"E421", "E422", "E423", "E424"}, marks=pytest.mark.nightly
+        ),
+        pytest.param("mutated", 250_000, {"E402", "E403", "E404"}, marks=pytest.mark.nightly),
+        pytest.param("damaged", 750_000, {"E401", "E406"}, marks=pytest.mark.nightly),
     ],
 )
 @pytest.mark.slow_after_first
@@ -32,7 +34,7 @@ def test_fuzzed_messages_do_not_disrupt_honest_participants(
     assert codes <= outcomes.keys()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("defence", ["signatures", "round limit", "integer ranges"])
 def test_message_fuzzer_detects_disabled_security_check(
     defence: str, monkeypatch: pytest.MonkeyPatch

@@ -271,8 +271,8 @@ def _look_often(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(driver, "IDLE_SECONDS", 0.1)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("_look_often")
+@pytest.mark.nightly
 def test_nodes_ignore_repeated_false_round_numbers_but_train_on_new_data(tmp_path: Path) -> None:
     cycles, honest = Cycles(tmp_path, 1), ("ct-01", "ct-02")
 
@@ -299,10 +299,10 @@ def test_nodes_ignore_repeated_false_round_numbers_but_train_on_new_data(tmp_pat
     assert cycles.list_suspects() == [("ct-01", "ct-03"), ("ct-02", "ct-03")]
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("_look_often")
 @pytest.mark.parametrize("cycle", [1, 2])
 @pytest.mark.parametrize("leaders", [1, 2])
+@pytest.mark.nightly
 def test_node_that_missed_rounds_catches_up_and_contributes_again(
     tmp_path: Path, cycle: int, leaders: int
 ) -> None:

@@ -97,7 +97,7 @@ def test_performance_page_contains_only_known_benchmark_tables() -> None:
     table.fill(page, [])
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.ray
 def test_documented_benchmark_commands_fill_all_performance_tables(tmp_path: Path) -> None:
     """This installs Flower from the registry, in a temporary environment of some GB."""
@@ -195,14 +195,14 @@ def test_segmentation_benchmark_reports_time_relative_to_plain_loop() -> None:
     assert rows[2]["ratio"] == [rows[0]["fit_s"][0] / rows[1]["fit_s"][0]]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_precision_benchmark_compares_fp32_bf16_and_baseline() -> None:
     assert [row["arithmetic"] for row in precision.speed("compact", 1)] == ["floor", "fp32", "bf16"]
     (row,) = precision.accuracy("compact", 1, 1)
     assert row["bf16_minus_fp32"] == row["bf16_percent"] - row["fp32_percent"]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_pretrained_backbone_benchmark_reports_ratio_to_plain_loop(tmp_path: Path) -> None:
     require_hub_model(model := pretrained.MODELS[0])
     for measure in (pretrained.measure_features, pretrained.measure_lora):
@@ -210,7 +210,7 @@ def test_pretrained_backbone_benchmark_reports_ratio_to_plain_loop(tmp_path: Pat
         assert row["ratio"] == [row["measured"][0] / row["reference"][0]]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_rerun_benchmark_reuses_cached_features_of_first_run(tmp_path: Path) -> None:
     require_hub_model(model := pretrained.MODELS[0])
     pretrained.write_images(tmp_path / "images", 48)
@@ -223,7 +223,7 @@ def test_rerun_benchmark_reuses_cached_features_of_first_run(tmp_path: Path) -> 
 # ---------------------------------------------------------------------- the tools
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_process_monitor_measures_memory_and_cpu_of_nested_subprocesses(tmp_path: Path) -> None:
     flag = tmp_path / "flag"
     grown = (

@@ -110,8 +110,8 @@ def test_wheel_contains_all_package_files(dist: Path) -> None:
         assert {name for name in wheel.namelist() if ".dist-info/" not in name} == expected
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("pattern", "extras"), [("*.whl", "[pretrained]"), ("*.tar.gz", "")])
+@pytest.mark.nightly
 def test_tutorial_runs_from_installed_wheel_and_sdist(
     dist: Path, tmp_path: Path, pattern: str, extras: str
 ) -> None:

@@ -152,6 +152,7 @@ def run_tutorial(docs_folder: Path) -> None:
         if page.startswith("docs/") and page not in RUN_ELSEWHERE
     ],
 )
+@pytest.mark.nightly_after_first
 def test_documented_commands_and_python_snippets_run(
     page: str, docs_folder: Path, examples: None
 ) -> None:
@@ -282,6 +283,7 @@ def test_example_plugin_is_included_in_docs(name: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", EXAMPLES)
+@pytest.mark.nightly_after_first
 def test_example_scenario_runs_successfully(name: str, docs_folder: Path) -> None:
     carry_out(f"p2pftl run examples/{name}.yaml")
 
@@ -298,7 +300,7 @@ def test_round_robin_example_selects_every_neighbour_equally_often(examples: Non
     assert policy.choose("a", ("b",), (), 3, 0) == ("b",)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_custom_metric_example_appears_in_summary_report_and_comparison(
     docs_folder: Path, examples: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:

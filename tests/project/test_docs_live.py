@@ -30,7 +30,7 @@ from tests.support.live.nodes import find_free_port, p2pftl, read_fingerprint, w
 from tests.support.live.pacs_studies import make_series
 from tests.support.project.markdown import blocks, commands
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 TUTORIAL = "docs/tutorials/three-hospitals.md"
 NODE, PACS, PULL = "docs/how-to/node.md", "docs/how-to/pacs.md", "docs/how-to/pull.md"

@@ -36,6 +36,7 @@ def is_slow_to_plan(path: Path) -> bool:
     ],
     ids=lambda path: path.stem,
 )
+@pytest.mark.nightly_after_first
 def test_bundled_scenario_compiles_with_patient_disjoint_splits(
     path: Path, provide_data: Callable[[Path], None]
 ) -> None:

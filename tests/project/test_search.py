@@ -30,7 +30,7 @@ def test_optuna_example_has_at_most_15_lines() -> None:
 
 # Optuna leaves its database to the garbage collector
 @pytest.mark.filterwarnings("ignore:unclosed database:ResourceWarning")
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_optuna_search_resumes_after_interrupt_and_selects_by_validation_score(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

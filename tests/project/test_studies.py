@@ -107,7 +107,7 @@ def test_experiment_summary_matches_runs_and_rejects_missing_run(tmp_path: Path)
         summarize_experiment(experiment, out)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @each_study
 def test_shortened_experiment_produces_all_result_tables(
     name: str, real_data: Path, tmp_path: Path

@@ -260,6 +260,7 @@ def test_python_api_method_argument_overrides_scenario(
 
 @pytest.mark.parametrize("file", sorted(SCENARIOS.glob("*.yaml")), ids=lambda file: file.stem)
 @pytest.mark.slow_after_first
+@pytest.mark.nightly_after_first
 def test_every_bundled_scenario_loads_with_gossip_fedavg_local_and_pooled(
     file: Path, provide_data: Callable[[Path], None]
 ) -> None:

@@ -257,6 +257,7 @@ def test_restored_twin_reaches_identical_model_and_optimizer_state(rounds: int) 
 @pytest.mark.parametrize("aggregator", list_aggregator_cases())
 @pytest.mark.parametrize("codec", keep_fast(sorted(list_policies("codec")), "half"))
 @pytest.mark.slow_after_first
+@pytest.mark.nightly_after_first
 def test_twin_crash_without_message_loss_leaves_final_models_identical(
     aggregator: str, codec: str, tmp_path: Path
 ) -> None:

@@ -287,9 +287,9 @@ def test_synchronous_gossip_preserves_mean_with_simultaneous_events(run: Toy) ->
     keeps_the_mean(run)
 
 
-@pytest.mark.slow
 @settings(deadline=None, max_examples=3000, suppress_health_check=[HealthCheck.too_slow])
 @given(st.booleans().flatmap(lambda ties: worlds(ties=ties)))
+@pytest.mark.nightly
 def test_synchronous_gossip_preserves_mean_in_3000_random_fault_scenarios(run: Toy) -> None:
     keeps_the_mean(run)
 
@@ -338,6 +338,7 @@ def test_gossip_preserves_mean_while_waiting_for_unresponsive_cloud(run: Toy, wa
     partners={"all": AllNeighbours(), "random": RandomNeighbours(2), "one way": OneWay(2)},
 )
 @pytest.mark.slow_after_first
+@pytest.mark.nightly_after_first
 def test_merged_weights_stay_within_range_of_initial_models(
     pace: str, aggregator: str, partners: Any, tmp_path: Path
 ) -> None:
@@ -452,6 +453,7 @@ DIRECTED = {
 
 @cross(case=DIRECTED, pace=paces(5.0), loss={"lossless": 0.0, "lossy": 0.3})
 @pytest.mark.slow_after_first
+@pytest.mark.nightly_after_first
 def test_push_sum_conserves_mass_and_sum_on_directed_and_time_varying_graphs(
     case: Any, pace: Any, loss: float, tmp_path: Path
 ) -> None:
@@ -482,6 +484,7 @@ def test_push_sum_conserves_mass_and_sum_on_directed_and_time_varying_graphs(
     ],
 )
 @pytest.mark.slow_after_first
+@pytest.mark.nightly_after_first
 def test_push_sum_converges_to_initial_mean_on_directed_and_irregular_graphs(
     case: str, tmp_path: Path
 ) -> None:
@@ -519,6 +522,7 @@ ROOM = {"one_peer_exponential": topologies.Complete(twins=6)}
 @cross(
     2, pace=registered("pace"), aggregator=registered("aggregator"), partners=registered("partners")
 )
+@pytest.mark.nightly_after_first
 def test_gossip_policy_combinations_finish_and_keep_equal_models_equal(
     pace: str, aggregator: str, partners: str, tmp_path: Path
 ) -> None:
@@ -591,6 +595,7 @@ def test_network_partition_blocks_gossip_and_twins_reach_consensus_after_healing
 
 @cross(aggregator=registered("aggregator"), pace=paces(2.0))
 @pytest.mark.slow_after_first
+@pytest.mark.nightly_after_first
 def test_nan_updates_are_rejected_by_neighbours_and_run_continues(
     aggregator: str, pace: Any, tmp_path: Path
 ) -> None:

@@ -143,6 +143,7 @@ def check_account(drawing: Drawing, root: Path) -> None:
 @pytest.mark.parametrize("examples", [2, pytest.param(60, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("format", FORMATS)
 @pytest.mark.slow_after_first
+@pytest.mark.nightly_after_first
 def test_every_voxel_of_random_masks_is_kept_or_reported_as_lost(
     format: str, examples: int
 ) -> None:

@@ -110,7 +110,7 @@ DRAWN = np.random.default_rng(18).uniform(size=30)
         ),
     ],
 )
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_run_killed_at_random_point_resumes_to_identical_result(
     first: str,
     then: str,
@@ -185,7 +185,7 @@ def test_ctrl_c_after_last_twin_finishes_still_completes_run(
     assert stopped.models == short_run.models
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_interrupted_local_baseline_resumes_to_identical_result(
     short_run: CliResult, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -222,7 +222,7 @@ def test_run_stays_resumable_when_extension_is_interrupted_at_startup(
     assert "continuing after round" in run_locally("--resume", copy, out=copy).out
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_async_run_resumed_after_first_twin_finished_can_be_extended(
     short_run: CliResult, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -332,7 +332,7 @@ def test_checkpoint_with_other_schema_version_is_rejected_and_preserved(
 # ---------------------------------------------------------------------- no room, no time
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_run_stopped_by_full_disk_resumes_to_identical_result(
     short_run: CliResult, tmp_path: Path
 ) -> None:

@@ -351,6 +351,7 @@ FAMILIES: dict[str, dict[str, Any]] = {
     "family", keep_fast(FAMILIES, "push-sum", "asynchronous", "gradual", "fedper", "fedprox")
 )
 @pytest.mark.slow_after_first
+@pytest.mark.nightly_after_first
 def test_run_completes_with_each_gossip_and_transfer_policy(
     family: str, tmp_path: Path, synthetic_cache: Path
 ) -> None:

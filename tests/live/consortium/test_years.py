@@ -23,7 +23,7 @@ from tests.support.live.running_sites import PATIENCE, SITES, stay, wait_for, wa
 from tests.support.live.single_site import ALONE, PRIVATE, init
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_three_sites_run_consecutive_experiments_with_key_renewal_between(tmp_path: Path) -> None:
     sites_folder = tmp_path
     init_sites(sites_folder, "--share-scores")
@@ -77,7 +77,7 @@ def test_three_sites_run_consecutive_experiments_with_key_renewal_between(tmp_pa
         assert {twin["rounds"] for s in summaries for twin in s["twins"].values()} == {rounds}
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_site_runs_next_experiment_after_approving_one_over_privacy_budget(
     tmp_path: Path,
 ) -> None:

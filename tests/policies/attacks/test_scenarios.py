@@ -221,8 +221,8 @@ def test_robust_aggregation_withstands_attack_that_breaks_plain_averaging(tmp_pa
     assert plain.summary["mean"]["accuracy"] < 0.4
 
 
-@pytest.mark.slow
 @pytest.mark.ray
+@pytest.mark.nightly
 def test_attacked_run_is_identical_on_ray_and_local_executor(
     tmp_path: Path, tmp_path_factory: Any
 ) -> None:

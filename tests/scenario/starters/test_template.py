@@ -254,6 +254,7 @@ def test_new_command_suggests_installing_timm_only_for_pretrained_model(monkeypa
     ],
     ids=["pictures", "dicom", "volumes"],
 )
+@pytest.mark.nightly_after_first
 def test_pretrained_starter_scenario_runs_on_images_dicom_and_volumes(write, alternative):
     require_hub_model(BACKBONE)
     write()
@@ -267,7 +268,7 @@ def test_pretrained_starter_scenario_runs_on_images_dicom_and_volumes(write, alt
         assert json.loads(Path("out/summary.json").read_text())["mean"]["accuracy"] == 1
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_compare_command_suggested_in_starter_scenario_runs():
     require_hub_model(BACKBONE)
     write_pictures("{}/{}.png")

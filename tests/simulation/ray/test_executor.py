@@ -120,6 +120,7 @@ def killer(
 @pytest.mark.parametrize(
     "pace", keep_fast([Synchronous(4.0), Asynchronous()], Asynchronous()), ids=str
 )
+@pytest.mark.nightly_after_first
 def test_ray_executor_gives_same_events_and_models_as_local_executor(
     pace: Any,
     executor: RayExecutor,
@@ -355,7 +356,7 @@ def test_remote_torch_call_raises_clean_error_on_exception_or_process_death(
         executor.run_with_torch(Stillborn(toy(FOUR)).ask)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_ray_executor_raises_when_actor_dies_at_startup_three_times(
     executor: RayExecutor, tmp_path: Path
 ) -> None:

@@ -41,6 +41,7 @@ def read_weights(result: CliResult) -> np.ndarray:
 
 @pytest.mark.slow_after_first
 @pytest.mark.parametrize("task", ["regression", "multilabel", "segmentation", "detection"])
+@pytest.mark.nightly_after_first
 def test_scaffold_equals_fedavg_in_first_round_only(tmp_path: Path, task: str) -> None:
     for rounds in (1, 2):
         fedavg = train(tmp_path / f"fedavg-{rounds}", task, method="fedavg", rounds=rounds)

@@ -50,6 +50,7 @@ def test_local_baseline_of_lda_run_also_uses_lda_head(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("method", "shrink"), [("local", 0.9), ("pooled", 0.3), ("fedavg", 0.3)])
 @pytest.mark.slow_after_first
+@pytest.mark.nightly_after_first
 def test_default_lda_shrinkage_is_higher_only_for_local_training(
     method: str, shrink: float, tmp_path: Path
 ) -> None:

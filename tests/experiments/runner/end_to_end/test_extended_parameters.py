@@ -172,9 +172,9 @@ def temporary() -> Iterator[Path]:
     shutil.rmtree(folder)
 
 
-@pytest.mark.slow
 @pytest.mark.ray
 @pytest.mark.parametrize("way", ["scaffold"])
+@pytest.mark.nightly
 def test_scaffold_run_on_ray_matches_local_executor(
     way: str, runs: dict[str, CliResult], tmp_path: Path, synthetic_cache: Path, temporary: Path
 ) -> None:

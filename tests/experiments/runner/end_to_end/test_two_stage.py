@@ -242,8 +242,8 @@ def test_plan_command_describes_pretraining_stage(target: Path) -> None:
     assert "weights of the source task" in said
 
 
-@pytest.mark.slow
 @pytest.mark.ray
+@pytest.mark.nightly
 def test_two_stage_run_on_ray_matches_local_executor(
     run_target: CliResult, target: Path, place: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:

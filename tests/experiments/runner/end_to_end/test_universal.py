@@ -150,6 +150,7 @@ def test_regmean_merge_equals_least_squares_fit_to_local_layers(make: Make, tmp_
 
 @pytest.mark.slow_after_first
 @pytest.mark.parametrize("network", ["compact", "test_vit", "test_efficientnet", "dinov2"])
+@pytest.mark.nightly_after_first
 def test_regmean_tree_and_server_aggregation_give_same_encoder(
     make: Make, tmp_path: Path, network: str
 ) -> None:
@@ -278,6 +279,7 @@ def test_held_out_domain_receives_shared_encoder_without_influencing_it(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("network", ["compact", "test_resnet", "test_vit"])
+@pytest.mark.nightly_after_first
 def test_masked_image_pretraining_transfers_to_shared_encoder_and_new_site(
     make: Make, tmp_path: Path, network: str
 ) -> None:

@@ -112,6 +112,7 @@ VARIANTS = {
 
 @pytest.mark.slow_after_first
 @pytest.mark.parametrize("variant", VARIANTS)
+@pytest.mark.nightly_after_first
 def test_study_level_labels_suffice_to_learn_single_slice_finding(
     data: dict[str, Any], tmp_path: Path, variant: str
 ) -> None:
@@ -175,8 +176,8 @@ def test_dp_sgd_with_study_labels_rejects_image_level_privacy_unit(
         train(tmp_path / "b", data, privacy={"epsilon": 8, "unit": "image"}, **settings)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("min_patients", [1, 10])
+@pytest.mark.nightly
 def test_multiple_instance_learning_detects_sparse_real_covid_slices(
     real_data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, min_patients: int
 ) -> None:
