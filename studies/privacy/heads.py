@@ -94,9 +94,7 @@ def sum_releases(
         units = private.project_to_sphere(own.embeddings, projection)
         clipped = private.sum_clipped_statistics(units, own.labels, own.patients, CLASSES)
         share = get_share(name, ring, colluders) if release.is_secure else 1.0
-        values[name] = private.make_noisy_statistics(
-            clipped, noise * math.sqrt(share), make_noise(name)
-        )
+        values[name] = private.make_release(clipped, noise * math.sqrt(share), make_noise(name))
     if release.is_secure:
         return sum_securely(values)
     return np.asarray(sum(values.values()), np.float32)

@@ -150,7 +150,7 @@ def test_dp_key_slice_statistics_have_per_patient_sensitivity_of_one() -> None:
         cohort = draw_studies(patients, finding=20)
         task = build_task(cohort, policy, projection=projection)
         vector, rows = choose_rows(task, cohort)
-        releases.append(task.compute_release_statistics(vector, 0, DATA, rows, noise_share=1e-12))
+        releases.append(task.compute_batch(vector, 0, DATA, rows, noise_share=1e-12))
     for other in releases[1:]:
         assert np.linalg.norm(other - releases[0]) == pytest.approx(1, abs=1e-3)
 

@@ -90,9 +90,7 @@ class AuditedTwin:
 
         Each value of `draw` gives different noise.
         """
-        return self.task.compute_release_statistics(
-            self.vector, draw, CurrentData(), rows, noise_share
-        )
+        return self.task.compute_batch(self.vector, draw, CurrentData(), rows, noise_share)
 
     def unpack_products(self, total: npt.NDArray[np.floating]) -> Floats:
         """Extract the sum of feature outer products from the twins' summed statistics."""

@@ -93,9 +93,7 @@ def sum_clipped_statistics(units: Floats, labels: Labels, patients: Labels, clas
     return plain * _compute_scales(classes, axes)
 
 
-def make_noisy_statistics(
-    clipped: Floats, noise: float, generator: np.random.Generator | None
-) -> Floats:
+def make_release(clipped: Floats, noise: float, generator: np.random.Generator | None) -> Floats:
     """Add Gaussian noise to the clipped statistics, and append the noise variance."""
     return np.append(add_noise(clipped, noise, generator), noise**2)
 

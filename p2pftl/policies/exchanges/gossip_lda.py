@@ -70,7 +70,7 @@ from p2pftl.learning.transfer import Head
 from p2pftl.policies.aggregators import WeightedMean
 from p2pftl.policies.exchanges.lda_batches import (
     StatisticsSummand,
-    compute_release_statistics,
+    compute_batch,
     find_own_contribution,
     find_releasable_images,
     install_head_from_sum,
@@ -610,7 +610,7 @@ class PrivateRecordExchange(RecordExchange):
         self.store.drop_former_members()
         own = np.frombuffer(twin.ledger.read_state(), "<f4")
         if (rows := find_releasable_images(twin)).any():
-            release = compute_release_statistics(twin, rows, noise_share=1.0)
+            release = compute_batch(twin, rows, noise_share=1.0)
             grown = (release + own if len(own) else release).astype("<f4")
             own = grown if record_release(twin, now, rows, grown.tobytes()) else own
         self._publish(now, STATISTICS, own)

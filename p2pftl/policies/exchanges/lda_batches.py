@@ -44,7 +44,7 @@ class StatisticsSummand(Summand):
 
     def compute_value(self, noise_share: float) -> Values:
         self._rows = find_releasable_images(self.twin)
-        values = compute_release_statistics(self.twin, self._rows, noise_share)
+        values = compute_batch(self.twin, self._rows, noise_share)
         # Private statistics always fit the fixed-point range. Exact statistics that exceed it come
         # from a network that overflows, so they are replaced by zeros.
         twins = len(self.twin.settings.everyone)
@@ -100,13 +100,11 @@ def find_own_contribution(twin: Twin, total: Vector, *, is_member: bool) -> Cont
     return Contribution(total, twin.ledger.find_released(cohort) & is_member)
 
 
-def compute_release_statistics(twin: Twin, rows: RowMask, noise_share: float) -> Values:
+def compute_batch(twin: Twin, rows: RowMask, noise_share: float) -> Values:
     """Compute the class statistics to release for the training images `rows`."""
     learner = cast(LdaLearner, twin.task)
     number = twin.get_round().number
-    values = learner.compute_release_statistics(
-        twin.vector, number, twin.get_data(), rows, noise_share
-    )
+    values = learner.compute_batch(twin.vector, number, twin.get_data(), rows, noise_share)
     return np.asarray(twin.attack_hooks.present_model(values), np.float64)  # type: ignore[arg-type]
 
 

@@ -498,7 +498,7 @@ class LdaLearner(ExtendedLearner[LdaHead]):
         """Return a mask of the training images whose statistics the twin will share next."""
         return self.select_rows(images, unreleased)
 
-    def compute_release_statistics(
+    def compute_batch(
         self, vector: Vector, round: int, data: CurrentData, rows: RowMask, noise_share: float
     ) -> Floats:
         """Compute the class statistics of the selected training images, for sharing.
@@ -693,7 +693,7 @@ class PrivateLdaLearner(LdaLearner):
         patients = len(np.unique(images.get_patients()[unreleased]))
         return unreleased & (patients >= self.policy.min_patients)
 
-    def compute_release_statistics(
+    def compute_batch(
         self, vector: Vector, round: int, data: CurrentData, rows: RowMask, noise_share: float
     ) -> Floats:
         privacy = self.privacy
@@ -702,7 +702,7 @@ class PrivateLdaLearner(LdaLearner):
         is_seeded = privacy.randomness == "seed"
         generator = make_generator(task.seed, "release", task.name, round) if is_seeded else None
         noise = privacy.plan_release()[0] * math.sqrt(noise_share)
-        return private.make_noisy_statistics(clipped, noise, generator)
+        return private.make_release(clipped, noise, generator)
 
     def _sum_clipped(self, train: EmbeddedImages, rows: RowMask) -> Floats:
         assert self.projection is not None

@@ -74,10 +74,7 @@ def test_membership_attack_on_dp_statistics_matches_theoretical_auc() -> None:
     units = private.project_to_sphere(generator.normal(size=(3, WIDTH)), IDENTITY)
     patient = private.sum_clipped_statistics(units, np.array([1, 1, 0]), np.zeros(3, np.int64), 2)
     is_member = np.arange(8000) % 2
-    scores = [
-        private.make_noisy_statistics(m * patient, noise, generator)[:-1] @ patient
-        for m in is_member
-    ]
+    scores = [private.make_release(m * patient, noise, generator)[:-1] @ patient for m in is_member]
     assert 0.66 < roc_auc_score(is_member, scores) <= 0.72
 
 
@@ -89,9 +86,7 @@ def test_linear_head_from_dp_statistics_reaches_near_optimal_accuracy(classes: i
     projection = fit_projection(5 + generator.normal(size=(500, WIDTH)))
     units = private.project_to_sphere(embeddings, projection)
     clipped = private.sum_clipped_statistics(units, labels, np.arange(2000), classes)
-    head = private.fit_shared_head(
-        private.make_noisy_statistics(clipped, 1.4, generator), classes, WIDTH
-    )
+    head = private.fit_shared_head(private.make_release(clipped, 1.4, generator), classes, WIDTH)
     weight, bias = private.unproject_head(head, projection, embeddings)
     best = np.linalg.norm(embeddings[:, None] - 5 - centres, axis=2).argmin(1)
     accuracy = ((embeddings @ weight.T + bias).argmax(1) == labels).mean()

@@ -68,7 +68,7 @@ def watch() -> list[tuple[str, Callable[..., Any]]]:
         return function(cipher, message, receiver)
 
     return [
-        ("p2pftl.policies.exchanges.lda_batches:compute_release_statistics", compute),
+        ("p2pftl.policies.exchanges.lda_batches:compute_batch", compute),
         (MOMENTS["masked"], mask),
         ("p2pftl.twin.security.encryption:MessageCipher.encrypt", encrypt),
     ]
