@@ -16,9 +16,9 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.archives import list_files_and_zip_members
 from p2pftl.data.columns import NO_COLUMNS, Columns, parse_numbers, read_cell
-from p2pftl.data.dicom.issuers import simplify_issuer
 from p2pftl.data.files import check_regular_file, translate_os_error
 from p2pftl.data.findings import DataWarning, Reason
+from p2pftl.data.issuers import simplify_issuer
 from p2pftl.data.tables import Table, read_table
 
 MANIFEST_COLUMNS = "file,label[,patient][,split][,scanner]"

@@ -13,7 +13,7 @@ from typing_extensions import TypedDict
 from p2pftl.data.bags import Unit
 from p2pftl.data.dicom.series_choice import Phase, SeriesChoice
 from p2pftl.data.kernel_table import BuiltInKernel
-from p2pftl.learning.tasks.thresholds import RuleName
+from p2pftl.learning.thresholds import RuleName
 
 _Count = Annotated[int, Interval(ge=1, le=4096)]
 _Length = Annotated[float, Interval(gt=0)]

@@ -27,7 +27,7 @@ from p2pftl.data.sources.profiles import (
 from p2pftl.data.split import ScannerSplit
 from p2pftl.learning.distillation.extension import extend_transfer, has_extra_parameters
 from p2pftl.learning.tasks.interfaces import DataShape
-from p2pftl.learning.tasks.thresholds import DEFAULT_THRESHOLD, ThresholdRule, find_positive_class
+from p2pftl.learning.thresholds import DEFAULT_THRESHOLD, ThresholdRule, find_positive_class
 from p2pftl.learning.transfer import Transfer
 from p2pftl.policies.attacks.script import check_backdoor_target
 from p2pftl.policies.partners import NoPartners

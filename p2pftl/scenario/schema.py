@@ -29,7 +29,7 @@ from p2pftl.learning.distillation.interfaces import DistillationPolicy
 from p2pftl.learning.privacy.settings import Privacy
 from p2pftl.learning.tasks.interfaces import TaskPolicy
 from p2pftl.learning.tasks.target_task import TargetTask
-from p2pftl.learning.tasks.thresholds import find_negative_class
+from p2pftl.learning.thresholds import find_negative_class
 from p2pftl.learning.transfer import Transfer
 from p2pftl.policies.attacks.interfaces import BACKDOOR_SUCCESS, ScriptedAttack, list_triggers
 from p2pftl.scanner.simulator.section import DeviceSection

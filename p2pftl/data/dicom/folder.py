@@ -19,7 +19,6 @@ from p2pftl.data.archives import explain_unsupported_file
 from p2pftl.data.cache.decode_cache import DecodeCache, ListedFile
 from p2pftl.data.cohort import SiteSource
 from p2pftl.data.dicom.decoders import HeaderDecoder, SignatureDecoder, SliceDecoder, SliceFacts
-from p2pftl.data.dicom.issuers import simplify_issuer
 from p2pftl.data.dicom.kernels import KernelGroup, find_added_kernel
 from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.dicom.slice_header import SliceHeader
@@ -31,6 +30,7 @@ from p2pftl.data.findings import (
     make_not_a_slice_error,
     unwrap,
 )
+from p2pftl.data.issuers import simplify_issuer
 from p2pftl.data.kernel_table import BuiltInKernel
 from p2pftl.data.manifest import NOT_IN_TABLE, Manifest, ManifestRow, list_table_paths
 

@@ -15,9 +15,9 @@ from collections import defaultdict
 from collections.abc import Collection, Sequence
 
 from p2pftl.core import codes
-from p2pftl.data.dicom.issuers import simplify_issuer
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.findings import Reason
+from p2pftl.data.issuers import simplify_issuer
 from p2pftl.data.patients import merge_keys
 
 MANY_STUDIES = 20  # per PatientID; more than the follow-up of one patient usually produces

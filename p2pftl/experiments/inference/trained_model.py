@@ -41,7 +41,7 @@ from p2pftl.learning.tasks.probes import (
     measure_difference,
     select_probe_values,
 )
-from p2pftl.learning.tasks.thresholds import DEFAULT_THRESHOLD, find_negative_class
+from p2pftl.learning.thresholds import DEFAULT_THRESHOLD, find_negative_class
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.reporting.results.summary import SUMMARY_FILE
 from p2pftl.scenario.load import iterate_strings

@@ -26,7 +26,7 @@ from p2pftl.learning.tasks.box_metrics import (
 )
 from p2pftl.learning.tasks.estimates import PredictedCases
 from p2pftl.learning.tasks.network_task import NetworkTask
-from p2pftl.learning.tasks.thresholds import Threshold, ThresholdRule
+from p2pftl.learning.thresholds import Threshold, ThresholdRule
 from p2pftl.policies.knowledge.lda import LdaLearner
 from p2pftl.reporting.results.evaluation.detections import DetectorPredictions, ScoredDetections
 from p2pftl.reporting.results.evaluation.summary import (

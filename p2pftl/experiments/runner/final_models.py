@@ -30,7 +30,7 @@ from p2pftl.learning.tasks.interfaces import DataShape, TaskPolicy
 from p2pftl.learning.tasks.model_info import read_constants
 from p2pftl.learning.tasks.out_of_distribution import compute_ood_reference
 from p2pftl.learning.tasks.probes import record_probe_predictions
-from p2pftl.learning.tasks.thresholds import ThresholdRule
+from p2pftl.learning.thresholds import ThresholdRule
 from p2pftl.policies.attacks.interfaces import list_attackers
 from p2pftl.reporting.results.formatting import format_bytes
 from p2pftl.scenario.plan import Plan

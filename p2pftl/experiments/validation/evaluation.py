@@ -24,7 +24,7 @@ from p2pftl.learning.model_card import (
     CardThreshold,
 )
 from p2pftl.learning.tasks.estimates import Scores
-from p2pftl.learning.tasks.thresholds import DEFAULT_THRESHOLD, Threshold, find_positive_class
+from p2pftl.learning.thresholds import DEFAULT_THRESHOLD, Threshold, find_positive_class
 from p2pftl.reporting.results.evaluation.detections import DetectorPredictions
 from p2pftl.reporting.results.evaluation.predictions import MAX_SUBGROUPS, list_largest_subgroups
 from p2pftl.reporting.results.evaluation.summary import (

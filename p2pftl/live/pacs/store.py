@@ -28,7 +28,7 @@ from typing import Literal
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError
 from p2pftl.core.utils.atomic_write import make_private_folder
-from p2pftl.data.dicom.issuers import simplify_issuer
+from p2pftl.data.issuers import simplify_issuer
 from p2pftl.live.pacs.patient_keys import ID_LENGTH, PATIENT_LABEL, drop_issuer
 
 PACS_FOLDER = "pacs"

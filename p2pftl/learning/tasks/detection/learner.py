@@ -25,7 +25,7 @@ from p2pftl.learning.tasks.box_metrics import (
 from p2pftl.learning.tasks.detection.network import CascadeRcnn, detect_boxes
 from p2pftl.learning.tasks.network_learner import NetworkLearner
 from p2pftl.learning.tasks.network_objective import NetworkObjective
-from p2pftl.learning.tasks.thresholds import Threshold, ThresholdRule
+from p2pftl.learning.thresholds import Threshold, ThresholdRule
 from p2pftl.learning.training_loop import TrainingKey
 
 KnownBoxes = UserDict[bytes, np.ndarray]

@@ -15,7 +15,7 @@ from pathlib import Path
 from p2pftl.core.errors import DataError
 from p2pftl.data.dicom.dicom_file import read_elements
 from p2pftl.data.dicom.elements import Elements
-from p2pftl.data.dicom.issuers import simplify_issuer
+from p2pftl.data.issuers import simplify_issuer
 from p2pftl.live.pacs.answer_records import invalidate_unsent_pacs_results
 from p2pftl.live.pacs.intake.deidentify import replace_patient
 from p2pftl.live.pacs.intake.inbox import Entry

@@ -37,7 +37,7 @@ from p2pftl.learning.tasks.box_metrics import (
     Matches,
     match_detections,
 )
-from p2pftl.learning.tasks.thresholds import Threshold
+from p2pftl.learning.thresholds import Threshold
 from p2pftl.reporting.results.evaluation.predictions import (
     Estimates,
     list_intervals,

@@ -18,7 +18,7 @@ from p2pftl.core.intervals import (
     Integers,
 )
 from p2pftl.learning.lda.head_choice import OWN, SHARED
-from p2pftl.learning.tasks.thresholds import DEFAULT_THRESHOLD, Threshold
+from p2pftl.learning.thresholds import DEFAULT_THRESHOLD, Threshold
 from p2pftl.reporting.results.evaluation.benefit import (
     USED,
     SiteEstimates,

@@ -11,7 +11,7 @@ from scipy.stats import binomtest
 from sklearn import metrics
 from sklearn.calibration import calibration_curve
 
-from p2pftl.learning.tasks.thresholds import ThresholdRule, find_positive_class
+from p2pftl.learning.thresholds import ThresholdRule, find_positive_class
 from p2pftl.reporting.results.evaluation.predictions import ScoredPredictions
 
 
