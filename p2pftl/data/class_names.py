@@ -10,7 +10,7 @@ from difflib import SequenceMatcher
 from itertools import combinations
 
 from p2pftl.core import codes
-from p2pftl.core.errors import DataError, suggest_name
+from p2pftl.core.errors import DataError
 from p2pftl.data.files import natural_sort_key
 from p2pftl.data.findings import DataWarning, SkipReason, count_reasons
 
@@ -60,19 +60,18 @@ def simplify_spelling(name: str) -> str:
 def number_classes(
     names: Sequence[str],
     order: Sequence[str] | None,
-    places: Sequence[str],
     root: str,
     at_site: bool = False,
 ) -> tuple[tuple[str, ...], list[int]]:
     """Return the class names and the class number of each image.
 
     Args:
-        order: class names in label order, None for natural order
+        order: class names in label order, including all `names`. None for natural order
         root: description of the data set, for error messages
         at_site: whether these are the images of one site only, which may all have one class
 
     Raises:
-        DataError: E302 (fewer than two classes) or E333 (a name that is not in `order`)
+        DataError: E302 for fewer than two classes
     """
     classes = tuple(order) if order else tuple(sorted(set(names), key=natural_sort_key))
     if len(classes) < 2 or (len(set(names)) < 2 and not at_site):
@@ -83,14 +82,6 @@ def number_classes(
             fix="add a class",
         )
     number = {name: i for i, name in enumerate(classes)}
-    for name, where in zip(names, places, strict=True):
-        if name not in number:
-            raise DataError(
-                codes.INVALID_LABEL,
-                "the label is not one of the declared classes",
-                where=where,
-                fix=suggest_name(name, classes),
-            )
     return classes, [number[name] for name in names]
 
 

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-import re
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Literal, TypeVar, get_args
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
+from p2pftl.data.faults import Fault, format_fault_list, generalize_problem, summarize_faults
 
-Unit = Literal["files", "slices", "images"]
+Unit = Literal["lines", "files", "slices", "images", "volumes", "cases"]
 _Result = TypeVar("_Result")
 _SET_ASIDE = "only CT slices of patients are read, not "
 
@@ -99,39 +100,66 @@ def count_reasons(reasons: Iterable[SkipReason], total: int, unit: str) -> tuple
 
 @dataclass
 class WarningCollector:
-    """A collector for the warnings that arise while one data set is read.
+    """A collector for the warnings and faults that arise while one data set is read.
+
+    A reader passes each fault to `record_fault` and continues without the faulty data, so that
+    one error can report all faults.
 
     Attributes:
-        broken: "skip" counts and skips every bad file. "refuse" raises the error instead, except
-            for valid files that are not CT slices.
-        totals: total number of files, slices or images
+        broken: "skip" turns the faults into warnings. With "refuse", `raise_faults` raises them.
+        save_fault_list: see `DecodeCache.save_fault_list`. By default no list is saved.
+        totals: total number of items of each unit
     """
 
     broken: str = "skip"
+    save_fault_list: Callable[[bytes], Path | None] | None = None
     totals: Counter[Unit] = field(default_factory=Counter)
     reasons: dict[Unit, list[SkipReason]] = field(
         default_factory=lambda: {unit: [] for unit in get_args(Unit)}
     )
     findings: list[DataWarning] = field(default_factory=list)
+    faults: list[Fault] = field(default_factory=list)
 
-    def skip_or_raise(self, unit: Unit, error: DataError, count: int = 1) -> None:
-        """Record unusable data as skipped, or raise `error` under the setting `broken: refuse`.
+    def record_fault(
+        self,
+        unit: Unit,
+        error: DataError,
+        count: int = 1,
+        *,
+        file: Path | None = None,
+        other_file: Path | None = None,
+    ) -> None:
+        """Record that `count` items are left out because of `error`. See `Fault` for the files.
 
-        A NotASliceError is never raised.
+        A NotASliceError is only a warning, even under the setting `broken: refuse`.
         """
         if self.broken == "refuse" and not isinstance(error, NotASliceError):
-            raise error
-        # Strip file-specific details, so that files with the same problem are counted together.
-        fault = re.sub(r"(: \d|; allowed).*", "", error.problem.removeprefix(_SET_ASIDE))
-        self.reasons[unit] += [SkipReason(error.code, f"left out: {fault}")] * count
+            self.faults.append(Fault(error, file, other_file))
+        problem = generalize_problem(error.problem.removeprefix(_SET_ASIDE))
+        self.reasons[unit] += [SkipReason(error.code, f"left out: {problem}")] * count
 
     @contextmanager
-    def skip_on_error(self, unit: Unit, count: int = 1) -> Iterator[None]:
-        """Skip the data that raise a `DataError` in this block, if the settings allow skipping."""
+    def skip_on_error(
+        self, unit: Unit, count: int = 1, *, file: Path | None = None
+    ) -> Iterator[None]:
+        """Pass a `DataError` that is raised in this block to `record_fault`."""
         try:
             yield
         except DataError as error:
-            self.skip_or_raise(unit, error, count)
+            self.record_fault(unit, error, count, file=file)
+
+    def raise_faults(self) -> None:
+        """Raise one DataError for all faults so far, unless the setting is `broken: skip`.
+
+        Call this before a check that could fail only because faulty data were left out.
+        `format_warnings` and `make_no_usable_data_error` call it too, so no fault is lost.
+        """
+        if not self.faults:
+            return
+        list_file = None
+        if self.save_fault_list:
+            list_file = self.save_fault_list(format_fault_list(self.faults))
+        raise summarize_faults(self.faults, list_file)
 
     def add_counted_warning(
         self, code: str, problem: str, count: int, total: int, unit: str
@@ -142,12 +170,14 @@ class WarningCollector:
 
     def make_no_usable_data_error(self, thing: str, where: str, fix: str = "") -> DataError:
         """Build the error for a data set without usable items, listing the main reasons."""
+        self.raise_faults()
         counts = Counter(why for reasons in self.reasons.values() for why in reasons)
         text = "; ".join(f"{n} {why.text}" for why, n in counts.most_common(8))
         return DataError(codes.DATA_NOT_FOUND, f"no usable {thing}: {text}", where=where, fix=fix)
 
     def format_warnings(self, others: Iterable[DataWarning] = ()) -> tuple[str, ...]:
         """Return all collected warnings, and the additional warnings `others`, as text."""
+        self.raise_faults()
         counted = [
             count_reasons(reasons, self.totals[unit], unit)
             for unit, reasons in self.reasons.items()

@@ -15,9 +15,10 @@ from typing import Any
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.archives import list_files_and_zip_members
+from p2pftl.data.bags import group_rows
 from p2pftl.data.columns import NO_COLUMNS, Columns, parse_numbers, read_cell
 from p2pftl.data.files import check_regular_file, translate_os_error
-from p2pftl.data.findings import DataWarning, SkipReason
+from p2pftl.data.findings import DataWarning, SkipReason, WarningCollector
 from p2pftl.data.issuers import simplify_issuer
 from p2pftl.data.tables import Table, read_table
 
@@ -86,12 +87,18 @@ class Manifest:
         findings: warnings about the table
         id_field: the SliceHeader field that the row ids refer to, or "" if the rows name files
         bag_column: the column that `ManifestRow.bag` comes from, if any
+        left_out: the files and folders of the lines that were left out as faulty
     """
 
     rows: tuple[ManifestRow, ...]
     findings: tuple[DataWarning, ...] = ()
     id_field: str = ""
     bag_column: str = ""
+    left_out: frozenset[Path] = field(default=frozenset(), repr=False)
+
+    def is_left_out(self, file: Path) -> bool:
+        """Return whether a faulty line names a file or one of its parent folders."""
+        return bool(self.left_out) and not self.left_out.isdisjoint((file, *file.parents))
 
 
 def read_manifest(
@@ -102,6 +109,7 @@ def read_manifest(
     allow_ids: bool = False,
     at_site: bool = False,
     further: Columns = NO_COLUMNS,
+    notes: WarningCollector | None = None,
 ) -> Manifest:
     """Read and validate a CSV manifest of images and labels.
 
@@ -112,13 +120,20 @@ def read_manifest(
         targets: numeric columns to read instead of `label`
         allow_ids: whether one of ID_COLUMNS can replace `file`
         at_site: whether the table belongs to a single site, where some targets may have no value
+        notes: records the faulty lines, which are then left out. By default they are an error.
 
     Raises:
         DataError: E301, E307 or E308 if the table cannot be read, E333 for a missing label or
             value, E353 for a bad covariate, E334 for any other fault in it
     """
     return parse_manifest(
-        read_table(manifest), root, targets, allow_ids=allow_ids, at_site=at_site, further=further
+        read_table(manifest),
+        root,
+        targets,
+        allow_ids=allow_ids,
+        at_site=at_site,
+        further=further,
+        notes=notes,
     )
 
 
@@ -131,6 +146,7 @@ def parse_manifest(
     at_site: bool,
     further: Columns = NO_COLUMNS,
     has_labels: bool = True,
+    notes: WarningCollector | None = None,
 ) -> Manifest:
     """Validate a loaded table and convert it to a manifest, see `read_manifest`."""
     manifest = table.name
@@ -147,40 +163,48 @@ def parse_manifest(
     # Find the optional columns for bags and for the issuer of a PatientID.
     others = () if id_field else {*table.columns} - {*columns}
     bag_column = next((name for name in BAG_COLUMNS if name in others), "")
-    first: dict[tuple[Path, str, str], int] = {}
     plain = {re.sub(r"[\s_]", "", column): column for column in table.columns}
     issuers = plain.get("issuerofpatientid", "") if id_field == "patient" else ""
-    # Parse each line, and reject a file or id that is listed twice.
+    # Parse each line, and leave out the faulty ones.
+    collector = notes or WarningCollector("refuse")
+    collector.totals["lines"] += len(table.lines)
+    files = set()
     for number, cells in table.lines:
-        if table.has_decimal_comma:
-            cells = cells | {name: cells[name].replace(",", ".") for name in columns}
-        row = _parse_manifest_row(cells, f"{manifest}:{number}", folder, columns, key)
-        if has_labels and not (row.label or targets):
-            fix = "name a class or delete the line"
-            raise DataError(
-                codes.INVALID_LABEL,
-                "the label is empty in this line of the manifest",
-                where=row.where,
-                fix=fix,
-            )
-        if further != NO_COLUMNS:
-            covariates = further.encode_row(table, cells, row.where)
-            subgroups = tuple(read_cell(table, cells, name) for name in further.subgroups)
-            row = replace(row, covariates=covariates, subgroups=subgroups)
+        where = f"{manifest}:{number}"
+        file = None
+        try:
+            if key == "file" and cells[key]:
+                file = resolve_cell_path(cells[key], folder, where)
+                files.add(file)
+            if table.has_decimal_comma:
+                cells = cells | {name: cells[name].replace(",", ".") for name in columns}
+            row = _parse_manifest_row(cells, where, file or folder, columns, key)
+            if has_labels and not (row.label or targets):
+                problem = "the label is empty in this line of the manifest"
+                fix = "name a class or delete the line"
+                raise DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
+            if further != NO_COLUMNS:
+                covariates = further.encode_row(table, cells, where)
+                subgroups = tuple(read_cell(table, cells, name) for name in further.subgroups)
+                row = replace(row, covariates=covariates, subgroups=subgroups)
+        except DataError as error:
+            collector.record_fault("lines", error, file=file)
+            continue
         if issuers:
             row = replace(row, issuer=simplify_issuer(cells[issuers]))
-        if (line := first.setdefault((row.file, row.id, row.issuer), number)) != number:
-            problem = f"the same {'id' if row.id else 'file'} is already in line {line}"
-            raise DataError(
-                codes.INVALID_MANIFEST, problem, where=row.where, fix="keep one of the lines"
-            )
         rows.append(replace(row, bag=cells.get(bag_column, "")) if bag_column else row)
+    rows = _drop_incomplete_rows(_drop_repeated_rows(rows, collector), collector)
+    if notes is None:
+        collector.raise_faults()
+    if table.lines and not rows:
+        raise collector.make_no_usable_data_error("line", manifest)
     # A single site may leave some target columns empty, but not all of them.
     has_values = any(value is not None for row in rows for value in row.targets)
     _check_rows(rows, () if at_site and has_values else targets, manifest, header)
     if not allow_ids:  # DICOM headers name their patients, so the column is not needed there
         warnings += table.check_patient_column()
-    return Manifest(tuple(rows), tuple(warnings), id_field, bag_column)
+    left_out = frozenset(files - {row.file for row in rows})
+    return Manifest(tuple(rows), tuple(warnings), id_field, bag_column, left_out)
 
 
 def is_reserved_column(name: str) -> bool:
@@ -204,7 +228,7 @@ def find_id_column(table: Table) -> tuple[str, str]:
 def _check_rows(
     rows: Sequence[ManifestRow], targets: Sequence[str], manifest: str, header: str
 ) -> None:
-    """Reject an empty table, an empty target column, or gaps in `patient` or `scanner`."""
+    """Reject an empty table or an empty target column."""
     if not rows:
         raise DataError(
             codes.INVALID_MANIFEST,
@@ -220,15 +244,43 @@ def _check_rows(
                 where=manifest,
                 fix="fill the column, or remove it from the targets",
             )
-    for column in ("patient", "scanner"):
-        empty = [row.where for row in rows if not getattr(row, column)]
-        if empty and len(empty) < len(rows):
-            raise DataError(
-                codes.INVALID_MANIFEST,
-                f"the column {column} is empty in this line but filled in other lines",
-                where=empty[0],
-                fix=f"fill {column} in every line or in none",
+
+
+def _drop_repeated_rows(rows: Sequence[ManifestRow], notes: WarningCollector) -> list[ManifestRow]:
+    """Record E334 for each file or id that is listed again. Keep one row if all its rows agree."""
+    kept = []
+    for group in group_rows((row.file, row.id, row.issuer) for row in rows):
+        first, *repeats = (rows[k] for k in group)
+        agree = all(replace(row, where=first.where) == first for row in repeats)
+        problem = f"the same {'id' if first.id else 'file'} is in several lines"
+        if agree:
+            kept.append(first)
+        else:
+            problem += ", with different values"
+            notes.reasons["lines"].append(
+                SkipReason(codes.INVALID_MANIFEST, f"left out: {problem}")
             )
+        for row in repeats:
+            fix = f"it is already in line {first.where.rpartition(':')[2]}; keep one of the lines"
+            error = DataError(codes.INVALID_MANIFEST, problem, where=row.where, fix=fix)
+            notes.record_fault("lines", error, file=row.file)
+    return kept
+
+
+def _drop_incomplete_rows(rows: list[ManifestRow], notes: WarningCollector) -> list[ManifestRow]:
+    """Record E334 for each gap in the column `patient` or `scanner`; return the other rows."""
+    for column in ("patient", "scanner"):
+        filled = [row for row in rows if getattr(row, column)]
+        if not filled:
+            continue
+        problem = f"the column {column} is empty in this line but filled in other lines"
+        fix = f"fill {column} in every line or in none"
+        for row in rows:
+            if not getattr(row, column):
+                error = DataError(codes.INVALID_MANIFEST, problem, where=row.where, fix=fix)
+                notes.record_fault("lines", error, file=row.file)
+        rows = filled
+    return rows
 
 
 def check_has_table(targets: Sequence[str], manifest: str | None, further: Columns) -> None:
@@ -308,7 +360,7 @@ def list_table_paths(root: str) -> list[Path]:
 
 
 def _parse_manifest_row(
-    cells: dict[str, str], where: str, folder: Path, targets: Sequence[str], key: str
+    cells: dict[str, str], where: str, file: Path, targets: Sequence[str], key: str
 ) -> ManifestRow:
     if not cells[key]:
         problem = f"the cell in column {key} is empty"
@@ -324,7 +376,7 @@ def _parse_manifest_row(
         )
     return ManifestRow(
         where,
-        resolve_cell_path(cells[key], folder, where) if key == "file" else folder,
+        file,
         label,
         cells.get("patient", ""),
         split,

@@ -47,6 +47,7 @@ SERIAL_SECONDS = 0.3  # about as long as it takes to start a process
 BATCH_SECONDS = 0.1  # target duration of one batch in a worker process
 MEMORY_CAP = 2**20  # bytes; `allocate_array` memory-maps larger arrays
 ABANDONED_SECONDS = 3600  # an older unfinished entry is assumed to come from a killed process
+FAULT_LIST = "faults.csv"
 _LIBRARIES = ("highdicom", "nibabel", "numpy", "pillow", "pydicom", "scipy")
 
 
@@ -205,6 +206,40 @@ class DecodeCache:
                 shape, dtype, make_cache_subfolder("decoded", self.folder)
             )
 
+    def save_fault_list(self, content: bytes) -> Path | None:
+        """Save the list of the data set's faults, readable only by its owner.
+
+        The list names files, so it is stored and cleared with the decoded images.
+
+        Returns:
+            The path of the list, or None if caching is disabled.
+
+        Raises:
+            DataError: E307 or E509 if the cache cannot be written
+        """
+        if self.data is None:
+            return None
+        path = self.data_folder / FAULT_LIST
+        with translate_cache_errors(self.folder):
+            self.make_data_folder()
+            write_atomically(path, content, mode=0o600)
+        return path
+
+    @property
+    def data_folder(self) -> Path:
+        """The folder that holds all cache entries of the data set."""
+        return get_cache_folder(self.folder) / "decoded" / _hash_text(self._origin)[:16]
+
+    def make_data_folder(self) -> None:
+        """Create `data_folder`, with a file that names the data set for `p2pftl cache`."""
+        make_cache_subfolder("decoded", self.folder)
+        make_private_folder(self.data_folder)
+        write_atomically(self.data_folder / ORIGIN_FILE, os.fsencode(self._origin), mode=0o600)
+
+    @property
+    def _origin(self) -> str:
+        return os.path.abspath(os.path.expanduser(self.data or ""))
+
 
 _MISSING: Any = object()
 
@@ -230,9 +265,7 @@ class _EntryStore(Generic[Item, Facts]):
         self.cache = cache
         self.decoder = decoder
         self._settings = _hash_text(repr(decoder))[:12]
-        self._origin = os.path.abspath(os.path.expanduser(cache.data or ""))
-        root = get_cache_folder(cache.folder) / "decoded" / _hash_text(self._origin)[:16]
-        self._folder = root / type(decoder).__name__.strip("_")
+        self._folder = cache.data_folder / type(decoder).__name__.strip("_")
 
     def get_entry_path(self, item: Item) -> _Slot[Item]:
         files = self.decoder.list_files(item)
@@ -304,15 +337,14 @@ class _EntryStore(Generic[Item, Facts]):
     def delete_orphaned_entries(self, used: Set[str]) -> None:
         """Delete the cache entries of removed files, so that no patient data stay behind."""
         if self._is_stored and _delete_orphans(self._folder, used):
+            with suppress(OSError):  # the list may name the removed files
+                (self.cache.data_folder / FAULT_LIST).unlink()
             for other in self._folder.parent.glob("*/"):  # other decoders may hold the same files
                 _delete_orphans(other, used if other == self._folder else set())
 
     def _make_folder(self) -> None:
         if not self._folder.is_dir():
-            make_cache_subfolder("decoded", self.cache.folder)
-            make_private_folder(self._folder.parent)
-            origin = self._folder.parent / ORIGIN_FILE
-            write_atomically(origin, os.fsencode(self._origin), mode=0o600)
+            self.cache.make_data_folder()
             make_private_folder(self._folder)
 
     def _get_path(self, slot: _Slot[Item]) -> str:

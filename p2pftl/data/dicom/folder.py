@@ -22,6 +22,7 @@ from p2pftl.data.dicom.decoders import HeaderDecoder, SignatureDecoder, SliceDec
 from p2pftl.data.dicom.kernels import KernelGroup, find_added_kernel
 from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.dicom.slice_header import SliceHeader
+from p2pftl.data.faults import Fault, summarize_faults
 from p2pftl.data.files import describe_file_by_position
 from p2pftl.data.findings import (
     CachedDataError,
@@ -61,8 +62,8 @@ class ListedSlice:
 class FolderReader:
     """A step-by-step reader of a DICOM folder that records why files and slices are skipped.
 
-    The reasons are collected in `notes`. If `broken` is "refuse", a bad file raises DataError
-    (E3xx) instead. See `DicomSource` for the settings. By default nothing is cached.
+    The reasons are collected in `notes`. If `broken` is "refuse", call `notes.raise_faults` after
+    the last step. See `DicomSource` for the settings. By default nothing is cached.
     """
 
     broken: str = "refuse"
@@ -72,7 +73,7 @@ class FolderReader:
     choice: SeriesChoice = field(default_factory=SeriesChoice)
 
     def __post_init__(self) -> None:
-        self.notes = WarningCollector(self.broken)
+        self.notes = WarningCollector(self.broken, self.cache.save_fault_list)
 
     def list_dicom_files(self, root: str, manifest: Manifest | None) -> list[ListedFile]:
         """List the DICOM files under `root`, restricted to the manifest's paths if it has any.
@@ -92,6 +93,8 @@ class FolderReader:
         claims: dict[Path, ManifestRow | None] = {}
         for path in paths:
             row = (rows.get(path) or find_manifest_row(path.parent)) if rows else None
+            if manifest and path not in rows and manifest.is_left_out(path):
+                continue
             if path in others:
                 self.notes.reasons["files"] += explain_unsupported_file(path, _NOT_DICOM)
             elif rows and row is None:
@@ -110,8 +113,10 @@ class FolderReader:
                 if path not in matched and not os.path.isdir(path):
                     files.append(ListedFile(path, row.where, row))
                 elif path not in matched and self.broken == "refuse":
-                    raise _make_no_file_error(row.where, "remove the line, or set broken: skip")
+                    error = _make_no_file_error(row.where, "remove the line, or set broken: skip")
+                    self.notes.record_fault("lines", error, file=path)
         if not files:
+            self.notes.raise_faults()
             fix = "files must end in .dcm or have DICM at byte 128; unpack archives other than zip"
             raise _make_no_file_error(root, fix)
         self.notes.totals["files"] = len(files) + len(self.notes.reasons["files"])
@@ -130,7 +135,7 @@ class FolderReader:
         """Read the DICOM headers, and return the CT slices that show patients."""
         slices: list[ListedSlice] = []
         for file, headers in zip(files, self._index_headers(files), strict=True):
-            with self.notes.skip_on_error("files"):
+            with self.notes.skip_on_error("files", file=file.path):
                 self._check_patient_hu(raise_if_error(headers), file.where)
                 named = map(self._name_kernel, raise_if_error(headers))
                 slices += [ListedSlice(file, h, file.row, _explain_header(h)) for h in named]
@@ -146,21 +151,21 @@ class FolderReader:
         `broken: skip`, because skipping would let one patient exclude another.
 
         Raises:
-            DataError: E334 for a row whose id matches no slice, or whose accession number is
-                ambiguous
+            DataError: E334 for an ambiguous accession number, with `independent`
         """
         rows: dict[str, dict[str, ManifestRow]] = defaultdict(dict)  # by id and issuer
         for row in manifest.rows:
             rows[row.id][row.issuer] = row
+        present = {getattr(entry.header, manifest.id_field) for entry in slices}
         if manifest.id_field == "accession":
             slices = self._drop_shared_accessions(slices, manifest, independent)
         ids = [getattr(entry.header, manifest.id_field) for entry in slices]
-        present = set(ids)
         for row in manifest.rows:
             if row.id not in present and self.broken == "refuse":
                 problem = "no CT slice has the id given in this line of the table"
                 fix = "check for dropped leading zeros, remove the line, or set broken: skip"
-                raise DataError(codes.INVALID_MANIFEST, problem, where=row.where, fix=fix)
+                error = DataError(codes.INVALID_MANIFEST, problem, where=row.where, fix=fix)
+                self.notes.record_fault("lines", error)
         for entry, key in zip(slices, ids, strict=True):
             entry.row = find_row_by_issuer(rows[key], entry.header.issuer)
         self.notes.reasons["slices"] += [NOT_IN_TABLE for entry in slices if not entry.row]
@@ -205,7 +210,7 @@ class FolderReader:
             entry.reasons += facts.reasons
             return facts
         error = facts.to_error(entry.file.where) if isinstance(facts, CachedDataError) else facts
-        self.notes.skip_or_raise("slices", error)
+        self.notes.record_fault("slices", error, file=entry.file.path)
         return None
 
     def _drop_shared_accessions(
@@ -216,15 +221,16 @@ class FolderReader:
         for entry in slices:
             patients[entry.header.accession].add(entry.header.patient)
         shared = {row.id: row.where for row in manifest.rows if len(patients[row.id]) > 1}
-        if shared and (independent or self.broken == "refuse"):
-            problem = (
-                "several patients have this accession number, so it does not identify one study"
-            )
-            where = next(iter(shared.values()))
-            fix = "use StudyInstanceUID, or remove the line"
-            if not independent:
-                fix += ", or set broken: skip"
-            raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
+        problem = "several patients have this accession number, so it does not identify one study"
+        fix = "use StudyInstanceUID, or remove the line"
+        errors = [
+            DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
+            for where in shared.values()
+        ]
+        if errors and independent:
+            raise summarize_faults([*map(Fault, errors)])
+        for error in errors:
+            self.notes.record_fault("lines", error, count=0)  # the slices are counted instead
         kept = [entry for entry in slices if entry.header.accession not in shared]
         self.notes.reasons["slices"] += [_SHARED_ACCESSION] * (len(slices) - len(kept))
         return kept
@@ -259,9 +265,9 @@ class DicomSource(SiteSource):
         series: filter that selects which series of a study are used. null uses all series.
         kernels: maps a kernel name in the DICOM headers to soft, standard, lung or bone. Use it for
             kernels that are unknown or wrongly grouped.
-        broken: how to handle bad files. `refuse` stops with an error, and `skip` leaves them out
-            and counts them. Valid files of another kind, such as scouts, are always left out and
-            counted.
+        broken: how to handle bad files, bad table lines and conflicting copies. `refuse` lists
+            them all and stops with an error. `skip` leaves them out and counts them.
+            Valid files of another kind, such as scouts, are always left out and counted.
         assume_hu: whether to treat pixel values as HU if the header declares their unit as
             unspecified
     """

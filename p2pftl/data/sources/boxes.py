@@ -33,9 +33,13 @@ from p2pftl.data.manifest import ManifestRow, parse_split
 from p2pftl.data.patients import hash_samples
 from p2pftl.data.slice_geometry import SliceOrientation, place_in_square
 from p2pftl.data.sources.coco_file import CocoImage, read_coco_file
+from p2pftl.data.sources.conflicts import (
+    drop_conflicting_copies,
+    keep_one_part_per_patient,
+)
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.image_file import ImageMetadata
-from p2pftl.data.sources.images import Images
+from p2pftl.data.sources.images import Images, count_identical_images
 from p2pftl.data.sources.listing import (
     ListedItem,
     build_catalogue,
@@ -215,13 +219,13 @@ class CocoBoxes(_BoxSource):
             )
         # Decode each image, and check its boxes.
         files = self._list_files(listed, len(listed))
-        notes = WarningCollector(self.broken)
+        notes = WarningCollector(self.broken, self.open_cache().save_fault_list)
         notes.totals["files"] = len(files)
         items = []
         facts = []
         results = self.open_cache().decode_and_index(self._image_source.decoder, files)
         for image, file, result in zip(listed, files, results, strict=True):
-            with notes.skip_on_error("files"):
+            with notes.skip_on_error("files", file=file.path):
                 image_facts = raise_if_error(result)
                 _check_boxes(image, file.where, notes)
                 orientation = self._find_box_orientation(image, image_facts, file.where)
@@ -235,7 +239,12 @@ class CocoBoxes(_BoxSource):
         has_patients = any(listed[item.index].patient is not None for item in items)
         if not has_patients:
             notes.findings.append(_NO_PATIENTS)
+        usable = drop_conflicting_copies(
+            items, notes, "images", same_patient=False, within_patients=self.independent_patients
+        )
         pseudonymize_patients(items, merge=not self.independent_patients)
+        items = keep_one_part_per_patient(usable, notes, "images")
+        count_identical_images(items, notes)
         group: Group = "patient" if has_patients else "image"
         catalogue = build_catalogue(
             items, (NO_BOX_CLASS, *classes), "grey", notes.format_warnings(), group

@@ -34,13 +34,17 @@ from p2pftl.data.findings import (
 )
 from p2pftl.data.manifest import Manifest, check_has_table, read_manifest
 from p2pftl.data.slice_geometry import find_plane, place_in_square
+from p2pftl.data.sources.conflicts import (
+    drop_conflicting_copies,
+    drop_undeclared_classes,
+    keep_one_part_per_patient,
+)
 from p2pftl.data.sources.listing import (
     NO_ROW,
     UNMERGED_COPY,
     ListedItem,
     build_catalogue,
     group_into_bags,
-    map_duplicates_to_originals,
     number_labels,
     pseudonymize_patients,
     unify_labels,
@@ -112,6 +116,8 @@ class Dicom(DicomSource):
             DataError: E301..E334
         """
         check_has_table(self.targets, self.manifest, self.columns)
+        reader = self._make_reader(FolderReader)
+        notes = reader.notes
         manifest = None
         if self.manifest:
             manifest = read_manifest(
@@ -121,29 +127,29 @@ class Dicom(DicomSource):
                 allow_ids=True,
                 at_site=self.at_site,
                 further=self.columns,
+                notes=notes,
             )
         label = self._resolve_label_source()
         # Read the headers, select the series, and decode their pixels.
-        reader = self._make_reader(FolderReader)
-        notes = reader.notes
         slices = reader.read_headers(reader.list_dicom_files(self.path, manifest))
         slices.sort(key=_IDS)  # so that file names do not decide which duplicate is kept
         if manifest and manifest.id_field:
             slices = reader.match_ids(slices, manifest, independent=self.independent_patients)
         slices = reader.check_pixels(reader.choose_series(slices), self.size)
         # Assign labels and patients, and drop duplicates.
-        pairs = self._list_items(label, slices, manifest, notes)
+        entries = dict(self._list_items(label, slices, manifest, notes))
         if label == "manifest":
-            notes.findings += unify_labels([item for item, _ in pairs], self, "slices")
-        pairs = _drop_copies(pairs, notes, self.independent_patients)
-        pairs.sort(key=lambda pair: (pair[0].patient, *_slice_sort_key(pair[1].header)))
-        items = [item for item, _ in pairs]
-        slices = [entry for _, entry in pairs]
-        classes = number_labels(items, self, self.path)
+            notes.findings += unify_labels([*entries], self, "slices")
+        items = drop_undeclared_classes([*entries], self, notes, "slices")
+        items = _drop_copies(items, notes, self.independent_patients)
+        items.sort(key=lambda item: (item.patient, *_slice_sort_key(entries[item].header)))
+        slices = [entries[item] for item in items]
         # Group the slices into blocks or bags, and collect the remaining warnings.
         self._warn_about_series(slices, notes)
         if self.block:
             _divide_into_blocks(items, slices, self.block, notes)
+        items = keep_one_part_per_patient(items, notes, "slices")
+        classes = number_labels(items, self, self.path, notes)
         if manifest and label == "manifest":
             lines = [item.row.where for item in items]
             notes.findings += group_into_bags(items, manifest, lines, has_blocks=bool(self.block))
@@ -224,7 +230,7 @@ class Dicom(DicomSource):
             problem = f"the label source {label} gives no label for the slice"
             fix = f"{other}, or set broken: skip"
             error = DataError(codes.INVALID_LABEL, problem, where=entry.file.where, fix=fix)
-            notes.skip_or_raise("slices", error)
+            notes.record_fault("slices", error, file=entry.file.path)
         if not labelled:
             raise notes.make_no_usable_data_error("CT slice", self.path)
         entries = [entry for entry, _ in labelled]
@@ -326,14 +332,20 @@ def _find_patients(
     return keys
 
 
-def _drop_copies(pairs: Sequence[_Pair], notes: WarningCollector, independent: bool) -> list[_Pair]:
+def _drop_copies(
+    items: Sequence[ListedItem], notes: WarningCollector, independent: bool
+) -> list[ListedItem]:
     """Drop and count duplicate slices, and pseudonymise the patient keys."""
-    items = [item for item, _ in pairs]
+    usable = drop_conflicting_copies(
+        items, notes, "slices", same_patient=False, within_patients=independent
+    )
     kept = []
-    originals = map_duplicates_to_originals(items, same_patient=False, within_patients=independent)
-    for (item, entry), first in zip(pairs, originals, strict=True):
+    firsts: dict[tuple[str, bytes], ListedItem] = {}
+    for item in usable:
+        scope = item.patient if independent else ""
+        first = firsts.setdefault((scope, item.fingerprints[0]), item)
         if item is first:
-            kept.append((item, entry))
+            kept.append(item)
         else:
             notes.reasons["slices"].append(COPY if item.patient == first.patient else _FOREIGN_COPY)
     # The copies are included, because they link the patients who share them.

@@ -53,6 +53,11 @@ from p2pftl.data.manifest import (
 from p2pftl.data.patients import (
     name_patient_by_path,
 )
+from p2pftl.data.sources.conflicts import (
+    drop_conflicting_copies,
+    drop_undeclared_classes,
+    keep_one_part_per_patient,
+)
 from p2pftl.data.sources.image_file import (
     FILE_CAP,
     FORMATS,
@@ -64,7 +69,6 @@ from p2pftl.data.sources.listing import (
     build_catalogue,
     explain_missing_patients,
     group_into_bags,
-    map_duplicates_to_originals,
     number_labels,
     pseudonymize_patients,
     unify_labels,
@@ -107,8 +111,8 @@ class Images(SiteSource):
         window: intensity window as (centre, width) of the stored values of 16-bit files, instead of
             `bits`. For lungs in files that store HU + 32768, use [32218, 1500].
         stretch: true stretches non-square images to a square, and false pads them with black
-        broken: how to handle bad files. `refuse` stops with an error, and `skip` leaves them out
-            and counts them.
+        broken: how to handle bad files, bad table lines and conflicting copies. `refuse` lists
+            them all and stops with an error. `skip` leaves them out and counts them.
         dataset_range: the values of black and white in each channel of the original dataset.
             `p2pftl.run` sets this key when it copies a Python dataset to image files.
     """
@@ -147,7 +151,7 @@ class Images(SiteSource):
                 fix=fix,
             )
         check_has_table(self.targets, self.manifest, self.columns)
-        notes = WarningCollector(self.broken)
+        notes = WarningCollector(self.broken, self.open_cache().save_fault_list)
         rows, manifest = self._list_rows(root, notes)
         lines = {row.where: row.file for row in manifest.rows}
         notes.totals["files"] = len(rows) + len(notes.reasons["files"])
@@ -157,7 +161,7 @@ class Images(SiteSource):
         )
         facts: dict[Path, ImageMetadata] = {}
         for row, result in zip(rows, results, strict=True):
-            with notes.skip_on_error("files"):
+            with notes.skip_on_error("files", file=row.file):
                 facts[row.file] = raise_if_error(result)
         if not facts:
             raise notes.make_no_usable_data_error("image", root)
@@ -171,12 +175,15 @@ class Images(SiteSource):
             if row.file in facts
         ]
         notes.findings += unify_labels(items, self, "images")
-        classes = number_labels(items, self, root)
-        # This call only rejects conflicting duplicates.
-        map_duplicates_to_originals(
-            items, same_patient=True, within_patients=self.independent_patients
+        declared = drop_undeclared_classes(items, self, notes, "images")
+        items = drop_conflicting_copies(
+            declared, notes, "images", same_patient=True, within_patients=self.independent_patients
         )
-        pseudonymize_patients(items, merge=not self.independent_patients)
+        # The dropped copies are included, because they link the patients who share them.
+        pseudonymize_patients(declared, merge=not self.independent_patients)
+        items = keep_one_part_per_patient(items, notes, "images")
+        count_identical_images(items, notes)
+        classes = number_labels(items, self, root, notes)
         if self.manifest:
             places = _find_lines(items, manifest)
             notes.findings += group_into_bags(items, manifest, places, has_blocks=bool(self.block))
@@ -227,13 +234,22 @@ class Images(SiteSource):
         if not self.manifest:
             return self._list_class_folders(root, notes), Manifest(())
         manifest = read_manifest(
-            self.manifest, self.path, self.targets, at_site=self.at_site, further=self.columns
+            self.manifest,
+            self.path,
+            self.targets,
+            at_site=self.at_site,
+            further=self.columns,
+            notes=notes,
         )
         notes.findings += manifest.findings
-        rows = _list_table_images(manifest.rows, notes)
+        rows = _list_table_images(manifest, notes)
         if self.path is not None:  # the manifest's folder may hold unrelated files
             unlisted = {*list_table_paths(self.path)} - {row.file for row in rows}
-            notes.reasons["files"] += [NOT_IN_TABLE for path in unlisted if _is_image(path)]
+            notes.reasons["files"] += [
+                NOT_IN_TABLE
+                for path in unlisted
+                if _is_image(path) and not manifest.is_left_out(path)
+            ]
         return rows, manifest
 
     def _list_class_folders(self, root: str, notes: WarningCollector) -> list[ManifestRow]:
@@ -279,7 +295,7 @@ class Images(SiteSource):
         root: str,
         notes: WarningCollector,
     ) -> None:
-        """Check the contrast of the images, and warn about conversions and duplicates.
+        """Check the contrast of the images, and warn about conversions.
 
         `not_square` is the warning to record for each non-square image.
 
@@ -291,7 +307,6 @@ class Images(SiteSource):
         reasons = notes.reasons["images"]
         reasons += [reason for image in facts for reason in image.reasons]
         reasons += [not_square for image in facts if not image.is_square]
-        reasons += [_COPY] * (len(facts) - len({image.fingerprint for image in facts}))
 
     def describe_preprocessing(self) -> dict[str, object]:
         ranges = {"dataset_range": self.dataset_range} if self.dataset_range else {}
@@ -354,6 +369,12 @@ class Images(SiteSource):
         )
 
 
+def count_identical_images(items: Sequence[ListedItem], notes: WarningCollector) -> None:
+    """Record a warning for each image that has the same pixels as an earlier one."""
+    distinct = {item.fingerprints[0] for item in items}
+    notes.reasons["images"] += [_COPY] * (len(items) - len(distinct))
+
+
 def _make_item(row: ManifestRow, image: ImageMetadata, patient: str, name: str) -> ListedItem:
     link = image.fingerprint
     item = ListedItem(row.file, 0, row.where, (link,), link, patient, (name,), row, row.label)
@@ -386,7 +407,7 @@ def select_images(paths: Sequence[Path], where: str, notes: WarningCollector) ->
     """
     for number, path in enumerate(paths, 1):
         if find_archive(path) == path:  # a readable zip file would have been expanded
-            with notes.skip_on_error("files"):
+            with notes.skip_on_error("files", file=path):
                 open_file(path, describe_file_by_position(where, number, len(paths)), FILE_CAP)
         elif not _is_image(path):
             notes.reasons["files"] += explain_unsupported_file(path, _OTHER_FORMAT)
@@ -416,12 +437,9 @@ def _name_folder(path: Path) -> str:
     return path.stem if path.suffix.lower() == ".zip" else path.name
 
 
-def _list_table_images(rows: Sequence[ManifestRow], notes: WarningCollector) -> list[ManifestRow]:
-    """Expand manifest rows into one row per image, treating a listed folder as one patient.
-
-    Raises:
-        DataError: E301 for a folder without images
-    """
+def _list_table_images(manifest: Manifest, notes: WarningCollector) -> list[ManifestRow]:
+    """Expand manifest rows into one row per image, treating a listed folder as one patient."""
+    rows = manifest.rows
     named = {row.file: row for row in rows if not is_folder(row.file)}
     # Visit the deepest paths first, so that the most specific row wins.
     for row in sorted(rows, key=lambda row: -len(row.file.parts)):
@@ -430,13 +448,12 @@ def _list_table_images(rows: Sequence[ManifestRow], notes: WarningCollector) -> 
         found = list_files_and_zip_members(row.file, row.where)
         files = select_images(found, row.where, notes)
         if not files:
-            raise DataError(
-                codes.DATA_NOT_FOUND,
-                "the folder named in the manifest has no image",
-                where=row.where,
-                fix="remove the line",
-            )
+            problem = "the folder named in the manifest has no image"
+            error = DataError(codes.DATA_NOT_FOUND, problem, where=row.where, fix="remove the line")
+            notes.record_fault("lines", error, file=row.file)
         for number, file in enumerate(files, 1):
+            if manifest.is_left_out(file):
+                continue
             where = describe_file_by_position(row.where, number, len(files))
             patient = row.patient
             named.setdefault(

@@ -19,6 +19,9 @@ from p2pftl.data.cohort import Catalogue, Cohort, Sample, Window
 from p2pftl.data.findings import SkipReason
 from p2pftl.data.manifest import ManifestRow, read_manifest
 from p2pftl.data.patients import name_patient_by_path
+from p2pftl.data.sources.conflicts import (
+    drop_undeclared_classes,
+)
 from p2pftl.data.sources.listing import ListedItem, number_labels, unify_labels
 from p2pftl.data.sources.volume_source import (
     Spacing,
@@ -117,18 +120,23 @@ class LabelledVolumes(VolumeSource):
         """
         finder = self._make_finder()
         manifest = read_manifest(
-            self.manifest, self.path, self.targets, at_site=self.at_site, further=self.columns
+            self.manifest,
+            self.path,
+            self.targets,
+            at_site=self.at_site,
+            further=self.columns,
+            notes=finder.notes,
         )
         notes = finder.notes
         lines = len(manifest.rows)
         notes.findings += manifest.findings
         # Find the volumes of each row. A folder can hold several.
         finder.index_files((row.file, row.where) for row in manifest.rows)
-        found = [
-            (row, index, files)
-            for row in manifest.rows
-            for index, files in enumerate(_find_row_volumes(row, finder))
-        ]
+        found = []
+        for row in manifest.rows:
+            with notes.skip_on_error("lines", file=row.file):
+                own = _find_row_volumes(row, finder)
+                found += [(row, index, files) for index, files in enumerate(own)]
         volumes = [files for _, _, files in found]
         _check_listed_once(volumes)
         # Decode the volumes, and keep those that are usable.
@@ -143,10 +151,17 @@ class LabelledVolumes(VolumeSource):
         problem = "of the table have no volume that is used"
         notes.add_counted_warning(codes.INVALID_MANIFEST, problem, unused, lines, "lines")
         notes.findings += unify_labels(items, self, "volumes")
-        classes = number_labels(items, self, self.manifest)
+        files_by_item = {item: volumes[k] for item, k in zip(items, used, strict=True)}
+        items = drop_undeclared_classes(items, self, notes, "volumes")
+        classes = number_labels(items, self, self.manifest, notes)
         are_named = bool(items[0].row.patient)
         return build_volume_catalogue(
-            items, [volumes[k] for k in used], classes, finder, are_named, self.independent_patients
+            items,
+            [files_by_item[item] for item in items],
+            classes,
+            finder,
+            are_named,
+            self.independent_patients,
         )
 
     def read(self, samples: Sequence[Sample]) -> Cohort:

@@ -8,11 +8,10 @@ from pathlib import Path
 from typing import Literal
 
 from p2pftl.core import codes
-from p2pftl.core.errors import DataError
 from p2pftl.data.bags import BagMembership, Unit, encode_keys_as_integers, group_rows
 from p2pftl.data.class_names import number_classes, unify_spellings
 from p2pftl.data.cohort import Catalogue, Group, Sample, SiteSource
-from p2pftl.data.findings import DataWarning, SkipReason
+from p2pftl.data.findings import DataWarning, SkipReason, WarningCollector
 from p2pftl.data.manifest import Manifest, ManifestRow
 from p2pftl.data.patients import hash_samples, make_identity, merge_keys, pseudonymize_keys
 
@@ -24,7 +23,7 @@ UNMERGED_COPY = SkipReason(
 )
 
 
-@dataclass(slots=True, repr=False)
+@dataclass(slots=True, repr=False, eq=False)
 class ListedItem:
     """A mutable record of an image or volume, from which a `Sample` is built.
 
@@ -73,49 +72,25 @@ def unify_labels(
     return warnings
 
 
-def number_labels(items: Sequence[ListedItem], source: SiteSource, root: str) -> tuple[str, ...]:
+def number_labels(
+    items: Sequence[ListedItem], source: SiteSource, root: str, notes: WarningCollector
+) -> tuple[str, ...]:
     """Set each item's integer label, and return the class or target names.
 
-    See `number_classes` for the errors.
+    Raises:
+        DataError: the faults in `notes`; E301 without items; E302 for fewer than two classes
     """
+    notes.raise_faults()
+    if not items:
+        raise notes.make_no_usable_data_error("image", root)
     if source.targets:
         return source.targets
     names = [item.class_name for item in items]
-    places = [item.where for item in items]
     order = source.get_declared_classes()
-    classes, labels = number_classes(names, order, places, root, source.at_site)
+    classes, labels = number_classes(names, order, root, source.at_site)
     for item, label in zip(items, labels, strict=True):
         item.label = label
     return classes
-
-
-def map_duplicates_to_originals(
-    items: Sequence[ListedItem], *, same_patient: bool, within_patients: bool = False
-) -> list[ListedItem]:
-    """Detect duplicate images by mapping each item to the first one with identical pixels.
-
-    With `within_patients`, an image is compared only with the images of the same patient.
-
-    Raises:
-        DataError: E305 if duplicates differ in class, targets or split or, with `same_patient`, in
-            the manifest's patient
-    """
-
-    def describe_duplicate(item: ListedItem) -> object:
-        return item.class_name, item.row.targets, item.row.split, same_patient and item.row.patient
-
-    firsts: dict[tuple[str, bytes], ListedItem] = {}
-    originals = []
-    for item in items:
-        scope = item.patient if within_patients else ""
-        originals.append(firsts.setdefault((scope, item.fingerprints[0]), item))
-    for item, first in zip(items, originals, strict=True):
-        if item is not first and describe_duplicate(item) != describe_duplicate(first):
-            other = "class, split or patient" if same_patient else "class, value or split"
-            problem = f"the same image occurs twice, with a different {other}"
-            fix = f"see {first.where}; keep one of the two"
-            raise DataError(codes.DUPLICATE_IMAGE, problem, where=item.where, fix=fix)
-    return originals
 
 
 def pseudonymize_patients(items: Sequence[ListedItem], *, merge: bool = True) -> int:

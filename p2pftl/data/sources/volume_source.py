@@ -15,6 +15,9 @@ from p2pftl.data.dicom.folder import DicomSource
 from p2pftl.data.dicom.patient_ids import identify_patients, remove_institution_suffix
 from p2pftl.data.findings import SkipReason, count_reasons
 from p2pftl.data.patients import merge_keys
+from p2pftl.data.sources.conflicts import (
+    keep_one_part_per_patient,
+)
 from p2pftl.data.sources.listing import (
     UNMERGED_COPY,
     ListedItem,
@@ -46,8 +49,8 @@ class VolumeSource(DicomSource):
 
     Attributes:
         series: filter that selects which DICOM series are used. null uses all series.
-        broken: how to handle a bad file, or a series that does not form a volume. `refuse` stops
-            with an error, and `skip` leaves it out and counts it.
+        broken: how to handle bad files, bad table lines, and series that do not form a volume.
+            `refuse` lists them all and stops with an error. `skip` leaves them out and counts them.
         assume_hu: whether to treat pixel values as HU if the DICOM header declares their unit as
             unspecified
     """
@@ -104,4 +107,6 @@ def build_volume_catalogue(
     reason = UNMERGED_COPY if independent else _COPY
     copies = [reason] * pseudonymize_patients(items, merge=not independent)
     finder.notes.findings += count_reasons([*guesses, *copies], len(items), "volumes")
+    finder.notes.totals["volumes"] = finder.volume_count
+    items = keep_one_part_per_patient(items, finder.notes, "volumes")
     return build_catalogue(items, classes, "HU", finder.format_notes(), scale=finder.scale)

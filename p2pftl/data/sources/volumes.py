@@ -16,7 +16,7 @@ from p2pftl.core.errors import DataError, suggest_name
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.class_names import check_missing_names
 from p2pftl.data.cohort import Catalogue, Sample, Window
-from p2pftl.data.findings import DataWarning
+from p2pftl.data.findings import DataWarning, WarningCollector
 from p2pftl.data.manifest import ManifestRow
 from p2pftl.data.patients import name_patient_by_path
 from p2pftl.data.sources.listing import ListedItem
@@ -129,7 +129,7 @@ class Volumes(VolumeSource):
             DataError: E3xx
         """
         finder = self._make_finder()
-        listing = self._list_cases()
+        listing = self._list_cases(finder.notes)
         patterns = self._choose_patterns(listing)
         decoder = CaseDecoder(
             patterns, listing.labels, self.spacing, self.window, self.automatic_masks
@@ -165,7 +165,9 @@ class Volumes(VolumeSource):
         """
         cases = cast("Sequence[_CaseSample]", samples)
         if not cases:
-            names = tuple(self.structures or self._choose_patterns(self._list_cases()))
+            names = tuple(
+                self.structures or self._choose_patterns(self._list_cases(WarningCollector()))
+            )
             return VolumeCohort(
                 [], [], np.ones((0, len(names)), bool), self.spacing, self.window, names
             )
@@ -211,8 +213,8 @@ class Volumes(VolumeSource):
             slice_mm=float(np.median(own.facts.volume.geometry.thicknesses)),
         )
 
-    def _list_cases(self) -> CaseList:
-        return list_cases(self.path, self.manifest, self.site_by).select_sites(self.sites)
+    def _list_cases(self, notes: WarningCollector) -> CaseList:
+        return list_cases(self.path, self.manifest, self.site_by, notes).select_sites(self.sites)
 
     def _index_cases(
         self, listing: CaseList, decoder: CaseDecoder, finder: VolumeFinder
@@ -223,11 +225,13 @@ class Volumes(VolumeSource):
             DataError: E3xx
         """
         finder.index_files((path, c.where) for c in listing.cases for path in (c.image, *c.masks))
+        finder.notes.totals["cases"] = len(listing.cases)
         found = []
         for index, case in enumerate(listing.cases):
             _check_names(case, tuple(decoder.patterns))
-            if files := find_case_files(case, finder):
-                found.append((index, case, files))
+            with finder.notes.skip_on_error("cases", file=case.image):
+                if files := find_case_files(case, finder):
+                    found.append((index, case, files))
         volumes = [files for _, _, files in found]
         decoded = self.open_cache().decode_and_index(decoder, volumes)
         # A structure is known in a case if it has a mask there or is declared complete.

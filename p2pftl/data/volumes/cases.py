@@ -15,7 +15,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError, suggest_name
 from p2pftl.data.archives import find_archive
 from p2pftl.data.files import list_files, natural_sort_key
-from p2pftl.data.findings import DataWarning
+from p2pftl.data.findings import DataWarning, WarningCollector
 from p2pftl.data.manifest import TEXT_CAP, parse_split, read_json, resolve_cell_path
 from p2pftl.data.tables import Table, read_table
 from p2pftl.data.volumes.nifti import get_stem, is_nifti
@@ -119,21 +119,27 @@ class CaseList:
         return replace(chosen, findings=(*self.findings, *notes))
 
 
-def list_cases(path: str, table: str | None, site_by: SiteKind = "institute") -> CaseList:
+def list_cases(
+    path: str,
+    table: str | None,
+    site_by: SiteKind = "institute",
+    notes: WarningCollector | None = None,
+) -> CaseList:
     """List the cases of a data set without opening volumes.
 
     Args:
         path: folder of the files, or a table
         table: CSV table whose files are relative to `path`, or None
+        notes: records the faulty lines of a table. By default they are an error.
 
     Raises:
         DataError: E301, E307, E308, E330, E334
     """
     root = Path(path).expanduser()
     if table:
-        return _read_cases_table(table, root)
+        return _read_cases_table(table, root, notes)
     if root.is_file():
-        return _read_cases_table(path, root.parent)
+        return _read_cases_table(path, root.parent, notes)
     if (root / NNUNET_FILE).is_file():
         return _list_nnunet_cases(path, root)
     if is_totalsegmentator(root):
@@ -158,34 +164,45 @@ def list_cases(path: str, table: str | None, site_by: SiteKind = "institute") ->
     return CaseList(tuple(cases))
 
 
-def _read_cases_table(table: str, root: Path) -> CaseList:
+def _parse_case(cells: Mapping[str, str], root: Path, table: str, number: int) -> Case:
+    """Convert line `number` of a table to a case, or raise E334."""
+    where = f"{table}:{number}"
+    image, mask = (resolve_cell_path(cells[key], root, where) for key in ("image", "mask"))
+    # Semicolons separate several masks, unless the whole cell is an existing path.
+    parts = [cells["mask"]] if os.path.lexists(mask) else cells["mask"].split(";")
+    mask, *more = (resolve_cell_path(part.strip(), root, where) for part in parts)
+    patient = cells.get("patient", "")
+    site = cells.get("site", "")
+    if max(len(patient), len(site)) > TEXT_CAP:
+        problem = f"patient or site has more than {TEXT_CAP} characters"
+        raise DataError(codes.INVALID_MANIFEST, problem, where=where)
+    split = parse_split(cells.get("split", ""), where)
+    names = [name.strip() for name in cells.get("structures", "").split(";")]
+    structures = tuple(name for name in names if name)
+    patient = patient or f"image {number}"
+    return Case(where, image, mask, patient, site, split, structures, None, tuple(more))
+
+
+def _read_cases_table(table: str, root: Path, notes: WarningCollector | None) -> CaseList:
     """Read the cases from a CSV table with the columns TABLE_COLUMNS."""
     cases = []
-    images: dict[Path, str] = {}
+    images: dict[Path, int] = {}
     content = read_table(table)
     content.require_columns(("image", "mask"), TABLE_COLUMNS)
+    collector = notes or WarningCollector("refuse")
+    collector.totals["lines"] += len(content.lines)
     for number, cells in content.lines:
-        where = f"{table}:{number}"
-        image, mask = (resolve_cell_path(cells[key], root, where) for key in ("image", "mask"))
-        # Semicolons separate several masks, unless the whole cell is an existing path.
-        parts = [cells["mask"]] if os.path.lexists(mask) else cells["mask"].split(";")
-        mask, *more = (resolve_cell_path(part.strip(), root, where) for part in parts)
-        if image in images:
-            problem = f"the same image is already in line {images[image]}"
-            raise DataError(
-                codes.INVALID_MANIFEST, problem, where=where, fix="keep one of the lines"
-            )
-        images[image] = str(number)
-        patient = cells.get("patient", "")
-        site = cells.get("site", "")
-        if max(len(patient), len(site)) > TEXT_CAP:
-            problem = f"patient or site has more than {TEXT_CAP} characters"
-            raise DataError(codes.INVALID_MANIFEST, problem, where=where)
-        split = parse_split(cells.get("split", ""), where)
-        names = [name.strip() for name in cells.get("structures", "").split(";")]
-        structures = tuple(name for name in names if name)
-        patient = patient or f"image {number}"
-        cases.append(Case(where, image, mask, patient, site, split, structures, None, tuple(more)))
+        with collector.skip_on_error("lines", file=root / cells["image"]):
+            case = _parse_case(cells, root, table, number)
+            if (first := images.setdefault(case.image, number)) != number:
+                problem = "the same image is in an earlier line"
+                fix = f"it is already in line {first}; keep one of the lines"
+                raise DataError(codes.INVALID_MANIFEST, problem, where=case.where, fix=fix)
+            cases.append(case)
+    if notes is None:
+        collector.raise_faults()
+    if content.lines and not cases:
+        raise collector.make_no_usable_data_error("line", table)
     if not cases:
         raise DataError(
             codes.INVALID_MANIFEST,

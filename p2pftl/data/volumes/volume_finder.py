@@ -56,21 +56,22 @@ class VolumeFinder(FolderReader):
         super().__post_init__()
         self.volume_count = 0  # volumes accepted by `check_volumes`
         self._doubts: dict[SkipReason, list[int]] = {}
-        self._kinds: dict[Path, dict[Path, FileKind]] = {}
+        self._kinds: dict[Path, dict[Path, FileKind] | DataError] = {}
         self._headers: dict[Path, list[SliceHeader] | DataError] = {}
         self._series: dict[object, Sequence[ListedSlice]] = {}
 
     def index_files(self, places: Iterable[tuple[Path, str]]) -> None:
         """Identify the files of all cases in one call, so that they are read in parallel.
 
-        Raises:
-            DataError: E301, E307, E308
+        A path that cannot be listed is ignored here. `identify_files` raises its error.
         """
-        listed = {
-            path: [ListedFile(file, where) for file in _list_place(path, where)]
-            for path, where in dict(places).items()
-            if path not in self._kinds
-        }
+        listed = {}
+        for path, where in dict(places).items():
+            if path not in self._kinds:
+                try:
+                    listed[path] = [ListedFile(file, where) for file in _list_place(path, where)]
+                except DataError as error:
+                    self._kinds[path] = error
         if not listed:
             return
         kinds = self._identify([*{f.path: f for files in listed.values() for f in files}.values()])
@@ -84,7 +85,7 @@ class VolumeFinder(FolderReader):
             DataError: E301, E307, E308
         """
         self.index_files([(path, where)])
-        return self._kinds[path]
+        return raise_if_error(self._kinds[path])
 
     def find_volumes(
         self,
@@ -100,9 +101,6 @@ class VolumeFinder(FolderReader):
             named: the file or folder that the user has named
             masked_series: UIDs of the series that masks refer to. If any of these series is
                 present, all other series are skipped.
-
-        Raises:
-            DataError: E3xx; E341 for a series that does not form a volume
         """
         self.notes.totals["files"] += len(kinds)
         unclear = []  # unidentified files, such as a truncated slice; `read_headers` reports them
@@ -114,7 +112,7 @@ class VolumeFinder(FolderReader):
                     where=where,
                     fix="unpack the zip file",
                 )
-                self.notes.skip_or_raise("files", error)
+                self.notes.record_fault("files", error, file=path)
             elif not kind.name and path in self._headers:
                 unclear.append(path)
             elif kind.name not in ("CT", *MASK_KINDS):
@@ -153,16 +151,14 @@ class VolumeFinder(FolderReader):
     ) -> dict[int, VolumeMetadata]:
         """Validate decoded volumes, record warnings, and return the usable volumes' metadata.
 
+        A volume whose intensity scale differs from the rest is recorded as fault E320.
+
         Args:
             volumes: all volumes of the data set, or any subset if `scale` is already known
             results: for each volume, the metadata from `read_volume` or the error that it raised
             window: the network's intensity window as (centre, width)
             independent: whether the window alone sets the expected scale, so that no volume can
                 exclude another
-
-        Raises:
-            DataError: an error in `results`; E320 if a volume's intensity scale differs from the
-                rest
         """
         scales = [result.scale for result in results if isinstance(result, VolumeMetadata)]
         trained = self.scale
@@ -172,7 +168,7 @@ class VolumeFinder(FolderReader):
         used = {}
         for k, (volume, result) in enumerate(zip(volumes, results, strict=True)):
             unit: Unit = "slices" if volume.slices else "files"
-            with self.notes.skip_on_error(unit, len(volume.slices) or 1):
+            with self.notes.skip_on_error(unit, len(volume.slices) or 1, file=volume.paths[0]):
                 facts = raise_if_error(result)
                 doubts = check_intensity_scale(
                     facts.scale,
@@ -245,7 +241,9 @@ class VolumeFinder(FolderReader):
             elif fault:
                 fix = "remove that series, choose another by data.series, or set broken: skip"
                 error = DataError(codes.INVALID_VOLUME, fault, where=where, fix=fix)
-                self.notes.skip_or_raise("slices", error, len(ordered))
+                self.notes.record_fault(
+                    "slices", error, len(ordered), file=ordered[0].file.path.parent
+                )
             else:
                 volumes.append(ordered)
         return volumes

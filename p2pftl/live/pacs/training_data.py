@@ -13,13 +13,10 @@ from pathlib import Path
 from typing import Any
 
 from p2pftl.core import codes
-from p2pftl.core.errors import DataError, UsageError
+from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.cache_folder import SITE_CACHE
-from p2pftl.data.cache.decode_cache import ListedFile
-from p2pftl.data.class_names import simplify_spelling
 from p2pftl.data.cohort import Catalogue, DataSource, SampleIdentity, Shard, SiteSource
-from p2pftl.data.dicom.decoders import SliceDecoder, SliceMetadata
 from p2pftl.data.holdout.site import list_site_samples
 from p2pftl.data.manifest import NOT_IN_TABLE
 from p2pftl.data.patients import make_identity
@@ -169,32 +166,13 @@ def find_series_with_bad_labels(
 ) -> set[LabelledSeries]:
     """Return the series whose labels may have caused the error with this code.
 
-    These share a slice under different labels (E305), or have a target that is not 0 or 1 (E333).
-    With differential privacy, one patient must not exclude another. Slices are then compared
-    within each patient only, and a series with an undeclared class is returned too (E333).
+    These have a target that is not 0 or 1 (E333). The data source itself leaves out undeclared
+    classes, and series that share a slice under different labels.
     """
     if code == codes.INVALID_LABEL and source.targets:
         values = {one: json.loads(one.label).values() for one in series}
         return {one for one in series if any(float(x or 0) not in (0, 1) for x in values[one])}
-    if code == codes.INVALID_LABEL and source.independent_patients and not source.has_masks:
-        declared = {simplify_spelling(name) for name in source.get_declared_classes()}
-        labels = {one: json.loads(one.label).get("label", "") for one in series}
-        return {one for one in series if simplify_spelling(labels[one]) not in declared}
-    if code != codes.DUPLICATE_IMAGE or not isinstance(source, Dicom):
-        return set()
-    # Group the series by pixel fingerprint, to find identical slices with different labels.
-    owners = {file: one for one in series for file in Path(source.path, one.key).glob("*.dcm")}
-    files = [ListedFile(file, "a received image") for file in owners]
-    found = source.open_cache().decode_and_index(SliceDecoder(source.size), files)
-    sharing: dict[tuple[str, bytes], set[LabelledSeries]] = defaultdict(set)
-    for one, frames in zip(owners.values(), found, strict=True):
-        scope = drop_issuer(one.patient) if source.independent_patients else ""
-        if isinstance(frames, DataError):
-            continue
-        for facts in frames:
-            if isinstance(facts, SliceMetadata):
-                sharing[scope, facts.fingerprint].add(one)
-    return {one for own in sharing.values() if len({s.label for s in own}) > 1 for one in own}
+    return set()
 
 
 def record_series_splits(store: StudyStore, twin: str, shard: Shard) -> None:

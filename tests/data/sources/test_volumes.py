@@ -113,9 +113,9 @@ def test_structure_without_mask_is_unlabelled_unless_declared_complete(tmp_path:
 
 
 def test_volumes_source_reads_nnunet_folder_layout(tmp_path: Path) -> None:
-    for part, count in (("Tr", 3), ("Ts", 1)):
-        for k in range(count):
-            write_nifti(tmp_path / f"images{part}" / f"{SECRET}_{k}_0000.nii.gz", HU)
+    for part, numbers in (("Tr", (0, 1, 2)), ("Ts", (3,))):
+        for k in numbers:
+            write_nifti(tmp_path / f"images{part}" / f"{SECRET}_{k}_0000.nii.gz", HU + k)
             write_nifti(tmp_path / f"labels{part}" / f"{SECRET}_{k}.nii.gz", MASK)
     file = tmp_path / "dataset.json"
     file.write_text(json.dumps({"labels": {"background": 0, "tumour": 2, "liver": 1}}))

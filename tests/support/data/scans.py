@@ -82,5 +82,7 @@ def find_volume(path: Path, image: Any = None) -> VolumeFiles:
     if image is not None:
         nibabel.save(image, path)
     finder = VolumeFinder()
-    (volume,) = finder.find_volumes(finder.identify_files(path, "here"), path, "here")
+    volumes = finder.find_volumes(finder.identify_files(path, "here"), path, "here")
+    finder.notes.raise_faults()
+    (volume,) = volumes
     return volume
