@@ -121,16 +121,17 @@ def label_images(kinds: Sequence[Kinds]) -> npt.NDArray[np.int64]:
 def draw_box_frames(
     image: npt.NDArray[np.float32], layers: Sequence[tuple[Boxes, tuple[int, int, int]]]
 ) -> npt.NDArray[np.uint8]:
-    """Draw the one-pixel outlines of boxes on a greyscale image.
+    """Draw the one-pixel outlines of boxes on an image.
 
     Args:
-        image: [n, n] in [0, 1]
+        image: [n, n] or [n, n, 3] in [0, 1]
         layers: boxes and their colour, drawn one over the other
 
     Returns:
         RGB image [n, n, 3]
     """
-    rgb = np.repeat(np.rint(image * 255).astype(np.uint8)[:, :, None], 3, 2)
+    levels = np.rint(image * 255).astype(np.uint8)
+    rgb = levels if levels.ndim == 3 else np.dstack([levels] * 3)
     last_pixel = np.array((rgb.shape[1], rgb.shape[0]) * 2) - 1
     for boxes, colour in layers:
         frames = np.clip(np.rint(boxes).astype(int) - (0, 0, 1, 1), 0, last_pixel)

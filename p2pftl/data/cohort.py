@@ -19,6 +19,7 @@ from p2pftl.core.utils.terminal_text import CONTROL_CHARACTERS
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.bags import BagMembership, Bags, Pooling, Unit, encode_keys_as_integers
 from p2pftl.data.cache.decode_cache import DecodeCache
+from p2pftl.data.colour import RGB_CHANNELS
 from p2pftl.data.columns import NO_COLUMNS, Columns
 from p2pftl.data.contrast import REFERENCE_KV
 
@@ -112,6 +113,7 @@ class Catalogue:
         identities: identity of each sample. Required only in the catalogue of a live site.
         input_facts: properties of the files that `predict` needs, stored under `input` in the model
             card
+        is_colour: whether the images are to be read as RGB, see `DataSource.colour`
 
     Raises:
         DataError: E333 if the name of a class or scanner holds control characters
@@ -128,6 +130,7 @@ class Catalogue:
     group: Group = "patient"
     identities: tuple[SampleIdentity, ...] = field(default=(), repr=False, compare=False)
     input_facts: Mapping[str, object] = field(default_factory=dict)
+    is_colour: bool = False
 
     def __post_init__(self) -> None:
         for name in {*self.classes, *(sample.scanner + sample.site for sample in self.samples)}:
@@ -181,8 +184,9 @@ class Cohort:
     """The pixel and label arrays of a set of samples.
 
     Attributes:
-        pixels: [N, H, W], or [N, D, H, W] for volumes; int16 HU or uint8 grey; maybe memory-mapped
+        pixels: [N, H, W], [N, 3, H, W] in colour, or [N, D, H, W] for volumes; maybe memory-mapped
         labels: [N] int64
+        unit: "HU" for int16 CT numbers, or "grey" for uint8 levels, also those of colour channels
         window: (centre, width) in HU
         pixel_mm: pixel size in mm, 0 if unknown
         targets: [N, T] float64, target values of each image, NaN where unknown. T is 0 if the
@@ -191,6 +195,7 @@ class Cohort:
         identities: identity of each image. Set only for the training images at a live site.
         bags: the groups of images that share a label, or None if labels are given per image
         covariates: [N, K] float32, additional inputs of the head, or None
+        is_colour: whether the second axis of `pixels` holds red, green and blue
     """
 
     pixels: npt.NDArray[np.int16] | npt.NDArray[np.uint8]
@@ -204,6 +209,7 @@ class Cohort:
     identities: tuple[SampleIdentity, ...] = field(default=(), kw_only=True, repr=False)
     bags: Bags | None = field(default=None, kw_only=True, repr=False)
     covariates: npt.NDArray[np.float32] | None = field(default=None, kw_only=True, repr=False)
+    is_colour: bool = field(default=False, kw_only=True)
 
     def __len__(self) -> int:
         return len(self.labels)
@@ -247,9 +253,15 @@ class Cohort:
         return np.arange(len(self)) if self.patients is None else self.patients
 
     @property
+    def input_shape(self) -> tuple[int, ...]:
+        """The shape of one network input: [C, H, W], or [1, D, H, W] for a volume."""
+        shape: tuple[int, ...] = self.pixels.shape[1:]
+        return shape if self.is_colour else (1, *shape)
+
+    @property
     def inference_batch(self) -> int:
         """The batch size for inference: 1 for volumes, 64 for 2D images."""
-        return 1 if self.pixels.ndim == 4 else 64
+        return 1 if len(self.input_shape) == 4 else 64
 
     def split_for_inference(self) -> list[slice]:
         """Split the rows into consecutive batches of size `inference_batch`."""
@@ -259,9 +271,9 @@ class Cohort:
     def images(
         self, rows: Sequence[int] | npt.NDArray[np.int64] | slice = slice(None)
     ) -> npt.NDArray[np.float32]:
-        """Return the images in `rows` as [B, 1, H, W] or [B, 1, D, H, W], float32 in [0, 1].
+        """Return the images in `rows` as [B, C, H, W] or [B, 1, D, H, W], float32 in [0, 1].
 
-        HU are scaled by the window, grey values by 1 / 255.
+        C is 3 in colour, else 1. HU are scaled by the window, other values by 1 / 255.
         """
         chosen = self.pixels[rows].astype(np.float32)
         if self.unit == "HU":
@@ -270,7 +282,8 @@ class Cohort:
             chosen /= width
         else:
             chosen /= 255.0
-        return np.clip(chosen, 0.0, 1.0, out=chosen)[:, None]
+        np.clip(chosen, 0.0, 1.0, out=chosen)
+        return chosen if self.is_colour else chosen[:, None]
 
 
 def attach_bags(cohort: Cohort, samples: Sequence[Sample], pooling: Pooling | None) -> Cohort:
@@ -334,7 +347,9 @@ class DataSource(Component, ABC):
         has_boxes: True if read() returns BoxCohorts, which only detectors can use
         has_masks: True if read() returns VolumeCohorts, which only segmentation can use
         targets: names of the numeric targets that each image has instead of a class label
-        is_grey: True if the images always have grey values instead of CT numbers
+        is_grey: True if the images always have 8-bit levels instead of CT numbers
+        colour: True if read() returns RGB images. If a source has this field and its value is None,
+            the planner sets it to True when the catalogue has `is_colour`.
         has_ct_window: True if the source keeps CT numbers and has a field `window`, which
             `model.windows` then sets
         at_site: True if the data belong to a single live site, see `SiteSource`
@@ -362,12 +377,23 @@ class DataSource(Component, ABC):
     has_masks: ClassVar[bool] = False
     targets: tuple[str, ...] = ()
     is_grey: ClassVar[bool] = False
+    colour: bool | None = False
     has_ct_window: ClassVar[bool] = False
     at_site: bool = False
 
     @property
     @abstractmethod
     def size(self) -> int: ...
+
+    @property
+    def reads_colour(self) -> bool:
+        """Whether read() returns RGB images."""
+        return self.colour is True
+
+    @property
+    def image_channels(self) -> int:
+        """The number of channels of the images that read() returns: 3 in colour, else 1."""
+        return RGB_CHANNELS if self.reads_colour else 1
 
     @property
     def volume_slices(self) -> int:
@@ -471,6 +497,7 @@ class SiteSource(DataSource):
         targets = stack_targets(samples)
         if samples and samples[0].covariates:
             details["covariates"] = np.array([sample.covariates for sample in samples], np.float32)
+        details["is_colour"] = self.reads_colour
         return Cohort(pixels, labels, unit, targets=targets, target_names=self.targets, **details)
 
     def get_declared_classes(self) -> tuple[str, ...]:

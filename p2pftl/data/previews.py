@@ -11,6 +11,7 @@ from PIL import Image, ImageDraw, ImageFont
 from p2pftl.core.utils.atomic_write import make_private_folder
 from p2pftl.data.boxes import BoxCohort, draw_box_frames
 from p2pftl.data.cohort import Cohort
+from p2pftl.data.colour import to_pillow_layout
 
 MIN_DIFFERENCE_SPAN = 50.0  # smallest difference (HU or grey levels) shown as black or white
 CAPTION_HEIGHT = 14  # pixels
@@ -22,15 +23,17 @@ def write_preview(cohort: Cohort, path: Path) -> None:
     rows = [int(np.flatnonzero(cohort.labels == label)[0]) for label in np.unique(cohort.labels)]
     if isinstance(cohort, BoxCohort):
         framed = [
-            draw_box_frames(cohort.images([row])[0, 0], [(cohort.boxes[row], TRUE_BOX_RGB)])
+            draw_box_frames(
+                to_pillow_layout(cohort.images([row])[0]), [(cohort.boxes[row], TRUE_BOX_RGB)]
+            )
             for row in rows
         ]
         make_private_folder(path.parent)
         Image.fromarray(np.hstack(framed)).save(path, optimize=True)
     else:
-        images = cohort.images(rows)[:, 0]
-        slices = images[:, images.shape[1] // 2] if images.ndim == 4 else images
-        _save_grey_png(np.hstack(list(slices)), path)
+        images = cohort.images(rows)
+        slices = images[:, :, images.shape[2] // 2] if images.ndim == 5 else images
+        _save_png(np.hstack([to_pillow_layout(image) for image in slices]), path)
 
 
 def write_comparison(pair: Cohort, path: Path, title: str) -> None:
@@ -43,7 +46,7 @@ def write_comparison(pair: Cohort, path: Path, title: str) -> None:
     unit = "HU" if pair.unit == "HU" else "levels"
     title_row = _draw_captions((f"{title} (synthetic)",), 3 * side)
     captions = _draw_captions(("before", "after", f"change, +-{span:.0f} {unit}"), side)
-    _save_grey_png(np.vstack((title_row, captions, images)), path)
+    _save_png(np.vstack((title_row, captions, images)), path)
 
 
 def _draw_captions(captions: tuple[str, ...], width: int) -> npt.NDArray[np.float32]:
@@ -55,6 +58,6 @@ def _draw_captions(captions: tuple[str, ...], width: int) -> npt.NDArray[np.floa
     return np.asarray(strip, np.float32) / np.float32(255)
 
 
-def _save_grey_png(grey: npt.NDArray[np.float32], path: Path) -> None:
+def _save_png(image: npt.NDArray[np.float32], path: Path) -> None:
     make_private_folder(path.parent)
-    Image.fromarray(np.rint(grey * 255).astype(np.uint8)).save(path, optimize=True)
+    Image.fromarray(np.rint(image * 255).astype(np.uint8)).save(path, optimize=True)

@@ -21,7 +21,7 @@ Images = npt.NDArray[np.float32]
 def augment_images(
     images: Images, training_config: TrainingConfig, generator: np.random.Generator
 ) -> Images:
-    """Return the images [B, 1, H, W] with the random shifts and flips of `training_config`.
+    """Return the images [B, C, H, W] with the random shifts and flips of `training_config`.
 
     The gap that a shift leaves is filled by repeating the edge pixels.
     """
@@ -34,7 +34,7 @@ def call_augmentation(
     """Apply the user's augmentation function to a batch of images and targets.
 
     Args:
-        images: [B, 1, ...] float32 in [0, 1]
+        images: [B, C, ...] float32 in [0, 1]
         targets: the labels, masks or values that the loss compares the outputs with
         key: seed, twin and round
     """
@@ -75,7 +75,7 @@ class ShiftsAndFlips:
         return ShiftsAndFlips(self.offsets[rows], self.mirrored[rows], self.shift)
 
     def shift_and_flip(self, images: Images) -> Images:
-        """Shift and flip the images [n, 1, H, W]. All slices of a volume move together."""
+        """Shift and flip the images [n, C, H, W]. All slices of a volume move together."""
         border = [(0, 0)] * (images.ndim - 3) + [(self.shift, self.shift)] * 2
         height, width = images.shape[-2:]
         result = np.empty_like(images)

@@ -77,6 +77,7 @@ class ModelSpec:
             records the hash in its saved scenario
         volume_slices: number of slices of a 3D input, or 0 for 2D; not a key of the file
         image_size: side of the images in pixels; not a key of the file
+        image_channels: 3 for colour images, else 1; not a key of the file
     """
 
     backbone: Backbone = "compact"
@@ -91,6 +92,7 @@ class ModelSpec:
     sha256: str | None = field(default=None, kw_only=True)
     volume_slices: int = field(default=0, kw_only=True, metadata={"key": False})
     image_size: int = field(default=0, kw_only=True, compare=False, metadata={"key": False})
+    image_channels: int = field(default=1, kw_only=True, metadata={"key": False})
     metrics: ClassVar[MetricSet] = CLASSIFICATION_METRICS
 
     def __post_init__(self) -> None:
@@ -136,8 +138,9 @@ class ModelSpec:
         return round(size * (1 - self.crop) / 2)
 
     def get_input_shape(self, size: int) -> tuple[int, ...]:
-        """Return the shape of one greyscale input that is `size` pixels wide."""
-        return (1, self.volume_slices, size, size) if self.volume_slices else (1, size, size)
+        """Return the shape of one input that is `size` pixels wide, channels first."""
+        sides = (self.volume_slices, size, size) if self.volume_slices else (size, size)
+        return self.image_channels, *sides
 
 
 @dataclass(frozen=True)

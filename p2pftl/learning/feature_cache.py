@@ -209,7 +209,7 @@ class FrozenLayers:
         if not (self.depth and self.cache.is_enabled):
             return self.compute_features(attach_covariates(view.read_images(rows), covariates))
         keys = self.cache.list_keys(view)
-        shape = (1, *view.cohort.pixels.shape[1:])
+        shape = view.cohort.input_shape
         wanted = [keys[row] for row in rows]
         features = self._stack(
             self._fetch(wanted, shape, lambda part: view.read_images(rows[part]))
@@ -220,7 +220,7 @@ class FrozenLayers:
         """Cache the features of all images in `view` in advance, if they fit in memory."""
         if not (self.depth and self.cache.is_enabled and len(view.cohort)):
             return
-        shape = (1, *view.cohort.pixels.shape[1:])
+        shape = view.cohort.input_shape
         self.cache.open_disk_cache(self, shape)
         size = self.cache.compute_example_features(self.depth, shape).nbytes + ENTRY_BYTES
         if size * len(view.cohort) <= self.cache.memory.budget:

@@ -43,6 +43,8 @@ class CardInput(TypedDict):
     window: Annotated[tuple[float, _Length], Strict(False)] | None
     size: _Count | None
     read_size: NotRequired[_Count | None]
+    channels: NotRequired[Literal[1, 3]]
+    read_channels: NotRequired[Literal[1, 3]]
     slices: _Count | None
     spacing: Annotated[tuple[_Length, _Length, _Length], Strict(False)] | None
     stretch: bool
@@ -127,6 +129,11 @@ def get_image_size(images: CardInput) -> int:
     """Return the side length of the network's input, in pixels."""
     assert images["size"] is not None
     return images["size"]
+
+
+def is_read_in_colour(images: CardInput) -> bool:
+    """Return whether the training files were decoded as RGB."""
+    return images.get("read_channels", images.get("channels", 1)) > 1
 
 
 def get_window(images: CardInput) -> tuple[float, float]:

@@ -37,7 +37,7 @@ from p2pftl.live.node.host import HostDied
 from p2pftl.live.node.node import Node, find_first_error
 from p2pftl.reporting.report.terminal.console_log import RunDisplay
 from p2pftl.reporting.results.profiles import write_profiles
-from p2pftl.scenario.federation import build_federation, profile_twins
+from p2pftl.scenario.federation import build_federation, check_colour_is_declared, profile_twins
 from p2pftl.scenario.plan import Plan, add_network
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_scenario
@@ -138,6 +138,7 @@ def _prepare(
     with interrupts.allow_interrupts():
         view.show_status("reading the scenario's data")
         federation = build_federation(scenario)
+        check_colour_is_declared(scenario, federation.catalogue)
         federation = federation.prepare_data()
     hosts = stack.enter_context(open_hosts(federation.names, executor, view, interrupts))
     with interrupts.allow_interrupts():

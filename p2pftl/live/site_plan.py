@@ -34,7 +34,7 @@ from p2pftl.live.received import (
     use_received_studies,
 )
 from p2pftl.live.site_split import split_patients
-from p2pftl.scenario.federation import Federation, drop_unused_settings
+from p2pftl.scenario.federation import Federation, check_colour_is_declared, drop_unused_settings
 from p2pftl.scenario.parsing.yaml_text import parse_yaml
 from p2pftl.scenario.plan import Plan, add_network
 from p2pftl.scenario.schema import Scenario
@@ -274,6 +274,7 @@ def _load_twin_data(
     if twin.scanner:
         check_models_for_pacs_results(scenario, site)
     catalogue = list_site_samples(scenario.data.source, scenario.seed)
+    check_colour_is_declared(scenario, catalogue)
     names_patients = catalogue.group == "patient"
     if twin.files_per_patient and catalogue.group == "image":
         catalogue = group_files(catalogue, twin.files_per_patient, merge=scenario.privacy is None)

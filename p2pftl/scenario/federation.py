@@ -442,6 +442,7 @@ def build_federation(scenario: Scenario) -> Federation:
     scanners = {name: scenario.build_scanner(name) for name in topology.names}
     # List the data, and run the checks that depend on it.
     catalogue = data.source.list_samples(scanners, scenario.seed)
+    scenario = _adopt_detected_colour(scenario, catalogue)
     scenario.task.check_data(catalogue)
     check_backdoor_target(scenario, catalogue.classes)
     incidents = convert_to_seconds(scenario.incidents, scenario.seconds_per_day)
@@ -495,6 +496,36 @@ def build_federation(scenario: Scenario) -> Federation:
         tested_site=tested_site,
     )
     return federation.check_operating_point().fit_task_to_data()
+
+
+def _adopt_detected_colour(scenario: Scenario, catalogue: Catalogue) -> Scenario:
+    """Return the scenario with `data.colour` set if its data source has found colour images."""
+    source = scenario.data.source
+    if source.reads_colour or not catalogue.is_colour:
+        return scenario
+    if scenario.privacy:
+        check_colour_is_declared(scenario, catalogue)
+    source = replace(source, colour=True)  # type: ignore[type-var]
+    return replace(scenario, data=replace(scenario.data, source=source))
+
+
+def check_colour_is_declared(scenario: Scenario, catalogue: Catalogue) -> None:
+    """Check that a private or live run does not depend on the detection of colour images.
+
+    Raises:
+        ScenarioError: E128 if the images are in colour and `data.colour` is not set
+    """
+    if scenario.data.source.reads_colour or not catalogue.is_colour:
+        return
+    reason = "all live sites must build the same network"
+    if scenario.privacy:
+        reason = "with privacy the network must not be chosen from the patients' images"
+    raise ScenarioError(
+        codes.CONFLICTING_SETTINGS,
+        f"the images are in colour, but the scenario does not say how to read them, and {reason}",
+        where="data.colour",
+        fix="set data.colour: true in the scenario, or false to train on grey images",
+    )
 
 
 def profile_twins(federation: Federation, *, with_pixels: bool = True) -> dict[str, DataProfile]:

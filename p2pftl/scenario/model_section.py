@@ -251,7 +251,8 @@ def read_architecture(
         found: _Architecture = parse_dataclass(_Architecture, value, folder)
     except ValidationError as error:
         raise explain_validation_error(error, Document(value, {(): "model file"}, {})) from None
-    model = replace(found.model, volume_slices=slices, image_size=size)
+    channels = card["input"].get("channels", 1)
+    model = replace(found.model, volume_slices=slices, image_size=size, image_channels=channels)
     return found.task, _detach_from_weights(model, card)
 
 

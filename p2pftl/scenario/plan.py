@@ -251,6 +251,8 @@ class Plan(Federation):
             "images": len(samples),
             "patients": len({sample.patient for sample in samples}),
         }
+        if data.source.reads_colour:
+            facts["is_colour"] = True
         if self.catalogue.group != "patient":
             facts["group"] = self.catalogue.group
         if self.label_unit != "image":

@@ -197,12 +197,22 @@ def _list_notes(scenario: Scenario, layout: ParameterLayout) -> Iterator[str]:
             yield f"the frozen layers are random; for pretrained ones use model: {EXAMPLE_MODEL}"
     if scenario.transfer.is_standardised and not find_standardised_head(layout):
         yield "the features are not standardised, because the head is not one plain linear layer"
+    if scenario.data.source.reads_colour:
+        yield from _list_colour_notes(scenario)
     is_resized = not scenario.task.is_detector
     if isinstance(model, PretrainedSpec) and is_resized and (model.size or 0) > size:
         yield (
             f"images are enlarged from data.size {size} to the model's {model.size} pixels;"
             f" model.size: {size} is faster"
         )
+
+
+def _list_colour_notes(scenario: Scenario) -> Iterator[str]:
+    """Yield warnings about the parts of a colour run that were made from grey images."""
+    if scenario.weights in BUNDLED_WEIGHTS:
+        yield f"{scenario.weights} was trained on grey CT; for colour try model: {EXAMPLE_MODEL}"
+    if scenario.privacy and scenario.releases_private_statistics and not scenario.privacy.public:
+        yield "the projection is fitted on grey synthetic CT; name colour images in privacy.public"
 
 
 def _change_source(scenario: Scenario, **changes: object) -> Scenario:

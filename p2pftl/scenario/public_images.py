@@ -22,6 +22,7 @@ from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.archives import is_folder, list_files_and_zip_members
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.cohort import Cohort, DataSource, Shard
+from p2pftl.data.colour import repeat_as_rgb
 from p2pftl.data.columns import Columns
 from p2pftl.data.dicom.decoders import SliceDecoder
 from p2pftl.data.dicom.folder import FolderReader
@@ -78,6 +79,8 @@ def read_public_images(folder: str | None, source: DataSource, private: Collecti
     cohort = _read_folder(folder, source, private) if folder else _crop_synthetic(source.size)
     if source.has_ct_window:
         cohort = replace(cohort, window=vars(source)["window"])
+    if source.reads_colour and not cohort.is_colour:
+        cohort = replace(cohort, pixels=repeat_as_rgb(cohort.pixels), is_colour=True)
     if slices := source.volume_slices:
         cohort = replace(cohort, pixels=cohort.pixels[:, None].repeat(slices, 1))
     return cohort
@@ -144,12 +147,14 @@ def _read_folder(folder: str, source: DataSource, private: Collection[str]) -> C
 
 
 def _read_pictures(files: list[Path], folder: str, source: DataSource) -> Cohort:
-    reader = source if isinstance(source, Images) else Images(size=source.size)
+    is_colour = source.reads_colour
+    reader = source if isinstance(source, Images) else Images(size=source.size, colour=is_colour)
     listed = [
         ListedFile(files[row], describe_file_by_position(folder, row + 1, len(files)))
         for row in _spread_rows(len(files))
     ]
-    return Cohort(np.array(reader.read_files(listed)[0]), np.zeros(len(listed), np.int64), "grey")
+    pixels = np.array(reader.read_files(listed)[0])
+    return Cohort(pixels, np.zeros(len(listed), np.int64), "grey", is_colour=is_colour)
 
 
 def _read_slices(folder: str, size: int) -> Cohort:

@@ -282,7 +282,12 @@ class Scenario:
         if isinstance(source, SiteSource) and source.columns != self.columns:
             source = replace(source, columns=self.columns)
             object.__setattr__(self, "data", replace(self.data, source=source))
-        model = replace(self.model, volume_slices=source.volume_slices, image_size=source.size)
+        model = replace(
+            self.model,
+            volume_slices=source.volume_slices,
+            image_size=source.size,
+            image_channels=source.image_channels,
+        )
         object.__setattr__(self, "model", model)
         object.__setattr__(self, "training", replace(self.training, rounds=self.rounds))
         if self.knowledge is not None:

@@ -95,6 +95,7 @@ class DatasetInfo(TypedDict, total=False):
     """The data of all twins.
 
     Attributes:
+        is_colour: present if the images are read as RGB
         group: what counts as a patient if patients are unknown: "block" or "image"
         unit: what a label belongs to, such as "study", unless that is an image
         cases: number of such units
@@ -112,6 +113,7 @@ class DatasetInfo(TypedDict, total=False):
     classes: Sequence[str]
     images: int
     patients: int
+    is_colour: bool
     group: str
     unit: str
     cases: int

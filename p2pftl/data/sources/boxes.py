@@ -39,7 +39,7 @@ from p2pftl.data.sources.conflicts import (
 )
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.image_file import ImageMetadata
-from p2pftl.data.sources.images import Images, count_identical_images
+from p2pftl.data.sources.images import Images, count_identical_images, identify_by_grey_values
 from p2pftl.data.sources.listing import (
     ListedItem,
     build_catalogue,
@@ -158,7 +158,7 @@ class DicomBoxes(_BoxSource, DicomSource):
 class CocoBoxes(_BoxSource):
     """Image files with bounding boxes from a COCO annotation file.
 
-    Images are converted to 8-bit greyscale and resampled (not cropped) to a square. If the image
+    Images are read as 8-bit grey or RGB and resampled (not cropped) to a square. If the image
     entries have a "patient" field, the split keeps each patient together. Otherwise single images
     are split. Identical images always stay together. The fields "site" and "scanner" are used by
     the splits of the same names, and "split" assigns an image to train, val or test. Boxes with
@@ -173,7 +173,7 @@ class CocoBoxes(_BoxSource):
         exif: whether the boxes were drawn on the `upright` or the `stored` image, for images with
             an EXIF orientation tag. `auto` infers this from the width and height in the COCO file,
             and rejects an image if they are inconclusive.
-        window, broken: see `images`
+        window, broken, colour: see `images`
     """
 
     path: str
@@ -183,6 +183,7 @@ class CocoBoxes(_BoxSource):
     exif: Literal["auto", "upright", "stored"] = "auto"
     window: Window | None = None
     broken: Literal["refuse", "skip"] = "refuse"
+    colour: bool | None = None
     is_grey: ClassVar[bool] = True
 
     @property
@@ -224,6 +225,8 @@ class CocoBoxes(_BoxSource):
         items = []
         facts = []
         results = self.open_cache().decode_and_index(self._image_source.decoder, files)
+        if self._image_source.should_switch_to_colour(results):
+            return replace(self, colour=True).list_samples(scanners, seed)
         for image, file, result in zip(listed, files, results, strict=True):
             with notes.skip_on_error("files", file=file.path):
                 image_facts = raise_if_error(result)
@@ -246,13 +249,15 @@ class CocoBoxes(_BoxSource):
         items = keep_one_part_per_patient(usable, notes, "images")
         count_identical_images(items, notes)
         group: Group = "patient" if has_patients else "image"
+        identify_by_grey_values(items, facts)
         catalogue = build_catalogue(
             items, (NO_BOX_CLASS, *classes), "grey", notes.format_warnings(), group
         )
+        catalogue = replace(catalogue, is_colour=self.reads_colour)
         return self._add_checksum(catalogue, [item.content for item in items])
 
     def read(self, samples: Sequence[Sample]) -> BoxCohort:
-        """Read boxes, and pixels as [N, size, size] uint8.
+        """Read boxes, and pixels as [N, size, size] or [N, 3, size, size] uint8.
 
         Raises:
             DataError: E3xx
@@ -275,7 +280,13 @@ class CocoBoxes(_BoxSource):
             ignored.append(np.column_stack((edges, -signed))[signed < 0])
         kinds = tuple(np.array(image.box_classes, np.int64) for image in images)
         return BoxCohort(
-            pixels, label_images(kinds), "grey", boxes=(*boxes,), kinds=kinds, ignored=(*ignored,)
+            pixels,
+            label_images(kinds),
+            "grey",
+            boxes=(*boxes,),
+            kinds=kinds,
+            ignored=(*ignored,),
+            is_colour=self.reads_colour,
         )
 
     def describe_preprocessing(self) -> dict[str, object]:
@@ -333,7 +344,13 @@ class CocoBoxes(_BoxSource):
 
     @property
     def _image_source(self) -> Images:
-        return Images(self.path, size=self.size, window=self.window, cache_folder=self.cache_folder)
+        return Images(
+            self.path,
+            size=self.size,
+            window=self.window,
+            colour=self.colour,
+            cache_folder=self.cache_folder,
+        )
 
 
 def _check_boxes(image: CocoImage, where: str, notes: WarningCollector) -> None:

@@ -30,6 +30,7 @@ from p2pftl.data.cohort import (
     Sample,
     Shard,
 )
+from p2pftl.data.colour import compute_luma, get_pixel_shape, map_channels, repeat_as_rgb
 from p2pftl.data.files import resize_to_square
 from p2pftl.data.holdout.folds import Fold
 from p2pftl.data.holdout.shards import split_into_shards
@@ -71,7 +72,7 @@ class Domain:
 class Domains(DataSource):
     """Domain shift: every twin has its own data source, label set and test set.
 
-    All images are converted to 8-bit greyscale. HU are scaled by the window of their source.
+    All images are converted to 8-bit grey or RGB. HU are scaled by the window of their source.
 
     Attributes:
         domains: maps each domain name to a data source, with the optional keys `keep_classes`,
@@ -80,6 +81,8 @@ class Domains(DataSource):
         left_out: name of a domain that the encoder does not learn from. The twin of this domain
             sends nothing and trains only its head.
         size: side length in pixels to which the images are resampled
+        colour: true gives the network RGB images, and false grey images. null chooses RGB if any
+            domain is in colour.
     """
 
     domains: dict[
@@ -88,6 +91,7 @@ class Domains(DataSource):
     ]
     left_out: str | None = None
     size: Annotated[int, Interval(ge=16, le=512), MultipleOf(8)] = 64
+    colour: bool | None = None
 
     def __post_init__(self) -> None:
         """Validate the names and patient ranges of the domains.
@@ -157,11 +161,14 @@ class Domains(DataSource):
         for twin, name in domain_names.items():
             domain = self.domains[name]
             domain_seed = _derive_domain_seed(seed, name)
-            full = next((known for source, known in listed if source == domain.source), None)
+            source = self._get_source(name)
+            full = next((known for other, known in listed if other == source), None)
             if full is None:
-                full = domain.source.list_samples({twin: scanners[twin]}, domain_seed)
+                full = source.list_samples({twin: scanners[twin]}, domain_seed)
                 if not full.synthetic:  # synthetic samples depend on the seed
-                    listed.append((domain.source, full))
+                    listed.append((source, full))
+            if self.colour is None and full.is_colour:
+                return replace(self, colour=True).list_samples(scanners, seed)
             catalogues[twin] = _select_domain_samples(name, domain, full, domain_seed)
         _check_domains_disjoint(catalogues)
         # Merge the catalogues. Label sets differ, so the common class names are placeholders.
@@ -177,6 +184,7 @@ class Domains(DataSource):
             classes=tuple(f"class {k + 1}" for k in range(max_classes)),
             synthetic=all(catalogue.synthetic for catalogue in catalogues.values()),
             unit="grey",
+            is_colour=self.reads_colour,
             notes=tuple(
                 note.replace(" ", f" {twin}: ", 1)  # insert the twin after the error code
                 for twin, catalogue in catalogues.items()
@@ -220,7 +228,7 @@ class Domains(DataSource):
         prepared = {}
         for twin, shard in shards.items():
             name = domain_of(shard.train[0])
-            source_shards = self.domains[name].source.prepare(
+            source_shards = self._get_source(name).prepare(
                 {twin: _map_samples(_strip_domain_prefix, shard)},
                 {twin: scanners[twin]},
                 _derive_domain_seed(seed, name),
@@ -231,21 +239,29 @@ class Domains(DataSource):
 
     def find_sample_source(self, sample: Sample) -> tuple[DataSource, Sample]:
         """Return the data source of a sample, and the sample without its domain prefix."""
-        return self.domains[domain_of(sample)].source, _strip_domain_prefix(sample)
+        return self._get_source(domain_of(sample)), _strip_domain_prefix(sample)
+
+    def _get_source(self, name: str) -> DataSource:
+        """Return a domain's data source, which inherits `colour` unless it sets the key itself."""
+        source = self.domains[name].source
+        if source.colour is None:
+            return replace(source, colour=self.colour)  # type: ignore[type-var]
+        return source
 
     def read(self, samples: Sequence[Sample]) -> Cohort:
-        """Read pixels of any domain as [N, size, size] uint8.
+        """Read pixels of any domain as [N, size, size] or [N, 3, size, size] uint8.
 
         Raises:
             DataError: E3xx
         """
-        pixels = [np.empty((0, self.size, self.size), np.uint8)]
+        is_colour = self.reads_colour
+        pixels = [np.empty((0, *get_pixel_shape(self.size, is_colour=is_colour)), np.uint8)]
         labels = [np.empty(0, np.int64)]
         for name, domain_samples in groupby(samples, domain_of):
-            cohort = self.domains[name].source.read(list(map(_strip_domain_prefix, domain_samples)))
-            pixels.append(convert_to_grey(cohort, self.size))
+            cohort = self._get_source(name).read(list(map(_strip_domain_prefix, domain_samples)))
+            pixels.append(convert_to_8_bit(cohort, self.size, is_colour=is_colour))
             labels.append(cohort.labels)
-        return Cohort(np.concatenate(pixels), np.concatenate(labels), "grey")
+        return Cohort(np.concatenate(pixels), np.concatenate(labels), "grey", is_colour=is_colour)
 
     def find_conflicts(self, scenario: Any) -> Iterator[Conflict]:
         """Yield the scenario settings that are incompatible with one domain per twin."""
@@ -267,15 +283,23 @@ class Domains(DataSource):
             yield Conflict(path, problem, "use data.left_out")
 
 
-def convert_to_grey(cohort: Cohort, size: int) -> npt.NDArray[np.uint8]:
-    """Resize and window the images of a cohort to [N, size, size] uint8."""
+def convert_to_8_bit(
+    cohort: Cohort, size: int, *, is_colour: bool = False
+) -> npt.NDArray[np.uint8]:
+    """Resize and window a cohort's images to [N, size, size], or [N, 3, size, size] in colour."""
+    resize = partial(resize_to_square, size=size)
     resized = [
-        np.rint(resize_to_square(image.astype(np.float32), size)).astype(cohort.pixels.dtype)
+        np.rint(map_channels(resize, image.astype(np.float32))).astype(cohort.pixels.dtype)
         for image in cohort.pixels
     ]
     if not resized:
-        return np.empty((0, size, size), np.uint8)
-    return np.rint(replace(cohort, pixels=np.stack(resized)).images()[:, 0] * 255).astype(np.uint8)
+        return np.empty((0, *get_pixel_shape(size, is_colour=is_colour)), np.uint8)
+    images = replace(cohort, pixels=np.stack(resized)).images()
+    if not cohort.is_colour:
+        images = repeat_as_rgb(images[:, 0]) if is_colour else images[:, 0]
+    elif not is_colour:
+        images = compute_luma(images)
+    return np.rint(images * 255).astype(np.uint8)
 
 
 def make_twin_shards(

@@ -1,4 +1,4 @@
-"""Read a PNG, JPEG or similar image file as 8-bit greyscale."""
+"""Read a PNG, JPEG or similar image file as 8-bit greyscale or RGB."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import BinaryIO, ClassVar
+from typing import BinaryIO, ClassVar, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -17,6 +17,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.archives import open_file
 from p2pftl.data.cache.decode_cache import DecodedItem, FileDecoder, ListedFile
+from p2pftl.data.colour import Colouring, Levels, classify_colouring, map_channels, repeat_as_rgb
 from p2pftl.data.files import resize_to_square
 from p2pftl.data.findings import NotASliceError, SkipReason
 from p2pftl.data.patients import hash_pixels
@@ -48,7 +49,6 @@ _ORIENTATION_BY_EXIF_VALUE = {
     8: SliceOrientation(transpose=True, flip_rows=True),
 }
 _TURNED = SkipReason(codes.IMAGE_CONVERTED, "turned according to their EXIF orientation")
-_COLOURED = SkipReason(codes.IMAGE_CONVERTED, "have colours, which become grey")
 
 
 @dataclass(frozen=True)
@@ -61,6 +61,8 @@ class ImageMetadata:
         reasons: warnings about conversions made while reading
         size: width and height in pixels of the upright image
         turn: the reorientation that the EXIF tag specifies
+        grey_fingerprint: hash of the grey values, which is the same in grey and colour runs
+        colouring: the `Colouring` of the file, or None if the file stores only grey values
     """
 
     fingerprint: bytes
@@ -68,6 +70,13 @@ class ImageMetadata:
     reasons: tuple[SkipReason, ...]
     size: tuple[int, int]
     turn: SliceOrientation
+    grey_fingerprint: bytes
+    colouring: int | None
+
+    @property
+    def has_distinct_channels(self) -> bool:
+        """Whether the image was decoded as RGB, and its three channels are not all equal."""
+        return self.fingerprint != self.grey_fingerprint
 
     @property
     def is_square(self) -> bool:
@@ -77,85 +86,106 @@ class ImageMetadata:
 
 @dataclass(frozen=True)
 class PictureDecoder(FileDecoder[ImageMetadata]):
-    """Decode an image file to the array "grey", [size, size] uint8.
+    """Decode an image file to the array "pixels", [size, size] or [3, size, size] uint8.
 
     Decoding can raise E301, E307, E308, E315, E330 and E332.
 
     Attributes:
         deep_range: the values of a 16-bit image that become black and white
         stretch: True to stretch a non-square image, False to pad it with black
+        colour: True to decode every file as RGB, False as grey
     """
 
     size: int
     deep_range: tuple[float, float] = (0, 2**16 - 1)
     stretch: bool = True
+    colour: bool = False
     task: ClassVar[str] = "images"
     types: ClassVar[tuple[type, ...]] = (ImageMetadata, SliceOrientation)
 
     def decode(self, item: ListedFile) -> DecodedItem[ImageMetadata]:
-        stored, reasons, orientation = _decode_image(item.path, item.where)
-        height, width = stored.shape
-        levels = stored.astype(np.float32)
+        stored = _decode_image(item.path, item.where, keep_rgb=self.colour)
+        height, width = stored.grey.shape
+        levels = stored.values.astype(np.float32)
         value_range = None
-        if stored.dtype != np.uint8:
-            value_range = (int(stored.min()), int(stored.max()))
+        if stored.values.dtype != np.uint8:
+            value_range = (int(stored.values.min()), int(stored.values.max()))
             (black, white) = self.deep_range
             levels = np.clip((levels - black) * (255.0 / (white - black)), 0, 255)
-        if self.stretch:
-            levels = resize_to_square(levels, self.size)
-        else:
-            levels = fit_into_square(levels, (height, width), self.size, 0)
+        pixels = np.rint(np.clip(map_channels(self._resize, levels), 0, 255)).astype(np.uint8)
+        if self.colour and pixels.ndim == 2:
+            pixels = repeat_as_rgb(pixels)
+        grey_fingerprint = hash_pixels(stored.grey)
         facts = ImageMetadata(
-            hash_pixels(stored), value_range, tuple(reasons), (width, height), orientation
+            fingerprint=grey_fingerprint if stored.values.ndim == 2 else hash_pixels(stored.values),
+            deep_range=value_range,
+            reasons=() if stored.orientation == SliceOrientation() else (_TURNED,),
+            size=(width, height),
+            turn=stored.orientation,
+            grey_fingerprint=grey_fingerprint,
+            colouring=None if stored.colouring is None else int(stored.colouring),
         )
-        return DecodedItem(facts, {"grey": np.rint(np.clip(levels, 0, 255)).astype(np.uint8)})
+        return DecodedItem(facts, {"pixels": pixels})
+
+    def _resize(self, channel: Levels) -> Levels:
+        if self.stretch:
+            return resize_to_square(channel, self.size)
+        height, width = channel.shape
+        return fit_into_square(channel, (height, width), self.size, 0)
 
 
-def _decode_image(
-    path: Path, where: str
-) -> tuple[npt.NDArray[np.uint8 | np.int32], list[SkipReason], SliceOrientation]:
-    """Return an image's upright grey values, conversion warnings and EXIF orientation.
+class _StoredImage(NamedTuple):
+    """The upright pixels of a file: int32 for a 16-bit grey image, else uint8.
 
-    The values are int32 for a 16-bit image, else uint8.
+    Attributes:
+        grey: [H, W]
+        values: [3, H, W] if RGB was requested and the channels differ, else `grey`
     """
+
+    grey: npt.NDArray[np.uint8 | np.int32]
+    values: npt.NDArray[np.uint8 | np.int32]
+    orientation: SliceOrientation
+    colouring: Colouring | None = None
+
+
+def _decode_image(path: Path, where: str, *, keep_rgb: bool) -> _StoredImage:
+    """Read the pixels of an image file, and reject a damaged or blank image."""
     stored = None
     with _open_image(path, where) as image, suppress(Exception):
-        orientation = _ORIENTATION_BY_EXIF_VALUE.get(
-            image.getexif().get(_EXIF_ORIENTATION, 1), SliceOrientation()
-        )
-        stored, reasons = _to_grey_values(image)
+        stored = _read_upright_pixels(image, keep_rgb=keep_rgb)
     if stored is None:
         fix = "export the image again, or set broken: skip"
         problem = "the image file is damaged or truncated"
         raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix=fix)
-    if stored.min() == stored.max():
+    if not np.ptp(stored.values, axis=(-2, -1)).any():
         raise NotASliceError(
             codes.CONSTANT_IMAGE,
             "every pixel has the same value",
             where=where,
             fix="remove the file",
         )
-    if orientation != SliceOrientation():
-        reasons.insert(0, _TURNED)
-    return stored, reasons, orientation
+    return stored
 
 
-def _to_grey_values(
-    image: Image.Image,
-) -> tuple[npt.NDArray[np.uint8 | np.int32], list[SkipReason]]:
-    reasons: list[SkipReason] = []
+def _read_upright_pixels(image: Image.Image, *, keep_rgb: bool) -> _StoredImage:
+    orientation = _ORIENTATION_BY_EXIF_VALUE.get(
+        image.getexif().get(_EXIF_ORIENTATION, 1), SliceOrientation()
+    )
     upright = ImageOps.exif_transpose(image)
     if upright.mode in _GREY16_MODES:
-        return np.asarray(upright).astype(np.int32), reasons
+        deep = np.asarray(upright).astype(np.int32)
+        return _StoredImage(deep, deep, orientation)
     if upright.mode in _TRANSPARENT_MODES:
         upright = _blend_with_black(upright.convert("RGBA"))
-    if upright.mode == "RGB":
-        # One array for each channel: numpy is slow along a short last axis.
-        channels = [np.asarray(channel) for channel in upright.reduce(4).split()]
-        # JPEG artefacts give grey images a little colour, so small differences are ignored.
-        if np.ptp(channels, axis=0).max() > 32:
-            reasons.append(_COLOURED)
-    return np.asarray(upright.convert("L")), reasons
+    grey = np.asarray(upright.convert("L"))
+    if upright.mode != "RGB":
+        return _StoredImage(grey, grey, orientation)
+    values = grey
+    if keep_rgb:
+        channels = np.array([np.asarray(channel) for channel in upright.split()])
+        if (channels != grey).any():
+            values = channels
+    return _StoredImage(grey, values, orientation, classify_colouring(upright))
 
 
 def _blend_with_black(image: Image.Image) -> Image.Image:

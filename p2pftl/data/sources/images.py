@@ -35,6 +35,13 @@ from p2pftl.data.cohort import (
     SiteSource,
     Window,
 )
+from p2pftl.data.colour import (
+    LACKS_COLOUR,
+    MADE_GREY,
+    MIN_COLOUR_IMAGES,
+    Colouring,
+    get_pixel_shape,
+)
 from p2pftl.data.files import describe_file_by_position, natural_sort_key
 from p2pftl.data.findings import (
     DataWarning,
@@ -86,9 +93,9 @@ _FILLED = SkipReason(codes.IMAGE_CONVERTED, "filled: they are not square, and ge
 
 @dataclass(frozen=True)
 class Images(SiteSource):
-    """PNG, JPEG, BMP, TIFF, WebP or PGM files as 8-bit grey, resampled (not cropped) to a square.
+    """PNG, JPEG, BMP, TIFF, WebP or PGM files as 8-bit grey or RGB, resampled to a square.
 
-    Colour becomes luma (ITU-R 601-2); transparent pixels are blended with black.
+    Images are not cropped. Grey is luma (ITU-R 601-2). Transparent pixels are blended with black.
 
     Attributes:
         path: folder of the images. Without `manifest`, it must contain one folder per class. With
@@ -115,6 +122,8 @@ class Images(SiteSource):
             them all and stops with an error. `skip` leaves them out and counts them.
         dataset_range: the values of black and white in each channel of the original dataset.
             `p2pftl.run` sets this key when it copies a Python dataset to image files.
+        colour: true reads the images as RGB, and false as grey. null chooses RGB if at least half
+            of the images are in colour.
     """
 
     path: str | None = None
@@ -129,6 +138,7 @@ class Images(SiteSource):
     stretch: bool = True
     broken: Literal["refuse", "skip"] = "refuse"
     dataset_range: tuple[tuple[float, float], ...] | None = None
+    colour: bool | None = None
     is_grey: ClassVar[bool] = True
 
     @property
@@ -159,6 +169,8 @@ class Images(SiteSource):
         results = self.open_cache().decode_and_index(
             self.decoder, [ListedFile(r.file, r.where) for r in rows]
         )
+        if self.should_switch_to_colour(results):
+            return replace(self, colour=True).list_samples(scanners, seed)
         facts: dict[Path, ImageMetadata] = {}
         for row, result in zip(rows, results, strict=True):
             with notes.skip_on_error("files", file=row.file):
@@ -189,10 +201,23 @@ class Images(SiteSource):
             notes.findings += group_into_bags(items, manifest, places, has_blocks=bool(self.block))
         if group != "patient":
             notes.findings.append(self._explain_missing_patients(group))
-        return build_catalogue(items, classes, "grey", notes.format_warnings(), group)
+        identify_by_grey_values(items, [*facts.values()])
+        catalogue = build_catalogue(items, classes, "grey", notes.format_warnings(), group)
+        return replace(catalogue, is_colour=self.reads_colour)
+
+    def should_switch_to_colour(self, results: Sequence[ImageMetadata | DataError]) -> bool:
+        """Return whether `colour` is unset and the decoded files are a colour data set."""
+        colourings = [image.colouring for image in results if isinstance(image, ImageMetadata)]
+        if self.colour is not None or not colourings:
+            return False
+        if self.dataset_range:
+            # A network must get a Python dataset unchanged. The copy of an image is an RGB file
+            # only if its channels differ.
+            return any(colouring is not None for colouring in colourings)
+        return colourings.count(Colouring.FULL) >= MIN_COLOUR_IMAGES * len(colourings)
 
     def read(self, samples: Sequence[Sample]) -> Cohort:
-        """Read pixels as [N, size, size] uint8.
+        """Read pixels as [N, size, size] or [N, 3, size, size] uint8.
 
         Raises:
             DataError: E3xx if a file has changed since `list_samples` checked it
@@ -207,19 +232,20 @@ class Images(SiteSource):
     def read_files(
         self, files: Sequence[ListedFile]
     ) -> tuple[npt.NDArray[np.uint8], list[ImageMetadata]]:
-        """Return the pixels of image files as [N, size, size], and each file's metadata."""
+        """Return the pixels of image files, shaped as in `read`, and each file's metadata."""
         cache = self.open_cache()
         facts = []
-        pixels = cache.allocate_array((len(files), self.size, self.size), np.uint8)
+        shape = get_pixel_shape(self.size, is_colour=self.reads_colour)
+        pixels = cache.allocate_array((len(files), *shape), np.uint8)
         for image, decoded in zip(pixels, cache.load(self.decoder, files), strict=True):
-            image[:] = decoded.arrays["grey"]
+            image[:] = decoded.arrays["pixels"]
             facts.append(decoded.facts)
         return pixels, facts
 
     @property
     def decoder(self) -> PictureDecoder:
         """The decoder that converts an image file to the network's input."""
-        return PictureDecoder(self.size, self.value_range_16bit, self.stretch)
+        return PictureDecoder(self.size, self.value_range_16bit, self.stretch, self.reads_colour)
 
     @property
     def value_range_16bit(self) -> tuple[float, float]:
@@ -306,6 +332,10 @@ class Images(SiteSource):
         notes.totals["images"] = len(facts)
         reasons = notes.reasons["images"]
         reasons += [reason for image in facts for reason in image.reasons]
+        if self.reads_colour:
+            reasons += [LACKS_COLOUR for image in facts if not image.has_distinct_channels]
+        else:
+            reasons += [MADE_GREY for image in facts if image.colouring]
         reasons += [not_square for image in facts if not image.is_square]
 
     def describe_preprocessing(self) -> dict[str, object]:
@@ -373,6 +403,17 @@ def count_identical_images(items: Sequence[ListedItem], notes: WarningCollector)
     """Record a warning for each image that has the same pixels as an earlier one."""
     distinct = {item.fingerprints[0] for item in items}
     notes.reasons["images"] += [_COPY] * (len(items) - len(distinct))
+
+
+def identify_by_grey_values(items: Sequence[ListedItem], images: Sequence[ImageMetadata]) -> None:
+    """Replace the items' fingerprints, in place, with those of their grey values.
+
+    A live site must recognise an image in both grey and colour experiments, to keep its split and
+    its privacy budget.
+    """
+    grey_fingerprints = {image.fingerprint: image.grey_fingerprint for image in images}
+    for item in items:
+        item.fingerprints = (grey_fingerprints[item.fingerprints[0]],)
 
 
 def _make_item(row: ManifestRow, image: ImageMetadata, patient: str, name: str) -> ListedItem:

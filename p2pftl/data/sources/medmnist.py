@@ -21,6 +21,7 @@ from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.archives import open_file
 from p2pftl.data.cache.decode_cache import DecodedItem, FileDecoder, ListedFile
 from p2pftl.data.cohort import Catalogue, Cohort, DataSource, Sample
+from p2pftl.data.colour import RGB_CHANNELS
 from p2pftl.data.findings import DataWarning, raise_if_error
 from p2pftl.data.sources.npz import MEMBER_CAP, Npz
 
@@ -43,6 +44,7 @@ class MedMnist(DataSource):
             number of slices. null selects the largest resolution up to `size`.
         folder: folder in which the file is stored. null uses ~/.medmnist, like the medmnist
             package.
+        colour: true reads the images as RGB, and false as grey. null reads them as published.
         targets: set automatically for multi-label data sets. This is not a key of the scenario
             file.
     """
@@ -52,6 +54,7 @@ class MedMnist(DataSource):
     resolution: Literal[28, 64, 128, 224] | None = None
     folder: str | None = None
     targets: tuple[str, ...] = field(default=(), metadata={"key": False})
+    colour: bool | None = None
     is_grey: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
@@ -72,6 +75,12 @@ class MedMnist(DataSource):
             raise ScenarioError(codes.OUT_OF_RANGE, problem, where="data.resolution", fix=fix)
         is_multilabel = "multi-label" in self._info["task"]
         object.__setattr__(self, "targets", self._labels if is_multilabel else ())
+
+    @property
+    def reads_colour(self) -> bool:
+        if self.colour is None:
+            return bool(self._info["n_channels"] == RGB_CHANNELS)
+        return self.colour
 
     @property
     def volume_slices(self) -> int:
@@ -144,7 +153,14 @@ class MedMnist(DataSource):
         folder = Path(self.folder or _import_info().DEFAULT_ROOT or "~/.medmnist")
         path = folder.expanduser() / f"{self.name}{_SUFFIXES[self._side]}.npz"
         classes = None if self.targets else self._labels
-        return Npz(str(path), self.size, classes, self.targets, self.volume_slices or None)
+        return Npz(
+            str(path),
+            self.size,
+            classes,
+            self.targets,
+            self.volume_slices or None,
+            self.reads_colour,
+        )
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,8 @@ import math
 import zipfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import IO, Annotated, Any, ClassVar
 
@@ -14,14 +15,24 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Interval
 from numpy.lib import format as npy
+from PIL import Image
 
 from p2pftl.core import codes
-from p2pftl.core.errors import DataError
+from p2pftl.core.errors import DataError, ScenarioError
+from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cache.decode_cache import DecodeCache, DecodedItem, Decoder
 from p2pftl.data.cohort import Catalogue, Cohort, Sample, SampleIdentity, SiteSource
+from p2pftl.data.colour import (
+    LUMA,
+    MIN_COLOUR_IMAGES,
+    Colouring,
+    classify_colouring,
+    get_pixel_shape,
+    map_channels,
+)
 from p2pftl.data.files import check_regular_file, resize_to_square, translate_os_error
-from p2pftl.data.findings import SkipReason, count_reasons, raise_if_error
+from p2pftl.data.findings import DataWarning, SkipReason, count_reasons, raise_if_error
 from p2pftl.data.patients import hash_pixels, hash_samples
 from p2pftl.data.sources.listing import explain_missing_patients
 
@@ -34,7 +45,14 @@ _TEST_COPY = SkipReason(
     codes.DUPLICATE_IMAGE, "left out: test images that are also in train or val"
 )
 _NO_PATIENTS = explain_missing_patients("add test_images and test_labels of other patients")
-_LUMA = np.array([299, 587, 114], np.float32) / 1000  # ITU-R 601-2, as Pillow's "L"
+_MADE_GREY = DataWarning(
+    codes.IMAGE_CONVERTED,
+    "the archive has colours, which become grey; training with data.colour: true keeps them",
+)
+_LACKS_COLOUR = DataWarning(
+    codes.IMAGE_CONVERTED, "the archive looks grey, but the network takes colour images"
+)
+_COLOUR_SAMPLE = 256  # images of each part that are examined for colours
 
 
 @dataclass(frozen=True)
@@ -52,6 +70,8 @@ class Npz(SiteSource):
         targets: for multi-label data, the names of the T columns of 0/1 labels [N, T], instead of
             `classes`
         slices: number of slices D of each volume, or null if the archive holds 2D images
+        colour: true reads the images as RGB, and false as grey. null chooses RGB if at least half
+            of the images are in colour.
     """
 
     path: str
@@ -59,7 +79,14 @@ class Npz(SiteSource):
     classes: tuple[str, ...] | None = None
     targets: tuple[str, ...] = ()
     slices: Annotated[int, Interval(ge=8, le=1024)] | None = None
+    colour: bool | None = None
     is_grey: ClassVar[bool] = True
+
+    def __post_init__(self) -> None:
+        if self.colour and self.slices:
+            problem = "volumes cannot be read in colour"
+            fix = "remove data.colour"
+            raise ScenarioError(codes.CONFLICTING_SETTINGS, problem, where="data.colour", fix=fix)
 
     @property
     def data_path(self) -> str | None:
@@ -77,8 +104,11 @@ class Npz(SiteSource):
         """
         parts = [_Part(self.path, name) for name in ARCHIVE_PARTS]
         hashes: dict[Sample, bytes] = {}
-        found = self.open_cache().decode_and_index(self._decoder, parts)
-        for part, facts in zip(parts, map(raise_if_error, found), strict=True):
+        results = self.open_cache().decode_and_index(self._decoder, parts)
+        found = [raise_if_error(result) for result in results]
+        if self.colour is None and _is_colour_archive(found):
+            return replace(self, colour=True).list_samples(scanners, seed)
+        for part, facts in zip(parts, found, strict=True):
             for row, (labels, digest) in enumerate(zip(facts.labels, facts.hashes, strict=True)):
                 hashes[self._make_sample(part.name, row, labels)] = digest.tobytes()
         classes = self.targets or self._name_classes({sample.label for sample in hashes})
@@ -94,6 +124,9 @@ class Npz(SiteSource):
         notes = count_reasons([_TEST_COPY] * (total - len(hashes)), total, "images")
         if all(sample.split != "test" for sample in hashes):
             notes += (_NO_PATIENTS,)
+        has_colours = any(facts.colourings.any() for facts in found)
+        if has_colours != self.reads_colour:
+            notes += (_MADE_GREY if has_colours else _LACKS_COLOUR,)
         return Catalogue(
             tuple(hashes),
             classes,
@@ -101,12 +134,13 @@ class Npz(SiteSource):
             unit="grey",
             notes=tuple(map(str, notes)),
             group="image",
+            is_colour=self.reads_colour,
             checksum=hash_samples(tuple(hashes), hashes.values()),
             identities=tuple(SampleIdentity((), (own,)) for own in hashes.values() if self.at_site),
         )
 
     def read(self, samples: Sequence[Sample]) -> Cohort:
-        """Read pixels as [N, size, size] or [N, slices, size, size] uint8, in the order given.
+        """Read pixels as uint8 [N, size, size], [N, 3, size, size] or [N, slices, size, size].
 
         Raises:
             DataError: E330, E331, E333; E307 or E509 if the cache cannot be written
@@ -128,7 +162,9 @@ class Npz(SiteSource):
 
     @property
     def _decoder(self) -> _PartDecoder:
-        return _PartDecoder(self.size, self.volume_slices, len(self.targets), self.open_cache())
+        return _PartDecoder(
+            self.size, self.volume_slices, len(self.targets), self.reads_colour, self.open_cache()
+        )
 
     def _make_sample(self, part: str, row: int, labels: npt.NDArray[np.int64]) -> Sample:
         label = 0 if self.targets else int(labels[0])
@@ -156,10 +192,25 @@ class _Part:
 
 @dataclass(frozen=True)
 class _PartFacts:
-    """The labels [N, 1 or T] and pixel hashes [N, 16] of one split of an .npz archive."""
+    """The labels [N, 1 or T] and pixel hashes [N, 16] of one split of an .npz archive.
+
+    Attributes:
+        colourings: the `Colouring` of a sample of the images; empty unless they are stored as RGB
+    """
 
     labels: npt.NDArray[np.int64]
     hashes: npt.NDArray[np.uint8]
+    colourings: npt.NDArray[np.uint8] = field(default_factory=lambda: np.empty(0, np.uint8))
+
+
+def _is_colour_archive(parts: Sequence[_PartFacts]) -> bool:
+    colour_images = sum(
+        len(part.labels) * float(np.mean(part.colourings == Colouring.FULL))
+        for part in parts
+        if len(part.colourings)
+    )
+    total = sum(len(part.labels) for part in parts)
+    return total > 0 and colour_images >= MIN_COLOUR_IMAGES * total
 
 
 @dataclass(frozen=True)
@@ -176,13 +227,16 @@ class _PartDecoder(Decoder[_Part, _PartFacts]):
     size: int
     slices: int
     targets: int
+    colour: bool
     cache: DecodeCache = field(repr=False)
     task: ClassVar[str] = "parts of the archive"
     types: ClassVar[tuple[type, ...]] = (_PartFacts,)
 
     @property
     def shape(self) -> tuple[int, ...]:
-        return (self.slices, self.size, self.size) if self.slices else (self.size, self.size)
+        if self.slices:
+            return self.slices, self.size, self.size
+        return get_pixel_shape(self.size, is_colour=self.colour)
 
     def list_files(self, item: _Part) -> Sequence[Path]:
         return (Path(item.where).expanduser(),)
@@ -220,18 +274,27 @@ class _PartDecoder(Decoder[_Part, _PartFacts]):
             labels = self._read_labels(archive, part, shape[0])
             images = self.cache.allocate_array((shape[0], *self.shape), np.uint8)
             hashes = np.empty((shape[0], 16), np.uint8)
+            is_rgb = len(stored) == 3 and not self.slices
+            examined = _choose_colour_sample(shape[0]) if is_rgb else set()
+            colourings = []
             for row in range(shape[0]):
                 image = np.frombuffer(stream.read(math.prod(stored)), np.uint8).reshape(stored)
                 hashes[row] = np.frombuffer(hash_pixels(image), np.uint8)
                 images[row] = [*map(self._resize, image)] if self.slices else self._resize(image)
-        return DecodedItem(_PartFacts(labels, hashes), {"images": images})
+                if row in examined:
+                    colourings.append(classify_colouring(Image.fromarray(image)))
+        facts = _PartFacts(labels, hashes, np.array(colourings, np.uint8))
+        return DecodedItem(facts, {"images": images})
 
     def _resize(self, image: npt.NDArray[np.uint8]) -> npt.NDArray[np.uint8]:
-        """Convert an image [H, W] or [H, W, 3] to greyscale of shape [size, size]."""
+        """Resize an image [H, W] or [H, W, 3] to [size, size], or to [3, size, size] in colour."""
         if image.shape == (self.size, self.size):
             return image
-        grey = (image @ _LUMA if image.ndim == 3 else image).astype(np.float32)
-        return np.rint(np.clip(resize_to_square(grey, self.size), 0, 255)).astype(np.uint8)
+        levels: npt.NDArray[Any] = image.astype(np.float32)
+        if image.ndim == 3:
+            levels = np.moveaxis(levels, -1, 0) if self.colour else levels @ LUMA
+        resized = map_channels(partial(resize_to_square, size=self.size), levels)
+        return np.rint(np.clip(resized, 0, 255)).astype(np.uint8)
 
     def _check_images(
         self, name: str, shape: tuple[int, ...], dtype: np.dtype[np.generic], where: str
@@ -274,6 +337,11 @@ class _PartDecoder(Decoder[_Part, _PartFacts]):
             problem = f"{name} is {dtype} {list(shape)}, not {wanted} for each of {count} images"
             fix = "name each column in targets" if shape[1:] not in ((), (width,)) else ""
         raise DataError(codes.INVALID_LABEL, problem, where=part.where, fix=fix)
+
+
+def _choose_colour_sample(count: int) -> set[int]:
+    """Return the rows to examine for colours. Even steps could meet only one class."""
+    return set(make_generator(0, "colour sample").permutation(count)[:_COLOUR_SAMPLE].tolist())
 
 
 @contextmanager

@@ -34,6 +34,7 @@ from p2pftl.core.errors import DataError
 from p2pftl.core.utils.atomic_write import make_private_folder
 from p2pftl.core.utils.cache_folder import make_cache_subfolder, translate_cache_errors
 from p2pftl.core.utils.logs import notices
+from p2pftl.data.colour import to_pillow_layout
 from p2pftl.data.sources.images import Images
 from p2pftl.experiments.api import images
 
@@ -314,10 +315,11 @@ def _write_images(sites: Mapping[str, _Dataset], survey: _Survey, folder: Path) 
     numbers: dict[tuple[str, str], int] = {}  # patient ids are replaced by numbers on disk
     with _fix_random_state():
         for index, item in enumerate(_read_items(sites)):
-            levels = images.scale_to_grey(item.values, survey.value_range, item.where)
+            levels = images.scale_to_levels(item.values, survey.value_range)
             pixels = images.round_grey_levels(levels)
             changes[item.site].append((np.abs(levels - pixels).max(), int(np.ptp(pixels))))
-            Image.fromarray(pixels).save(folder / f"{index}.png", compress_level=1)
+            picture = pixels if pixels.ndim == 2 else to_pillow_layout(pixels)
+            Image.fromarray(picture).save(folder / f"{index}.png", compress_level=1)
             patient = item.patient and numbers.setdefault((item.site, item.patient), len(numbers))
             rows.append((f"{index}.png", survey.classes[item.label], patient, item.site))
             digest.update(repr(rows[-1]).encode() + pixels.tobytes())
@@ -364,7 +366,15 @@ def _check_images(folder: Path, survey: _Survey) -> None:
         return text.replace(table, "data")
 
     try:
-        Images(manifest=table, classes=tuple(survey.classes), cache_folder=None).list_samples({}, 0)
+        # In colour, images that differ only in their colours are not taken for duplicates.
+        source = Images(
+            manifest=table,
+            size=survey.size,
+            classes=tuple(survey.classes),
+            colour=True,
+            cache_folder=None,
+        )
+        source.list_samples({}, 0)
     except DataError as error:
         where = name_items(error.where)
         fix = name_items(error.fix)

@@ -1,4 +1,4 @@
-"""Convert tensors, arrays and PIL images to the 8-bit grey images that twins work on."""
+"""Convert tensors, arrays and PIL images to the 8-bit images that twins work on."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ from PIL import Image
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
+from p2pftl.data.colour import LACKS_COLOUR, MADE_GREY, compute_luma, repeat_as_rgb
+from p2pftl.data.findings import count_reasons
 
 Values = npt.NDArray[np.float32]
 ValueRange = Sequence[Sequence[float]]
@@ -67,24 +69,17 @@ def to_float_image(image: object, where: str) -> Values:
     return array.astype(np.float32) / np.float32(255 if array.dtype == np.uint8 else 1)
 
 
-def scale_to_grey(values: Values, value_range: ValueRange, where: str) -> Values:
-    """Return an image [C, H, W] as grey levels [H, W], neither rounded nor clipped to 0..255.
+def scale_to_levels(values: Values, value_range: ValueRange) -> Values:
+    """Return an image [C, H, W] as 8-bit levels, neither rounded nor clipped to 0..255.
 
-    Channels that were normalised differently become equal again.
-
-    Raises:
-        DataError: E331 if the channels still differ after scaling, as in a colour image
+    Returns:
+        [3, H, W] for a colour image, and [H, W] for a grey image. The channels of a grey image
+        that were normalised differently become equal again.
     """
     black, white = np.array(value_range, np.float32).T[:, :, None, None]
     levels: Values = (values - black) * (255 / (white - black))
     if np.ptp(levels, axis=0).max() > _COLOUR_TOLERANCE:
-        raise DataError(
-            codes.INVALID_ARRAY_SHAPE,
-            "the image's three channels are not one grey image: it has colours, or is normalised"
-            " differently from the other images",
-            where=where,
-            fix="put transforms.Grayscale(3) first; a batch of grey images is [N, 1, H, W]",
-        )
+        return levels
     return levels[0]  # type: ignore[no-any-return]
 
 
@@ -93,12 +88,15 @@ def round_grey_levels(levels: Values) -> npt.NDArray[np.uint8]:
     return np.asarray(np.rint(levels.clip(0, 255)), np.uint8)
 
 
-def convert_batch(images: Any, size: int, value_range: ValueRange) -> tuple[Values, list[str]]:
-    """Convert input images to grey levels [N, size, size], with a note if any are clipped.
+def convert_batch(
+    images: Any, size: int, value_range: ValueRange, *, is_colour: bool
+) -> tuple[Values, list[str]]:
+    """Convert images to levels [N, size, size] or [N, 3, size, size], with notes on changes.
 
     Args:
         images: one image, a batch [N, H, W] or [N, C, H, W], or a list of images
         value_range: value range of the training images
+        is_colour: whether the training images were read in colour
 
     Raises:
         DataError: E331 if the shape or value range differs from that of the training images
@@ -114,13 +112,39 @@ def convert_batch(images: Any, size: int, value_range: ValueRange) -> tuple[Valu
         problem = f"the model takes images of {size} x {size} pixels; found: {found or 'none'}"
         raise DataError(codes.INVALID_ARRAY_SHAPE, problem, fix="resize the images as in training")
     _check_range(values, value_range)
-    levels = np.stack([scale_to_grey(v, value_range, f"image {k}") for k, v in enumerate(values)])
-    clipped = np.count_nonzero(np.abs(levels - 127.5).max((1, 2)) > 128)
-    notes = []
+    levels, notes = _match_channels(values, value_range, is_colour=is_colour)
+    clipped = sum(np.abs(image - 127.5).max() > 128 for image in levels)
     if clipped:
         note = f"{clipped} of {len(levels)} images are clipped to the range of the training images"
         notes.append(f"{codes.IMAGE_CONVERTED} {note}")
     return levels.clip(0, 255), notes
+
+
+def _match_channels(
+    values: Sequence[Values], value_range: ValueRange, *, is_colour: bool
+) -> tuple[Values, list[str]]:
+    """Scale images to levels, and convert them to the model's channels with a note."""
+    has_common_range = not np.ptp(value_range, axis=0).any()
+    images = []
+    converted = 0
+    for number, image in enumerate(values):
+        levels = scale_to_levels(image, value_range)
+        has_colours = levels.ndim == 3
+        # If each channel has its own range, colours can also result from a wrong normalisation.
+        if has_colours and not has_common_range and (len(image) == 1 or not is_colour):
+            raise DataError(
+                codes.INVALID_ARRAY_SHAPE,
+                "the image differs from the training images in its channels, colours or"
+                " normalisation",
+                where=f"image {number}",
+                fix="put transforms.Grayscale(3) before the transforms that were used in training",
+            )
+        if has_colours != is_colour:
+            levels = repeat_as_rgb(levels) if is_colour else compute_luma(levels)
+            converted += 1
+        images.append(levels)
+    reasons = [LACKS_COLOUR if is_colour else MADE_GREY] * converted
+    return np.stack(images), [*map(str, count_reasons(reasons, len(images), "images"))]
 
 
 def _check_range(values: Sequence[Values], value_range: ValueRange) -> None:

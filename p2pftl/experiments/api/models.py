@@ -14,6 +14,7 @@ from p2pftl.core.utils.logs import notices, show_notices
 from p2pftl.experiments.api.images import UNIT_RANGE, ShapedArray, convert_batch
 from p2pftl.experiments.api.tables import make_table
 from p2pftl.experiments.inference import trained_model
+from p2pftl.learning.model_card import is_read_in_colour
 from p2pftl.reporting.report.terminal.progress_bar import show_progress
 
 if TYPE_CHECKING:
@@ -68,8 +69,9 @@ class Model:
         return self._trained.describe_self_check(self._trained.self_check_difference)
 
     def model(self) -> nn.Module:
-        """Return the network in evaluation mode; it takes grey images [B, 1, H, W] from 0 to 1.
+        """Return the network in evaluation mode; it takes images [B, C, H, W] from 0 to 1.
 
+        C is 3 (RGB) for a model that was trained in colour, else 1.
         A network that was trained on PyTorch datasets takes their value range and channels instead.
         See docs/how-to/predict.md for the output of each task.
         """
@@ -77,7 +79,7 @@ class Model:
             return self._trained.network
         from p2pftl.experiments.api.networks import DatasetInput
 
-        return DatasetInput(self._trained.network, value_range).eval()
+        return DatasetInput(self._trained.network, value_range, self._trained.data.channels).eval()
 
     @show_notices()
     @show_progress()
@@ -127,11 +129,13 @@ class Model:
     def _predict_images(self, images: object) -> Predictions:
         from p2pftl.experiments.inference.prediction import predict_pixels
 
-        form = self.card["input"]
+        form = self._trained.card["input"]
         if form["slices"] or not form["size"] or "masks" in self._trained.task.data_kinds:
             problem = "a model for volumes needs their spacing, which a tensor lacks"
             raise UsageError(codes.CANNOT_USE_MODEL, problem, fix="pass NIfTI or DICOM files")
-        pixels, notes = convert_batch(images, form["size"], form.get("dataset_range") or UNIT_RANGE)
+        value_range = form.get("dataset_range") or UNIT_RANGE
+        is_colour = is_read_in_colour(form)
+        pixels, notes = convert_batch(images, form["size"], value_range, is_colour=is_colour)
         predictions = predict_pixels(self._trained, pixels)
         predictions.notes += notes
         return predictions

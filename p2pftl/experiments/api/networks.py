@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
 from p2pftl.core.plugins.policy_files import MAX_ERROR_LENGTH, PolicyFile, import_policy_file
+from p2pftl.data.colour import LUMA
 from p2pftl.experiments.api.images import ValueRange
 from p2pftl.learning import given_network
 from p2pftl.learning.config import GIVEN_NETWORK
@@ -32,15 +33,32 @@ _PLAIN_TYPES = (int, float, str, tuple, list, dict, Tensor, type(None))
 
 
 class DatasetInput(nn.Module):
-    """A wrapper that rescales dataset images [B, C, H, W] to a network's grey 0..1 input."""
+    """A wrapper that rescales dataset images [B, C, H, W] to a network's 0..1 input.
 
-    def __init__(self, network: nn.Module, value_range: ValueRange) -> None:
+    Args:
+        channels: 3 if the network takes colour images, else 1
+    """
+
+    black: Tensor
+    span: Tensor
+
+    def __init__(self, network: nn.Module, value_range: ValueRange, channels: int) -> None:
         super().__init__()
         self.network = network
-        (self.black, self.white) = value_range[0]
+        self.channels = channels
+        black, white = torch.tensor(value_range, dtype=torch.float64).T[:, :, None, None]
+        self.register_buffer("black", black.float(), persistent=False)
+        self.register_buffer("span", (white - black).float(), persistent=False)
 
     def forward(self, images: Tensor) -> object:
-        return self.network((images[:, :1] - self.black) / (self.white - self.black))
+        given = images.shape[1]
+        images = (images - self.black[:given]) / self.span[:given]
+        if given > self.channels:
+            # This form of the luma is exact for equal channels.
+            red = images[:, :1]
+            weights = images.new_tensor(LUMA)[:, None, None]
+            images = red + ((images - red) * weights).sum(1, keepdim=True)
+        return self.network(images)
 
 
 def describe_network(model: Any) -> tuple[dict[str, Any], PolicyFile | None]:

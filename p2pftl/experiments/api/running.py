@@ -52,7 +52,7 @@ def run(
             or `model` section as in a scenario, whose `use` may be any of these objects
         data: site -> map-style dataset of (image, label) or (image, label, patient), a DataLoader
             of such a dataset, or (images, labels); or a `data` section as in a scenario. Images
-            must be grey squares of one size, [H, W], [1, H, W] or [3, H, W]. They are copied as
+            must be squares of one size, [H, W], [1, H, W] or [3, H, W]. They are copied as
             8-bit images to ~/.cache/p2pftl/datasets. A `model` passed as an object receives them in
             the datasets' original value range.
         out: folder of the run; None for runs/NAME-TIME

@@ -147,7 +147,7 @@ def _convert_datasets(data: object, section: object) -> tuple[dict[str, Any], li
         raise UsageError(codes.INVALID_OPTIONS, problem, where="data", fix=fix)
     copied, twins = copy_datasets(data)
     keys = section if isinstance(section, Mapping) else {}
-    return copied | {key: keys[key] for key in _SPLIT_KEYS if key in keys}, twins
+    return copied | {key: keys[key] for key in (*_SPLIT_KEYS, "colour") if key in keys}, twins
 
 
 def _name_twins(twins: list[str], topology: Any) -> dict[str, Any]:

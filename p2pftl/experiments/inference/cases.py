@@ -20,6 +20,7 @@ from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.optional import require_extra
 from p2pftl.data.boxes import BoxCohort
 from p2pftl.data.cohort import attach_bags
+from p2pftl.data.colour import to_pillow_layout
 from p2pftl.experiments.inference.prediction import DisplayExample, predict_cohort
 from p2pftl.experiments.inference.saliency import GradCam
 from p2pftl.experiments.inference.series import KEY_SLICES, UNFAMILIAR, Row, pool_group_predictions
@@ -99,7 +100,9 @@ class SaliencyPageWriter:
         seen = slice(margin, -margin or None)  # the map covers only the crop
         return SaliencyExample(
             example.number,
-            _encode_png(255 * example.image[0, seen, seen]),
+            _encode_png(
+                255 * to_pillow_layout(example.image[: self.model.data.channels, seen, seen])
+            ),
             _encode_png(overlay),
             prediction,
             row[f"p({prediction})"],
@@ -188,7 +191,7 @@ class DetectionPageWriter:
 
     def _render_example(self, example: DisplayExample) -> tuple[bytes, str, list[AnnotatedBox]]:
         row = example.row
-        image = example.image[0]
+        image = to_pillow_layout(example.image)
         marks = row.get("marks") or [
             AnnotatedBox("found", edges, int(kind), score)
             for *edges, score, kind in row["boxes"].tolist()

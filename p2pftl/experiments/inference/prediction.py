@@ -22,6 +22,7 @@ from p2pftl.data.archives import find_archive, is_folder, list_files_and_zip_mem
 from p2pftl.data.boxes import Boxes
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.cohort import Cohort
+from p2pftl.data.colour import LACKS_COLOUR, MADE_GREY
 from p2pftl.data.dicom.decoders import SliceDecoder, SliceMetadata, measure_pixel_mm
 from p2pftl.data.dicom.folder import FolderReader
 from p2pftl.data.dicom.series_choice import SeriesChoice
@@ -29,7 +30,7 @@ from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.files import describe_file_by_position
 from p2pftl.data.findings import SkipReason, WarningCollector, count_reasons
 from p2pftl.data.slice_geometry import place_in_square
-from p2pftl.data.sources.domains import convert_to_grey
+from p2pftl.data.sources.domains import convert_to_8_bit
 from p2pftl.data.sources.image_file import PictureDecoder
 from p2pftl.data.sources.images import MIN_GREY_LEVELS, select_images
 from p2pftl.data.sources.labelled_volumes import BoxDecoder
@@ -72,6 +73,7 @@ from p2pftl.learning.model_card import (
     get_series_choice,
     get_spacing,
     get_window,
+    is_read_in_colour,
 )
 from p2pftl.learning.tasks.interfaces import TaskPolicy
 from p2pftl.learning.tasks.out_of_distribution import (
@@ -122,7 +124,7 @@ class DisplayExample:
     def from_cohort(cls, number: int, row: Row, cohort: Cohort, place: int) -> DisplayExample:
         """Build an example from one image of a cohort.
 
-        Any covariates are extra channels after the grey channel.
+        Any covariates are extra channels after those of the image.
         """
         from p2pftl.learning.tasks.image_network import read_inputs
 
@@ -295,7 +297,7 @@ def check_dataset_range(model: TrainedModel) -> list[str]:
 
 
 def predict_pixels(model: TrainedModel, pixels: npt.NDArray[np.float32]) -> Predictions:
-    """Run a 2-D model on in-memory images [N, size, size] with grey levels from 0 to 255.
+    """Run a 2-D model on in-memory images [N, size, size] or [N, 3, size, size], from 0 to 255.
 
     The images are rounded like the training images: to whole HU, or else to whole grey levels.
     """
@@ -303,7 +305,7 @@ def predict_pixels(model: TrainedModel, pixels: npt.NDArray[np.float32]) -> Pred
     origins = [_Origin({"image": k}, lambda boxes: boxes) for k in range(len(pixels))]
     labels = np.zeros(len(pixels), np.int64)
     form = model.card["input"]
-    cohort = Cohort(np.rint(pixels).astype(np.uint8), labels, "grey")
+    cohort = Cohort(np.rint(pixels).astype(np.uint8), labels, "grey", is_colour=pixels.ndim == 4)
     if form["unit"] == "HU" and not form.get("read_size"):
         centre, width = get_window(form)
         hu = np.rint(centre + (pixels / 255 - 0.5) * width).astype(np.int16)
@@ -317,10 +319,12 @@ def predict_pixels(model: TrainedModel, pixels: npt.NDArray[np.float32]) -> Pred
 
 
 def prepare_input(model: TrainedModel, cohort: Cohort) -> Cohort:
-    """Convert a cohort to grey images of a common size if the model spans several domains."""
+    """Convert a cohort to 8-bit images of a common size if the model spans several domains."""
     if not model.card["input"].get("read_size"):
         return cohort
-    return Cohort(convert_to_grey(cohort, model.data.size), cohort.labels, "grey")
+    is_colour = model.data.channels > 1
+    pixels = convert_to_8_bit(cohort, model.data.size, is_colour=is_colour)
+    return Cohort(pixels, cohort.labels, "grey", is_colour=is_colour)
 
 
 def predict_cohort(model: TrainedModel, cohort: Cohort) -> list[Row]:
@@ -473,18 +477,23 @@ def _read_image_files(path: Path, images: CardInput, notes: list[str]) -> _Batch
     files = select_images(found, str(path), own)
     own.totals["files"] = len(files) + len(own.reasons["files"])
     deep_range = images["deep_range"] or (0, 2**16 - 1)
-    decoder = PictureDecoder(get_image_size(images), deep_range, images["stretch"])
+    is_colour = is_read_in_colour(images)
+    decoder = PictureDecoder(get_image_size(images), deep_range, images["stretch"], is_colour)
     for number, file in enumerate(track_items("predicting images", files), 1):
         with own.skip_on_error("files"):
             image = decoder.decode(
                 ListedFile(file, describe_file_by_position(path, number, len(files)))
             )
-            pixels = image.arrays["grey"]
+            pixels = image.arrays["pixels"]
             is_empty = False
             if image.facts.deep_range and np.ptp(pixels) < MIN_GREY_LEVELS:
                 own.reasons["files"].append(_FAINT)
+            if is_colour and not image.facts.has_distinct_channels:
+                own.reasons["files"].append(LACKS_COLOUR)
+            elif image.facts.colouring and not is_colour:
+                own.reasons["files"].append(MADE_GREY)
             restore = partial(_restore_image_boxes, image.facts.size, get_image_size(images))
-            cohort = Cohort(pixels[None], np.zeros(1, np.int64), "grey")
+            cohort = Cohort(pixels[None], np.zeros(1, np.int64), "grey", is_colour=is_colour)
             yield [_Origin({"file": str(file)}, restore)], cohort
     if is_empty:
         fix = "this model was trained on ordinary images: give it PNG or JPEG, not DICOM or NIfTI"

@@ -32,8 +32,8 @@ class GradCam:
     """Grad-CAM saliency maps from the deepest spatial layer that affects the prediction.
 
     Args:
-        network: in evaluation mode; takes images [B, 1, H, W] and returns logits [B, classes]
-        example: an image [1, 1, H, W]
+        network: in evaluation mode; takes images [B, C, H, W] and returns logits [B, classes]
+        example: an image [1, C, H, W]
 
     Raises:
         UsageError: E620 if the network has no such layer
@@ -53,7 +53,7 @@ class GradCam:
 
     @torch.enable_grad()
     def compute_map(self, image: Tensor, label: int) -> npt.NDArray[np.float32]:
-        """Return the saliency map [h, w], from 0 to 1, of an image [1, 1, H, W] for a class."""
+        """Return the saliency map [h, w], from 0 to 1, of an image [1, C, H, W] for a class."""
         from captum.attr import LayerGradCam
 
         def compare_classes(images: Tensor) -> Tensor:

@@ -105,7 +105,10 @@ def _describe_inputs(plan: Plan) -> dict[str, dict[str, object]]:
         return dict.fromkeys(plan.topology.names, _describe_images(plan, source, sample))
     inputs = {}
     for twin, shard in plan.shards.items():
-        images = _describe_images(plan, *source.find_sample_source(shard.train[0]))
+        domain_source, sample = source.find_sample_source(shard.train[0])
+        images = _describe_images(plan, domain_source, sample)
+        if domain_source.image_channels != source.image_channels:
+            images["read_channels"] = domain_source.image_channels
         inputs[twin] = images | {"size": source.size, "read_size": images["size"]}
     return inputs
 
@@ -117,6 +120,7 @@ def _describe_images(plan: Plan, source: DataSource, sample: Sample) -> dict[str
     """
     cohort: Cohort | VolumeCohort = source.read([sample])
     unit = cohort.unit if isinstance(cohort, Cohort) else "HU"
+    channels = plan.scenario.model.image_channels
     return {
         "unit": unit,
         "window": cohort.window if unit == "HU" else None,
@@ -125,6 +129,7 @@ def _describe_images(plan: Plan, source: DataSource, sample: Sample) -> dict[str
         "spacing": cohort.spacing_mm if isinstance(cohort, VolumeCohort) else None,
         "stretch": unit == "grey",
         "deep_range": None,
+        **({"channels": channels} if channels > 1 else {}),
         **source.describe_preprocessing(),
         **plan.catalogue.input_facts,
         **plan.normalisation,
@@ -143,7 +148,8 @@ def _name_torchvision_call(plan: Plan) -> dict[str, object] | None:
         package, _, name = model.backbone.partition(":")
         is_theirs = package.startswith("torchvision.models") and name.islower()
         return {"name": name, **arguments, **json.loads(model.arguments)} if is_theirs else None
-    is_plain = replace(model, weights=None, head=False, sha256=None) == ModelSpec(model.backbone)
+    plain = ModelSpec(model.backbone, image_channels=model.image_channels)
+    is_plain = replace(model, weights=None, head=False, sha256=None) == plain
     is_theirs = is_plain and model.backbone == model.base_architecture != "compact"
     return {"name": model.backbone, **arguments} if is_theirs else None
 

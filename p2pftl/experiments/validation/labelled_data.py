@@ -38,6 +38,7 @@ from p2pftl.experiments.runner.run_folder import SCENARIO_FILE
 from p2pftl.experiments.validation.recognised_source import recognise_source
 from p2pftl.learning.model_card import (
     get_series_choice,
+    is_read_in_colour,
 )
 from p2pftl.reporting.results.event_log import EVENTS_FILE
 from p2pftl.scenario.federation import Federation, build_federation
@@ -193,6 +194,7 @@ def _apply_preprocessing(model: TrainedModel, source: Any) -> DataSource:
     keys = {key: images.get(key) for key in ("window", "spacing", "slices", "stretch")}
     size = images.get("read_size") or images["size"]
     keys["size"] = size
+    keys["colour"] = is_read_in_colour(images)
     if (
         source.is_grey
         and (deep := images["deep_range"])

@@ -37,7 +37,7 @@ class StagedNetwork(GroupedNetwork):
     Args:
         module: the network whose child modules are adopted under their existing names
         groups: paths of the modules of each layer group, input first, head last
-        grey: whether the network takes one channel instead of three with ImageNet normalisation
+        normalise: the input normalisation; by default that of ImageNet, with three channels
         flatten_after: path of the module after which [B, C, 1, 1] is flattened to [B, C]
         output_channels: output channels of each group except the head
 
@@ -50,15 +50,12 @@ class StagedNetwork(GroupedNetwork):
         module: nn.Module,
         groups: tuple[tuple[str, ...], ...],
         *,
-        grey: bool = False,
+        normalise: Normalise | None = None,
         flatten_after: str = "",
         output_channels: tuple[int, ...] = (),
     ) -> None:
         super().__init__()
-        if grey:
-            self.normalise = Normalise((GREY_MEAN,), (GREY_STD,))
-        else:
-            self.normalise = Normalise(IMAGENET_MEAN, IMAGENET_STD)
+        self.normalise = normalise or Normalise(IMAGENET_MEAN, IMAGENET_STD)
         for name, child in module.named_children():
             self.add_module(name, child)
         self.groups = groups
@@ -100,9 +97,12 @@ def build_backbone(spec: ModelSpec, classes: int) -> StagedNetwork:
 
     Volumes always use a 3D version of `compact`.
     """
-    network = (
-        _build_compact(classes, 3) if spec.volume_slices else BACKBONES[spec.backbone](classes)
-    )
+    if spec.volume_slices:
+        network = _build_compact(classes, dimensions=3)
+    elif spec.backbone == "compact":
+        network = _build_compact(classes, channels=spec.image_channels)
+    else:
+        network = BACKBONES[spec.backbone](classes)
     if spec.embedding == "all":
         width = sum(network.output_channels)
         head = replace_with_linear_head(network, network.groups[-1], width, classes)
@@ -215,15 +215,15 @@ def _conv_norm_relu(inputs: int, outputs: int, dimensions: int, kernel: int = 3)
     )
 
 
-def _build_compact(classes: int, dimensions: int = 2) -> StagedNetwork:
-    """Build the `compact` CNN (about 89,000 parameters) for small greyscale images.
+def _build_compact(classes: int, dimensions: int = 2, channels: int = 1) -> StagedNetwork:
+    """Build the `compact` CNN (about 89,000 parameters) for small images.
 
     It uses BatchNorm, not GroupNorm: on synthetic CT slices (ground glass or not, 8 twins,
     Dirichlet 0.3, 60 steps each) BatchNorm reached AUROC 0.97, GroupNorm and no normalisation 0.65.
     A finding here is a shift in brightness, which normalising each image by itself removes.
     """
     module = nn.Sequential()
-    module.add_module("stem", _conv_norm_relu(1, 16, dimensions, 5))
+    module.add_module("stem", _conv_norm_relu(channels, 16, dimensions, 5))
     module.add_module(
         "block1", nn.Sequential(_conv_norm_relu(16, 32, dimensions), _ResidualBlock(32, dimensions))
     )
@@ -232,7 +232,8 @@ def _build_compact(classes: int, dimensions: int = 2) -> StagedNetwork:
     module.add_module("pool", _MeanMaxPool())
     module.add_module("head", nn.Linear(192, classes))
     groups = (("stem",), ("block1",), ("block2",), ("block3", "pool"), ("head",))
-    return StagedNetwork(module, groups, grey=True, output_channels=(16, 32, 64, 192))
+    normalise = Normalise((GREY_MEAN,) * channels, (GREY_STD,))
+    return StagedNetwork(module, groups, normalise=normalise, output_channels=(16, 32, 64, 192))
 
 
 def _build_squeezenet(classes: int, linear: bool = False) -> StagedNetwork:

@@ -54,7 +54,7 @@ def build_model(
     compute: ComputeSettings = CPU_FP32,
     transfer: Transfer = FULL_TRANSFER,
 ) -> FlatModule:
-    """Return a classifier: logits [B, classes] for grey images [B, 1, ...] in [0, 1].
+    """Return a classifier: logits [B, classes] for images [B, C, ...] in [0, 1].
 
     Its initial values depend on `seed` and `spec.weights` alone.
 
@@ -145,6 +145,8 @@ class NetworkBuilder:
         assert isinstance(self.spec, CustomModelSpec)
         with explain_errors(self.spec, "correct the error"):
             module = build_custom_module(self.spec, outputs).float()
+        if self.spec.image_channels > 1:
+            advice += ", and data.colour: false gives one channel"
         normalise = choose_normalisation(self.spec, module)
         noise = replace(self, example=torch.rand(self.example.shape, generator=torch.Generator()))
         inputs = normalise(noise.example)
@@ -183,7 +185,7 @@ class NetworkBuilder:
         if margin := self.spec.compute_crop_margin(self.example.shape[-1]):
             preprocess = nn.Sequential(CentreCrop(margin), preprocess or nn.Identity())
         if self.spec.covariates:
-            widen_head(module, self.spec.covariate_width)
+            widen_head(module, self.spec.covariate_width, self.spec.image_channels)
         structure = self._prepare_module(module, preprocess, select, name)
         network = FlatModule(module, structure, compute, preprocess, select)
         if isinstance(module, GroupedNetwork):

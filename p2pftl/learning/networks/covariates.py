@@ -35,7 +35,7 @@ def split_covariates(values: Tensor, count: int) -> tuple[Tensor, Tensor | None]
     return values[:, :-count], values[:, -count:, ..., None].flatten(2)[..., 0]
 
 
-def widen_head(network: nn.Module, count: int) -> None:
+def widen_head(network: nn.Module, count: int, image_channels: int = 1) -> None:
     """Add `count` covariate inputs to the head, with weights initialised to 0.
 
     Raises:
@@ -50,6 +50,7 @@ def widen_head(network: nn.Module, count: int) -> None:
     head.weight = nn.Parameter(pad(head.weight.detach(), (0, count)))
     head.in_features += count
     network.covariates = count
+    network.image_channels = image_channels
 
 
 class WithCovariates(nn.Module):
@@ -64,7 +65,7 @@ class WithCovariates(nn.Module):
         count = self.network.covariates
         head = len(self.network.groups) - 1
         if covariates is None:
-            if images.shape[1] != 1 + count:
+            if images.shape[1] != self.network.image_channels + count:
                 raise ValueError(f"this network needs images and covariates [B, {count}]")
             images, covariates = split_covariates(images, count)
         features = self.network.forward_groups(self.preprocess(images), 0, head)

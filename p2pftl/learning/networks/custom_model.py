@@ -112,7 +112,8 @@ def choose_normalisation(spec: CustomModelSpec, module: nn.Module) -> Normalise:
     """
     layers = (part.in_channels for part in module.modules() if isinstance(part, CONVOLUTIONS))
     given = max(len(spec.mean or ()), len(spec.std or ()))
-    channels = given if given > 1 else max(next(layers, 1), 1)
+    channels = given if given > 1 else next(layers, 0) or spec.image_channels
+    check_input_channels(spec, channels)
     has_colours = channels == len(IMAGENET_MEAN)
     usual = (IMAGENET_MEAN, IMAGENET_STD) if has_colours else ((GREY_MEAN,), (GREY_STD,))
     configs = (getattr(part, "pretrained_cfg", None) for part in module.modules())
@@ -126,6 +127,17 @@ def choose_normalisation(spec: CustomModelSpec, module: nn.Module) -> Normalise:
     mean = spec.mean or usual[0]
     std = spec.std or usual[1]
     return Normalise(mean * (channels // len(mean)), std)
+
+
+def check_input_channels(spec: ModelSpec, channels: int) -> None:
+    """Raise E128 if the images are in colour and the network has another number of channels."""
+    if spec.image_channels not in (1, channels):
+        raise ScenarioError(
+            codes.CONFLICTING_SETTINGS,
+            f"colour images have 3 channels, but the network's first convolution takes {channels}",
+            where=_describe_place(spec),
+            fix="use a network with 3 input channels, or set data.colour: false",
+        )
 
 
 def describe_input(module: nn.Module, example: Tensor, advice: str) -> str:

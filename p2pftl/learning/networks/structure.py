@@ -56,10 +56,12 @@ class GroupedNetwork(nn.Module):
             prefix of a name decides
         covariates: number of covariate inputs of the head. `forward`, which serves for trial
             passes, sets them to 0.
+        image_channels: number of the input's channels that precede the covariates, if there are any
     """
 
     groups: tuple[tuple[str, ...], ...]
     covariates = 0
+    image_channels = 1
 
     def forward(self, images: Tensor) -> Tensor:
         end = len(self.groups)

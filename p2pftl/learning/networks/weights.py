@@ -19,6 +19,7 @@ from p2pftl.learning.networks.bundled_weights import resolve_bundled_weights
 from p2pftl.learning.networks.model_file import read_card, read_model_file
 
 _OLD_DENSENET_NAME = r"(denselayer\d+\.(?:norm|conv))\.([12])"
+_COMPACT_STEM = "stem.0.weight"
 _FILE_HINT = "give the path of a .safetensors file, or null"
 _MAX_NAMES = 3  # names listed in one error message
 
@@ -92,7 +93,27 @@ def read_weights(spec: WeightsSource) -> dict[str, Tensor]:
     weights = resolve_bundled_weights(spec.weights)
     if isinstance(spec, ModelSpec) and not weights.endswith(".safetensors"):
         return download_torchvision_weights(spec, where)
-    return read_weights_file(Path(weights), where)
+    tensors = read_weights_file(Path(weights), where)
+    if isinstance(spec, ModelSpec) and spec.backbone == "compact":
+        for name, tensor in tensors.items():
+            if name.endswith(_COMPACT_STEM) and tensor.dim() == 4:
+                tensors[name] = _adapt_input_channels(tensor, spec.image_channels)
+    return tensors
+
+
+def _adapt_input_channels(weight: Tensor, channels: int) -> Tensor:
+    """Convert a first convolution [O, 1 or 3, H, W] between grey and colour input.
+
+    The output for a grey image stays the same.
+    """
+    if (weight.shape[1], channels) == (3, 1):
+        return weight.sum(1, keepdim=True)
+    if (weight.shape[1], channels) == (1, 3):
+        # The filters read red, green and blue in turn. If each filter read the mean of the
+        # channels, a frozen network could not tell colours apart.
+        is_read = nn.functional.one_hot(torch.arange(len(weight)) % channels, channels)
+        return weight * is_read[:, :, None, None]
+    return weight
 
 
 def check_weights(

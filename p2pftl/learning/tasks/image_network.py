@@ -22,7 +22,7 @@ def build_image_network(spec: ModelSpec, outputs: int) -> nn.Module:
     the smallest built-in one is returned, only to show the expected output shape.
     """
     if type(spec) is not ModelSpec:
-        spec = ModelSpec(volume_slices=spec.volume_slices)
+        spec = ModelSpec(volume_slices=spec.volume_slices, image_channels=spec.image_channels)
     return build_backbone(spec, outputs)
 
 

@@ -80,6 +80,11 @@ class DataShape:
     model: ModelSpec = field(default_factory=ModelSpec)
     transfer: Transfer = field(default_factory=Full)
 
+    @property
+    def channels(self) -> int:
+        """The number of channels of an image: 3 in colour, else 1."""
+        return self.model.image_channels
+
 
 @dataclass(frozen=True)
 class TwinSetup:
@@ -158,7 +163,7 @@ class TaskPolicy(Component, ABC):
         ... class LogisticRegression(NetworkTask):
         ...     metrics = MetricSet((Metric("accuracy"),))
         ...     def build_network(self, data):
-        ...         linear = torch.nn.Linear(data.size**2, len(data.classes))
+        ...         linear = torch.nn.Linear(data.channels * data.size**2, len(data.classes))
         ...         return torch.nn.Sequential(torch.nn.Flatten(), linear)
         ...     def compute_loss(self, outputs, targets):
         ...         return torch.nn.functional.cross_entropy(outputs, targets)
@@ -269,7 +274,7 @@ class TaskPolicy(Component, ABC):
         return {}
 
     def make_example(self, data: DataShape) -> Tensor:
-        """Return an example input with two samples, by default blank greyscale images."""
+        """Return an example input with two samples, by default blank images."""
         import torch
 
         return torch.zeros(2, *data.model.get_input_shape(data.size))

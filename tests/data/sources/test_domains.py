@@ -16,7 +16,7 @@ from p2pftl.data.cohort import Cohort, Sample
 from p2pftl.data.sources.domains import (
     Domain,
     Domains,
-    convert_to_grey,
+    convert_to_8_bit,
     domain_of,
     make_twin_shards,
 )
@@ -145,7 +145,7 @@ def test_mixed_domain_batch_returns_pixels_of_each_source(domains: Domains) -> N
 def test_hu_to_grey_conversion_applies_window_and_resizes() -> None:
     pixels = np.full((1, 32, 32), -550, np.int16)
     pixels[0, :16] = 3000
-    found = convert_to_grey(Cohort(pixels, np.zeros(1, np.int64), "HU"), 16)
+    found = convert_to_8_bit(Cohort(pixels, np.zeros(1, np.int64), "HU"), 16)
     assert found.shape == (1, 16, 16)
     assert set(found[0, :8].ravel()) == {255}
     assert set(found[0, 8:].ravel()) <= {127, 128}

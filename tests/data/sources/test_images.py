@@ -25,7 +25,7 @@ DATA = Path(os.environ.get("P2PFTL_DATA", Path(__file__).parents[4] / "shared" /
 
 
 def read_grey_image(path, *settings):
-    return PictureDecoder(*settings).decode(ListedFile(path, "here")).arrays["grey"]
+    return PictureDecoder(*settings).decode(ListedFile(path, "here")).arrays["pixels"]
 
 
 def needs(name: str) -> pytest.MarkDecorator:

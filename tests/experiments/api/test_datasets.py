@@ -162,12 +162,11 @@ def test_run_api_rejects_invalid_dataset_and_leaves_no_cached_copy(
     assert not list(cache.glob("*"))
 
 
-def test_run_api_rejects_color_images_outlier_pixels_and_mismatched_classes(tmp_path: Path) -> None:
+def test_run_api_rejects_outlier_pixels_and_mismatched_classes(tmp_path: Path) -> None:
     outlier = IMAGES.clone()
     outlier[0, 0, 0, 0] = 100
-    for images in (torch.cat([IMAGES, IMAGES, 1 - IMAGES], 1), outlier):
-        with pytest.raises(P2pftlError, match="E331"):
-            p2pftl.run(data={"north": (images, LABELS)})
+    with pytest.raises(P2pftlError, match="E331"):
+        p2pftl.run(data={"north": (outlier, LABELS)})
     north = ImageFolder(write_folder(tmp_path / "a", 0))
     south = ImageFolder(write_folder(tmp_path / "b", 1, ("lesion", "normal")))
     with pytest.raises(P2pftlError, match="E333"):

@@ -145,9 +145,11 @@ def _build_transformers(
     options = {"interpolate_pos_encoding": True} if is_resized else {}
 
     has_class_token = any("cls" in name or "class" in name for name, _ in module.named_parameters())
+    # MobileViT was trained on images in the order blue, green, red.
+    takes_bgr = spec.image_channels > 1 and config.model_type in ("mobilevit", "mobilevitv2")
 
     def embed(module: nn.Module, images: Tensor) -> Tensor:
-        inputs = {"pixel_values": images}
+        inputs = {"pixel_values": images.flip(1) if takes_bgr else images}
         if is_masked_autoencoder:  # fix the patch order, since shuffling changes the rounding
             count = (images.shape[-1] // config.patch_size) ** 2
             inputs["noise"] = torch.arange(count).to(images).expand(images.shape[0], -1)

@@ -16,6 +16,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
 from p2pftl.learning.config import PretrainedSpec
 from p2pftl.learning.networks.backbones import HEAD_STD
+from p2pftl.learning.networks.custom_model import check_input_channels
 from p2pftl.learning.networks.inputs import Normalise
 from p2pftl.learning.networks.model_file import read_card
 from p2pftl.learning.networks.multilevel_head import pool_feature_map
@@ -75,11 +76,12 @@ def load_pretrained_backbone(spec: PretrainedSpec) -> tuple[Backbone, bool]:
 
 
 def build_normalisation(backbone: Backbone, spec: PretrainedSpec) -> Normalise:
-    """Return the layer that turns grey images into the channels that a backbone takes."""
+    """Return the layer that turns images into the channels that a backbone takes."""
     assert spec.mean is not None
     assert spec.std is not None
     layers = (part for part in backbone.module.modules() if isinstance(part, CONVOLUTIONS))
     channels = next((layer.in_channels for layer in layers), 3)
+    check_input_channels(spec, channels)
     return Normalise(spec.mean * (channels // len(spec.mean) or 1), spec.std)
 
 

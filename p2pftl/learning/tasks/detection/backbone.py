@@ -34,7 +34,7 @@ class _LastMapReachedError(Exception):
 
 
 class FeatureExtractor(nn.Module):
-    """The first blocks of a CNN, which turn greyscale images of any size into feature maps.
+    """The first blocks of a CNN, which turn images of any size into feature maps.
 
     Attributes:
         levels: stride -> path of the module whose output is used: `stride`, and twice that if the
@@ -51,7 +51,7 @@ class FeatureExtractor(nn.Module):
         source, self.normalise, self._lacks_weights = _build_classifier(spec)
         self.backbone = source.module.eval()
         self._embed = source.embed
-        image = torch.zeros(1, 1, TRIAL_SIZE, TRIAL_SIZE)
+        image = torch.zeros(1, spec.image_channels, TRIAL_SIZE, TRIAL_SIZE)
         with torch.no_grad():
             shapes = self._measure_outputs(image)
             blocks = find_blocks(self.backbone, [*shapes])

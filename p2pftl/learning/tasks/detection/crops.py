@@ -21,7 +21,7 @@ MAX_WHOLE_OFFSET = 0.08  # fraction of the side of a whole image
 def sample_crops(
     cohort: BoxCohort, rows: RowIndices, side: int, flip: bool, generator: np.random.Generator
 ) -> Batch:
-    """Return a zoomed crop of each image, [B, 1, side, side], and a `Target` for each.
+    """Return a zoomed crop of each image, [B, C, side, side], and a `Target` for each.
 
     Half of the crops are at a finding, a quarter where any image of the batch has one, and a
     quarter anywhere. Images outside `rows` have no influence, which DP-SGD relies on.

@@ -51,7 +51,7 @@ Target = Mapping[str, Tensor]
 class CascadeRcnn(GroupedNetwork):
     """A detector that builds one feature map, proposes regions, and refines them in stages.
 
-    The input is greyscale images [B, 1, size, size] from 0 to 1. The output is the top-scoring
+    The input is images [B, C, size, size] from 0 to 1. The output is the top-scoring
     boxes, [B, MAX_DETECTIONS, 6], padded with rows of zeros: left, top, right and bottom in pixels,
     score, and class from 1. All layers after the backbone form one layer group, the head.
 

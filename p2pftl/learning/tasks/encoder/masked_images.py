@@ -30,7 +30,7 @@ from p2pftl.learning.training_loop import use_own_random_state
 
 
 class ReconstructionNetwork(GroupedNetwork):
-    """Reconstructs images [B, 1, H, W] with a linear head on the backbone's last feature map.
+    """Reconstructs images [B, C, H, W] with a linear head on the backbone's last feature map.
 
     The tensors are named as in the classifier, so either network can initialise the other.
 
@@ -41,7 +41,7 @@ class ReconstructionNetwork(GroupedNetwork):
     def __init__(self, data: DataShape) -> None:
         super().__init__()
         spec = replace(data.model, embedding="all")
-        example = torch.zeros(1, 1, *[data.size] * 2)
+        example = torch.zeros(1, data.channels, *[data.size] * 2)
         classifier: PretrainedNetwork | StagedNetwork
         if isinstance(spec, PretrainedSpec):
             with explain_errors(spec, "choose another model.size, or another model"):
@@ -58,7 +58,7 @@ class ReconstructionNetwork(GroupedNetwork):
         # Adopt the classifier's layers, with a head that predicts stride x stride pixels.
         for name, child in classifier.named_children():
             self.add_module(name, child)
-        head = nn.Linear(channels, self._stride**2)
+        head = nn.Linear(channels, data.channels * self._stride**2)
         generator = torch.Generator().manual_seed(torch.initial_seed())
         nn.init.normal_(head.weight, std=HEAD_STD, generator=generator)
         nn.init.zeros_(head.bias)
@@ -82,6 +82,6 @@ def build_restoring_network(data: DataShape, seed: int, compute: ComputeSettings
     """Build and initialise the image reconstruction network. See `build_model` for errors."""
     with use_own_random_state(torch.device("cpu"), derive_seed(seed, "init")):
         network = ReconstructionNetwork(data)
-        example = torch.zeros(2, 1, data.size, data.size)
+        example = torch.zeros(2, data.channels, data.size, data.size)
         spec = data.model if network.lacks_weights else replace(data.model, weights=None)
         return NetworkBuilder(spec, example, compute, data.transfer).wrap_as_flat_module(network)

@@ -175,7 +175,7 @@ class MaskedImages(NetworkTask):
         )
 
     def mask(self, images: Tensor, generator: np.random.Generator) -> Batch:
-        """Mask random squares of images [B, 1, H, W]. The targets are the images and masks."""
+        """Mask random squares of images [B, C, H, W]. The targets are the images and masks."""
         import torch
 
         side = images.shape[-1]
@@ -215,8 +215,8 @@ class MaskedImages(NetworkTask):
             batch = self.mask(torch.from_numpy(cohort.images(rows)), generator)
             images, is_hidden = batch.targets
             plain = _average_pixels(images, ~is_hidden)[..., None, None].expand_as(images)
-            predictions = torch.cat((network(batch.inputs), plain), 1)
-            errors.append(_average_pixels((predictions - images).abs(), is_hidden))
+            differences = [(one - images).abs().mean(1) for one in (network(batch.inputs), plain)]
+            errors.append(_average_pixels(torch.stack(differences, 1), is_hidden))
         return torch.cat(errors)
 
 

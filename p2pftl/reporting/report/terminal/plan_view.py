@@ -196,7 +196,11 @@ def _describe_data(facts: PlanInfo) -> str:
         else f"split {data['split']}, common test set {data['test']}"
     )
     groups = "" if facts.split_unit == "image" else f"{data['patients']} {facts.split_unit}s, "
-    return f"{data['use']} ({synthetic}{groups}{data['images']} images), {split}"
+    text = f"{data['use']} ({synthetic}{groups}{data['images']} images), {split}"
+    if data.get("is_colour"):
+        return f"{text}, in colour"
+    can_be_colour = data["use"] in ("images", "npz", "medmnist", "coco_boxes", "domains")
+    return f"{text}, in grey" if can_be_colour and not data["synthetic"] else text
 
 
 def _describe_model(facts: PlanInfo) -> str:
