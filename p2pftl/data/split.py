@@ -359,8 +359,16 @@ def group_by_patient(samples: Sequence[Sample]) -> dict[str, list[Sample]]:
 
 def majority_label(samples: Sequence[Sample]) -> int:
     """Return the most frequent label of a patient's samples, or the smallest in a tie."""
+    if len(samples) == 1:  # the common case in large data sets, where counting would be slow
+        return samples[0].label
     count = Counter(sample.label for sample in samples)
     return min(count, key=lambda label: (-count[label], label))
+
+
+def find_origin(samples: Sequence[Sample]) -> str:
+    """Return the site or scanner of most of a patient's samples, or "" if it is unknown."""
+    count = Counter(sample.site or sample.scanner for sample in samples)
+    return min(count, key=lambda origin: (-count[origin], origin))
 
 
 def _group_by_class(patients: Patients) -> dict[int, list[str]]:
@@ -383,6 +391,21 @@ def interleave_classes(patients: Patients, seed: int, *purpose: str) -> list[str
         start = make_generator(seed, "split", *purpose, label, "start").random()
         positions += [((i + start) / len(order), label, key) for i, key in enumerate(order)]
     return [key for _, _, key in sorted(positions)]
+
+
+def shuffle_within_sites(
+    patients: Patients, site_of: Mapping[str, str], seed: int, purpose: str
+) -> dict[str, dict[str, int]]:
+    """Group the patients in `site_of` by site, in a random order, each with their class."""
+    sites: dict[str, dict[str, Sequence[Sample]]] = defaultdict(dict)
+    for key, site in site_of.items():
+        sites[site][key] = patients[key]
+    return {
+        site: {
+            key: majority_label(own[key]) for key in interleave_classes(own, seed, purpose, site)
+        }
+        for site, own in sites.items()
+    }
 
 
 def _apportion_patients(count: int, weights: npt.NDArray[np.float64], min_share: int) -> list[int]:

@@ -71,7 +71,6 @@ def test_topology_stays_connected_after_removing_any_one_twin(policy) -> None:
         assert nx.is_connected(graph)
 
 
-def test_unshuffled_folds_assign_patients_round_robin_by_highest_label() -> None:
-    labels = {"a": (0, 1), "b": (1,), "c": (0,), "d": (0,)}
-    patients = {key: [Sample("", 0, label, key) for label in own] for key, own in labels.items()}
-    assert Fold(2, 2, False).select_patients(patients, {"x": list(labels)}, 1) == {"b", "d"}
+def test_unshuffled_folds_do_not_depend_on_the_split_among_twins() -> None:
+    tests = {split(rule, Fold(5, 2, False))["a"].test for rule in (Iid(), BySite())}
+    assert len(tests) == 1

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import Catalogue, PatientSplit, Sample, Shard
 from p2pftl.data.holdout.folds import Fold
+from p2pftl.data.holdout.stratify import draw_test_patients, draw_validation_patients
 from p2pftl.data.split import (
     Patients,
     ScannerSplit,
+    find_origin,
     group_by_patient,
-    interleave_classes,
     majority_label,
+    shuffle_within_sites,
 )
 
 MIN_TRAINING_IMAGES = 2
@@ -33,8 +35,9 @@ def split_into_shards(
 ) -> dict[str, Shard]:
     """Divide a catalogue into a common test set and a training and validation set per twin.
 
-    Test patients are stratified by class, or by scanner if the split is by scanner. Each test
-    patient is attributed to the site of one twin, in proportion to the site's other patients.
+    All parts are stratified by site and class. If the split invents the sites, as `dirichlet` does,
+    the test set is drawn first and is therefore the same for every split. Each test patient is
+    then attributed to one twin, in proportion to the twins' other patients of that class.
 
     Args:
         split: divides the patients that are not in the test set among the twins
@@ -53,28 +56,19 @@ def split_into_shards(
     """
     patients = group_by_patient(catalogue.samples)
     check_one_split_per_patient(patients)
-    # Define the strata: scanners for a split by scanner, otherwise classes.
-    by_scanner = split.group_by_scanner(patients) if isinstance(split, ScannerSplit) else None
-    if by_scanner:
-        strata = {key: group for key, (group, _) in by_scanner.items()}
-        usable: Patients = {key: samples for key, (_, samples) in by_scanner.items()}
-    else:
-        strata = {key: str(majority_label(patients[key])) for key in patients}
-        usable = patients
+    given_test = [key for key in patients if patients[key][0].split == "test" and not fold]
+    site_of, usable = _group_by_real_site(patients, split, given_test)
     # Hold out the test patients. With cross-validation they are chosen below instead.
-    in_test: list[str] = []
-    if fold is None:
-        in_test = [key for key, samples in patients.items() if samples[0].split == "test"]
-        in_test = in_test or _draw_test_patients(
-            patients, strata, test, seed, require_all_strata=by_scanner is not None
-        )
+    in_test = given_test
+    if not (fold or given_test):
+        in_test = _draw_test_patients(patients, site_of, test, seed)
     tested = set(in_test)
     # Divide the remaining patients among the sites.
     rest = {key: samples for key, samples in usable.items() if key not in tested}
     sites = (*twins, *left_out_sites)
     assigned = split.assign_patients(rest, sites, len(catalogue.classes), seed)
     _check_assignment(assigned, rest, sites)
-    own_test = _assign_test_patients_to_sites(in_test, assigned, strata)
+    own_test = _assign_test_patients_to_sites(in_test, assigned, patients, site_of)
     if fold:
         tested = fold.select_patients(patients, {twin: assigned[twin] for twin in twins}, seed)
         own_test = {site: [key for key in assigned[site] if key in tested] for site in sites}
@@ -88,7 +82,11 @@ def split_into_shards(
     tested_site = fold and fold.find_held_out_site(twins)
     for twin in (twin for twin in twins if twin != tested_site):
         own = {key: rest[key] for key in assigned[twin]}
-        held_out = _draw_validation_patients(own, validation, seed, twin)
+        # Only a test set that was drawn from this site's own patients affects its class mix.
+        test_classes = []
+        if fold or (site_of and not given_test):
+            test_classes = [majority_label(patients[key]) for key in own_test[twin]]
+        held_out = _draw_validation_patients(own, validation, test_classes, seed, twin)
         train = _collect_samples(rest, own.keys() - set(held_out), rank)
         shards[twin] = Shard(
             train,
@@ -106,100 +104,108 @@ def split_into_shards(
     return shards
 
 
-def _assign_test_patients_to_sites(
-    test_patients: Sequence[str], assigned: Mapping[str, Sequence[str]], strata: Mapping[str, str]
-) -> dict[str, list[str]]:
-    """Distribute the test patients so that each site's test set resembles its other data.
+def _group_by_real_site(
+    patients: Patients, split: PatientSplit, given_test: Collection[str]
+) -> tuple[dict[str, str], Patients]:
+    """Return each patient's site, and the samples that a twin may train on.
 
-    Each site has a quota per stratum, in proportion to its `assigned` patients. A patient goes to
-    the site that is furthest below its quota for the patient's stratum. Near-ties favour a site
+    The sites are empty unless the split follows the real sites or scanners. Patients of a given
+    test set need no site.
+    """
+    if not isinstance(split, ScannerSplit):
+        return {}, patients
+    without_site = {key for key in given_test if not find_origin(patients[key])}
+    grouped = split.group_by_scanner(
+        {key: samples for key, samples in patients.items() if key not in without_site}
+    )
+    site_of = {key: site for key, (site, _) in grouped.items()}
+    return site_of, {key: samples for key, (_, samples) in grouped.items()}
+
+
+def _assign_test_patients_to_sites(
+    test_patients: Sequence[str],
+    assigned: Mapping[str, Sequence[str]],
+    patients: Patients,
+    site_of: Mapping[str, str],
+) -> dict[str, list[str]]:
+    """Attribute each test patient to a twin of their own site or, without one, to any twin."""
+    labels = {key: majority_label(samples) for key, samples in patients.items()}
+    twins_by_site: dict[str, dict[str, Sequence[str]]] = defaultdict(dict)
+    for twin, keys in assigned.items():
+        for site in {site_of.get(key, "") for key in keys}:
+            twins_by_site[site][twin] = keys
+    test_by_site: dict[str, list[str]] = defaultdict(list)
+    for key in test_patients:
+        test_by_site[site_of.get(key, "")].append(key)
+    own_test: dict[str, list[str]] = {twin: [] for twin in assigned}
+    for site, tested in test_by_site.items():
+        for key, twin in _match_class_mixes(tested, twins_by_site.get(site, assigned), labels):
+            own_test[twin].append(key)
+    return own_test
+
+
+def _match_class_mixes(
+    test_patients: Sequence[str], assigned: Mapping[str, Sequence[str]], labels: Mapping[str, int]
+) -> Iterator[tuple[str, str]]:
+    """Yield (test patient, twin), so that each twin's test set resembles its other patients.
+
+    Each twin has a quota per class, in proportion to its `assigned` patients. A patient goes to
+    the twin that is furthest below its quota for the patient's class. Near-ties favour a twin
     that is also below its total quota.
     """
-    sizes = {site: Counter(strata[key] for key in keys) for site, keys in assigned.items()}
-    known = sum(sizes.values(), Counter[str]())
-    drawn = Counter(strata[key] for key in test_patients)
+    sizes = {twin: Counter(labels[key] for key in keys) for twin, keys in sorted(assigned.items())}
+    known = sum(sizes.values(), Counter[int]())
+    drawn = Counter(labels[key] for key in test_patients)
     lacking = {
-        site: {name: drawn[name] * count / known[name] for name, count in size.items()}
-        for site, size in sizes.items()
+        twin: {label: drawn[label] * count / known[label] for label, count in size.items()}
+        for twin, size in sizes.items()
     }
-    shared: dict[str, list[str]] = {site: [] for site in assigned}
     for key in test_patients:
-        stratum = strata[key]
-        sites = [site for site in sorted(assigned) if sizes[site][stratum]] or sorted(assigned)
+        label = labels[key]
+        twins = [twin for twin in sizes if lacking[twin].get(label, 0.0) > 0] or list(sizes)
         need = {
-            site: lacking[site].get(stratum, 0.0) + 0.5 * min(1.0, sum(lacking[site].values()))
-            for site in sites
+            twin: lacking[twin].get(label, 0.0) + 0.5 * min(1.0, sum(lacking[twin].values()))
+            for twin in twins
         }
-        site = max(sites, key=need.__getitem__)
-        lacking[site][stratum] = lacking[site].get(stratum, 0.0) - 1
-        shared[site].append(key)
-    return shared
+        twin = max(twins, key=need.__getitem__)
+        lacking[twin][label] = lacking[twin].get(label, 0.0) - 1
+        yield key, twin
 
 
 def _draw_test_patients(
-    patients: Patients,
-    strata: Mapping[str, str],
-    fraction: float,
-    seed: int,
-    *,
-    require_all_strata: bool,
+    patients: Patients, site_of: Mapping[str, str], fraction: float, seed: int
 ) -> list[str]:
-    """Draw about `fraction` of each stratum's patients for the test set.
-
-    Each draw takes the class with the smallest fraction drawn so far. A stratum with two or more
-    patients contributes at least one. With `require_all_strata`, a smaller stratum is an error.
-    """
-    groups: dict[str, dict[str, Sequence[Sample]]] = defaultdict(dict)
-    for key, samples in patients.items():
-        # The source's validation patients keep their role.
-        if samples[0].split != "val":
-            groups[strata[key]][key] = samples
-    drawn: list[str] = []
-    class_sizes = Counter(majority_label(samples) for samples in patients.values())
-    class_drawn = Counter[int]()
-    for name, group in sorted(groups.items()):
-        if require_all_strata and len(group) < 2:
-            raise DataError(
-                codes.TOO_FEW_PATIENTS,
-                f"{name} has {len(group)} patient, who cannot be both trained on and tested on",
-                where="data.split",
-                fix="add patients, or split them by data.block (optimistic scores)",
-            )
-        # One patient of the stratum must be left to train on.
-        count = min(max(round(fraction * len(group)), 1), len(group) - 1) if fraction > 0 else 0
-        queues: dict[int, list[str]] = defaultdict(list)
-        for key in interleave_classes(group, seed, "test", name):
-            queues[majority_label(group[key])].append(key)
-        for _ in range(count):
-            label = min(
-                (label for label in queues if queues[label]),
-                key=lambda label: class_drawn[label] / class_sizes[label],
-            )
-            drawn.append(queues[label].pop(0))
-            class_drawn[label] += 1
-    return drawn
+    """Draw the test patients, or raise E304 if a twin's real site has only one patient."""
+    # The source's validation patients keep their role.
+    free = [key for key, samples in patients.items() if samples[0].split != "val"]
+    if not site_of:
+        # The twins are not the real sites, and a site may have a single patient. So site and class
+        # swap roles: every class gives its fraction, with the mix of sites that the class has.
+        class_of = {key: str(majority_label(patients[key])) for key in free}
+        by_class = {
+            name: {key: find_origin(patients[key]) for key in order}
+            for name, order in shuffle_within_sites(patients, class_of, seed, "test").items()
+        }
+        return draw_test_patients(by_class, fraction, needs_every_class=False)
+    sites = shuffle_within_sites(patients, {key: site_of[key] for key in free}, seed, "test")
+    if too_small := sorted(site for site, own in sites.items() if len(own) < 2):
+        raise DataError(
+            codes.TOO_FEW_PATIENTS,
+            f"{too_small[0]} has 1 patient, who cannot be both trained on and tested on",
+            where="data.split",
+            fix="add patients, or split them by data.block (optimistic scores)",
+        )
+    return draw_test_patients(sites, fraction)
 
 
 def _draw_validation_patients(
-    patients: Patients, fraction: float, seed: int, twin: str
+    patients: Patients, fraction: float, test_classes: Sequence[int], seed: int, twin: str
 ) -> list[str]:
-    """Return a twin's validation patients, drawn at random unless the source defines them.
-
-    If possible, every class keeps at least one training patient.
-    """
-    fixed = [key for key, samples in patients.items() if samples[0].split == "val"]
-    if fixed or fraction <= 0 or len(patients) < 3:
+    """Return a twin's validation patients, drawn at random unless the source defines them."""
+    if fixed := [key for key, samples in patients.items() if samples[0].split == "val"]:
         return fixed
-    count = min(max(round(fraction * len(patients)), 1), len(patients) - 1)
-    remaining = Counter(majority_label(samples) for samples in patients.values())
-    drawn: list[str] = []
-    order = interleave_classes(patients, seed, "validation", twin)
-    for key in order:
-        label = majority_label(patients[key])
-        if len(drawn) < count and remaining[label] > 1:
-            remaining[label] -= 1
-            drawn.append(key)
-    return drawn or order[:1]
+    shuffled = shuffle_within_sites(patients, dict.fromkeys(patients, twin), seed, "validation")
+    return draw_validation_patients(shuffled.get(twin, {}), fraction, test_classes)
 
 
 def _check_shards(

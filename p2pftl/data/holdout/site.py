@@ -36,9 +36,12 @@ from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import Catalogue, DataSource, Sample, SampleIdentity, Shard, SiteSource
 from p2pftl.data.findings import DataWarning
 from p2pftl.data.holdout.shards import MIN_TRAINING_IMAGES, check_one_split_per_patient
+from p2pftl.data.holdout.stratify import draw_test_patients, draw_validation_patients
 from p2pftl.data.patients import merge_keys
 from p2pftl.data.split import group_by_patient, majority_label
 
+# Fewer new patients keep their own draws, because rounding would bias every small batch alike.
+MIN_STRATIFIED_BATCH = 20
 _PARTS = ("train", "val", "test")
 
 
@@ -126,7 +129,8 @@ def split_site(
         test: expected fraction of the patients for the test set
         validation: expected fraction of the other patients for validation
         earlier: the record returned by the previous call, or empty for the first split
-        is_stratified: whether the first split applies the fractions within each class
+        is_stratified: whether the fractions apply within each class. This holds for the first
+            split, and whenever `MIN_STRATIFIED_BATCH` or more patients are added.
 
     Returns:
         The shard, and the record that maps the keyed hash of each patient and image to its part.
@@ -168,10 +172,10 @@ def split_site(
         known = {record[mark] for row in rows for mark in marks[row] if mark in record}
         part = next((p for p in _PARTS if (known or {drawn}) == {p} and p not in fixed), "train")
         groups.append(_Group(rows, draw, part, not known))
-    # Balance the classes in a first split, and make sure that no part is too small.
-    if is_stratified and all(group.is_new for group in groups):
-        labels = [majority_label([samples[row] for row in group.rows]) for group in groups]
-        _stratify(groups, labels, ((1 - test) * (1 - validation), (1 - test) * validation, test))
+    # Balance the classes of the new patients, and make sure that no part is too small.
+    new_groups = [group for group in groups if group.is_new]
+    if is_stratified and len(new_groups) >= min(len(groups), MIN_STRATIFIED_BATCH):
+        _stratify(new_groups, samples, test, validation)
     _fill_parts(groups, test > 0, validation > 0)
     # Record the result. A test flag from the data source never overwrites an earlier entry.
     for group in groups:
@@ -314,17 +318,20 @@ def _link_rows(
     return list(groups.values())
 
 
-def _stratify(groups: Sequence[_Group], labels: Sequence[int], shares: Sequence[float]) -> None:
-    """Assign patient groups to train, val and test, stratified by class.
-
-    The groups of each class go, in random order, to the part that is furthest below its target
-    fraction.
-    """
-    owed = dict.fromkeys(_PARTS, 0.0)
-    for _, group in sorted(zip(labels, groups, strict=True), key=lambda one: (one[0], one[1].draw)):
-        owed = {part: owed[part] + share for part, share in zip(_PARTS, shares, strict=True)}
-        group.part = max(owed, key=owed.__getitem__)
-        owed[group.part] -= 1
+def _stratify(
+    groups: Sequence[_Group], samples: Sequence[Sample], test: float, validation: float
+) -> None:
+    """Assign patient groups to train, val and test, stratified by class."""
+    shuffled = {str(group.rows[0]): group for group in sorted(groups, key=lambda one: one.draw)}
+    labels = {
+        key: majority_label([samples[row] for row in group.rows]) for key, group in shuffled.items()
+    }
+    tested = draw_test_patients({"": labels}, test)
+    test_classes = [labels.pop(key) for key in tested]
+    held_out = draw_validation_patients(labels, validation, test_classes)
+    parts = dict.fromkeys(tested, "test") | dict.fromkeys(held_out, "val")
+    for key, group in shuffled.items():
+        group.part = parts.get(key, "train")
 
 
 def _fill_parts(groups: Sequence[_Group], needs_test: bool, needs_validation: bool) -> None:
