@@ -158,37 +158,65 @@ class Quantity(PatientSplit):
 
 
 @dataclass(frozen=True)
-class OneClass(PatientSplit):
-    """Strongest label skew: every twin has patients of one class only.
+class Pathological(PatientSplit):
+    """Label skew in which every twin has patients of exactly `classes` classes.
 
-    The class of a patient is the most frequent label of its images.
+    This is the "pathological" split of McMahan et al. 2017 (arXiv:1602.05629), in the form "#C = k"
+    of Li et al. 2022 (arXiv:2102.02079). Each class is divided evenly among the twins that have it.
+
+    Attributes:
+        classes: number of classes per twin. The class of a patient is the most frequent label of
+            their images.
     """
 
+    classes: Annotated[int, Ge(1)] = 2
     needs_classes: ClassVar[bool] = True
 
     def assign_patients(
         self, patients: Patients, twins: Sequence[str], classes: int, seed: int
     ) -> dict[str, list[str]]:
-        """Assign class i mod K to twin i, and divide each class evenly among its twins.
+        """Give each twin random classes, such that all classes have equally many twins (+-1).
 
         Raises:
-            DataError: E304 with fewer twins than classes
+            DataError: E304 if there are too few classes, twins or patients
         """
-        names = sorted(twins)
         by_class = _group_by_class(patients)
-        if len(names) < len(by_class):
-            problem = (
-                f"one_class needs a twin per class: {len(by_class)} classes, {len(names)} twins"
-            )
-            fix = "use dirichlet, or more twins"
-            raise DataError(codes.TOO_FEW_PATIENTS, problem, where="data.split", fix=fix)
-        assigned: dict[str, list[str]] = {}
-        for i, (label, keys) in enumerate(by_class.items()):
-            class_twins = names[i :: len(by_class)]
-            _check_patient_count(keys, class_twins, 1)
+        self._check_class_count(len(by_class), len(twins))
+        twins_by_class: dict[int, list[str]] = {label: [] for label in by_class}
+        for name in sorted(twins):
+            labels = list(by_class)
+            if self.classes > 1:  # otherwise there are no combinations to vary
+                make_generator(seed, "split", "pathological", name).shuffle(labels)
+            labels.sort(key=lambda label: len(twins_by_class[label]))
+            for label in labels[: self.classes]:
+                twins_by_class[label].append(name)
+        assigned: dict[str, list[str]] = defaultdict(list)
+        for label, keys in by_class.items():
+            _check_patient_count(keys, twins_by_class[label], 1, " of one class")
             order = _shuffle(keys, seed, "one_class", label)
-            assigned |= _cut_evenly(order, class_twins)
-        return assigned
+            for name, chunk in _cut_evenly(order, twins_by_class[label]).items():
+                assigned[name] += chunk
+        return dict(assigned)
+
+    def _check_class_count(self, classes: int, twins: int) -> None:
+        if self.classes > classes:
+            problem = f"each twin should get {self.classes} classes, but the data have {classes}"
+            fix = "lower data.split.classes"
+            raise DataError(codes.TOO_FEW_PATIENTS, problem, where="data.split", fix=fix)
+        if twins * self.classes < classes:
+            problem = (
+                f"the data have {classes} classes, but {format_count(twins, 'twin')} with"
+                f" {self.classes} each can hold only {twins * self.classes}"
+            )
+            fix = "use more twins, or more classes per twin: {use: pathological, classes: N}"
+            raise DataError(codes.TOO_FEW_PATIENTS, problem, where="data.split", fix=fix)
+
+
+@dataclass(frozen=True)
+class OneClass(Pathological):
+    """Strongest label skew: every twin has patients of one class only."""
+
+    classes: int = field(default=1, init=False)
 
 
 @runtime_checkable

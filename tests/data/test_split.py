@@ -17,7 +17,15 @@ from p2pftl.data.cohort import Catalogue, PatientSplit, Sample, Shard
 from p2pftl.data.holdout.shards import split_into_shards
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.images import Images
-from p2pftl.data.split import ByScanner, Dirichlet, Iid, OneClass, Quantity, majority_label
+from p2pftl.data.split import (
+    ByScanner,
+    Dirichlet,
+    Iid,
+    OneClass,
+    Pathological,
+    Quantity,
+    majority_label,
+)
 from tests.support.data.wording import has_parts
 
 DATA = Path(os.environ.get("P2PFTL_DATA", Path(__file__).parents[3] / "shared" / "data"))
@@ -28,6 +36,7 @@ SPLITS: list[PatientSplit] = [
     Dirichlet(0.5, min_patients=2),
     Quantity(1.0, min_patients=2),
     OneClass(),
+    Pathological(2),
     ByScanner(),
 ]
 
@@ -258,6 +267,18 @@ def test_one_class_split_gives_each_twin_single_class() -> None:
     assert (table.sum(0) == by_class({"all": list(whole)}, whole, 3)[0]).all()
 
 
+@pytest.mark.parametrize(("twins", "classes"), [(4, 2), (10, 2), (7, 3)])
+def test_pathological_split_gives_each_twin_requested_number_of_classes(
+    twins: int, classes: int
+) -> None:
+    whole = grouped(catalogue(8, 240, classes=8))
+    names = [f"t{i}" for i in range(twins)]
+    table = by_class(Pathological(classes).assign_patients(whole, names, 8, 1), whole, 8)
+    assert (table > 0).sum(1).tolist() == [classes] * twins
+    assert np.ptp((table > 0).sum(0)) <= 1
+    assert table.sum() == 240
+
+
 def test_scanner_split_gives_each_twin_data_from_one_scanner() -> None:
     whole = catalogue(9, 96)
     made = split_into_shards(whole, TWINS, ByScanner(), 0.2, 0.2, 1)
@@ -342,6 +363,8 @@ def test_custom_split_with_invalid_patient_assignment_is_rejected(fault: str, co
         (Dirichlet(0.5), 14, 4),
         (Quantity(1.0), 14, 4),
         (OneClass(), 80, 2),
+        (Pathological(2), 80, 1),
+        (Pathological(4), 80, 4),
         (Dirichlet(0.001, min_patients=12), 80, 4),
     ],
     ids=lambda value: str(value),
