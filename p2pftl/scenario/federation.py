@@ -113,7 +113,7 @@ class Federation:
         limit = MAX_SYNTHETIC_EXAMPLES if self.catalogue.synthetic else MAX_EXAMPLES
         found = found[:: math.ceil(len(found) / limit)]
         shards = {twin: Shard(tuple(s for n, s in found if n == twin), (), ()) for twin in shards}
-        shards = source.prepare(shards, self.acquired_by, self.scenario.seed, lambda *_: None)
+        shards = source.prepare(shards, self.acquired_by, self.scenario.data_seed, lambda *_: None)
         return source.read([sample for shard in shards.values() for sample in shard.train])
 
     @property
@@ -310,13 +310,13 @@ class Federation:
         if site := self.tested_site:  # the held-out site's scanner acquires the test images
             shards[site] = Shard((), (), self.test_samples, self.test_samples)
             scanners[site] = scenario.build_scanner(site)
-        shards = source.prepare(shards, scanners, scenario.seed, progress)
+        shards = source.prepare(shards, scanners, scenario.data_seed, progress)
         shards.pop(site, None)
         left_out_shards = self.left_out_shards
         if left_out_shards:
             left_out_by = {site: scenario.build_scanner(site) for site in left_out_shards}
             left_out_shards = source.prepare(
-                left_out_shards, {**self.acquired_by, **left_out_by}, scenario.seed, progress
+                left_out_shards, {**self.acquired_by, **left_out_by}, scenario.data_seed, progress
             )
         return replace(self, acquired_shards=shards, left_out_shards=left_out_shards)
 
@@ -441,7 +441,7 @@ def build_federation(scenario: Scenario) -> Federation:
     topology = scenario.topology.build(scenario.seed)
     scanners = {name: scenario.build_scanner(name) for name in topology.names}
     # List the data, and run the checks that depend on it.
-    catalogue = data.source.list_samples(scanners, scenario.seed)
+    catalogue = data.source.list_samples(scanners, scenario.data_seed)
     scenario = _adopt_detected_colour(scenario, catalogue)
     scenario.task.check_data(catalogue)
     check_backdoor_target(scenario, catalogue.classes)
@@ -455,7 +455,7 @@ def build_federation(scenario: Scenario) -> Federation:
         data.split,
         data.test,
         data.validation,
-        scenario.seed,
+        scenario.data_seed,
         data.left_out_sites,
         data.test_fold,
     )

@@ -303,6 +303,11 @@ class Scenario:
             object.__setattr__(self, "transfer", transfer)
 
     @property
+    def data_seed(self) -> int:
+        """The seed of the partition, the held-out patients and synthetic images."""
+        return self.seed if self.data.seed is None else self.data.seed
+
+    @property
     def learner_extension(self) -> DistillationPolicy | None:
         """The policy that extends a twin's learner: `knowledge`, or the algorithm's sent values."""
         if self.algorithm and self.algorithm.sends:

@@ -47,6 +47,8 @@ class DataSection:
             is tested on these sites, and none is trained on them
         permuted_labels: names of twins whose class numbers are reversed in their training,
             validation and test images. With two classes, this swaps the labels
+        seed: random seed of the partition, the held-out patients and synthetic images. null uses
+            the run's `seed`. Set it to keep the data while weights and batches vary
     """
 
     source: DataSource
@@ -59,6 +61,7 @@ class DataSection:
     permuted_labels: tuple[str, ...] = ()
     folds: Annotated[int, Interval(ge=0, le=1000)] | Literal["sites"] = 0
     fold: Annotated[int, Ge(1)] = 1
+    seed: Seed | None = None
 
     @property
     def test_fold(self) -> Fold | None:

@@ -46,6 +46,11 @@ def prepare_source_scenario(source: S, target: Any) -> S:
     """
     assert target.source is not None
     seed = target.seed if target.source.overlap else derive_seed(target.seed, "source")
+    if target.data.seed is not None and source.data.seed is None:
+        data_seed = target.data.seed
+        if not target.source.overlap:
+            data_seed = derive_seed(data_seed, "source")
+        source = replace(source, data=replace(source.data, seed=data_seed))
     source_data = source.data.source
     target_data = target.data.source
     if (

@@ -29,7 +29,8 @@ DEFAULT_SCENARIO = {
     "topology": {"use": "complete"},
     "training": {"optimizer": "adam", "lr": 0.001},
 }
-_SPLIT_KEYS = ("test", "validation", "permuted_labels")  # keys of `data` that apply to any source
+# Keys of `data` that apply to any source.
+_SPLIT_KEYS = ("test", "validation", "permuted_labels", "seed", "folds", "fold")
 
 
 @contextmanager

@@ -320,7 +320,7 @@ def _collect_study_keys(
         samples.update(federation.left_out_samples)
     if not only_test:
         samples.update(sample for shard in shards for sample in (*shard.train, *shard.validation))
-    seed = federation.scenario.seed
+    seed = federation.scenario.data_seed
     return {
         (seed, sample.patient) if sample.file.startswith(UNRENDERED) else sample.location
         for sample in samples

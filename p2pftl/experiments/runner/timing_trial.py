@@ -152,7 +152,9 @@ def _prepare_trial_shard(plan: Plan, name: str) -> Shard:
     # Sources of masks check `data.contours` against the names of all twins.
     shards = {twin: Shard((), (), ()) for twin in plan.acquired_shards if source.has_masks}
     scanners = {**plan.acquired_by, **plan.scanners}
-    return source.prepare(shards | {name: small}, scanners, scenario.seed, lambda *_: None)[name]
+    return source.prepare(shards | {name: small}, scanners, scenario.data_seed, lambda *_: None)[
+        name
+    ]
 
 
 def _count_computed_features(task: object) -> int:
