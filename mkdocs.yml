@@ -70,6 +70,7 @@ nav:
           - how-to/joining.md
           - how-to/predict.md
           - how-to/external-validation.md
+          - how-to/splits.md
           - how-to/compare.md
           - how-to/trackers.md
       - In a hospital:

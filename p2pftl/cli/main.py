@@ -40,7 +40,8 @@ from p2pftl.cli.pacs.withdraw import withdraw
 from p2pftl.cli.scanner import commands as twin
 from p2pftl.cli.verbosity import Verbose
 from p2pftl.core import codes
-from p2pftl.core.errors import UsageError
+from p2pftl.core.errors import UsageError, describe_os_error
+from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.bundled_scenarios import resolve_scenario_name
 from p2pftl.core.utils.progress import track_activity
 from p2pftl.core.utils.resources import reduce_garbage_collection
@@ -262,8 +263,16 @@ def plan(
     method: Method = None,
     variant: Variant = None,
     seed: Seed = None,
+    partition: Annotated[
+        Path | None,
+        option(metavar="FILE", help="Also write the twin and split of every image as a CSV table."),
+    ] = None,
 ) -> int:
     """Show method, data split, graph, predicted traffic and estimated wall time."""
+    if partition and os.path.lexists(partition):
+        problem = "the output file already exists"
+        fix = "delete it, or choose another --partition"
+        raise UsageError(codes.OUTPUT_EXISTS, problem, where=str(partition), fix=fix)
     scenario = _load_scenario(file, settings, method, variant, seed)
     _print_policy_files(scenario)
     from p2pftl.experiments.runner.preview import preview_plan
@@ -280,7 +289,20 @@ def plan(
     )
     if preview.cache:
         print_text(preview.cache)
+    if partition:
+        _write_partition(partition, preview.federation.tabulate_partition())
+        print_text(f"wrote {partition} (data seed {scenario.data_seed}); it names your image files")
     return 0
+
+
+def _write_partition(file: Path, table: str) -> None:
+    try:
+        # File names may identify patients, so only the owner can read the table.
+        write_atomically(file, table.encode(errors="surrogateescape"), mode=0o600)
+    except OSError as error:
+        problem = f"the table cannot be written ({describe_os_error(error)})"
+        fix = "choose another --partition"
+        raise UsageError(codes.OUTPUT_NOT_WRITABLE, problem, where=str(file), fix=fix) from None
 
 
 def schema() -> int:

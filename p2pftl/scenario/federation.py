@@ -17,6 +17,7 @@ from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.bags import Rows, Unit, group_rows
 from p2pftl.data.cohort import Catalogue, Cohort, ProgressCallback, Sample, Shard
 from p2pftl.data.findings import DataWarning
+from p2pftl.data.holdout.partition_table import format_partition
 from p2pftl.data.sources.domains import Domains, make_twin_shards
 from p2pftl.data.sources.profiles import (
     PROFILED_TWINS,
@@ -175,6 +176,13 @@ class Federation:
     def left_out_samples(self) -> tuple[Sample, ...]:
         """The test samples of the sites that are held out from training."""
         return tuple(sample for shard in self.left_out_shards.values() for sample in shard.test)
+
+    def tabulate_partition(self) -> str:
+        """Return the twin and split of every image as CSV. Call this before `prepare_data`."""
+        shards = {**self.acquired_shards, **self.left_out_shards}
+        if self.tested_site:
+            shards[self.tested_site] = Shard((), (), self.test_samples, self.test_samples)
+        return format_partition(self.catalogue, shards)
 
     @property
     def data_notes(self) -> tuple[str, ...]:

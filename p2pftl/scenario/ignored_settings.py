@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from p2pftl.data.holdout.partition_table import PartitionTable
 from p2pftl.learning.distillation.extension import has_extra_parameters
 from p2pftl.policies.attacks.interfaces import Attack
 from p2pftl.scenario.checks import read_setting
@@ -62,6 +63,10 @@ def _is_changed(scenario: Scenario, key: str) -> bool:
 
 def _list_unused_keys(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
     """Yield groups of keys that the scenario does not use, each with the reason."""
+    if scenario.data.folds:
+        yield ("data.test",), "each fold is a test set"
+    elif isinstance(scenario.data.split, PartitionTable):
+        yield ("data.test", "data.validation"), "the partition table fixes all sets"
     if scenario.pooled:
         keys = ("cloud", "incidents", "attacks", "device", "arrivals")
         yield keys, "pooled training has only one twin"

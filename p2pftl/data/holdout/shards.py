@@ -10,6 +10,7 @@ from p2pftl.core.errors import DataError
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import Catalogue, PatientSplit, Sample, Shard
 from p2pftl.data.holdout.folds import Fold
+from p2pftl.data.holdout.partition_table import PartitionTable
 from p2pftl.data.holdout.stratify import draw_test_patients, draw_validation_patients
 from p2pftl.data.split import (
     Patients,
@@ -55,6 +56,10 @@ def split_into_shards(
             errors of the split
     """
     patients = group_by_patient(catalogue.samples)
+    if isinstance(split, PartitionTable) and not fold:
+        listed = split.read_shards(catalogue, patients, twins, left_out_sites)
+        _check_shards({twin: listed[twin] for twin in twins}, catalogue, is_fold=False)
+        return listed
     check_one_split_per_patient(patients)
     given_test = [key for key in patients if patients[key][0].split == "test" and not fold]
     site_of, usable = _group_by_real_site(patients, split, given_test)
@@ -94,8 +99,7 @@ def split_into_shards(
             test_samples,
             _collect_samples(patients, own_test[twin], rank),
         )
-    sizes = {twin: len(keys) for twin, keys in assigned.items()}
-    _check_shards(shards, catalogue, sizes, is_fold=fold is not None)
+    _check_shards(shards, catalogue, is_fold=fold is not None)
     # All patients of a left-out site are test patients.
     for site in left_out_sites:
         keys = [*assigned[site], *own_test[site]]
@@ -208,15 +212,14 @@ def _draw_validation_patients(
     return draw_validation_patients(shuffled.get(twin, {}), fraction, test_classes)
 
 
-def _check_shards(
-    shards: Mapping[str, Shard], catalogue: Catalogue, patients: Mapping[str, int], *, is_fold: bool
-) -> None:
+def _check_shards(shards: Mapping[str, Shard], catalogue: Catalogue, *, is_fold: bool) -> None:
     """Raise E304 if a twin has too few images, or the training or test set lacks a class."""
     for twin, shard in shards.items():
         if len(shard.train) < MIN_TRAINING_IMAGES:
+            patients = {sample.patient for sample in (*shard.train, *shard.validation)}
             problem = (
                 f"twin {twin} has {format_count(len(shard.train), 'training image')} of"
-                f" {format_count(patients[twin], 'patient')}; at least {MIN_TRAINING_IMAGES} are"
+                f" {format_count(len(patients), 'patient')}; at least {MIN_TRAINING_IMAGES} are"
                 " needed"
             )
             fix = (

@@ -19,7 +19,7 @@ from p2pftl.experiments.runner.run_pass import create_planned_event
 from p2pftl.experiments.runner.source_task import SourceStage
 from p2pftl.experiments.runner.wall_time import describe_wall_time
 from p2pftl.reporting.results.profiles import Profiles
-from p2pftl.scenario.federation import build_federation, profile_twins
+from p2pftl.scenario.federation import Federation, build_federation, profile_twins
 from p2pftl.scenario.methods import describe_method
 from p2pftl.scenario.plan import add_network
 from p2pftl.scenario.pretraining import describe_cache
@@ -39,6 +39,7 @@ class PlanPreview:
         security: how messages are signed, encrypted and filtered
         cache: where features would be cached, "" if none are
         wall_time: how long the run would take on this machine
+        federation: the twins and their data
     """
 
     planned: RunPlanned
@@ -48,6 +49,7 @@ class PlanPreview:
     cache: str
     profiles: Profiles
     wall_time: str
+    federation: Federation
 
 
 def preview_plan(scenario: Scenario) -> PlanPreview:
@@ -79,4 +81,4 @@ def preview_plan(scenario: Scenario) -> PlanPreview:
     cache = describe_cache(scenario, plan.layout)
     # other sources may have to make their images first, which takes long
     profiles = profile_twins(plan, with_pixels=isinstance(scenario.data.source, SiteSource))
-    return PlanPreview(planned, method, packing, security, cache, profiles, wall_time)
+    return PlanPreview(planned, method, packing, security, cache, profiles, wall_time, federation)

@@ -1,0 +1,118 @@
+"""A partition can be kept across seeds, exported, and read back."""
+
+from __future__ import annotations
+
+import re
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+from PIL import Image
+from typer.testing import CliRunner
+
+from p2pftl.cli.main import app
+from p2pftl.core.errors import DataError
+from p2pftl.scenario.federation import Federation, build_federation
+from p2pftl.scenario.load import load_scenario
+
+SOURCES = {
+    "images": "{use: images, path: pictures, size: 16, block: 2, split: dirichlet}",
+    "npz": "{use: npz, path: data.npz, size: 16, split: dirichlet}",
+    "synthetic": "{use: synthetic_ct, patients: 60, size: 32, split: dirichlet}",
+}
+
+
+def write_scenario(folder: Path, source: str) -> Path:
+    pixels = np.random.default_rng(0).integers(0, 256, (80, 16, 16), np.uint8)
+    labels = np.arange(80) % 2
+    for number, label in enumerate(labels):
+        file = folder / "pictures" / ("ill", "normal")[label] / f"{number}.png"
+        file.parent.mkdir(parents=True, exist_ok=True)
+        Image.fromarray(pixels[number]).save(file)
+    np.savez(
+        folder / "data.npz",
+        train_images=pixels[:60],
+        train_labels=labels[:60],
+        test_images=pixels[60:],
+        test_labels=labels[60:],
+    )
+    scenario = folder / "scenario.yaml"
+    scenario.write_text(
+        f"seed: 1\nrounds: 1\ntopology: {{use: ring, twins: 3}}\ndata: {SOURCES[source]}\n"
+    )
+    return scenario
+
+
+def build(scenario: Path, *settings: str) -> Federation:
+    return build_federation(load_scenario(scenario, settings))
+
+
+def build_from_table(scenario: Path, table: str, *settings: str) -> Federation:
+    file = scenario.with_name("partition.csv")
+    file.write_text(table)
+    return build(scenario, f"data.split={{use: table, path: {file}}}", *settings)
+
+
+@pytest.mark.parametrize("source", SOURCES)
+def test_data_seed_replaces_run_seed_for_the_partition(tmp_path: Path, source: str) -> None:
+    scenario = write_scenario(tmp_path, source)
+    expected = build(scenario, "seed=0").shards
+    assert build(scenario, "seed=2", "data.seed=0").shards == expected
+    assert build(scenario, "seed=2").shards != expected
+
+
+@pytest.mark.parametrize("source", SOURCES)
+def test_exported_partition_reads_back_to_equal_shards(tmp_path: Path, source: str) -> None:
+    scenario = write_scenario(tmp_path, source)
+    drawn = build(scenario, "data.left_out_sites=[far]")
+    read = build_from_table(scenario, drawn.tabulate_partition(), "data.left_out_sites=[far]")
+    assert read.shards == drawn.shards
+    assert read.left_out_shards == drawn.left_out_shards
+
+
+def test_partition_table_holds_after_data_move_and_seed_changes(tmp_path: Path) -> None:
+    table = build(write_scenario(tmp_path / "old", "images")).tabulate_partition()
+    shutil.move(tmp_path / "old", tmp_path / "new")
+    moved = build_from_table(tmp_path / "new" / "scenario.yaml", table, "seed=9")
+    assert moved.tabulate_partition() == table
+
+
+def test_folds_keep_the_twins_of_a_partition_table(tmp_path: Path) -> None:
+    scenario = write_scenario(tmp_path, "images")
+    table = build(scenario).tabulate_partition()
+    folded = build_from_table(scenario, table, "data.folds=3").tabulate_partition()
+    assert folded != table
+    assert re.findall(r"ct-\d+", folded) == re.findall(r"ct-\d+", table)
+
+
+@pytest.mark.parametrize(
+    ("pattern", "replacement", "code"),
+    [
+        (",train", ",test", "E306"),
+        (",train", ",later", "E334"),
+        ("ct-01", "ct-09", "E334"),
+        (",ill,", ",normal,", "E334"),
+        (r"\.png", ".jpg", "E334"),
+        (r"ill/.*\n", "", "E334"),
+    ],
+    ids=["divided patient", "split", "twin", "label", "unknown image", "missing image"],
+)
+def test_partition_table_that_does_not_fit_the_data_is_refused(
+    tmp_path: Path, pattern: str, replacement: str, code: str
+) -> None:
+    scenario = write_scenario(tmp_path, "images")
+    table = re.sub(pattern, replacement, build(scenario).tabulate_partition(), count=1)
+    with pytest.raises(DataError, match=code):
+        build_from_table(scenario, table)
+
+
+@pytest.mark.slow
+def test_plan_writes_private_partition_file_and_never_overwrites_it(tmp_path: Path) -> None:
+    scenario = write_scenario(tmp_path, "images")
+    file = tmp_path / "partition.csv"
+    command = ["plan", str(scenario), "--partition", str(file)]
+    assert CliRunner().invoke(app, command).exit_code == 0
+    assert CliRunner().invoke(app, [*command, "--seed", "2"]).exit_code == 2
+    assert file.read_text() == build(scenario).tabulate_partition()
+    assert file.stat().st_mode & 0o077 == 0
