@@ -158,7 +158,7 @@ def run_comparison(options: ComparisonOptions, make_display: DisplayFactory) -> 
         tuning = replace(tuning, variants={})
     rows = _load_rows(_apply_folds(options), tuning)
     metric, target = parse_target(options.target, rows[0].scenario.all_metrics)
-    baseline = _choose_baseline(rows, options.baseline)
+    baseline = _choose_baseline(rows, options)
     selected_twins = _select_twins(options, rows)
     if options.folds == "sites":
         _require_two_twins(selected_twins, rows[0])
@@ -480,15 +480,17 @@ def _require_known_name(
         )
 
 
-def _choose_baseline(rows: Sequence[Variant], requested: str | None) -> str:
+def _choose_baseline(rows: Sequence[Variant], options: ComparisonOptions) -> str:
+    requested = options.baseline
     names = [row.name for row in rows]
     if requested is not None:
         _require_known_name(requested, "--baseline", names)
-    if len(rows) < 2:
+    if len(rows) < 2 and not options.folds:
         raise UsageError(
             codes.INVALID_OPTIONS,
             f"there is nothing to compare with {names[0]}, the only variant",
-            fix="name several methods, such as --methods gossip,fedavg,local,pooled",
+            fix="name several methods, such as --methods gossip,fedavg,local,pooled, or"
+            " cross-validate this one with --folds 5",
         )
     return requested or names[0]
 

@@ -148,6 +148,11 @@ class ComparisonResults:
         return sorted({run.seed for run in self.runs})
 
     @property
+    def has_several_variants(self) -> bool:
+        """False for the cross-validation of a single method, which has no baseline."""
+        return len(self.variants) > 1
+
+    @property
     def synthetic(self) -> bool:
         return any(run.synthetic for run in self.runs)
 

@@ -62,7 +62,8 @@ def list_terminal_lines(results: ComparisonResults, info: ComparisonInfo) -> Ite
     title = f"synthetic test {lead.title}" if results.synthetic else f"test {lead.title}"
     twins = f" of {results.selected_twins}" if results.selected_twins.names else ""
     seeds = results.describe_runs()
-    yield f"{title}{twins}, {seeds}: mean [95 % interval], difference to {results.baseline}"
+    difference = f", difference to {results.baseline}" if results.has_several_variants else ""
+    yield f"{title}{twins}, {seeds}: mean [95 % interval]{difference}"
     yield from _indent(tables.build_metric_table(results, lead.key))
     for key in results.headline_keys[1:]:
         yield results.metrics[key].title
@@ -156,9 +157,12 @@ def _list_paper_tables(results: ComparisonResults) -> Iterator[tuple[str, Table]
         sentences = [
             f"{title}{data}: mean over {results.selected_twins} and {seeds}.",
             tables.describe_intervals(results, *keys),
-            f"Better or worse than {results.baseline} on the same seeds: two-sided p below 0.05,"
-            " corrected over the rows by Holm's method.",
         ]
+        if results.has_several_variants:
+            sentences.append(
+                f"Better or worse than {results.baseline} on the same seeds: two-sided p below"
+                " 0.05, corrected over the rows by Holm's method."
+            )
         if results.unequal_variants:
             sentences.append(f"*: not under the same conditions as {results.baseline}.")
         return replace(table, caption=" ".join(filter(None, sentences)))

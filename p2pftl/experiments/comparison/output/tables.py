@@ -52,7 +52,8 @@ def build_metric_table(results: ComparisonResults, key: str) -> Table:
         for row in rows
     ]
     headings = "variant", ">seeds", ">mean", ">difference", ">p", "verdict"
-    return Table(headings, lines if means else [])
+    shown = len(headings) if results.has_several_variants else headings.index(">difference")
+    return Table(headings[:shown], [line[:shown] for line in lines] if means else [])
 
 
 def build_overview(results: ComparisonResults, keys: Sequence[str]) -> Table:
