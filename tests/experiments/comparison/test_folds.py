@@ -18,6 +18,11 @@ from p2pftl.core.intervals import average_sites, estimate_auroc
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.experiments.comparison.analysis.folds import join_folds
 from p2pftl.experiments.comparison.analysis.table import estimate_variant_means
+from p2pftl.reporting.results.evaluation.confounding import (
+    SiteConfounding,
+    measure_site_share,
+    sum_scores_by_site,
+)
 from tests.support.experiments.compared_predictions import cell
 from tests.support.policies.head_choice import SITES, describe_scenario, write_sites
 
@@ -59,6 +64,36 @@ def test_merged_fold_predictions_give_same_estimate_as_single_test_set() -> None
         for run in (join_folds(folds), cell(1, right, patients))
     )
     assert (joined.mean, *joined.interval) == pytest.approx((whole.mean, *whole.interval))
+
+
+def test_site_share_and_missed_rounds_cover_all_folds() -> None:
+    patients = np.arange(80)
+    sites = patients // 40
+    labels = (patients % 40 < np.where(sites, 28, 12)).astype(int)
+    logits = np.c_[np.zeros(80), sites + make_generator(1, "noise").normal(0, 0.1, 80)]
+    folds = []
+    for number in range(4):  # each fold is too small for a site share of its own
+        rows = patients % 4 == number
+        sums = sum_scores_by_site(logits[rows], labels[rows], sites[rows])
+        fold = replace(
+            cell(1, np.ones(20, bool), patients[rows]),
+            confounding=SiteConfounding(2, 0.7, False),
+            site_score_sums=dict(zip("ab", sums, strict=True)),
+            missed_rounds={"a": {"late": number}},
+        )
+        folds.append(fold)
+    joined = join_folds(folds)
+    assert joined.confounding.site_share == measure_site_share(logits, labels, sites) > 0.9
+    assert joined.missed_rounds == {"a": {"late": 6}}
+
+
+@pytest.mark.slow
+def test_single_method_is_cross_validated_with_an_interval(tmp_path: Path) -> None:
+    scenario = describe_scenario(write_sites(tmp_path, patients=16)) | {"rounds": 1}
+    found = p2pftl.compare(scenario, folds=2, out=tmp_path / "out", jobs=1, quiet=True)
+    row = found.table.set_index("metric").loc["site_auroc"]
+    assert row["low"] < row["mean"] <= row["high"]
+    assert "worse" not in (tmp_path / "out" / "summary.md").read_text()
 
 
 def test_cross_validated_loss_uses_nadeau_bengio_corrected_interval() -> None:

@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Container, Sequence
 from dataclasses import astuple, replace
 from statistics import fmean
 
 import numpy as np
 
+from p2pftl.core.intervals import Floats
 from p2pftl.experiments.comparison.analysis.predictions import SITE_AUROC, RunPredictions
 from p2pftl.experiments.comparison.analysis.run_results import ALL_TWINS, RoundScore, RunResult
+from p2pftl.reporting.results.evaluation.confounding import (
+    MIN_PATIENTS,
+    SiteConfounding,
+    compute_site_share,
+)
 from p2pftl.reporting.results.evaluation.headline import (
     AUROC,
     name_within_sites,
@@ -62,6 +69,9 @@ def join_folds(folds: Sequence[RunResult], sites: Container[str] = ALL_TWINS) ->
         },
         suspects=frozenset().union(*(fold.suspects for fold in folds)),
         is_unconverged=any(fold.is_unconverged for fold in folds),
+        data_notes=tuple(dict.fromkeys(note for fold in folds for note in fold.data_notes)),
+        missed_rounds=_add_missed_rounds(folds),
+        confounding=_join_confounding(folds, predictions),
         epsilon=max(fold.epsilon for fold in folds),
     )
     values: dict[str, float | None] = {}
@@ -75,6 +85,32 @@ def join_folds(folds: Sequence[RunResult], sites: Container[str] = ALL_TWINS) ->
         else:
             values[key] = None
     return replace(joined, values=values)
+
+
+def _add_missed_rounds(folds: Sequence[RunResult]) -> dict[str, Counter[str]]:
+    totals: dict[str, Counter[str]] = {}
+    for fold in folds:
+        for twin, causes in fold.missed_rounds.items():
+            totals.setdefault(twin, Counter()).update(causes)
+    return totals
+
+
+def _join_confounding(
+    folds: Sequence[RunResult], predictions: RunPredictions | None
+) -> SiteConfounding | None:
+    """Measure the site share once, over the test patients of all folds."""
+    found = [fold.confounding for fold in folds if fold.confounding]
+    if not found:
+        return None
+    # The folds have the same labels by site, unless each leaves out another site.
+    worst = max(found, key=lambda one: (one.is_inseparable, one.site_alone, one.site_share or 0.0))
+    totals: dict[str, Floats] = {}
+    for fold in folds:
+        for site, sums in fold.site_score_sums.items():
+            totals[site] = totals.get(site, 0.0) + np.asarray(sums, np.float64)
+    if not totals or (predictions and len(np.unique(predictions.patients)) < MIN_PATIENTS):
+        return worst
+    return replace(worst, site_share=compute_site_share(np.array(list(totals.values()))))
 
 
 def _average_curves(folds: Sequence[RunResult], metric: str) -> list[RoundScore]:

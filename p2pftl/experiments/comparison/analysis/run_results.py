@@ -11,6 +11,7 @@ from operator import attrgetter, itemgetter
 from statistics import fmean
 
 import numpy as np
+import numpy.typing as npt
 
 from p2pftl.core.intervals import Estimate, estimate_proportion
 from p2pftl.core.metrics import Metric, MetricSet
@@ -22,6 +23,7 @@ from p2pftl.experiments.comparison.analysis.predictions import (
     list_test_sites,
 )
 from p2pftl.learning.thresholds import DEFAULT_THRESHOLD
+from p2pftl.reporting.results.evaluation.confounding import SiteConfounding
 from p2pftl.reporting.results.evaluation.headline import (
     SITE_PREFIX,
     name_within_sites,
@@ -111,7 +113,9 @@ class RunResult:
         suspects: participants that were suspected of attacks
         epsilon: maximum epsilon that a twin spent with DP-SGD; 0 without DP-SGD
         is_unconverged: whether the trained head was still improving at the end of the run
-        data_notes: notes on skipped, converted or guessed data, and warnings of site confounding
+        data_notes: notes on skipped, converted or guessed data
+        confounding: how far the site explains the labels and the predictions
+        site_score_sums: the result of `sum_scores_by_site`, by site name
         missed_rounds: number of rounds that twins missed, by twin and cause
         group: unit that the data split keeps together: "patient", "block" or "image"
         unit: unit that is scored and that `test_images` counts, such as "image" or "study"
@@ -137,6 +141,8 @@ class RunResult:
     epsilon: float = 0.0
     is_unconverged: bool = False
     data_notes: tuple[str, ...] = ()
+    confounding: SiteConfounding | None = None
+    site_score_sums: Mapping[str, npt.ArrayLike] = field(default_factory=dict)
     missed_rounds: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     group: str = "patient"
     unit: str = "image"
@@ -240,7 +246,6 @@ def collect_run_result(
         "virtual_seconds": summary["virtual_seconds"],
         "visits": sum(training.samples for training in history.trainings),
     }
-    confounded = record.confounding.list_warnings() if record.confounding else ()
     evaluations = {}
     for key in record.metrics.keys:
         # Attackers' curves are stored separately, and only `selected_twins` decides on inclusion.
@@ -266,7 +271,9 @@ def collect_run_result(
         suspects=frozenset(record.state.suspicion.suspects),
         epsilon=record.state.epsilon,
         is_unconverged=bool(record.state.diagnose_convergence()),
-        data_notes=(*summary.get("data_notes", ()), *confounded),
+        data_notes=tuple(summary.get("data_notes", ())),
+        confounding=record.confounding,
+        site_score_sums=summary.get("evaluation", {}).get("site_score_sums", {}),
         missed_rounds=summary.get("missed_rounds", {}),
         group=facts.split_unit,
     )

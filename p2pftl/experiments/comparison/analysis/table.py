@@ -189,8 +189,8 @@ class ComparisonResults:
 
     def list_caveats(self) -> list[str]:
         """Return caveats about the data, missed rounds, convergence, folds and a single seed."""
-        first_runs = (self.list_runs(row.name)[0] for row in self.finished_variants)
-        caveats = list(dict.fromkeys(note for run in first_runs for note in run.data_notes))
+        caveats = list(dict.fromkeys(note for run in self.runs for note in run.data_notes))
+        caveats += self._list_confounding_warnings()
         for row in self.finished_variants:
             runs = self.list_runs(row.name)
             if missed := describe_missed_rounds(*(run.missed_rounds for run in runs)):
@@ -210,6 +210,18 @@ class ComparisonResults:
         elif len(self.seeds) == 1:
             caveats.append("one seed cannot show a difference: another seed may give other results")
         return caveats
+
+    def _list_confounding_warnings(self) -> list[str]:
+        """Return the warnings of site confounding, judging each variant by its median seed."""
+        variants: dict[str, list[str]] = {}
+        for row in self.finished_variants:
+            found = [run.confounding for run in self.list_runs(row.name) if run.confounding]
+            if not found:
+                continue
+            found.sort(key=lambda one: one.site_share or 0.0)
+            for warning in found[len(found) // 2].list_warnings():
+                variants.setdefault(warning, []).append(row.name)
+        return [f"{warning} ({', '.join(names)})" for warning, names in variants.items()]
 
     def format_variant_name(self, name: str) -> str:
         """Return a variant's name, with an asterisk if its conditions differ from the baseline."""

@@ -27,7 +27,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from p2pftl.core import codes
-from p2pftl.core.intervals import DIGITS, Bools, Floats, Integers, compute_log_odds
+from p2pftl.core.intervals import DIGITS, Floats, Integers, compute_log_odds
 
 MAX_SITE_ALONE = 0.75
 MAX_SITE_SHARE = 0.15
@@ -109,22 +109,43 @@ def measure_site_share(
     Args:
         weights: number of cases that each row stands for, [N]
     """
+    return compute_site_share(sum_scores_by_site(logits, labels, sites, weights))
+
+
+def sum_scores_by_site(
+    logits: Floats, labels: Integers, sites: Integers, weights: Floats | None = None
+) -> Floats:
+    """Return the sums from which the site share follows. The sums of several folds add up.
+
+    The shape is [sites, classes, 2, 3]: for the cases outside and inside each class, their number,
+    the sum of their log odds, and the sum of the squares. See `measure_site_share` for arguments.
+    """
     weights = np.ones(len(labels)) if weights is None else weights
-    shares = [
-        _measure_class(compute_log_odds(logits, label), labels == label, sites, weights)
-        for label in np.unique(labels).tolist()
-    ]
+    sums = np.zeros((sites.max() + 1, logits.shape[1], 2, 3))
+    for label in range(logits.shape[1]):
+        powers = compute_log_odds(logits, label)[:, None] ** np.arange(3)
+        with np.errstate(invalid="ignore"):  # infinite scores leave the share undefined
+            np.add.at(
+                sums[:, label], (sites, (labels == label).astype(int)), weights[:, None] * powers
+            )
+    return sums
+
+
+def compute_site_share(sums: Floats) -> float | None:
+    """Return the site share for the result of `sum_scores_by_site`, or None if it is undefined."""
+    shares = [_measure_class(*own.T) for own in sums.swapaxes(0, 1)]
     return max((share for share in shares if share is not None), default=None)
 
 
-def _measure_class(scores: Floats, is_in: Bools, sites: Integers, weights: Floats) -> float | None:
-    # `counts` and `sums` have shape [2, sites], with the negative cases in the first row.
-    counts = np.array([np.bincount(sites, weights * rows) for rows in (~is_in, is_in)])
-    if not ((has_both := counts.all(0)).any() and np.isfinite(scores).all()):
+def _measure_class(counts: Floats, sums: Floats, squares: Floats) -> float | None:
+    # All arrays have shape [2, sites], with the negative cases in the first row.
+    if not ((has_both := counts.all(0)).any() and np.isfinite(squares).all()):
         return None
-    sums = np.array([np.bincount(sites, weights * rows * scores) for rows in (~is_in, is_in)])
     gap = float(np.diff(sums.sum(1) / counts.sum(1))[0])
-    if not np.ptp(scores) or gap <= MIN_GAP * np.sqrt(np.cov(scores, aweights=weights, ddof=0)):
+    mean_square = squares.sum() / counts.sum()
+    variance = mean_square - (sums.sum() / counts.sum()) ** 2
+    is_constant = variance <= 1e-12 * mean_square  # apart from rounding errors
+    if is_constant or gap <= MIN_GAP * np.sqrt(variance):
         return None
     # Only sites with both positive and negative cases have a within-site gap.
     counts = counts[:, has_both]

@@ -23,7 +23,8 @@ from p2pftl.reporting.results.evaluation.benefit import (
 from p2pftl.reporting.results.evaluation.confounding import (
     MIN_PATIENTS,
     assess_site_confounding,
-    measure_site_share,
+    compute_site_share,
+    sum_scores_by_site,
 )
 from p2pftl.reporting.results.evaluation.detections import (
     summarize_baseline_detections,
@@ -61,8 +62,8 @@ def summarize_test_results(
     evaluation = _summarize_evaluation(selected.predictions, run.state, local)
     # Confounding shows only when a model is applied across sites, so it needs all predictions.
     labels = "classifier" in evaluation and run.state.facts.data.get("site_labels")
-    if found := labels and assess_site_confounding(labels, _measure_site_share(run.predictions)):
-        evaluation["confounding"] = asdict(found)
+    if labels:
+        evaluation |= _summarize_confounding(labels, run)
     return {"headline": compute_headline(selected, baselines).to_dict(), "evaluation": evaluation}
 
 
@@ -92,14 +93,28 @@ def _summarize_evaluation(
     return summary
 
 
-def _measure_site_share(run: RunPredictionSet) -> float | None:
+def _summarize_confounding(
+    labels: Mapping[str, Sequence[float]], run: EvaluatedRun
+) -> dict[str, object]:
     """Measure site confounding of the shared model, using the mean of the twins' logits."""
-    origins, sites = np.unique(run.test.origins, return_inverse=True)
-    if len(origins) < 2 or len(np.unique(run.test.patients)) < MIN_PATIENTS:
-        return None
-    twins = [*run.twins.values()]
-    logits = np.mean([twin.heads.get(SHARED, twin.logits) for twin in twins], 0)
-    return measure_site_share(logits, twins[0].labels, sites)
+    test = run.predictions.test
+    origins, sites = np.unique(test.origins, return_inverse=True)
+    entries: dict[str, object] = {}
+    share = None
+    if len(origins) > 1:
+        twins = [*run.predictions.twins.values()]
+        logits = np.mean([twin.heads.get(SHARED, twin.logits) for twin in twins], 0)
+        sums = sum_scores_by_site(logits, twins[0].labels, sites)
+        if len(np.unique(test.patients)) >= MIN_PATIENTS:
+            share = compute_site_share(sums)
+        # `compare` adds up the sums of all folds. A sum can be one patient's prediction, so only a
+        # run that saves its predictions anyway keeps the sums.
+        if "test_labels" in run.state.facts.data and np.isfinite(sums).all():
+            entries["site_score_sums"] = dict(
+                zip(origins.tolist(), sums.round(6).tolist(), strict=True)
+            )
+    found = assess_site_confounding(labels, share)
+    return entries | {"confounding": asdict(found)} if found else {}
 
 
 def summarize_detector(
