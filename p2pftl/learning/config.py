@@ -339,7 +339,8 @@ class TrainingConfig(Component):
             receives the images and targets of a batch and a random generator, and returns new
             images and targets
         own_prior: whether to add the log of the twin's class frequencies to the logits when scoring
-            a model on that twin's patients. This adapts a shared model to the local prevalence
+            a model on that twin's test patients. A twin does so only if this significantly raises
+            the accuracy on its validation patients
         optimizer_args: further arguments of the torch.optim class, such as betas or nesterov
         schedule: learning rate schedule after the warm-up: constant (apart from `decay`), or
             cosine, which anneals the rate round by round so that it would reach 0 after the last

@@ -146,12 +146,14 @@ class OwnPriorCompared(Event):
         confusions: the two confusion matrices; rows are true classes
         losses: the two mean cross-entropies, None if one is not finite
         frequent: the most frequent class among the twin's training images
+        is_used: whether the prior showed a gain on the twin's validation patients
     """
 
     round: int
     confusions: Sequence[Sequence[Sequence[int]]]
     losses: Sequence[float | None]
     frequent: int
+    is_used: bool = True
 
 
 def fits_prediction_limit(predictions: Mapping[str, bytes], twins: int) -> bool:

@@ -87,7 +87,13 @@ def complete_cards(
         if twin in state.records.personalised and STAYS_AT_SITE not in own:
             is_shared = state.records.choices[twin].head == "shared"
             own.append(BEST_STAYS_AT_SITE if is_shared else STAYS_AT_SITE)
-    return {twin: {**card, **guarantee, "caveats": caveats[twin]} for twin, card in cards.items()}
+    completed = {
+        twin: {**card, **guarantee, "caveats": caveats[twin]} for twin, card in cards.items()
+    }
+    for twin, card in completed.items():
+        if not (twin in state.own_prior and state.own_prior[twin].is_used):
+            card.pop("own_prior", None)
+    return completed
 
 
 def _describe_architecture(model: ModelSpec) -> dict[str, object]:

@@ -29,6 +29,11 @@ def summarize_site_prior_scores(sites: Iterable[OwnPriorCompared]) -> dict[str, 
         )
         for k, name in enumerate(("without", "with"))
     }
+    summary["chosen"] = _score(
+        [np.array(site.confusions[site.is_used]) for site in sites],
+        frequent,
+        [site.losses[site.is_used] for site in sites],
+    )
     constant = [
         _make_constant_confusion(np.array(site.confusions[0]), site.frequent) for site in sites
     ]

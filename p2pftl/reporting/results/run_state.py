@@ -337,9 +337,10 @@ class RunState:
         samples = {name: twin.validation or 0 for name, twin in self.facts.twins.items()}
         # No number of rounds improves a head that is computed from all records.
         is_final = bool(self.records.last)
-        plain = [event.confusions[0] for event in self.own_prior.values()]
+        data = self.facts.data
+        patients = sum(samples.values()) * data.get("patients", 1) / (data.get("images") or 1)
         return diagnose_validation_scores(
-            self._validation, self.metrics.leading, samples, is_final=is_final, without_prior=plain
+            self._validation, self.metrics.leading, samples, is_final=is_final, patients=patients
         )
 
     def diagnose_convergence(self) -> str:
@@ -358,7 +359,7 @@ class RunState:
             warnings += self.facts.deadline_warnings
         problem, degrades = self.diagnose_validation_scores()
         if problem and not degrades:
-            warnings.append(f"{problem}; the run may be too short")
+            warnings.append(problem)
         elif unfinished := self.diagnose_convergence():
             warnings.append(unfinished)
         if counts := self.accepted_nobody:

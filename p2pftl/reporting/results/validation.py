@@ -6,7 +6,8 @@ so the checks for classifiers allow for sampling error.
 A classifier's *skill* is its balanced accuracy, rescaled so that a constant prediction gives 0 and
 a perfect model gives 1. Training has *collapsed* if the final skill is less than half of an earlier
 skill and more than three standard errors below it. It is *at chance* if the final skill is below
-`CHANCE_SKILL` and more than two standard errors below `USEFUL_SKILL`.
+`CHANCE_SKILL` and more than two standard errors below `USEFUL_SKILL`, and the AUROC agrees. A low
+skill without this evidence is *not judged*.
 
 For example, with two classes of 50 images each, recalls of 0.9 and 0.7 give a skill of 0.6 with a
 standard error of at most 0.1. A later fall to 0.1 is a collapse. A fall to 0.25 is not, because
@@ -28,6 +29,7 @@ from p2pftl.core.metrics import Metric
 
 MIN_ROUNDS = 10  # a shorter run may be a trial that was not meant to learn
 MIN_SAMPLES = 10  # validation samples that a score without an error estimate needs
+MIN_PATIENTS = 20  # validation patients that a verdict of chance needs, if chance is above 0
 # Skill is balanced accuracy on a scale from 0 (a constant prediction) to 1 (no mistake).
 CHANCE_SKILL = 0.1
 USEFUL_SKILL = 0.5
@@ -41,6 +43,14 @@ CONVERGED_LOSS = 0.05  # leaves nothing to gain
 CLEAR_GAIN = 0.02
 LEAST_GAIN = 0.002
 LATE_SHARE = 0.1
+
+_COLLAPSED = "the validation scores collapsed: the last models are far below earlier ones"
+_AT_CHANCE = "the models are no better than chance on the validation data"
+_NOT_JUDGED = "not judged: the validation scores are low, but too few patients were scored to tell"
+_ONLY_RANKS = (
+    "the models rank the validation patients better than chance, but their most probable class is"
+    " of little use; check the confusion matrix and the threshold"
+)
 
 Scores = Mapping[str, Mapping[str, Any]]
 """The validation metrics of one round, by twin."""
@@ -63,7 +73,7 @@ def diagnose_validation_scores(
     samples: Mapping[str, int],
     *,
     is_final: bool = False,
-    without_prior: Sequence[Sequence[Sequence[int]]] = (),
+    patients: float = math.inf,
 ) -> tuple[str, bool]:
     """Check whether the final validation scores collapsed or are at chance level.
 
@@ -74,8 +84,7 @@ def diagnose_validation_scores(
     Args:
         history: scores of the honest twins, by round from 0
         is_final: whether more rounds would change nothing, so that chance degrades any run
-        without_prior: with `training.own_prior`, each twin's test confusion matrix without the
-            class prior
+        patients: number of validation patients of all twins
     """
     if not history:
         return "", False
@@ -87,23 +96,19 @@ def diagnose_validation_scores(
         if scores.keys() >= twins
     ]
     if metric.chance is None and all(scores.get("confusion") for scores in rounds[-1]):
-        collapsed, at_chance = _judge_classifier(rounds)
-        # Validation adds the site's class prior, which the model file does not. With a rare class,
-        # even a useful model then makes nearly constant predictions.
-        if (
-            plain := estimate_adjusted_balanced_accuracy(without_prior)
-        ) and plain.value >= CHANCE_SKILL:
-            at_chance &= not _ranks_above_chance(rounds[-1])
+        verdict = _judge_classifier(rounds)
     elif sum(samples.get(name, 0) for name in twins) >= MIN_SAMPLES:
-        collapsed, at_chance = _judge_metric(rounds, metric)
+        verdict = _judge_metric(rounds, metric)
     else:
         return "", False
-    if collapsed:
-        return "the validation scores collapsed: the last models are far below earlier ones", True
-    if at_chance:
-        degrades = is_final or last + 1 >= MIN_ROUNDS
-        return "the models are no better than chance on the validation data", degrades
-    return "", False
+    # A Dice or mAP of zero is not bad luck, but an accuracy or AUROC at chance can be.
+    if verdict == _AT_CHANCE and metric.chance != 0 and patients < MIN_PATIENTS:
+        verdict = _NOT_JUDGED
+    if verdict == _COLLAPSED or is_final or last + 1 >= MIN_ROUNDS:
+        return verdict, verdict in (_COLLAPSED, _AT_CHANCE)
+    if verdict in ("", _NOT_JUDGED):
+        return "", False
+    return f"{verdict}; the run may be too short", False
 
 
 def diagnose_convergence(history: Mapping[int, Scores], metric: Metric) -> str:
@@ -164,26 +169,36 @@ def _compute_skill(confusion: Sequence[Sequence[int]]) -> ChanceAdjustedAccuracy
     return ChanceAdjustedAccuracy(float(recalls.sum() - 1) / others, math.sqrt(variance) / others)
 
 
-def _judge_classifier(rounds: Sequence[Sequence[Mapping[str, Any]]]) -> tuple[bool, bool]:
-    """Return whether the balanced accuracy collapsed, and whether it ended at chance level."""
+def _judge_classifier(rounds: Sequence[Sequence[Mapping[str, Any]]]) -> str:
+    """Return the verdict on a classifier's validation scores, or "" if they are sound."""
     *earlier, last = (
         estimate_adjusted_balanced_accuracy([twin["confusion"] for twin in twins])
         for twins in rounds
     )
     if last is None:
-        return False, False
+        return ""
     collapsed = any(  # three standard errors, because the best of many rounds is partly luck
         last.value < min(best.value / 2, best.value - 3 * math.hypot(best.error, last.error))
         for best in earlier
         if best
     )
-    return collapsed, last.value < CHANCE_SKILL and last.upper_limit < USEFUL_SKILL
+    if collapsed:
+        return _COLLAPSED
+    if last.value >= CHANCE_SKILL:
+        return ""
+    # A model with a badly placed threshold predicts one class, but may rank the patients well.
+    ranking = _estimate_ranking_skill(rounds[-1]) or last
+    if ranking.value > max(2 * ranking.error, CHANCE_SKILL):
+        return _ONLY_RANKS
+    if max(last.upper_limit, ranking.upper_limit) < USEFUL_SKILL:
+        return _AT_CHANCE
+    return _NOT_JUDGED
 
 
-def _ranks_above_chance(twins: Sequence[Mapping[str, Any]]) -> bool:
-    """Return whether the twins' mean AUROC is significantly better than chance.
+def _estimate_ranking_skill(twins: Sequence[Mapping[str, Any]]) -> ChanceAdjustedAccuracy | None:
+    """Return the twins' mean AUROC on the scale of skill, 2 AUROC - 1, or None if undefined.
 
-    The test uses the variance of the Mann-Whitney statistic.
+    The error follows from the variance of the Mann-Whitney statistic.
     """
     aurocs = []
     weights = []
@@ -195,24 +210,23 @@ def _ranks_above_chance(twins: Sequence[Mapping[str, Any]]) -> bool:
             aurocs.append(twin["auroc"])
             weights.append(12 * rarest * (total - rarest) / (total + 1))
     if not aurocs:
-        return False
-    return fmean(aurocs, weights) - 0.5 > max(2 / math.sqrt(sum(weights)), CHANCE_SKILL / 2)
+        return None
+    return ChanceAdjustedAccuracy(2 * fmean(aurocs, weights) - 1, 2 / math.sqrt(sum(weights)))
 
 
-def _judge_metric(
-    rounds: Sequence[Sequence[Mapping[str, Any]]], metric: Metric
-) -> tuple[bool, bool]:
-    """Return whether the twins' mean of a metric collapsed, and whether it ended at chance."""
+def _judge_metric(rounds: Sequence[Sequence[Mapping[str, Any]]], metric: Metric) -> str:
+    """Return the verdict on the twins' mean of a metric, or "" if it is sound."""
     defined = [
         [value for twin in twins if (value := twin.get(metric.key)) is not None] for twins in rounds
     ]
     means = [fmean(values) for values in defined if values]
     if not defined[-1]:  # a score that overflows is None
-        return bool(means), False
+        return _COLLAPSED if means else ""
     best = metric.best(means)
     last = means[-1]
     chance = metric.chance or 0.0
     if not metric.higher_is_better:
-        return last > COLLAPSED_ERROR_FACTOR * best > 0, False
-    collapsed = last - chance < COLLAPSED_SHARE * (best - chance) and best - last >= MIN_FALL
-    return collapsed, metric.chance is not None and last < chance + CHANCE_MARGIN
+        return _COLLAPSED if last > COLLAPSED_ERROR_FACTOR * best > 0 else ""
+    if last - chance < COLLAPSED_SHARE * (best - chance) and best - last >= MIN_FALL:
+        return _COLLAPSED
+    return _AT_CHANCE if metric.chance is not None and last < chance + CHANCE_MARGIN else ""

@@ -39,8 +39,8 @@ def judge(rounds: dict[int, list[Any]], metric: Metric | None = None, samples: i
         ({0: [CONSTANT], 9: [GOOD]}, FINE),
         ({0: [GOOD], 1: [CONSTANT]}, COLLAPSE),
         ({0: [GOOD], 1: [CONSTANT], 2: [GOOD]}, FINE),
-        ({9: [[[3, 0], [3, 0]]]}, FINE),  # too few images
-        ({0: [[[3, 0], [0, 3]]], 9: [[[3, 0], [3, 0]]]}, FINE),
+        ({9: [[[3, 0], [3, 0]]]}, NOTE),  # too few images
+        ({0: [[[3, 0], [0, 3]]], 9: [[[3, 0], [3, 0]]]}, NOTE),
         # 90 % are right, and each twin only answers its own commonest class
         ({9: [[[90, 0], [10, 0]], [[0, 10], [0, 90]]]}, CHANCE),
         # twins with one class each: right answers, and one constant answer of all
@@ -65,17 +65,21 @@ def test_validation_check_flags_collapsed_or_chance_level_classifier(
 
 
 @pytest.mark.parametrize(
-    ("auroc", "plain", "degrades"),
-    [(0.76, [GOOD], False), (0.6, [GOOD], True), (0.76, [CONSTANT], True), (0.76, [], True)],
+    ("auroc", "patients", "verdict", "degrades"),
+    [
+        (0.89, 52, "rank", False),
+        (0.65, 52, "not judged", False),
+        (0.5, 6, "not judged", False),
+        (0.5, 52, "no better", True),
+    ],
 )
-def test_validation_check_accepts_useful_model_skewed_by_class_prior(
-    auroc: float | None, plain: list[Any], degrades: bool
+def test_constant_predictions_degrade_run_only_if_auroc_of_enough_patients_agrees(
+    auroc: float, patients: int, verdict: str, degrades: bool
 ) -> None:
     history = {9: {"a": {"confusion": [[37, 1], [13, 1]], "auroc": auroc}}}
-    assert (
-        diagnose_validation_scores(history, Metric("accuracy"), {}, without_prior=plain)[1]
-        is degrades
-    )
+    found = diagnose_validation_scores(history, Metric("accuracy"), {}, patients=patients)
+    assert verdict in found[0]
+    assert found[1] is degrades
 
 
 def test_skill_score_rescales_balanced_accuracy_between_chance_and_perfect() -> None:

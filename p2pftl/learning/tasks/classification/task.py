@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -25,8 +25,11 @@ from p2pftl.learning.metrics import (
 )
 from p2pftl.learning.tasks.network_learner import NetworkLearner
 
-OWN_PATIENTS = ("validation", "own_test")
-"""Splits with patients of the twin's own site."""
+MIN_PRIOR_GAIN = 1.645
+"""Gain in standard errors that a site's class prior must show (one-sided, 5 %)."""
+
+ComputeLogits = Callable[[str], tuple[Tensor, npt.NDArray[np.int64]]]
+"""Returns one model's logits [N, classes] and the labels [N] for the name of a split."""
 
 
 @dataclass(frozen=True)
@@ -47,7 +50,9 @@ class ClassificationLearner(NetworkLearner):
         prior is used. With `own_test_rows`, the result for "test" holds the metrics on the site's
         patients under "own_test". Those hold the effect of the class prior under "own_prior".
         """
-        return self.score_outputs(self.compute_logits(vector, split, data, round)[0], split, data)
+        return self.score_model(
+            lambda name: self.compute_logits(vector, name, data, round), split, data
+        )
 
     def compute_logits(
         self, vector: Vector, split: str, data: CurrentData, round: int
@@ -67,12 +72,37 @@ class ClassificationLearner(NetworkLearner):
         batches = iterate_logits(self.cache, vector, cohort, self.count_cacheable_groups(round))
         return join_batches(batches, len(cohort))
 
-    def score_outputs(self, logits: Tensor, split: str, data: CurrentData) -> Mapping[str, Any]:
-        """Return the metrics of logits [N, classes] for the cases of `split`, as `score` does."""
+    def score_model(
+        self, predict: ComputeLogits, split: str, data: CurrentData
+    ) -> Mapping[str, Any]:
+        """Return the metrics of the logits that `predict` computes, as `score` does."""
+        uses_prior = False
+        if self.training_config.own_prior and split in ("test", "own_test"):
+            uses_prior = self._has_gain_from_prior(predict, data)
+        return self._score_outputs(predict(split)[0], split, data, uses_prior)
+
+    def _has_gain_from_prior(self, predict: ComputeLogits, data: CurrentData) -> bool:
+        """Return whether the class prior significantly raises the validation accuracy.
+
+        This is McNemar's test, with the cases of each patient added up first.
+        """
+        cohort = self.cohort("validation", data)
+        if not len(cohort):
+            return False
+        logits, labels = predict("validation")
+        plain = logits.double().cpu().numpy()
+        is_right = (plain + self._compute_log_priors(data)).argmax(1) == labels
+        changes = is_right.astype(np.float64) - (plain.argmax(1) == labels)
+        gains = np.bincount(cohort.get_patients()[cohort.case_rows], changes)
+        return bool(gains.sum() > MIN_PRIOR_GAIN * np.linalg.norm(gains))
+
+    def _score_outputs(
+        self, logits: Tensor, split: str, data: CurrentData, uses_prior: bool
+    ) -> Mapping[str, Any]:
         if not len(logits):
             return {}
         log_priors = None
-        if self.training_config.own_prior and split in OWN_PATIENTS:
+        if uses_prior and split == "own_test":
             log_priors = self._compute_log_priors(data)
         score = score_logits(
             logits,
@@ -89,12 +119,13 @@ class ClassificationLearner(NetworkLearner):
             bags = self.cohort(split, data).bags
             own = self.cohort("own_test", data)
             rows = rows if bags is None else bags.bag_indices[rows][own.case_rows].tolist()
-            metrics["own_test"] = self.score_outputs(logits[rows], "own_test", data)
+            metrics["own_test"] = self._score_outputs(logits[rows], "own_test", data, uses_prior)
         # At a live site, all test images belong to that site.
         is_own = split == "own_test" or (rows and not has_own_test)
         if is_own and self.training_config.own_prior:
             own = self.cohort(split, data)
-            metrics["own_prior"] = self._compare_priors(logits, own.labels[own.case_rows], data)
+            comparison = self._compare_priors(logits, own.labels[own.case_rows], data)
+            metrics["own_prior"] = comparison | {"is_used": uses_prior}
         return metrics
 
     def _compute_log_priors(self, data: CurrentData) -> npt.NDArray[np.float64]:

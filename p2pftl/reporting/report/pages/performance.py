@@ -33,7 +33,8 @@ METRICS = (*CLASS_METRICS, Metric("accuracy"), Metric("brier", "Brier score", is
 _SUBGROUP_METRICS = (*CLASS_METRICS[:2], AUROC)
 _PRIOR_ROWS = {
     "without": "the model",
-    "with": "the model with the site's prior",
+    "with": "with the prior at every site",
+    "chosen": "with the prior where validation showed a gain",
     "most_frequent": "always the site's most frequent class",
 }
 _PRIOR_COLUMNS = {
@@ -156,8 +157,10 @@ def tabulate_site_prior_scores(run: RunRecord) -> Table:
         return Table([], [])
     scores = {title: summary[key] for key, title in _PRIOR_ROWS.items()}
     if run.local_baseline and (local := run.local_baseline.last_state.own_prior):
-        with_prior = summarize_site_prior_scores(local.values())["with"]
-        scores["local-only baseline with the site's prior"] = with_prior
+        scores["local-only baseline, by the same rule"] = summarize_site_prior_scores(
+            local.values()
+        )["chosen"]
+    users = sum(site.is_used for site in run.state.own_prior.values())
     rare = format_count(int(summary["with"]["rare_images"] or 0), f"test {run.unit}")
     return Table(
         [
@@ -165,7 +168,8 @@ def tabulate_site_prior_scores(run: RunRecord) -> Table:
             *(text.replace("images", pluralize(run.unit)) for text in _PRIOR_COLUMNS.values()),
         ],
         [[title, *(row[key] for key in _PRIOR_COLUMNS)] for title, row in scores.items()],
-        f"At each twin's own site; {rare} are of a class that is rarer there.",
+        f"The prior is used at {users} of {format_count(len(run.state.own_prior), 'site')}."
+        f" Scores are at each twin's own site, where {rare} are of a rarer class.",
     )
 
 

@@ -12,6 +12,7 @@ from typer.testing import CliRunner
 from p2pftl.cli.main import app
 from p2pftl.core import codes, events
 from p2pftl.core.errors import ScenarioError
+from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.reporting.results.own_prior import summarize_site_prior_scores
 from p2pftl.scenario.load import load_scenario
 from tests.support.live.nodes import write_pictures
@@ -40,15 +41,14 @@ def test_gossip_lda_matches_centralized_training_on_pooled_data(tmp_path: Path) 
     (expected,) = (twin["test"]["confusion"] for twin in pooled.summary["twins"].values())
     assert ran.summary["twins"]["ct-01"]["test"]["confusion"] == expected
     own = ran.summary["own_prior"]
-    assert own["with"]["accuracy"] == pytest.approx(ran.summary["mean"]["own_accuracy"])
+    assert own["chosen"]["accuracy"] == pytest.approx(ran.summary["mean"]["own_accuracy"])
     assert own["without"]["accuracy_over_images"] == pytest.approx(ran.summary["mean"]["accuracy"])
     assert "class prior" in (tmp_path / "gossip/run/report.html").read_text()
     model, table = tmp_path / "gossip/run/models/ct-01.safetensors", tmp_path / "answers.csv"
     words = ["predict", str(model), str(tmp_path / "gossip/ct/a"), "--out", str(table)]
     assert CliRunner().invoke(app, words).exit_code == 0
-    assert {row["with site prior"] for row in csv.DictReader(table.read_text().splitlines())} <= {
-        *"abc"
-    }
+    columns = csv.DictReader(table.read_text().splitlines()).fieldnames
+    assert ("with site prior" in columns) == load_run(ran.folder).state.own_prior["ct-01"].is_used
 
 
 def test_gossip_lda_reaches_identical_models_with_simulated_scanners(tmp_path: Path) -> None:
