@@ -10,7 +10,7 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from p2pftl.core.intervals import compute_auroc
+from p2pftl.core.intervals import compute_auroc, compute_log_odds
 from p2pftl.core.metrics import ImageMetric, compute_metrics
 from p2pftl.core.params import Vector
 from p2pftl.core.utils.progress import track_items
@@ -220,13 +220,12 @@ def _compute_macro_auroc(logits: Tensor, labels: Tensor) -> float | None:
     classes: list[int] = torch.unique(labels).tolist()
     if len(classes) < 2 or not bool(torch.isfinite(logits).all()):
         return None
-    # float64, because in float32 all nearly certain predictions would tie
-    probabilities = torch.softmax(logits.double(), 1)
     if logits.shape[1] == 2:
         classes = [1]
     areas = []
     for label in classes:
-        scores = probabilities[:, label].numpy()
+        # Probabilities would tie all nearly certain predictions.
+        scores = compute_log_odds(logits.double().numpy(), label)
         is_positive = (labels == label).numpy()
         areas.append(compute_auroc(scores[is_positive], scores[~is_positive]))
     return _round_to_float32(torch.tensor(areas, dtype=torch.float64).mean())

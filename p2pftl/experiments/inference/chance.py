@@ -82,18 +82,18 @@ def compare_classifier_to_chance(
 
 
 def compare_multilabel_to_chance(
-    truth: Floats, shares: Floats, patients: Numbers
+    truth: Floats, logits: Floats, patients: Numbers
 ) -> ChanceTestResult:
     """Test whether a multi-label model ranks some label better than chance.
 
-    `truth` and the predicted probabilities are [cases, labels]. An unknown true label is NaN.
+    `truth` and `logits` are [cases, labels]. An unknown true label is NaN.
     """
     from scipy.stats import mannwhitneyu
 
     values = []
     areas = []
     sizes = []
-    for own, scores in zip(truth.T, shares.T, strict=True):
+    for own, scores in zip(truth.T, logits.T, strict=True):
         known = np.flatnonzero(np.isfinite(own))
         rows = known[_pick_cases(own[known].astype(np.int64), patients[known])]
         positive, negative = (scores[rows][own[rows] == value] for value in (1, 0))

@@ -330,7 +330,7 @@ def prepare_input(model: TrainedModel, cohort: Cohort) -> Cohort:
 def predict_cohort(model: TrainedModel, cohort: Cohort) -> list[Row]:
     """Return one row per image with the task's predictions and an out-of-distribution flag.
 
-    If the model pools slices, each row also has the raw network outputs under OUTPUTS.
+    If the model classifies or pools slices, each row also has the raw network outputs under OUTPUTS.
     """
     import torch
 
@@ -339,17 +339,18 @@ def predict_cohort(model: TrainedModel, cohort: Cohort) -> list[Row]:
     reference = model.card.get("familiar")
     task = model.task
     columns = dict[str, Any]()
+    keeps_outputs = task.is_classifier or bool(model.pooling)
     with torch.no_grad():
         with ExitStack() as stack:
             batches = stack.enter_context(model.record_embeddings()) if reference else []
-            if model.pooling:
+            if keeps_outputs:
                 columns[OUTPUTS] = compute_image_predictions(model.forward, cohort).double().numpy()
             else:
                 columns |= task.predict(model.forward, cohort, model.card)
         # Reuse the outputs to avoid a second forward pass, unless the task overrides `predict`.
-        if model.pooling and type(task).predict is TaskPolicy.predict:
+        if keeps_outputs and type(task).predict is TaskPolicy.predict:
             columns |= task.tabulate_outputs(columns[OUTPUTS], model.card)
-        elif model.pooling:
+        elif keeps_outputs:
             columns |= task.predict(model.forward, cohort, model.card)
     if reference:
         columns[UNFAMILIAR] = _flag_unfamiliar(model, np.concatenate(batches), len(cohort))

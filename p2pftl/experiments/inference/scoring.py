@@ -107,8 +107,11 @@ def _test_against_chance(
             truth, shares.argmax(1), patients[cohort.case_rows]
         )
     if task.answer_kind == "labels":
-        truth, shares = task.list_answers(network, cohort)
-        return chance.compare_multilabel_to_chance(truth, shares, patients[cohort.case_rows])
+        from p2pftl.learning.tasks.image_network import compute_case_predictions
+
+        truth = cohort.targets[cohort.case_rows]
+        logits = compute_case_predictions(network, cohort).double().numpy()
+        return chance.compare_multilabel_to_chance(truth, logits, patients[cohort.case_rows])
     if task.answer_kind == "values":
         rows = cohort.case_rows[np.isfinite(cohort.targets[cohort.case_rows, 0])]
         truth, estimates = task.list_answers(network, cohort)

@@ -184,7 +184,8 @@ def choose_threshold(
         vector = vector[: detector.layout.size]  # without a knowledge policy's parameters
         threshold: Threshold = detector.choose_threshold(rule, vector, data)
         return threshold
-    return rule.choose(*_compute_probabilities(task, vector, "validation", data, round))
+    validation = _predict_split(task, vector, "validation", data, round)
+    return rule.choose(validation.probabilities, validation.labels)
 
 
 def describe_threshold(
@@ -223,17 +224,18 @@ def _predict_test_images(
         test = detector.cohort("test", data)
         threshold = detector.choose_threshold(rule, vector, data)
         return DetectorPredictions(detector.detect(vector, test), test.without_pixels(), threshold)
-    probabilities, labels = _compute_probabilities(task, vector, "test", data, round)
-    return TwinPredictions(probabilities, labels, choose_threshold(rule, round, task, vector, data))
+    predictions = _predict_split(task, vector, "test", data, round)
+    return replace(predictions, threshold=choose_threshold(rule, round, task, vector, data))
 
 
-def _compute_probabilities(
+def _predict_split(
     task: Any, vector: Vector, split: str, data: CurrentData, round: int
-) -> tuple[Floats, Integers]:
-    """Return probabilities [N, classes] and labels [N]. NaN probabilities become uniform."""
+) -> TwinPredictions:
+    """Return a classifier's predictions. Undefined logits become a uniform prediction."""
     logits, labels = task.compute_logits(vector, split, data, round)
-    probabilities = logits.double().softmax(1).nan_to_num(1 / logits.shape[1])
-    return probabilities.numpy(), np.array(labels)
+    is_undefined = logits.softmax(1).isnan().any(1, keepdim=True)
+    finite = logits.masked_fill(is_undefined, 0.0).nan_to_num()
+    return TwinPredictions(finite.double().numpy(), np.array(labels), None)
 
 
 def list_subgroups(

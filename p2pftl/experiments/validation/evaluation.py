@@ -123,7 +123,7 @@ def _score_classifier(data: LabelledData, scorer: PredictionScorer) -> dict[str,
         positive = find_positive_class(classes, None)[0]
         threshold = Threshold(DEFAULT_THRESHOLD, "fixed")
     test = replace(_describe_cases(data), positive=positive)
-    own = TwinPredictions(scorer.compute_probabilities(), data.labels, threshold)
+    own = TwinPredictions(scorer.compute_outputs(), data.labels, threshold)
     run = RunPredictionSet(test, {card["twin"]: own})
     joined = run.combine_class_predictions()
     assert joined is not None

@@ -45,14 +45,6 @@ class PredictionScorer:
         self._classes = data.model.data.classes
         self.unfamiliar: int | None = None
 
-    def compute_probabilities(self) -> Floats:
-        """Return the probabilities of a classifier, [cases, classes]."""
-        keys = [f"p({name})" for name in self._classes]
-        if not self._model.pooling:
-            return self._check(np.array([[row[k] for k in keys] for row in self._predict_images()]))
-        columns = self._task.tabulate_outputs(self._compute_outputs(), self._model.card)
-        return np.array([columns[key] for key in keys]).T
-
     def detect_boxes(self) -> tuple[Detections, BoxCohort]:
         """Return a detector's predicted boxes for each image, and the ground-truth boxes."""
         boxes = []
@@ -75,7 +67,7 @@ class PredictionScorer:
         task = self._task
         data = self._data
         if self._model.pooling:
-            results = self._compute_outputs()
+            results = self.compute_outputs()
         else:
             results = np.concatenate(
                 [task.measure_cases(self._forward, one) for one in self._read_batches(1)]
@@ -109,7 +101,7 @@ class PredictionScorer:
             lambda kept: compute_task_metrics(rows[kept]), data.patients[rows]
         )
 
-    def _compute_outputs(self) -> Floats:
+    def compute_outputs(self) -> Floats:
         """Return the network's outputs [cases, K], combined over images that share a label."""
         outputs = self._check(np.stack([row[OUTPUTS] for row in self._predict_images()]))
         return self._data.bags.pool(outputs) if self._data.bags else outputs

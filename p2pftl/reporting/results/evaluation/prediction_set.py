@@ -83,27 +83,26 @@ class TwinPredictions:
     """Predictions of a twin's final classifier on its test images.
 
     Attributes:
-        probabilities: [images, classes], without the site's class prior
+        logits: [images, classes], without the site's class prior
         labels: [images]
         heads: logits of the shared and the local closed-form head, if the twin has them
     """
 
-    probabilities: Floats
+    logits: Floats
     labels: Integers
     threshold: Threshold | None
     heads: Mapping[str, Floats] = field(default_factory=dict, kw_only=True)
 
     @property
-    def logits(self) -> Floats:
-        """The log probabilities, clipped to be finite, [images, classes]."""
-        return np.log(np.maximum(self.probabilities, np.finfo(np.float64).tiny))
+    def probabilities(self) -> Floats:
+        """The softmax of the logits, [images, classes]."""
+        odds = np.exp(self.logits - self.logits.max(1, keepdims=True))
+        return np.asarray(odds / odds.sum(1, keepdims=True))
 
     def select(self, rows: Integers) -> TwinPredictions:
         """Return the predictions for the images in `rows`."""
         heads = {name: logits[rows] for name, logits in self.heads.items()}
-        return TwinPredictions(
-            self.probabilities[rows], self.labels[rows], self.threshold, heads=heads
-        )
+        return TwinPredictions(self.logits[rows], self.labels[rows], self.threshold, heads=heads)
 
 
 @dataclass
@@ -155,10 +154,7 @@ class RunPredictionSet:
         twins = {}
         for name, twin in self.twins.items():
             logits = twin.heads.get(OWN, twin.logits)  # without a shared head, a twin uses its own
-            if logits.shape[1] == 2:  # scaling keeps the ranking, and avoids ties by underflow
-                logits = logits / np.abs(logits).max(initial=1.0)
-            probabilities = np.exp(logits - np.logaddexp.reduce(logits, 1, keepdims=True))
-            twins[name] = TwinPredictions(probabilities, twin.labels, None)
+            twins[name] = TwinPredictions(logits, twin.labels, None)
         return RunPredictionSet(self.test, twins, is_calibrated=False)
 
     def without_twin(self, twin: str, test: HeldOutSet) -> RunPredictionSet:
@@ -217,6 +213,7 @@ class RunPredictionSet:
             limits = np.stack(thresholds)
             labels = twins[0].labels
         sites = np.array(self.test.sites, str) if self.test.is_within_sites else None
+        logits = np.concatenate([twin.logits for twin in twins]).reshape(probabilities.shape)
         return ScoredPredictions(
-            probabilities, labels, self.test.patients, self.test.positive, limits, sites
+            probabilities, labels, self.test.patients, self.test.positive, limits, sites, logits
         )

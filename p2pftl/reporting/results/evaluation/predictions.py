@@ -27,6 +27,7 @@ from p2pftl.core.intervals import (
     Floats,
     Integers,
     average_estimates,
+    compute_log_odds,
     estimate_auroc,
     estimate_mean,
     estimate_mean_auroc,
@@ -55,6 +56,8 @@ class ScoredPredictions:
         thresholds: the positive class is predicted above this probability, [M, N]
         sites: the site of each image, [N]. If given, the AUROC and the ROC curve rank images only
             against those of the same site.
+        logits: the logits behind `probabilities`, if known. They rank the images even where the
+            probabilities round to 0 or 1.
     """
 
     probabilities: Floats
@@ -63,6 +66,15 @@ class ScoredPredictions:
     positive: int | None
     thresholds: Floats
     sites: npt.NDArray[np.str_] | None = None
+    logits: Floats | None = None
+
+    @cached_property
+    def log_probabilities(self) -> Floats:
+        """The finite logarithms of the probabilities, [M, N, classes]."""
+        if self.logits is None:
+            return np.log(np.maximum(self.probabilities, _TINY))
+        shifted = self.logits - self.logits.max(2, keepdims=True)
+        return np.asarray(shifted - np.logaddexp.reduce(shifted, 2, keepdims=True))
 
     @cached_property
     def predicted_fractions(self) -> Floats:
@@ -93,6 +105,7 @@ class ScoredPredictions:
             self.positive,
             self.thresholds[:, rows],
             None if self.sites is None else self.sites[rows],
+            None if self.logits is None else self.logits[:, rows],
         )
 
     def pool_patients(self) -> ScoredPredictions:
@@ -103,6 +116,7 @@ class ScoredPredictions:
         order = np.argsort(self.patients, kind="stable")
         _, starts, counts = np.unique(self.patients[order], return_index=True, return_counts=True)
         means = np.add.reduceat(self.probabilities[:, order], starts, 1) / counts[:, None]
+        log_sums = np.logaddexp.reduceat(self.log_probabilities[:, order], starts, 1)
         lowest = np.minimum.reduceat(self.labels[order], starts)
         pooled = ScoredPredictions(
             means,
@@ -111,6 +125,7 @@ class ScoredPredictions:
             self.positive,
             self.thresholds[:, order[starts]],
             None if self.sites is None else self.sites[order[starts]],
+            None if self.logits is None else log_sums,
         )
         return pooled.select(lowest == np.maximum.reduceat(self.labels[order], starts))
 
@@ -222,9 +237,8 @@ class ScoredPredictions:
 
     def _compute_log_odds(self, label: int) -> Floats:
         """Return a class's log odds [M, N], which differ even where probabilities round to 1."""
-        own = self.probabilities[..., label]
-        others = np.where(own > 1 - 1e-6, np.delete(self.probabilities, label, 2).sum(2), 1 - own)
-        return np.asarray(np.log(np.maximum(own, _TINY)) - np.log(np.maximum(others, _TINY)))
+        # Rounding keeps equal probabilities tied, whatever the other classes add up from.
+        return compute_log_odds(self.log_probabilities, label).round(12)
 
     def _estimate_class_auroc(self, label: int) -> Estimate | None:
         odds = self._compute_log_odds(label)
@@ -237,7 +251,7 @@ class ScoredPredictions:
         )
 
     def _estimate_mean_auroc(self, rows: Bools) -> Estimate | None:
-        logits = np.log(np.maximum(self.probabilities[:, rows], _TINY))
+        logits = self.log_probabilities[:, rows]
         return estimate_mean_auroc(logits, self.labels[rows], self.patients[rows])
 
     def _count_above(self, label: int) -> Iterator[tuple[Integers, Integers]]:

@@ -181,7 +181,10 @@ def _compare_auroc(predictions: ScoredPredictions, baseline: Floats) -> dict[str
     `baseline` holds probabilities for the same cases, [N, classes].
     """
     other = replace(
-        predictions, probabilities=baseline[None], thresholds=predictions.thresholds[:1]
+        predictions,
+        probabilities=baseline[None],
+        logits=None,
+        thresholds=predictions.thresholds[:1],
     )
     own = predictions.score()["auroc"]
     auroc = other.score()["auroc"]

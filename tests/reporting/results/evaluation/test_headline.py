@@ -28,7 +28,7 @@ def make_run(twins=("north", "south"), labels=LABELS, lead="auto"):
     for twin in twins:
         classes = np.where(twin == SITES, labels, 1 - labels)
         predictions.add_twin_predictions(
-            twin, TwinPredictions(0.1 + 0.8 * np.eye(2)[classes], labels, None)
+            twin, TwinPredictions(np.log(0.1 + 0.8 * np.eye(2)[classes]), labels, None)
         )
     state = RunState()
     state.metrics = MetricSet((Metric("accuracy"),))
