@@ -10,6 +10,8 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.logs import notices, show_notices
 from p2pftl.core.utils.optional import require_extra
 from p2pftl.experiments.api.models import PathOrText
@@ -32,6 +34,7 @@ def compare(
     folds: int | Literal["sites"] | None = None,
     model: object = None,
     data: Mapping[Any, Any] | str | None = None,
+    test: object = None,
     out: PathOrText | None = None,
     classes: Mapping[str, object] | None = None,
     baseline: str | None = None,
@@ -42,8 +45,8 @@ def compare(
 ) -> Comparison:
     """Compare methods or variants over several seeds, as `p2pftl compare` does.
 
-    For `scenario`, `model`, `data`, `classes` and `settings` see `run`. Finished runs in `out` are
-    kept, so the same call continues after an interrupt.
+    For `scenario`, `model`, `data`, `test`, `classes` and `settings` see `run`. Finished runs in
+    `out` are kept, so the same call continues after an interrupt.
 
     Args:
         methods: method names such as "gossip" and "fedavg". None compares the scenario's variants,
@@ -67,11 +70,14 @@ def compare(
     from p2pftl.experiments.comparison.output.progress_view import ComparisonProgress
     from p2pftl.scenario.load import load_scenario
 
+    if test is not None and folds is not None:
+        problem = "cross-validation would train on the images of `test`"
+        raise UsageError(codes.INVALID_OPTIONS, problem, fix="pass either `test` or `folds`")
     if methods is None and scenario is None and "variants" not in settings:
         methods = DEFAULT_METHODS
     source = scenario if isinstance(scenario, Mapping | None) else Path(scenario).expanduser()
     # The comparison takes command-line options, so convert the Python arguments to that form.
-    settings |= {"model": model, "data": data}
+    settings |= {"model": model, "data": data, "test": test}
     with (
         provide_scenario(source, settings, classes or {}, executor) as (file, overrides),
         restore_torch_settings(),

@@ -48,13 +48,26 @@ _EXACT = 0.01  # in grey levels; smaller changes are float32 rounding errors
 _REPEATED_ITEMS = 20  # items read twice; a random flip then goes unnoticed once in a million times
 
 
+class _Role(NamedTuple):
+    """The site of a dataset ("" for a common test set), and its split ("test" or "")."""
+
+    site: str
+    split: str = ""
+
+    @property
+    def argument(self) -> str:
+        """The dataset as the caller would write it, such as "data['north']" or "test"."""
+        name = self.split or "data"
+        return f"{name}[{self.site!r}]" if self.site else name
+
+
 class _Item(NamedTuple):
     """One labelled image of a dataset.
 
     `values` is [C, H, W], and `patient` is "" if the dataset gives no patient id.
     """
 
-    site: str
+    role: _Role
     where: str
     values: images.Values
     label: int
@@ -82,13 +95,14 @@ class _Dataset(Protocol):
     def __getitem__(self, index: int, /) -> object: ...
 
 
-def copy_datasets(data: Mapping[Any, Any]) -> tuple[dict[str, Any], list[str]]:
+def copy_datasets(data: Mapping[Any, Any], test: object = None) -> tuple[dict[str, Any], list[str]]:
     """Copy datasets to a private cache folder, and print its path and any conversions.
 
     The folder is named after its content, so the same data are stored once.
 
     Args:
         data: site -> dataset, DataLoader, or arrays of images, labels and optional patient ids
+        test: a common test set, or site -> test set, in the same forms; None to draw one
 
     Returns:
         The section `data` of a scenario, and the names of the twins.
@@ -97,7 +111,8 @@ def copy_datasets(data: Mapping[Any, Any]) -> tuple[dict[str, Any], list[str]]:
         DataError: E3xx
     """
     names = _name_twins(data)
-    sites = {name: _get_dataset(data[key], f"data[{name!r}]") for key, name in names.items()}
+    given = {_Role(name): data[key] for key, name in names.items()} | _list_test_sets(test, names)
+    sites = {role: _get_dataset(value, role.argument) for role, value in given.items()}
     survey = _survey_datasets(sites)
     with translate_cache_errors():
         root = make_cache_subfolder("datasets")
@@ -112,7 +127,19 @@ def copy_datasets(data: Mapping[Any, Any]) -> tuple[dict[str, Any], list[str]]:
     notices.info(f"note a copy of the images is in {folder}: patient data, readable by you only")
     section = {"use": "images", "manifest": folder / TABLE_FILE, "size": survey.size}
     section |= {"classes": survey.classes, "dataset_range": survey.value_range, "split": "site"}
-    return section, list(sites)
+    return section, list(names.values())
+
+
+def _list_test_sets(test: object, names: Mapping[Any, str]) -> dict[_Role, object]:
+    if test is None:
+        return {}
+    if not isinstance(test, Mapping):
+        return {_Role("", "test"): test}
+    if test.keys() != names.keys():
+        problem = "`test` does not have the same sites as `data`"
+        fix = "give a test set for every site, or one dataset for all"
+        raise DataError(codes.SCANNER_MISMATCH, problem, where="test", fix=fix)
+    return {_Role(name, "test"): test[key] for key, name in names.items()}
 
 
 def _name_twins(data: Mapping[Any, Any]) -> dict[Any, str]:
@@ -148,7 +175,7 @@ def _get_dataset(value: Any, where: str) -> Any:
         value = list(zip(*value, strict=True))
     is_indexed = isinstance(value, Sized) and hasattr(value, "__getitem__")
     if not is_indexed or isinstance(value, str | Mapping | IterableDataset):
-        problem = f"the site's value is a {type(value).__name__}, not a map-style dataset"
+        problem = f"the value is a {type(value).__name__}, not a map-style dataset"
         fix = "pass a Dataset, a list of (image, label), or (images, labels)"
         raise DataError(codes.DATA_NOT_FOUND, problem, where=where, fix=fix)
     if not len(value):
@@ -171,13 +198,13 @@ def _fix_random_state() -> Iterator[None]:
         yield
 
 
-def _read_items(sites: Mapping[str, _Dataset]) -> Iterator[_Item]:
-    for site, dataset in sites.items():
-        yield from (_read_item(site, dataset, index) for index in range(len(dataset)))
+def _read_items(sites: Mapping[_Role, _Dataset]) -> Iterator[_Item]:
+    for role, dataset in sites.items():
+        yield from (_read_item(role, dataset, index) for index in range(len(dataset)))
 
 
-def _read_item(site: str, dataset: _Dataset, index: int) -> _Item:
-    where = f"data[{site!r}][{index}]"
+def _read_item(role: _Role, dataset: _Dataset, index: int) -> _Item:
+    where = f"{role.argument}[{index}]"
     try:
         item = dataset[index]
     except Exception as error:  # the error message may contain a patient's file name
@@ -195,10 +222,10 @@ def _read_item(site: str, dataset: _Dataset, index: int) -> _Item:
         raise DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
     has_patient = len(item) == 3 and item[2] is not None
     patient = str(images.convert_to_array(item[2]).squeeze().tolist()) if has_patient else ""
-    return _Item(site, where, images.to_float_image(item[0], where), int(label.item()), patient)
+    return _Item(role, where, images.to_float_image(item[0], where), int(label.item()), patient)
 
 
-def _survey_datasets(sites: Mapping[str, _Dataset]) -> _Survey:
+def _survey_datasets(sites: Mapping[_Role, _Dataset]) -> _Survey:
     """Read all images once, without keeping them, and check that they are consistent."""
     extremes = []
     places = []
@@ -213,7 +240,7 @@ def _survey_datasets(sites: Mapping[str, _Dataset]) -> _Survey:
             extremes.append((item.values.min((1, 2)), item.values.max((1, 2))))
             places.append(item.where)
             labels.add(item.label)
-            patients.add((item.site, item.patient))
+            patients.add((item.role.site, item.patient))
     if shared := sum(n > 1 for n in Counter(name for _, name in patients if name).values()):
         notices.warning(
             f"warning {codes.PATIENT_IDENTITY} {shared} patient ids occur at several sites, and are"
@@ -223,13 +250,13 @@ def _survey_datasets(sites: Mapping[str, _Dataset]) -> _Survey:
     return _Survey(first.values.shape[1], value_range, _name_classes(sites, max(labels)), places)
 
 
-def _warn_of_random_transforms(sites: Mapping[str, _Dataset]) -> None:
-    for site, dataset in sites.items():
+def _warn_of_random_transforms(sites: Mapping[_Role, _Dataset]) -> None:
+    for role, dataset in sites.items():
         for index in np.linspace(0, len(dataset) - 1, _REPEATED_ITEMS, dtype=int).tolist():
-            first, second = (_read_item(site, dataset, index).values for _ in range(2))
+            first, second = (_read_item(role, dataset, index).values for _ in range(2))
             if not np.array_equal(first, second):
                 notices.warning(
-                    f"warning {codes.IMAGE_CONVERTED} data[{site!r}] has random transforms: they"
+                    f"warning {codes.IMAGE_CONVERTED} {role.argument} has random transforms: they"
                     " are drawn once, for test images too; leave them out, and set training.flip,"
                     " training.shift or training.augment"
                 )
@@ -278,9 +305,11 @@ def _choose_range(extremes: images.Values) -> images.ValueRange:
     return [[a, b if b > a else a + 1] for a, b in zip(lows.tolist(), highs.tolist(), strict=True)]
 
 
-def _name_classes(sites: Mapping[str, _Dataset], highest_label: int) -> Sequence[str]:
+def _name_classes(sites: Mapping[_Role, _Dataset], highest_label: int) -> Sequence[str]:
     """Return the datasets' common class names, or "0", "1", ... if they define none."""
-    found = {names: site for site, dataset in sites.items() for names in _find_classes(dataset)}
+    found = {
+        names: role.argument for role, dataset in sites.items() for names in _find_classes(dataset)
+    }
     if len(found) > 1:
         lists = "; ".join(f"{site}: {', '.join(names[:10])}" for names, site in found.items())
         problem = f"dataset.classes differ, so a label would mean different things ({lists})"
@@ -306,31 +335,32 @@ def _find_classes(dataset: object) -> Iterator[tuple[str, ...]]:
         yield from (names for part in dataset.datasets for names in _find_classes(part))
 
 
-def _write_images(sites: Mapping[str, _Dataset], survey: _Survey, folder: Path) -> str:
+def _write_images(sites: Mapping[_Role, _Dataset], survey: _Survey, folder: Path) -> str:
     """Write the images as PNG files with a CSV table, and return a hash of the content."""
     make_private_folder(folder)
     digest = hashlib.sha256()
     rows = []
-    changes: dict[str, list[tuple[float, int]]] = {site: [] for site in sites}
+    changes: dict[_Role, list[tuple[float, int]]] = {role: [] for role in sites}
     numbers: dict[tuple[str, str], int] = {}  # patient ids are replaced by numbers on disk
     with _fix_random_state():
         for index, item in enumerate(_read_items(sites)):
             levels = images.scale_to_levels(item.values, survey.value_range)
             pixels = images.round_grey_levels(levels)
-            changes[item.site].append((np.abs(levels - pixels).max(), int(np.ptp(pixels))))
+            changes[item.role].append((np.abs(levels - pixels).max(), int(np.ptp(pixels))))
             picture = pixels if pixels.ndim == 2 else to_pillow_layout(pixels)
             Image.fromarray(picture).save(folder / f"{index}.png", compress_level=1)
-            patient = item.patient and numbers.setdefault((item.site, item.patient), len(numbers))
-            rows.append((f"{index}.png", survey.classes[item.label], patient, item.site))
+            site = item.role.site or "common test set"  # no twin can have this name
+            patient = item.patient and numbers.setdefault((site, item.patient), len(numbers))
+            rows.append((f"{index}.png", survey.classes[item.label], patient, site, item.role.split))
             digest.update(repr(rows[-1]).encode() + pixels.tobytes())
     with (folder / TABLE_FILE).open("w", newline="", encoding="utf-8") as table:
-        csv.writer(table).writerows([("file", "label", "patient", "scanner"), *rows])
+        csv.writer(table).writerows([("file", "label", "patient", "scanner", "split"), *rows])
     _report_rounding(changes, survey.value_range)
     return digest.hexdigest()[:16]
 
 
 def _report_rounding(
-    changes: Mapping[str, Sequence[tuple[float, int]]], value_range: images.ValueRange
+    changes: Mapping[_Role, Sequence[tuple[float, int]]], value_range: images.ValueRange
 ) -> None:
     """Log how much 8-bit rounding changes the images, and raise if too little contrast remains.
 
@@ -341,14 +371,14 @@ def _report_rounding(
     white = np.max(value_range)
     text = f"values from {black:.3g} to {white:.3g} are rounded to 256 grey levels"
     largest = 0.0
-    for site, rows in changes.items():
+    for role, rows in changes.items():
         errors, contrasts = np.array(rows).T
         if errors.max() < _EXACT:
             continue
         if (contrast := np.median(contrasts)) < MIN_LEVELS:
             problem = f"{text}, of which a typical image spans only {contrast:.0f}"
             fix = f"scale all sites alike and clip outliers, or {images.WINDOW_FIX}"
-            raise DataError(codes.INVALID_ARRAY_SHAPE, problem, where=f"data[{site!r}]", fix=fix)
+            raise DataError(codes.INVALID_ARRAY_SHAPE, problem, where=role.argument, fix=fix)
         largest = max(largest, errors.max() / 255 * (white - black))
     if largest:
         notices.info(

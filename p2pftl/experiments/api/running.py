@@ -31,6 +31,7 @@ def run(
     *,
     model: object = None,
     data: Mapping[Any, Any] | str | None = None,
+    test: object = None,
     out: PathOrText | None = None,
     classes: Mapping[str, object] | None = None,
     variant: str | None = None,
@@ -55,6 +56,8 @@ def run(
             must be squares of one size, [H, W], [1, H, W] or [3, H, W]. They are copied as
             8-bit images to ~/.cache/p2pftl/datasets. A `model` passed as an object receives them in
             the datasets' original value range.
+        test: a test set on which every twin is scored, or site -> that site's test set, in the same
+            forms as the datasets in `data`. None holds out a fifth of each site's patients.
         out: folder of the run; None for runs/NAME-TIME
         classes: name -> custom class or function, which the scenario can refer to by name alone
         variant: name of the variant of the scenario to run
@@ -88,7 +91,7 @@ def run(
         resume = True
     elif isinstance(source, Path) and folder:
         check_outside_scenario(folder, source, "run")
-    settings |= {"model": model, "data": data}
+    settings |= {"model": model, "data": data, "test": test}
     with provide_scenario(source, settings, classes or {}, executor, resume=resume) as provided:
         checked = load_scenario(*provided, variant=variant, method=method)
         for note in list_method_notes(checked, *provided, method):

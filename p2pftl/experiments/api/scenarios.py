@@ -48,8 +48,8 @@ def provide_scenario(
 
     Args:
         scenario: file, name of a bundled scenario, or content; None for `DEFAULT_SCENARIO`
-        settings: keys to change; policies, `model` and `data` may be Python objects, and the last
-            two None for no change
+        settings: keys to change; policies, `model`, `data` and `test` may be Python objects, and
+            the last three None for no change
         classes: name -> class or function that the scenario names without a file
         resume: whether a run is resumed; `model` and `data` are then merged into the saved sections
             instead of replacing them
@@ -65,6 +65,11 @@ def provide_scenario(
     scenario = convert_policy_objects(scenario, classes)
     model = settings.pop("model", None)
     data = settings.pop("data", None)
+    test = settings.pop("test", None)
+    if test is not None and not (_holds_images(data) and _holds_images(test)):
+        problem = "`test` must hold images, and needs datasets in `data`"
+        fix = "for files, mark the test images in a column split; for a fraction, set data.test"
+        raise UsageError(codes.INVALID_OPTIONS, problem, where="test", fix=fix)
     if scenario is None and data is None:
         fix = 'pass data={"north": dataset, "south": dataset}, or a scenario'
         raise UsageError(codes.INVALID_OPTIONS, "neither data nor a scenario was given", fix=fix)
@@ -81,8 +86,12 @@ def provide_scenario(
     if is_object:
         model = _convert_model(model, executor, files)
     if _holds_images(data):
-        data, twins = _convert_datasets(data, document.value.get("data"))
+        data, twins = _convert_datasets(data, test, document.value.get("data"))
         settings |= _name_twins(twins, settings.get("topology", document.value.get("topology")))
+        # A common test set belongs to no site, so every twin is scored on all of it.
+        has_lead = "lead" in (document.value.get("evaluate") or {})
+        if not (isinstance(test, Mapping | None) or has_lead):
+            settings = {"evaluate.lead": "all"} | settings
         if is_object:
             model = _undo_scaling(data["dataset_range"]) | model
     sections = {key: part for key, part in (("model", model), ("data", data)) if part is not None}
@@ -138,7 +147,9 @@ def _holds_images(value: object) -> bool:
     return not isinstance(value, str | int | float | PathLike | None)
 
 
-def _convert_datasets(data: object, section: object) -> tuple[dict[str, Any], list[str]]:
+def _convert_datasets(
+    data: object, test: object, section: object
+) -> tuple[dict[str, Any], list[str]]:
     """Copy the datasets, and return the new `data` section and the names of the twins."""
     from p2pftl.experiments.api.datasets import copy_datasets
 
@@ -146,7 +157,7 @@ def _convert_datasets(data: object, section: object) -> tuple[dict[str, Any], li
         fix = 'pass a dataset for each site: data={"north": dataset, "south": dataset}'
         problem = "`data` is neither a section of a scenario nor a mapping of datasets"
         raise UsageError(codes.INVALID_OPTIONS, problem, where="data", fix=fix)
-    copied, twins = copy_datasets(data)
+    copied, twins = copy_datasets(data, test)
     keys = section if isinstance(section, Mapping) else {}
     return copied | {key: keys[key] for key in (*_SPLIT_KEYS, "colour") if key in keys}, twins
 

@@ -1,0 +1,55 @@
+"""`p2pftl.run` scores on exactly the test set that the user passes."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from torch import nn
+
+import p2pftl
+from p2pftl.errors import P2pftlError
+
+
+def make_images(count: int, first_patient: int) -> tuple[Any, ...]:
+    pixels = np.random.default_rng([count, first_patient]).integers(0, 256, (count, 16, 16))
+    return pixels, np.arange(count) % 2, first_patient + np.arange(count)
+
+
+def run_with(test: object, out: Path) -> p2pftl.Run:
+    data = {"north": make_images(20, 100), "south": make_images(20, 200)}
+    model = nn.Sequential(nn.Flatten(), nn.Linear(256, 2))
+    return p2pftl.run(data=data, test=test, model=model, rounds=1, out=out, report=False)
+
+
+@pytest.mark.parametrize(
+    ("test", "is_within_sites"),
+    [
+        (make_images(30, 300), False),
+        ({"north": make_images(12, 300), "south": make_images(18, 400)}, True),
+    ],
+    ids=["common", "by site"],
+)
+def test_given_test_set_replaces_the_drawn_one(
+    tmp_path: Path, test: object, is_within_sites: bool
+) -> None:
+    run = run_with(test, tmp_path / "run")
+    assert run.summary["evaluation"]["flow"]["test"]["images"] == 30
+    assert run.headline.metric.key.startswith("site_") == is_within_sites
+
+
+@pytest.mark.parametrize(
+    ("test", "code"),
+    [
+        (0.3, "E613"),
+        ({"north": make_images(6, 300)}, "E303"),
+        ({"north": make_images(6, 100), "south": make_images(6, 400)}, "E306"),
+        (make_images(20, 100), "E305"),
+    ],
+    ids=["fraction", "missing site", "training patients", "training images"],
+)
+def test_incomplete_or_leaking_test_set_is_refused(tmp_path: Path, test: object, code: str) -> None:
+    with pytest.raises(P2pftlError, match=code):
+        run_with(test, tmp_path / "run")
