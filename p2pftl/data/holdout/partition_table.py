@@ -157,7 +157,7 @@ class PartitionTable(PatientSplit):
 
 def format_partition(catalogue: Catalogue, shards: Mapping[str, Shard]) -> str:
     """Return the CSV table that gives the twin and the split of every image in the catalogue."""
-    places = {}
+    places: dict[Sample, tuple[str, str]] = {}
     for twin, shard in shards.items():
         places |= dict.fromkeys(shard.train, (twin, "train"))
         places |= dict.fromkeys(shard.validation, (twin, "val"))

@@ -330,7 +330,7 @@ def prepare_input(model: TrainedModel, cohort: Cohort) -> Cohort:
 def predict_cohort(model: TrainedModel, cohort: Cohort) -> list[Row]:
     """Return one row per image with the task's predictions and an out-of-distribution flag.
 
-    If the model classifies or pools slices, each row also has the raw network outputs under OUTPUTS.
+    If the model classifies or pools slices, each row also has the raw outputs under OUTPUTS.
     """
     import torch
 
