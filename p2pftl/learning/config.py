@@ -23,7 +23,7 @@ from p2pftl.data.columns import Covariate
 Backbone = Literal[
     "compact", "squeezenet1_1", "squeezenet1_1_linear", "mobilenet_v3_small", "resnet18"
 ]
-Embedding = Literal["last", "all"]
+Embedding = Literal["last", "all", "stages", "centre"]
 WindowName = Literal["lung", "soft_tissue", "bone", "brain", "liver"]
 CT_WINDOWS: dict[WindowName, tuple[float, float]] = {
     "lung": (-600.0, 1500.0),
@@ -66,7 +66,9 @@ class ModelSpec:
             matches. Otherwise the head is initialised randomly
         embedding: the input of the head. `last` is the output of the last layer group before the
             head. `all` concatenates the average-pooled outputs of all groups, each scaled to a root
-            mean square of 1, and uses a linear head (Head2Toe, Evci et al. 2022)
+            mean square of 1, and uses a linear head (Head2Toe, Evci et al. 2022). `stages` takes
+            the mean, the standard deviation and the centre mean of up to four groups, and omits the
+            later ones. `centre` takes only their centre means
         windows: one CT window per input channel: lung, soft_tissue, bone, brain, liver, or [centre,
             width] in HU. If empty, every channel uses `data.window`
         crop: fraction of the image's width and height kept by a centre crop, which is then enlarged
@@ -206,11 +208,12 @@ class PretrainedSpec(ModelSpec):
         weights: .safetensors file to use instead of the hub's weights. For torchvision, this may
             also be a weights name such as DEFAULT, or null for random weights
         head: whether to load the head from `weights` too, which must then be a p2pftl model file
-        embedding: the input of the head. `all` concatenates average-pooled features from several
-            depths, and `last` is the backbone's final output
-        levels: number of depths, counted from the input, whose features the head receives, or null
-            for all. `transfer` also treats the backbone as ending there. Class statistics grow with
-            the square of the embedding's width
+        embedding: the input of the head. `stages` is the mean, the standard deviation and the
+            centre mean of four stages. `centre` is their centre means alone, for a finding that is
+            always centred. `all` is the mean of every stage, and `last` the backbone's final output
+        levels: number of depths, counted from the input, whose features the head receives. null
+            leaves this to `embedding`. `transfer` treats the backbone as ending at the last of
+            them. Class statistics grow with the square of the embedding's width
         revision: branch, tag or commit on the hub. A run records the commit in its saved scenario
         config_file: config.json to take instead of the hub's
         config_sha256: expected hash of the settings in config.json. Any other settings are refused.
@@ -226,7 +229,7 @@ class PretrainedSpec(ModelSpec):
     """
 
     backbone: str = field(default="", metadata={"key": False})  # type: ignore[assignment]
-    embedding: Embedding = "all"
+    embedding: Embedding = "stages"
     levels: Annotated[int, Ge(1)] | None = None
     revision: str | None = None
     config_file: str | None = None

@@ -22,7 +22,12 @@ from p2pftl.learning.networks.inputs import (
     IMAGENET_STD,
     Normalise,
 )
-from p2pftl.learning.networks.multilevel_head import replace_with_linear_head, run_group_and_pool
+from p2pftl.learning.networks.multilevel_head import (
+    STAGES,
+    StagePooling,
+    replace_with_linear_head,
+    run_group_and_pool,
+)
 from p2pftl.learning.networks.structure import GroupedNetwork, read_structure
 
 HEAD_STD = 0.01
@@ -42,7 +47,8 @@ class StagedNetwork(GroupedNetwork):
         output_channels: output channels of each group except the head
 
     Attributes:
-        is_multilevel: whether the head sees the output of every group, see `multilevel_head`
+        pooling: how the head sees the output of every group, or None if it sees only the last
+        removed_tensors: names of the original network's tensors that `model.embedding` left out
     """
 
     def __init__(
@@ -61,15 +67,18 @@ class StagedNetwork(GroupedNetwork):
         self.groups = groups
         self.flatten_after = flatten_after
         self.output_channels = output_channels
-        self.is_multilevel = False
+        self.pooling: StagePooling | None = None
+        self.removed_tensors: set[str] = set()
 
     def forward_groups(self, values: Tensor, start: int, stop: int) -> Tensor:
         head = len(self.groups) - 1
         for depth in range(start, stop):
-            if self.is_multilevel and depth < head:
+            if self.pooling and depth < head:
                 group = partial(self._run_group, depth)
                 widths = self.output_channels[:depth]
-                values = run_group_and_pool(group, values, widths, last=depth == head - 1)
+                values = run_group_and_pool(
+                    group, values, widths, self.pooling, last=depth == head - 1
+                )
             else:
                 values = self._run_group(depth, values)
         return values
@@ -103,11 +112,20 @@ def build_backbone(spec: ModelSpec, classes: int) -> StagedNetwork:
         network = _build_compact(classes, channels=spec.image_channels)
     else:
         network = BACKBONES[spec.backbone](classes)
-    if spec.embedding == "all":
-        width = sum(network.output_channels)
-        head = replace_with_linear_head(network, network.groups[-1], width, classes)
-        network.groups = (*network.groups[:-1], (head,))
-        network.is_multilevel = True
+    if spec.embedding == "last":
+        return network
+    pooling = StagePooling.for_network(spec.embedding, network, spec.image_size)
+    depth = len(network.groups) - 1
+    if pooling.is_spatial:
+        # The last group is specific to the original task, and may have no positions left.
+        depth = min(STAGES, depth - 1)
+    width = pooling.values_per_channel * sum(network.output_channels[:depth])
+    replaced = [path for paths in network.groups[depth:] for path in paths]
+    original_tensors = set(network.state_dict())
+    head = replace_with_linear_head(network, replaced, width, classes)
+    network.groups = (*network.groups[:depth], (head,))
+    network.pooling = pooling
+    network.removed_tensors = original_tensors - network.state_dict().keys()
     return network
 
 

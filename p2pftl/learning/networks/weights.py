@@ -48,7 +48,7 @@ def load_module_weights(
     state = module.state_dict()
     ignored = {name for name in state if not state[name].is_floating_point()}
     new_head = () if spec.head else layout.names_in_groups(layout.depth - 1)
-    ignored.update(new_head)
+    ignored.update(new_head, getattr(module, "removed_tensors", ()))
     shapes = {name: tuple(state[name].shape) for name in state if name not in ignored}
     optional = shapes.keys() - set(layout.names)
     tensors = load_pretrained_weights(spec, shapes, frozenset(ignored), optional, name)

@@ -253,7 +253,7 @@ class LdaHead(ParameterExtension):
         if self.privacy:
             return PrivateLdaLearner(task, self, layout, projection=setup.projection)
         spec = setup.data.model  # a volume's embedding holds maxima over its slices
-        is_normalised = spec.embedding == "all" and not (spec.volume_slices or spec.covariates)
+        is_normalised = spec.embedding != "last" and not (spec.volume_slices or spec.covariates)
         return LdaLearner(
             task,
             self,

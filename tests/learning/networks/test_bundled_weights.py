@@ -36,12 +36,13 @@ def test_synthetic_sources_cannot_generate_pretraining_patients(name: str) -> No
         assert max(list_patient_seeds(find_policy("data", name)(), seed)) < 2**63 <= min(reserved)
 
 
-@pytest.mark.parametrize("embedding", ["last", "all"])
+@pytest.mark.parametrize("embedding", ["last", "all", "stages"])
 def test_compact_network_loads_bundled_weights_by_name(embedding: Embedding) -> None:
     spec = ModelSpec(weights=NAME, embedding=embedding, image_size=32)
     state = build_model(spec, classes=3, seed=1).module.state_dict()
     for name, tensor in load_file(BUNDLED_FILE).items():
-        np.testing.assert_array_equal(state[name], tensor)
+        if embedding != "stages" or not name.startswith("block3"):
+            np.testing.assert_array_equal(state[name], tensor)
 
 
 def test_pinned_model_keeps_name_and_has_hash_from_model_card() -> None:

@@ -25,7 +25,10 @@ BACKBONES: tuple[Backbone, ...] = (
 
 
 PLAIN = tuple(ModelSpec(backbone) for backbone in BACKBONES)
-SPECS = (*PLAIN, *(ModelSpec(backbone, embedding="all") for backbone in BACKBONES))
+SPECS = (
+    *PLAIN,
+    *(ModelSpec(backbone, embedding=kind) for kind in ("all", "stages") for backbone in BACKBONES),
+)
 
 
 def called(spec: ModelSpec) -> str:

@@ -87,11 +87,38 @@ def test_last_blocks_of_truncated_backbone_train_from_cached_features(
     assert all(one.grad.any() for one in model.parameters.values() if one.dim() > 1)  # type: ignore[union-attr]
 
 
+def pool_three_ways(features: Tensor, first_cell: float) -> list[Tensor]:
+    """Return the scaled mean, standard deviation and centre mean of features [B, C, H, H]."""
+    side = features.shape[2]
+    bell = torch.exp(-0.5 * (16 * (first_cell + torch.arange(side) / side - 0.5)) ** 2)
+    bell /= bell.sum()
+    parts = features.mean((2, 3)), features.std((2, 3), correction=0), features @ bell @ bell
+    return [scale(part) for part in parts]
+
+
+def test_default_resnet_embedding_pools_four_stages_three_ways(tmp_path: Path) -> None:
+    plain = hub.save_timm_model(tmp_path / "m")
+    stem, *stages = plain.forward_intermediates(normalise(IMAGES), intermediates_only=True)
+    maps = (plain.maxpool(stem), *stages[:3])
+    blocks = [block for part in maps for block in pool_three_ways(part, 0.5 / hub.SIDE)]
+    spec = hub.pin_folder(tmp_path / "m")
+    assert_close(embed(spec), torch.cat(blocks, 1))
+    assert_close(embed(replace(spec, embedding="centre")), torch.cat(blocks[2::3], 1))
+
+
+def test_default_transformer_embedding_pools_patch_tokens_three_ways(tmp_path: Path) -> None:
+    plain = hub.save_timm_model(tmp_path / "m", "test_vit")
+    last = plain.forward_intermediates(normalise(IMAGES), intermediates_only=True)[-1]
+    last = (last - last.mean(1, keepdim=True)) / last.std(1, correction=0, keepdim=True)
+    expected = torch.cat(pool_three_ways(last, 0.5 / last.shape[2]), 1)
+    assert_close(embed(hub.pin_folder(tmp_path / "m"))[:, -expected.shape[1] :], expected)
+
+
 def test_resnet_embedding_concatenates_stem_and_all_stages(tmp_path: Path) -> None:
     plain = hub.save_timm_model(tmp_path / "m")
     stem, *stages = plain.forward_intermediates(normalise(IMAGES), intermediates_only=True)
     expected = [scale(part.mean((2, 3))) for part in (plain.maxpool(stem), *stages)]
-    assert_close(embed(hub.pin_folder(tmp_path / "m")), torch.cat(expected, 1))
+    assert_close(embed(hub.pin_folder(tmp_path / "m", embedding="all")), torch.cat(expected, 1))
 
 
 @pytest.mark.slow
@@ -100,7 +127,10 @@ def test_transformer_embedding_concatenates_four_blocks_and_class_token(tmp_path
     assert (spec.size, spec.mean, spec.std) == (hub.SIDE, hub.MEAN, hub.STD)
     outputs = plain(normalise(IMAGES), output_hidden_states=True)
     tokens = [torch.layer_norm(outputs.hidden_states[k], (16,)).mean(1) for k in (2, 4, 6, 8)]
-    assert_close(embed(spec), torch.cat([*map(scale, (*tokens, outputs.pooler_output))], 1))
+    assert_close(
+        embed(replace(spec, embedding="all")),
+        torch.cat([*map(scale, (*tokens, outputs.pooler_output))], 1),
+    )
 
 
 @pytest.mark.slow
@@ -168,7 +198,7 @@ def test_pretrained_model_parameter_vector_excludes_frozen_layers(tmp_path: Path
         build_model(spec, 2, 0, transfer=transfer) for transfer in (Full(), Head(), LastBlocks(2))
     )
     assert head.layout.names == ("head.weight", "head.bias")
-    assert {name.split(".")[1] for name in last.layout.names[:-2]} == {"layer3", "layer4"}
+    assert {name.split(".")[1] for name in last.layout.names[:-2]} == {"layer2", "layer3"}
     assert {part.layout.size + part.layout.frozen for part in (head, last)} == {whole.layout.size}
     assert torch.equal(head(IMAGES), whole(IMAGES))
 
@@ -276,7 +306,7 @@ def test_hugging_face_hub_model_embedding_matches_source_library(
     spec = hub.require_hub_model(name)
     assert spec.mean is not None
     assert (spec.size, spec.mean[0]) == (224, mean)
-    layout = build_model(spec, 2, 0, transfer=Head()).layout
+    layout = build_model(replace(spec, embedding="all"), 2, 0, transfer=Head()).layout
     assert (layout.depth, layout.shapes[0]) == (blocks + 2, (2, width))
     images = torch.rand(2, 1, 224, 224)
     inputs = normalise(images, spec.mean, spec.std)

@@ -19,7 +19,7 @@ from p2pftl.learning.networks.backbones import HEAD_STD
 from p2pftl.learning.networks.custom_model import check_input_channels
 from p2pftl.learning.networks.inputs import Normalise
 from p2pftl.learning.networks.model_file import read_card
-from p2pftl.learning.networks.multilevel_head import pool_feature_map
+from p2pftl.learning.networks.multilevel_head import STAGES, StagePooling, pool_feature_map
 from p2pftl.learning.networks.pretrained.blocks import (
     choose_levels,
     find_blocks,
@@ -92,13 +92,14 @@ class _LevelsReached(Exception):
 class PretrainedNetwork(GroupedNetwork):
     """A network that resizes and normalises images, embeds them, and applies a linear head.
 
-    The embedding is the backbone's final output. With `embedding: all`, it also includes
-    average-pooled features from several depths, called levels (see `multilevel_head`). Each part is
-    scaled to a root mean square of 1. A volume's embedding is the mean and the maximum over its
-    slices, because a nodule appears in only a few slices.
+    The embedding consists of pooled features from several depths, called levels (see
+    `multilevel_head`). With `embedding: all` it includes the backbone's final output, and with
+    `last` it is that output alone. Each part is scaled to a root mean square of 1. A volume's
+    embedding is the mean and the maximum over its slices, because a nodule appears in only a few.
 
-    The layer groups are the stem, each block, and the head. With `spec.levels`, the blocks after
-    the last level have no effect and count as stem, and the input of a block can be cached.
+    The layer groups are the stem, each block, and the head. If the final output is not used, the
+    blocks after the last level have no effect and count as stem, and the input of a block can be
+    cached.
 
     Attributes:
         image_size: side of the images that the backbone gets, pixels
@@ -115,8 +116,10 @@ class PretrainedNetwork(GroupedNetwork):
         self.levels: list[Level] = []
         self._has_own_embedding = True
         self._channels_last = False
-        groups, width = self._inspect(multilevel=spec.embedding == "all")
-        if spec.levels is not None:
+        self._pooling = StagePooling.for_network(spec.embedding, self.backbone, spec.size)
+        groups, width = self._inspect(multilevel=spec.embedding != "last")
+        is_truncated = spec.levels is not None or self._pooling.is_spatial
+        if is_truncated:
             width = self._keep_levels(spec.levels)
             last, is_input = self.levels[-1]
             # Drop the groups after the last level. A block's input does not need the block itself.
@@ -124,7 +127,7 @@ class PretrainedNetwork(GroupedNetwork):
             groups = groups[:index] if is_input else groups[: index + 1]
         self._blocks = [paths[0] for paths in groups[1:]]
         self._cuts: dict[int, torch.Size] = {}
-        if spec.levels is not None and not spec.volume_slices:
+        if is_truncated and not spec.volume_slices:
             self._find_cuts()
         self.head = nn.Linear(width * (2 if spec.volume_slices else 1), outputs)
         # Use a separate generator: libraries consume different amounts of random numbers.
@@ -150,6 +153,10 @@ class PretrainedNetwork(GroupedNetwork):
     def compute_last_map(self, images: Tensor) -> Tensor:
         """Return the deepest feature map that feeds the head, as [B, C, H, W]."""
         (features,) = self._read_levels(images, self.levels[-1:])
+        return self._view_as_map(features)
+
+    def _view_as_map(self, features: Tensor) -> Tensor:
+        """Return a feature map or a transformer's patch tokens as [B, C, H, W]."""
         if features.dim() == 3:  # class and register tokens come first
             side = math.isqrt(int(features.shape[1]))
             return features[:, -side * side :].mT.reshape(-1, features.shape[2], side, side)
@@ -297,11 +304,23 @@ class PretrainedNetwork(GroupedNetwork):
         return group_modules(blocks, used), width
 
     @torch.no_grad()
-    def _keep_levels(self, count: int) -> int:
-        """Feed only the first `count` feature maps to the head, and return the embedding width."""
-        if count > len(self.levels):
+    def _keep_levels(self, count: int | None) -> int:
+        """Feed only the first `count` feature maps to the head, and return the embedding width.
+
+        None keeps four. If the network has more, these are the four before the deepest, which is
+        specific to its original task.
+        """
+        if count is None and not self.levels:
+            problem = "no stages with spatial features were found in this network"
+            fix = "use embedding: last"
+            raise ScenarioError(
+                codes.CONFLICTING_SETTINGS, problem, where="model.embedding", fix=fix
+            )
+        if count is None and len(self.levels) > STAGES:
+            self.levels = self.levels[-STAGES - 1 : -1]
+        if count and count > len(self.levels):
             problem = f"model.levels is {count}, but the network provides {len(self.levels)} depths"
-            fix = "use a smaller number with embedding: all, or remove model.levels"
+            fix = "use a smaller number with embedding: stages, or remove model.levels"
             raise ScenarioError(codes.OUT_OF_RANGE, problem, where="model.levels", fix=fix)
         self.levels = self.levels[:count]
         self._has_own_embedding = False
@@ -320,9 +339,11 @@ class PretrainedNetwork(GroupedNetwork):
         )
 
     def _summarize_level(self, features: Tensor) -> Tensor:
-        """Return the mean over the pixels or tokens, scaled to a root mean square of 1."""
+        """Pool the pixels or tokens of one level to inputs of the head, [B, width]."""
         if is_channels_first(features.shape, self._channels_last):
-            return pool_feature_map(features)
+            return self._pooling(features)
         # A few tokens of a transformer are far longer than all others, and would decide the mean.
-        tokens = layer_norm(features.float(), features.shape[-1:]).flatten(1, -2)
-        return pool_feature_map(tokens.mean(1))
+        tokens = layer_norm(features.float(), features.shape[-1:])
+        if self._pooling.is_spatial:
+            return self._pooling(self._view_as_map(tokens))
+        return pool_feature_map(tokens.flatten(1, -2).mean(1))

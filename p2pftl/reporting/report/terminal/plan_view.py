@@ -217,7 +217,7 @@ def _describe_model(facts: PlanInfo) -> str:
         f"{model['parameters']:,} parameters ({shared})",
         f"weights {model['weights'] or default_weights}",
     ]
-    if model.get("embedding") == "all":
+    if model.get("embedding", "last") != "last":
         words.append("a head on several depths")
     words.append(f"{model.get('precision', 'fp32')} on {model.get('device', 'cpu')}")
     return ", ".join(words)
