@@ -247,7 +247,9 @@ def estimate_by_jackknife(
 def compute_log_odds(logits: Floats, label: int) -> Floats:
     """Return the log odds [...] of one class for logits [..., classes]; 0 where undefined."""
     with np.errstate(all="ignore"):
-        odds = logits[..., label] - np.logaddexp.reduce(np.delete(logits, label, -1), -1)
+        # Subtracting first keeps predictions tied if their logits differ only by a constant.
+        margins = np.delete(logits, label, -1) - logits[..., label, None]
+        odds = -np.logaddexp.reduce(np.sort(margins, -1), -1)
     return np.where(np.isnan(odds), 0.0, odds)
 
 

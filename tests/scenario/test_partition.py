@@ -19,7 +19,7 @@ from p2pftl.scenario.load import load_scenario
 SOURCES = {
     "images": "{use: images, path: pictures, size: 16, block: 2, split: dirichlet}",
     "npz": "{use: npz, path: data.npz, size: 16, split: dirichlet}",
-    "synthetic": "{use: synthetic_ct, patients: 60, size: 32, split: dirichlet}",
+    "synthetic": "{use: synthetic_ct, patients: 60, split: dirichlet}",
 }
 
 

@@ -351,7 +351,9 @@ def _write_images(sites: Mapping[_Role, _Dataset], survey: _Survey, folder: Path
             Image.fromarray(picture).save(folder / f"{index}.png", compress_level=1)
             site = item.role.site or "common test set"  # no twin can have this name
             patient = item.patient and numbers.setdefault((site, item.patient), len(numbers))
-            rows.append((f"{index}.png", survey.classes[item.label], patient, site, item.role.split))
+            rows.append(
+                (f"{index}.png", survey.classes[item.label], patient, site, item.role.split)
+            )
             digest.update(repr(rows[-1]).encode() + pixels.tobytes())
     with (folder / TABLE_FILE).open("w", newline="", encoding="utf-8") as table:
         csv.writer(table).writerows([("file", "label", "patient", "scanner", "split"), *rows])

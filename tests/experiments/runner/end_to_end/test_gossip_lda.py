@@ -29,8 +29,10 @@ SCENARIO: dict[str, Any] = {
 }
 
 
-def run(folder: Path, *options: str, learnable: bool = True, **changes: Any) -> CliResult:
-    write_pictures(folder / "ct", 1, ("a", "b", "c"), learnable=learnable)
+def run(
+    folder: Path, *options: str, learnable: bool = True, count: int = 6, **changes: Any
+) -> CliResult:
+    write_pictures(folder / "ct", 1, ("a", "b", "c"), learnable=learnable, count=count)
     return run_locally(write_scenario(folder, SCENARIO, **changes), *options, out=folder / "run")
 
 
@@ -64,7 +66,13 @@ def test_gossip_lda_run_is_degraded_when_peer_statistics_miss_deadline(tmp_path:
 
 
 def test_gossip_lda_run_is_degraded_when_accuracy_is_at_chance(tmp_path: Path) -> None:
-    assert run(tmp_path, learnable=False).summary["status"] == "degraded"
+    assert run(tmp_path, "--no-report", learnable=False, count=300).summary["status"] == "degraded"
+
+
+def test_gossip_lda_run_with_few_validation_patients_is_not_judged(tmp_path: Path) -> None:
+    ran = run(tmp_path, "--no-report", learnable=False)
+    assert ran.summary["status"] == "done"
+    assert "not judged" in ran.out + ran.err
 
 
 def test_gossip_lda_run_is_degraded_when_no_twin_meets_min_patients(tmp_path: Path) -> None:
