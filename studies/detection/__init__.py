@@ -29,7 +29,6 @@ RUNS = {
     "single": "pooled, one stage",
     "federated": "by vendor",
     "drift": "by vendor, drift correction",
-    "momentum": "by vendor, server momentum",
 }
 VENDORS = {"ct-01": "GE", "ct-03": "Siemens", "ct-02": "Philips", "ct-04": "Toshiba"}
 TITLES = RUNS | {vendor: f"{vendor} alone" for vendor in VENDORS.values()}

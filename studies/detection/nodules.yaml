@@ -23,5 +23,4 @@ variants:
   single: {method: pooled, task: {use: detection, stages: 1}}
   federated: {}
   drift: {training: {drift_correction: 0.5}}
-  momentum: {exchange: null, method: fedavgm, cloud: {use: fedavgm, momentum: 0.5, deadline: 50}}
   local: {method: local}
