@@ -64,7 +64,7 @@ def faulty_scenario(place: Path, synthetic_cache: Path) -> Path:
     """
     incidents = [
         *FAULTY_SCENARIO["incidents"],
-        {"kind": "hu_step", "twin": "ct-01", "day": 1, "hu": 9},
+        {"kind": "hu_step", "twin": "ct-01", "day": 2, "hu": 9},
     ]
     return write_scenario(
         place,

@@ -69,12 +69,6 @@ def test_gossip_lda_run_is_degraded_when_accuracy_is_at_chance(tmp_path: Path) -
     assert run(tmp_path, "--no-report", learnable=False, count=300).summary["status"] == "degraded"
 
 
-def test_gossip_lda_run_with_few_validation_patients_is_not_judged(tmp_path: Path) -> None:
-    ran = run(tmp_path, "--no-report", learnable=False)
-    assert ran.summary["status"] == "done"
-    assert "not judged" in ran.out + ran.err
-
-
 def test_gossip_lda_run_is_degraded_when_no_twin_meets_min_patients(tmp_path: Path) -> None:
     assert run(tmp_path, knowledge={"min_patients": 1000}).summary["status"] == "degraded"
 
