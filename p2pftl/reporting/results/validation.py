@@ -190,7 +190,8 @@ def _judge_classifier(rounds: Sequence[Sequence[Mapping[str, Any]]]) -> str:
     ranking = _estimate_ranking_skill(rounds[-1]) or last
     if ranking.value > max(2 * ranking.error, CHANCE_SKILL):
         return _ONLY_RANKS
-    if max(last.upper_limit, ranking.upper_limit) < USEFUL_SKILL:
+    # A score below chance is mostly noise, so it does not make up for too few patients.
+    if max(last.upper_limit, ranking.upper_limit, 2 * ranking.error) < USEFUL_SKILL:
         return _AT_CHANCE
     return _NOT_JUDGED
 

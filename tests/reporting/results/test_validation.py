@@ -82,6 +82,13 @@ def test_constant_predictions_degrade_run_only_if_auroc_of_enough_patients_agree
     assert found[1] is degrades
 
 
+def test_low_auroc_of_two_rare_patients_is_not_judged() -> None:
+    history = {9: {"a": {"confusion": [[20, 20], [2, 0]], "auroc": 0.2}}}
+    problem, degrades = diagnose_validation_scores(history, Metric("accuracy"), {})
+    assert "not judged" in problem
+    assert not degrades
+
+
 def test_skill_score_rescales_balanced_accuracy_between_chance_and_perfect() -> None:
     assert estimate_adjusted_balanced_accuracy([[[75, 25], [5, 20]]]) == pytest.approx(
         (0.55, 0.0125**0.5)
