@@ -15,7 +15,7 @@ data:
   split: iid
   test: 0.2
 
-model: {use: timm/resnet18.a1_in1k, size: 112}
+model: {use: timm/resnet18.a1_in1k, size: 112, embedding: all}
 transfer: head
 training: {optimizer: adamw, lr: 0.01, schedule: cosine, batch: 16, steps: 60, reset_optimizer: false}
 evaluate: {every: 6}
@@ -30,13 +30,13 @@ variants:
   resnet18-frozen: {}
   resnet18-lora: {transfer: lora, training: {lr: 1.0e-3, steps: 5}}
   resnet18-full: {transfer: full, training: {lr: 1.0e-3, steps: 5}}
-  dinov2-frozen: {model: {use: facebook/dinov2-small, size: 112}}
+  dinov2-frozen: {model: {use: facebook/dinov2-small, size: 112, embedding: all}}
   dinov2-lora:
-    model: {use: facebook/dinov2-small, size: 112}
+    model: {use: facebook/dinov2-small, size: 112, embedding: all}
     transfer: lora
     training: {lr: 5.0e-4, steps: 5}
   dinov2-full:
-    model: {use: facebook/dinov2-small, size: 112}
+    model: {use: facebook/dinov2-small, size: 112, embedding: all}
     transfer: full
     training: {lr: 3.0e-5, steps: 5}
   resnet18-frozen-224: {model: {size: 224}}

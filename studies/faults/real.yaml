@@ -11,7 +11,7 @@ data:
   split: {use: dirichlet, alpha: 0.5, min_patients: 4}
   test: 0.25
   validation: 0.15
-model: {use: timm/resnet18.a1_in1k, size: 224, levels: 4}
+model: {use: timm/resnet18.a1_in1k, size: 224, embedding: all, levels: 4}
 transfer: {use: head, standardise: false}
 training: {lr: 0.01, momentum: 0.9, decay: 0.93, batch: 32, steps: 15, loss: balanced, own_prior: true, seconds_per_sample: 0.005}
 models: none

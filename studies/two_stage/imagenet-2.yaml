@@ -2,7 +2,7 @@
 rounds: 1
 topology: {use: ring, twins: 2}
 data: {use: images, manifest: stage-2.csv, size: 32, split: iid, validation: 0.01}
-model: {use: timm/resnet18.a1_in1k, size: 64, levels: 4}
+model: {use: timm/resnet18.a1_in1k, size: 64, embedding: all, levels: 4}
 save_predictions: true
 models: none
 previews: false

@@ -16,7 +16,7 @@ data:
     pneumonia: {use: images, manifest: pneumonia.csv, size: 64}
     organs: {use: images, manifest: organs.csv, size: 64}
     region: {use: images, manifest: region.csv, size: 64}
-model: {use: timm/resnet18.a1_in1k, size: 64, levels: 4}
+model: {use: timm/resnet18.a1_in1k, size: 64, embedding: all, levels: 4}
 task: universal
 method: gossip_universal
 transfer: {use: shared_blocks, blocks: 2}
