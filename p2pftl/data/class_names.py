@@ -11,6 +11,9 @@ from itertools import combinations
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
+from p2pftl.data.cells import (
+    normalize_category,
+)
 from p2pftl.data.files import natural_sort_key
 from p2pftl.data.findings import DataWarning, SkipReason, count_reasons
 
@@ -53,8 +56,11 @@ def simplify_spelling(name: str) -> str:
     """Normalise a class name, so that its different spellings compare equal.
 
     Meaningful separators are kept: HER2- differs from HER2, 1-2 from 12, and I-II from III.
+    The labels 1, 1.0 and TRUE are equal.
     """
-    return re.sub(r"(?<![\divx]) | (?![\divx])", "", " ".join(_split_words(name)))
+    return re.sub(
+        r"(?<![\divx]) | (?![\divx])", "", " ".join(_split_words(normalize_category(name)))
+    )
 
 
 def number_classes(

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, ScenarioError
+from p2pftl.data.cells import (
+    is_missing,
+    parse_numbers,
+    parse_value,
+)
 from p2pftl.data.findings import DataWarning
 from p2pftl.data.tables import Table
 
@@ -20,7 +24,6 @@ MAX_LEVELS = 6  # a column with more distinct numbers is binned
 MAX_NAME_LENGTH = 60
 UNKNOWN_GROUP = "(unknown)"
 RARE_GROUP = "(rare values)"
-_MISSING = ("", "na", "n/a", "#n/a", "nan", "null")
 
 
 @dataclass(frozen=True)
@@ -64,11 +67,11 @@ class Covariate:
 
     @property
     def _keys(self) -> list[float | str]:
-        return [_simplify(str(name)) for name in self.categories]
+        return [parse_value(str(name)) for name in self.categories]
 
     def encode(self, cell: str, where: str) -> list[float]:
         """Encode a table cell as `width` head inputs, or raise E353 for an invalid value."""
-        value = _simplify(cell)
+        value = parse_value(cell)
         if self.range is None:
             if value in self._keys or is_missing(cell):
                 return [float(value == key) for key in self._keys]
@@ -97,9 +100,13 @@ class Columns:
         At a live site, a missing subgroup column is only a warning.
 
         Raises:
-            DataError: E334 for a missing column
+            DataError: E334 for a missing column, or a covariate that is the label
         """
         for name in (*self.covariates, *self.subgroups):
+            if name in self.covariates and name.lower() in table.aliases.get("label", ()):
+                problem = f"the column {name} is read as the label, so it cannot be a covariate"
+                fix = "call the column of the classes label"
+                raise DataError(codes.INVALID_MANIFEST, problem, where=f"{table.name}:1", fix=fix)
             if name.lower() in table.columns:
                 continue
             key = "model.covariates" if name in self.covariates else "evaluate.subgroups"
@@ -142,23 +149,6 @@ def read_cell(table: Table, line: Mapping[str, str], name: str) -> str:
     return dotted if table.has_decimal_comma and parse_numbers([dotted]) else cell
 
 
-def is_missing(cell: str) -> bool:
-    """Return whether a cell is empty or holds a missing-value marker such as NA or NaN."""
-    return cell.lower() in _MISSING
-
-
-def parse_numbers(cells: Iterable[str]) -> list[float]:
-    """Parse the cells that hold finite numbers, and skip the rest."""
-    return [value for value in map(_simplify, cells) if isinstance(value, float)]
-
-
-def _simplify(cell: str) -> float | str:
-    with suppress(ValueError):
-        if math.isfinite(number := float(cell)):
-            return number
-    return cell.casefold()
-
-
 def name_subgroups(
     cells: Sequence[str], patients: Sequence[str], *, has_patients: bool
 ) -> tuple[list[str], list[str]]:
@@ -172,7 +162,7 @@ def name_subgroups(
             belong to a single patient, so the values are numbered instead of shown.
     """
     # Give each distinct value a display name: its bin, its number or its text.
-    values = [None if is_missing(cell) else _simplify(cell) for cell in cells]
+    values = [None if is_missing(cell) else parse_value(cell) for cell in cells]
     numbers = parse_numbers(cells)
     bins = _name_bins(numbers) if len({*numbers}) > MAX_LEVELS else {}
     spellings = dict(zip(values, cells, strict=True))
@@ -180,6 +170,8 @@ def name_subgroups(
     names: dict[object, str] = {None: UNKNOWN_GROUP}
     names |= {number: bins.get(number, f"{number:.12g}") for number in sorted(numbers)}
     names |= {text: spellings[text][:MAX_NAME_LENGTH] for text in texts}
+    # TRUE and FALSE are numbers, but keep their names.
+    names |= {value: spellings[value] for value in (0, 1) if spellings.get(value, "").isalpha()}
     if not has_patients:
         shown = [value for value in names if value is not None and value not in bins]
         names |= {value: f"value {rank}" for rank, value in enumerate(shown, 1)}

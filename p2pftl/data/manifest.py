@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import json
-import math
 import os
 import re
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -16,7 +14,17 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.archives import list_files_and_zip_members
 from p2pftl.data.bags import group_rows
-from p2pftl.data.columns import NO_COLUMNS, Columns, parse_numbers, read_cell
+from p2pftl.data.cells import (
+    parse_numbers,
+    parse_value,
+)
+from p2pftl.data.column_aliases import (
+    SPLIT_NAMES,
+    STANDARD_COLUMNS,
+    is_alias,
+    simplify_column_name,
+)
+from p2pftl.data.columns import NO_COLUMNS, Columns, read_cell
 from p2pftl.data.files import check_regular_file, translate_os_error
 from p2pftl.data.findings import DataWarning, SkipReason, WarningCollector
 from p2pftl.data.issuers import simplify_issuer
@@ -35,16 +43,6 @@ ID_COLUMNS = {
 }
 BAG_COLUMNS = ("study", "series")  # the coarser column is used if its labels agree
 NOT_IN_TABLE = SkipReason(codes.INVALID_LABEL, "left out: no line of the table names them")
-
-_SPLITS = {
-    "": "",
-    "train": "train",
-    "training": "train",
-    "test": "test",
-    "val": "val",
-    "valid": "val",
-    "validation": "val",
-}
 
 
 @dataclass(frozen=True)
@@ -158,12 +156,14 @@ def parse_manifest(
     if has_labels and not columns:
         required.append("label")
     table.require_columns(required, header)
-    warnings = [*table.findings, *further.check_table(table, at_site=at_site)]
+    table = _drop_unused_aliases(table, required, is_dicom=allow_ids)
+    warnings = [*table.findings, *table.check_aliases(STANDARD_COLUMNS)]
+    warnings += further.check_table(table, at_site=at_site)
     rows: list[ManifestRow] = []
     # Find the optional columns for bags and for the issuer of a PatientID.
     others = () if id_field else {*table.columns} - {*columns}
     bag_column = next((name for name in BAG_COLUMNS if name in others), "")
-    plain = {re.sub(r"[\s_]", "", column): column for column in table.columns}
+    plain = {simplify_column_name(column): column for column in table.columns}
     issuers = plain.get("issuerofpatientid", "") if id_field == "patient" else ""
     # Parse each line, and leave out the faulty ones.
     collector = notes or WarningCollector("refuse")
@@ -176,11 +176,10 @@ def parse_manifest(
             if key == "file" and cells[key]:
                 file = resolve_cell_path(cells[key], folder, where)
                 files.add(file)
-            if table.has_decimal_comma:
-                cells = cells | {name: cells[name].replace(",", ".") for name in columns}
+            cells = cells | {name: read_cell(table, cells, name) for name in columns}
             row = _parse_manifest_row(cells, where, file or folder, columns, key)
             if has_labels and not (row.label or targets):
-                problem = "the label is empty in this line of the manifest"
+                problem = "the label is empty or NA in this line of the manifest"
                 fix = "name a class or delete the line"
                 raise DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
             if further != NO_COLUMNS:
@@ -201,16 +200,15 @@ def parse_manifest(
     # A single site may leave some target columns empty, but not all of them.
     has_values = any(value is not None for row in rows for value in row.targets)
     _check_rows(rows, () if at_site and has_values else targets, manifest, header)
-    if not allow_ids:  # DICOM headers name their patients, so the column is not needed there
-        warnings += table.check_patient_column()
     left_out = frozenset(files - {row.file for row in rows})
     return Manifest(tuple(rows), tuple(warnings), id_field, bag_column, left_out)
 
 
 def is_reserved_column(name: str) -> bool:
     """Return whether a column holds the label or the split, or names a patient or an image."""
-    plain = re.sub(r"[\s_]", "", name.lower())
-    return plain in ("file", "label", "split", "patient", "patientname", *BAG_COLUMNS, *ID_COLUMNS)
+    plain = simplify_column_name(name)
+    reserved = ("label", "split", "patientname", *BAG_COLUMNS, *ID_COLUMNS)
+    return plain in reserved or is_alias(name, "patient") or is_alias(name, "file")
 
 
 def find_id_column(table: Table) -> tuple[str, str]:
@@ -218,11 +216,29 @@ def find_id_column(table: Table) -> tuple[str, str]:
 
     The field is "" if the column holds file paths.
     """
-    plain = {re.sub(r"[\s_]", "", column): column for column in table.columns}
+    plain = {simplify_column_name(column): column for column in table.columns}
     ids = [(plain[name], id_field) for name, id_field in ID_COLUMNS.items() if name in plain]
-    if "file" in table.columns or not ids:
+    has_files = "file" in table.columns and "file" not in table.aliases
+    if has_files or not ids:
         return "file", ""
-    return ids[0]
+    # With `filename,patient_id,label`, a patient can have several lines, one for each file.
+    column, id_field = ids[0]
+    if "file" in table.aliases and id_field == "patient":
+        has_paths = all(re.search(r"[/\\]|\.dcm$", cells["file"]) for _, cells in table.lines)
+        if has_paths and len({cells[column] for _, cells in table.lines}) < len(table.lines):
+            return "file", ""
+    return column, id_field
+
+
+def _drop_unused_aliases(table: Table, required: Sequence[str], *, is_dicom: bool) -> Table:
+    """Remove the standard columns that were recognised by an alias, but do not apply."""
+    for standard in ("file", "label"):
+        if standard not in required:
+            table = table.drop_alias(standard)
+    # A copy of PatientID must not override the headers, which also tell institutions apart.
+    if is_dicom and "patientid" in map(simplify_column_name, table.columns):
+        table = table.drop_alias("patient")
+    return table
 
 
 def _check_rows(
@@ -273,7 +289,7 @@ def _drop_incomplete_rows(rows: list[ManifestRow], notes: WarningCollector) -> l
         filled = [row for row in rows if getattr(row, column)]
         if not filled:
             continue
-        problem = f"the column {column} is empty in this line but filled in other lines"
+        problem = f"the column {column} is empty or NA in this line but filled in other lines"
         fix = f"fill {column} in every line or in none"
         for row in rows:
             if not getattr(row, column):
@@ -325,7 +341,7 @@ def parse_split(cell: str, where: str) -> str:
     Raises:
         DataError: E334 for any other text
     """
-    split = _SPLITS.get(cell.lower())
+    split = SPLIT_NAMES.get(cell.lower())
     if split is None:
         raise DataError(
             codes.INVALID_MANIFEST,
@@ -397,9 +413,8 @@ def _parse_number(cell: str, where: str) -> float | None:
     """
     if not cell:
         return None
-    with suppress(ValueError):
-        if math.isfinite(value := float(cell)):
-            return value
+    if isinstance(value := parse_value(cell), float):
+        return value
     raise DataError(
         codes.INVALID_LABEL,
         "the target value is not a number in this line of the manifest",

@@ -1,4 +1,8 @@
-"""Reader for CSV tables, with any common delimiter, encoding and decimal sign."""
+"""Read CSV tables as spreadsheets, R and pandas write them.
+
+Every table of a user is read by `read_table`. The rules for single values are in `cells`, and
+those for column names in `column_aliases`.
+"""
 
 from __future__ import annotations
 
@@ -7,20 +11,38 @@ import csv
 import io
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
+from p2pftl.data.cells import (
+    is_missing,
+    normalize_category,
+    strip_zero_decimals,
+)
+from p2pftl.data.column_aliases import (
+    STANDARD_COLUMNS,
+    find_aliases,
+    simplify_column_name,
+)
+from p2pftl.data.faults import Fault, summarize_faults
 from p2pftl.data.files import check_regular_file, translate_os_error
 from p2pftl.data.findings import DataWarning
 
 SIZE_CAP = 64 * 2**20  # bytes
-_DELIMITERS = ",;\t"
-_PATIENT_COLUMN = re.compile(r"(pat|patient(en|s)?|subject)[\s_-]*(id|nr|no|number|nummer)?")
+_DELIMITERS = ",;\t|"
+_GROUP_COLUMNS = ("site", "scanner", "study", "series")
+# pandas writes the whole numbers of a column with gaps as 1.0, 2.0, ...
+_CODE_COLUMNS = ("label", "patientid", "accessionnumber", *_GROUP_COLUMNS)
+_UNKNOWN_PATIENTS = ("none", "unknown", "?", "-", ".")
 _SAVE_AGAIN = "save the table as CSV UTF-8"
+
+
+class PatientAliasWarning(DataWarning):
+    """A warning that a column with another name is read as `patient`."""
 
 
 @dataclass(frozen=True)
@@ -28,10 +50,13 @@ class Table:
     """A parsed CSV table whose first line holds the column names.
 
     Attributes:
-        columns: the column names in lower case
-        lines: line number and cells (by column name) of every line after the header
+        columns: the column names in lower case, followed by the keys of `aliases`
+        lines: line number and cells (by column name) of every line after the header. A missing
+            value is "".
         has_decimal_comma: whether 1,5 is read as a number, which is the case if the delimiter is
             not a comma
+        aliases: the result of `find_aliases` for each standard column that was copied from a
+            column with another name
     """
 
     name: str
@@ -39,6 +64,7 @@ class Table:
     lines: tuple[tuple[int, dict[str, str]], ...]
     findings: tuple[DataWarning, ...]
     has_decimal_comma: bool
+    aliases: Mapping[str, Sequence[str]]
 
     def require_columns(self, required: Sequence[str], first_line: str) -> None:
         """Check that the table has the `required` columns.
@@ -54,20 +80,38 @@ class Table:
                 problem = f"the table has no column {column}"
                 raise DataError(codes.INVALID_MANIFEST, problem, where=f"{self.name}:1", fix=fix)
 
-    def check_patient_column(self) -> tuple[DataWarning, ...]:
-        """Return a warning for each ignored column that seems to identify the patients."""
-        fix = "if it names the patients, rename it to patient, so that splits keep patients whole"
-        return tuple(
-            DataWarning(
-                codes.PATIENT_IDENTITY, f"the column {column} of the table is not read; {fix}"
-            )
-            for column in self.columns
-            if _PATIENT_COLUMN.fullmatch(column) and "patient" not in self.columns
-        )
+    def check_aliases(self, used: Iterable[str]) -> list[DataWarning]:
+        """Return a warning for each `used` standard column that has another name in the table.
+
+        Raises:
+            DataError: E334 if several columns could be meant
+        """
+        warnings = []
+        for standard in filter(self.aliases.__contains__, used):
+            names = self.aliases[standard]
+            if len(names) > 1:
+                problem = (
+                    f"each of the columns {' and '.join(sorted(names))} could be the {standard}"
+                )
+                fix = f"rename the right column to {standard}"
+                raise DataError(codes.INVALID_MANIFEST, problem, where=f"{self.name}:1", fix=fix)
+            kind = PatientAliasWarning if standard == "patient" else DataWarning
+            text = f"the column {names[0] or 'without a name'} is read as {standard}"
+            warnings.append(kind(codes.INVALID_MANIFEST, text))
+        return warnings
+
+    def drop_alias(self, standard: str) -> Table:
+        """Return the table without a standard column, if that was copied from another column."""
+        if standard not in self.aliases:
+            return self
+        columns = tuple(name for name in self.columns if name != standard)
+        lines = tuple((n, {name: cells[name] for name in columns}) for n, cells in self.lines)
+        aliases = {name: found for name, found in self.aliases.items() if name != standard}
+        return replace(self, columns=columns, lines=lines, aliases=aliases)
 
 
 def read_table(name: str) -> Table:
-    """Read a table whose cells are separated by commas, semicolons or tabs.
+    """Read a table whose cells are separated by commas, semicolons, tabs or vertical bars.
 
     The encoding can be UTF-8, or UTF-16 with a byte order mark. Otherwise Windows-1252 is assumed.
 
@@ -76,21 +120,80 @@ def read_table(name: str) -> Table:
     """
     text, warnings = _decode_text(_read_bytes(name), name)
     text = re.sub(r'\A"?sep=."?[,;\t]*(?=[\r\n])', "", text)  # Excel's hint
-    # The delimiter is the most frequent candidate in the header line, outside quotes.
-    first_line = re.sub(r'"[^"]*"', "", text.lstrip().partition("\n")[0])
-    delimiter = max(_DELIMITERS, key=first_line.count)
+    header = text.lstrip().partition("\n")[0]
+    delimiter = _find_delimiter(header)
     lines = _split_cells(text, delimiter, name)
-    columns = tuple(cell.lower() for cell in lines[0][1]) if lines else ()
+    names = [cell.lower() for cell in lines.pop(0)[1]] if lines else []
+    if _has_row_names(header, len(names), [cells for _, cells in lines]):
+        names.insert(0, "")
+    _check_shape(names, lines, name)
+    # Add the standard columns that have another name, and clean the cells.
+    columns = {column: [cells[k] for _, cells in lines] for k, column in enumerate(names)}
+    aliases = {
+        standard: found
+        for standard in STANDARD_COLUMNS
+        if standard not in columns and (found := find_aliases(standard, columns))
+    }
+    columns |= {standard: columns[found[0]] for standard, found in aliases.items()}
+    columns = {column: _clean_column(column, cells) for column, cells in columns.items()}
+    rows = tuple(
+        (number, {column: cells[k] for column, cells in columns.items()})
+        for k, (number, _) in enumerate(lines)
+    )
+    return Table(name, tuple(columns), rows, warnings, delimiter != ",", aliases)
+
+
+def _find_delimiter(header: str) -> str:
+    """Return the most frequent delimiter in the header line, outside quotes."""
+    if re.fullmatch(r'"[^"]*"( "[^"]*")+\s*', header):  # the default of R's write.table
+        return " "
+    return max(_DELIMITERS, key=re.sub(r'"[^"]*"', "", header).count)
+
+
+def _has_row_names(header: str, width: int, rows: Sequence[Sequence[str]]) -> bool:
+    """Return whether each row starts with a name that has no header, as R's write.table does."""
+    if not rows or any(len(cells) != width + 1 for cells in rows):
+        return False
+    if not any(cells[-1] for cells in rows):  # the lines merely end with a delimiter
+        return False
+    names = {cells[0] for cells in rows}
+    return len(names) == len(rows) and (header.startswith('"') or all(map(str.isdecimal, names)))
+
+
+def _check_shape(columns: Sequence[str], lines: Sequence[tuple[int, list[str]]], name: str) -> None:
+    """Raise E334 for a repeated column name, or for lines with too few or too many cells."""
     if any(n > 1 and column for column, n in Counter(columns).items()):
         problem = "the table has two columns of the same name"
         raise DataError(codes.INVALID_MANIFEST, problem, where=f"{name}:1", fix="keep one")
-    for number, cells in lines[1:]:
+    faults = []
+    for number, cells in lines:
         if len(cells) != len(columns):
             problem = f"the line has {len(cells)} cells, but the header line has {len(columns)}"
             fix = "put cells with commas or semicolons in quotes"
-            raise DataError(codes.INVALID_MANIFEST, problem, where=f"{name}:{number}", fix=fix)
-    rows = tuple((number, dict(zip(columns, cells, strict=True))) for number, cells in lines[1:])
-    return Table(name, columns, rows, warnings, delimiter != ",")
+            error = DataError(codes.INVALID_MANIFEST, problem, where=f"{name}:{number}", fix=fix)
+            faults.append(Fault(error))
+    if faults:
+        raise summarize_faults(faults)
+
+
+def _clean_column(column: str, cells: Sequence[str]) -> list[str]:
+    """Empty the cells with missing values, and give each site, scanner or study one spelling."""
+    cleaned = {cell: cell for cell in cells if not _is_missing_in_column(cell, column)}
+    if simplify_column_name(column) in _CODE_COLUMNS:
+        whole = {cell: strip_zero_decimals(cell) or "" for cell in cleaned}
+        if all(whole.values()):
+            cleaned = whole
+    if column in _GROUP_COLUMNS:
+        firsts: dict[str, str] = {}
+        for cell, text in cleaned.items():
+            cleaned[cell] = firsts.setdefault(normalize_category(text), text)
+    return [cleaned.get(cell, "") for cell in cells]
+
+
+def _is_missing_in_column(cell: str, column: str) -> bool:
+    if column in ("site", "scanner") and cell == "na":  # a valid name of a twin, like "eu"
+        return False
+    return is_missing(cell) or (column == "patient" and cell.lower() in _UNKNOWN_PATIENTS)
 
 
 def _read_bytes(name: str) -> bytes:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 from dataclasses import asdict, dataclass, field, replace
 from functools import cache
 from pathlib import Path
@@ -17,6 +17,9 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.archives import explain_unsupported_file
 from p2pftl.data.cache.decode_cache import DecodeCache, ListedFile
+from p2pftl.data.cells import (
+    normalize_id,
+)
 from p2pftl.data.cohort import SiteSource
 from p2pftl.data.dicom.decoders import HeaderDecoder, SignatureDecoder, SliceDecoder, SliceMetadata
 from p2pftl.data.dicom.kernels import KernelGroup, find_added_kernel
@@ -153,10 +156,12 @@ class FolderReader:
         Raises:
             DataError: E334 for an ambiguous accession number, with `independent`
         """
+        present = {getattr(entry.header, manifest.id_field) for entry in slices}
+        if manifest.id_field in ("patient", "accession") and not independent:
+            manifest = self._restore_id_spellings(manifest, present)
         rows: dict[str, dict[str, ManifestRow]] = defaultdict(dict)  # by id and issuer
         for row in manifest.rows:
             rows[row.id][row.issuer] = row
-        present = {getattr(entry.header, manifest.id_field) for entry in slices}
         if manifest.id_field == "accession":
             slices = self._drop_shared_accessions(slices, manifest, independent)
         ids = [getattr(entry.header, manifest.id_field) for entry in slices]
@@ -212,6 +217,30 @@ class FolderReader:
         error = facts.to_error(entry.file.where) if isinstance(facts, CachedDataError) else facts
         self.notes.record_fault("slices", error, file=entry.file.path)
         return None
+
+    def _restore_id_spellings(self, manifest: Manifest, present: Set[str]) -> Manifest:
+        """Match the id 7 in a table to 007 in the headers, if both have only that spelling."""
+        in_headers: dict[str, set[str]] = defaultdict(set)
+        in_table: dict[str, set[str]] = defaultdict(set)
+        for key in present:
+            in_headers[normalize_id(key)].add(key)
+        for row in manifest.rows:
+            in_table[normalize_id(row.id)].add(row.id)
+        # A table with leading zeros has lost none, so its id 7 is not the patient 007.
+        kept_zeros = any(row.id.startswith("0") and row.id != "0" for row in manifest.rows)
+        spellings = {
+            min(own): min(in_headers[number])
+            for number, own in in_table.items()
+            if len(own) == len(in_headers[number]) == 1 and own != in_headers[number]
+        }
+        if kept_zeros or not spellings:
+            return manifest
+        problem = "match an id in the DICOM headers only as numbers, as 7 matches 007"
+        self.notes.add_counted_warning(
+            codes.INVALID_MANIFEST, problem, len(spellings), len(in_table), "ids of the table"
+        )
+        rows = (replace(row, id=spellings.get(row.id, row.id)) for row in manifest.rows)
+        return replace(manifest, rows=tuple(rows))
 
     def _drop_shared_accessions(
         self, slices: Sequence[ListedSlice], manifest: Manifest, independent: bool

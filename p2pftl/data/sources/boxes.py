@@ -46,6 +46,7 @@ from p2pftl.data.sources.listing import (
     explain_missing_patients,
     pseudonymize_patients,
 )
+from p2pftl.data.sources.table_patients import unify_patient_ids
 
 NO_BOX_CLASS = "nothing"  # class of an image without boxes
 _NO_PATIENTS = explain_missing_patients('add "patient" to the images of the COCO file')
@@ -242,6 +243,8 @@ class CocoBoxes(_BoxSource):
         has_patients = any(listed[item.index].patient is not None for item in items)
         if not has_patients:
             notes.findings.append(_NO_PATIENTS)
+        else:
+            unify_patient_ids(items, notes, independent=self.independent_patients)
         usable = drop_conflicting_copies(
             items, notes, "images", same_patient=False, within_patients=self.independent_patients
         )

@@ -49,6 +49,7 @@ from p2pftl.data.sources.listing import (
     pseudonymize_patients,
     unify_labels,
 )
+from p2pftl.data.sources.table_patients import unify_patient_ids
 
 LESION_CLASSES = ("no lesion", "lesion")
 _IDS = attrgetter("header.patient", "header.study", "header.series", "header.instance")
@@ -129,6 +130,7 @@ class Dicom(DicomSource):
                 further=self.columns,
                 notes=notes,
             )
+            notes.findings += manifest.findings
         label = self._resolve_label_source()
         # Read the headers, select the series, and decode their pixels.
         slices = reader.read_headers(reader.list_dicom_files(self.path, manifest))
@@ -141,6 +143,9 @@ class Dicom(DicomSource):
         if label == "manifest":
             notes.findings += unify_labels([*entries], self, "slices")
         items = drop_undeclared_classes([*entries], self, notes, "slices")
+        if any(item.row.patient for item in items):
+            ids = {entry.header.patient for entry in slices}
+            unify_patient_ids(items, notes, independent=self.independent_patients, dicom_ids=ids)
         items = _drop_copies(items, notes, self.independent_patients)
         items.sort(key=lambda item: (item.patient, *_slice_sort_key(entries[item].header)))
         slices = [entries[item] for item in items]
@@ -358,8 +363,7 @@ def _drop_copies(
 def _warn_about_unused_rows(
     manifest: Manifest, slices: Sequence[ListedSlice], notes: WarningCollector
 ) -> None:
-    """Record the manifest's warnings, and warn about rows that match no usable slice."""
-    notes.findings += manifest.findings
+    """Warn about manifest rows that match no usable slice."""
     unused = len(manifest.rows) - len({entry.row for entry in slices})
     names_many = any(entry.row and entry.row.file != entry.file.path for entry in slices)
     if unused and (names_many or any(os.path.isdir(row.file) for row in manifest.rows)):

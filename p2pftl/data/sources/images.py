@@ -80,6 +80,7 @@ from p2pftl.data.sources.listing import (
     pseudonymize_patients,
     unify_labels,
 )
+from p2pftl.data.sources.table_patients import unify_patient_ids
 
 MIN_GREY_LEVELS = 48  # out of 256, that 16-bit images must keep after conversion
 _OTHER_FORMAT = SkipReason(codes.UNREADABLE_IMAGE, "left out: not a supported image format")
@@ -187,6 +188,8 @@ class Images(SiteSource):
             if row.file in facts
         ]
         notes.findings += unify_labels(items, self, "images")
+        if group == "patient":
+            unify_patient_ids(items, notes, independent=self.independent_patients)
         declared = drop_undeclared_classes(items, self, notes, "images")
         items = drop_conflicting_copies(
             declared, notes, "images", same_patient=True, within_patients=self.independent_patients

@@ -24,6 +24,7 @@ from p2pftl.data.sources.listing import (
     build_catalogue,
     pseudonymize_patients,
 )
+from p2pftl.data.sources.table_patients import unify_patient_ids
 from p2pftl.data.volumes.dicom_series import make_files_changed_error
 from p2pftl.data.volumes.nifti import require_volume_readers
 from p2pftl.data.volumes.volume_finder import VolumeFinder
@@ -78,6 +79,7 @@ def build_volume_catalogue(
     finder: VolumeFinder,
     are_named: bool,
     independent: bool,
+    sites: Sequence[str] = (),
 ) -> Catalogue:
     """Build the catalogue of a volume data source.
 
@@ -88,11 +90,15 @@ def build_volume_catalogue(
         volumes: the files of each item, as `finder` has found them
         are_named: whether a table names the patients, in which case PatientID is ignored
         independent: see `SiteSource.independent_patients`
+        sites: see `unify_patient_ids`
     """
     headers = {k: finder.get_slices(own)[0].header for k, own in enumerate(volumes) if own.slices}
     for k, header in headers.items():
         items[k].scanner = header.scanner
         items[k].slice_mm = header.thickness or items[k].slice_mm
+    if are_named:
+        ids = {header.patient for header in headers.values()}
+        unify_patient_ids(items, finder.notes, independent=independent, dicom_ids=ids, sites=sites)
     # Merge the volumes of the same DICOM patient, unless a table names the patients.
     unnamed = {} if are_named else headers
     patients, guesses = identify_patients(

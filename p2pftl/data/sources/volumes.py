@@ -149,7 +149,13 @@ class Volumes(VolumeSource):
         make_sample = partial(_CaseSample, decoder=decoder, nested=nested)
         items = [self._make_item(own, make_sample, are_named) for own in cases]
         catalogue = build_volume_catalogue(
-            items, volumes, tuple(patterns), finder, are_named, self.independent_patients
+            items,
+            volumes,
+            tuple(patterns),
+            finder,
+            are_named,
+            self.independent_patients,
+            [own.case.site for own in cases],
         )
         facts = {"nested": nested or None, "channel": listing.channel}
         known = {key: value for key, value in facts.items() if value is not None}

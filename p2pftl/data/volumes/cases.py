@@ -210,8 +210,14 @@ def _read_cases_table(table: str, root: Path, notes: WarningCollector | None) ->
             where=table,
             fix="add lines below image,mask",
         )
-    warnings = *content.findings, *content.check_patient_column()
+    warnings = *content.findings, *content.check_aliases(("patient", "site", "split"))
     names_patients = any(cells.get("patient") for _, cells in content.lines)
+    unnamed = sum(not cells.get("patient") for _, cells in content.lines)
+    if names_patients and unnamed:
+        problem = "name no patient, and count as one patient each"
+        warnings += (
+            DataWarning(codes.PATIENT_IDENTITY, problem, unnamed, len(content.lines), "lines"),
+        )
     return CaseList(tuple(cases), {}, warnings, names_patients)
 
 

@@ -5,7 +5,10 @@ from __future__ import annotations
 import math
 import re
 
-from p2pftl.data.columns import MAX_LEVELS, is_missing, parse_numbers, read_cell
+from p2pftl.data.cells import (
+    parse_numbers,
+)
+from p2pftl.data.columns import MAX_LEVELS, read_cell
 from p2pftl.data.manifest import is_reserved_column
 from p2pftl.data.tables import Table
 
@@ -22,11 +25,11 @@ def suggest_columns(table: Table) -> tuple[str, str]:
     """
     ranges = []
     subgroups = list[str]()
+    aliases = {name for names in table.aliases.values() for name in names}
     for name in table.columns:
-        if is_reserved_column(name) or not re.fullmatch(r"[a-z]\w{2,40}", name):
+        if name in aliases or is_reserved_column(name) or not re.fullmatch(r"[a-z]\w{2,40}", name):
             continue
-        cells = {read_cell(table, line, name) for _, line in table.lines}
-        cells = {cell for cell in cells if not is_missing(cell)}
+        cells = {read_cell(table, line, name) for _, line in table.lines} - {""}
         numbers = parse_numbers(cells)
         if _CLINICAL.search(name) and len(numbers) == len(cells) > MAX_LEVELS:
             ranges.append(f"{name}: {_suggest_scale(min(numbers), max(numbers))}")

@@ -77,13 +77,22 @@ def test_dicom_deduplication_is_independent_of_file_names(tmp_path: Path) -> Non
     assert results[0] == results[1]
 
 
-@pytest.mark.parametrize(("column", "is_noted"), [("Patient ID", True), ("age", False)])
-def test_manifest_suggests_renaming_misnamed_patient_column(
-    tmp_path: Path, column: str, is_noted: bool
+@pytest.mark.parametrize(("column", "patients"), [("Patient ID", 1), ("age", 2)])
+def test_manifest_reads_patient_column_under_another_name(
+    tmp_path: Path, column: str, patients: int
 ) -> None:
     table = write_table(folder(tmp_path, 2), f"file,label,{column}\na,ill,1\nb,well,1")
-    notes = Images(manifest=table).list_samples({}, 0).notes
-    assert ["rename" in note for note in notes] == [True] * is_noted
+    assert count_patients(Images(manifest=table).list_samples({}, 0)) == patients
+
+
+def test_table_ids_match_dicom_ids_as_numbers_only_if_unambiguous(tmp_path: Path) -> None:
+    for k, patient in enumerate(("007", "7", "008")):
+        save(make_slice(draw_slice(k), k, PatientID=patient), tmp_path / f"{k}.dcm")
+    table = write_table(tmp_path, "patient_id,label\n7.0,a\n8.0,b")
+    samples = list_folder(tmp_path, manifest=table).samples
+    assert {Path(s.file).stem: s.label for s in samples} == {"1": 0, "2": 1}
+    table = write_table(tmp_path, "file,label,patient\n0.dcm,a,007\n1.dcm,b,7\n2.dcm,b,8")
+    assert count_patients(list_folder(tmp_path, manifest=table)) == 3
 
 
 def test_resume_accepts_moved_data_but_rejects_changed_data(tmp_path: Path) -> None:

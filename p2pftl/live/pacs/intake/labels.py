@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from pathlib import Path
 
 from p2pftl.core import codes
@@ -107,6 +108,8 @@ def read_labels(path: Path, source: DicomSource) -> Manifest:
             " without file or SOPInstanceUID"
         )
         raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
+    if "label" in table.columns and not source.targets:  # empty or NA means not labelled yet
+        table = replace(table, lines=tuple(line for line in table.lines if line[1]["label"]))
     if not table.lines:
         return Manifest(())
     return parse_manifest(table, None, source.targets, allow_ids=True, at_site=True)

@@ -1,0 +1,73 @@
+"""Rules for the cells of a table: missing values, numbers and truth values."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterable
+from contextlib import suppress
+from decimal import Decimal
+
+# "None" and "-" are not included, because both are common names of a negative class.
+_MISSING = frozenset(
+    {
+        "",
+        "na",
+        "n/a",
+        "<na>",
+        "nan",
+        "null",
+        "#n/a",
+        "#na",
+        "#nv",
+        "#null!",
+        "#value!",
+        "#ref!",
+        "#div/0!",
+    }
+)
+_TRUTH_VALUES = {"true": "1", "false": "0", "wahr": "1", "falsch": "0"}
+_WHOLE_NUMBER = re.compile(r"(-?[0-9]+)([.,]0{1,2})?")  # 1.000 may mean a thousand
+_SCIENTIFIC = re.compile(r"[1-9](\.[0-9]+)?[eE]\+[0-9]{2}")  # R writes 100000 as 1e+05
+
+
+def is_missing(cell: str) -> bool:
+    """Return whether a cell is empty or holds a missing-value marker such as NA or NaN."""
+    return cell.lower() in _MISSING
+
+
+def strip_zero_decimals(cell: str) -> str | None:
+    """Return a whole number without its decimals, as 7 for 7.0, or None for any other text."""
+    if _SCIENTIFIC.fullmatch(cell):
+        cell = f"{Decimal(cell):f}"
+    found = _WHOLE_NUMBER.fullmatch(cell)
+    return found[1] if found else None
+
+
+def normalize_id(cell: str) -> str:
+    """Return one spelling for 7, 7.0 and 007. Other text is unchanged, and no digit is rounded."""
+    digits = strip_zero_decimals(cell)
+    if digits is None:
+        return cell
+    return digits.lstrip("0") or "0"
+
+
+def normalize_category(cell: str) -> str:
+    """Return one spelling for 1, 1.0 and TRUE, and for texts that differ only in letter case."""
+    text = cell.casefold()
+    return _TRUTH_VALUES.get(text) or normalize_id(text)
+
+
+def parse_value(cell: str) -> float | str:
+    """Return a cell's finite number, with TRUE as 1 and FALSE as 0, or its text in lower case."""
+    text = cell.casefold()
+    with suppress(ValueError):
+        # Python would read the age group 40_49 as 4049.
+        if "_" not in text and math.isfinite(number := float(_TRUTH_VALUES.get(text, text))):
+            return number
+    return text
+
+
+def parse_numbers(cells: Iterable[str]) -> list[float]:
+    """Parse the cells that hold finite numbers, and skip the rest."""
+    return [value for value in map(parse_value, cells) if isinstance(value, float)]

@@ -1,0 +1,111 @@
+"""Decide which patient ids of a table mean the same person."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Sequence
+from itertools import combinations
+
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
+from p2pftl.data.cells import normalize_id
+from p2pftl.data.files import natural_sort_key
+from p2pftl.data.findings import WarningCollector
+from p2pftl.data.sources.listing import ListedItem
+from p2pftl.data.tables import PatientAliasWarning
+
+_MERGED = "have several spellings, such as 7, 7.0 and 007, which count as one patient"
+_UNMERGED = (
+    "have several spellings, such as 7, 7.0 and 007. Differential privacy protects each spelling"
+    " separately, so give one person only one id"
+)
+_RESTARTED = (
+    "occur at several sites whose numbering starts anew, and count as different patients; if they"
+    " are the same people, rename the column of the sites to scanner"
+)
+_SHARED = (
+    "occur at several {}s, and count as one patient each; if they are different people, give"
+    " them different ids"
+)
+
+
+def unify_patient_ids(
+    items: Sequence[ListedItem],
+    notes: WarningCollector,
+    *,
+    independent: bool,
+    dicom_ids: Collection[str] = (),
+    sites: Sequence[str] = (),
+) -> None:
+    """Give all spellings of an id one patient key, and separate ids that restart at each site.
+
+    `ListedItem.names` keeps the spelling of the table, because a live site's records hold hashes
+    of these names.
+
+    Args:
+        items: items whose patients are named by a table or an annotation file
+        independent: see `SiteSource.independent_patients`. The keys then stay unchanged.
+        dicom_ids: the PatientIDs in the headers. If these include 7 and 007, they are two people.
+        sites: the site of each item, by default that of its manifest row
+
+    Raises:
+        DataError: E306 with `independent`, if the patient column was recognised by an alias
+    """
+    if independent:
+        _refuse_patient_alias(notes)
+    ids = [item.row.patient or item.patient for item in items]
+    in_headers = Counter(map(normalize_id, {*dicom_ids} & {*ids}))
+    keys = [one if in_headers[normalize_id(one)] > 1 else normalize_id(one) for one in ids]
+    total = len({*keys})
+
+    def warn_about_ids(problem: str, count: int) -> None:
+        notes.add_counted_warning(codes.PATIENT_IDENTITY, problem, count, total, "patient ids")
+
+    sites = sites or [item.row.site for item in items]
+    scanners = [item.row.scanner for item in items]
+    if shared := _count_shared_ids(keys, sites):
+        if not independent and _numbering_restarts(keys, sites):
+            warn_about_ids(_RESTARTED, shared)
+            keys = [f"{site}\0{key}" for site, key in zip(sites, keys, strict=True)]
+        else:
+            warn_about_ids(_SHARED.format("site"), shared)
+    elif _count_shared_ids(keys, scanners) and _numbering_restarts(keys, scanners):
+        # The same patients are often scanned on two scanners, so the ids are not separated.
+        warn_about_ids(_SHARED.format("scanner"), _count_shared_ids(keys, scanners))
+    total = len({*keys})
+    warn_about_ids(_UNMERGED if independent else _MERGED, _count_shared_ids(keys, ids))
+    if not independent:
+        for item, key in zip(items, keys, strict=True):
+            item.patient = key
+
+
+def _refuse_patient_alias(notes: WarningCollector) -> None:
+    """Raise E306 for a guessed patient column, which could regroup a privacy ledger's patients."""
+    for finding in notes.findings:
+        if isinstance(finding, PatientAliasWarning):
+            problem = f"{finding.problem}, but differential privacy must not rely on a guess"
+            fix = "rename the column to patient if it names the patients, or else remove it"
+            raise DataError(codes.PATIENT_IDENTITY, problem, where="data", fix=fix)
+
+
+def _count_shared_ids(ids: Iterable[str], values: Iterable[str]) -> int:
+    """Count the ids that occur with several non-empty values."""
+    counts = Counter(key for key, value in {*zip(ids, values, strict=True)} if value)
+    return sum(count > 1 for count in counts.values())
+
+
+def _numbering_restarts(ids: Sequence[str], sites: Sequence[str]) -> bool:
+    """Return whether two sites share at least half of their lowest ids.
+
+    The ids of patients who visited two sites are fewer, and scattered over the whole range.
+    """
+    by_site: dict[str, set[str]] = defaultdict(set)
+    for key, site in zip(ids, sites, strict=True):
+        if site:
+            by_site[site].add(key)
+    ordered = [sorted(sorted(own), key=natural_sort_key) for own in by_site.values()]
+    for first, second in combinations(ordered, 2):
+        count = min(len(first), len(second))
+        if len({*first[:count]} & {*second[:count]}) >= max(2, count / 2):
+            return True
+    return False

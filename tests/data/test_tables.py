@@ -1,0 +1,88 @@
+"""Tables are read as meant, whether a spreadsheet, R or pandas wrote them."""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from PIL import Image
+
+from p2pftl.data.cohort import Catalogue, number_patients
+from p2pftl.data.manifest import read_manifest
+from p2pftl.data.patients import make_identity
+from p2pftl.data.sources.images import Images
+from tests.support.data.image_folders import catch_image_error, table
+
+
+def list_images(root: Path, columns: str, lines: Sequence[str], **keys: Any) -> Catalogue:
+    text = f"file,{columns}\n"
+    for k, line in enumerate(lines):
+        pixels = np.random.default_rng(k).integers(0, 256, (16, 16), np.uint8)
+        Image.fromarray(pixels).save(root / f"{k}.png")
+        text += f"{k}.png,{line}\n"
+    return Images(manifest=table(root, text), **keys).list_samples({}, 0)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        ",filename,class,patient_id,hospital,mm\n0,a.png,0.0,p,1.0,1.5\n1,b.png,1.0,q,1,NaN",
+        ",label,subject,site,mm\na.png,0,p,1,1.5\nb.png,1,q,01,<NA>",
+        '"file" "label" "Patient.ID" "centre" "mm"\n"1" a.png 0 p 1 1.5\n"2" b.png 1 q 1 NA',
+        "Image;Diagnosis;Patient ID;Site;mm;;\r\na.png;0,0;p;1;1,5;;\r\nb.png;1;q;1;#N/A;;\r\n",
+        "id|path|image|label|class|mrn|site|mm\n1|a.png|a|0|x|p|1|1.5\n2|b.png|b|1|x|q|1|NULL",
+    ],
+)
+def test_table_dialects_give_the_same_rows(tmp_path: Path, text: str) -> None:
+    name = table(tmp_path, text)
+    rows = [(r.file.name, r.label, r.patient, r.site) for r in read_manifest(name, None).rows]
+    assert rows == [("a.png", "0", "p", "1"), ("b.png", "1", "q", "1")]
+    assert [row.targets for row in read_manifest(name, None, ["mm"]).rows] == [(1.5,), (None,)]
+
+
+def test_truth_values_equal_numbers_in_labels_and_targets(tmp_path: Path) -> None:
+    lines = ["1", "1.0", "TRUE", "0", "False"]
+    assert [s.label for s in list_images(tmp_path, "label", lines).samples] == [1, 1, 1, 0, 0]
+    samples = list_images(tmp_path, "ill", lines, targets=("ill",)).samples
+    assert [s.targets[0] for s in samples] == [1, 1, 1, 0, 0]
+
+
+def test_na_is_neither_a_class_nor_a_patient(tmp_path: Path) -> None:
+    lines = ["None,1", "mild,2", "NA,3", "mild,NA"]
+    catalogue = list_images(tmp_path, "label,patient", lines, broken="skip")
+    assert [catalogue.classes[s.label] for s in catalogue.samples] == ["None", "mild"]
+
+
+def test_disagreeing_alias_columns_are_an_error(tmp_path: Path) -> None:
+    columns = "label,hospital,centre"
+    error = catch_image_error(lambda: list_images(tmp_path, columns, ["a,x,1", "b,x,2"]), "E334")
+    assert "centre and hospital" in error.problem
+    assert list_images(tmp_path, columns, ["a,xx,1", "b,yy,2"]).samples[0].site == "xx"
+
+
+@pytest.mark.parametrize(
+    ("cells", "patients"),
+    [
+        ("7,x 7.0,x 007,x 70,x 1e+05,x 100000,x", [0, 0, 0, 1, 2, 2]),
+        ("1.1,x 1.10,x 12345678901234567890,x 12345678901234567891,x", [0, 1, 2, 3]),
+        ("1,x 2,x 3,x 1,y 2,y 2.0,y", [0, 1, 2, 3, 4, 4]),
+        ("1,x 2,x 3,x 4,x 3,y 4,y", [0, 1, 2, 3, 2, 3]),
+    ],
+)
+def test_patient_ids_are_grouped_as_meant(tmp_path: Path, cells: str, patients: list[int]) -> None:
+    lines = [f"{k % 2},{cell}" for k, cell in enumerate(cells.split())]
+    catalogue = list_images(tmp_path, "label,patient,site", lines)
+    assert number_patients(catalogue.samples).tolist() == patients
+
+
+def test_private_site_keeps_patient_ids_as_written(tmp_path: Path) -> None:
+    lines = ["a,007,x", "b,8,x", "a,7.0,y", "b,8,y"]
+    catalogue = list_images(tmp_path, "label,patient,site", lines, independent_patients=True)
+    assert number_patients(catalogue.samples).tolist() == [0, 1, 2, 1]
+    names = tuple(identity.patient[0] for identity in catalogue.identities)
+    assert names == make_identity(["007", "8", "7.0", "8"], ()).patient
+    catch_image_error(
+        lambda: list_images(tmp_path, "label,subject,site", lines, independent_patients=True),
+        "E306",
+    )
