@@ -112,7 +112,10 @@ class Federation:
         found = [(name, sample) for name, shard in shards.items() for sample in shard.train]
         found = [(name, sample) for name, sample in found if sample.label] or found[:1]
         limit = MAX_SYNTHETIC_EXAMPLES if self.catalogue.synthetic else MAX_EXAMPLES
-        found = found[:: math.ceil(len(found) / limit)]
+        step = math.ceil(len(found) / limit)
+        # Sample each label separately, so that no rare class is missed.
+        groups = group_rows(sample.label for _, sample in found)
+        found = [found[row] for rows in groups for row in rows[::step]]
         shards = {twin: Shard(tuple(s for n, s in found if n == twin), (), ()) for twin in shards}
         shards = source.prepare(shards, self.acquired_by, self.scenario.data_seed, lambda *_: None)
         return source.read([sample for shard in shards.values() for sample in shard.train])

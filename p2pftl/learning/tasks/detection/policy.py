@@ -72,13 +72,13 @@ class Detection(NetworkTask):
         stages: number of cascade stages, each of which refines the previous stage's boxes. 1 gives
             Faster R-CNN
         anchors: side lengths of the anchor boxes, in pixels at `data.size`. If empty, they span the
-            20th to 97th percentile of the training boxes. Live mode and DP-SGD require explicit
-            values
+            20th to 97th percentile of each class's training boxes. Live mode and DP-SGD require
+            explicit values
         aspect_ratios: height-to-width ratios of the anchors. If empty, they follow the training
             boxes, or are 1 if `anchors` is set
         stride: distance between anchors in pixels. The backbone is truncated after the feature map
             of twice this stride. null chooses 4, 8 or 16, if possible at most half the median
-            anchor
+            anchor and at most the smallest anchor
         crop: side length of the training crops in pixels. null uses 2.5 times the largest anchor
             and at least 64, or the whole image if the crop would exceed half its side
         channels: channels of the feature map
@@ -135,13 +135,13 @@ class Detection(NetworkTask):
         if not anchors:
             anchors, ratios = _fit_anchors(read_examples())
         ratios = self.aspect_ratios or ratios
-        median = np.median(anchors)
+        widest_stride = min(float(np.median(anchors)) / 2, *anchors)
         stride: Literal[4, 8, 16, 32]
         if self.stride:
             stride = self.stride
-        elif median >= 32:
+        elif widest_stride >= 16:
             stride = 16
-        elif median >= 16:
+        elif widest_stride >= 8:
             stride = 8
         else:
             stride = 4
@@ -259,8 +259,13 @@ def _fit_anchors(examples: BoxCohort) -> tuple[tuple[int, ...], tuple[float, ...
         fix = "check the boxes and data.classes"
         raise DataError(codes.TOO_FEW_PATIENTS, problem, where="data", fix=fix)
     widths, heights = (boxes[:, 2:] - boxes[:, :2]).T
-    low, high = np.quantile(np.sqrt(widths * heights), ANCHOR_QUANTILES).clip(MIN_ANCHOR)
+    kinds = np.concatenate(examples.kinds)
+    # The quantiles are taken within each class, so that a rare class is covered too.
+    classes = [kinds == kind for kind in np.unique(kinds)]
+    sizes = [np.quantile(np.sqrt(widths * heights)[own], ANCHOR_QUANTILES) for own in classes]
+    low, high = np.clip((np.min(sizes), np.max(sizes)), MIN_ANCHOR, None)
     sides = np.geomspace(low, high, max(3, 1 + round(math.log2(high / low))))
-    flat, tall = np.quantile(np.log2(heights / widths), (0.1, 0.9)).clip(-3, 3).tolist()
+    shapes = [np.quantile(np.log2(heights / widths)[own], (0.1, 0.9)) for own in classes]
+    flat, tall = np.clip((np.min(shapes), np.max(shapes)), -3, 3).tolist()
     ratios = tuple(2.0**step for step in range(round(flat), round(tall) + 1))
     return tuple(sorted({round(side) for side in sides.tolist()})), ratios

@@ -51,7 +51,8 @@ def test_detector_derives_anchors_stride_and_crop_from_box_sizes(
     sides: list, expected: tuple
 ) -> None:
     boxes = np.array([(0, 0, *side) for side in sides * 20], np.float32)
-    task = Detection().fit_to_data(256, lambda: replace(squares(1), boxes=(boxes,)))
+    examples = replace(squares(1), boxes=(boxes,), kinds=(np.ones(len(boxes), np.int64),))
+    task = Detection().fit_to_data(256, lambda: examples)
     assert (task.anchors, task.aspect_ratios, task.stride, task.crop) == expected
     assert task.fit_to_data(256, pytest.fail) == task
 
