@@ -55,6 +55,7 @@ nav:
   - How to:
       - Simulate:
           - how-to/data.md
+          - how-to/folders.md
           - how-to/lidc.md
           - how-to/whole-studies.md
           - how-to/columns.md

@@ -12,7 +12,7 @@ import signal
 import sys
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
@@ -325,15 +325,33 @@ def new(
             help="Folder of your images, DICOM or NIfTI files. Default: synthetic CT.",
         ),
     ] = None,
+    labels: Annotated[
+        Path | None,
+        option(
+            metavar="PATH",
+            help="The table, COCO file or folder of box files to use, if there are several.",
+        ),
+    ] = None,
+    folders: Annotated[
+        Literal["class", "scanner/class", "class/patient", "scanner/class/patient", "patient/class"]
+        | None,
+        option(
+            metavar="LEVELS",
+            help="Meaning of the subfolders, if it is unclear: class, scanner/class, class/patient,"
+            " scanner/class/patient or patient/class.",
+        ),
+    ] = None,
     force: Annotated[bool, typer.Option("--force", help="Overwrite NAME.yaml.")] = False,
 ) -> int:
     """Write a starter scenario, for synthetic CT or for a folder of your images."""
     from p2pftl.scenario.starters.template import write_starter
 
-    starter = write_starter(name, data=data, force=force)
+    starter = write_starter(name, data=data, labels=labels, folders=folders, force=force)
     path = starter.path
     if starter.found:
         print_text(f"found {starter.found}")
+    for files in starter.left_out:
+        print_text(f"left out {files}")
     print_text(f"wrote {path}" + (f" and {starter.table}" if starter.table else ""))
     if starter.todo:
         print_text(f"to do: {starter.todo}")

@@ -30,7 +30,12 @@ class P2pftlError(Exception):
 
     def __str__(self) -> str:
         place = f"{self.where}: " if self.where else ""
-        return f"{self.code} {place}{self.problem}" + (f"; {self.fix}" if self.fix else "")
+        message = f"{self.code} {place}{self.problem}"
+        if not self.fix:
+            return message
+        if self.problem.endswith("?"):
+            return f"{message} {self.fix[0].upper()}{self.fix[1:]}"
+        return f"{message}; {self.fix}"
 
     def __reduce__(self) -> tuple[object, ...]:
         return _rebuild_error, (type(self), self.code, self.problem, self.where, self.fix)

@@ -73,6 +73,11 @@ class Sample:
     subgroups: tuple[str, ...] = field(default=(), kw_only=True, compare=False, repr=False)
 
     @property
+    def class_labels(self) -> tuple[int, ...]:
+        """All classes that the image counts for. Only an image with boxes can have several."""
+        return (self.label,)
+
+    @property
     def location(self) -> ImageLocation:
         """A key that identifies the image by its file and index, regardless of its label.
 
@@ -307,6 +312,11 @@ def list_bags(samples: Sequence[Sample], pooling: Pooling | None) -> Bags | None
     return Bags(places[0].unit, keys, series, pooling)
 
 
+def collect_class_labels(samples: Iterable[Sample]) -> set[int]:
+    """Return the classes that occur in `samples`, counting every class of an image's boxes."""
+    return {label for sample in samples for label in sample.class_labels}
+
+
 def stack_targets(samples: Sequence[Sample]) -> npt.NDArray[np.float64]:
     """Stack the samples' targets into [N, T] float64, with NaN for unknown values."""
     width = len(samples[0].targets) if samples else 0
@@ -508,7 +518,7 @@ class SiteSource(DataSource):
         """Return the indices of the classes or targets that occur in `samples`."""
         if self.targets:
             return {k for s in samples for k, value in enumerate(s.targets) if value is not None}
-        return {sample.label for sample in samples}
+        return collect_class_labels(samples)
 
 
 class PatientSplit(Component, ABC):

@@ -18,6 +18,7 @@ from pathlib import Path
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
+from p2pftl.data.archives import find_archive, open_file
 from p2pftl.data.cells import (
     is_missing,
     normalize_category,
@@ -198,6 +199,8 @@ def _is_missing_in_column(cell: str, column: str) -> bool:
 
 def _read_bytes(name: str) -> bytes:
     path = Path(name).expanduser()
+    if find_archive(path):
+        return open_file(path, name, SIZE_CAP).read()
     if check_regular_file(path, name) > SIZE_CAP:
         raise DataError(
             codes.INVALID_MANIFEST, f"the table is larger than {SIZE_CAP >> 20} MB", where=name

@@ -5,21 +5,18 @@ from __future__ import annotations
 import re
 from collections.abc import Container
 from pathlib import Path
-from xml.etree import ElementTree
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
+from p2pftl.data.annotations import read_voc_file
+from p2pftl.data.archives import list_files_and_zip_members
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.files import (
-    check_regular_file,
     describe_file_by_position,
-    list_files,
-    translate_os_error,
 )
 
 BoxKey = tuple[str, int | None]
 """SOPInstanceUID, and the frame number (from 1) if the file name includes one."""
-_XML_CAP = 2**20  # bytes
 
 
 def list_box_keys(header: SliceHeader) -> list[BoxKey]:
@@ -39,7 +36,7 @@ def find_boxed_slices(folder: str, wanted: Container[BoxKey] | None = None) -> d
     Raises:
         DataError: E301; E333 for a file that is not Pascal VOC, or whose name refers to frame 0
     """
-    paths = [path for path in list_files(folder) if path.suffix.lower() == ".xml"]
+    paths = [path for path in list_files_and_zip_members(folder) if path.suffix.lower() == ".xml"]
     boxed: dict[BoxKey, Path] = {}
     for number, path in enumerate(paths, 1):
         where = describe_file_by_position(folder, number, len(paths))
@@ -51,27 +48,6 @@ def find_boxed_slices(folder: str, wanted: Container[BoxKey] | None = None) -> d
             )
             fix = "count frames from 1, as DICOM does, in the names of all files"
             raise DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
-        if (wanted is None or key in wanted) and _has_voc_box(path, where):
+        if (wanted is None or key in wanted) and read_voc_file(path, where).boxes:
             boxed[key] = path
     return boxed
-
-
-def _has_voc_box(path: Path, where: str) -> bool:
-    if check_regular_file(path, where) > _XML_CAP:
-        raise DataError(codes.INVALID_LABEL, "the Pascal VOC file is larger than 1 MB", where=where)
-    problem: DataError | None = None
-    try:
-        text = path.read_bytes()
-        if b"<!DOCTYPE" not in text and b"<!ENTITY" not in text:  # entities can expand to GBs
-            return ElementTree.fromstring(text).find("object/bndbox") is not None
-    except OSError as failure:
-        problem = translate_os_error(failure, where)
-    except ElementTree.ParseError:
-        pass
-    # raised outside `except`, so that no file name is chained to it
-    raise problem or DataError(
-        codes.INVALID_LABEL,
-        "the annotation file is not a Pascal VOC file",
-        where=where,
-        fix="export the boxes again",
-    )

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.core.utils.terminal_text import format_count
-from p2pftl.data.cohort import Catalogue, PatientSplit, Sample, Shard
+from p2pftl.data.cohort import Catalogue, PatientSplit, Sample, Shard, collect_class_labels
 from p2pftl.data.holdout.folds import Fold
 from p2pftl.data.holdout.partition_table import PartitionTable
 from p2pftl.data.holdout.stratify import draw_test_patients, draw_validation_patients
@@ -227,7 +227,7 @@ def _check_shards(shards: Mapping[str, Shard], catalogue: Catalogue, *, is_fold:
                 " (alpha, skew, min_patients)"
             )
             raise DataError(codes.TOO_FEW_PATIENTS, problem, where="data.split", fix=fix)
-    present = {sample.label for sample in catalogue.samples}
+    present = collect_class_labels(catalogue.samples)
     test = next(iter(shards.values())).test if shards else ()
     train = [sample for shard in shards.values() for sample in shard.train]
     parts: dict[str, Sequence[Sample]] = {"test": test, "training": train}
@@ -235,7 +235,7 @@ def _check_shards(shards: Mapping[str, Shard], catalogue: Catalogue, *, is_fold:
         # One fold may lack a class, since the folds are scored together.
         del parts["test"]
     for part, samples in parts.items():
-        absent = present - {sample.label for sample in samples}
+        absent = present - collect_class_labels(samples)
         if missing := sorted(catalogue.classes[label] for label in absent):
             problem = f"the {part} images lack class {', '.join(missing)}: too few patients have it"
             fix = "add patients of that class, or change test"

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import math
+import os
+from collections import Counter
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, field, fields, replace
+from functools import partial
 from pathlib import Path
 from typing import Annotated, ClassVar, Literal
-from xml.etree import ElementTree
 
 import numpy as np
 from annotated_types import Ge, Interval
@@ -16,6 +17,7 @@ from annotated_types import Ge, Interval
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, suggest_name
 from p2pftl.data.acquisition_settings import AcquisitionSettings
+from p2pftl.data.annotations import AnnotatedImage, BoxAnnotations, Edges, read_voc_file
 from p2pftl.data.boxes import BoxCohort, Boxes, label_images
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.class_names import check_missing_names
@@ -29,10 +31,9 @@ from p2pftl.data.findings import (
     WarningCollector,
     raise_if_error,
 )
-from p2pftl.data.manifest import ManifestRow, parse_split
+from p2pftl.data.manifest import ManifestRow
 from p2pftl.data.patients import hash_samples
 from p2pftl.data.slice_geometry import SliceOrientation, place_in_square
-from p2pftl.data.sources.coco_file import CocoImage, read_coco_file
 from p2pftl.data.sources.conflicts import (
     drop_conflicting_copies,
     keep_one_part_per_patient,
@@ -40,6 +41,8 @@ from p2pftl.data.sources.conflicts import (
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.image_file import ImageMetadata
 from p2pftl.data.sources.images import Images, count_identical_images, identify_by_grey_values
+from p2pftl.data.sources.layouts.boxes import list_unannotated, read_box_annotations
+from p2pftl.data.sources.layouts.image_folder import list_image_folder
 from p2pftl.data.sources.listing import (
     ListedItem,
     build_catalogue,
@@ -49,8 +52,17 @@ from p2pftl.data.sources.listing import (
 from p2pftl.data.sources.table_patients import unify_patient_ids
 
 NO_BOX_CLASS = "nothing"  # class of an image without boxes
-_NO_PATIENTS = explain_missing_patients('add "patient" to the images of the COCO file')
-_VOC_EDGES = ("xmin", "ymin", "xmax", "ymax")
+MIN_BOX_SIDE = 2  # pixels at `size`
+_NO_PATIENTS = explain_missing_patients(
+    'put a table file,patient into the data folder, or add "patient" to the images of a COCO file'
+)
+_TINY = SkipReason(
+    codes.INVALID_LABEL,
+    f"have a box of less than {MIN_BOX_SIDE} pixels at data.size; check the box, or raise the size",
+)
+_OTHER_SIZE = SkipReason(
+    codes.INVALID_LABEL, "have another size than their annotation states; the boxes are rescaled"
+)
 _CLIPPED = SkipReason(
     codes.INVALID_LABEL, "have a box that reaches beyond the image and is clipped"
 )
@@ -59,6 +71,23 @@ _IGNORED = SkipReason(
     "have crowd or ignored regions, which count neither as findings nor as false positives",
 )
 _STRETCHED = SkipReason(codes.IMAGE_CONVERTED, "stretched, with their boxes: not square")
+
+
+@dataclass(frozen=True)
+class BoxSample(Sample):
+    """An image file with its boxes. Its `label` is the class by which splits are stratified.
+
+    Attributes:
+        edges: the boxes in pixels of the resampled, upright image
+        kinds: class of each box, from 1; negative for an ignored region
+    """
+
+    edges: tuple[Edges, ...] = field(default=(), compare=False, repr=False)
+    kinds: tuple[int, ...] = field(default=(), compare=False, repr=False)
+
+    @property
+    def class_labels(self) -> tuple[int, ...]:
+        return tuple(sorted({kind for kind in self.kinds if kind > 0})) or (0,)
 
 
 @dataclass(frozen=True)
@@ -157,17 +186,18 @@ class DicomBoxes(_BoxSource, DicomSource):
 
 @dataclass(frozen=True)
 class CocoBoxes(_BoxSource):
-    """Image files with bounding boxes from a COCO annotation file.
+    """Image files with bounding boxes from COCO, Pascal VOC or YOLO files.
 
     Images are read as 8-bit grey or RGB and resampled (not cropped) to a square. If the image
     entries have a "patient" field, the split keeps each patient together. Otherwise single images
     are split. Identical images always stay together. The fields "site" and "scanner" are used by
     the splits of the same names, and "split" assigns an image to train, val or test. Boxes with
-    "iscrowd" or "ignore" count neither as findings nor as background.
+    "iscrowd" or "ignore" count neither as findings nor as background. For Pascal VOC and YOLO, a
+    table in `path` with the column `file` can give the patient, site, scanner and split.
 
     Attributes:
         path: folder of the images
-        annotations: path of the COCO file
+        annotations: a COCO file, or a folder of annotation files. By default, `path` is searched.
         classes: names of the categories to detect, in label order. By default all categories are
             used, in the order of the file.
         size: side length in pixels to which the images are resampled
@@ -178,7 +208,7 @@ class CocoBoxes(_BoxSource):
     """
 
     path: str
-    annotations: str
+    annotations: str | None = None
     classes: tuple[str, ...] = ()
     size: Annotated[int, Interval(ge=64, le=1024)] = 256
     exif: Literal["auto", "upright", "stored"] = "auto"
@@ -196,51 +226,36 @@ class CocoBoxes(_BoxSource):
 
     def find_present_classes(self, samples: Sequence[Sample]) -> set[int]:
         """Return the classes of the samples' boxes, plus the background class 0."""
-        images = read_coco_file(self.annotations, self.classes)[1]
-        return {0, *(kind for sample in samples for kind in images[sample.index].box_classes)}
+        return {0, *super().find_present_classes(samples)}
 
     def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
-        """List and validate the images of the COCO file.
+        """List and validate the annotated images.
 
         Raises:
-            DataError: E301, E307, E308, E330, E333
+            DataError: E301, E307, E308, E330, E333, E335
         """
-        categories, listed = read_coco_file(self.annotations, self.classes)
-        classes = self.classes or categories
-        # A single site may lack a declared category, but a complete data set may not.
-        missing = [name for name in classes if name not in categories]
-        if self.at_site:
-            unused = [name for name in categories if name not in classes]
-            check_missing_names(missing, unused, self.annotations)
-        elif missing:
-            raise DataError(
-                codes.INVALID_LABEL,
-                f"the COCO file has no category {missing[0]}",
-                where=self.annotations,
-                fix=suggest_name(missing[0], categories),
-            )
-        # Decode each image, and check its boxes.
-        files = self._list_files(listed, len(listed))
         notes = WarningCollector(self.broken, self.open_cache().save_fault_list)
-        notes.totals["files"] = len(files)
+        annotations = self._read_annotations(notes)
+        classes = self.classes or annotations.categories
+        listed = [image.select_categories(classes) for image in annotations.images]
+        # Decode each image, and check its boxes.
+        files = [ListedFile(image.file, image.where) for image in listed]
+        notes.totals["files"] = len(files) + len(notes.reasons["files"])
         items = []
-        facts = []
+        facts = {}
         results = self.open_cache().decode_and_index(self._image_source.decoder, files)
         if self._image_source.should_switch_to_colour(results):
             return replace(self, colour=True).list_samples(scanners, seed)
-        for image, file, result in zip(listed, files, results, strict=True):
-            with notes.skip_on_error("files", file=file.path):
-                image_facts = raise_if_error(result)
-                _check_boxes(image, file.where, notes)
-                orientation = self._find_box_orientation(image, image_facts, file.where)
-                if image_facts.turn != SliceOrientation() and image.kinds:
-                    notes.reasons["images"].append(self._explain_box_orientation(orientation))
-                items.append(_make_item(image, file, image_facts.fingerprint))
-                facts.append(image_facts)
+        for index, (image, result) in enumerate(zip(listed, results, strict=True)):
+            with notes.skip_on_error("files", file=image.file):
+                image_facts = raise_if_error(image.error or result)
+                edges = self._place_boxes(image, image_facts, notes)
+                items.append(self._make_item(image, index, image_facts, edges, classes))
+                facts[index] = image_facts
         if not items:
-            raise notes.make_no_usable_data_error("image", self.annotations)
-        self._image_source.check_images(facts, _STRETCHED, self.path, notes)
-        has_patients = any(listed[item.index].patient is not None for item in items)
+            raise notes.make_no_usable_data_error("image", self.annotations or self.path)
+        self._image_source.check_images([*facts.values()], _STRETCHED, self.path, notes)
+        has_patients = any(listed[item.index].patient for item in items)
         if not has_patients:
             notes.findings.append(_NO_PATIENTS)
         else:
@@ -251,8 +266,11 @@ class CocoBoxes(_BoxSource):
         pseudonymize_patients(items, merge=not self.independent_patients)
         items = keep_one_part_per_patient(usable, notes, "images")
         count_identical_images(items, notes)
+        # Under privacy, an image's label must not depend on the other patients.
+        if not self.independent_patients:
+            _label_by_rarest_class(items, listed, classes)
         group: Group = "patient" if has_patients else "image"
-        identify_by_grey_values(items, facts)
+        identify_by_grey_values(items, [facts[item.index] for item in items])
         catalogue = build_catalogue(
             items, (NO_BOX_CLASS, *classes), "grey", notes.format_warnings(), group
         )
@@ -265,23 +283,22 @@ class CocoBoxes(_BoxSource):
         Raises:
             DataError: E3xx
         """
-        listed = read_coco_file(self.annotations, self.classes)[1]
-        images = [listed[sample.index] for sample in samples]
-        files = self._list_files(images, len(listed))
-        pixels, facts = self._image_source.read_files(files)
+        files = [
+            ListedFile(Path(sample.file), f"{self.path}: image {number} of {len(samples)}")
+            for number, sample in enumerate(samples, 1)
+        ]
+        pixels, _ = self._image_source.read_files(files)
         boxes = []
         ignored = []
-        side = np.float32(self.size)
-        for image, file, image_facts in zip(images, files, facts, strict=True):
-            orientation = self._find_box_orientation(image, image_facts, file.where)
-            edges = _scale_boxes(image.edges, (image.width, image.height), self.size, file.where)
-            if orientation != SliceOrientation():
-                edges = orientation.reorient_boxes(edges / side) * side
-            # A negative class marks an ignored region.
-            signed = np.array(image.kinds, np.float32)
+        box_classes = []
+        for sample in samples:
+            assert isinstance(sample, BoxSample), "the samples come from list_samples"
+            edges = np.array(sample.edges, np.float32).reshape(-1, 4)
+            signed = np.array(sample.kinds, np.float32)
             boxes.append(edges[signed > 0])
             ignored.append(np.column_stack((edges, -signed))[signed < 0])
-        kinds = tuple(np.array(image.box_classes, np.int64) for image in images)
+            box_classes.append(signed[signed > 0].astype(np.int64))
+        kinds = tuple(box_classes)
         return BoxCohort(
             pixels,
             label_images(kinds),
@@ -295,16 +312,86 @@ class CocoBoxes(_BoxSource):
     def describe_preprocessing(self) -> dict[str, object]:
         return {"deep_range": self._image_source.value_range_16bit}
 
-    def _list_files(self, images: Sequence[CocoImage], total: int) -> list[ListedFile]:
-        folder = Path(self.path).expanduser()
-        table = self.annotations
-        return [
-            ListedFile(folder / image.file, f"{table}: image {image.index + 1} of {total}")
-            for image in images
-        ]
+    def _read_annotations(self, notes: WarningCollector) -> BoxAnnotations:
+        """Read the boxes, and check that they have the declared classes."""
+        where = self.annotations or self.path
+        folder = list_image_folder(self.path, independent_patients=self.independent_patients)
+        annotations = read_box_annotations(folder, self.annotations, notes)
+        if annotations is None:
+            problem = "found no COCO, Pascal VOC or YOLO boxes for the images"
+            fix = "set data.annotations to the COCO file, or to the folder of the annotation files"
+            raise DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
+        notes.findings += annotations.warnings
+        notes.reasons["files"] += list_unannotated(folder, annotations)
+        # A single site may lack a declared category, but a complete data set may not.
+        categories = annotations.categories
+        missing = [name for name in self.classes if name not in categories]
+        if self.at_site:
+            unused = [name for name in categories if name not in self.classes]
+            check_missing_names(missing, unused, where)
+        elif missing:
+            problem = f"the {annotations.format} annotations have no category {missing[0]}"
+            fix = suggest_name(missing[0], categories)
+            raise DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
+        return annotations
+
+    def _place_boxes(
+        self, image: AnnotatedImage, facts: ImageMetadata, notes: WarningCollector
+    ) -> Boxes:
+        """Return an image's boxes [k, 4] on the resampled image, and warn of implausible ones.
+
+        Raises:
+            DataError: E333 for an unusable box, or for an unclear EXIF orientation
+        """
+        if not image.boxes:
+            return np.empty((0, 4), np.float32)
+        orientation = self._find_box_orientation(image, facts, image.where)
+        actual_size = facts.size[::-1] if orientation.transpose else facts.size
+        width, height = image.size or actual_size
+        edges = image.compute_pixel_edges(width, height)
+        boxes = _scale_boxes(edges, (width, height), self.size)
+        if orientation != SliceOrientation():
+            side = np.float32(self.size)
+            boxes = orientation.reorient_boxes(boxes / side) * side
+        overhang = max(max(-x0, -y0, x1 - width, y1 - height) for x0, y0, x1, y1 in edges)
+        warnings = {
+            _CLIPPED: overhang > 1,
+            _IGNORED: any(box.is_ignored for box in image.boxes),
+            _TINY: (boxes[:, 2:] - boxes[:, :2]).min() < MIN_BOX_SIDE,
+            _OTHER_SIZE: (width, height) != tuple(actual_size),
+            self._explain_box_orientation(orientation): facts.turn != SliceOrientation(),
+        }
+        notes.reasons["images"] += [reason for reason, applies in warnings.items() if applies]
+        return boxes
+
+    def _make_item(
+        self,
+        image: AnnotatedImage,
+        index: int,
+        facts: ImageMetadata,
+        boxes: Boxes,
+        classes: Sequence[str],
+    ) -> ListedItem:
+        kinds = _number_boxes(image, classes)
+        edges = tuple(map(tuple, boxes.tolist()))
+        name = os.path.relpath(image.file, os.path.expanduser(self.path))
+        return ListedItem(
+            image.file,
+            index,
+            image.where,
+            fingerprints=(facts.fingerprint,),
+            content=(facts.fingerprint, image.size, [box.edges for box in image.boxes], kinds),
+            patient=image.patient or f"image {index}",
+            names=(image.patient or name,),
+            row=ManifestRow(
+                image.where, image.file, "", "", image.split, image.scanner, site=image.site
+            ),
+            label=min((kind for kind in kinds if kind > 0), default=0),
+            make_sample=partial(BoxSample, edges=edges, kinds=kinds),
+        )
 
     def _find_box_orientation(
-        self, image: CocoImage, facts: ImageMetadata, where: str
+        self, image: AnnotatedImage, facts: ImageMetadata, where: str
     ) -> SliceOrientation:
         """Return the reorientation that aligns an image's boxes with the upright image.
 
@@ -314,11 +401,11 @@ class CocoBoxes(_BoxSource):
             DataError: E333 if the orientation is ambiguous, or if width and height do not match
                 the image
         """
-        if not image.kinds:
-            return SliceOrientation()
+        if image.size is None:  # YOLO states no size, and its tools show the upright image
+            return facts.turn if self.exif == "stored" else SliceOrientation()
         # Compare the aspect ratio in the COCO file with that of the upright image. This is
         # conclusive only if the EXIF orientation swaps the sides of a non-square image.
-        aspect = image.width / image.height
+        aspect = image.size[0] / image.size[1]
         upright = facts.size[0] / facts.size[1]
         is_swapped = not facts.is_square and math.isclose(aspect * upright, 1, rel_tol=0.005)
         is_same = not facts.is_square and math.isclose(aspect, upright, rel_tol=0.005)
@@ -334,14 +421,14 @@ class CocoBoxes(_BoxSource):
         orientation = facts.turn if is_stored else SliceOrientation()
         is_mismatch = is_same if orientation.transpose else is_swapped
         if is_mismatch:
-            problem = "width and height in the COCO file are swapped compared with the image"
+            problem = "width and height in the annotation are swapped compared with the image"
             fix = "use the images that the boxes were drawn on, or check the key exif"
             raise DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
         return orientation
 
     def _explain_box_orientation(self, orientation: SliceOrientation) -> SkipReason:
         side = "upright" if orientation == SliceOrientation() else "stored"
-        basis = "guessed from width and height" if self.exif == "auto" else "as set by exif"
+        basis = "guessed from the annotation" if self.exif == "auto" else "as set by exif"
         text = f"have an EXIF orientation and boxes drawn on the {side} image, {basis}"
         return SkipReason(codes.IMAGE_CONVERTED, text)
 
@@ -356,76 +443,37 @@ class CocoBoxes(_BoxSource):
         )
 
 
-def _check_boxes(image: CocoImage, where: str, notes: WarningCollector) -> None:
-    """Record warnings for clipped or ignored boxes, and raise E333 for an unusable box."""
-    if image.unusable:  # without that box, a finding would be learnt as background
-        problem = "a bounding box is empty or outside its image"
-        fix = "write bbox as [left, top, width, height], or leave such images out by broken: skip"
-        raise DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
-    if image.clipped:
-        notes.reasons["images"].append(_CLIPPED)
-    if image.box_classes != image.kinds:
-        notes.reasons["images"].append(_IGNORED)
+def _number_boxes(image: AnnotatedImage, classes: Sequence[str]) -> tuple[int, ...]:
+    """Return the class number of each box, from 1, and negative for an ignored region."""
+    kinds = []
+    for box in image.boxes:
+        kind = classes.index(box.category) + 1
+        kinds.append(-kind if box.is_ignored else kind)
+    return tuple(kinds)
 
 
-def _make_item(image: CocoImage, file: ListedFile, fingerprint: bytes) -> ListedItem:
-    split = parse_split(image.split, file.where)
-    return ListedItem(
-        file.path,
-        image.index,
-        file.where,
-        fingerprints=(fingerprint,),
-        content=(fingerprint, (image.width, image.height, image.edges, image.kinds)),
-        patient=f"image {image.index}" if image.patient is None else image.patient,
-        names=(image.file if image.patient is None else image.patient,),
-        row=ManifestRow(
-            file.where, file.path, "", "", split, scanner=image.scanner, site=image.site
-        ),
-        label=min(image.box_classes, default=0),
-    )
+def _label_by_rarest_class(
+    items: Sequence[ListedItem], listed: Sequence[AnnotatedImage], classes: Sequence[str]
+) -> None:
+    """Label each image with its rarest class, so that a stratified split spreads that class."""
+    kinds = [{k for k in _number_boxes(listed[item.index], classes) if k > 0} for item in items]
+    counts = Counter(kind for own in kinds for kind in own)
+    for item, own in zip(items, kinds, strict=True):
+        item.label = min(sorted(own), key=counts.__getitem__, default=0)
 
 
 def _read_voc_boxes(path: Path, header: SliceHeader, folder: str, size: int) -> Boxes:
-    """Read the boxes of a Pascal VOC file, reoriented and scaled to match their slice.
-
-    The file must have been validated by `find_boxed_slices`.
-    """
-    with suppress(OSError, ElementTree.ParseError, ValueError):
-        found = ElementTree.fromstring(path.read_bytes()).findall("object/bndbox")
-        corners = [[float(box.findtext(name) or "") for name in _VOC_EDGES] for box in found]
-        # pixels count from 1 in Pascal VOC, and the last one belongs to the box
-        edges = [(left - 1, top - 1, right, bottom) for left, top, right, bottom in corners]
-        shares = _scale_boxes(edges, (header.columns, header.rows), 1, folder)
-        top, left, rows, columns = place_in_square(header.extent, size)
-        boxes = header.reorientation.reorient_boxes(shares) * (columns, rows, columns, rows)
-        return (boxes + (left, top) * 2).astype(np.float32)
-    raise DataError(
-        codes.INVALID_LABEL,
-        "an annotation file is not a Pascal VOC file",
-        where=folder,
-        fix="export the boxes again",
-    )
+    """Read the boxes of a Pascal VOC file, reoriented and scaled to match their slice."""
+    edges = read_voc_file(path, folder).compute_pixel_edges(header.columns, header.rows)
+    shares = _scale_boxes(edges, (header.columns, header.rows), 1)
+    top, left, rows, columns = place_in_square(header.extent, size)
+    boxes = header.reorientation.reorient_boxes(shares) * (columns, rows, columns, rows)
+    return (boxes + (left, top) * 2).astype(np.float32)
 
 
-def _scale_boxes(
-    edges: Sequence[tuple[float, float, float, float]],
-    image_size: tuple[float, float],
-    size: int,
-    where: str,
-) -> Boxes:
-    """Clip boxes (left, top, right, bottom) to their image, and scale them to `size` pixels.
-
-    Raises:
-        DataError: E333 if a box is empty or outside the image
-    """
+def _scale_boxes(edges: Sequence[Edges], image_size: tuple[float, float], size: int) -> Boxes:
+    """Clip boxes to their image, and scale them to `size` pixels."""
     width, height = image_size
     boxes = np.array(edges, np.float64).reshape(-1, 4).clip(0, (width, height, width, height))
-    if not np.isfinite(boxes).all() or not (boxes[:, 2:] > boxes[:, :2]).all():
-        raise DataError(
-            codes.INVALID_LABEL,
-            "a bounding box is empty or outside its image",
-            where=where,
-            fix="correct the box",
-        )
     boxes *= (size / width, size / height, size / width, size / height)
     return boxes.astype(np.float32)

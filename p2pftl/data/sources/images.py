@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
-import os
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -22,11 +20,9 @@ from p2pftl.data.archives import (
     find_archive,
     is_folder,
     list_files_and_zip_members,
-    list_folders,
     open_file,
 )
 from p2pftl.data.cache.decode_cache import ListedFile
-from p2pftl.data.class_names import simplify_spelling
 from p2pftl.data.cohort import (
     Catalogue,
     Cohort,
@@ -50,12 +46,9 @@ from p2pftl.data.findings import (
     raise_if_error,
 )
 from p2pftl.data.manifest import (
-    NOT_IN_TABLE,
     Manifest,
     ManifestRow,
     check_has_table,
-    list_table_paths,
-    read_manifest,
 )
 from p2pftl.data.patients import (
     name_patient_by_path,
@@ -67,10 +60,19 @@ from p2pftl.data.sources.conflicts import (
 )
 from p2pftl.data.sources.image_file import (
     FILE_CAP,
-    FORMATS,
     ImageMetadata,
     PictureDecoder,
 )
+from p2pftl.data.sources.layouts.class_folders import FolderLevels
+from p2pftl.data.sources.layouts.image_folder import (
+    MASK,
+    ImageFolder,
+    is_image,
+    list_image_folder,
+    normalise_path,
+)
+from p2pftl.data.sources.layouts.label_tables import TableReader, list_named_files
+from p2pftl.data.sources.layouts.labels import read_image_labels
 from p2pftl.data.sources.listing import (
     ListedItem,
     build_catalogue,
@@ -84,7 +86,6 @@ from p2pftl.data.sources.table_patients import unify_patient_ids
 
 MIN_GREY_LEVELS = 48  # out of 256, that 16-bit images must keep after conversion
 _OTHER_FORMAT = SkipReason(codes.UNREADABLE_IMAGE, "left out: not a supported image format")
-_NO_CLASS = SkipReason(codes.INVALID_LABEL, "left out: not in a class folder")
 _COPY = SkipReason(codes.DUPLICATE_IMAGE, "are copies of others, and stay with them in the split")
 _STRETCHED = SkipReason(
     codes.IMAGE_CONVERTED, "stretched: not square; stretch: false keeps their shape"
@@ -99,15 +100,16 @@ class Images(SiteSource):
     Images are not cropped. Grey is luma (ITU-R 601-2). Transparent pixels are blended with black.
 
     Attributes:
-        path: folder of the images. Without `manifest`, it must contain one folder per class. With
-            `folders: scanner/class` it contains one folder per scanner, each with the same class
-            folders. A zip file counts as a folder.
+        path: folder of the images, with one folder per class or with a table of labels. Train, val
+            and test folders are kept as the split, and masks are left out. A zip file counts as a
+            folder.
         manifest: CSV table `file,label[,patient][,split][,scanner]`. `file` is an image or the
             folder of one patient, relative to `path` (by default, to the table's folder). Images
             share one label if they are in the same listed folder, or have the same value in a
             column `study`.
         size: side length in pixels to which the images are resampled
-        folders: layout of the folders under `path`: `class` or `scanner/class`
+        folders: meaning of the folder levels under `path`, not counting wrapper, split and `images`
+            folders. null recognises the layout, and stops with a question if it is ambiguous.
         classes: class names in label order
         targets: numeric manifest columns to predict instead of `label`: 0 or 1 for `task:
             multilabel`, any number for `task: regression`. An empty cell is an unknown value.
@@ -130,7 +132,7 @@ class Images(SiteSource):
     path: str | None = None
     manifest: str | None = None
     size: Annotated[int, Interval(ge=16, le=1024)] = 128
-    folders: Literal["class", "scanner/class"] = "class"
+    folders: FolderLevels | None = None
     classes: tuple[str, ...] | None = None
     targets: tuple[str, ...] = ()
     block: Annotated[int, Ge(1)] | None = None
@@ -161,7 +163,6 @@ class Images(SiteSource):
                 where="data",
                 fix=fix,
             )
-        check_has_table(self.targets, self.manifest, self.columns)
         notes = WarningCollector(self.broken, self.open_cache().save_fault_list)
         rows, manifest = self._list_rows(root, notes)
         lines = {row.where: row.file for row in manifest.rows}
@@ -199,9 +200,8 @@ class Images(SiteSource):
         items = keep_one_part_per_patient(items, notes, "images")
         count_identical_images(items, notes)
         classes = number_labels(items, self, root, notes)
-        if self.manifest:
-            places = _find_lines(items, manifest)
-            notes.findings += group_into_bags(items, manifest, places, has_blocks=bool(self.block))
+        places = _find_lines(items, manifest)
+        notes.findings += group_into_bags(items, manifest, places, has_blocks=bool(self.block))
         if group != "patient":
             notes.findings.append(self._explain_missing_patients(group))
         identify_by_grey_values(items, [*facts.values()])
@@ -259,63 +259,53 @@ class Images(SiteSource):
         return centre - width / 2, centre + width / 2
 
     def _list_rows(self, root: str, notes: WarningCollector) -> tuple[list[ManifestRow], Manifest]:
-        """List the images and their labels; also return the CSV manifest (empty if none)."""
-        if not self.manifest:
-            return self._list_class_folders(root, notes), Manifest(())
-        manifest = read_manifest(
-            self.manifest,
-            self.path,
-            self.targets,
-            at_site=self.at_site,
-            further=self.columns,
-            notes=notes,
+        """List the images with their labels, and return the manifest that they come from."""
+        folder = self._list_folder(root)
+        reader = TableReader(folder, notes, self.targets, self.at_site, self.columns)
+        needs_table = self.targets or self.columns.covariates
+        may_find_table = not (self.folders or self.independent_patients)
+        if (
+            needs_table
+            and not self.manifest
+            and not (may_find_table and reader.find_label_tables())
+        ):
+            check_has_table(self.targets, None, self.columns)
+        labels = read_image_labels(
+            reader, self.manifest, self.folders, self.classes or (), find_patients=not self.block
         )
+        manifest = labels.manifest
         notes.findings += manifest.findings
-        rows = _list_table_images(manifest, notes)
-        if self.path is not None:  # the manifest's folder may hold unrelated files
-            unlisted = {*list_table_paths(self.path)} - {row.file for row in rows}
-            notes.reasons["files"] += [
-                NOT_IN_TABLE
-                for path in unlisted
-                if _is_image(path) and not manifest.is_left_out(path)
-            ]
-        return rows, manifest
-
-    def _list_class_folders(self, root: str, notes: WarningCollector) -> list[ManifestRow]:
-        """Return a row for each image in a class folder, and count the other files."""
-        base = Path(root).expanduser()
-        depth = 2 if self.folders == "scanner/class" else 1
-        if find_archive(base) and not is_folder(base):
-            open_file(base, root, FILE_CAP)  # raises the specific error for a bad zip file
-        found = list_files_and_zip_members(root)
-        if any(not path.suffix and path.is_symlink() and not path.exists() for path in found):
-            raise DataError(
-                codes.DATA_NOT_FOUND,
-                "the image folder has a link to a folder that does not exist",
-                where=root,
-                fix="remove the link, or restore the folder",
-            )
-        # Keep the images that are nested deeply enough to have a class folder.
-        images = select_images(found, root, notes)
-        folders = {path: _list_named_folders(path.parent, base) for path in images}
-        files = [path for path in images if len(folders[path]) >= depth]
-        notes.reasons["files"] += [_NO_CLASS] * (len(images) - len(files))
-        if not files:
+        if labels.class_folders:
+            _check_other_files(folder, root, notes)
+        elif not self.manifest:
+            problem = "the labels are read from a table that was found in the data folder"
+            notes.findings.append(DataWarning(codes.INVALID_LABEL, problem))
+        # Without `path`, the manifest's folder may hold unrelated images.
+        notes.reasons["files"] += [why for why in labels.left_out if self.path or why == MASK]
+        if not manifest.rows:
+            notes.raise_faults()
             raise DataError(
                 codes.TOO_FEW_CLASSES,
-                f"no images in {self.folders} folders",
+                f"no images in {self.folders or 'class'} folders",
                 where=root,
-                fix="put each image in the folder of its class; see data.folders",
+                fix="put each image in the folder of its class, or add a table file,label",
             )
-        rows = []
-        for number, path in enumerate(files, 1):
-            parts = [name for name, _ in folders[path]]
-            where = describe_file_by_position(root, number, len(files))
-            scanner = parts[0] if depth == 2 else ""
-            rows.append(ManifestRow(where, path, parts[depth - 1], scanner=scanner))
-        if depth == 2:
-            _check_same_classes(rows, dict(folders[path][0] for path in files), root)
-        return rows
+        # Files of other formats in class folders have been counted above.
+        rows = _list_table_images(manifest, WarningCollector() if labels.class_folders else notes)
+        named = {row.file for row in manifest.rows}
+        return [r for r in rows if r.file in named or r.file not in folder.left_out], manifest
+
+    def _list_folder(self, root: str) -> ImageFolder:
+        path = normalise_path(root)
+        files = None
+        if self.path is None:
+            files = list_named_files(path)
+            path = path.parent
+        elif find_archive(path) and not is_folder(path):
+            open_file(path, root, FILE_CAP)  # raises the specific error for a bad zip file
+        return list_image_folder(
+            path, self.classes or (), independent_patients=self.independent_patients, files=files
+        )
 
     def check_images(
         self,
@@ -429,7 +419,7 @@ def _make_item(row: ManifestRow, image: ImageMetadata, patient: str, name: str) 
 def _find_lines(items: Sequence[ListedItem], manifest: Manifest) -> list[str]:
     """Return the manifest line that lists each image, directly or through a parent folder."""
     lines = {row.file: row.where for row in manifest.rows}
-    return [next(filter(None, map(lines.get, (i.file, *i.file.parents)))) for i in items]
+    return [lines.get(i.file) or next(filter(None, map(lines.get, i.file.parents))) for i in items]
 
 
 def _name_patient(row: ManifestRow, lines: Mapping[str, Path], root: str) -> str:
@@ -453,32 +443,21 @@ def select_images(paths: Sequence[Path], where: str, notes: WarningCollector) ->
         if find_archive(path) == path:  # a readable zip file would have been expanded
             with notes.skip_on_error("files", file=path):
                 open_file(path, describe_file_by_position(where, number, len(paths)), FILE_CAP)
-        elif not _is_image(path):
+        elif not is_image(path):
             notes.reasons["files"] += explain_unsupported_file(path, _OTHER_FORMAT)
-    return [*filter(_is_image, paths)]
+    return [*filter(is_image, paths)]
 
 
-def _is_image(path: Path) -> bool:
-    return path.suffix.lower() in FORMATS
-
-
-def _list_named_folders(folder: Path, base: Path) -> list[tuple[str, Path]]:
-    """Return the name and path of each folder between `base` (excluded) and `folder`.
-
-    A zip file is named without ".zip". Zipping a folder usually puts a folder of the same name
-    inside the zip file, so the two count as one level.
-    """
-    named = [(base.name, Path(os.path.normpath(base)))]
-    for part in Path(os.path.relpath(folder, base)).parts:
-        place = named[-1][1]
-        if place.suffix.lower() == ".zip" and part == place.stem:
-            named.pop()
-        named.append((_name_folder(place / part), place / part))
-    return named[1:]
-
-
-def _name_folder(path: Path) -> str:
-    return path.stem if path.suffix.lower() == ".zip" else path.name
+def _check_other_files(folder: ImageFolder, root: str, notes: WarningCollector) -> None:
+    """Count the files that are not images, and raise E301 for a dead link to a class folder."""
+    if any(not path.suffix and path.is_symlink() and not path.exists() for path in folder.files):
+        raise DataError(
+            codes.DATA_NOT_FOUND,
+            "the image folder has a link to a folder that does not exist",
+            where=root,
+            fix="remove the link, or restore the folder",
+        )
+    select_images(folder.files, root, notes)
 
 
 def _list_table_images(manifest: Manifest, notes: WarningCollector) -> list[ManifestRow]:
@@ -504,25 +483,6 @@ def _list_table_images(manifest: Manifest, notes: WarningCollector) -> list[Mani
                 file, replace(row, file=file, where=where, patient=patient or row.where)
             )
     return list(named.values())
-
-
-def _check_same_classes(
-    rows: Sequence[ManifestRow], scanners: Mapping[str, Path], root: str
-) -> None:
-    """Check that every scanner has a folder for each class, though it may be empty."""
-    classes = sorted({row.label for row in rows})
-    for scanner, place in sorted(scanners.items()):
-        folders = [_name_folder(path) for path in list_folders(place)]
-        for name in classes:
-            if simplify_spelling(name) not in map(simplify_spelling, folders):
-                near = difflib.get_close_matches(name, folders, n=1)
-                guess = f" (is it {near[0]} there?)" if near else ""
-                raise DataError(
-                    codes.SCANNER_MISMATCH,
-                    f"scanner folder {scanner} has no class {name}{guess}",
-                    where=root,
-                    fix="use the same folder name for all scanners, or add an empty class folder",
-                )
 
 
 def _group_image_blocks(rows: Sequence[ManifestRow], block: int) -> list[str]:

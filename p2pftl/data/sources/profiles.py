@@ -12,7 +12,15 @@ from annotated_types import Interval, Len, MaxLen
 
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.bags import Floats
-from p2pftl.data.cohort import Catalogue, Cohort, DataSource, Group, Sample, SiteSource
+from p2pftl.data.cohort import (
+    Catalogue,
+    Cohort,
+    DataSource,
+    Group,
+    Sample,
+    SiteSource,
+    collect_class_labels,
+)
 from p2pftl.data.split import group_by_patient
 from p2pftl.data.volumes.cohort import VolumeCohort
 
@@ -128,7 +136,7 @@ def _find_classes(source: DataSource, catalogue: Catalogue, samples: Sequence[Sa
     if source.targets:
         found = {k for sample in samples for k, value in enumerate(sample.targets) if value == 1}
         return {k for k in found if catalogue.classes[k] not in catalogue.amounts}
-    return {sample.label for sample in samples}
+    return collect_class_labels(samples)
 
 
 def _count(patients: Iterable[Sequence[str]]) -> dict[str, int]:

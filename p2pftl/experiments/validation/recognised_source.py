@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import fields
 from pathlib import Path
 
@@ -12,11 +10,11 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.core.plugins.registry import find_policy
 from p2pftl.data.cohort import DataSource
+from p2pftl.data.sources.layouts.label_tables import TABLE_SUFFIXES
 from p2pftl.experiments.inference.trained_model import TrainedModel
 from p2pftl.reporting.results.table import Table
+from p2pftl.scenario.starters.pictures import LayoutHints
 from p2pftl.scenario.starters.recognition import read_columns, recognise_data
-
-_TABLE_SUFFIXES = (".csv", ".tsv")
 
 
 def recognise_source(model: TrainedModel, path: Path, scratch: Path) -> DataSource:
@@ -38,7 +36,7 @@ def recognise_source(model: TrainedModel, path: Path, scratch: Path) -> DataSour
         return _find_boxes(path, is_dicom=use == "dicom")
     if table := _find_table(path, targets):
         return _make_source(use, {"path": table.parent, "manifest": table, "targets": targets})
-    found = recognise_data(path)
+    found = recognise_data(path, LayoutHints(task="classification", classes=model.data.classes))
     if found.columns or targets:
         columns = ",".join(("file", *targets)) if targets else found.columns
         fix = f"put a table with the columns {columns} there, or give it as DATA"
@@ -71,33 +69,28 @@ def _find_table(path: Path, targets: tuple[str, ...]) -> Path | None:
 
     A table in a folder must have all the target columns.
     """
-    if path.suffix.lower() in _TABLE_SUFFIXES:
+    if path.suffix.lower() in TABLE_SUFFIXES:
         return path
-    tables = [file for suffix in _TABLE_SUFFIXES for file in path.glob(f"*{suffix}") if targets]
+    tables = [file for suffix in TABLE_SUFFIXES for file in path.glob(f"*{suffix}") if targets]
     return _take_only([file for file in tables if {*targets} <= {*read_columns(file)}], path)
 
 
 def _find_boxes(path: Path, *, is_dicom: bool) -> DataSource:
-    if is_dicom:
-        if boxes := _take_only([*{file.parent for file in path.rglob("*.xml")}], path):
-            return _make_source("dicom_boxes", {"path": path, "boxes": boxes})
-    elif path.is_file():
-        return _make_source("coco_boxes", {"path": path.parent, "annotations": path})
-    elif (found := recognise_data(path)).use == "coco_boxes":
-        _take_only([*filter(_is_coco, path.rglob("*.json"))], path)
-        return _make_source(
-            found.use, {"path": found.path, "annotations": found.keys["annotations"]}
-        )
-    wanted = "DICOM files with Pascal VOC files" if is_dicom else "images with a COCO file"
+    if path.suffix.lower() == ".json":
+        # COCO's own layout keeps the files in a folder `annotations`, beside the image folders.
+        folder = path.absolute().parent
+        root = folder.parent if folder.name.lower() == "annotations" else folder
+        return _make_source("coco_boxes", {"path": root, "annotations": path.absolute()})
+    found = recognise_data(path, LayoutHints(task="detection"))
+    if found.use in ("coco_boxes", "dicom_boxes"):
+        return _make_source(found.use, {"path": found.path, "boxes": found.keys.get("boxes")})
+    wanted = (
+        "DICOM files with Pascal VOC files"
+        if is_dicom
+        else "images with COCO, Pascal VOC or YOLO files"
+    )
     fix = f"this detector needs {wanted}; a scenario can name them in its section data"
     raise DataError(codes.INVALID_LABEL, "found no boxes in the data", where=str(path), fix=fix)
-
-
-def _is_coco(file: Path) -> bool:
-    with suppress(OSError, ValueError):
-        content = json.loads(file.read_bytes())
-        return isinstance(content, dict) and content.keys() >= {"images", "annotations"}
-    return False
 
 
 def _take_only(candidates: list[Path], folder: Path) -> Path | None:

@@ -46,7 +46,7 @@ _ORDERING_DATA: dict[type, str] = {
         " split and structures; dataset.json or meta.csv"
     ),
     DicomBoxes: _HEADERS,
-    CocoBoxes: "the list of images in your COCO file",
+    CocoBoxes: f"names of files and folders; the images in your annotation files; {_TABLE}",
     Npz: "the names of your arrays",
 }
 # Other rows of the consent form show these keys. All remaining keys are listed, so that a newly

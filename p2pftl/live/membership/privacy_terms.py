@@ -80,7 +80,8 @@ def _name_unit(data: Mapping[str, Any], twin: SiteTwin) -> str:
     block = data.get("block")
     if block and not (use == "images" and twin.files_per_patient):
         return f"block of {block} neighbouring images"
-    if twin.files_per_patient or use not in ("images", "npz", "coco_boxes"):
+    has_patient_folders = not twin.manifest and "patient" in str(data.get("folders"))
+    if twin.files_per_patient or has_patient_folders or use not in ("images", "npz", "coco_boxes"):
         return "patient"
     if twin.manifest or use == "coco_boxes":
         return "named patient, or per image if the data name none"

@@ -6,17 +6,13 @@ contain the name of a file or subfolder, because it could identify a patient.
 
 from __future__ import annotations
 
-import math
 import os
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from pathlib import Path
-from typing import TypeVar
-
-import numpy as np
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
@@ -26,10 +22,14 @@ from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.cohort import Sample
 from p2pftl.data.dicom.folder import FolderReader, ListedSlice
 from p2pftl.data.dicom.patient_ids import identify_patients
+from p2pftl.data.dicom.voc_files import find_boxed_slices
 from p2pftl.data.files import is_text_file
-from p2pftl.data.manifest import Manifest, read_manifest
-from p2pftl.data.sources.coco_file import CocoImage, read_coco_file
-from p2pftl.data.sources.image_file import FORMATS, PictureDecoder
+from p2pftl.data.manifest import read_manifest
+from p2pftl.data.sources.image_file import FORMATS
+from p2pftl.data.sources.layouts.class_folders import MAX_CLASSES, read_class_folders
+from p2pftl.data.sources.layouts.image_folder import ImageFolder, list_named_folders, name_folders
+from p2pftl.data.sources.layouts.label_tables import list_tables
+from p2pftl.data.sources.layouts.names import MASK_WORD, find_word
 from p2pftl.data.tables import read_table
 from p2pftl.data.volumes.cases import (
     NNUNET_FILE,
@@ -48,61 +48,26 @@ from p2pftl.data.volumes.nifti import (
 )
 from p2pftl.data.volumes.scales import SHIFTED, guess_intensity_scale
 from p2pftl.data.volumes.volume_finder import IMAGE_NAME, NIFTI, VolumeFinder
-
-Item = TypeVar("Item")
-Row = Mapping[str, str]
+from p2pftl.scenario.starters.pictures import LayoutHints, describe_pictures
+from p2pftl.scenario.starters.recognised_data import RecognisedData, Row, take_sample
 
 SAMPLED_FILES = 200  # DICOM headers that are read
 SAMPLED_CASES = 8  # cases whose masks are read
-MAX_TABLES = 20
-MAX_CLASSES = 20  # with more folders than this, they are assumed to be patients
-FEW_CLASSES = 4  # with more folders than this, they may be patients, unless most are large
-LARGE_CLASS = 500  # number of files from which a folder counts as large
-MIN_PATIENT_FOLDERS = 4  # with fewer subfolders per class, they are assumed to be subclasses
-MIN_BOX_PATIENTS = 5  # a category with fewer patients cannot be both learnt and tested
-AMPLE_BOX_SIDE = 24  # pixels that the smaller boxes should still span after downscaling
 STRAY_SHARE = 0.1  # images up to this fraction of the main format are ignored as previews or icons
 STRAY_FILES = 2  # DICOM or NIfTI files that are ignored beside another main format
 _PICTURE = "image"
 _DICOM = "DICOM file"
-_SPLIT_WORD = re.compile(r"(train|test|val)(ing|id|idation)?(set|data)?")
-_SITE_WORD = re.compile(r"(site|scanner|hospital|clinic|centre|center)")
-_MASK_WORD = re.compile(r"(masks?|seg(s|mentations?)?|labels?|annotations?|gt)(tr|ts)?")
 _IMAGE_WORD = re.compile(r"(cts?|imgs?|images?|imaging|scans?|volumes?)(tr|ts)?|nii|gz")
+_VOC_NAME = re.compile(r"(?i)\d+(\.\d+)+(_\d+)?\.xml")
 _OUTLINE = re.compile(r"(?i)body|external|skin|couch.*")  # would cover the organs inside
 
 
-@dataclass(frozen=True)
-class RecognisedData:
-    """The detected format and layout of a data folder, for a scenario's `data` section.
-
-    Attributes:
-        path: folder that the source reads
-        patients: number of patients, or a lower bound if only a sample of the files was read
-        has_patients: whether the patient of each image is known
-        keys: further keys of the source; `manifest` is a Path
-        table: rows of a table that the source needs and that is still to be written
-        columns: columns of a table that the user must write, "" if none is missing
-        origins: patient, site, scanner and split of each line or file, if these are known
-    """
-
-    use: str
-    found: str
-    path: Path
-    patients: int
-    keys: Mapping[str, object] = field(default_factory=dict)
-    table: Sequence[Row] = field(default=(), repr=False)
-    columns: str = ""
-    origins: Sequence[Sample] = field(default=(), repr=False)
-    has_patients: bool = False
-
-
-def recognise_data(folder: Path) -> RecognisedData:
+def recognise_data(folder: Path, hints: LayoutHints) -> RecognisedData:
     """Choose the data source and its keys for a folder or zip file.
 
     Raises:
-        DataError: E301 if the folder is missing, has no images or mixes formats, or E3xx from a
-            reader
+        DataError: E301 if the folder is missing, has no images or mixes formats, E335 if its
+            layout is ambiguous, or E3xx from a reader
     """
     root = Path(os.path.normpath(folder.expanduser()))
     # Try segmentation layouts first, because they may mix DICOM and NIfTI files.
@@ -115,7 +80,7 @@ def recognise_data(folder: Path) -> RecognisedData:
     pictures = kinds[_PICTURE]
     slices = kinds[_DICOM]
     niftis = kinds[f"{NIFTI} file"]
-    tables = _list_tables(files)
+    tables = [hints.table] if hints.table else list_tables(files)
     if slices or niftis:
         for table in tables:
             if table.parent == root and {"image", "mask"} <= set(read_columns(table)):
@@ -125,27 +90,31 @@ def recognise_data(folder: Path) -> RecognisedData:
     # All remaining layouts have a single main file format.
     kind = _choose_format(kinds, str(folder))
     images = kinds[kind]
+    if images is pictures:
+        return describe_pictures(root, files, hints)
     base = _find_common_folder(root, images)
     found = format_count(len(images), kind)
     headers = _read_headers(images) if images is slices else []
-    if images is pictures:
-        use = "images"
-    elif images is slices:
-        use = "dicom"
-    else:
-        use = "labelled_volumes"
+    use = "dicom" if images is slices else "labelled_volumes"
     patients = _count_patients(headers) if images is slices else len(images)
-    keys = _choose_picture_window(images) if images is pictures else {}
-    data = RecognisedData(use, found, base, patients, keys)
+    data = RecognisedData(use, found, base, patients)
     if images is slices and not headers:
         problem = f"the folder contains {found}, but no readable CT slice"
         fix = "give a folder of CT series"
         raise DataError(codes.DATA_NOT_FOUND, problem, where=str(folder), fix=fix)
-    # Look for labels: a COCO file, a label table, masks, and finally class folders.
-    if images is pictures and (boxed := _find_coco_file(data, root, files)):
-        return boxed
-    if labelled := _find_label_table(data, root, tables, images, headers):
+    # Look for labels: a label table, boxes, masks, and finally class folders.
+    may_use_table = hints.table or not (hints.labels or hints.folders or hints.task == "detection")
+    if may_use_table and (labelled := _find_label_table(data, root, tables, images, headers)):
         return labelled
+    annotations = (
+        list_files_and_zip_members(hints.labels) if hints.labels and not hints.table else files
+    )
+    if headers and hints.allows_boxes and (boxed := _find_voc_files(data, root, annotations)):
+        return boxed
+    if hints.labels:
+        problem = f"found no labels for the {found}"
+        fix = "give a table with the columns file,label, or a folder of Pascal VOC files"
+        raise DataError(codes.INVALID_LABEL, problem, where=str(hints.labels), fix=fix)
     if images is niftis and (pairs := _pair_masks(base, niftis)):
         return _describe_masks(base, "paired by their names", pairs=pairs)
     if images is slices and has_dicom_masks:
@@ -155,7 +124,7 @@ def recognise_data(folder: Path) -> RecognisedData:
             "volumes", f"{found} with masks", root, patients, columns="image,mask"
         )
     columns = "PatientID,label" if images is slices else "file,label"
-    return _find_class_folders(data, images, headers) or replace(
+    return _find_class_folders(data, images, headers, hints) or replace(
         data, found=f"{found} without labels", path=root, columns=columns
     )
 
@@ -176,7 +145,7 @@ def _sort_by_format(files: Sequence[Path]) -> tuple[dict[str, list[Path]], bool]
         elif not is_text_file(file):
             others.append(file)
     # Open the first files, to cover one whole patient with masks, and a sample of the rest.
-    opened = {*others[: 3 * SAMPLED_FILES], *_take_sample(others, SAMPLED_FILES)}
+    opened = {*others[: 3 * SAMPLED_FILES], *take_sample(others, SAMPLED_FILES)}
     modalities = {file: identify_dicom_file(file).name for file in opened}
     slices = []
     if any(modalities.values()):  # unopened files are then assumed to be DICOM too
@@ -204,25 +173,12 @@ def _choose_format(kinds: Mapping[str, Sequence[Path]], where: str) -> str:
 
 
 def _read_headers(files: Sequence[Path]) -> list[ListedSlice]:
-    sample = [ListedFile(file, "") for file in _take_sample(files, SAMPLED_FILES)]
+    sample = [ListedFile(file, "") for file in take_sample(files, SAMPLED_FILES)]
     return FolderReader("skip", assume_hu=True).read_headers(sample)
 
 
 def _count_patients(slices: Sequence[ListedSlice]) -> int:
     return len(set(identify_patients([entry.header for entry in slices], [""] * len(slices))[0]))
-
-
-def _choose_picture_window(pictures: Sequence[Path]) -> dict[str, object]:
-    """Return a `window` setting for the value range of 16-bit images, or {} for 8-bit."""
-    ranges: list[tuple[int, int]] = []
-    for file in _take_sample(pictures, SAMPLED_CASES):
-        with suppress(DataError):
-            facts = PictureDecoder(size=16).decode(ListedFile(file, "")).facts
-            ranges += filter(None, [facts.deep_range])
-    if not ranges:
-        return {}
-    low, high = np.median(ranges, axis=0)
-    return {"window": [round((low + high) / 2), max(round(high - low), 1)]}
 
 
 def _holds_offset_values(volume: Path) -> bool:
@@ -233,12 +189,6 @@ def _holds_offset_values(volume: Path) -> bool:
     return False
 
 
-def _take_sample(items: Sequence[Item], count: int) -> Sequence[Item]:
-    """Return at most `count` items, evenly spread."""
-    count = min(count, len(items))
-    return [items[k * len(items) // count] for k in range(count)]
-
-
 def _find_common_folder(root: Path, files: Sequence[Path]) -> Path:
     """Return the deepest folder that holds all `files`."""
     common = Path(os.path.commonpath(list({file.parent for file in files})))
@@ -246,12 +196,6 @@ def _find_common_folder(root: Path, files: Sequence[Path]) -> Path:
 
 
 # ------------------------------------------------------------------------------------------ labels
-
-
-def _list_tables(files: Sequence[Path]) -> list[Path]:
-    """Return the CSV and TSV files among `files`, the shallowest path first."""
-    tables = [file for file in files if file.suffix.lower() in (".csv", ".tsv")]
-    return sorted(tables, key=lambda file: len(file.parts))[:MAX_TABLES]
 
 
 def read_columns(table: Path) -> tuple[str, ...]:
@@ -298,9 +242,6 @@ def _find_label_table(
                 covered = sum(not listed.isdisjoint((file, *file.parents)) for file in files)
             if not covered:
                 continue
-            # Prefer equivalent class folders, because they have better class names.
-            if data.use == "images" and _repeats_folders(manifest, data.path, len(images)):
-                return None
             keys = {"manifest": table, **data.keys, **_choose_volume_window(data.use, images)}
             named = len({row.patient for row in rows} - {""})
             classes = len({row.label for row in rows})
@@ -318,178 +259,78 @@ def _find_label_table(
     return None
 
 
-def _repeats_folders(manifest: Manifest, base: Path, count: int) -> bool:
-    """Return whether a label table only repeats the information in the class folders."""
-    rows = manifest.rows
-    if len(rows) != count or any(
-        row.patient or row.split or row.scanner or row.site for row in rows
-    ):
-        return False
-    pairs = {(row.file.parent, row.label) for row in rows}
-    folders, labels = map(set, zip(*pairs, strict=True))
-    is_flat = all(folder.parent == base for folder in folders)
-    return is_flat and len(pairs) == len(folders) == len(labels) <= MAX_CLASSES
-
-
 def _choose_volume_window(use: str, images: Sequence[Path]) -> dict[str, object]:
     is_offset = use == "labelled_volumes" and _holds_offset_values(images[0])
     return {"window": [750, 1500]} if is_offset else {}
 
 
 def _find_class_folders(
-    data: RecognisedData, images: Sequence[Path], headers: Sequence[ListedSlice]
+    data: RecognisedData, images: Sequence[Path], headers: Sequence[ListedSlice], hints: LayoutHints
 ) -> RecognisedData | None:
-    """Infer labels from a CLASS/, SPLIT/CLASS/ or SITE/CLASS/ layout, or return None."""
-    # Find the folder level that would hold the classes.
-    paths = [parts for file in images if len(parts := file.parts[len(data.path.parts) :]) > 1]
-    splits = {top: _find_word(top, _SPLIT_WORD) for top in {parts[0] for parts in paths}}
-    has_splits = all(splits.values())
-    has_scanners = not has_splits and all(_find_word(top, _SITE_WORD) for top in splits)
-    level = int(has_splits or has_scanners)
-    paths = [parts for parts in paths if len(parts) > level + 1]
-    sizes = Counter(parts[level] for parts in paths)
-    if not 2 <= len(sizes) <= MAX_CLASSES or any(
-        _find_word(name, word) for name in sizes for word in (_SPLIT_WORD, _SITE_WORD, _MASK_WORD)
-    ):
-        return None
-    # Give up on ambiguous layouts. A few names that recur one level down could be the real classes,
-    # or files that every patient has.
-    inner = _count_parents(
-        paths if data.use == "labelled_volumes" else [p[:-1] for p in paths], level + 1
-    )
-    if len(inner) <= MAX_CLASSES and max(inner.values(), default=0) > 1:
-        return None
-    spread = set(_count_parents(paths, 1).values())  # number of splits or sites per class
-    if has_scanners and (data.use != "images" or spread != {len(splits)}):
-        return None
-    if has_splits and spread == {1} and len({parts[0] for parts in paths}) > 1:
-        return None
-    is_small = len(sizes) > FEW_CLASSES and np.median(list(sizes.values())) < LARGE_CLASS
-    if is_small and not headers and not (has_splits and 1 not in spread):
+    """Build a label table from the class folders of DICOM or NIfTI files, or return None.
+
+    Such files usually lie in patient folders, so doubtful folders are taken to have no labels.
+    """
+    folder = ImageFolder(data.path, images, name_folders(data.path, images))
+    by_folder = read_class_folders(folder, hints.folders, find_patients=False)
+    labels = by_folder.labels
+    sizes = by_folder.count_images()
+    if len(sizes) < 2 or by_folder.question:
         return None
     if headers:  # a folder with only one patient is a patient folder, not a class
         by_class = defaultdict(list)
         for entry in headers:
-            by_class[entry.file.path.parts[len(data.path.parts) + level :][:1]].append(entry)
-        sizes = Counter({name: _count_patients(by_class[(name,)]) for name in sizes})
-    if min(sizes.values()) < 2:
+            if entry.file.path in labels:
+                by_class[labels[entry.file.path].label].append(entry)
+        sizes = Counter({name: _count_patients(by_class[name]) for name in sizes})
+        are_patients = len(sizes) > MAX_CLASSES
+    else:  # patient folders have the same few file names, such as t1.nii.gz
+        pairs = {
+            (one.label, file.name) for file, one in labels.items() if file.parent.name == one.label
+        }
+        names = {name for _, name in pairs}
+        share_names = len(names) < len(pairs) and len(names) <= MAX_CLASSES
+        are_patients = share_names or by_folder.could_be_patients()
+    has_masks = any(find_word(name, MASK_WORD) for name in sizes)
+    if not hints.folders and (are_patients or has_masks or min(sizes.values()) < 2):
         return None
-    data = replace(data, found=f"{data.found} in {len(sizes)} class folders (level {level + 1})")
-    if has_scanners:
-        keys = {"folders": "scanner/class", **data.keys}
-        found = f"{data.found} of {len(splits)} sites (level 1)"
-        origins = [Sample("", 0, 0, str(parts), _name_class(parts[0])) for parts in paths]
-        return replace(data, found=found, keys=keys, origins=origins)
-    # Except for plain class folders of images, the reader needs a generated label table.
-    depth = None  # number of path components per table row; None lists single files
-    if headers:
-        depth = level + 1
-    elif data.use == "images":
-        patients = {parts[: level + 2] for parts in paths}
-        is_nested = all(len(parts) > level + 2 for parts in paths)
-        if is_nested and len(patients) >= MIN_PATIENT_FOLDERS * len(sizes):
-            depth = level + 2
-            found = f"{data.found}, with a folder per patient"
-            data = replace(data, found=found, patients=len(patients), has_patients=True)
-        elif not has_splits:
-            return data
-    table = [
-        {"file": "/".join(parts), "label": _name_class(parts[level])}
-        | ({"split": splits[parts[0]]} if has_splits else {})
-        for parts in dict.fromkeys(parts[:depth] for parts in paths)
-    ]
-    return replace(data, table=table, keys=_choose_volume_window(data.use, images) | {**data.keys})
-
-
-def _find_word(name: str, pattern: re.Pattern[str]) -> str:
-    """Find the first word of a name that matches a regex, and return its first group or ""."""
-    words = re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", name)
-    matches = filter(None, (pattern.fullmatch(word.lower()) for word in words))
-    return next((match[1] for match in matches), "")
-
-
-def _count_parents(paths: Sequence[Sequence[str]], level: int) -> Counter[str]:
-    """Count under how many differently named folders each name appears at a given depth."""
-    pairs = {(parts[level - 1], parts[level].lower()) for parts in paths if len(parts) > level}
-    return Counter(name for _, name in pairs)
-
-
-def _name_class(folder: str) -> str:
-    return re.sub(r"(?i)\.zip$", "", folder)
-
-
-# ------------------------------------------------------------------------------------------- boxes
-
-
-def _find_coco_file(
-    data: RecognisedData, root: Path, files: Sequence[Path]
-) -> RecognisedData | None:
-    """Return a `coco_boxes` source for the COCO file that lists the most images, or None."""
-    present = {*files}
-    found = []
-    documents = [file for file in files if file.suffix.lower() == ".json"]
-    for file in sorted(documents, key=lambda file: len(file.parts))[:MAX_TABLES]:
-        with suppress(DataError):
-            categories, images = read_coco_file(str(file), ())
-            if not any(image.box_classes for image in images):
-                continue
-            # Find the folder that the COCO file's image paths are relative to.
-            first = Path(images[0].file).parts
-            places = [
-                one.parents[len(first) - 1] for one in files if one.parts[-len(first) :] == first
-            ]
-            counts = {
-                base: sum(base / image.file in present for image in images)
-                for base in (file.parent, root, data.path, *places[:MAX_TABLES])
-            }
-            base = max(counts, key=counts.__getitem__)
-            if counts[base]:
-                found.append((counts[base], file, base, categories, images))
-    if not found:
-        return None
-    _, file, base, categories, images = max(found, key=lambda one: one[0])
-    data = replace(data, use="coco_boxes", path=base, keys={"annotations": file, **data.keys})
-    data = _describe_boxes(data, categories, images)
-    others = f", the largest of {len(found)}; merge them to use all" if len(found) > 1 else ""
-    return replace(data, found=f"{data.found}, in a COCO file{others}")
-
-
-def _describe_boxes(
-    data: RecognisedData, categories: Sequence[str], images: Sequence[CocoImage]
-) -> RecognisedData:
-    """Choose the classes and the image size for a detection data set."""
-    patients = [image.patient or f"image {image.index}" for image in images]
-    pairs = [*zip(patients, images, strict=True)]
-    counts = Counter(
-        kind for _, kind in {(key, k) for key, image in pairs for k in image.box_classes}
-    )
-    kinds = sorted([kind for kind in counts if counts[kind] >= MIN_BOX_PATIENTS] or counts)
-    # Downscale only so far that about 80 % of the boxes still span AMPLE_BOX_SIDE pixels.
-    shares = [
-        math.sqrt((right - left) * (bottom - top) / (image.width * image.height))
-        for image in images
-        for (left, top, right, bottom), kind in zip(image.edges, image.kinds, strict=True)
-        if kind in kinds
-    ]
-    native = np.median([max(image.width, image.height) for image in images])
-    size = np.clip(min(native, max(128, AMPLE_BOX_SIDE / np.quantile(shares, 0.2))), 64, 1024)
-    classes = [categories[kind - 1] for kind in kinds]
-    found = f"{format_count(len(images), _PICTURE)} with {len(shares):,} boxes"
-    if rare := len(counts) - len(kinds):
-        found += f" (without {rare} of {len(counts)} categories, which too few patients have)"
-    # Prefer sites to scanners, because averaging fewer, larger twins learns faster.
-    by_scanner = len({image.site for image in images}) < 2
+    rows = {}
+    for file, one in labels.items():
+        # DICOM headers name the patients, so one line for each class folder is enough.
+        path = dict(list_named_folders(file.parent, data.path))[one.label] if headers else file
+        rows[path] = {"file": path.relative_to(data.path).as_posix(), **vars(one)}
+        if headers:
+            del rows[path]["patient"]
+    filled = {column for row in rows.values() for column, cell in row.items() if cell}
     return replace(
         data,
-        found=found,
-        patients=len({*patients}),
-        keys={**data.keys, "classes": classes, "size": 32 * math.ceil(size / 32)},
-        origins=[
-            Sample("", 0, 0, key, image.scanner if by_scanner else "", site=image.site)
-            for key, image in pairs
-        ],
-        has_patients=any(image.patient is not None for image in images),
+        found=f"{data.found} in {len(sizes)} class folders",
+        table=[{name: row[name] for name in row if name in filled} for row in rows.values()],
+        keys=_choose_volume_window(data.use, images),
+        origins=[Sample("", 0, 0, str(f), one.scanner, one.split) for f, one in labels.items()],
     )
+
+
+def _find_voc_files(
+    data: RecognisedData, root: Path, files: Sequence[Path]
+) -> RecognisedData | None:
+    """Return a `dicom_boxes` source if Pascal VOC files are named after DICOM UIDs, or None.
+
+    Raises:
+        DataError: E335 if several files describe one slice
+    """
+    named = [file for file in files if _VOC_NAME.fullmatch(file.name)]
+    if not named:
+        return None
+    if len({file.name for file in named}) < len(named):
+        problem = "some slices have several Pascal VOC files: which ones are to be used?"
+        fix = "name their folder by `p2pftl new --labels FOLDER` or data.boxes"
+        raise DataError(codes.AMBIGUOUS_LAYOUT, problem, where=str(root), fix=fix)
+    boxes = Path(os.path.commonpath([file.parent for file in named]))
+    if not (count := len(find_boxed_slices(str(boxes)))):
+        return None
+    found = f"{data.found} with boxes in {format_count(count, 'Pascal VOC file')}"
+    return replace(data, use="dicom_boxes", found=found, keys={"boxes": boxes})
 
 
 # ------------------------------------------------------------------------------------------- masks
@@ -529,8 +370,8 @@ def _pair_masks(base: Path, niftis: Iterable[Path]) -> list[Row]:
     for file in niftis:
         path = file.relative_to(base).as_posix()
         words = re.findall(r"[^\W\d_]+|\d+", re.sub(r"(?<=\d)_0000(?=\.nii)", "", path.lower()))
-        key = [w for w in words if not _MASK_WORD.fullmatch(w) and not _IMAGE_WORD.fullmatch(w)]
-        role = "mask" if any(map(_MASK_WORD.fullmatch, words)) else "image"
+        key = [w for w in words if not MASK_WORD.fullmatch(w) and not _IMAGE_WORD.fullmatch(w)]
+        role = "mask" if any(map(MASK_WORD.fullmatch, words)) else "image"
         groups[tuple(key)].append((role, path))
     pairs = (sorted(group) for group in groups.values())
     return [dict(pair) for pair in pairs if [role for role, _ in pair] == ["image", "mask"]]
@@ -551,7 +392,7 @@ def _describe_masks(
     if labels:
         names = list(labels)
     else:
-        contoured = [_list_structures(case) for case in _take_sample(cases, SAMPLED_CASES)]
+        contoured = [_list_structures(case) for case in take_sample(cases, SAMPLED_CASES)]
         counts = Counter(name for own in contoured for name in own)
         # Skip names that occur in only one case, because they could be a patient's name.
         names = sorted(name for name, n in counts.items() if n > 1 or name.isdigit())

@@ -21,11 +21,14 @@ from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.optional import format_install_command, list_missing_packages
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.archives import is_folder
+from p2pftl.data.sources.layouts.class_folders import FolderLevels
 from p2pftl.data.tables import read_table
 from p2pftl.scenario.load import VARIABLE_PATTERN
 from p2pftl.scenario.schema import NAME_PATTERN
 from p2pftl.scenario.starters.column_hints import suggest_columns
-from p2pftl.scenario.starters.recognition import RecognisedData, recognise_data
+from p2pftl.scenario.starters.pictures import LayoutHints
+from p2pftl.scenario.starters.recognised_data import RecognisedData
+from p2pftl.scenario.starters.recognition import recognise_data
 from p2pftl.scenario.starters.sites import SiteTwins, choose_twins
 
 PATIENTS_PER_TWIN = 8
@@ -36,6 +39,8 @@ MIN_CROPS = 400  # training crops per round for a typical detection twin, if the
 _COMMENT_COLUMN = 32
 _COMMENTS = {
     "manifest": "a CSV table; its files are relative to path",
+    "folders": "the meaning of the folder levels",
+    "broken": "faulty files are left out and counted; refuse stops and lists them",
     "classes": "the categories to find; boxes of others are background",
     "structures": "name: pattern for its name or number in the masks; from a sample of cases",
     "complete": "if a mask lacks one of these structures, it counts as absent, not unlabelled",
@@ -44,7 +49,7 @@ _COMMENTS = {
     "size": "width and height of the network's input, in pixels",
     "spacing": "volumes are resampled to this voxel size, mm",
     "split": "how patients are distributed; uneven: {use: dirichlet, alpha: 0.5}",
-    "test": "fraction of the patients for the common test set",
+    "test": "fraction of the patients for the test set, unless the data have one",
     "validation": "fraction of each twin's patients held out for validation",
 }
 _SIZES: dict[str, dict[str, object]] = {
@@ -67,10 +72,7 @@ training:    # drift_correction: 0.5 helps under label skew, but cost 1 point of
 evaluate: {every: 10}   # rounds between tests, which take long on volumes"""
 _VOLUME_SIZE = "  size: 128    # slices are not enlarged; the head gets their mean and maximum\n"
 _WINDOWS = "  windows: [lung, soft_tissue, bone]    # CT windows as the three colour channels\n"
-_FOLDERS_HINT = (
-    "; or, if the folders in data.path are classes, delete data.manifest; if they are sites with"
-    " class folders, also set data.folders: scanner/class, data.split: scanner and a twin for each"
-)
+_DETECTION_SOURCES = ("coco_boxes", "dicom_boxes")
 _TABLE_HINTS = {
     "PatientID,label": "(or file,label, where file may be a folder)",
     "file,label": "(file is relative to data.path)",
@@ -88,6 +90,7 @@ class StarterScenario:
         todo: a step that the user must complete before running the scenario, or ""
         note: an assumption that the user should check, "" if there is none
         install: the command that installs missing packages for the pretrained model, or ""
+        left_out: counted phrases for the files of the data folder that will not be read
     """
 
     path: Path
@@ -97,9 +100,17 @@ class StarterScenario:
     note: str = ""
     install: str = ""
     method: str = "gossip"
+    left_out: tuple[str, ...] = ()
 
 
-def write_starter(target: str, *, data: Path | None = None, force: bool = False) -> StarterScenario:
+def write_starter(
+    target: str,
+    *,
+    data: Path | None = None,
+    labels: Path | None = None,
+    folders: FolderLevels | None = None,
+    force: bool = False,
+) -> StarterScenario:
     """Write the starter scenario, and a table beside it if the data source needs one.
 
     A classifier of the user's data starts from a pretrained backbone, which is not downloaded here.
@@ -107,6 +118,7 @@ def write_starter(target: str, *, data: Path | None = None, force: bool = False)
     Args:
         target: path of the file; ".yaml" is added if it is missing
         data: folder or zip file of images, DICOM or NIfTI files, or None for synthetic CT
+        labels, folders: the answer to an ambiguous layout, see `LayoutHints`
 
     Raises:
         UsageError: E601 if a file exists already or cannot be written, E613 if its name is not
@@ -122,6 +134,9 @@ def write_starter(target: str, *, data: Path | None = None, force: bool = False)
             where=str(path)[:100],
             fix=fix,
         )
+    if (labels and folders) or (data is None and (labels or folders)):
+        problem = "--labels and --folders need --data, and exclude each other"
+        raise UsageError(codes.INVALID_OPTIONS, problem, fix="give --data and one of the two")
     _check_is_free(path, force)
     if data is None:
         _write_text(path, _read_template("starter.yaml").replace("NAME", path.stem))
@@ -129,7 +144,7 @@ def write_starter(target: str, *, data: Path | None = None, force: bool = False)
     if not is_folder(data.expanduser()):
         fix = "give a folder or zip file of images, DICOM or NIfTI files"
         raise DataError(codes.DATA_NOT_FOUND, "no such folder", where=str(data), fix=fix)
-    found = recognise_data(data)
+    found = recognise_data(data, LayoutHints(labels, folders))
     table = path.with_name(f"{path.stem}-{'cases' if found.use == 'volumes' else 'labels'}.csv")
     sites = choose_twins(found.origins)
     text = _render_scenario(path, found, table, sites)
@@ -146,18 +161,25 @@ def write_starter(target: str, *, data: Path | None = None, force: bool = False)
     todo = _find_todo(found, table)
     written = table if found.table else None
     return StarterScenario(
-        path, found.found + twins, written, todo, note, install, _choose_method(found)
+        path,
+        found.found + twins,
+        written,
+        todo,
+        note,
+        install,
+        _choose_method(found),
+        tuple(found.left_out),
     )
 
 
 def _choose_method(data: RecognisedData) -> str:
-    return "gossip_exact" if data.use in ("volumes", "coco_boxes") else "gossip_lda"
+    return "gossip_exact" if data.use in ("volumes", *_DETECTION_SOURCES) else "gossip_lda"
 
 
 def _find_todo(data: RecognisedData, table: Path) -> str:
     if data.columns:
         task = f"check that {table} is for these data," if table.exists() else f"write {table}"
-        hint = _TABLE_HINTS[data.columns] + (_FOLDERS_HINT if data.use == "images" else "")
+        hint = _TABLE_HINTS[data.columns]
         return f"{task} with the columns {data.columns} {hint}"
     if data.keys.get("structures") == {}:
         return 'name the structures in data.structures, such as {liver: "(?i)liver"}'
@@ -172,6 +194,8 @@ def _render_scenario(path: Path, data: RecognisedData, table: Path, sites: SiteT
     if data.table or data.columns:
         keys["manifest"] = table
     keys |= {**data.keys, **_SIZES.get(data.use, {})}
+    if data.use in ("images", "coco_boxes"):
+        keys["broken"] = "skip"
     keys |= {"split": sites.describe_split(), "test": 0.2}
     if data.use != "volumes":
         keys["validation"] = 0.1
@@ -205,7 +229,7 @@ def _render_scenario(path: Path, data: RecognisedData, table: Path, sites: SiteT
     covariates = subgroups = ""
     if manifest and data.use != "volumes":
         covariates, subgroups = suggest_columns(read_table(str(manifest)))
-    if data.use == "coco_boxes":
+    if data.use in _DETECTION_SOURCES:
         learning = _render_detector(data)
     elif data.use == "volumes":
         learning = _SEGMENTATION
@@ -257,11 +281,11 @@ def _render_classifier(data: RecognisedData, covariates: str) -> str:
 
 
 def _render_detector(data: RecognisedData) -> str:
-    images = len(data.origins)
+    images = len(data.origins) or data.patients
     sizes = Counter((one.site, one.scanner) for one in data.origins)
     # The mean model advances about as far as a typical twin, not as far as all of them together.
     typical = sum(n * n for n in sizes.values()) / images if len(sizes) > 1 else images / MAX_TWINS
-    names_sides = re.search(r"(?i)left|right", str(data.keys["classes"]))
+    names_sides = re.search(r"(?i)left|right", str(data.keys.get("classes")))
     return Template(_read_template("starter_detector.yaml").rstrip()).substitute(
         batch=12 if images >= MIN_CROPS else 4,
         epochs=math.ceil(min(MIN_CROPS, images) / typical),

@@ -40,6 +40,7 @@ from tests.support.data.ct_file import (  # fmt: skip
     write,
 )
 from tests.support.data.dicom_errors import catch_dicom_error
+from tests.support.data.voc import VOC
 from tests.support.data.wording import list_counts
 
 REAL = (
@@ -287,9 +288,7 @@ def test_dicom_slice_blocks_keep_reconstructions_of_same_position_together(tmp_p
 def test_dicom_slice_is_labelled_lesion_when_annotation_has_box(tmp_path: Path) -> None:
     root, boxes = folder(tmp_path / "d"), tmp_path / "voc"
     boxes.mkdir()
-    (boxes / "1.2.0.1.xml").write_text(
-        "<annotation><object><bndbox><xmin>1</xmin></bndbox></object></annotation>"
-    )
+    (boxes / "1.2.0.1.xml").write_text(VOC.format(1))
     (boxes / "1.2.0.2.xml").write_text("<annotation></annotation>")
     assert list(find_boxed_slices(str(boxes))) == [("1.2.0.1", None)]
     catalogue = Dicom(str(root), boxes=str(boxes)).list_samples({}, 0)

@@ -129,9 +129,8 @@ def test_starter_scenario_ignores_csv_outside_data_folder():
     write_starter("mine", data=DATA)
     Path("old.csv").write_text("file,label\ntrain/clear/0.png,a\ntrain/spot/0.png,b")
     write_pictures("val/{}/{}.png")
-    for name in ("other", "mine"):
-        table = write_starter(name, data=DATA, force=True).table
-        assert len(table.read_text().splitlines()) == 1 + 48
+    Path("old.csv").rename("scenarios/mine-labels.csv")
+    assert len(plan_starter()[1].samples) == 48
 
 
 def test_starter_scenario_reports_coverage_of_partial_label_csv():
@@ -139,8 +138,9 @@ def test_starter_scenario_reports_coverage_of_partial_label_csv():
     lines = [f"{name}/{k}.png,{name}" for name in CLASSES for k in range(5)]
     (DATA / f"{SECRET}.csv").write_text("\n".join(["file,label", *lines]))
     starter = write_starter("mine", data=DATA)
-    assert "only 10 of 16" in starter.found
-    assert SECRET not in starter.found
+    assert starter.found.startswith("10 images")
+    assert starter.left_out[0].startswith("6 images")
+    assert SECRET not in starter.found + str(starter.left_out)
     assert starter.note  # fewer lines than pictures do not make patients
 
 
@@ -150,9 +150,9 @@ def write_folders(folders):
 
 
 def test_starter_scenario_reports_folder_depth_of_sites_and_classes():
-    write_folders("siteA/0 siteA/1 siteB/0 siteB/1")
+    write_folders("siteA/0 siteA/1 siteB/0 siteB/1 siteC/0")
     found = write_starter("mine", data=DATA).found
-    assert "2 class folders (level 2) of 2 sites (level 1)" in found
+    assert "2 class folders, read as scanner/class" in found
     assert plan_starter()[1].classes == ("0", "1")
 
 
@@ -162,35 +162,40 @@ def test_starter_scenario_reports_folder_depth_of_sites_and_classes():
         "ill/axial ill/coronal well/axial well/coronal",
         "east/0 east/1 west/0 west/1",
         "east/ill east/well north/ill north/well west/ill",
-        "site1/ill site1/well site2/ill site2/well site3/ill",
+        "site1/ill site1/well site2/sick site2/healthy",
         "train/ill train/well test/ill test/well extra/ill",
         "train/Smith train/Jones test/Miller",
         "siteA siteB",
-        "images annotations",
-        "ct_scans lung_masks",
+        "HAM_images_part_1 HAM_images_part_2",
+        "patient1 patient2 patient3",
         "Smith Jones Miller Brown Davis",
     ],
 )
 def test_starter_scenario_does_not_infer_classes_from_ambiguous_folders(folders):
     write_folders(folders)
-    starter = write_starter("mine", data=DATA)
-    assert "without labels" in starter.found
-    assert all(word in starter.todo for word in ("mine-labels.csv", "delete data.manifest"))
+    with pytest.raises(DataError, match=r"E335.*\?.*--folders"):
+        write_starter("mine", data=DATA)
+
+
+@pytest.mark.parametrize("folders", ["images annotations", "ct_scans lung_masks"])
+def test_starter_scenario_does_not_take_image_and_mask_folders_for_classes(folders):
+    write_folders(folders)
+    with pytest.raises(DataError, match="E302"):
+        write_starter("mine", data=DATA)
 
 
 @pytest.mark.parametrize(
-    ("folders", "keys", "classes"),
+    ("folders", "levels", "classes"),
     [
-        ("a b c d e", "split: iid", 5),
-        ("east/a east/b west/a west/b", "split: scanner\n  folders: scanner/class", 2),
+        ("a b c d e", "class", 5),
+        ("east/a east/b west/a west/b", "scanner/class", 2),
+        (" ".join(f"{k}/{'ab'[k % 2]}" for k in range(10)), "patient/class", 2),
     ],
 )
-def test_starter_scenario_uses_ambiguous_folders_as_classes_after_user_edit(folders, keys, classes):
+def test_new_command_reads_ambiguous_folders_as_option_says(folders, levels, classes):
     write_folders(folders)
-    path = write_starter("mine", data=DATA).path
-    text = path.read_text().replace("manifest:", "#").replace("split: iid", keys)
-    path.write_text(text.replace("twins: 3", "twins: 2"))
-    scenario = load_without_download(path)
+    CliRunner().invoke(app, ["new", "mine", "--data", str(DATA), "--folders", levels])
+    scenario = load_without_download(Path("mine.yaml"))
     compile_plan(scenario)
     assert len(scenario.data.source.list_samples({}, 0).classes) == classes
 

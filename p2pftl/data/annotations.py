@@ -1,0 +1,146 @@
+"""Bounding boxes as annotation files give them, and the reader of a Pascal VOC file."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import NamedTuple
+from xml.etree import ElementTree
+
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
+from p2pftl.data.archives import open_file
+from p2pftl.data.findings import DataWarning
+
+Edges = tuple[float, float, float, float]
+"""Left, top, right and bottom of a box, measured from the top left corner of the image."""
+
+_XML_CAP = 2**20  # bytes
+_VOC_EDGES = ("xmin", "ymin", "xmax", "ymax")
+
+
+class Box(NamedTuple):
+    """One annotated box. An ignored box counts neither as a finding nor as background."""
+
+    category: str
+    edges: Edges
+    is_ignored: bool = False
+
+
+@dataclass(frozen=True, repr=False)
+class AnnotatedImage:
+    """One image with its boxes.
+
+    Attributes:
+        size: width and height that the annotation states, or None
+        is_relative: whether the edges are fractions of the image's sides instead of pixels
+        patient, site, scanner, split: "" if unknown
+        error: the reason why the annotation cannot be used, or None
+    """
+
+    file: Path
+    where: str
+    boxes: tuple[Box, ...] = ()
+    size: tuple[float, float] | None = None
+    is_relative: bool = False
+    patient: str = ""
+    site: str = ""
+    scanner: str = ""
+    split: str = ""
+    error: DataError | None = None
+
+    def select_categories(self, names: Sequence[str]) -> AnnotatedImage:
+        """Return the image with only the boxes of the given categories."""
+        return replace(self, boxes=tuple(box for box in self.boxes if box.category in names))
+
+    def compute_pixel_edges(self, width: float, height: float) -> list[Edges]:
+        """Return the edges of each box in pixels, for an image of the given size.
+
+        Raises:
+            DataError: E333 for an unusable box, without which a finding would be learnt as
+                background; also `error`
+        """
+        if self.error:
+            raise self.error
+        boxes = []
+        for box in self.boxes:
+            left, top, right, bottom = box.edges
+            if self.is_relative:
+                # Rounding removes the error of fractions that were written with six digits.
+                scaled = (left * width, top * height, right * width, bottom * height)
+                left, top, right, bottom = (round(edge, 2) for edge in scaled)
+            is_inside = min(right, width) > max(left, 0) and min(bottom, height) > max(top, 0)
+            if not is_inside or not math.isfinite(left + top + right + bottom):
+                problem = "a bounding box is empty or outside its image"
+                fix = "correct the box, which in COCO is [left, top, width, height]"
+                raise DataError(codes.INVALID_LABEL, problem, where=self.where, fix=fix)
+            if max(right, bottom) < 2 and not self.is_relative:
+                problem = "a bounding box seems to be normalised to fractions of its image"
+                fix = "multiply the coordinates by the image's width and height"
+                raise DataError(codes.INVALID_LABEL, problem, where=self.where, fix=fix)
+            boxes.append((left, top, right, bottom))
+        return boxes
+
+
+@dataclass(frozen=True, repr=False)
+class BoxAnnotations:
+    """The boxes of a data set, in the same form for every file format.
+
+    Attributes:
+        format: "COCO", "Pascal VOC" or "YOLO"
+        files: the annotation files
+    """
+
+    format: str
+    files: Sequence[Path]
+    categories: tuple[str, ...]
+    images: Sequence[AnnotatedImage]
+    warnings: tuple[DataWarning, ...] = ()
+
+
+def read_annotation_bytes(path: Path, where: str, cap: int) -> bytes:
+    """Read an annotation file of at most `cap` bytes, which may be in a zip file.
+
+    Raises:
+        DataError: E333 if the file is too large; E301, E307, E308, E330
+    """
+    try:
+        with open_file(path, where, cap) as file:
+            return file.read()
+    except DataError as error:
+        if error.code != codes.INVALID_IMAGE_SIZE:
+            raise
+    problem = f"the annotation file is larger than {cap >> 20} MB"
+    raise DataError(codes.INVALID_LABEL, problem, where=where)
+
+
+def read_voc_file(path: Path, where: str) -> AnnotatedImage:
+    """Read a Pascal VOC file. Objects that are marked `difficult` become ignored boxes.
+
+    The `file` of the result is the image name that the annotation states.
+
+    Raises:
+        DataError: E333 if the file is not valid; the errors of `read_annotation_bytes`
+    """
+    text = read_annotation_bytes(path, where, _XML_CAP)
+    if b"<!DOCTYPE" not in text and b"<!ENTITY" not in text:  # entities can expand to GBs
+        with suppress(ElementTree.ParseError, ValueError, LookupError):
+            root = ElementTree.fromstring(text)
+            boxes = tuple(map(_parse_voc_object, root.findall("object[bndbox]")))
+            width = float(root.findtext("size/width") or 0)
+            height = float(root.findtext("size/height") or 0)
+            size = (width, height) if min(width, height) >= 1 else None
+            return AnnotatedImage(Path(root.findtext("filename") or ""), where, boxes, size)
+    problem = "the annotation file is not a Pascal VOC file"
+    raise DataError(codes.INVALID_LABEL, problem, where=where, fix="export the boxes again")
+
+
+def _parse_voc_object(entry: ElementTree.Element) -> Box:
+    left, top, right, bottom = (float(entry.findtext(f"bndbox/{e}") or "") for e in _VOC_EDGES)
+    name = (entry.findtext("name") or "").strip() or "finding"
+    is_difficult = (entry.findtext("difficult") or "").strip() == "1"
+    # Pixels count from 1 in Pascal VOC, and the last one belongs to the box.
+    return Box(name, (left - 1, top - 1, right, bottom), is_difficult)

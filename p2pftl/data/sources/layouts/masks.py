@@ -1,0 +1,110 @@
+"""Tell segmentation masks from images, so that no model is trained or tested on a mask."""
+
+from __future__ import annotations
+
+import re
+import warnings
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from PIL import Image
+
+from p2pftl.data.archives import open_file
+from p2pftl.data.class_names import simplify_spelling
+from p2pftl.data.sources.image_file import FILE_CAP, FORMATS, PIXEL_CAP
+from p2pftl.data.sources.layouts.names import MASK_WORD, find_word, is_image_folder_name
+
+MAX_MASK_VALUES = 16
+SAMPLED_MASKS = 3
+_MARK = r"(?P<mark>masks?|seg(?:mentations?)?|gt|labels?|anno(?:tations?)?|superpixels)"
+_MARKED_STEMS = (
+    re.compile(rf"(?P<image>.+?)(?:[ _.-]+|(?<=\d)){_MARK}(?:[ _-]?\d+)?"),
+    re.compile(rf"{_MARK}(?:[ _-]+|(?=\d))(?P<image>.+)"),
+)
+_SUFFIXED_STEM = re.compile(r"(?P<image>.*[\d)])[ _.-]+(?P<mark>[a-z][a-z_-]*?)[ _-]?\d*")
+_IMAGE_MARK = re.compile(r"^(image|img)[ _-]*|[ _.-]*(image|img)$")
+_CERTAIN_MARKS = ("mask", "seg", "segmentation", "gt", "labels")
+_CERTAIN_FOLDER = re.compile(r"(?i).*(masks|segmentations|ground[ _-]?truths?)")
+
+
+def find_masks(
+    folders: Mapping[Path, Sequence[str]], classes: Collection[str], *, by_name_only: bool
+) -> set[Path]:
+    """Return the image files that are masks: `NAME_mask.png`, `masks/NAME.png` and the like.
+
+    Files with the same mark in their names are masks if at least half of them match an image. A
+    mask whose image is missing is therefore found too, but a class `with_mask` is kept.
+
+    Args:
+        folders: the names of the folders above each image file, from the data folder down
+        classes: declared class names, which never mark a folder of masks
+        by_name_only: whether to judge each file without regard to other patients' files
+    """
+    declared = {*map(simplify_spelling, classes)}
+    folder_marks = {names: _find_mask_folder(names, declared) for names in {*folders.values()}}
+    # For each mark, map the marked files to the stems of their images.
+    marked: dict[str, dict[Path, str]] = defaultdict(dict)
+    plain: dict[Path, str] = {}
+    for file, names in folders.items():
+        stem = file.stem.lower()
+        match = _MARKED_STEMS[0].fullmatch(stem) or _MARKED_STEMS[1].fullmatch(stem)
+        if folder_marks[names]:
+            marked[folder_marks[names]][file] = match["image"] if match else stem
+        elif match:
+            marked[match["mark"]][file] = match["image"]
+        else:
+            plain[file] = stem
+    stems = {*plain.values(), *(_IMAGE_MARK.sub("", stem) for stem in plain.values())}
+    masks: set[Path] = set()
+    for mark, files in marked.items():
+        is_certain = bool(_CERTAIN_FOLDER.fullmatch(mark))
+        if by_name_only:
+            are_masks = is_certain or mark.lower() in _CERTAIN_MARKS
+        else:
+            paired = sum(stem in stems for stem in files.values())
+            are_masks = bool(plain) and (is_certain or 2 * paired >= len(files))
+        if are_masks:
+            masks.update(files)
+    return masks if by_name_only else masks | _find_masks_by_content(plain)
+
+
+def _find_mask_folder(names: Sequence[str], classes: Collection[str]) -> str:
+    """Return the deepest folder name that suggests masks, or "" if `images` lies below it."""
+    for name in reversed(names):
+        if is_image_folder_name(name):
+            break
+        suggests_masks = find_word(name, MASK_WORD) or _CERTAIN_FOLDER.fullmatch(name)
+        if suggests_masks and simplify_spelling(name) not in classes:
+            return name
+    return ""
+
+
+def _find_masks_by_content(stems: Mapping[Path, str]) -> set[Path]:
+    """Find masks that are named after a structure, such as `7_tumour.png` beside `7.png`."""
+    images = {stem: file for file, stem in stems.items()}
+    pairs: dict[str, list[tuple[Path, Path]]] = defaultdict(list)
+    for file, stem in stems.items():
+        match = _SUFFIXED_STEM.fullmatch(stem)
+        if match and match["image"] in images:
+            pairs[match["mark"]].append((file, images[match["image"]]))
+    masks: set[Path] = set()
+    for group in pairs.values():
+        sample = group[:SAMPLED_MASKS]
+        if all(_has_few_values(mask) and not _has_few_values(image) for mask, image in sample):
+            masks.update(mask for mask, _ in group)
+    return masks
+
+
+def _has_few_values(path: Path) -> bool:
+    """Return whether an image has as few values as a mask. An unreadable image has not."""
+    with (
+        suppress(Exception),
+        warnings.catch_warnings(action="ignore"),
+        open_file(path, "", FILE_CAP) as file,
+        Image.open(file, formats=sorted({*FORMATS.values()})) as image,
+    ):
+        if image.width * image.height <= PIXEL_CAP:
+            return image.convert("I").getcolors(MAX_MASK_VALUES) is not None
+    return False

@@ -1,0 +1,56 @@
+"""Interpret the names of folders and files, such as `Training`, `site_2` or `lung masks`."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterable
+
+SPLIT_WORD = re.compile(r"(train|test|val)(ing|id|idation)?(set|data)?")
+SITE_WORD = re.compile(r"(site|scanner|hospital|clinic|centre|center)")
+MASK_WORD = re.compile(r"(masks?|seg(s|mentations?)?|labels?|annotations?|gt|truths?)(tr|ts)?")
+_IMAGE_WORD = re.compile(r"im(g|age)s?|pictures|jpe?g|png")
+_FILLER_WORD = re.compile(r"data|set|dataset|input|part|split|all|obj|instances|coco")
+
+
+def split_words(name: str) -> list[str]:
+    """Return the words of a name in lower case, without digits: `lungMasks_2` has two."""
+    spaced = re.sub(r"(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", " ", name)
+    return re.findall(r"[^\W\d_]+", spaced.lower())
+
+
+def find_word(name: str, pattern: re.Pattern[str]) -> str:
+    """Find the first word of a name that matches a regex, and return its first group or ""."""
+    matches = filter(None, map(pattern.fullmatch, split_words(name)))
+    return next((match[1] for match in matches), "")
+
+
+def is_image_folder_name(name: str) -> bool:
+    """Return whether a name only says that the folder holds images, as `JPEGImages` does."""
+    words = [word for word in split_words(name) if not _FILLER_WORD.fullmatch(word)]
+    return bool(words) and all(map(_IMAGE_WORD.fullmatch, words))
+
+
+def list_distinctive_words(name: str) -> tuple[str, ...]:
+    """Return the words of a name, except general ones such as `train`, `images` or `labels`."""
+    general = (SPLIT_WORD, MASK_WORD, _IMAGE_WORD, _FILLER_WORD)
+    words = split_words(name)
+    return tuple(word for word in words if not any(one.fullmatch(word) for one in general))
+
+
+def map_names_to_splits(names: Iterable[str], *, compare_names: bool = True) -> dict[str, str]:
+    """Map the names that stand for a split to "train", "val" or "test".
+
+    `Training` and `val2017` always do. With `compare_names`, `xray_test` does so beside
+    `xray_train`. A class such as `test positive` has no such counterpart.
+    """
+    groups: dict[tuple[str, ...], dict[str, str]] = defaultdict(dict)
+    for name in names:
+        splits = {find_word(word, SPLIT_WORD) for word in split_words(name)} - {""}
+        if len(splits) == 1:
+            groups[list_distinctive_words(name)][name] = splits.pop()
+    found: dict[str, str] = {}
+    for words, group in groups.items():
+        if not words or (compare_names and len({*group.values()}) > 1):
+            found |= group
+    return found

@@ -1,0 +1,46 @@
+"""The description of a data folder from which a starter scenario is written."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TypeVar
+
+from p2pftl.data.cohort import Sample
+
+Item = TypeVar("Item")
+Row = Mapping[str, str]
+
+
+@dataclass(frozen=True)
+class RecognisedData:
+    """The detected format and layout of a data folder, for a scenario's `data` section.
+
+    Attributes:
+        path: folder that the source reads
+        patients: number of patients, or a lower bound if only a sample of the files was read
+        has_patients: whether the patient of each image is known
+        keys: further keys of the source; `manifest` is a Path
+        table: rows of a table that the source needs and that is still to be written
+        columns: columns of a table that the user must write, "" if none is missing
+        origins: patient, site, scanner and split of each line or file, if these are known
+        left_out: counted phrases for the files that will not be read
+    """
+
+    use: str
+    found: str
+    path: Path
+    patients: int
+    keys: Mapping[str, object] = field(default_factory=dict)
+    table: Sequence[Row] = field(default=(), repr=False)
+    columns: str = ""
+    origins: Sequence[Sample] = field(default=(), repr=False)
+    has_patients: bool = False
+    left_out: Sequence[str] = ()
+
+
+def take_sample(items: Sequence[Item], count: int) -> Sequence[Item]:
+    """Return at most `count` items, evenly spread."""
+    count = min(count, len(items))
+    return [items[k * len(items) // count] for k in range(count)]
