@@ -395,6 +395,8 @@ def majority_label(samples: Sequence[Sample]) -> int:
 
 def find_origin(samples: Sequence[Sample]) -> str:
     """Return the site or scanner of most of a patient's samples, or "" if it is unknown."""
+    if len(samples) == 1:
+        return samples[0].site or samples[0].scanner
     count = Counter(sample.site or sample.scanner for sample in samples)
     return min(count, key=lambda origin: (-count[origin], origin))
 

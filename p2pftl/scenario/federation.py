@@ -195,8 +195,7 @@ class Federation:
         total = len(catalogue.samples)
         lost = total - sum(len(s.train) + len(s.validation) + len(s.own_test) for s in shards)
         lost -= len(self.test_samples) if self.tested_site else 0
-        is_by_scanner = isinstance(self.scenario.data.split, ScannerSplit)
-        if not (lost and is_by_scanner) or catalogue.classes_by_twin:
+        if not (lost and self._has_real_sites) or catalogue.classes_by_twin:
             return catalogue.notes
         problem = (
             "left out: their patient belongs to the twin of another scanner; if these are"
@@ -393,9 +392,14 @@ class Federation:
         """Group the indices of images that are labelled together, such as those of one study."""
         return group_rows((s.patient, s.place.bag) if s.place else k for k, s in enumerate(samples))
 
+    @cached_property
+    def _has_real_sites(self) -> bool:
+        # Cached, because checking a protocol for each of many images is slow.
+        return isinstance(self.scenario.data.split, ScannerSplit)
+
     def find_source_site(self, twin: str, sample: Sample) -> str:
         """Return the site or scanner that an image comes from, or "" if it is unknown."""
-        if isinstance(self.scenario.data.split, ScannerSplit):
+        if self._has_real_sites:
             return twin
         if self.catalogue.synthetic:  # twins without settings have equal scanners
             return twin if twin in self.scenario.twins else "other twins"
