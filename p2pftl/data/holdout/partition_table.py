@@ -23,6 +23,7 @@ from typing import NamedTuple
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.core.utils.terminal_text import format_count
+from p2pftl.data.cells import normalize_category
 from p2pftl.data.cohort import Catalogue, PatientSplit, Sample, Shard
 from p2pftl.data.split import Patients
 from p2pftl.data.tables import read_table
@@ -82,11 +83,11 @@ class PartitionTable(PatientSplit):
         """
         samples = [sample for own in patients.values() for sample in own]
         lines = self._read_lines(samples, (*twins, *left_out))
-        relabelled = [
-            line.number
-            for sample, line in lines.items()
-            if line.label not in ("", _name_label(catalogue, sample, line.twin))
-        ]
+        relabelled = []
+        for sample, line in lines.items():
+            expected = normalize_category(_name_label(catalogue, sample, line.twin))
+            if line.label and normalize_category(line.label) != expected:
+                relabelled.append(line.number)
         fix = "use the table's data (if synthetic, its data.seed), or remove the column label"
         self._refuse_lines(relabelled, "the label differs from that in the data", fix)
 
