@@ -93,7 +93,9 @@ def describe_pictures(root: Path, files: Sequence[Path], hints: LayoutHints) -> 
     left_out = [*data.left_out, *_count_left_out(reader.notes.reasons["lines"], "table line")]
     if others := sum(not is_image(file) and not is_text_file(file) for file in folder.files):
         left_out.append(f"{format_count(others, 'file')}: not a supported image format")
-    return replace(data, keys={**data.keys, **_choose_window(sample)}, left_out=left_out)
+    keys = {**data.keys, **_choose_window(sample)}
+    side = max((max(image.size) for image in sample), default=0)
+    return replace(data, keys=keys, left_out=left_out, image_side=side)
 
 
 def _decode_sample(images: Sequence[Path]) -> list[ImageMetadata]:

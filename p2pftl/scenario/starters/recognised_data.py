@@ -26,6 +26,7 @@ class RecognisedData:
         columns: columns of a table that the user must write, "" if none is missing
         origins: patient, site, scanner and split of each line or file, if these are known
         left_out: counted phrases for the files that will not be read
+        image_side: the longest side of the sampled pictures in pixels, or 0 if unknown
     """
 
     use: str
@@ -38,6 +39,7 @@ class RecognisedData:
     origins: Sequence[Sample] = field(default=(), repr=False)
     has_patients: bool = False
     left_out: Sequence[str] = ()
+    image_side: int = 0
 
 
 def take_sample(items: Sequence[Item], count: int) -> Sequence[Item]:

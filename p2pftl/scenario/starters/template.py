@@ -36,6 +36,7 @@ MIN_TWINS = 2
 MAX_TWINS = 4
 MIN_PATIENTS = 6  # two for each twin, and two to test on
 MIN_CROPS = 400  # training crops per round for a typical detection twin, if the data allow
+SMALL_SIDE = 112  # pixels; images up to this size gain nothing from the backbone's usual 224
 _COMMENT_COLUMN = 32
 _COMMENTS = {
     "manifest": "a CSV table; its files are relative to path",
@@ -268,6 +269,8 @@ def _render_classifier(data: RecognisedData, covariates: str) -> str:
     is_volume = data.use == "labelled_volumes"
     has_hounsfield_units = data.use != "images" and "window" not in data.keys
     model_keys = _VOLUME_SIZE if is_volume else ""
+    if 0 < data.image_side <= SMALL_SIDE:
+        model_keys += f"  size: {SMALL_SIDE}    # enough for small images, and faster than 224\n"
     if has_hounsfield_units:
         model_keys += _WINDOWS
     return Template(_read_template("starter_classifier.yaml").rstrip()).substitute(
