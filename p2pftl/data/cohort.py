@@ -116,6 +116,8 @@ class Catalogue:
         group: meaning of `Sample.patient`: a patient or, if patients are unknown, a block of
             neighbouring images or a single image
         identities: identity of each sample. Required only in the catalogue of a live site.
+        copy_groups: at a live site, a key for each sample that its near copies share. Empty if
+            there are none. In a simulation, near copies share `Sample.patient` instead.
         input_facts: properties of the files that `predict` needs, stored under `input` in the model
             card
         is_colour: whether the images are to be read as RGB, see `DataSource.colour`
@@ -134,6 +136,7 @@ class Catalogue:
     checksum: str = ""
     group: Group = "patient"
     identities: tuple[SampleIdentity, ...] = field(default=(), repr=False, compare=False)
+    copy_groups: tuple[str, ...] = field(default=(), repr=False, compare=False, kw_only=True)
     input_facts: Mapping[str, object] = field(default_factory=dict)
     is_colour: bool = False
 

@@ -66,6 +66,8 @@ def merge_keys(keys: Sequence[str], links: Iterable[Hashable]) -> list[str]:
 
     def find_root(key: str) -> str:
         while key in parents:
+            # Skip a level on each visit, so that long chains do not take quadratic time.
+            parents[key] = parents.get(parents[key], parents[key])
             key = parents[key]
         return key
 

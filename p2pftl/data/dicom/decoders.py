@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import ClassVar
 
@@ -19,9 +19,20 @@ from p2pftl.data.dicom.dicom_file import PREAMBLE_BYTES, begins_like_dicom
 from p2pftl.data.dicom.pixels import read_hounsfield
 from p2pftl.data.dicom.slice_file import open_slices
 from p2pftl.data.dicom.slice_header import SliceHeader
+from p2pftl.data.files import resize_to_square
 from p2pftl.data.findings import CachedDataError, SkipReason
+from p2pftl.data.near_copies import SIGNATURE_BYTES, compute_signature
 from p2pftl.data.patients import has_distinctive_pixels, hash_pixels
 from p2pftl.data.slice_geometry import PADDING_HU, fit_into_square
+
+_SOFT_TISSUE_HU = 200  # soft tissue and fat lie within this distance of water
+_MIN_TISSUE_SHARE = 0.05
+_TEXTURE_SIDE = 128  # pixels
+# A Gaussian blur of 1.5 pixels along one axis, as a matrix.
+_BLUR = np.exp(-0.5 * (np.subtract(*np.indices((_TEXTURE_SIDE, _TEXTURE_SIDE))) / 1.5) ** 2).round(
+    6
+)
+_BLUR = (_BLUR / _BLUR.sum(axis=1, keepdims=True)).astype(np.float32)
 
 
 @dataclass(frozen=True)
@@ -58,11 +69,13 @@ class SliceMetadata:
         fingerprint: result of `fingerprint_slice`
         reasons: warnings about changed or suspicious pixel values
         side_mm: length of the slice's longer side in mm, 0 if unknown
+        signature: see `compute_signature`, for detecting near copies
     """
 
     fingerprint: bytes
     reasons: tuple[SkipReason, ...]
     side_mm: float
+    signature: bytes = field(repr=False)
 
 
 @dataclass(frozen=True)
@@ -86,11 +99,26 @@ class SliceDecoder(FileDecoder[list[SliceMetadata | CachedDataError]]):
                     facts.append(CachedDataError.from_error(error))  # the other frames may be valid
                     continue
                 side_mm = max(header.extent) if header.spacing else 0.0
-                facts.append(
-                    SliceMetadata(fingerprint_slice(hu, header, item.path), tuple(reasons), side_mm)
-                )
+                fingerprint = fingerprint_slice(hu, header, item.path)
+                signature = _compute_slice_signature(hu)
+                facts.append(SliceMetadata(fingerprint, tuple(reasons), side_mm, signature))
                 image[:] = np.rint(fit_into_square(hu, header.extent, self.size, PADDING_HU))
         return DecodedItem(facts, {"hu": images})
+
+
+def _compute_slice_signature(hu: npt.NDArray[np.float32]) -> bytes:
+    """Return the signature of a slice's texture, or zeros for a slice of air and couch.
+
+    Outlines have a far higher contrast than tissue. Without clipping, all scans of one phantom
+    would count as copies.
+    """
+    small = resize_to_square(hu, _TEXTURE_SIDE)
+    is_tissue = np.abs(small) < _SOFT_TISSUE_HU
+    if is_tissue.mean() < _MIN_TISSUE_SHARE or not has_distinctive_pixels(hu):
+        return bytes(SIGNATURE_BYTES)
+    texture = small - _BLUR @ small @ _BLUR.T
+    limit = np.quantile(np.abs(texture[is_tissue]), 0.25)
+    return compute_signature(texture.clip(-limit, limit))
 
 
 def measure_pixel_mm(facts: Iterable[SliceMetadata], size: int) -> float:

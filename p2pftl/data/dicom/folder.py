@@ -59,6 +59,7 @@ class ListedSlice:
     row: ManifestRow | None
     reasons: tuple[SkipReason, ...]
     fingerprint: bytes = b""
+    signature: bytes = field(default=b"", repr=False)
 
 
 @dataclass
@@ -212,6 +213,7 @@ class FolderReader:
         facts = frames if isinstance(frames, DataError) else frames[entry.header.frame]
         if isinstance(facts, SliceMetadata):
             entry.fingerprint = facts.fingerprint
+            entry.signature = facts.signature
             entry.reasons += facts.reasons
             return facts
         error = facts.to_error(entry.file.where) if isinstance(facts, CachedDataError) else facts

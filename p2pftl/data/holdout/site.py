@@ -164,7 +164,10 @@ def split_site(
         validation = 0.0
     # Each group of linked samples keeps its recorded part, or draws a part if it is new.
     groups = []
-    for rows in _link_rows([sample.patient for sample in samples], marks, parts):
+    owners = [sample.patient for sample in samples]
+    if catalogue.copy_groups:
+        owners = merge_keys(owners, catalogue.copy_groups)
+    for rows in _link_rows(owners, marks, parts):
         # Use the smallest name. Using the smallest draw would favour the test set.
         name = min((identities[row].patient or identities[row].images)[0] for row in rows)
         draw = _draw(key, name)

@@ -38,6 +38,7 @@ from p2pftl.data.sources.conflicts import (
     drop_conflicting_copies,
     keep_one_part_per_patient,
 )
+from p2pftl.data.sources.copy_groups import group_near_copies
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.image_file import ImageMetadata
 from p2pftl.data.sources.images import Images, count_identical_images, identify_by_grey_values
@@ -275,6 +276,8 @@ class CocoBoxes(_BoxSource):
             items, (NO_BOX_CLASS, *classes), "grey", notes.format_warnings(), group
         )
         catalogue = replace(catalogue, is_colour=self.reads_colour)
+        signatures = [raise_if_error(results[item.index]).signature for item in items]
+        catalogue = group_near_copies(catalogue, signatures, self)
         return self._add_checksum(catalogue, [item.content for item in items])
 
     def read(self, samples: Sequence[Sample]) -> BoxCohort:

@@ -39,6 +39,7 @@ from p2pftl.data.sources.conflicts import (
     drop_undeclared_classes,
     keep_one_part_per_patient,
 )
+from p2pftl.data.sources.copy_groups import group_near_copies
 from p2pftl.data.sources.listing import (
     NO_ROW,
     UNMERGED_COPY,
@@ -164,7 +165,10 @@ class Dicom(DicomSource):
             _warn_about_unused_boxes(self.boxes or "", slices, notes)
         changes = [reason for entry in slices for reason in self._explain_slice(entry)]
         texts = notes.format_warnings(count_reasons(changes, notes.totals["slices"], "slices"))
-        return build_catalogue(items, classes, "HU", texts, "block" if self.block else "patient")
+        catalogue = build_catalogue(
+            items, classes, "HU", texts, "block" if self.block else "patient"
+        )
+        return group_near_copies(catalogue, [entries[item].signature for item in items], self)
 
     def read(self, samples: Sequence[Sample]) -> Cohort:
         """Read pixels as [N, size, size] int16 HU, with the median pixel size as `pixel_mm`.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import BinaryIO, ClassVar, NamedTuple
 
@@ -20,6 +20,7 @@ from p2pftl.data.cache.decode_cache import DecodedItem, FileDecoder, ListedFile
 from p2pftl.data.colour import Colouring, Levels, classify_colouring, map_channels, repeat_as_rgb
 from p2pftl.data.files import resize_to_square
 from p2pftl.data.findings import NotASliceError, SkipReason
+from p2pftl.data.near_copies import compute_signature
 from p2pftl.data.patients import hash_pixels
 from p2pftl.data.slice_geometry import SliceOrientation, fit_into_square
 
@@ -57,6 +58,7 @@ class ImageMetadata:
 
     Attributes:
         fingerprint: hash of the pixels, for detecting duplicates
+        signature: result of `compute_signature`, for detecting near copies
         deep_range: lowest and highest stored value of a 16-bit image, None for other images
         reasons: warnings about conversions made while reading
         size: width and height in pixels of the upright image
@@ -66,6 +68,7 @@ class ImageMetadata:
     """
 
     fingerprint: bytes
+    signature: bytes = field(repr=False)
     deep_range: tuple[int, int] | None
     reasons: tuple[SkipReason, ...]
     size: tuple[int, int]
@@ -118,6 +121,7 @@ class PictureDecoder(FileDecoder[ImageMetadata]):
         grey_fingerprint = hash_pixels(stored.grey)
         facts = ImageMetadata(
             fingerprint=grey_fingerprint if stored.values.ndim == 2 else hash_pixels(stored.values),
+            signature=compute_signature(stored.grey),
             deep_range=value_range,
             reasons=() if stored.orientation == SliceOrientation() else (_TURNED,),
             size=(width, height),

@@ -58,6 +58,7 @@ from p2pftl.data.sources.conflicts import (
     drop_undeclared_classes,
     keep_one_part_per_patient,
 )
+from p2pftl.data.sources.copy_groups import group_near_copies
 from p2pftl.data.sources.image_file import (
     FILE_CAP,
     ImageMetadata,
@@ -116,7 +117,7 @@ class Images(SiteSource):
         block: number of consecutive files of a class (in natural path order) that the split keeps
             together, if patients are unknown. Without `block` or a patient column, single images
             are split. In both cases scores are optimistic if a patient is divided. Identical images
-            always stay together.
+            and near copies stay together.
         bits: number of bits actually used in 16-bit files
         window: intensity window as (centre, width) of the stored values of 16-bit files, instead of
             `bits`. For lungs in files that store HU + 32768, use [32218, 1500].
@@ -206,6 +207,8 @@ class Images(SiteSource):
             notes.findings.append(self._explain_missing_patients(group))
         identify_by_grey_values(items, [*facts.values()])
         catalogue = build_catalogue(items, classes, "grey", notes.format_warnings(), group)
+        signatures = [facts[item.file].signature for item in items]
+        catalogue = group_near_copies(catalogue, signatures, self)
         return replace(catalogue, is_colour=self.reads_colour)
 
     def should_switch_to_colour(self, results: Sequence[ImageMetadata | DataError]) -> bool:

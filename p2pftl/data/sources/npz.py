@@ -33,7 +33,9 @@ from p2pftl.data.colour import (
 )
 from p2pftl.data.files import check_regular_file, resize_to_square, translate_os_error
 from p2pftl.data.findings import DataWarning, SkipReason, count_reasons, raise_if_error
+from p2pftl.data.near_copies import SIGNATURE_BYTES, compute_signature
 from p2pftl.data.patients import hash_pixels, hash_samples
+from p2pftl.data.sources.copy_groups import group_near_copies
 from p2pftl.data.sources.listing import explain_missing_patients
 
 ARCHIVE_PARTS = ("train", "val", "test")
@@ -127,7 +129,7 @@ class Npz(SiteSource):
         has_colours = any(facts.colourings.any() for facts in found)
         if has_colours != self.reads_colour:
             notes += (_MADE_GREY if has_colours else _LACKS_COLOUR,)
-        return Catalogue(
+        catalogue = Catalogue(
             tuple(hashes),
             classes,
             synthetic=False,
@@ -138,6 +140,14 @@ class Npz(SiteSource):
             checksum=hash_samples(tuple(hashes), hashes.values()),
             identities=tuple(SampleIdentity((), (own,)) for own in hashes.values() if self.at_site),
         )
+        if self.slices:
+            return catalogue
+        decoded = self.open_cache().load(self._decoder, parts)
+        by_part = {
+            part.name: one.arrays["signatures"] for part, one in zip(parts, decoded, strict=True)
+        }
+        signatures = [by_part[sample.split][sample.index].tobytes() for sample in hashes]
+        return group_near_copies(catalogue, signatures, self)
 
     def read(self, samples: Sequence[Sample]) -> Cohort:
         """Read pixels as uint8 [N, size, size], [N, 3, size, size] or [N, slices, size, size].
@@ -217,6 +227,8 @@ def _is_colour_archive(parts: Sequence[_PartFacts]) -> bool:
 class _PartDecoder(Decoder[_Part, _PartFacts]):
     """Decompress one split of an archive, row by row, to uint8 "images" [N, *shape].
 
+    The array "signatures" holds the result of `compute_signature` for each 2D image.
+
     The archive is untrusted: headers are checked before memory is allocated, and pickles are never
     loaded.
 
@@ -268,23 +280,28 @@ class _PartDecoder(Decoder[_Part, _PartFacts]):
                 raise DataError(codes.UNREADABLE_IMAGE, problem, where=part.where, fix=fix)
             # The val and test splits are optional.
             nothing = _PartFacts(np.empty((0, 1), np.int64), np.empty((0, 16), np.uint8))
-            return DecodedItem(nothing, {"images": np.empty((0, *self.shape), np.uint8)})
+            empty = np.empty((0, *self.shape), np.uint8)
+            return DecodedItem(nothing, {"images": empty, "signatures": np.empty(0, np.uint8)})
         with _open_array(archive, name, part.where) as (stream, shape, dtype):
             stored = self._check_images(name, shape, dtype, part.where)
             labels = self._read_labels(archive, part, shape[0])
             images = self.cache.allocate_array((shape[0], *self.shape), np.uint8)
+            signatures = np.zeros((shape[0], SIGNATURE_BYTES), np.uint8)
             hashes = np.empty((shape[0], 16), np.uint8)
             is_rgb = len(stored) == 3 and not self.slices
             examined = _choose_colour_sample(shape[0]) if is_rgb else set()
             colourings = []
             for row in range(shape[0]):
                 image = np.frombuffer(stream.read(math.prod(stored)), np.uint8).reshape(stored)
+                if not self.slices:
+                    grey = image.mean(axis=2) if image.ndim == 3 else image
+                    signatures[row] = np.frombuffer(compute_signature(grey), np.uint8)
                 hashes[row] = np.frombuffer(hash_pixels(image), np.uint8)
                 images[row] = [*map(self._resize, image)] if self.slices else self._resize(image)
                 if row in examined:
                     colourings.append(classify_colouring(Image.fromarray(image)))
         facts = _PartFacts(labels, hashes, np.array(colourings, np.uint8))
-        return DecodedItem(facts, {"images": images})
+        return DecodedItem(facts, {"images": images, "signatures": signatures})
 
     def _resize(self, image: npt.NDArray[np.uint8]) -> npt.NDArray[np.uint8]:
         """Resize an image [H, W] or [H, W, 3] to [size, size], or to [3, size, size] in colour."""

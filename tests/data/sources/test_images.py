@@ -420,5 +420,5 @@ def test_image_source_reads_real_lung_cancer_dataset() -> None:
     catalogue = source.list_samples({}, 0)
     assert catalogue.classes == ("benign", "malignant", "normal")
     assert len(catalogue.samples) == 120
-    assert len({s.patient for s in catalogue.samples}) == 24
+    assert len({s.patient for s in catalogue.samples}) == 20  # near copies link some of 24 blocks
     assert source.read(catalogue.samples[::20]).pixels.shape == (6, 64, 64)

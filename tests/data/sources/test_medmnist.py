@@ -46,7 +46,7 @@ def test_real_pneumoniamnist_has_expected_classes_and_official_split() -> None:
     catalogue = source.list_samples({}, 0)
     assert catalogue.classes == ("normal", "pneumonia")
     assert Counter(s.split for s in catalogue.samples) == {"train": 4708, "val": 524, "test": 624}
-    assert [note[:4] for note in catalogue.notes] == ["E306"]
+    assert [note[:4] for note in catalogue.notes] == ["E305", "E305", "E306"]  # it has copies
     assert source.read(catalogue.samples[:3]).pixels.shape == (3, 32, 32)
 
 

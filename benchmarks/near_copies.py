@@ -1,0 +1,78 @@
+"""Measure how much the search for near copies adds to the first reading of an image folder.
+
+python -m benchmarks.near_copies [--images 100000] [--side 64]
+
+The images share a coarse pattern, as radiographs do, and every 20th is an edited copy. Small
+images are the hard case, because they are the fastest to decode. The signatures and the search
+are timed again after the reading, and compared with the rest of it. All times are CPU seconds,
+including those of the worker processes.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import time
+from dataclasses import replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import numpy as np
+from PIL import Image
+
+from p2pftl.data.near_copies import compute_signature
+from p2pftl.data.sources.copy_groups import group_near_copies
+from p2pftl.data.sources.images import Images
+
+COPY_EVERY = 20
+
+
+def write_images(folder: Path, count: int, side: int) -> None:
+    """Write JPEG files into two class folders. A copy is darker, and shifted by 1 %."""
+    generator = np.random.default_rng(0)
+    anatomy = generator.uniform(0, 160, (6, 6)).repeat(4, 0).repeat(4, 1)
+    for name in "01":
+        (folder / name).mkdir(parents=True)
+    for k in range(count):
+        if k % COPY_EVERY != 1:
+            pattern = anatomy + generator.uniform(0, 95, anatomy.shape)
+            image = Image.fromarray(pattern.astype(np.uint8)).resize((side, side))
+        else:
+            image = image.rotate(0, Image.Resampling.BILINEAR, translate=(side / 100, 0))
+            image = image.point(lambda level: level * 0.9)
+        image.save(folder / str(k // 2 % 2) / f"{k}.jpg")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--images", type=int, default=100_000)
+    parser.add_argument("--side", type=int, default=64)
+    given = parser.parse_args()
+    with TemporaryDirectory() as folder:
+        write_images(Path(folder, "data"), given.images, given.side)
+        source = Images(f"{folder}/data", size=64, cache_folder=f"{folder}/cache")
+        started = sum(os.times()[:4])
+        catalogue = source.list_samples({}, 0)
+        total = sum(os.times()[:4]) - started
+        signatures = []
+        signing = 0.0
+        for sample in catalogue.samples:
+            with Image.open(sample.file) as image:
+                pixels = np.asarray(image)
+            started = time.process_time()
+            signatures.append(compute_signature(pixels))
+            signing += time.process_time() - started
+    unmerged = tuple(replace(sample, patient=sample.file) for sample in catalogue.samples)
+    started = time.process_time()
+    group_near_copies(replace(catalogue, samples=unmerged), signatures, source)
+    search = time.process_time() - started
+    print(f"first reading {total:.1f} s, with signatures {signing:.1f} s and search {search:.1f} s")
+    print(f"added: {(signing + search) / (total - signing - search):.1%}")
+    groups = {int(Path(sample.file).stem): sample.patient for sample in catalogue.samples}
+    found = [groups[k] == groups[k - 1] for k in range(1, given.images, COPY_EVERY)]
+    wrong = given.images - len({*groups.values()}) - sum(found)
+    print(f"{sum(found)} of {len(found)} copies found, {wrong} other images merged")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,150 @@
+"""Keep near copies together in every split, and warn where that is not possible."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from dataclasses import replace
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pftl.core import codes
+from p2pftl.data.bags import encode_keys_as_integers, group_rows
+from p2pftl.data.cohort import Catalogue, Sample, SiteSource, number_patients
+from p2pftl.data.findings import DataWarning
+from p2pftl.data.near_copies import NearCopies, Rows, find_near_copies
+from p2pftl.data.patients import merge_keys
+
+# In an oversized group, a pair stays linked if its distance is below this fraction of the median.
+_STANDS_OUT = 0.25
+_TOGETHER = "are near copies of others, and stay with them in the split"
+_TOO_MANY = (
+    "look like near copies of too many others to stay with them in the split; if they show the"
+    " same patients, scores are optimistic: name the patients in a table"
+)
+_OTHER_SITE = (
+    "have near copies at another site or scanner, which the split can separate, so scores may be"
+    " optimistic"
+)
+_PRIVATE = (
+    "have near copies under another patient id. Differential privacy splits and protects each id"
+    " separately, so give one person only one id"
+)
+
+
+def group_near_copies(
+    catalogue: Catalogue, signatures: Sequence[bytes], source: SiteSource
+) -> Catalogue:
+    """Return the catalogue with one patient key for patients who share a near copy, and notes.
+
+    Copies that the data put into different parts, sites or scanners are only counted. So are all
+    copies under differential privacy, where one patient must not affect another. At any other live
+    site the result goes to `Catalogue.copy_groups`, and the patient keys stay unchanged.
+
+    Args:
+        signatures: result of `compute_signature` for each sample
+    """
+    samples = catalogue.samples
+    pairs, correlations = find_near_copies(signatures, number_patients(samples))
+    if not len(pairs):
+        return catalogue
+    same_part = _are_equal([sample.split for sample in samples], pairs)
+    same_site = _are_equal([(sample.site, sample.scanner) for sample in samples], pairs)
+    if source.independent_patients:
+        counts = {_PRIVATE: len(np.unique(pairs))}
+    else:
+        is_free = same_part & same_site
+        groups = _merge_patients(samples, NearCopies(pairs[is_free], correlations[is_free]))
+        together = _are_equal(groups, pairs)
+        counts = {
+            _TOGETHER: _count_copies(pairs[together]),
+            _TOO_MANY: len(np.unique(pairs[is_free & ~together])),
+            _OTHER_SITE: len(np.unique(pairs[same_part & ~same_site & ~together])),
+        }
+        if source.at_site:  # a privacy ledger would merge equal keys for good
+            catalogue = replace(catalogue, copy_groups=tuple(groups))
+        else:
+            merged = (
+                sample if sample.patient == key else replace(sample, patient=key)
+                for sample, key in zip(samples, groups, strict=True)
+            )
+            catalogue = replace(catalogue, samples=tuple(merged))
+    warnings = [
+        DataWarning(codes.DUPLICATE_IMAGE, problem, count, len(samples), "images")
+        for problem, count in counts.items()
+    ]
+    warnings += _count_leaks_between_parts(samples, pairs[~same_part])
+    notes = (str(warning) for warning in warnings if warning.count)
+    return replace(catalogue, notes=(*catalogue.notes, *notes))
+
+
+def _are_equal(values: Sequence[str | tuple[str, str]], pairs: Rows) -> npt.NDArray[np.bool_]:
+    """Return for each pair of samples whether both have the same value."""
+    numbers = encode_keys_as_integers(values)
+    return np.equal(numbers[pairs[:, 0]], numbers[pairs[:, 1]])
+
+
+def _connect_pairs(ends: Sequence[str]) -> dict[str, str]:
+    """Map each key to one key of its connected group. `ends` lists the pairs one after another."""
+    links = (k // 2 + 1 for k in range(len(ends)))
+    return dict(zip(ends, merge_keys(ends, links), strict=True))
+
+
+def _count_copies(pairs: Rows) -> int:
+    """Count the images in `pairs`, except one original of each connected group."""
+    return sum(key != root for key, root in _connect_pairs([*map(str, pairs.flat)]).items())
+
+
+def _merge_patients(samples: Sequence[Sample], copies: NearCopies) -> list[str]:
+    """Return each sample's patient key after merging the patients who share a near copy.
+
+    Images of a phantom, or the frames of a video, can chain into a group that no split could
+    balance. Such a group keeps only the pairs that are much closer than its typical pair.
+    """
+    strata = {s.patient: (s.label, s.split, s.site, s.scanner) for s in samples}
+    sizes = Counter(strata.values())
+    distances = (1 - copies.correlations).clip(1e-4)  # smaller distances are rounding errors
+    merged: dict[str, str] = {}
+    pending = [np.arange(len(distances))]
+    while pending:
+        links = pending.pop()
+        ends = [samples[row].patient for row in copies.pairs[links].flat]
+        roots = _connect_pairs(ends)
+        members: dict[str, list[str]] = defaultdict(list)
+        for patient, root in roots.items():
+            members[root].append(patient)
+        for rows in group_rows(roots[patient] for patient in ends[::2]):
+            group = members[roots[ends[2 * rows[0]]]]
+            counts = Counter(strata[patient] for patient in group)
+            if all(count <= _limit_group_size(sizes[key]) for key, count in counts.items()):
+                merged |= dict.fromkeys(group, min(group))
+            else:
+                own = links[rows]
+                pending.append(own[distances[own] < _STANDS_OUT * np.median(distances[own])])
+    return [merged.get(sample.patient, sample.patient) for sample in samples]
+
+
+def _limit_group_size(patients: int) -> int:
+    """Return how many of the `patients` of one class and site may form one group.
+
+    The share falls from a half of very few patients, over a fifth, to a twentieth of many.
+    """
+    return max(1, min(patients // 2, 4), min(patients // 5, 50), patients // 20)
+
+
+def _count_leaks_between_parts(samples: Sequence[Sample], pairs: Rows) -> list[DataWarning]:
+    """Count the held-out images whose near copy the data put into another part."""
+    leaked: dict[str, set[int]] = {"test": set(), "val": set(), "": set()}
+    for pair in pairs.tolist():
+        rows = {samples[row].split: row for row in pair}
+        part = next(part for part in leaked if part in rows)
+        leaked[part].add(rows[part])
+    sizes = Counter(sample.split for sample in samples)
+    problem = "have near copies in another part of the data's own split, so scores are optimistic"
+    return [
+        DataWarning(
+            codes.DUPLICATE_IMAGE, problem, len(own), sizes[part], f"{part or 'unassigned'} images"
+        )
+        for part, own in leaked.items()
+    ]

@@ -1,0 +1,118 @@
+"""Near copies are found, and stay together unless that would break a split or privacy."""
+
+import io
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from PIL import Image
+
+from p2pftl.data.cohort import Catalogue, number_patients
+from p2pftl.data.holdout.shards import split_into_shards
+from p2pftl.data.holdout.site import split_site, split_site_independently
+from p2pftl.data.near_copies import LEAF_SIZE, compute_signature, find_near_copies
+from p2pftl.data.sources.images import Images
+from p2pftl.data.sources.npz import Npz
+from p2pftl.data.split import Iid
+from tests.support.data.dicom_folders import count_patients, list_folder, write_table
+from tests.support.data.hospital import make_slice, save
+from tests.support.data.image_folders import levels, table
+
+
+def draw_texture(seed: int, side: int = 64) -> np.ndarray:
+    return np.asarray(Image.fromarray(levels(seed, 16)).resize((side, side)))
+
+
+def compress(pixels: np.ndarray) -> np.ndarray:
+    file = io.BytesIO()
+    Image.fromarray(pixels).save(file, "JPEG", quality=80)
+    return np.asarray(Image.open(file))
+
+
+ORIGINALS = [draw_texture(k) for k in range(20)]
+DOUBLED = [*ORIGINALS, *map(compress, ORIGINALS)]
+
+
+def list_images(
+    root: Path, images: Sequence[np.ndarray], copies_at: str = "x,", **keys: Any
+) -> Catalogue:
+    """List one patient per image. `copies_at` is the site and split from the 21st image on."""
+    text = "file,label,patient,site,split\n"
+    for k, pixels in enumerate(images):
+        Image.fromarray(pixels).save(root / f"{k}.png")
+        text += f"{k}.png,{k % 2},{k},{'x,' if k < 20 else copies_at}\n"
+    return Images(manifest=table(root, text), size=16, **keys).list_samples({}, 0)
+
+
+def test_search_finds_exactly_the_edited_copies_among_many_images() -> None:
+    images = [draw_texture(k) for k in range(3 * LEAF_SIZE)]
+    copies = [
+        compress(images[0]),
+        draw_texture(1, 300),
+        images[2] * 0.6 + 40,
+        np.roll(images[3], 1, 0),
+    ]
+    signatures = [*map(compute_signature, [*images, *copies, *np.zeros((2, 8, 8))])]
+    pairs = find_near_copies(signatures, np.arange(len(signatures))).pairs
+    assert pairs.tolist() == [[k, len(images) + k] for k in range(4)]
+
+
+def test_near_copies_stay_together_in_simulated_and_live_splits(tmp_path: Path) -> None:
+    catalogue = list_images(tmp_path, DOUBLED)
+    assert [note[:14] for note in catalogue.notes] == ["E305 20 of 40 "]
+    at_site = list_images(tmp_path, DOUBLED, at_site=True)
+    assert count_patients(at_site) == 40
+    shards = split_into_shards(catalogue, ["a", "b"], Iid(), 0.3, 0.2, 1).values()
+    for shard in (*shards, split_site(at_site, b"key", 0.3, 0.2, {})[0]):
+        for part in (shard.train, shard.validation, shard.test):
+            assert 2 * len({int(Path(s.file).stem) % 20 for s in part}) == len(part) > 0
+
+
+def test_near_copies_in_given_parts_or_sites_are_only_counted(tmp_path: Path) -> None:
+    for place, start in (("x,test", "E305 5 of 5 test "), ("y,", "E305 10 of 25 ")):
+        catalogue = list_images(tmp_path, DOUBLED[:25], place)
+        assert count_patients(catalogue) == 25
+        assert [note.startswith(start) for note in catalogue.notes] == [True]
+
+
+def test_look_alike_images_do_not_merge_but_their_copies_do(tmp_path: Path) -> None:
+    alike = [(0.85 * draw_texture(99) + 0.15 * one).astype(np.uint8) for one in ORIGINALS]
+    catalogue = list_images(tmp_path, [*alike, alike[0] ^ 1, alike[1] ^ 1])
+    assert number_patients(catalogue.samples).tolist() == [*range(20), 0, 1]
+    assert "too many" in catalogue.notes[-1]
+
+
+def test_added_near_copies_do_not_affect_other_patients_under_privacy(tmp_path: Path) -> None:
+    results = []
+    for images in (ORIGINALS, DOUBLED):
+        catalogue = list_images(tmp_path, images, at_site=True, independent_patients=True)
+        assert count_patients(catalogue) == len(images)
+        shard = split_site_independently(catalogue, b"key", 0.3, 0.2, {})[0]
+        trained = [sample in shard.train for sample in catalogue.samples[:20]]
+        results.append((trained, catalogue.identities[:20]))
+    assert results[0] == results[1]
+
+
+def test_npz_test_images_with_a_near_copy_in_training_are_counted(tmp_path: Path) -> None:
+    labels = np.arange(10) % 2
+    path = tmp_path / "a.npz"
+    np.savez(
+        path,
+        train_images=DOUBLED[:10],
+        train_labels=labels,
+        test_images=DOUBLED[27:37],
+        test_labels=labels,
+    )
+    (note,) = Npz(str(path)).list_samples({}, 0).notes
+    assert note.startswith("E305 3 of 10 test images ")
+
+
+def test_lossy_dicom_copy_links_patients_but_an_empty_slice_does_not(tmp_path: Path) -> None:
+    slices = [one.astype(np.int16) for one in DOUBLED]
+    slices = [*slices[:8], slices[20], slices[9] - 1000, slices[29] - 1000]
+    text = "file,label\n"
+    for k, hu in enumerate(slices):
+        save(make_slice(hu, k), tmp_path / f"{k}.dcm")
+        text += f"{k}.dcm,{k % 2}\n"
+    assert count_patients(list_folder(tmp_path, manifest=write_table(tmp_path, text))) == 10
