@@ -37,7 +37,7 @@ SIZE_CAP = 64 * 2**20  # bytes
 _DELIMITERS = ",;\t|"
 _GROUP_COLUMNS = ("site", "scanner", "study", "series")
 # pandas writes the whole numbers of a column with gaps as 1.0, 2.0, ...
-_CODE_COLUMNS = ("label", "patientid", "accessionnumber", *_GROUP_COLUMNS)
+_CODE_COLUMNS = ("label", "index", "patientid", "accessionnumber", *_GROUP_COLUMNS)
 _UNKNOWN_PATIENTS = ("none", "unknown", "?", "-", ".")
 _SAVE_AGAIN = "save the table as CSV UTF-8"
 
@@ -192,7 +192,7 @@ def _clean_column(column: str, cells: Sequence[str]) -> list[str]:
 
 
 def _is_missing_in_column(cell: str, column: str) -> bool:
-    if column in ("site", "scanner") and cell == "na":  # a valid name of a twin, like "eu"
+    if column in ("site", "scanner", "twin") and cell == "na":  # a valid name of a twin, like "eu"
         return False
     return is_missing(cell) or (column == "patient" and cell.lower() in _UNKNOWN_PATIENTS)
 

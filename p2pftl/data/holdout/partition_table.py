@@ -113,6 +113,7 @@ class PartitionTable(PatientSplit):
         """Find the line of each sample, and check that the table and the data match."""
         table = read_table(self.path)
         table.require_columns(("file", "twin", "split"), ",".join(COLUMNS))
+        table.check_aliases(("file", "split"))
         files = _name_files(samples)
         unlisted = {(files[sample], str(sample.index)): sample for sample in samples}
         lines = {}
