@@ -38,7 +38,10 @@ def write_images(folder: Path, count: int, side: int) -> None:
             pattern = anatomy + generator.uniform(0, 95, anatomy.shape)
             image = Image.fromarray(pattern.astype(np.uint8)).resize((side, side))
         else:
-            image = image.rotate(0, Image.Resampling.BILINEAR, translate=(side / 100, 0))
+            shift = (1, 0, -side / 100, 0, 1, 0)
+            image = image.transform(
+                image.size, Image.Transform.AFFINE, shift, Image.Resampling.BILINEAR
+            )
             image = image.point(lambda level: level * 0.9)
         image.save(folder / str(k // 2 % 2) / f"{k}.jpg")
 

@@ -24,10 +24,10 @@ from p2pftl.core.utils.rng import make_generator
 MIN_CORRELATION = 0.9
 MAX_SHIFT = 0.04  # as a fraction of the image's side
 LEAF_SIZE = 256  # images that are all compared with each other
-_TREES = 14
+_TREES = 18
 _NEIGHBOURS = 3  # per image
 _MAX_CYCLES = 12
-_COARSE_CYCLES = 4
+_COARSE_CYCLES = 6
 _MIN_COARSE_CORRELATION = 0.5
 _MAX_SIDE = 128  # pixels; larger images are shrunk first
 _TAPER = 0.15  # fraction of the side over which each border fades out

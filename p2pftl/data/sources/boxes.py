@@ -276,7 +276,7 @@ class CocoBoxes(_BoxSource):
             items, (NO_BOX_CLASS, *classes), "grey", notes.format_warnings(), group
         )
         catalogue = replace(catalogue, is_colour=self.reads_colour)
-        signatures = [raise_if_error(results[item.index]).signature for item in items]
+        signatures = [facts[item.index].signature for item in items]
         catalogue = group_near_copies(catalogue, signatures, self)
         return self._add_checksum(catalogue, [item.content for item in items])
 

@@ -109,7 +109,7 @@ def _merge_patients(samples: Sequence[Sample], copies: NearCopies) -> list[str]:
     pending = [np.arange(len(distances))]
     while pending:
         links = pending.pop()
-        ends = [samples[row].patient for row in copies.pairs[links].flat]
+        ends = [samples[row].patient for row in copies.pairs[links].ravel().tolist()]
         roots = _connect_pairs(ends)
         members: dict[str, list[str]] = defaultdict(list)
         for patient, root in roots.items():
