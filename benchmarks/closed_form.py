@@ -19,6 +19,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
+from typing import Any
 
 import numpy as np
 import torch
@@ -38,7 +39,7 @@ def run_plain_script(archive: str, twins: int) -> float:
     network.body.head = torch.nn.Identity()
 
     def embed(part: str) -> np.ndarray:
-        batches = torch.from_numpy(arrays[f"{part}_images"]).split(32)
+        batches = torch.split(torch.from_numpy(arrays[f"{part}_images"]), 32)
         return torch.cat([network(batch[:, None] / 255) for batch in batches]).double().numpy()
 
     features = embed("train")
@@ -54,7 +55,7 @@ def run_plain_script(archive: str, twins: int) -> float:
 def write_inputs(folder: Path, images: int, twins: int) -> Path:
     """Write an archive of noise with a brighter class, and return a scenario for it."""
     generator = np.random.default_rng(1)
-    arrays = {}
+    arrays: dict[str, Any] = {}
     for part, count in (("train", images * 4 // 5), ("test", images // 5)):
         labels = (np.arange(count) % 2).astype(np.uint8)
         noise = generator.integers(0, 150, (count, SIDE, SIDE), np.uint8)

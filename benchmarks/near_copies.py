@@ -67,7 +67,9 @@ def main() -> None:
             signing += time.process_time() - started
     unmerged = tuple(replace(sample, patient=sample.file) for sample in catalogue.samples)
     started = time.process_time()
-    group_near_copies(replace(catalogue, samples=unmerged), signatures, source)
+    group_near_copies(
+        replace(catalogue, samples=unmerged), signatures, replace(source, cache_folder=None)
+    )
     search = time.process_time() - started
     print(f"first reading {total:.1f} s, with signatures {signing:.1f} s and search {search:.1f} s")
     print(f"added: {(signing + search) / (total - signing - search):.1%}")

@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections import Counter, defaultdict
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
 from p2pftl.core import codes
 from p2pftl.data.bags import encode_keys_as_integers, group_rows
+from p2pftl.data.cache.decode_cache import DecodeCache, DecodedItem, Decoder
 from p2pftl.data.cohort import Catalogue, Sample, SiteSource, number_patients
 from p2pftl.data.findings import DataWarning
 from p2pftl.data.near_copies import NearCopies, Rows, find_near_copies
 from p2pftl.data.patients import merge_keys
 
+MIN_CACHED_IMAGES = 2000  # a smaller search takes a fraction of a second
 # In an oversized group, a pair stays linked if its distance is below this fraction of the median.
 _STANDS_OUT = 0.25
 _TOGETHER = "are near copies of others, and stay with them in the split"
@@ -46,7 +51,7 @@ def group_near_copies(
         signatures: result of `compute_signature` for each sample
     """
     samples = catalogue.samples
-    pairs, correlations = find_near_copies(signatures, number_patients(samples))
+    pairs, correlations = _search_with_cache(_Search(signatures, number_patients(samples)), source)
     if not len(pairs):
         return catalogue
     same_part = _are_equal([sample.split for sample in samples], pairs)
@@ -77,6 +82,34 @@ def group_near_copies(
     warnings += _count_leaks_between_parts(samples, pairs[~same_part])
     notes = (str(warning) for warning in warnings if warning.count)
     return replace(catalogue, notes=(*catalogue.notes, *notes))
+
+
+class _Search(NamedTuple):
+    """The input of one search for near copies, as an item of the decode cache."""
+
+    signatures: Sequence[bytes]
+    patients: Rows
+    where: str = "data"
+
+
+@dataclass(frozen=True)
+class _NearCopySearch(Decoder[_Search, None]):
+    """The search as a decoder, so that its result is cached under a hash of its input."""
+
+    def list_files(self, item: _Search) -> Sequence[Path]:
+        return ()
+
+    def describe_item(self, item: _Search) -> str:
+        return hashlib.sha256(b"".join(item.signatures) + item.patients.tobytes()).hexdigest()
+
+    def decode(self, item: _Search) -> DecodedItem[None]:
+        return DecodedItem(None, find_near_copies(item.signatures, item.patients)._asdict())
+
+
+def _search_with_cache(search: _Search, source: SiteSource) -> NearCopies:
+    cache = source.open_cache() if len(search.patients) >= MIN_CACHED_IMAGES else DecodeCache()
+    (found,) = cache.load(_NearCopySearch(), [search])
+    return NearCopies(**found.arrays)
 
 
 def _are_equal(values: Sequence[str | tuple[str, str]], pairs: Rows) -> npt.NDArray[np.bool_]:
