@@ -221,6 +221,10 @@ class Federation:
         cloud = self.scenario.cloud
         studies = scenario.arrivals.keep if scenario.arrivals else 1  # of each patient
         sampling = self._plan_sampling()
+        senders = sampling.count if sampling else len({*self.topology.names} - self.held_out_twins)
+        knowledge = scenario.knowledge
+        if knowledge and scenario.exchanges_models:
+            knowledge = knowledge.with_senders(senders)
         return ProtocolSettings(
             run=f"{scenario.name}-{derive_seed(scenario.seed, 'run', scenario.name, bits=32):08x}",
             seed=scenario.seed,
@@ -231,7 +235,7 @@ class Federation:
             mixing=scenario.mixing,
             pace=scenario.pace,
             partners=scenario.partners,
-            knowledge=scenario.knowledge,
+            knowledge=knowledge,
             update_filter=scenario.update_filter and not scenario.secure_aggregation,
             cloud=cloud.build_settings() if cloud else None,
             evaluate=scenario.evaluate.every,
@@ -599,6 +603,4 @@ def drop_unused_settings(scenario: Scenario) -> Scenario:
         scenario = replace(scenario, privacy=None)
     if scenario.exchanges_models or not has_extra_parameters(scenario.knowledge):
         return scenario
-    return replace(
-        scenario, knowledge=scenario.knowledge.without_exchange(is_pooled=scenario.pooled)
-    )
+    return replace(scenario, knowledge=scenario.knowledge.without_exchange())

@@ -291,8 +291,7 @@ class Scenario:
         object.__setattr__(self, "model", model)
         object.__setattr__(self, "training", replace(self.training, rounds=self.rounds))
         if self.knowledge is not None:
-            privacy = self.privacy if self.sends_statistics_once else None
-            object.__setattr__(self, "knowledge", self.knowledge.with_privacy(privacy))
+            object.__setattr__(self, "knowledge", self.knowledge.adapt_to_scenario(self))
         if self.transfer.trains_only_head:
             # Decide whether features may be standardised. The feature statistics would be sent
             # without noise, and a pretrained head expects unstandardised features.

@@ -16,8 +16,10 @@ from p2pftl.core.intervals import (
     estimate_auroc,
 )
 from p2pftl.core.utils.rng import make_generator
-from p2pftl.learning.lda.private_statistics import Labels, LinearHead, fit_own_head, unproject_head
+from p2pftl.learning.lda.private_statistics import unproject_head
 from p2pftl.learning.lda.projection import Floats, Projection
+from p2pftl.learning.lda.ridge import LinearHead
+from p2pftl.learning.lda.site_rows import Labels
 from studies.privacy import heads
 from studies.privacy.heads import Nodules, Release, Sites
 from studies.study import Variants
@@ -91,13 +93,16 @@ def _list_heads(
         projection = projections[release.public]
         make_noise = partial(make_generator, 0, key, name)
         total = heads.sum_releases(training, release, projection, make_noise)
-        shared[name] = heads.fit_shared_head(total, projection), projection
+        shared[name] = heads.fit_shared_head(total, projection), projection, total
     for site, own in training.items():
         yield site, "not private", exact
         for name, head in heads.list_local_heads(own, projections["ct"]):
             yield site, LOCAL + name, head
-        own_head = fit_own_head(own.embeddings, own.labels, heads.CLASSES)
-        for name, (head, projection) in shared.items():
+        for name, (head, projection, total) in shared.items():
             linear = unproject_head(head, projection, own.embeddings)
             yield site, f"shared, {name}", linear
-            yield site, f"blend, {name}", heads.blend(own, linear, own_head)
+            yield (
+                site,
+                f"blend, {name}",
+                heads.blend(own, linear, heads.fit_peer_head(total, own, projection)),
+            )

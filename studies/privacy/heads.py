@@ -11,14 +11,12 @@ import numpy as np
 
 from p2pftl.core.params import Vector
 from p2pftl.learning.lda import private_statistics as private
-from p2pftl.learning.lda.class_statistics import (
-    FEW_IMAGES_SHRINK,
-    SHRINK,
-    compute_class_statistics,
-    fit_linear_discriminant,
-)
-from p2pftl.learning.lda.private_statistics import Labels, LinearHead
+from p2pftl.learning.lda.class_statistics import compute_class_statistics
+from p2pftl.learning.lda.private_site_head import fit_private_site_head
 from p2pftl.learning.lda.projection import Floats, Projection
+from p2pftl.learning.lda.ridge import LinearHead, Penalty, fit_linear_discriminant
+from p2pftl.learning.lda.site_head import LocalData
+from p2pftl.learning.lda.site_rows import Labels, SiteRows
 from p2pftl.learning.privacy.ledger import RowMask
 from p2pftl.learning.privacy.settings import Privacy
 from p2pftl.policies.knowledge.lda import LdaHead
@@ -26,7 +24,7 @@ from p2pftl.twin.secure_aggregation import masking
 from p2pftl.twin.security.keys import KeyStore
 
 CLASSES = 2
-LOCAL_SHRINKS = (0.3, 0.6, FEW_IMAGES_SHRINK, 0.97)
+LOCAL_SHRINKS = (None, 0.3, 0.6, 0.9, 0.97)
 
 
 @dataclass(frozen=True)
@@ -62,7 +60,7 @@ def compute_scores(head: LinearHead, embeddings: Floats) -> Floats:
     return np.asarray(np.diff(embeddings @ head[0].T + head[1])[:, 0])
 
 
-def fit_exact_head(statistics: Vector, shrink: float = SHRINK) -> LinearHead:
+def fit_exact_head(statistics: Vector, shrink: float | None = None) -> LinearHead:
     weight, bias = fit_linear_discriminant(statistics, CLASSES, shrink, LdaHead.towards)
     return weight.astype(np.float64), bias.astype(np.float64)
 
@@ -105,8 +103,20 @@ def fit_shared_head(total: Vector, projection: Projection) -> LinearHead:
     return private.fit_shared_head(total.astype(np.float64), CLASSES, projection.matrix.shape[1])
 
 
-def blend(own: Nodules, *heads: LinearHead | None) -> LinearHead:
-    return private.blend_heads([head for head in heads if head], own.embeddings, own.labels)
+def fit_peer_head(total: Vector, own: Nodules, projection: Projection) -> LinearHead:
+    """Return the head of a sum of releases without one site's patients, for raw embeddings."""
+    units = private.project_to_sphere(own.embeddings, projection)
+    clipped = private.sum_clipped_statistics(units, own.labels, own.patients, CLASSES)
+    head = fit_shared_head((total - np.append(clipped, 0.0)).astype(np.float32), projection)
+    return private.unproject_head(head, projection, own.embeddings)
+
+
+def blend(own: Nodules, shared: LinearHead, peer: LinearHead) -> LinearHead:
+    """Return the site's own head plus `shared`, weighted by how well `peer` predicts the site."""
+    rows = SiteRows(own.embeddings, own.labels, own.patients, None, CLASSES)
+    everyone = rows.mask_usable_rows()
+    local = LocalData(rows, rows.select_rows(~everyone), everyone, own.compute_statistics())
+    return fit_private_site_head(local, Penalty(), shared, peer).head or shared
 
 
 def list_local_heads(own: Nodules, projection: Projection) -> Iterator[tuple[str, LinearHead]]:
@@ -115,10 +125,10 @@ def list_local_heads(own: Nodules, projection: Projection) -> Iterator[tuple[str
     heads = {shrink: fit_exact_head(statistics, shrink) for shrink in LOCAL_SHRINKS}
     yield from ((f"shrink {shrink}", head) for shrink, head in heads.items())
     units = private.project_to_sphere(own.embeddings, projection)
-    head = fit_exact_head(compute_class_statistics(units, own.labels, CLASSES), FEW_IMAGES_SHRINK)
+    head = fit_exact_head(compute_class_statistics(units, own.labels, CLASSES))
     projected = private.unproject_head(head, projection, own.embeddings)
     yield "public projection", projected
-    yield "blend of two own heads", blend(own, projected, heads[FEW_IMAGES_SHRINK])
+    yield "blend of two own heads", blend(own, projected, projected)
 
 
 def _make_roster(names: Mapping[str, object]) -> masking.Roster:

@@ -18,7 +18,8 @@ from p2pftl.core.params import Vector, weighted_sum
 from p2pftl.data.cohort import Cohort
 from p2pftl.errors import DataError, codes
 from p2pftl.learning.interfaces import CurrentData
-from p2pftl.learning.lda.class_statistics import compute_class_statistics, fit_linear_discriminant
+from p2pftl.learning.lda.class_statistics import compute_class_statistics
+from p2pftl.learning.lda.ridge import fit_linear_discriminant
 from p2pftl.learning.networks.model_file import read_model_file
 from p2pftl.policies.knowledge.regmean import RegMeanLearner
 from p2pftl.scenario.load import load_scenario

@@ -26,7 +26,9 @@ from p2pftl.learning.lda.key_slices import PASSES, measure_logit_offsets, select
 from p2pftl.learning.lda.projection import Projection
 from p2pftl.learning.privacy.settings import Privacy
 from p2pftl.learning.transfer import Head, Phase
-from p2pftl.policies.knowledge.lda import LdaHead, LdaLearner, PrivateLdaLearner
+from p2pftl.policies.knowledge.lda import LdaHead
+from p2pftl.policies.knowledge.lda_learner import LdaLearner
+from p2pftl.policies.knowledge.lda_private import PrivateLdaLearner
 from tests.support.learning.classifiers import build_classifier, flatten_module
 
 SLICES, SIDE = 20, 4

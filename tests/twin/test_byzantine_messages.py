@@ -14,11 +14,9 @@ from p2pftl.core import events
 from p2pftl.core.errors import MessageError
 from p2pftl.core.params import ParameterLayout
 from p2pftl.learning.interfaces import TrainingDiverged
-from p2pftl.learning.lda.class_statistics import (
-    set_head_from_statistics,
-)
 from p2pftl.policies.aggregators import PushSum
 from p2pftl.policies.codecs import Dense
+from p2pftl.policies.knowledge.lda import LdaHead
 from p2pftl.policies.pace import Synchronous
 from p2pftl.policies.server.fedavg import FedAvg
 from p2pftl.topology.graph import CLOUD
@@ -299,5 +297,5 @@ def test_lda_head_is_unchanged_by_singular_or_overflowing_class_statistics(
 ) -> None:
     layout = ParameterLayout(("w", "b"), ((2, 2), (2,)), ("weight", "weight"), (0, 0))
     model, statistics = np.ones(6, np.float32), np.array(values, np.float32)
-    head = set_head_from_statistics(model, statistics, layout, 0.5)
+    head = LdaHead(0.5, "identity").set_head(model, statistics, layout)
     assert head is model

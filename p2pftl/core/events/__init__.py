@@ -17,11 +17,11 @@ from p2pftl.core.events.base import Event as Event
 from p2pftl.core.events.base import SinkPolicy as SinkPolicy
 from p2pftl.core.events.exchange import CloudMerged as CloudMerged
 from p2pftl.core.events.exchange import CloudMissed as CloudMissed
-from p2pftl.core.events.exchange import HeadChosen as HeadChosen
 from p2pftl.core.events.exchange import Merged as Merged
 from p2pftl.core.events.exchange import MessageReceived as MessageReceived
 from p2pftl.core.events.exchange import MessageRefused as MessageRefused
 from p2pftl.core.events.exchange import MessageSent as MessageSent
+from p2pftl.core.events.exchange import PeersWeighted as PeersWeighted
 from p2pftl.core.events.exchange import RecordsMerged as RecordsMerged
 from p2pftl.core.events.exchange import SecureSumAborted as SecureSumAborted
 from p2pftl.core.events.exchange import SecureSumCompleted as SecureSumCompleted

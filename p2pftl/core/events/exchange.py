@@ -95,7 +95,8 @@ class RecordsMerged(Event):
 
     Attributes:
         head: hash of the result; equal hashes are equal heads
-        temperature: the calibration temperature, by which the logits are divided
+        temperature: the calibration temperature, by which the logits are divided. With several
+            labels, it is the geometric mean of their temperatures.
         missing: twins from which no record of statistics has arrived
         silent: twins whose record is empty
         excluded: twins whose record is refused, with the reason
@@ -117,23 +118,19 @@ class RecordsMerged(Event):
 
 
 @dataclass(frozen=True, kw_only=True)
-class HeadChosen(Event):
-    """A twin chose which head to predict with. This event never leaves the site.
+class PeersWeighted(Event):
+    """A twin weighed its peers' records for its own head. This event never leaves the site.
 
     Attributes:
-        head: the chosen head: "shared", "blend" or "own". `default` takes the same values.
-        basis: "cross-validation" on its training patients, its "validation" patients, "too few"
-            patients to compare the heads, or "fixed" by the scenario
-        patients: number of patients on which the heads were compared
-        aurocs: by head; empty if they were not compared
+        weights: weight of each peer from 0 to 1, averaged over the labels if there are several
+        patients: number of patients on which the peers were compared, or 0 if there are too few
+        is_personalised: whether the resulting head differs from the shared head
     """
 
     round: int
-    head: str
-    default: str
-    basis: str
+    weights: Mapping[str, float]
     patients: int
-    aurocs: Mapping[str, float]
+    is_personalised: bool
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -17,7 +17,8 @@ from p2pftl.learning.lda.class_statistics import unpack_statistics
 from p2pftl.learning.lda.private_statistics import project_to_sphere, unpack_release
 from p2pftl.learning.lda.projection import Floats
 from p2pftl.learning.privacy.ledger import RowMask, SimulatedLedger
-from p2pftl.policies.knowledge.lda import LdaLearner, PrivateLdaLearner
+from p2pftl.policies.knowledge.lda_learner import LdaLearner
+from p2pftl.policies.knowledge.lda_private import PrivateLdaLearner
 from p2pftl.scenario.plan import Plan
 
 Patients = npt.NDArray[np.int64]
@@ -94,10 +95,13 @@ class AuditedTwin:
 
     def unpack_gram_matrix(self, total: npt.NDArray[np.floating]) -> Floats:
         """Extract the sum of feature outer products from the twins' summed statistics."""
-        classes = self.task.base.classes
+        classes = self.task.record_format.classes
         if isinstance(self.task, PrivateLdaLearner):
             return unpack_release(total.astype(np.float64), classes, self.features.shape[1])[1]
-        return unpack_statistics(total, classes)[1]
+        # Average the blocks of several labels, and drop the column of a regression target.
+        mean = total.reshape(self.task.record_format.blocks, -1).mean(0)
+        width = self.features.shape[1]
+        return unpack_statistics(mean, classes)[1][:width, :width]
 
 
 def load_audited_twins(plan: Plan, names: Sequence[str]) -> Iterator[tuple[str, AuditedTwin]]:
@@ -114,11 +118,11 @@ def load_audited_twins(plan: Plan, names: Sequence[str]) -> Iterator[tuple[str, 
         cohort = replace(factory.read_samples(name, samples), patients=number_patients(samples))
         task = cast(LdaLearner, factory.build_task(name, {"train": cohort}))
         vector = task.initial_parameters()
-        embeddings = task.embed_split(vector, "train", 0, CurrentData())[0]
+        embeddings = task.read_rows(vector, "train", 0, CurrentData())[0].embeddings
         # The test images are the attacker's reference sample. Twins may share a test set.
         if shard.test not in references:
             test = CurrentData(cohorts={"train": factory.source.read(shard.test)})
-            others = task.embed_split(vector, "train", 0, test)[0]
+            others = task.read_rows(vector, "train", 0, test)[0].embeddings
             references[shard.test] = compute_reference_whitening(project_features(others))
         features = project_features(embeddings)
         usual = compute_log_leverage(features, references[shard.test])

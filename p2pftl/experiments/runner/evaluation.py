@@ -19,7 +19,8 @@ from p2pftl.core.utils.progress import track_activity
 from p2pftl.data.cohort import Cohort, Sample, number_patients, stack_targets
 from p2pftl.data.columns import name_subgroups
 from p2pftl.learning.interfaces import CurrentData, WrappingLearner
-from p2pftl.learning.lda.class_statistics import compute_class_statistics, fit_linear_discriminant
+from p2pftl.learning.lda.class_statistics import compute_class_statistics
+from p2pftl.learning.lda.ridge import fit_linear_discriminant
 from p2pftl.learning.tasks.box_metrics import (
     build_coco_dataset,
     list_coco_annotations,
@@ -28,7 +29,7 @@ from p2pftl.learning.tasks.box_metrics import (
 from p2pftl.learning.tasks.estimates import PredictedCases
 from p2pftl.learning.tasks.network_task import NetworkTask
 from p2pftl.learning.thresholds import Threshold, ThresholdRule
-from p2pftl.policies.knowledge.lda import LdaLearner
+from p2pftl.policies.knowledge.lda_learner import LdaLearner
 from p2pftl.reporting.results.evaluation.detections import DetectorPredictions, ScoredDetections
 from p2pftl.reporting.results.evaluation.prediction_set import (
     HeldOutSet,
@@ -138,7 +139,11 @@ def _estimate_leading_metric(
     from p2pftl.learning.tasks.image_network import compute_image_predictions
 
     if isinstance(task, WrappingLearner):
-        vector = task.split_vector(vector)[0]
+        vector = (
+            task.extract_model(vector)
+            if isinstance(task, LdaLearner)
+            else task.split_vector(vector)[0]
+        )
         task = task.base
     policy = task.policy
     cohort = task.cohort(split, data)

@@ -26,7 +26,7 @@ from p2pftl.reporting.report.narrative import (
     describe_site_scores,
     list_classifier_rates,
 )
-from p2pftl.reporting.report.pages.benefit import describe_heads_in_use
+from p2pftl.reporting.report.pages.benefit import describe_peer_weights
 from p2pftl.reporting.results import summary
 from p2pftl.reporting.results.evaluation.confounding import SiteConfounding
 from p2pftl.reporting.results.evaluation.headline import (
@@ -185,7 +185,7 @@ def _format_closing_lines(
     yield from list_other_test_scores(document)
     if at_site := "sites" in document:
         yield from describe_site_scores(document)
-    yield from describe_heads_in_use(document, outcome.summary.last_state.facts.split_unit)
+    yield from describe_peer_weights(document, outcome.summary.last_state.facts.split_unit)
     confounding = document.get("evaluation", {}).get("confounding")
     if confounding and at_site:
         yield f"confounding: {SiteConfounding(**confounding).describe()}"

@@ -85,7 +85,7 @@ def complete_cards(
     caveats = {twin: card["caveats"] + doubts for twin, card in cards.items()}
     for twin, own in caveats.items():
         if twin in state.records.personalised and STAYS_AT_SITE not in own:
-            is_shared = state.records.choices[twin].head == "shared"
+            is_shared = not state.records.peer_weights[twin].is_personalised
             own.append(BEST_STAYS_AT_SITE if is_shared else STAYS_AT_SITE)
     completed = {
         twin: {**card, **guarantee, "caveats": caveats[twin]} for twin, card in cards.items()

@@ -80,7 +80,7 @@ class ParameterExtension(DistillationPolicy):
         """Let a subclass fit the model's head to class statistics. By default, change nothing."""
         return model
 
-    def without_exchange(self, *, is_pooled: bool) -> ParameterExtension | None:
+    def without_exchange(self) -> ParameterExtension | None:
         """Return the policy to use in a run without communication, or None to drop it."""
         return None
 

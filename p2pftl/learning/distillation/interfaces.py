@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from p2pftl.learning.config import TrainingConfig
     from p2pftl.learning.interfaces import DistillationLoss
     from p2pftl.learning.networks.flat_module import FlatModule
-    from p2pftl.learning.privacy.settings import Privacy
     from p2pftl.learning.training_loop import Objective
 
 
@@ -104,8 +103,12 @@ class DistillationPolicy(Component, ABC):
         )
         return (require_task(lambda task: task.has_class_logits, problem, fix),)
 
-    def with_privacy(self, privacy: Privacy | None) -> DistillationPolicy:
-        """Return this policy adapted to the differential privacy settings (default: as is)."""
+    def adapt_to_scenario(self, scenario: Any) -> DistillationPolicy:
+        """Return this policy adapted to a scenario's task, model and privacy (default: as is)."""
+        return self
+
+    def with_senders(self, count: int) -> DistillationPolicy:
+        """Return this policy for a run that merges updates of `count` twins (default: as is)."""
         return self
 
     @abstractmethod

@@ -1,4 +1,4 @@
-"""Class statistics for linear discriminant analysis (LDA), and checks of received ones.
+"""The closed-form head: sums over images, their ridge solution, peer weights and checks.
 
 May import the modules of `learning`, but no task.
 """

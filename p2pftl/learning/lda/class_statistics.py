@@ -1,4 +1,4 @@
-"""Additive class statistics of embeddings, and the closed-form head (LDA) from them.
+"""Additive class statistics of embeddings, and the calibration of the head fitted to them.
 
 Linear discriminant analysis (LDA) needs only the mean embedding of each class and the covariance
 within classes. Both follow from sums over images. Twins with the same frozen backbone can therefore
@@ -21,13 +21,14 @@ For example, with embeddings of width 1 and two classes:
 The class means are 1 and 5, the variance is (56 - 2 * 1^2 - 2 * 5^2) / 4 = 1, and the decision
 boundary is at 3. No twin has both classes, so none could have found the boundary alone.
 
-See Fisher 1936, https://doi.org/10.1111/j.1469-1809.1936.tb02137.x, and for shrinkage Friedman
-1989, https://doi.org/10.1080/01621459.1989.10478752. This module imports no torch.
+For regression, all images form one class and the value is appended to each embedding. The same
+three parts then include the sums of the value, of its square and of its product with the embedding.
+
+`ridge` fits the head. This module imports no torch.
 """
 
 from __future__ import annotations
 
-import hashlib
 import math
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any, Literal, TypeVar
@@ -41,14 +42,13 @@ ShrinkageTarget = Literal["identity", "diagonal"]
 ABSENT_CLASS_BIAS = -1e6  # bias of a class without images
 INVERSE_TEMPERATURES = 2.0 ** (np.arange(-40, 5) / 4)
 """Factors on the logits that calibration chooses from."""
-CALIBRATION_FOLDS = 3
-SHRINK = 0.3  # default shrinkage with many more images than features
-FEW_IMAGES_SHRINK = 0.9  # default shrinkage with fewer images than features
+REGRESSION = 1
+"""The number of classes in the statistics of a regression."""
 Moments = tuple[npt.NDArray[np.float64], npt.NDArray[np.float64], npt.NDArray[np.float64]]
 """Sums [classes, width], outer products [width, width] and counts [classes]."""
 T = TypeVar("T")
 _CHUNK_ROWS = 4096  # limits the memory for copies, since whole studies have many slices
-_MAX_RESULTS = 1024
+_MAX_RESULTS = 2048
 _results: dict[Hashable, Any] = {}
 
 
@@ -87,46 +87,6 @@ def get_class_counts(statistics: Vector, classes: int) -> Vector:
     return statistics[-classes:]
 
 
-def fit_linear_discriminant(
-    statistics: Vector, classes: int, shrink: float | None, towards: ShrinkageTarget = "identity"
-) -> tuple[Vector, Vector]:
-    """Return weight [classes, width] and bias [classes] of the LDA head.
-
-    All classes have the same prior probability. Logits are log densities up to a constant: w_c =
-    S^-1 m_c, b_c = -m_c^T S^-1 m_c / 2, with m_c the mean of class c and S = (1 - shrink) W +
-    shrink T, W the covariance within classes (Fisher 1936). T is tr(W) / width I (Friedman 1989),
-    or with "diagonal" the diagonal of W, for embeddings whose elements have different variances
-    (Schaefer and Strimmer 2005, target D). Given `shrink`, the statistics' scale is irrelevant.
-
-    Args:
-        statistics: class statistics in the format given in the module docstring
-        classes: number of classes; one without images is never predicted
-        shrink: shrinkage of the covariance, 0 to 1. None shrinks more when there are fewer images.
-    """
-    _, products, counts = moments = unpack_statistics(statistics, classes)
-    width = len(products)
-    present = counts > 0
-    if shrink is None:
-        # Count images by the rarest class: the many negative slices of a study are much alike.
-        features_per_image = width / (counts[present].min() * present.sum())
-        shrink = max(SHRINK, FEW_IMAGES_SHRINK * min(1.0, features_per_image))
-    means, within = compute_scatter(moments)
-    within /= counts.sum()
-    if np.trace(within) / width > 1e-12 * np.trace(products) / counts.sum():
-        target = get_shrinkage_target(within, towards)
-        within *= 1 - shrink
-        within[np.diag_indices(width)] += shrink * target
-    else:  # The variance is only rounding error, so classify by the nearest class mean.
-        within = np.eye(width)
-    weight = np.linalg.solve(within, means.T).T
-    bias = -0.5 * (weight * means).sum(1)
-    # Centre weights and biases over the classes. Their common part does not affect the softmax, but
-    # can reach 1e5 and would use up the precision of float32.
-    weight[present] -= weight[present].mean(0)
-    bias = np.where(present, bias - bias[present].mean(), ABSENT_CLASS_BIAS)
-    return weight.astype(np.float32), bias.astype(np.float32)
-
-
 def compute_scatter(moments: Moments) -> tuple[npt.NDArray[np.float64], npt.NDArray[np.float64]]:
     """Return the class means [classes, width] and the scatter within classes [width, width]."""
     sums, products, counts = moments
@@ -135,13 +95,13 @@ def compute_scatter(moments: Moments) -> tuple[npt.NDArray[np.float64], npt.NDAr
 
 
 def get_shrinkage_target(
-    covariance: npt.NDArray[np.float64], towards: ShrinkageTarget
+    variances: npt.NDArray[np.float64], towards: ShrinkageTarget
 ) -> npt.NDArray[np.float64]:
-    """Return the diagonal [width] that a covariance is shrunk towards."""
-    mean_variance = np.trace(covariance) / len(covariance)
+    """Return the diagonal [width] that a covariance with these variances is shrunk towards."""
+    mean_variance = variances.mean()
     # An element that hardly varies must not outweigh all others.
-    diagonal = np.maximum(np.diag(covariance), 1e-3 * mean_variance)
-    return diagonal if towards == "diagonal" else np.full(len(covariance), mean_variance)
+    diagonal = np.maximum(variances, 1e-3 * mean_variance)
+    return diagonal if towards == "diagonal" else np.full(len(variances), mean_variance)
 
 
 def sum_log_losses(
@@ -161,13 +121,13 @@ def sum_log_losses(
     """
     true = logits[np.arange(len(labels)), labels]
     margins = (logits - true[:, None])[..., None] * INVERSE_TEMPERATURES
-    is_known = logits > ABSENT_CLASS_BIAS
+    is_known = logits > ABSENT_CLASS_BIAS / 2
     losses = np.logaddexp.reduce(np.where(is_known[..., None], margins, -np.inf), 1)
     if smooth:
         shares = 2 / (np.bincount(labels)[labels] + 2) / np.maximum(is_known.sum(1), 1)
         losses -= shares[:, None] * (margins * is_known[..., None]).sum(1)
     rows = np.column_stack((np.ones(len(labels)), losses))
-    is_scored = (true > ABSENT_CLASS_BIAS) & (is_known.sum(1) > 1)
+    is_scored = (true > ABSENT_CLASS_BIAS / 2) & (is_known.sum(1) > 1)
     return np.stack([rows[is_scored & (labels == k)].sum(0) for k in range(logits.shape[1])])
 
 
@@ -189,70 +149,14 @@ def choose_temperature(losses: Sequence[Vector]) -> float:
     return float(1 / INVERSE_TEMPERATURES[(total[:, 1:] / total[:, :1]).sum(0).argmin()])
 
 
-def apply_temperature(statistics: Vector, classes: int, temperature: float) -> Vector:
-    """Rescale class statistics so that their LDA logits are divided by `temperature`.
-
-    This multiplies the covariance within classes by `temperature`.
-    """
-    if temperature == 1:
-        return statistics
-    sums, products, counts = moments = unpack_statistics(statistics, classes)
-    products += (temperature - 1) * compute_scatter(moments)[1]
-    upper = products[_mask_upper(len(products))]
-    return np.concatenate((sums.ravel(), upper, counts)).astype(np.float32)
-
-
-def set_head_from_statistics(
-    model: Vector,
-    statistics: Vector,
-    layout: ParameterLayout,
-    shrink: float | None,
-    towards: ShrinkageTarget = "identity",
-) -> Vector:
-    """Return `model` with its last layer replaced by the LDA head fitted to `statistics`.
-
-    The model is returned unchanged if no head can be fitted, see `fit_head_to_statistics`.
-
-    Args:
-        statistics: class statistics, see the module
-        layout: layout of the model; its last two tensors are the weight [classes, width], or
-            [classes, width, 1, 1], and the bias [classes]
-        shrink: see `fit_linear_discriminant`
-        towards: see `fit_linear_discriminant`
-    """
-    head = fit_head_to_statistics(statistics, layout.shapes[-1][0], shrink, towards)
-    if head is None:
-        return model
-    return np.concatenate((model[: layout.spans[-2][0]], head[0].ravel(), head[1]))
-
-
-def fit_head_to_statistics(
-    statistics: Vector, classes: int, shrink: float | None, towards: ShrinkageTarget
-) -> tuple[Vector, Vector] | None:
-    """Return the weight and bias of the LDA head, or None if no head can be fitted.
-
-    Fitting fails if no class has a positive count, and may fail for an attacker's statistics.
-    """
-    if not (get_class_counts(statistics, classes) > 0).any():
-        return None
-    try:
-        with np.errstate(all="ignore"):
-            key = hashlib.sha256(statistics.tobytes()).digest(), classes, shrink, towards
-            head = memoize_result(
-                key, fit_linear_discriminant, statistics, classes, shrink, towards
-            )
-    except np.linalg.LinAlgError:
-        return None
-    return head if all(np.isfinite(part).all() for part in head) else None
-
-
 def memoize_result(key: Hashable, compute: Callable[..., T], *arguments: object) -> T:
     """Return `compute(*arguments)`, memoised under `key`.
 
     Twins in one process often hold the same statistics, and can then share the result.
     """
-    result: T | None = _results.get((compute, key))
-    if result is None:
+    try:
+        result: T = _results[compute, key]
+    except KeyError:
         if len(_results) >= _MAX_RESULTS:
             _results.clear()
         result = _results[compute, key] = compute(*arguments)

@@ -14,18 +14,16 @@ This module imports no torch.
 
 from __future__ import annotations
 
-from contextlib import suppress
+from dataclasses import replace
 
 import numpy as np
 
-from p2pftl.core.params import Vector
 from p2pftl.data.bags import Bags, Floats, Rows
 from p2pftl.learning.lda.class_statistics import (
     ABSENT_CLASS_BIAS,
-    ShrinkageTarget,
     compute_class_statistics,
-    fit_linear_discriminant,
 )
+from p2pftl.learning.lda.ridge import LinearHead, Penalty, Ridge
 from p2pftl.learning.privacy.ledger import RowMask
 
 PASSES = 4
@@ -53,27 +51,29 @@ def fit_key_slice_head(
     labels: Rows,
     bags: Bags,
     classes: int,
-    shrink: float | None,
-    towards: ShrinkageTarget,
-) -> tuple[Vector, Vector]:
+    penalty: Penalty,
+) -> LinearHead:
     """Fit an LDA head's weight and bias by repeatedly refitting on the top-scoring slices.
 
     Args:
         embeddings: [N, width], of one site
-        shrink: see `fit_linear_discriminant`, which also explains `towards`
     """
     is_negative = labels == bags.pooling.negative
     fixed = compute_class_statistics(embeddings, labels, classes, is_negative)
     selected = np.ones(len(labels), np.bool_)
-    weight = np.zeros((classes, embeddings.shape[1]), np.float32)
-    bias = np.full(classes, ABSENT_CLASS_BIAS, np.float32)
+    head: LinearHead = np.zeros((classes, embeddings.shape[1])), np.full(classes, ABSENT_CLASS_BIAS)
     # If the embeddings have overflowed and solving fails, keep the previous head.
-    with suppress(np.linalg.LinAlgError), np.errstate(all="ignore"):
+    with np.errstate(all="ignore"):
         for _ in range(PASSES):
             chosen = compute_class_statistics(embeddings, labels, classes, selected & ~is_negative)
-            weight, bias = fit_linear_discriminant(fixed + chosen, classes, shrink, towards)
-            selected = select_key_slices(embeddings @ weight.T + bias, labels, bags)
-    return weight, bias
+            head = Ridge(fixed + chosen, classes, penalty).fit_head() or head
+            selected = select_key_slices(embeddings @ head[0].T + head[1], labels, bags)
+    return head
+
+
+def with_offsets(bags: Bags, offsets: tuple[float, ...]) -> Bags:
+    """Return the bags with `offsets` to subtract from their pooled logits."""
+    return replace(bags, pooling=replace(bags.pooling, offsets=offsets))
 
 
 def measure_logit_offsets(logits: Floats, labels: Rows, bags: Bags) -> tuple[float, ...]:

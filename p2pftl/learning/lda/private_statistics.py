@@ -24,21 +24,16 @@ from __future__ import annotations
 import math
 
 import numpy as np
-import numpy.typing as npt
 
 from p2pftl.learning.lda.class_statistics import (
     Moments,
-    compute_class_statistics,
-    fit_linear_discriminant,
     get_statistics_shapes,
     unpack_statistics,
 )
 from p2pftl.learning.lda.projection import Floats, Projection
+from p2pftl.learning.lda.ridge import LinearHead
+from p2pftl.learning.lda.site_rows import Labels
 from p2pftl.learning.privacy.gaussian import add_noise
-
-Labels = npt.NDArray[np.int64]
-LinearHead = tuple[Floats, Floats]
-"""Weight [classes, width] and bias [classes]."""
 
 # Fractions of the privacy budget for the three parts. They add up to 1.
 SUM_SHARE = 0.55
@@ -131,49 +126,6 @@ def unproject_head(head: LinearHead, projection: Projection, embeddings: Floats)
     lengths = np.linalg.norm(projection.project(embeddings), axis=1)
     weight = head[0] @ projection.matrix.T / (lengths.mean() if lengths.any() else 1.0)
     return weight, head[1] - weight @ projection.mean
-
-
-def fit_own_head(
-    embeddings: Floats, labels: Labels, classes: int, selected: npt.NDArray[np.bool_] | None = None
-) -> LinearHead | None:
-    """Fit an LDA head to one site's data, or return None with fewer than two classes.
-
-    Classes that the site lacks get logit 0.
-
-    Args:
-        selected: mask of the images to include, [images]. The default is all images.
-    """
-    counts = np.bincount(labels, selected, minlength=classes)
-    if (is_present := counts > 0).sum() < 2:
-        return None
-    statistics = compute_class_statistics(embeddings, labels, classes, selected)
-    weight, bias = fit_linear_discriminant(statistics, classes, None, "diagonal")
-    return weight.astype(np.float64) * is_present[:, None], bias.astype(np.float64) * is_present
-
-
-def blend_heads(
-    heads: list[LinearHead],
-    embeddings: Floats,
-    labels: Labels,
-    selected: npt.NDArray[np.bool_] | slice = slice(None),
-) -> LinearHead:
-    """Sum linear heads after scaling each to unit logit variance on the site's images.
-
-    If the site has all classes, the bias is recomputed from the local class means. Strong noise can
-    shift the shared head's bias so far that it always predicts one class.
-    """
-    weight = np.zeros_like(heads[0][0])
-    bias = np.zeros_like(heads[0][1])
-    labels = labels[selected]
-    for one in heads:
-        spread = math.sqrt((embeddings @ one[0].T)[selected].var(0).mean()) if len(labels) else 0.0
-        weight = weight + one[0] / (spread or 1.0)
-        bias = bias + one[1] / (spread or 1.0)
-    if len(np.unique(labels)) == len(weight):
-        logits = (embeddings @ weight.T)[selected]
-        means = np.stack([logits[labels == label].mean(0) for label in range(len(weight))])
-        bias = -0.5 * (means.diagonal() + means.mean(0))
-    return weight, bias
 
 
 def _compute_scales(classes: int, axes: int) -> Floats:

@@ -25,6 +25,7 @@ import numpy.typing as npt
 
 from p2pftl.core.params import Vector
 from p2pftl.learning.lda.class_statistics import (
+    REGRESSION,
     Moments,
     ShrinkageTarget,
     compute_scatter,
@@ -33,14 +34,17 @@ from p2pftl.learning.lda.class_statistics import (
     memoize_result,
     unpack_statistics,
 )
+from p2pftl.learning.lda.record_format import RecordFormat, TargetKind
 
 Array = npt.NDArray[np.float64]
 
 ROUNDING = 3e-7  # rounding error of float32 statistics, as a fraction of their trace
 LENGTH_RATIO = 16  # maximum factor between a site's mean squared embedding and the median
+VALUE_RATIO = 100  # the same for the mean square of standardised regression targets
 CAP_RATIO = 2  # maximum weight of a site, as a multiple of the median image count
 LEAST_GAIN = 0.03  # minimum drop in the other sites' balanced error, per suspect
 LEAST_ERRORS = 8  # minimum drop counted in images, since a small sample's rate drops by chance
+MIN_SITES = 4  # for one suspect
 MAX_SUSPECTS = 2
 MAX_CANDIDATES = 10  # for pairs of suspects; all pairs would take n^3 / 6 solves
 
@@ -50,16 +54,23 @@ class Checks:
     """Settings for validating received class statistics.
 
     Attributes:
-        shrink: see `fit_linear_discriminant`, also for `towards`
+        outputs: number of outputs of the head
+        shrink: see `Penalty`, also for `towards`
         is_normalised: whether the network scales each embedding to a mean square of 1
         max_images: maximum image count by site. Sites that are not listed have no limit.
     """
 
-    classes: int
-    shrink: float
+    outputs: int
+    shrink: float | None
     towards: ShrinkageTarget
     is_normalised: bool
     max_images: Mapping[str, int]
+    kind: TargetKind = "classes"
+
+    @property
+    def record_format(self) -> RecordFormat:
+        """The format of the records to validate."""
+        return RecordFormat(self.kind, self.outputs)
 
 
 @dataclass(frozen=True)
@@ -92,31 +103,57 @@ def validate_and_find_suspects(
         suspects: "name" only reports suspects. "drop" excludes them and caps the weights of the
             other sites, see `cap_weights`. None skips the search.
     """
-    classes = checks.classes
-    refused = {}
-    mean_squares = {}
-    counts = {site: float(get_class_counts(s, classes).sum()) for site, s in statistics.items()}
-    # Check each site's statistics in isolation.
-    for site, values in statistics.items():
-        problem, mean_square = memoize_result((hashes[site],), inspect_statistics, values, classes)
-        if counts[site] > checks.max_images.get(site, math.inf):
-            problem = "it counts more images than its site has declared"
-        if problem:
-            refused[site] = problem
-        else:
-            mean_squares[site] = mean_square
-    # Compare the sites with each other: first their scale, then their effect on the head.
-    wrong = find_implausible_norms(mean_squares, is_normalised=checks.is_normalised)
-    refused |= dict.fromkeys(wrong, "its trace does not fit its count")
+    record_format = checks.record_format
+    counts = {site: record_format.count_images(record) for site, record in statistics.items()}
+    refused = {site: "its counts are impossible" for site, s in statistics.items() if not s.any()}
+    for site, count in counts.items():
+        if count > checks.max_images.get(site, math.inf):
+            refused[site] = "it counts more images than its site has declared"
+    for number in range(record_format.blocks):
+        blocks = _select_blocks(statistics, record_format, number)
+        blocks = {site: block for site, block in blocks.items() if site not in refused}
+        refused |= _check_blocks(blocks, {site: (hashes[site], number) for site in blocks}, checks)
     valid = {site: values for site, values in statistics.items() if site not in refused}
     key = checks.shrink, checks.towards, *((site, hashes[site]) for site in valid)
     found = memoize_result(key, find_suspects, valid, checks) if suspects else ()
     weights = dict.fromkeys(valid, 1.0)
     if suspects == "drop":
-        weights = {s: w for s, w in cap_weights(valid, classes).items() if s not in found}
+        capped = cap_weights({site: counts[site] for site in valid})
+        weights = {site: weight for site, weight in capped.items() if site not in found}
     images = sum(weight * counts[site] for site, weight in weights.items())
     shares = {site: weight * counts[site] / images for site, weight in weights.items()}
     return StatisticsCheckResult(weights, shares, refused, found)
+
+
+def _select_blocks(
+    records: Mapping[str, Vector], record_format: RecordFormat, number: int
+) -> dict[str, Vector]:
+    """Return one block of each record, except from the sites that never give its label."""
+    blocks = {site: record_format.split_record(record)[number] for site, record in records.items()}
+    return {site: block for site, block in blocks.items() if block.any()}
+
+
+def _check_blocks(
+    blocks: Mapping[str, Vector], cache_keys: Mapping[str, tuple[bytes, int]], checks: Checks
+) -> dict[str, str]:
+    """Return the reason for each site whose block is impossible or has an implausible scale."""
+    classes = checks.record_format.classes
+    refused = {}
+    mean_squares = {}
+    for site, block in blocks.items():
+        problem, mean_square = memoize_result(cache_keys[site], inspect_statistics, block, classes)
+        if problem:
+            refused[site] = problem
+        else:
+            mean_squares[site] = mean_square
+    if classes == REGRESSION and len(mean_squares) >= 3:
+        # A block ends with the sum of the squared values and the count.
+        squares = {site: float(blocks[site][-2] / blocks[site][-1]) for site in mean_squares}
+        limit = VALUE_RATIO * max(1.0, float(np.median([*squares.values()])))
+        extreme = [site for site, square in squares.items() if square > limit]
+        refused |= dict.fromkeys(extreme, "its target values are far from those of the other sites")
+    wrong = find_implausible_norms(mean_squares, is_normalised=checks.is_normalised)
+    return refused | dict.fromkeys(wrong, "its trace does not fit its count")
 
 
 def inspect_statistics(statistics: Vector, classes: int) -> tuple[str, float]:
@@ -130,15 +167,27 @@ def inspect_statistics(statistics: Vector, classes: int) -> tuple[str, float]:
     sums, products, counts = moments = unpack_statistics(statistics, classes)
     if (counts < 0).any() or (counts % 1).any() or not counts.any() or sums[counts == 0].any():
         return "its counts are impossible", 0.0
-    # A real scatter matrix is positive semidefinite, up to rounding errors.
-    trace = np.trace(products)
+    if not _is_semidefinite(moments):
+        return "its scatter matrix is not positive semidefinite", 0.0
+    squares = np.diag(products)[:-1] if classes == REGRESSION else np.diag(products)
+    return "", float(squares.mean() / counts.sum())
+
+
+def has_valid_scatter(statistics: Vector, classes: int) -> bool:
+    """Return whether a difference of statistics has no negative counts or variances."""
+    moments = unpack_statistics(statistics, classes)
+    return bool((moments[2] >= 0).all()) and _is_semidefinite(moments)
+
+
+def _is_semidefinite(moments: Moments) -> bool:
+    """Return whether the scatter within classes is positive semidefinite, up to rounding."""
     scatter = compute_scatter(moments)[1]
-    scatter[np.diag_indices(len(scatter))] += ROUNDING * abs(trace) + 1e-30
+    scatter[np.diag_indices(len(scatter))] += ROUNDING * abs(np.trace(moments[1])) + 1e-30
     try:
         np.linalg.cholesky(scatter)
     except np.linalg.LinAlgError:
-        return "its scatter matrix is not positive semidefinite", 0.0
-    return "", float(trace / counts.sum() / len(products))
+        return False
+    return True
 
 
 def find_implausible_norms(mean_squares: Mapping[str, float], *, is_normalised: bool) -> list[str]:
@@ -161,9 +210,8 @@ def find_implausible_norms(mean_squares: Mapping[str, float], *, is_normalised: 
     return [site for site, value in mean_squares.items() if not low <= value <= high]
 
 
-def cap_weights(statistics: Mapping[str, Vector], classes: int) -> dict[str, float]:
+def cap_weights(counts: Mapping[str, float]) -> dict[str, float]:
     """Return site weights that cap each site's image count at twice the median."""
-    counts = {site: float(get_class_counts(s, classes).sum()) for site, s in statistics.items()}
     limit = CAP_RATIO * float(np.median([*counts.values()])) if counts else 0.0
     return {site: min(1.0, limit / count) for site, count in counts.items()}
 
@@ -175,23 +223,41 @@ def find_suspects(statistics: Mapping[str, Vector], checks: Checks) -> tuple[str
     The suspects are the set that lowers this error most, by more than LEAST_GAIN for each. Pairs
     are tried because two attackers hide each other. One suspect needs four sites, two need six.
 
+    With several labels, the errors of all labels are averaged. In regression, the two classes are
+    the values below and above each site's mean.
+
     Args:
-        statistics: by site; all have passed `inspect_statistics`
+        statistics: each site's record, whose blocks have passed `inspect_statistics`
     """
     names = sorted(statistics)
     most = min(MAX_SUSPECTS, (len(names) - 2) // 2)
     if most < 1:
         return ()
-    test = _LeaveOut([statistics[name] for name in names], checks)
-    gains: dict[tuple[int, ...], float] = {
-        (k,): test.measure_error_reduction((k,)) for k in range(len(names))
-    }
+    record_format = checks.record_format
+    blocks = (_select_blocks(statistics, record_format, k) for k in range(record_format.blocks))
+    tests = [_LeaveOut(sites, checks) for sites in blocks if len(sites) >= MIN_SITES]
+
+    def measure_gain(suspects: tuple[str, ...]) -> float:
+        return sum(test.measure_error_reduction(suspects) for test in tests)
+
+    gains: dict[tuple[str, ...], float] = {(name,): measure_gain((name,)) for name in names}
     if most > 1:
         candidates = sorted(gains, key=gains.__getitem__, reverse=True)[:MAX_CANDIDATES]
         pairs = itertools.combinations(sorted(site for (site,) in candidates), 2)
-        gains |= {pair: test.measure_error_reduction(pair) for pair in pairs}
+        gains |= {pair: measure_gain(pair) for pair in pairs}
     best = max(gains, key=gains.__getitem__)
-    return tuple(names[site] for site in best) if gains[best] > 0 else ()
+    return best if gains[best] > 0 else ()
+
+
+def _split_at_mean_value(statistics: Vector) -> Vector:
+    """Convert regression statistics to those of low and high values, assuming normal data."""
+    _, products, (count,) = moments = unpack_statistics(statistics, REGRESSION)
+    (mean,), scatter = compute_scatter(moments)
+    spread = math.sqrt(max(scatter[-1, -1] / count, 1e-6))
+    shift = math.sqrt(2 / math.pi) * scatter[:-1, -1] / count / spread
+    sums = count / 2 * np.append(mean[:-1] - shift, mean[:-1] + shift)
+    upper = products[np.triu_indices(len(shift))]
+    return np.concatenate((sums, upper, [count / 2, count / 2]), dtype=np.float32)
 
 
 class _LeaveOut:
@@ -201,16 +267,24 @@ class _LeaveOut:
     each site. It holds the pooled head, and has far fewer dimensions than an embedding.
     """
 
-    def __init__(self, statistics: list[Vector], checks: Checks) -> None:
-        classes = checks.classes
-        shrink = checks.shrink
+    def __init__(self, blocks: Mapping[str, Vector], checks: Checks) -> None:
+        self._names = sorted(blocks)
+        statistics = [blocks[name] for name in self._names]
+        classes = checks.record_format.classes
+        counts = {
+            name: float(get_class_counts(blocks[name], classes).sum()) for name in self._names
+        }
+        if classes == REGRESSION:
+            statistics = [_split_at_mean_value(block) for block in statistics]
+            classes = 2
         towards = checks.towards
         # Pool the statistics with capped weights, so that no site dominates the covariance.
-        weights = cap_weights({str(k): s for k, s in enumerate(statistics)}, classes).values()
+        weights = cap_weights(counts).values()
         total = sum(w * s.astype(np.float64) for w, s in zip(weights, statistics, strict=True))
         pooled = unpack_statistics(np.asarray(total), classes)
         within = compute_scatter(pooled)[1] / pooled[2].sum()
-        target = shrink * get_shrinkage_target(within, towards) + 1e-12
+        shrink = checks.shrink or len(within) / (len(within) + pooled[2].sum())
+        target = shrink * get_shrinkage_target(np.diag(within), towards) + 1e-12
         # Find an orthonormal basis of the subspace, and project each site's statistics onto it.
         width = len(within)
         sums = np.concatenate([s[: classes * width].reshape(classes, width) for s in statistics])
@@ -226,8 +300,9 @@ class _LeaveOut:
         self._means, self._scatter = map(np.stack, zip(*map(compute_scatter, sites), strict=True))
         self._errors = self._count_errors(())
 
-    def measure_error_reduction(self, suspects: tuple[int, ...]) -> float:
+    def measure_error_reduction(self, names: tuple[str, ...]) -> float:
         """Return the drop in balanced error from excluding suspect sites, less a penalty each."""
+        suspects = tuple(k for k, name in enumerate(self._names) if name in names)
         fewer = np.delete(self._errors, suspects, 0) - self._count_errors(suspects)
         counts = np.delete(self._counts, suspects, 0).sum(0)
         gain = (fewer.sum(0)[counts > 0] / counts[counts > 0]).mean()

@@ -21,6 +21,11 @@ RowMask = npt.NDArray[np.bool_]
 """Selects images of a cohort, [images]."""
 
 
+def get_image_targets(cohort: Cohort, row: int) -> tuple[float, ...]:
+    """Return the labels or the value of an image, or () if the images have classes."""
+    return tuple(cohort.targets[row].tolist()) if cohort.targets.size else ()
+
+
 class ReleaseLedger(ABC):
     """A privacy ledger of the patients whose statistics a twin has shared with a federation.
 
@@ -115,7 +120,11 @@ class SimulatedLedger(ReleaseLedger):
         patients = cohort.get_patients().tolist()
         offered = [
             CandidateImage(
-                patients[row], hash_pixels(cohort.pixels[row]), str(cohort.labels[row]), is_key[row]
+                patients[row],
+                hash_pixels(cohort.pixels[row]),
+                str(cohort.labels[row]),
+                is_key[row],
+                get_image_targets(cohort, int(row)),
             )
             for row in rows
         ]

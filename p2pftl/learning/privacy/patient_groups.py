@@ -12,17 +12,22 @@ third. If one of the 8 withdraws, two others are removed as cover, which splits 
 It is not enough that two versions differ by m patients. If m new patients replace one who
 withdraws, the difference of the outer products has a negative eigenvalue, whose eigenvector reveals
 that patient.
+
+With several labels, the sums of different labels can be subtracted too. Each combination of labels
+therefore counts as a class, and each set of known labels needs m patients in a group.
 """
 
 from __future__ import annotations
 
 import hashlib
+import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence, Set
 from dataclasses import dataclass
 from typing import NamedTuple
 
 MIN_PER_CLASS = 3  # with fewer patients, a class's sum is close to one patient's embedding
+_KNOWN_PREFIX = "\tknown "  # no class name has a control character
 
 
 class CandidateImage(NamedTuple):
@@ -33,17 +38,31 @@ class CandidateImage(NamedTuple):
         is_key: whether the image is currently a key slice. Other slices count only if they were
             released before, because changing a patient's slices would expose them in the
             difference.
+        targets: the labels or the value of an image that has no class, with NaN for unknown
     """
 
     patient: int
     image: bytes
     label: str
     is_key: bool = True
+    targets: tuple[float, ...] = ()
 
     @property
     def content_hash(self) -> bytes:
-        """A hash that changes with the pixels or the label."""
-        return hashlib.sha256(self.image + self.label.encode()).digest()[:16]
+        """A hash that changes with the pixels, the label or the targets."""
+        text = repr(self.targets) if self.targets else self.label
+        return hashlib.sha256(self.image + text.encode()).digest()[:16]
+
+    @property
+    def categories(self) -> tuple[str, ...]:
+        """The names of the sets of images with this one whose sum a receiver can isolate."""
+        if not self.targets:
+            return (self.label,)
+        # Values of 0 and 1 also count as classes in regression. If all other values are 0, the sum
+        # of value times embedding is the embedding of one patient.
+        combination = "".join(str(int(value)) if value in (0, 1) else "x" for value in self.targets)
+        known = "".join("n" if math.isnan(value) else "y" for value in self.targets)
+        return combination, _KNOWN_PREFIX + known
 
 
 @dataclass(frozen=True)
@@ -119,7 +138,7 @@ def _list_patients(offered: Iterable[CandidateImage]) -> PatientGroup:
         ReleasedPatient(
             patient,
             tuple(sorted({i.content_hash for i in own})),
-            tuple(sorted({i.label for i in own})),
+            tuple(sorted({name for i in own for name in i.categories})),
         )
         for patient, own in by_patient.items()
     ]
@@ -134,10 +153,18 @@ def _count_classes(members: Iterable[ReleasedPatient]) -> Counter[str]:
     return Counter(label for member in members for label in member.labels)
 
 
+def _get_minimum(label: str, min_patients: int) -> int:
+    """Return the number of patients that a class, or a set of known labels, needs in a group."""
+    return min_patients if label.startswith(_KNOWN_PREFIX) else min(MIN_PER_CLASS, min_patients)
+
+
 def _drop_rare_classes(members: Sequence[ReleasedPatient], min_patients: int) -> PatientGroup:
     """Drop the patients of classes that have too few patients, until no such class remains."""
-    least = min(MIN_PER_CLASS, min_patients)
-    while rare := {label for label, count in _count_classes(members).items() if count < least}:
+    while rare := {
+        label
+        for label, count in _count_classes(members).items()
+        if count < _get_minimum(label, min_patients)
+    }:
         members = [member for member in members if rare.isdisjoint(member.labels)]
     return tuple(members)
 
@@ -162,8 +189,10 @@ def _split_group(group: PatientGroup, present: Set[bytes], min_patients: int) ->
         return cover is not None
 
     # Take cover from every class first, then fill up from the largest class.
-    for label in sorted(_count_classes(group)):
-        while leaving[label] < min(MIN_PER_CLASS, cover_size) and add_patient_with_label(label):
+    for label in sorted(
+        _count_classes(group), key=lambda one: (_get_minimum(one, cover_size), one)
+    ):
+        while leaving[label] < _get_minimum(label, cover_size) and add_patient_with_label(label):
             pass
     while staying and len(group) - len(staying) < cover_size:
         counts = _count_classes(staying)

@@ -71,7 +71,7 @@ from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.class_names import simplify_spelling
 from p2pftl.data.cohort import Catalogue, Cohort, SampleIdentity, Shard
-from p2pftl.learning.privacy.ledger import ReleaseLedger, RowMask
+from p2pftl.learning.privacy.ledger import ReleaseLedger, RowMask, get_image_targets
 from p2pftl.learning.privacy.patient_groups import (
     CandidateImage,
     PatientGroup,
@@ -240,6 +240,7 @@ class TwinLedger(ReleaseLedger):
                     compute_keyed_hash(key, b"sample", b"".join(cohort.identities[row].images)),
                     classes[cohort.labels[row]],
                     is_key[row],
+                    get_image_targets(cohort, int(row)),
                 )
                 for row in rows
             ]

@@ -1,7 +1,7 @@
 """Gossip LDA: spread every twin's class statistics, so that all compute the same head.
 
-The class statistics of frozen embeddings add up over twins, and their sum determines a linear
-discriminant analysis (LDA) head (see `p2pftl.policies.knowledge.lda`). Fed3R adds such statistics
+The class statistics of frozen embeddings add up over twins, and their sum determines a
+closed-form head (see `p2pftl.policies.knowledge.lda`). Fed3R adds such statistics
 on a server. Here there is no server, and messages can be lost or repeated, yet every twin must be
 counted exactly once. Twins therefore forward each other's statistics unchanged, and each twin
 computes the sum itself.
@@ -28,6 +28,7 @@ Example, for three twins in a line A - B - C with statistics a, b and c:
 2. B now holds all three records and sends a new inventory. A requests c, and C requests a.
 3. After these six record messages, every twin computes the head from a + b + c.
 4. The calibration records spread in the same way.
+5. After the last round, each twin weighs the other records for its own head (`lda_heads.py`).
 
 Invariants:
 
@@ -50,8 +51,9 @@ References:
 from __future__ import annotations
 
 import hashlib
+import math
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, cast
 
 import numpy as np
@@ -62,29 +64,30 @@ from p2pftl.core.params import Vector, count_elements, weighted_sum
 from p2pftl.core.plugins.requirements import Conflict, Requires
 from p2pftl.learning.lda.class_statistics import (
     INVERSE_TEMPERATURES,
-    apply_temperature,
     choose_temperature,
 )
+from p2pftl.learning.lda.site_head import PeerRecord
 from p2pftl.learning.lda.statistics_checks import StatisticsCheckResult, validate_and_find_suspects
 from p2pftl.learning.transfer import Head
 from p2pftl.policies.aggregators import WeightedMean
 from p2pftl.policies.exchanges.lda_batches import (
     StatisticsSummand,
     compute_batch,
-    find_own_contribution,
     find_releasable_images,
-    install_head_from_sum,
+    list_total_as_peer,
     record_release,
 )
-from p2pftl.policies.exchanges.lda_choice import HeadRule, adopt_best_head
+from p2pftl.policies.exchanges.lda_heads import (
+    HeadRule,
+    SharedHead,
+    install_shared_head,
+    install_site_head,
+)
 from p2pftl.policies.exchanges.record_store import Key, RecordStore, Stamp, StatisticsRecord
 from p2pftl.policies.exchanges.tree_parts import rank_twins
-from p2pftl.policies.knowledge.lda import (
-    LdaHead,
-    LdaLearner,
-    PrivateLdaLearner,
-    TwinStatisticsContribution,
-)
+from p2pftl.policies.knowledge.lda import LdaHead
+from p2pftl.policies.knowledge.lda_learner import LdaLearner
+from p2pftl.policies.knowledge.lda_private import PrivateLdaLearner
 from p2pftl.policies.partners import AllNeighbours, NoPartners
 from p2pftl.twin import io
 from p2pftl.twin.checkpoint import EMPTY_VECTOR
@@ -116,9 +119,9 @@ class Records(ExchangePolicy):
             predict each other's data much better. `name` only reports it. `drop` excludes it, and
             also caps the weight of every site at twice the median number of images. An honest site
             with an unusual scanner can be a suspect.
-        head: which head each twin uses after training. `best` picks the shared head, the local head
-            or their blend by cross-validation on the twin's patients. `shared` always uses the
-            shared head.
+        head: which head each twin uses after training. With `best`, each twin weighs every peer's
+            statistics by how well they predict its own patients. With `shared`, all statistics
+            count fully.
     """
 
     suspects: Literal["name", "drop"] = "name"
@@ -252,9 +255,14 @@ class RecordExchange(Exchange[RecordExchangeState]):
         self._drops_suspects = policy.suspects == "drop"
         self._head = policy.head
         layout = self.learner.layout
-        self._classes = self.learner.base.classes
+        record_format = self.learner.record_format
+        self._loss_shape = (
+            record_format.blocks,
+            record_format.classes,
+            1 + len(INVERSE_TEMPERATURES),
+        )
         size = count_elements(layout.ranges(layout.extra_names))
-        sizes = size, BASIS_VALUES + self._classes * (1 + len(INVERSE_TEMPERATURES))
+        sizes = size, BASIS_VALUES + math.prod(self._loss_shape)
         self.store = RecordStore(twin.keys, twin.settings.everyone, sizes, layout.digest)
         self.asked: dict[Key, dict[str, tuple[Stamp, float]]] = {}
         self.overdue: set[Key] = set()
@@ -425,7 +433,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
             return False
         values = self._measure_losses()
         if values is None:
-            values = np.zeros(self._classes * (1 + len(INVERSE_TEMPERATURES)), np.float32)
+            values = np.zeros(math.prod(self._loss_shape), np.float32)
         self._publish(now, CALIBRATION, np.concatenate((basis, values)))
         return True
 
@@ -547,39 +555,32 @@ class RecordExchange(Exchange[RecordExchangeState]):
             suspects=suspects,
         )
 
-    def _adopt(self, verdict: StatisticsCheckResult, total: Vector) -> tuple[str, float]:
-        """Install the calibrated shared head, and return its hash and its temperature."""
+    def _adopt(self, verdict: StatisticsCheckResult, total: Vector) -> SharedHead:
+        """Install the shared head, calibrated on the held-out losses of all twins."""
         losses = [
-            record.values[BASIS_VALUES:].reshape(self._classes, -1)
+            record.values[BASIS_VALUES:].reshape(self._loss_shape)
             for name, record in self.store.select_by_type(CALIBRATION).items()
             if name in verdict.weights and len(record.values)
         ]
-        temperature = choose_temperature(losses)
-        merged = apply_temperature(total, self._classes, temperature)
-        self.twin.set_shared_model(replace(self.twin.shared_model, vector=merged))
-        return hashlib.sha256(merged.tobytes()).hexdigest()[:16], temperature
+        blocks = range(self.learner.record_format.blocks)
+        temperatures = [choose_temperature([site[k] for site in losses]) for k in blocks]
+        return install_shared_head(self.twin, total, temperatures)
 
-    def _find_contribution(self) -> TwinStatisticsContribution | None:
-        twin = self.twin
-        learner = self.learner
-        (verdict, total) = self._pool_statistics()
-        if twin.get_round().withheld:  # the twin's record does not describe its current images
-            return None
-        cohort = learner.base.cohort("train", twin.get_data())
-        weight = 1.0 if twin.name in verdict.suspects else verdict.weights.get(twin.name)
-        if not weight:
-            return TwinStatisticsContribution(total, np.zeros(len(cohort), np.bool_))
-        model = learner.split_vector(twin.vector)[0]
-        number = twin.get_round().number
-        rows = learner.mask_shareable_images(learner.mark_key_slices(model, cohort, number))
-        return TwinStatisticsContribution(total, rows, weight)
+    def _list_peers(self) -> dict[str, PeerRecord]:
+        """Return the accepted records of the other twins."""
+        records = self.store.select_by_type(STATISTICS)
+        return {
+            name: PeerRecord(records[name].values, records[name].stamp[1], cap)
+            for name, cap in sorted(self._pool_statistics()[0].weights.items())
+            if name != self.twin.name
+        }
 
     def _merge(self, now: float) -> None:
         """Install the head of the pooled statistics, report the merge and finish the round."""
         twin = self.twin
         current = self.twin.get_round()
         verdict, total = self._pool_statistics()
-        head, temperature = self._adopt(verdict, total)
+        shared = self._adopt(verdict, total)
         conflicts = dict.fromkeys(self.store.select_by_type(self.store.conflict), EQUIVOCATION)
         records = self.store.select_by_type(STATISTICS)
         shares = {name: share for name, share in verdict.shares.items() if name != twin.name}
@@ -594,8 +595,8 @@ class RecordExchange(Exchange[RecordExchangeState]):
                 t=now,
                 twin=twin.name,
                 round=current.number,
-                head=head,
-                temperature=temperature,
+                head=shared.digest,
+                temperature=shared.mean_temperature,
                 used=len(verdict.weights),
                 missing=() if is_alone else tuple(self._list_missing()),
                 silent=tuple(name for name, record in records.items() if not len(record.values)),
@@ -606,7 +607,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
             )
         )
         if verdict.weights:
-            adopt_best_head(twin, now, self._head, self._find_contribution)
+            install_site_head(twin, now, self._head, shared, self._list_peers)
         self.is_waiting = False
         twin.finish_round(now, len(shares))
 
@@ -631,9 +632,9 @@ class PrivateRecordExchange(RecordExchange):
             own = grown if record_release(twin, now, rows, grown.tobytes()) else own
         self._publish(now, STATISTICS, own)
 
-    def _find_contribution(self) -> TwinStatisticsContribution | None:
-        verdict, total = self._pool_statistics()
-        return find_own_contribution(self.twin, total, is_member=self.twin.name in verdict.weights)
+    def _list_peers(self) -> dict[str, PeerRecord]:
+        verdict = self._pool_statistics()[0]
+        return list_total_as_peer(self.twin, is_member=self.twin.name in verdict.weights)
 
     def _measure_losses(self) -> None:
         return None
@@ -649,5 +650,5 @@ class PrivateRecordExchange(RecordExchange):
             suspects=(),
         )
 
-    def _adopt(self, verdict: StatisticsCheckResult, total: Vector) -> tuple[str, float]:
-        return install_head_from_sum(self.twin, total if verdict.weights else None)
+    def _adopt(self, verdict: StatisticsCheckResult, total: Vector) -> SharedHead:
+        return install_shared_head(self.twin, total if verdict.weights else None)

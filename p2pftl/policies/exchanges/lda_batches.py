@@ -9,7 +9,6 @@ computed from the sum of all batches.
 
 from __future__ import annotations
 
-import hashlib
 from functools import partial
 from typing import ClassVar, cast
 
@@ -17,9 +16,14 @@ import numpy as np
 
 from p2pftl.core import events
 from p2pftl.core.params import Vector, count_elements, weighted_sum
+from p2pftl.learning.lda.site_head import ALL_PEERS, PeerRecord
 from p2pftl.learning.privacy.ledger import RowMask
-from p2pftl.policies.exchanges.lda_choice import HeadRule, adopt_best_head
-from p2pftl.policies.knowledge.lda import LdaLearner, TwinStatisticsContribution
+from p2pftl.policies.exchanges.lda_heads import (
+    HeadRule,
+    install_shared_head,
+    install_site_head,
+)
+from p2pftl.policies.knowledge.lda_learner import LdaLearner
 from p2pftl.twin.secure_aggregation.contributor import SecureSumInput, Total
 from p2pftl.twin.secure_aggregation.masking import Values, fits_fixed_point
 from p2pftl.twin.twin import Twin
@@ -62,19 +66,19 @@ class StatisticsSummand(SecureSumInput):
         total = (
             weighted_sum([one.values for one in totals], [1.0] * len(totals)) if totals else None
         )
-        head, temperature = install_head_from_sum(twin, total)
+        shared = install_shared_head(twin, total)
         known = filter(twin.keys.has_public_keys, twin.settings.everyone)
         twin.emit(
             events.RecordsMerged(
-                t=now, twin=twin.name, round=twin.get_round().number, head=head,
-                temperature=temperature, used=len(members), missing=(),
+                t=now, twin=twin.name, round=twin.get_round().number, head=shared.digest,
+                temperature=shared.mean_temperature, used=len(members), missing=(),
                 silent=tuple(name for name in known if name not in members), excluded={},
                 suspects=(), dropped=False, is_adapted=True,
             )
         )  # fmt: skip
         if total is not None:
-            find = partial(find_own_contribution, twin, total, is_member=twin.name in members)
-            adopt_best_head(twin, now, self._head, find)
+            list_peers = partial(list_total_as_peer, twin, is_member=twin.name in members)
+            install_site_head(twin, now, self._head, shared, list_peers)
         return {name: 1 / len(members) for name in sorted(members - {twin.name})}
 
 
@@ -84,22 +88,24 @@ def find_releasable_images(twin: Twin) -> RowMask:
     cohort = learner.base.cohort("train", twin.get_data())
     if twin.get_round().sends_nothing or not len(cohort):
         return np.zeros(len(cohort), np.bool_)
-    marked = learner.mark_key_slices(
-        learner.split_vector(twin.vector)[0], cohort, twin.get_round().number
-    )
+    # The head in use can depend on the peer weights, so it must not select the key slices.
+    number = twin.get_round().number
+    vector = learner.install_key_slice_head(twin.vector, number, twin.get_data())
+    marked = learner.mark_key_slices(learner.split_vector(vector)[0], cohort, number)
     return learner.select_images_to_release(marked, twin.ledger.mask_unreleased_images(cohort))
 
 
-def find_own_contribution(
-    twin: Twin, total: Vector, *, is_member: bool
-) -> TwinStatisticsContribution | None:
-    """Return which of a twin's images are in the summed statistics, or None if that is unknown."""
+def list_total_as_peer(twin: Twin, *, is_member: bool) -> dict[str, PeerRecord]:
+    """Return the sum of the other twins' releases as a twin's only peer.
+
+    Args:
+        is_member: whether the twin's own releases are part of the sum that it holds
+    """
     learner = cast(LdaLearner, twin.task)
-    cohort = learner.base.cohort("train", twin.get_data())
-    # The twin may have selected different key slices since its release.
-    if is_member and cohort.bags and learner.epsilon is None:
-        return None
-    return TwinStatisticsContribution(total, twin.ledger.mask_released_images(cohort) & is_member)
+    data = twin.get_data()
+    released = twin.ledger.mask_released_images(learner.base.cohort("train", data)) & is_member
+    number = twin.get_round().number
+    return {ALL_PEERS: learner.subtract_own_release(twin.vector, number, data, released)}
 
 
 def compute_batch(twin: Twin, rows: RowMask, noise_share: float) -> Values:
@@ -135,13 +141,3 @@ def record_release(twin: Twin, now: float, rows: RowMask, state: bytes) -> bool:
             )
         )
     return True
-
-
-def install_head_from_sum(twin: Twin, total: Vector | None) -> tuple[str, float]:
-    """Fit a twin's head to summed class statistics; return the sum's hash and the temperature."""
-    learner = cast(LdaLearner, twin.task)
-    number = twin.get_round().number
-    vector, temperature = learner.fit_head_to_sum(twin.vector, number, twin.get_data(), total)
-    twin.set_vector(vector)
-    content = b"" if total is None else total.tobytes()
-    return hashlib.sha256(content).hexdigest()[:16], temperature

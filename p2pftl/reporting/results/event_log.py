@@ -242,7 +242,8 @@ def read_events(path: Path) -> Iterator[tuple[float, Event]]:
             ) as error:
                 raise _make_read_error(path, count + 1) from error
             count += 1
-            yield _decode_event(item, path, count)
+            if not _is_retired_event(item):
+                yield _decode_event(item, path, count)
 
 
 def compute_event_digest(stream: Iterable[Event]) -> str:
@@ -251,6 +252,11 @@ def compute_event_digest(stream: Iterable[Event]) -> str:
     for event in stream:
         digest.add_event_bytes(events.serialize_for_run_hash(event, events.pack_event(event)))
     return digest.hexdigest
+
+
+def _is_retired_event(item: object) -> bool:
+    """Return whether a log entry is an event of version 0.3.0 that no longer exists."""
+    return isinstance(item, tuple) and item[1:2] == ("HeadChosen",)
 
 
 def _decode_event(item: Any, path: Path, count: int) -> tuple[float, Event]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Set
 
-from p2pftl.core.events import HeadChosen, RecordsMerged
+from p2pftl.core.events import PeersWeighted, RecordsMerged
 from p2pftl.reporting.results.formatting import format_count
 from p2pftl.reporting.results.suspicion import abbreviate_names
 
@@ -18,14 +18,14 @@ class RecordTracker:
         last: each twin's latest merge of records. Empty if the run exchanges no records.
         site_counts: for each twin, the number of sites whose records its shared head was computed
             from. A number is appended whenever it changes.
-        choices: the head that each twin ended with
-        personalised: twins that have at some point chosen a head other than the shared head
+        peer_weights: the weights that each twin last gave to its peers
+        personalised: twins that have at some point used a head other than the shared head
     """
 
     def __init__(self) -> None:
         self.last: dict[str, RecordsMerged] = {}
         self.site_counts: dict[str, list[int]] = {}
-        self.choices: dict[str, HeadChosen] = {}
+        self.peer_weights: dict[str, PeersWeighted] = {}
         self.personalised: set[str] = set()
 
     def record_merge(self, event: RecordsMerged) -> list[str]:
@@ -54,8 +54,8 @@ class RecordTracker:
         head = f"{heads} different heads"
         if heads == 1:
             head = f"one head (hash {next(iter(events)).head[:8]})"
-        is_chosen = any(choice.head != "shared" for choice in self.choices.values())
-        if is_chosen or any(event.is_adapted for event in events):
+        is_personalised = any(event.is_personalised for event in self.peer_weights.values())
+        if is_personalised or any(event.is_adapted for event in events):
             head = head.replace("head", "shared head")
         parts = [f"{who} with {head}, learnt from {sites}"]
         if silent := {name for event in events for name in event.silent}:
@@ -97,6 +97,14 @@ class RecordTracker:
             problem = "the twins ended with different heads, as a record came after a last round"
         fix = "try more rounds, live.round_seconds or a longer pace.deadline"
         return [f"{problem}; {fix}"] if problem and not has_faults else []
+
+    def summarize_peer_weights(self) -> dict[str, object]:
+        """Return each twin's latest weights as the `peer_weights` entry of summary.json."""
+        keys = ("weights", "patients", "is_personalised")
+        return {
+            name: {key: getattr(event, key) for key in keys}
+            for name, event in sorted(self.peer_weights.items())
+        }
 
     def to_dict(self) -> dict[str, object]:
         """Return each twin's latest merge as the `records` entry of summary.json."""

@@ -572,10 +572,10 @@ class RunState:
         for finding in self.records.record_merge(event):
             self._add_note(event.t, "warn", finding, kind=finding)
 
-    def _on_head_chosen(self, event: events.HeadChosen) -> None:
+    def _on_peers_weighted(self, event: events.PeersWeighted) -> None:
         if event.twin not in self.attackers:
-            self.records.choices[event.twin] = event
-            if event.head != "shared":
+            self.records.peer_weights[event.twin] = event
+            if event.is_personalised:
                 self.records.personalised.add(event.twin)
 
     def _on_secure_sum(self, event: events.SecureSumCompleted | events.SecureSumAborted) -> None:
@@ -776,7 +776,7 @@ _STATE_EVENT_HANDLERS: dict[type[Event], Callable[[RunState, Any], None]] = {
     events.UpdateRefused: RunState._on_update_refused,
     events.Merged: RunState._on_merged,
     events.OwnPriorCompared: RunState._on_own_prior,
-    events.HeadChosen: RunState._on_head_chosen,
+    events.PeersWeighted: RunState._on_peers_weighted,
     events.RecordsMerged: RunState._on_records_merged,
     events.SecureSumCompleted: RunState._on_secure_sum,
     events.SecureSumAborted: RunState._on_secure_sum,

@@ -138,6 +138,8 @@ class RunSummary:
             content["own_prior"] = summarize_site_prior_scores(run_state.own_prior.values())
         if run_state.records.last:
             content["records"] = run_state.records.to_dict()
+        if run_state.records.peer_weights:
+            content["peer_weights"] = run_state.records.summarize_peer_weights()
         if local_baseline:
             rows = local_baseline.last_state.honest_twin_statuses
             tests = [row.metrics.get("test", {}) for row in rows]

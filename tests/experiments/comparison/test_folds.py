@@ -24,7 +24,7 @@ from p2pftl.reporting.results.evaluation.confounding import (
     sum_scores_by_site,
 )
 from tests.support.experiments.compared_predictions import cell
-from tests.support.policies.head_choice import SITES, describe_scenario, write_sites
+from tests.support.policies.striped_sites import SITES, describe_scenario, write_sites
 
 
 @pytest.mark.parametrize("folds", [2, "sites"])

@@ -91,15 +91,3 @@ def test_linear_head_from_dp_statistics_reaches_near_optimal_accuracy(classes: i
     best = np.linalg.norm(embeddings[:, None] - 5 - centres, axis=2).argmin(1)
     accuracy = ((embeddings @ weight.T + bias).argmax(1) == labels).mean()
     assert accuracy > (best == labels).mean() - 0.02
-
-
-def test_blend_heads_is_insensitive_to_scale_and_bias_of_each_head() -> None:
-    generator, labels = np.random.default_rng(2), np.arange(400) % 2
-    embeddings = generator.normal(size=(400, 2)) + labels[:, None]
-    heads = [
-        (np.array([[-1e3, 0], [1e3, 0]]), np.array([1e6, -1e6])),
-        (np.array([[0, -0.1], [0, 0.1]]), np.zeros(2)),
-    ]
-    weight, bias = private.blend_heads(heads, embeddings, labels)
-    assert weight[1, 0] == pytest.approx(weight[1, 1], rel=0.1)
-    assert (embeddings @ weight.T + bias).argmax(1).mean() == pytest.approx(0.5, abs=0.05)

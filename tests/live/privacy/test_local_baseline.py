@@ -18,7 +18,7 @@ from p2pftl.live.node.host import Host
 from p2pftl.reporting.results.finished_run import load_run
 from tests.support.live.federations import LDA, list_events, make_sites, run_federation
 from tests.support.live.nodes import p2pftl
-from tests.support.policies.head_choice import describe_scenario, write_sites
+from tests.support.policies.striped_sites import describe_scenario, write_sites
 
 
 def read_evaluation(folder: Path) -> dict[str, Any]:
@@ -66,7 +66,7 @@ def test_shared_status_does_not_reveal_that_site_selected_local_head(tmp_path: P
     for old, new in (("ill", "spare"), ("healthy", "ill"), ("spare", "healthy")):
         (tmp_path / "west/ct" / old).rename(tmp_path / "west/ct" / new)
     traffic = run_federation(tmp_path, **LDA)
-    assert list_events(tmp_path, events.HeadChosen)[-1].head == "own"
+    assert not any(list_events(tmp_path, events.PeersWeighted)[-1].weights.values())
     models = {twin.model for status in traffic.statuses for twin in status.twins.values()}
     assert len(models - {""}) == 1
     (folder,) = tmp_path.glob("west/site/lung-*")

@@ -233,7 +233,7 @@ def test_gossip_lda_flags_or_drops_twins_with_flipped_labels(
         n: draw_site(n, 160 if n in attackers else 80, flipped=n in attackers) for n in names
     }
     studies = {name: partial(lambda name, _: cohorts[name], name) for name in names}
-    exchange = Records(suspects, head="shared")  # else an attacker chooses its own head
+    exchange = Records(suspects, head="shared")
     outcome = simulate(make_sites(Ring(twins=7), exchange=exchange, studies=studies), tmp_path)
     assert {event.suspects for event in get_last(outcome).values()} == {attackers}
     if suspects == "drop":
@@ -265,7 +265,7 @@ class Equivocating(Records):
 
 
 def test_gossip_lda_excludes_twin_that_signs_conflicting_statistics(tmp_path: Path) -> None:
-    run = make_sites(exchange=Equivocating())
+    run = make_sites(exchange=Equivocating(head="shared"))
     outcome = simulate(run, tmp_path)
     assert_pooled(outcome, draw_all(run, but="ct-01"))
     assert all(event.excluded == {"ct-01": EQUIVOCATION} for event in get_last(outcome).values())
@@ -291,7 +291,7 @@ class Hoarding(Records):
 
 @pytest.mark.slow
 def test_gossip_lda_converges_when_one_peer_refuses_to_forward(tmp_path: Path) -> None:
-    run = make_sites(exchange=Hoarding(), rounds=12)
+    run = make_sites(exchange=Hoarding(head="shared"), rounds=12)
     assert_pooled(simulate(run, tmp_path), draw_all(run))
 
 

@@ -20,7 +20,9 @@ from p2pftl.learning.lda import private_statistics as private
 from p2pftl.learning.lda.projection import Projection
 from p2pftl.learning.privacy.settings import Privacy
 from p2pftl.policies.exchanges.gossip_lda import RecordExchange, Records
-from p2pftl.policies.knowledge.lda import LdaHead, LdaLearner, PrivateLdaLearner
+from p2pftl.policies.knowledge.lda import LdaHead
+from p2pftl.policies.knowledge.lda_learner import LdaLearner
+from p2pftl.policies.knowledge.lda_private import PrivateLdaLearner
 from p2pftl.policies.pace import Synchronous
 from p2pftl.policies.partners import NoPartners
 from p2pftl.topology.incidents import Crash, Join, Leave
@@ -70,8 +72,9 @@ class Sites(Toy):
 
     def __call__(self, name: str) -> Twin:
         inner: Any = Scored(partial(self.studies, name), name=name)
-        layout, exchange = extend_layout(LAYOUT, ModelSpec(), self.policy), Records()
-        task = LdaLearner(inner, self.policy, layout)
+        layout = extend_layout(LAYOUT, ModelSpec(), self.policy)
+        exchange = Records(head="best" if self.policy.privacy else "shared")
+        task = LdaLearner(inner, replace(self.policy, stores_head=True), layout)
         if self.policy.privacy:
             task = PrivateLdaLearner(inner, self.policy, layout, projection=PROJECTION)
         keys = self.keys.get_keys(name)
@@ -150,7 +153,7 @@ def test_aggregated_dp_statistics_have_expected_noise_variance(
     assert noise.var() == pytest.approx(variance, rel=0.25)
     assert count_releases(outcome) == dict.fromkeys(run.names, 1)
     assert len({event.head for event in get_last(outcome).values()}) == 1
-    assert len({vector.tobytes() for vector in outcome.vectors.values()}) == 9  # their blends
+    assert len({vector.tobytes() for vector in outcome.vectors.values()}) == 9  # site heads
 
 
 @pytest.mark.parametrize("kind", ["private", "both"])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any
 
 import numpy as np
 import pytest
@@ -16,20 +15,19 @@ from p2pftl.learning.config import ModelSpec, TrainingConfig
 from p2pftl.learning.distillation.extension import extend_layout
 from p2pftl.learning.distillation.losses import compute_embeddings
 from p2pftl.learning.interfaces import CurrentData
-from p2pftl.learning.lda import class_statistics
 from p2pftl.learning.lda.class_statistics import (
     compute_class_statistics,
-    fit_linear_discriminant,
     get_class_counts,
-    set_head_from_statistics,
 )
+from p2pftl.learning.lda.ridge import fit_linear_discriminant
 from p2pftl.learning.networks.backbones import BACKBONES
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.embedding_hook import EmbeddingHook
 from p2pftl.learning.tasks.model_info import check_embeddings
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full, Head
-from p2pftl.policies.knowledge.lda import LdaHead, LdaLearner
+from p2pftl.policies.knowledge.lda import LdaHead
+from p2pftl.policies.knowledge.lda_learner import LdaLearner
 from tests.support.learning.blobs import blobs
 from tests.support.learning.classifiers import build_classifier, uncached
 from tests.support.policies.lda_model import COHORTS, MODEL, SPEC, START, number
@@ -150,7 +148,7 @@ def test_lda_head_outputs_discriminant_scores_on_supported_backbones(backbone: s
     width = LdaHead().extra_layout(spec, model.layout).shapes[0][1]
     labels = np.arange(30) % 3
     known = compute_class_statistics(rng.normal(size=(30, width)) + labels[:, None], labels, 3)
-    with_head = set_head_from_statistics(start, known, model.layout, 0.5)
+    with_head = LdaHead(0.5, "identity").set_head(start, known, model.layout)
     first = model.layout.spans[-2][0]
     assert with_head[:first].tobytes() == start[:first].tobytes()
     model.load(with_head)
@@ -166,9 +164,7 @@ def test_lda_head_outputs_discriminant_scores_on_supported_backbones(backbone: s
 def test_empty_lda_statistics_leave_initial_head_unchanged() -> None:
     task = closed()
     assert (
-        set_head_from_statistics(
-            *task.split_vector(task.initial_parameters()), MODEL.layout, 0.1
-        ).tobytes()
+        task.policy.set_head(*task.split_vector(task.initial_parameters()), MODEL.layout).tobytes()
         == START.tobytes()
     )
     assert task.score(task.initial_parameters(), "test", CurrentData(), 0) == task.base.score(
@@ -246,7 +242,7 @@ def test_lda_task_evaluates_model_with_closed_form_head() -> None:
     vector = fitted(task)
     model, known = task.split_vector(vector)
     assert task.score(vector, "test", CurrentData(), 0) == task.base.score(
-        set_head_from_statistics(model, known, MODEL.layout, 0.1),
+        task.policy.set_head(model, known, MODEL.layout),
         "test",
         CurrentData(),
         0,
@@ -272,25 +268,3 @@ def test_single_class_twin_learns_second_class_from_peer_lda_statistics() -> Non
     alone, wiser = fitted(one), fitted(one) + np.concatenate((0 * START, heard))
     assert one.score(alone, "test", CurrentData(), 0)["accuracy"] == 0.5
     assert one.score(wiser, "test", CurrentData(), 0)["accuracy"] > 0.6
-
-
-def test_lda_solution_is_cached_until_statistics_or_shrinkage_change(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    calls = []
-
-    def solve(*arguments: Any) -> tuple[Vector, Vector]:
-        calls.append(arguments)
-        return fit_linear_discriminant(*arguments)
-
-    def set_head(statistics: Vector, shrink: float) -> Vector:
-        return set_head_from_statistics(START, statistics, MODEL.layout, shrink)
-
-    monkeypatch.setattr(class_statistics, "fit_linear_discriminant", solve)
-    statistics = compute_class_statistics(*points(width=MODEL.layout.shapes[-2][1]), 3)
-    first = set_head(statistics, 0.1)
-    assert np.array_equal(set_head(statistics.copy(), 0.1), first)
-    assert len(calls) == 1
-    assert not np.array_equal(set_head(statistics, 0.2), first)
-    statistics[0] += 1
-    assert not np.array_equal(set_head(statistics, 0.1), first)

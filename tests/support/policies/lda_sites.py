@@ -16,10 +16,12 @@ from p2pftl.data.cohort import Cohort
 from p2pftl.learning.config import ModelSpec, TrainingConfig
 from p2pftl.learning.distillation.extension import extend_layout
 from p2pftl.learning.interfaces import CurrentData, RoundWorkload
-from p2pftl.learning.lda.class_statistics import compute_class_statistics, fit_linear_discriminant
+from p2pftl.learning.lda.class_statistics import compute_class_statistics
+from p2pftl.learning.lda.ridge import fit_linear_discriminant
 from p2pftl.learning.transfer import Head, TrainingPlan
 from p2pftl.policies.exchanges.gossip_lda import Records
-from p2pftl.policies.knowledge.lda import LdaHead, LdaLearner
+from p2pftl.policies.knowledge.lda import LdaHead
+from p2pftl.policies.knowledge.lda_learner import LdaLearner
 from p2pftl.policies.pace import Synchronous
 from p2pftl.twin.twin import Twin
 from p2pftl.twin.twin_parts import AttackHooks
@@ -30,7 +32,7 @@ CENTRES = 0.35 * make_generator(1, "centres").normal(size=(CLASSES, WIDTH))
 LAYOUT = ParameterLayout(
     ("head.weight", "head.bias"), ((CLASSES, WIDTH), (CLASSES,)), ("weight", "weight"), (0, 0)
 )
-POLICY = LdaHead()
+POLICY = LdaHead(stores_head=True)
 
 
 def draw_site(name: str, patients: int = 20, *, flipped: bool = False) -> Cohort:
@@ -67,6 +69,12 @@ class Embedded:
 
     def embed_images(self, model: Vector, cohort: Cohort, *_: object) -> Any:
         return cohort.pixels
+
+    def compute_image_logits(self, model: Vector, cohort: Cohort, round: int) -> Any:
+        import torch
+
+        head = get_head(model)
+        return torch.from_numpy(cohort.pixels @ head[:, :-1].T + head[:, -1])
 
     def compute_logits(self, *_: object) -> tuple[None, None]:
         return None, None
@@ -114,12 +122,16 @@ class Sites(Toy):
 
 def make_sites(topology: Any = None, *, suspects: Any = "name", **settings: Any) -> Sites:
     own = {key: settings.pop(key) for key in ("studies", "forge", "policy") if key in settings}
-    settings = {"rounds": 3, "pace": Synchronous(5.0), "exchange": Records(suspects)} | settings
+    settings = {
+        "rounds": 3,
+        "pace": Synchronous(5.0),
+        "exchange": Records(suspects, "shared"),
+    } | settings
     return Sites(**vars(toy(topology and topology.build(1), **settings)), **own)
 
 
 def get_head(vector: Vector) -> Any:
-    weight, bias = fit_linear_discriminant(vector[LAYOUT.size :], CLASSES, 0.3, "diagonal")
+    weight, bias = LAYOUT.unflatten(vector[: LAYOUT.size]).values()
     return np.column_stack((weight, bias))
 
 
@@ -128,7 +140,7 @@ def fit_pooled(cohorts: list[Cohort]) -> Any:
         np.concatenate([getattr(c, k) for c in cohorts]) for k in ("pixels", "labels")
     )
     statistics = compute_class_statistics(points, labels, CLASSES)
-    return get_head(np.concatenate((np.zeros(LAYOUT.size, np.float32), statistics)))
+    return np.column_stack(fit_linear_discriminant(statistics, CLASSES, None, "diagonal"))
 
 
 def get_last(outcome: Outcome) -> dict[str, events.RecordsMerged]:

@@ -20,11 +20,10 @@ from p2pftl.learning.interfaces import (
 )
 from p2pftl.learning.lda.class_statistics import (
     choose_temperature,
-    compute_class_statistics,
-    set_head_from_statistics,
     sum_log_losses,
 )
-from p2pftl.learning.lda.head_choice import EmbeddedImages
+from p2pftl.learning.lda.ridge import Penalty, Ridge, replace_head
+from p2pftl.learning.lda.site_rows import SiteRows
 from p2pftl.learning.tasks.classification.task import ClassificationLearner
 
 MIN_CENTRED_BATCH = 8  # smaller batches, and those of a few bags, often hold a single class
@@ -38,7 +37,7 @@ class PrivateHeadLearner(ClassificationLearner):
     same layout. Loss and score use only the first `classes` of them.
 
     Attributes:
-        shrink: see `fit_linear_discriminant`
+        shrink: see `Penalty`
     """
 
     shrink: float
@@ -104,8 +103,8 @@ class PrivateHeadLearner(ClassificationLearner):
 
     def _fit_head(self, vector: Vector, cohort: Cohort, round: int) -> Vector:
         embeddings = self.embed_images(vector, cohort, round)
-        labels = cohort.labels
-        own = EmbeddedImages(embeddings, labels, cohort.get_patients(), cohort.bags, self.classes)
         (outputs,) = self.layout.shapes[-1]
-        statistics = compute_class_statistics(embeddings, labels, outputs, own.is_fitted)
-        return set_head_from_statistics(vector, statistics, self.layout, self.shrink, "diagonal")
+        rows = SiteRows(embeddings, cohort.labels, cohort.get_patients(), cohort.bags, outputs)
+        statistics = rows.compute_statistics(rows.mask_local_rows(Penalty()))
+        head = Ridge(statistics, outputs, Penalty(self.shrink)).fit_head()
+        return replace_head(vector, head, self.layout)

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
+from p2pftl.learning.lda.site_head import ALL_PEERS
 from p2pftl.reporting.report.figures.figure import Charts
 from p2pftl.reporting.report.figures.pairs import MatrixChart, NetworkChart
 from p2pftl.reporting.report.figures.rows import MAX_ROWS, BarChart, TimelineChart, TimelineSpan
@@ -25,7 +26,7 @@ _INCIDENT_KINDS = {
 
 
 def list_exchange_charts(run: RunRecord) -> Charts:
-    """Yield charts of the topology, the bytes sent and the merge weights."""
+    """Yield charts of the topology, the bytes sent and the merge and peer weights."""
     history = run.history
     state = run.state
     if state.rows:
@@ -35,6 +36,7 @@ def list_exchange_charts(run: RunRecord) -> Charts:
         if len(history.traffic) > MAX_SENDERS:
             label += f"\n(the {len(bars)} who sent most, of {len(history.traffic):,})"
         yield "traffic", "Bytes sent", BarChart(bars, ("delivered", "lost"), label, 1e6)
+    yield from _list_peer_weight_chart(run)
     if len(state.rows) > MAX_ROWS:
         return
     senders = list(state.rows)
@@ -46,6 +48,26 @@ def list_exchange_charts(run: RunRecord) -> Charts:
         labels = ("receiver", "sender", "weight over all merges")
         chart = MatrixChart(weights, twins, senders, labels, "weights")
         yield "merge_weights", "Weights in merges", chart
+
+
+def _list_peer_weight_chart(run: RunRecord) -> Charts:
+    """Yield the heat map of the weights that twins gave to single peers, if there are any."""
+    given = {name: event.weights for name, event in run.state.records.peer_weights.items()}
+    twins = [name for name in run.state.rows if name in given]
+    peers = {peer for weights in given.values() for peer in weights} - {ALL_PEERS}
+    if not peers:
+        return
+    columns = [*twins, *sorted(peers - {*twins})]
+    title = "Peer weights"
+    if len(columns) > MAX_ROWS:
+        title += f" among the first {MAX_ROWS} of {len(columns):,} twins"
+    twins = twins[:MAX_ROWS]
+    columns = columns[:MAX_ROWS]
+    cells = [
+        [1.0 if peer == name else given[name].get(peer, 0.0) for peer in columns] for name in twins
+    ]
+    labels = ("site that learns", "site that it learns from", "weight")
+    yield "peer_weights", title, MatrixChart(cells, twins, columns, labels, "fractions")
 
 
 def list_timeline(run: RunRecord) -> Charts:

@@ -44,14 +44,14 @@ class MatrixChart:
     Attributes:
         cells: values [row, column], with None for a missing value
         kind: "counts" prints the raw values, and "weights" prints fractions of the row total. Both
-            are coloured by that fraction.
+            are coloured by that fraction. "fractions" prints and colours raw values from 0 to 1.
     """
 
     cells: Sequence[Sequence[float | None]]
     row_names: Sequence[str]
     column_names: Sequence[str]
     labels: tuple[str, str, str]
-    kind: Literal["counts", "weights"]
+    kind: Literal["counts", "weights", "fractions"]
 
     @property
     def size(self) -> tuple[float, float]:
@@ -76,7 +76,7 @@ class MatrixChart:
         from matplotlib.colors import LinearSegmentedColormap, to_rgba_array
 
         tints = self._compute_tints()
-        top = 1.0 if self.kind == "counts" else float(np.abs(np.nan_to_num(tints)).max()) or 1.0
+        top = 1.0 if self.kind != "weights" else float(np.abs(np.nan_to_num(tints)).max()) or 1.0
         # Fade to transparent instead of white, so that the chart also suits a dark page.
         colours = [(BLUE, 0.06), (BLUE, 1.0)]
         levels = LinearSegmentedColormap.from_list("", to_rgba_array(colours), COLOUR_LEVELS)
@@ -115,6 +115,8 @@ class MatrixChart:
 
     def _compute_tints(self) -> npt.NDArray[np.float64]:
         values = np.array(self.cells, dtype=float)
+        if self.kind == "fractions":
+            return values
         totals = values.sum(1, keepdims=True)
         return np.asarray(values / np.where(totals, totals, 1.0))
 

@@ -1,13 +1,13 @@
-"""Report whether each site benefits from the federation, and which head it uses."""
+"""Report whether each site benefits from the federation, and from which peers it learns."""
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Iterator
+from statistics import fmean
 
 from p2pftl.core.metrics import Metric
-from p2pftl.core.utils.terminal_text import join_names
-from p2pftl.learning.lda.head_choice import BLEND, MIN_PATIENTS, OWN, SHARED
+from p2pftl.learning.lda.site_head import OWN, SHARED
 from p2pftl.reporting.report.headline_text import (
     format_limits,
     format_value,
@@ -20,23 +20,32 @@ from p2pftl.reporting.results.evaluation.headline import (
     LOCAL,
 )
 from p2pftl.reporting.results.finished_run import RunRecord
-from p2pftl.reporting.results.formatting import format_count
 from p2pftl.reporting.results.summary import SummaryDict
+from p2pftl.reporting.results.suspicion import abbreviate_names
 from p2pftl.reporting.results.table import Cell, Table
 
-HEADS = {SHARED: "the shared head", BLEND: "the blend", OWN: "the site's own head"}
+LOW_WEIGHT = 0.5
 _OUTCOME_STYLES = {"better": "good", "worse": "bad"}
 
 
-def describe_heads_in_use(document: SummaryDict, group: str) -> Iterator[str]:
-    """Yield a line for the terminal on the heads that the twins chose, if they had a choice."""
-    choices = [*document.get("evaluation", {}).get("benefit", {}).get("choices", {}).values()]
-    if len(choices) == 1:
-        yield f"in use: {HEADS[choices[0]['head']]} ({_explain_choice(choices[0], group)})"
-    elif choices:
-        counts = Counter(choice["head"] for choice in choices).most_common()
-        heads = [f"{HEADS[head]} at {format_count(count, 'twin')}" for head, count in counts]
-        yield f"in use: {join_names(heads)}"
+def describe_peer_weights(document: SummaryDict, group: str) -> Iterator[str]:
+    """Yield a line for the terminal on the weights that the twins gave to their peers, if any."""
+    sites = [site for site in document.get("peer_weights", {}).values() if site["weights"]]
+    received = defaultdict[str, list[float]](list)
+    for site in sites:
+        for peer, weight in site["weights"].items():
+            received[peer].append(weight)
+    if not sites:
+        return
+    if not any(site["patients"] for site in sites):
+        yield f"peer weights: all 1, because there are too few {group}s or classes to compare peers"
+        return
+    mean = fmean(weight for weights in received.values() for weight in weights)
+    line = f"peer weights: {mean:.2f} on average (0 ignores a peer, 1 counts it fully)"
+    low = {peer for peer, weights in received.items() if fmean(weights) < LOW_WEIGHT}
+    if low and len(received) > 1:
+        line += f"; below {LOW_WEIGHT} for {abbreviate_names(low)}"
+    yield line
 
 
 def tabulate_site_results(run: RunRecord) -> Table:
@@ -74,38 +83,17 @@ def _make_site_cell(site: SummaryDict, key: str, metric: Metric) -> Cell | None:
     )
 
 
-def tabulate_shared_head(run: RunRecord) -> Table:
-    """Tabulate the test AUROC of the shared head where it differs from the head in use."""
-    rows = [
-        [name, make_cell(site[USED], AUROC), make_cell(site[SHARED], AUROC)]
-        for name in run.listed_twins
-        if (site := run.benefit["sites"].get(name)) and site[USED] != site[SHARED]
-    ]
-    return Table(["site", ">test AUROC of the head in use", ">if it used the shared head"], rows)
-
-
-def tabulate_chosen_heads(run: RunRecord) -> Table:
-    """Tabulate which classification head each twin chose to use, and why."""
-    rows = [
-        [
-            name,
-            one["head"],
-            *map(one["aurocs"].get, HEADS),
-            _explain_choice(one, run.facts.split_unit),
-        ]
-        for name in run.listed_twins
-        if (one := run.benefit["choices"].get(name))
-    ]
-    return Table(["site", "uses", *(f">{name}, cross-validated" for name in HEADS), "reason"], rows)
-
-
-def _explain_choice(choice: SummaryDict, group: str) -> str:
-    if choice["basis"] == "fixed":
-        return "the scenario has exchange.head: shared"
-    if not choice["aurocs"]:
-        return f"choosing needs {MIN_PATIENTS} {group}s of each class"
-    kind = "validation" if choice["basis"] == "validation" else "training"
-    patients = format_count(choice["patients"], f"{kind} {group}")
-    if choice["head"] == choice["default"]:
-        return f"no other head is clearly better on {patients}"
-    return f"the best on {patients}, where {HEADS[choice['default']]} is clearly worse"
+def tabulate_peer_weights(run: RunRecord) -> Table:
+    """Tabulate each site's mean peer weight, and for classifiers its effect on the test AUROC."""
+    sites = run.benefit.get("sites", {}) if run.classifier else {}
+    headings = ["site", f">{run.facts.split_unit}s used for weighing", ">mean weight of its peers"]
+    if sites:
+        headings += [">test AUROC", ">test AUROC of the shared head"]
+    rows = []
+    for name in run.listed_twins:
+        event = run.state.records.peer_weights.get(name)
+        if event and event.weights:
+            scores = [make_cell(sites.get(name, {}).get(key), AUROC) for key in (USED, SHARED)]
+            mean = f"{fmean(event.weights.values()):.2f}"
+            rows.append([name, event.patients or "too few", mean, *(scores if sites else ())])
+    return Table(headings, rows)

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 import numpy as np
 
-from p2pftl.core.events import HeadChosen
 from p2pftl.core.intervals import Estimate, estimate_mean_auroc
-from p2pftl.learning.lda.head_choice import OWN, SHARED
+from p2pftl.learning.lda.site_head import OWN, SHARED
 from p2pftl.reporting.results.evaluation.prediction_set import RunPredictionSet
 from p2pftl.reporting.results.evaluation.predictions import list_intervals
 
@@ -19,7 +16,6 @@ def summarize_benefit(
     run: RunPredictionSet,
     local: RunPredictionSet | None,
     metric: str,
-    choices: Mapping[str, HeadChosen],
 ) -> dict[str, object]:
     """Return the `evaluation.benefit` entry of summary.json, or {} if no twin has a site.
 
@@ -42,15 +38,7 @@ def summarize_benefit(
         sites[name] = counts | list_intervals(estimates)
     if not sites:
         return {}
-    keys = "head", "default", "basis", "patients", "aurocs"
-    return {
-        "metric": "auroc" if run.twins else metric,
-        "sites": sites,
-        "choices": {
-            name: {key: getattr(choice, key) for key in keys}
-            for name, choice in sorted(choices.items())
-        },
-    }
+    return {"metric": "auroc" if run.twins else metric, "sites": sites}
 
 
 def _estimate_at_site(run: RunPredictionSet, name: str, head: str = USED) -> Estimate | None:

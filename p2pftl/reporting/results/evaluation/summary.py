@@ -15,7 +15,7 @@ from p2pftl.core.intervals import (
     DIGITS,
     Floats,
 )
-from p2pftl.learning.lda.head_choice import SHARED
+from p2pftl.learning.lda.site_head import SHARED
 from p2pftl.learning.thresholds import DEFAULT_THRESHOLD
 from p2pftl.reporting.results.evaluation.benefit import (
     summarize_benefit,
@@ -88,7 +88,7 @@ def _summarize_evaluation(
     elif state.plan and (detector := summarize_detector(run, state.plan.classes, alone)):
         summary["detector"] = detector
     metric = state.metrics.leading.tested_key
-    if benefit := summarize_benefit(run, alone, metric, state.records.choices):
+    if benefit := summarize_benefit(run, alone, metric):
         summary["benefit"] = benefit
     return summary
 

@@ -14,7 +14,7 @@ from p2pftl.experiments.comparison.analysis.run_results import TwinSelection, co
 from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
-from tests.support.policies.head_choice import describe_scenario, write_sites
+from tests.support.policies.striped_sites import describe_scenario, write_sites
 from tests.support.runs import run_locally, write_scenario
 
 pytestmark = pytest.mark.slow

@@ -13,7 +13,7 @@ from p2pftl.reporting.results.evaluation.confounding import (
     assess_site_confounding,
     measure_site_share,
 )
-from tests.support.policies.head_choice import run_sites, write_sites
+from tests.support.policies.striped_sites import run_sites, write_sites
 
 SITES = np.repeat([0, 1], 50)
 LABELS = np.repeat([0, 1, 0, 1], [40, 10, 10, 40])

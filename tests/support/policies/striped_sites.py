@@ -1,4 +1,4 @@
-"""Write and run sites that choose their heads."""
+"""Write and run sites whose ill patients have striped images."""
 
 from __future__ import annotations
 

@@ -1,0 +1,103 @@
+"""Weigh each peer by how well a head fitted to its record predicts a site's own patients.
+
+Let c_k be the correlation of peer k's scores with the site's targets. Let c* be the largest
+correlation, including that of the site's own leave-one-patient-out scores, and at least 0.3. Then
+
+    weight_k = clip(1 - 2 m / (m + 4) * (1 - c_k / c*), 0, 1)
+
+The evidence m is the smaller of the two sites' effective numbers of patients. With p_0 and p_1
+patients in two classes, that number is 4 p_0 p_1 / (p_0 + p_1). For example, with m = 36 a peer
+that predicts half as well as the best gets the weight 0.1. Without evidence a peer counts fully.
+
+With more classes, the shortfall 1 - c_k / c* is averaged over the pairs of classes that both sites
+have. In regression, an offset or too large a scale also lowers the correlation.
+
+The weights depend on the site's patients and must not leave the site. This module imports no torch.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from p2pftl.learning.lda.projection import Floats
+from p2pftl.learning.lda.site_rows import SiteRows
+
+MIN_BEST_CORRELATION = 0.3  # if no head predicts well, the least bad one is no standard
+HALF_EVIDENCE_PATIENTS = 4
+MIN_PATIENTS = 3  # the correlation of two points is always 1 or -1
+
+
+class PeerScores(NamedTuple):
+    """A peer's scores for a site's rows [N, outputs], and its patients by class [classes]."""
+
+    scores: Floats
+    patients: Floats
+
+
+def can_weigh_peers(rows: SiteRows) -> bool:
+    """Return whether usable rows have enough patients, and targets that differ."""
+    return len(np.unique(rows.patients)) >= MIN_PATIENTS and bool(np.ptp(rows.targets, 0).any())
+
+
+def compute_peer_weights(rows: SiteRows, own_scores: Floats, peers: Sequence[PeerScores]) -> Floats:
+    """Return a weight from 0 to 1 for each peer.
+
+    Args:
+        rows: the site's rows, which satisfy `can_weigh_peers`
+        own_scores: held-out scores of the site's own head, [N, outputs]
+    """
+    sites = [PeerScores(own_scores, rows.count_patients()), *peers]
+    scores = np.stack([rows.pool_cases(site.scores) for site in sites])
+    patients = np.stack([site.patients for site in sites]).clip(0)
+    # Both arrays are [comparisons, sites]. The first site is this one.
+    if rows.values is None:
+        correlations, sizes = _compare_class_pairs(rows, scores, patients)
+    else:
+        correlations = _correlate_values(scores[..., 0], rows.values[rows.case_rows, 0])[None]
+        sizes = patients.T
+    evidence = np.minimum(sizes, sizes[:, :1])
+    correlations = np.where(evidence > 0, correlations, 0.0)
+    best = correlations.max(1, keepdims=True).clip(MIN_BEST_CORRELATION)
+    shortfall = _divide_or_zero((evidence * (1 - correlations / best)).sum(0), evidence.sum(0))
+    # A patient occurs in one pair for each other class that both sites have.
+    pairs_per_patient = (((patients > 0) & (patients[0] > 0)).sum(1) - 1).clip(1)
+    size = evidence.sum(0) / pairs_per_patient
+    weights: Floats = 1 - 2 * size / (size + HALF_EVIDENCE_PATIENTS) * shortfall
+    return weights[1:].clip(0, 1)
+
+
+def _compare_class_pairs(rows: SiteRows, scores: Floats, patients: Floats) -> tuple[Floats, Floats]:
+    """Return the correlations and the effective numbers of patients, [pairs, sites] each."""
+    labels = rows.labels[rows.case_rows]
+    correlations = []
+    sizes = []
+    for first, second in itertools.combinations(np.unique(labels), 2):
+        cases = (labels == first) | (labels == second)
+        margins = scores[:, cases, second] - scores[:, cases, first]
+        truth = (labels[cases] == second).astype(np.float64)
+        covariance = margins @ (truth - truth.mean()) / len(truth)
+        correlations.append(_divide_or_zero(covariance, margins.std(1) * truth.std()))
+        pair = patients[:, [first, second]]
+        sizes.append(_divide_or_zero(4 * pair.prod(1), pair.sum(1)))
+    return np.array(correlations), np.array(sizes)
+
+
+def _correlate_values(predictions: Floats, values: Floats) -> Floats:
+    """Correlate predictions [sites, cases] with values [cases], penalising another unit.
+
+    The spread of the predictions is measured around the true mean, so an offset lowers the result.
+    So does a spread that exceeds that of the values.
+    """
+    centred = predictions - values.mean()
+    spread = np.sqrt(np.square(centred).mean(1))
+    covariance = centred @ (values - values.mean()) / len(values)
+    return _divide_or_zero(covariance, spread * np.maximum(spread, values.std()))
+
+
+def _divide_or_zero(numerator: Floats, denominator: Floats) -> Floats:
+    zeros = np.zeros_like(numerator)
+    return np.asarray(np.divide(numerator, denominator, out=zeros, where=denominator > 1e-12))

@@ -1,0 +1,277 @@
+"""Ridge regression on sums over images, which gives the closed-form head of every task.
+
+The statistics of n images (see `class_statistics`) give the centred sums S_xx and S_xy of the
+embeddings x and the targets y. The targets are one-hot classes or a value. With the width d:
+
+    v = diag(S_xx) / n        W = (S_xx + d diag(v))^-1 S_xy        b = mean(y) - W^T mean(x)
+
+The penalty weighs as much as d images, so its effect fades as the number of images grows.
+
+Ridge scores of classes favour the frequent classes and are not logits. A small linear map turns
+them into the logits of linear discriminant analysis (LDA) with the same penalty and equal class
+priors. See Hastie, Buja and Tibshirani 1995, "Penalized discriminant analysis".
+
+This module imports no torch.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import dataclass
+from functools import cached_property, lru_cache
+
+import numpy as np
+
+from p2pftl.core.params import ParameterLayout, Vector
+from p2pftl.learning.lda.class_statistics import (
+    ABSENT_CLASS_BIAS,
+    REGRESSION,
+    ShrinkageTarget,
+    get_class_counts,
+    get_shrinkage_target,
+    memoize_result,
+    unpack_statistics,
+)
+from p2pftl.learning.lda.projection import Floats
+
+LinearHead = tuple[Floats, Floats]
+"""Weight [outputs, width] and bias [outputs]."""
+
+COVARIATE_PENALTY = 1e-3  # the full penalty would drown one covariate among the image features
+VARIANCE_FLOOR = 1e-3  # as a fraction of the mean variance
+MAX_SHRINK = 1 - 1e-9  # a shrinkage of 1 is an infinite penalty
+
+
+@dataclass(frozen=True)
+class Penalty:
+    """The settings of the ridge penalty.
+
+    Attributes:
+        shrink: a fixed shrinkage of the covariance within classes, from 0 to 1. It replaces the
+            default penalty, so `covariates`, `factor` and the scale of the statistics have no
+            effect.
+        towards: "diagonal" penalises each feature by its variance, "identity" by the mean variance
+        covariates: number of covariate inputs at the end of an embedding
+        factor: multiplier of the default penalty
+    """
+
+    shrink: float | None = None
+    towards: ShrinkageTarget = "diagonal"
+    covariates: int = 0
+    factor: float = 1.0
+
+
+@dataclass(frozen=True, eq=False)
+class Ridge:
+    """A ridge regression problem. The twins of a process share the solutions of equal problems.
+
+    Attributes:
+        statistics: sums over images, see `class_statistics`
+        classes: number of classes, or `REGRESSION`
+        variances: the variances v of the default penalty, [width]. None takes them from
+            `statistics`.
+        digest: a hash of `statistics`, if the caller already has one
+    """
+
+    statistics: Vector
+    classes: int
+    penalty: Penalty
+    variances: Floats | None = None
+    digest: bytes = b""
+
+    @cached_property
+    def cache_key(self) -> tuple[object, ...]:
+        """A small value that identifies the problem."""
+        variances = None if self.variances is None else self.variances.tobytes()
+        digest = self.digest or hashlib.sha256(self.statistics.tobytes()).digest()
+        return digest, self.classes, self.penalty, variances
+
+    def __hash__(self) -> int:
+        return hash(self.cache_key)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Ridge) and self.cache_key == other.cache_key
+
+    def solve(self) -> RidgeSolution | None:
+        """Return the solution, or None if the statistics are empty or cannot stem from images."""
+        if not (get_class_counts(self.statistics, self.classes) > 0).any():
+            return None
+        return memoize_result(self.cache_key, _try_solving, self)
+
+    def fit_head(self) -> LinearHead | None:
+        """Return the head that outputs logits or the value, or None if there is no solution."""
+        solution = self.solve()
+        return solution.head if solution else None
+
+    def whiten_embeddings(self, embeddings: Floats) -> Floats:
+        """Map embeddings [N, width] to Z [N, width + 1], such that Z Z^T is the hat matrix."""
+        from scipy.linalg import solve_triangular
+
+        solution, lower = _factorise_and_solve(self)
+        centred = embeddings - solution.mean
+        whitened = solve_triangular(lower, centred.T, lower=True, check_finite=False).T
+        intercept = np.full(len(embeddings), solution.counts.sum() ** -0.5)
+        return np.column_stack((whitened, intercept))
+
+
+@dataclass(frozen=True, eq=False)
+class RidgeSolution:
+    """The solution of a `Ridge`. Its scores estimate the targets, and its outputs are the head's.
+
+    Attributes:
+        coefficients: W, [width, outputs]
+        mean: mean embedding, [width]
+        target_mean: mean target, [outputs]
+        variances: variance of each feature, [width]
+        counts: images of each class, [outputs]
+        output_map: linear map from centred scores to outputs, [outputs, outputs]
+        output_bias: outputs of the mean embedding, [outputs]
+    """
+
+    coefficients: Floats
+    mean: Floats
+    target_mean: Floats
+    variances: Floats
+    counts: Floats
+    output_map: Floats
+    output_bias: Floats
+
+    @property
+    def head(self) -> LinearHead:
+        """The linear layer from embeddings to outputs."""
+        weight = (self.coefficients @ self.output_map).T
+        return weight, self.output_bias - weight @ self.mean
+
+    def compute_scores(self, embeddings: Floats) -> Floats:
+        """Estimate the targets [N, outputs] from embeddings [N, width]."""
+        return embeddings @ self.coefficients + (self.target_mean - self.mean @ self.coefficients)
+
+    def convert_to_outputs(self, scores: Floats) -> Floats:
+        """Convert scores [N, outputs] to the head's logits or values."""
+        return (scores - self.target_mean) @ self.output_map + self.output_bias
+
+
+def fit_linear_discriminant(
+    statistics: Vector, classes: int, shrink: float | None, towards: ShrinkageTarget = "identity"
+) -> LinearHead:
+    """Fit a classifier with equal class priors. See `Penalty` for `shrink` and `towards`.
+
+    A class without images is never predicted.
+
+    Raises:
+        LinAlgError: if the statistics cannot stem from images
+    """
+    return _factorise_and_solve(Ridge(statistics, classes, Penalty(shrink, towards)))[0].head
+
+
+def apply_temperature(head: LinearHead, temperature: float) -> LinearHead:
+    """Divide a head's logits by `temperature`. An absent class stays absent."""
+    weight, bias = head
+    return weight / temperature, np.where(bias == ABSENT_CLASS_BIAS, bias, bias / temperature)
+
+
+def replace_head(vector: Vector, head: LinearHead | None, layout: ParameterLayout) -> Vector:
+    """Return the parameters with `head` as the last layer of `layout`, or unchanged for None."""
+    if head is None:
+        return vector
+    parts = vector[: layout.spans[-2][0]], head[0].ravel(), head[1], vector[layout.size :]
+    return np.concatenate(parts, dtype=np.float32)
+
+
+def _try_solving(ridge: Ridge) -> RidgeSolution | None:
+    try:
+        with np.errstate(all="ignore"):
+            solution = _factorise_and_solve(ridge)[0]
+            is_finite = np.isfinite(np.append(*solution.head).astype(np.float32)).all()
+    except np.linalg.LinAlgError:
+        return None
+    return solution if is_finite else None
+
+
+@lru_cache(maxsize=2)  # a factor takes 19 MB at a width of 1,536
+def _factorise_and_solve(ridge: Ridge) -> tuple[RidgeSolution, Floats]:
+    """Return the solution and the lower Cholesky factor of the penalised S_xx."""
+    from scipy.linalg import cho_solve
+
+    # Centre the sums.
+    sums, scatter, counts = unpack_statistics(ridge.statistics, ridge.classes)
+    counts = np.maximum(counts, 0.0)
+    images = counts.sum()
+    mean = sums.sum(0) / images
+    rounding = float(np.finfo(np.float32).eps * np.trace(scatter))
+    scatter -= np.outer(images * mean, mean)
+    if ridge.classes == REGRESSION:
+        cross = scatter[:-1, -1:]
+        scatter = scatter[:-1, :-1]
+        target_mean = mean[-1:]
+        mean = mean[:-1]
+        between_classes = np.zeros(len(mean))
+    else:
+        cross = (sums.T - np.outer(mean, counts)) * (counts > 0)
+        target_mean = counts / images
+        between_classes = (cross[:, counts > 0] ** 2 / counts[counts > 0]).sum(1) / images
+    # Add the penalty and solve.
+    variances = np.diag(scatter) / images
+    strength, diagonal = _compute_penalty(ridge, variances, between_classes, mean, images)
+    scatter[np.diag_indices(len(mean))] += strength * diagonal
+    lower = _factorise(scatter, rounding)
+    coefficients = cho_solve((lower, True), cross, check_finite=False)
+    if ridge.classes == REGRESSION:
+        output = np.eye(1), target_mean
+    else:
+        output = _map_scores_to_logits(cross.T @ coefficients, counts, images + strength)
+    return RidgeSolution(coefficients, mean, target_mean, variances, counts, *output), lower
+
+
+def _compute_penalty(
+    ridge: Ridge, variances: Floats, between_classes: Floats, mean: Floats, images: float
+) -> tuple[float, Floats]:
+    """Return the number of images that the penalty is worth, and its diagonal per image."""
+    penalty = ridge.penalty
+    width = len(mean)
+    if penalty.shrink is not None:
+        variances = variances - between_classes
+    elif ridge.variances is not None:
+        variances = ridge.variances
+    if variances.mean() <= 1e-12 * (mean @ mean):  # only rounding errors are left
+        variances = np.ones(width)
+    if penalty.shrink is not None:
+        shrink = min(penalty.shrink, MAX_SHRINK)
+        return images * shrink / (1 - shrink), get_shrinkage_target(variances, penalty.towards)
+    if penalty.towards == "identity":
+        variances = np.full(width, variances.mean())
+    diagonal = np.maximum(variances, 0.0) + VARIANCE_FLOOR * variances.mean()
+    diagonal[width - penalty.covariates :] *= COVARIATE_PENALTY
+    return penalty.factor * width, diagonal
+
+
+def _factorise(matrix: Floats, rounding: float) -> Floats:
+    """Return the lower Cholesky factor, allowing eigenvalues to be too low by `rounding`."""
+    from scipy.linalg import cholesky
+
+    try:
+        return np.asarray(cholesky(matrix.T, lower=True, check_finite=False))
+    except np.linalg.LinAlgError:
+        lifted = matrix + rounding * np.eye(len(matrix))
+        return np.asarray(cholesky(lifted, lower=True, check_finite=False))
+
+
+def _map_scores_to_logits(explained: Floats, counts: Floats, scale: float) -> tuple[Floats, Floats]:
+    """Return the matrix and the bias that turn centred ridge scores into LDA logits.
+
+    By the Woodbury identity, the LDA weights are `scale` W (diag(counts) - S_xy^T W)^-1.
+
+    Args:
+        explained: S_xy^T W, [classes, classes]
+        scale: number of images, including those that the penalty is worth
+    """
+    present = counts > 0
+    block = np.ix_(present, present)
+    inverse = scale * np.linalg.inv(np.diag(counts[present]) - explained[block])
+    offsets = -0.5 * np.diag(explained[block] @ inverse) / counts[present]
+    # Remove the part that all classes share, which does not affect the softmax.
+    output_map = np.zeros_like(explained)
+    output_map[block] = inverse - inverse.mean(1, keepdims=True)
+    bias = np.full(len(counts), ABSENT_CLASS_BIAS)
+    bias[present] = offsets - offsets.mean()
+    return output_map, bias

@@ -1,0 +1,164 @@
+"""Fit a site's head to its own rows and the weighted records of its peers.
+
+Nothing that is computed here leaves the site. This module imports no torch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from p2pftl.core.params import Vector, weighted_sum
+from p2pftl.learning.lda.class_statistics import (
+    choose_temperature,
+    get_class_counts,
+    sum_log_losses,
+)
+from p2pftl.learning.lda.peer_weights import PeerScores, can_weigh_peers, compute_peer_weights
+from p2pftl.learning.lda.projection import Floats
+from p2pftl.learning.lda.record_format import RecordFormat
+from p2pftl.learning.lda.ridge import LinearHead, Ridge
+from p2pftl.learning.lda.site_rows import (
+    SiteRows,
+    compute_held_out_logits,
+    compute_held_out_scores,
+)
+from p2pftl.learning.privacy.ledger import RowMask
+
+SHARED = "shared"
+OWN = "own"
+"""Names of the head of all records and of the head of a site's own images, in results."""
+ALL_PEERS = "all other sites"
+"""Name of the only peer behind a secure sum or privacy noise."""
+MIN_CALIBRATION_PATIENTS = 5  # in each of two classes
+
+
+@dataclass(frozen=True, eq=False)
+class PeerRecord:
+    """A peer's statistics, or one block of them.
+
+    Attributes:
+        digest: a hash of the statistics, or empty bytes if none is known
+        cap: factor on the statistics in the shared head, see `cap_weights`
+        includes_site: whether the site's own training patients are part of the statistics
+    """
+
+    statistics: Vector
+    digest: bytes = b""
+    cap: float = 1.0
+    includes_site: bool = False
+
+    def select_block(self, record_format: RecordFormat, number: int) -> PeerRecord:
+        """Return one block of a whole record."""
+        digest = self.digest + number.to_bytes(4) if self.digest else b""
+        block = record_format.split_record(self.statistics)[number]
+        return replace(self, statistics=block, digest=digest)
+
+
+@dataclass(frozen=True, eq=False)
+class SiteHead:
+    """The result of weighing a site's peers for one block.
+
+    Attributes:
+        head: the uncalibrated head, or None if the site keeps the shared head
+        weights: weight of each peer
+        patients: number of patients on which the peers were compared, or 0 if there are too few
+        temperature: calibration temperature, or None if there are too few patients to find one
+    """
+
+    head: LinearHead | None
+    weights: Mapping[str, float]
+    patients: int = 0
+    temperature: float | None = None
+
+
+@dataclass(frozen=True, eq=False)
+class LocalData:
+    """A site's training and validation rows, and the statistics of the rows `is_fitted`."""
+
+    train: SiteRows
+    validation: SiteRows
+    is_fitted: RowMask
+    statistics: Vector
+
+    def select_scored_rows(self) -> tuple[SiteRows, RowMask]:
+        """Return the training rows on which heads are scored, and which of them are fitted."""
+        mask = self.train.mask_scored_rows()
+        return self.train.select_rows(mask), self.is_fitted[mask]
+
+
+def fit_site_head(local: LocalData, shared: Ridge, peers: Mapping[str, PeerRecord]) -> SiteHead:
+    """Weigh the peers, and solve the ridge of the site's statistics plus the weighted records."""
+    weights, patients = _weigh_records(local, shared, peers)
+    # The site counts once, also if a peer's statistics already include it.
+    own_factor = 1 - sum(weights[name] for name, peer in peers.items() if peer.includes_site)
+    total = weighted_sum(
+        [local.statistics, *(peer.statistics for peer in peers.values())],
+        [own_factor, *(weights[name] * peer.cap for name, peer in peers.items())],
+    )
+    ridge = Ridge(total, shared.classes, shared.penalty)
+    counts = [get_class_counts(one.statistics, one.classes) for one in (ridge, shared)]
+    is_shared = all(weight == 1 for weight in weights.values()) and np.array_equal(
+        counts[0], counts[1]
+    )
+    if is_shared or (head := ridge.fit_head()) is None:
+        return SiteHead(None, weights, patients)
+    rows, is_fitted = local.select_scored_rows()
+    temperature = None
+    if can_calibrate(rows):
+        held_out = rows, compute_held_out_logits(ridge, rows, is_fitted)
+        temperature = calibrate_locally(head, local.validation, held_out)
+    return SiteHead(head, weights, patients, temperature)
+
+
+def _weigh_records(
+    local: LocalData, shared: Ridge, peers: Mapping[str, PeerRecord]
+) -> tuple[dict[str, float], int]:
+    """Return each peer's weight, and the number of patients on which the weights are based."""
+    if any(peer.includes_site for peer in peers.values()):
+        rows = local.validation.select_rows(local.validation.mask_scored_rows())
+        is_fitted = np.zeros(len(rows.labels), np.bool_)
+    else:
+        rows, is_fitted = local.select_scored_rows()
+    # One small record estimates the variances poorly, so all solves use those of the federation.
+    pooled = shared.solve()
+    variances = pooled.variances if pooled else None
+    own = Ridge(local.statistics, shared.classes, shared.penalty, variances)
+    if not (peers and can_weigh_peers(rows) and own.solve()):
+        return dict.fromkeys(peers, 1.0), 0
+    own_scores = compute_held_out_scores(own, rows, is_fitted)
+    # Records count only images, so assume that peers have as many per patient as this site.
+    images = get_class_counts(local.statistics, own.classes).clip(1)
+    patients_per_image = local.train.count_patients() / images
+    scored = []
+    for peer in peers.values():
+        solution = replace(own, statistics=peer.statistics, digest=peer.digest).solve()
+        scores = solution.compute_scores(rows.embeddings) if solution else rows.apply_head(None)
+        counts = get_class_counts(peer.statistics, own.classes)
+        scored.append(PeerScores(scores, counts * patients_per_image))
+    weights = compute_peer_weights(rows, own_scores, scored).tolist()
+    return dict(zip(peers, weights, strict=True)), len(np.unique(rows.patients))
+
+
+def can_calibrate(rows: SiteRows) -> bool:
+    """Return whether two classes have enough patients to choose a temperature."""
+    return bool((rows.count_patients() >= MIN_CALIBRATION_PATIENTS).sum() >= 2)
+
+
+def calibrate_locally(
+    head: LinearHead | None, validation: SiteRows, *held_out: tuple[SiteRows, Floats]
+) -> float:
+    """Choose a head's softmax temperature on a site's own patients. It is 1 in regression.
+
+    Args:
+        held_out: training rows and their held-out logits, which add to the validation rows
+    """
+    if head is None or validation.values is not None:
+        return 1.0
+    validation = validation.select_rows(validation.mask_usable_rows())
+    parts = [(validation, validation.apply_head(head)), *held_out]
+    logits = np.vstack([rows.pool_with_offsets(outputs) for rows, outputs in parts])
+    labels = np.concatenate([rows.labels[rows.case_rows] for rows, _ in parts])
+    return choose_temperature([sum_log_losses(logits, labels, smooth=True).astype(np.float32)])

@@ -1,0 +1,182 @@
+"""A site's images as the rows of a ridge problem, and their leave-one-patient-out scores.
+
+This module imports no torch.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pftl.core.params import Vector
+from p2pftl.data.bags import Bags, group_rows
+from p2pftl.learning.lda.class_statistics import ABSENT_CLASS_BIAS, compute_class_statistics
+from p2pftl.learning.lda.key_slices import (
+    fit_key_slice_head,
+    measure_logit_offsets,
+    select_key_slices,
+    with_offsets,
+)
+from p2pftl.learning.lda.projection import Floats
+from p2pftl.learning.lda.ridge import LinearHead, Penalty, Ridge
+from p2pftl.learning.privacy.ledger import RowMask
+
+Labels = npt.NDArray[np.int64]
+UNKNOWN = -1
+"""The class of an image whose label or value is unknown."""
+MAX_SCORED_PATIENTS = 250  # per class; more would hardly change a correlation or a temperature
+_CHUNK_ROWS = 2048
+
+
+@dataclass(frozen=True, eq=False)
+class SiteRows:
+    """One site's rows for one block of its record (see `record_format`).
+
+    Attributes:
+        embeddings: [N, width]
+        labels: class of each row or `UNKNOWN`, [N]. In regression, known rows have class 0.
+        patients: patient number of each row, [N]
+        bags: the groups of rows that share a label, or None
+        classes: number of classes, or `REGRESSION`
+        values: standardised regression targets [N, 1], or None
+    """
+
+    embeddings: Floats
+    labels: Labels
+    patients: Labels
+    bags: Bags | None
+    classes: int
+    values: Floats | None = None
+
+    @property
+    def targets(self) -> Floats:
+        """The one-hot classes or the values, [N, outputs]. Valid only for known rows."""
+        return np.eye(self.classes)[self.labels] if self.values is None else self.values
+
+    @property
+    def case_rows(self) -> Labels:
+        """The index of one row of each labelled case, such as a series or a single image."""
+        return self.bags.first_rows if self.bags else np.arange(len(self.labels))
+
+    def select_rows(self, mask: RowMask) -> SiteRows:
+        """Return only the rows in `mask`."""
+        if mask.all():
+            return self
+        return replace(
+            self,
+            embeddings=self.embeddings[mask],
+            labels=self.labels[mask],
+            patients=self.patients[mask],
+            bags=self.bags.select(np.flatnonzero(mask)) if self.bags else None,
+            values=None if self.values is None else self.values[mask],
+        )
+
+    def compute_statistics(self, mask: RowMask) -> Vector:
+        """Sum the rows in `mask` whose target is known."""
+        rows = self.embeddings if self.values is None else np.hstack((self.embeddings, self.values))
+        known = mask & (self.labels != UNKNOWN)
+        return compute_class_statistics(rows, self.labels, self.classes, known)
+
+    def count_patients(self) -> Floats:
+        """Count the patients of each class, [classes]."""
+        patients = (np.unique(self.patients[self.labels == k]) for k in range(self.classes))
+        return np.array([len(one) for one in patients], np.float64)
+
+    def mask_usable_rows(self) -> RowMask:
+        """Return a mask of the rows with a known target and a finite embedding."""
+        return np.asarray(np.isfinite(self.embeddings).all(1) & (self.labels != UNKNOWN))
+
+    def mask_local_rows(self, penalty: Penalty) -> RowMask:
+        """Return a mask of the rows that the site fits on its own: usable rows and key slices."""
+        mask = self.mask_usable_rows()
+        if self.bags and (usable := self.select_rows(mask)).bags:
+            head = fit_key_slice_head(
+                usable.embeddings, usable.labels, usable.bags, self.classes, penalty
+            )
+            mask[mask] = select_key_slices(usable.apply_head(head), usable.labels, usable.bags)
+        return mask
+
+    def mask_scored_rows(self, among: RowMask | bool = True) -> RowMask:
+        """Return a mask of the usable rows of up to `MAX_SCORED_PATIENTS` patients per class."""
+        usable = self.mask_usable_rows() & among
+        chosen = []
+        for label in range(self.classes):
+            patients = [*dict.fromkeys(self.patients[usable & (self.labels == label)].tolist())]
+            step = max(1, -(-len(patients) // MAX_SCORED_PATIENTS))
+            chosen += patients[::step]
+        return usable & np.isin(self.patients, chosen)
+
+    def apply_head(self, head: LinearHead | None) -> Floats:
+        """Return the outputs [N, outputs] of a head, or zeros for None."""
+        if head is None:
+            return np.zeros((len(self.labels), self.classes))
+        with np.errstate(all="ignore"):
+            return self.embeddings @ head[0].T + head[1]
+
+    def pool_cases(self, outputs: Floats) -> Floats:
+        """Pool the outputs of the rows into one row for each labelled case."""
+        return self.bags.pool(outputs) if self.bags else outputs
+
+    def pool_with_offsets(self, logits: Floats) -> Floats:
+        """Pool logits as a saved model does, with offsets that are measured on these rows."""
+        if not self.bags:
+            return logits
+        offsets = measure_logit_offsets(logits, self.labels, self.bags)
+        return with_offsets(self.bags, offsets).pool(logits)
+
+
+def compute_held_out_scores(
+    ridge: Ridge, rows: SiteRows, is_fitted: RowMask, weight: float = 1.0
+) -> Floats:
+    """Score each patient's rows as if the ridge had been fitted without that patient.
+
+    With the hat matrix H and the residuals e, a patient's held-out residuals are exactly
+    (I - H_pp)^-1 e_p, for a fixed penalty. Only the blocks H_pp are formed.
+
+    Args:
+        ridge: a problem that has a solution
+        rows: usable rows of whole patients
+        is_fitted: whether each row is included in the ridge's statistics, [N]
+        weight: factor on those rows in the statistics
+
+    Returns:
+        Ridge scores [N, outputs].
+    """
+    solution = ridge.solve()
+    assert solution is not None
+    scores = solution.compute_scores(rows.embeddings)
+    residuals = rows.targets - scores
+    patients = group_rows(rows.patients.tolist())
+    step = max(1, _CHUNK_ROWS * len(patients) // max(len(scores), 1))
+    for start in range(0, len(patients), step):
+        chunk = patients[start : start + step]
+        whitened = ridge.whiten_embeddings(rows.embeddings[np.concatenate(chunk)]) * weight**0.5
+        ends = np.cumsum([len(own) for own in chunk])
+        for own, points in zip(chunk, np.split(whitened, ends[:-1]), strict=True):
+            fitted = is_fitted[own]
+            if weight * (fitted.sum() + 0.5) < solution.counts.sum():  # other patients remain
+                scores[own] -= points @ _compute_influence(points[fitted], residuals[own[fitted]])
+    return scores
+
+
+def compute_held_out_logits(
+    ridge: Ridge, rows: SiteRows, is_fitted: RowMask, weight: float = 1.0
+) -> Floats:
+    """Return `compute_held_out_scores` as logits. A patient's unique class counts as absent."""
+    solution = ridge.solve()
+    assert solution is not None
+    logits = solution.convert_to_outputs(compute_held_out_scores(ridge, rows, is_fitted, weight))
+    for own in group_rows(rows.patients.tolist()):
+        removed = np.bincount(rows.labels[own], is_fitted[own], rows.classes)
+        logits[np.ix_(own, solution.counts < weight * (removed + 0.5))] = ABSENT_CLASS_BIAS
+    return logits
+
+
+def _compute_influence(points: Floats, residuals: Floats) -> Floats:
+    """Return Z^T (I - Z Z^T)^-1 e for one patient, through the smaller of two equal systems."""
+    count, width = points.shape
+    if count <= width:
+        return points.T @ np.linalg.solve(np.eye(count) - points @ points.T, residuals)
+    return np.asarray(np.linalg.solve(np.eye(width) - points.T @ points, points.T @ residuals))

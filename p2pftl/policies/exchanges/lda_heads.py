@@ -1,0 +1,97 @@
+"""Install a twin's head after gossip LDA has added up the records."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Mapping, Sequence
+from statistics import fmean, geometric_mean
+from typing import Literal, NamedTuple, cast
+
+import numpy as np
+
+from p2pftl.core import events
+from p2pftl.core.params import Vector
+from p2pftl.learning.lda.ridge import LinearHead
+from p2pftl.learning.lda.site_head import PeerRecord, SiteHead, calibrate_locally
+from p2pftl.policies.knowledge.lda_learner import LdaLearner
+from p2pftl.twin.twin import Twin
+
+HeadRule = Literal["best", "shared"]
+
+
+class SharedHead(NamedTuple):
+    """The head and the temperature of each block, and a hash that twins can compare."""
+
+    heads: Sequence[LinearHead | None]
+    temperatures: Sequence[float]
+    digest: str
+
+    @property
+    def mean_temperature(self) -> float:
+        """The geometric mean of the temperatures of the blocks."""
+        return geometric_mean(self.temperatures)
+
+
+def install_shared_head(
+    twin: Twin, total: Vector | None, temperatures: Sequence[float] = ()
+) -> SharedHead:
+    """Give a twin the head of the summed records, or that of its own images if `total` is None.
+
+    Args:
+        temperatures: the federation's temperature for each block. Without them, the twin
+            calibrates on its validation patients.
+    """
+    learner = cast(LdaLearner, twin.task)
+    number = twin.get_round().number
+    data = twin.get_data()
+    vector = twin.vector
+    digest = hashlib.sha256(np.array(temperatures).tobytes())
+    if total is None:
+        heads = learner.fit_local_heads(vector, number, data)
+    else:
+        digest.update(total.data)
+        vector = np.concatenate((learner.split_vector(vector)[0], total))
+        heads = learner.fit_shared_heads(vector, number, data)
+    if not temperatures:
+        validation = learner.read_rows(vector, "validation", number, data)
+        temperatures = [*map(calibrate_locally, heads, validation)]
+    twin.set_vector(learner.install_heads(vector, heads, temperatures))
+    return SharedHead(heads, temperatures, digest.hexdigest()[:16])
+
+
+def install_site_head(
+    twin: Twin,
+    now: float,
+    rule: HeadRule,
+    shared: SharedHead,
+    list_peers: Callable[[], Mapping[str, PeerRecord]],
+) -> None:
+    """At the end of a training cycle, replace the shared head by that of the weighted records."""
+    learner = cast(LdaLearner, twin.task)
+    number = twin.get_round().number
+    if rule == "shared" or twin.settings.partners.chooses_none:
+        return
+    # A noisy shared head is weak alone, so a private twin does not wait for the cycle to end.
+    if not twin.settings.ends_cycle(number) and learner.epsilon is None:
+        return
+    peers = list_peers()
+    blocks = learner.fit_site_heads(twin.vector, number, twin.get_data(), peers)
+    heads = [block.head or shared.heads[k] for k, block in enumerate(blocks)]
+    temperatures = [block.temperature or shared.temperatures[k] for k, block in enumerate(blocks)]
+    twin.set_vector(learner.install_heads(twin.vector, heads, temperatures))
+    twin.emit(
+        events.PeersWeighted(
+            t=now,
+            twin=twin.name,
+            round=number,
+            weights={name: _average_weight(blocks, name) for name in peers},
+            patients=max(block.patients for block in blocks),
+            is_personalised=any(block.head for block in blocks),
+        )
+    )
+
+
+def _average_weight(blocks: Sequence[SiteHead], peer: str) -> float:
+    """Average a peer's weight over the labels on which it was judged. Without any, it is 1."""
+    weights = [block.weights[peer] for block in blocks if block.patients and peer in block.weights]
+    return round(fmean(weights), 3) if weights else 1.0

@@ -1,0 +1,156 @@
+"""The learner of a closed-form head whose statistics are released with privacy noise."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from p2pftl.core.params import Vector
+from p2pftl.core.utils.rng import make_generator
+from p2pftl.data.cohort import Cohort
+from p2pftl.learning.interfaces import (
+    CurrentData,
+    LocalTrainingResult,
+    OptimizerState,
+    Teacher,
+)
+from p2pftl.learning.lda import private_statistics as private
+from p2pftl.learning.lda.private_site_head import fit_private_site_head, standardise_head
+from p2pftl.learning.lda.projection import Floats, Projection
+from p2pftl.learning.lda.ridge import LinearHead
+from p2pftl.learning.lda.site_head import (
+    ALL_PEERS,
+    PeerRecord,
+    SiteHead,
+)
+from p2pftl.learning.lda.site_rows import SiteRows
+from p2pftl.learning.privacy.ledger import RowMask
+from p2pftl.learning.privacy.settings import Privacy
+from p2pftl.policies.knowledge.lda_learner import LdaLearner
+
+if TYPE_CHECKING:
+    pass
+
+
+@dataclass(frozen=True)
+class PrivateLdaLearner(LdaLearner):
+    """LDA learner that releases class statistics with differential privacy.
+
+    The parameter vector is [model | sum of all releases], so its shared part contains no exact
+    statistics. The model's head adds the weighted shared head to the local head. No noise protects
+    the local head, so the model stays at its site. See `private_statistics`.
+
+    Attributes:
+        projection: reduces the dimension of the embeddings. None if the learner is only used to
+            describe a run.
+    """
+
+    projection: Projection | None = field(default=None, kw_only=True)
+
+    @property
+    def privacy(self) -> Privacy:
+        assert self.policy.privacy is not None
+        return self.policy.privacy
+
+    @property
+    def epsilon(self) -> float:
+        return self.privacy.plan_release()[1]
+
+    def mark_key_slices(self, model: Vector, images: Cohort, round: int) -> Cohort:
+        """Return the images unchanged, because under differential privacy all slices are used.
+
+        If a noise-free head selected key slices, one patient could change the contributions of all
+        other patients.
+        """
+        return images
+
+    def install_key_slice_head(self, vector: Vector, round: int, data: CurrentData) -> Vector:
+        return vector
+
+    def train_locally(
+        self,
+        vector: Vector,
+        round: int,
+        data: CurrentData,
+        optimizer_state: OptimizerState | None,
+        teachers: Sequence[Teacher] = (),
+    ) -> LocalTrainingResult:
+        """Cache the embeddings and report the loss. The head changes only in a merge."""
+        self.privacy.plan_release()  # import Opacus now, not while peers wait for a reply
+        loss = float(self.score(vector, "train", data, round)["loss"])
+        return LocalTrainingResult(vector, loss, 0, 0, 0.0)
+
+    def select_images_to_release(self, images: Cohort, unreleased: RowMask) -> RowMask:
+        # Members can see whether a batch is released. A minimum therefore applies only at a site
+        # that allows exact counts to be disclosed.
+        patients = len(np.unique(images.get_patients()[unreleased]))
+        return unreleased & (patients >= self.policy.min_patients)
+
+    def compute_batch(
+        self, vector: Vector, round: int, data: CurrentData, rows: RowMask, noise_share: float
+    ) -> Floats:
+        privacy = self.privacy
+        task = self.base
+        clipped = self._sum_clipped(self.read_rows(vector, "train", round, data)[0], rows)
+        is_seeded = privacy.randomness == "seed"
+        generator = make_generator(task.seed, "release", task.name, round) if is_seeded else None
+        noise = privacy.plan_release()[0] * math.sqrt(noise_share)
+        return private.make_release(clipped, noise, generator)
+
+    def _sum_clipped(self, train: SiteRows, rows: RowMask) -> Floats:
+        assert self.projection is not None
+        owners = np.arange(len(rows)) if self.privacy.unit == "image" else train.patients
+        units = private.project_to_sphere(train.embeddings[rows], self.projection)
+        return private.sum_clipped_statistics(
+            units, train.labels[rows], owners[rows], train.classes
+        )
+
+    def _mask_fitted_rows(
+        self, vector: Vector, round: int, data: CurrentData, rows: SiteRows
+    ) -> RowMask:
+        compute = partial(rows.mask_local_rows, self.policy.penalty)
+        return self._get_or_compute("local rows", self.base.cohort("train", data), [], compute)
+
+    def fit_shared_heads(
+        self, vector: Vector, round: int, data: CurrentData
+    ) -> list[LinearHead | None]:
+        (train,) = self.read_rows(vector, "train", round, data)
+        fitted = train.select_rows(self._mask_fitted_rows(vector, round, data, train))
+        return [self._fit_noisy_head(self.split_vector(vector)[1], fitted)]
+
+    def _fit_noisy_head(self, total: Vector, rows: SiteRows) -> LinearHead | None:
+        """Fit a head to a sum of releases and scale it to the site's rows, or return None."""
+        assert self.projection is not None
+        if not total.any():
+            return None
+        axes = self.projection.matrix.shape[1]
+        with np.errstate(all="ignore"):
+            head = private.fit_shared_head(total.astype(np.float64), rows.classes, axes)
+            head = private.unproject_head(head, self.projection, rows.embeddings)
+            head = standardise_head(head, rows)
+        return head if np.isfinite(head[0]).all() else None
+
+    def subtract_own_release(
+        self, vector: Vector, round: int, data: CurrentData, released: RowMask
+    ) -> PeerRecord:
+        (train,) = self.read_rows(vector, "train", round, data)
+        own = np.append(self._sum_clipped(train, released), 0.0)  # the noise stays
+        return PeerRecord((self.split_vector(vector)[1] - own).astype(np.float32))
+
+    def _fit_site_heads(
+        self, vector: Vector, round: int, data: CurrentData, peers: Mapping[str, PeerRecord]
+    ) -> list[SiteHead]:
+        with np.errstate(all="ignore"):  # an attacker's backbone may overflow
+            (local,) = self.read_local_data(vector, round, data)
+        fitted = local.train.select_rows(local.is_fitted)
+        others = peers[ALL_PEERS].statistics
+        shared = self._fit_noisy_head(self.split_vector(vector)[1], fitted)
+        peer = self._fit_noisy_head(others, fitted)
+        if shared is None or peer is None:
+            return [SiteHead(self.fit_local_heads(vector, round, data)[0], {ALL_PEERS: 0.0})]
+        return [fit_private_site_head(local, self.policy.penalty, shared, peer)]

@@ -1,0 +1,78 @@
+"""The settings of a closed-form head, which its policy and its learners share."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from typing import Annotated
+
+from annotated_types import Ge, Interval
+
+from p2pftl.core.params import ParameterLayout, Vector
+from p2pftl.learning.distillation.extension import ParameterExtension
+from p2pftl.learning.lda.class_statistics import (
+    ShrinkageTarget,
+    get_last_weight_shape,
+)
+from p2pftl.learning.lda.record_format import RecordFormat, TargetKind
+from p2pftl.learning.lda.ridge import (
+    Penalty,
+    replace_head,
+)
+from p2pftl.learning.privacy.settings import Privacy
+
+
+@dataclass(frozen=True)
+class LdaSettings(ParameterExtension):
+    """The settings of `LdaHead`, and the penalty and record format that follow from them.
+
+    Attributes:
+        shrink: a fixed shrinkage of the covariance matrix, where 1 replaces it entirely by the
+            target `towards`. null uses the ridge penalty, which corresponds to features /
+            (features + images) and hardly penalises covariates.
+        towards: the shrinkage target. `identity` is a multiple of the identity matrix, and
+            `diagonal` is the diagonal of the covariance matrix.
+        min_patients: minimum number of patients in a twin's statistics, and in the difference
+            between two versions of them. Above 1, a class with only one or two patients is also
+            withheld. Cannot be combined with `privacy`.
+        min_images_per_class: minimum number of images that a twin needs of a class to include that
+            class in its statistics
+        privacy: differential privacy settings, or None for exact statistics. Not a scenario key.
+        kind: the kind of targets of the task. Not a scenario key.
+        covariates: number of covariate inputs of the head. Not a scenario key.
+        stores_head: whether the exchange writes the head into the model. Otherwise the head is
+            fitted to the merged statistics whenever it is needed. Not a scenario key.
+        averaged_twins: number of twins of whose statistics a twin holds the mean, or 1 if it holds
+            a sum. Not a scenario key.
+    """
+
+    shrink: Annotated[float, Interval(gt=0, le=1)] | None = None
+    towards: ShrinkageTarget = "diagonal"
+    min_patients: Annotated[int, Ge(1)] = 1
+    min_images_per_class: Annotated[int, Ge(1)] = 1
+    privacy: Privacy | None = field(default=None, metadata={"key": False})
+    kind: TargetKind = field(default="classes", metadata={"key": False})
+    covariates: int = field(default=0, metadata={"key": False})
+    stores_head: bool = field(default=False, metadata={"key": False})
+    averaged_twins: int = field(default=1, metadata={"key": False})
+
+    @property
+    def penalty(self) -> Penalty:
+        """The ridge penalty for a sum of statistics."""
+        return Penalty(self.shrink, self.towards, self.covariates)
+
+    @property
+    def merged_penalty(self) -> Penalty:
+        """The ridge penalty for the merged statistics that a twin holds, which may be a mean."""
+        return replace(self.penalty, factor=self.penalty.factor / self.averaged_twins)
+
+    def get_record_format(self, layout: ParameterLayout) -> RecordFormat:
+        """Return the format of the statistics for a model with this layout."""
+        return RecordFormat(self.kind, get_last_weight_shape(layout)[0])
+
+    def set_head(self, model: Vector, statistics: Vector, layout: ParameterLayout) -> Vector:
+        """Return the model with an LDA head fitted to the class statistics, if there are any."""
+        if self.stores_head or self.privacy:
+            return model
+        record_format = self.get_record_format(layout)
+        heads = record_format.fit_heads(statistics, self.merged_penalty)
+        return replace_head(model, record_format.join_heads(heads), layout)

@@ -1,0 +1,209 @@
+"""Test the ridge on sums, its held-out scores, the peer weights and the record checks."""
+
+from __future__ import annotations
+
+import hashlib
+import tracemalloc
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from p2pftl.core.params import Vector
+from p2pftl.learning.lda.class_statistics import REGRESSION
+from p2pftl.learning.lda.peer_weights import PeerScores, compute_peer_weights
+from p2pftl.learning.lda.private_site_head import fit_private_site_head
+from p2pftl.learning.lda.record_format import RecordFormat
+from p2pftl.learning.lda.ridge import Penalty, Ridge
+from p2pftl.learning.lda.site_head import LocalData, PeerRecord, SiteHead, fit_site_head
+from p2pftl.learning.lda.site_rows import UNKNOWN, SiteRows, compute_held_out_scores
+from p2pftl.learning.lda.statistics_checks import (
+    Checks,
+    StatisticsCheckResult,
+    validate_and_find_suspects,
+)
+
+WIDTH = 12
+ALL_TASKS = pytest.mark.parametrize("classes", [REGRESSION, 2, 4])
+
+
+def draw_rows(classes: int, seed: int = 0, count: int = 200) -> SiteRows:
+    """Draw two images for each patient. The first features predict the target."""
+    generator = np.random.default_rng(seed)
+    labels = generator.integers(classes, size=count)
+    embeddings = generator.normal(size=(count, WIDTH)) + 1.5 * np.eye(WIDTH)[labels] + 1
+    values = embeddings[:, :1] - 2.5 + 0.5 * generator.normal(size=(count, 1))
+    rows = SiteRows(embeddings, labels, np.arange(count) // 2, None, classes)
+    return replace(rows, values=values) if classes == REGRESSION else rows
+
+
+def reverse_targets(rows: SiteRows) -> SiteRows:
+    values = None if rows.values is None else -rows.values
+    return replace(rows, labels=rows.classes - 1 - rows.labels, values=values)
+
+
+def sum_rows(rows: SiteRows) -> Vector:
+    return rows.compute_statistics(np.ones(len(rows.labels), bool))
+
+
+def make_local_data(rows: SiteRows) -> LocalData:
+    return LocalData(rows, draw_rows(rows.classes, 99, 60), rows.mask_usable_rows(), sum_rows(rows))
+
+
+def weigh_peers(own: SiteRows, **peers: SiteRows) -> SiteHead:
+    shared = Ridge(sum(map(sum_rows, [own, *peers.values()])), own.classes, Penalty())
+    records = {name: PeerRecord(sum_rows(rows)) for name, rows in peers.items()}
+    return fit_site_head(make_local_data(own), shared, records)
+
+
+@ALL_TASKS
+def test_ridge_on_sums_matches_ridge_on_the_rows_with_known_targets(classes: int) -> None:
+    rows = draw_rows(classes)
+    rows.labels[:50] = UNKNOWN
+    solution = Ridge(sum_rows(rows), classes, Penalty(covariates=2, factor=3)).solve()
+    x = rows.embeddings[50:] - rows.embeddings[50:].mean(0)
+    y = rows.targets[50:]
+    penalty = 3 * WIDTH * (x.var(0) + 1e-3 * x.var(0).mean()) * ([1] * 10 + [1e-3] * 2)
+    expected = x @ np.linalg.solve(x.T @ x + np.diag(penalty), x.T @ y) + y.mean(0)
+    np.testing.assert_allclose(solution.compute_scores(rows.embeddings[50:]), expected, atol=1e-5)
+
+
+@ALL_TASKS
+@pytest.mark.parametrize("images_per_patient", [2, 40])
+def test_held_out_scores_match_refitting_without_the_patient(
+    classes: int, images_per_patient: int
+) -> None:
+    rows = replace(draw_rows(classes), patients=np.arange(200) % (200 // images_per_patient))
+    is_fitted = np.arange(200) % 7 > 0
+    ridge = Ridge(0.5 * rows.compute_statistics(is_fitted), classes, Penalty(), np.ones(WIDTH))
+    scores = compute_held_out_scores(ridge, rows, is_fitted, 0.5)
+    for own in (rows.patients == 0, rows.patients == 4):
+        refit = replace(ridge, statistics=0.5 * rows.compute_statistics(is_fitted & ~own)).solve()
+        np.testing.assert_allclose(
+            scores[own], refit.compute_scores(rows.embeddings[own]), atol=1e-5
+        )
+
+
+def test_weighing_peers_of_a_large_site_needs_no_square_matrix_of_images() -> None:
+    rows = replace(draw_rows(2, count=20_000), patients=np.arange(20_000) % 5)
+    tracemalloc.start()
+    weigh_peers(rows, peer=draw_rows(2, 1))
+    peak = tracemalloc.get_traced_memory()[1]
+    tracemalloc.stop()
+    assert peak < 50e6  # the hat matrix of one patient would take 128 MB
+
+
+def test_equal_problems_share_one_solution() -> None:
+    statistics = sum_rows(draw_rows(2))
+    first = Ridge(statistics, 2, Penalty()).solve()
+    for factor in (2, 3, 4):
+        assert Ridge(statistics, 2, Penalty(factor=factor)).solve() is not first
+        assert Ridge(factor * statistics, 2, Penalty()).solve() is not first
+    assert Ridge(statistics.copy(), 2, Penalty()).solve() is first
+
+
+def test_two_class_weight_follows_the_documented_formula() -> None:
+    rows = replace(draw_rows(2, count=36), labels=np.arange(36) % 2, patients=np.arange(36))
+    noise = np.outer(np.arange(36) // 2 % 2, [-1, 1]) * 3**0.5  # halves the correlation
+    peers = [
+        PeerScores(rows.targets + noise, np.array(p, float)) for p in ([50, 50], [2, 2], [9, 0])
+    ]
+    assert compute_peer_weights(rows, rows.targets, peers) == pytest.approx([0.1, 0.5, 1])
+
+
+@ALL_TASKS
+def test_reversed_peer_has_no_effect_on_the_site_head(classes: int) -> None:
+    own, alike, other = (draw_rows(classes, seed) for seed in range(3))
+    result = weigh_peers(own, alike=alike, reversed=reverse_targets(other))
+    assert result.weights["reversed"] == 0
+    assert result.weights["alike"] > 0.8
+    total = sum_rows(own) + result.weights["alike"] * sum_rows(alike)
+    np.testing.assert_allclose(
+        result.head[0], Ridge(total, classes, Penalty()).fit_head()[0], atol=1e-4
+    )
+
+
+def test_peer_is_judged_only_on_the_classes_that_both_sites_have() -> None:
+    own, peer = (draw_rows(4, seed, 400) for seed in range(2))
+    result = weigh_peers(own.select_rows(own.labels < 3), peer=peer.select_rows(peer.labels > 0))
+    assert result.weights["peer"] > 0.8
+
+
+@pytest.mark.parametrize(("scale", "offset"), [(10, 0), (1, 3)])
+def test_regression_peer_with_another_unit_is_ignored(scale: float, offset: float) -> None:
+    peer = draw_rows(REGRESSION, 1)
+    peer = replace(peer, values=scale * peer.values + offset)
+    assert weigh_peers(draw_rows(REGRESSION), peer=peer).weights == {"peer": 0}
+
+
+@pytest.mark.parametrize(
+    "change", [{"labels": np.zeros(200, int)}, {"patients": np.arange(200) % 2}]
+)
+def test_site_with_one_class_or_two_patients_keeps_the_shared_head(
+    change: dict[str, np.ndarray],
+) -> None:
+    result = weigh_peers(replace(draw_rows(2), **change), peer=reverse_targets(draw_rows(2, 1)))
+    assert (result.head, result.weights, result.patients) == (None, {"peer": 1}, 0)
+
+
+def test_total_that_includes_the_site_is_judged_on_validation_patients() -> None:
+    own = draw_rows(2)
+    total = sum_rows(own) + sum_rows(reverse_targets(draw_rows(2, 1, 1000)))
+    peers = {"all": PeerRecord(total, includes_site=True)}
+    result = fit_site_head(make_local_data(own), Ridge(total, 2, Penalty()), peers)
+    assert (result.weights, result.patients) == ({"all": 0}, 30)
+    np.testing.assert_allclose(result.head[0], Ridge(sum_rows(own), 2, Penalty()).fit_head()[0])
+
+
+def test_private_site_head_ignores_scale_and_bias_of_the_noisy_head() -> None:
+    local = make_local_data(draw_rows(2))
+    plain = Ridge(sum_rows(draw_rows(2, 1)), 2, Penalty()).fit_head()
+    distorted = 1e3 * plain[0], np.array([1e4, -1e4])
+    first, second = (
+        fit_private_site_head(local, Penalty(), one, one) for one in (plain, distorted)
+    )
+    assert min(first.weights.values()) > 0.8
+    np.testing.assert_allclose(np.append(*first.head), np.append(*second.head), atol=1e-6)
+
+
+def test_labels_that_are_constant_or_never_known_get_constant_logits() -> None:
+    rows = draw_rows(2)
+    record = np.concatenate(
+        [sum_rows(replace(rows, labels=np.full(200, k))) for k in (0, 1, UNKNOWN)]
+    )
+    record_format = RecordFormat("labels", 3)
+    weight, bias = record_format.join_heads(record_format.fit_heads(record, Penalty()))
+    assert not weight.any()
+    assert bias.tolist() == [-7, 7, 0]
+
+
+def check_records(records: dict[str, Vector], checks: Checks) -> StatisticsCheckResult:
+    hashes = {name: hashlib.sha256(record).digest() for name, record in records.items()}
+    return validate_and_find_suspects(records, hashes, checks, "name")
+
+
+def test_checks_refuse_impossible_and_name_reversed_regression_records() -> None:
+    records = {f"honest {k}": sum_rows(draw_rows(REGRESSION, k)) for k in range(3)}
+    rows = draw_rows(REGRESSION, 9, 400)
+    records["reversed"] = sum_rows(reverse_targets(rows))
+    records["huge"] = sum_rows(replace(rows, values=1e3 * rows.values))
+    records["impossible"] = sum_rows(rows)
+    records["impossible"][-2] /= 10  # the embeddings would explain more than the whole variance
+    result = check_records(records, Checks(1, None, "diagonal", False, {}, "values"))
+    assert result.refused.keys() == {"huge", "impossible"}
+    assert result.suspects == ("reversed",)
+
+
+def test_checks_cover_every_label_and_accept_a_label_that_a_site_lacks() -> None:
+    records = {f"honest {k}": np.tile(sum_rows(draw_rows(2, k)), 2) for k in range(3)}
+    rows = draw_rows(2, 9, 400)
+    block = sum_rows(rows)
+    seconds = {
+        "lacking": 0 * block,
+        "negative": -block,
+        "reversed": sum_rows(reverse_targets(rows)),
+    }
+    records |= {name: np.append(block, second) for name, second in seconds.items()}
+    result = check_records(records, Checks(2, None, "diagonal", False, {}, "labels"))
+    assert result.refused.keys() == {"negative"}
+    assert result.suspects == ("reversed",)

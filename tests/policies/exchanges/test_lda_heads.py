@@ -1,0 +1,147 @@
+"""A twin of gossip LDA ends with the head that serves its own patients."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+import p2pftl
+from p2pftl.core.errors import ScenarioError
+from p2pftl.core.events import PeersWeighted
+from p2pftl.experiments.runner.model_card import BEST_STAYS_AT_SITE, complete_cards
+from p2pftl.reporting.report.pages.verdict import assess_run
+from p2pftl.reporting.results.finished_run import load_run
+from p2pftl.reporting.results.run_state import RunState
+from tests.support.policies.striped_sites import describe_scenario, run_sites, write_sites
+
+MODES = {
+    "records": {},
+    "secure sum": {"secure_aggregation": {}},
+    "private": {"privacy": {"epsilon": 1000, "randomness": "seed"}},
+    "private secure sum": {
+        "privacy": {"epsilon": 1000, "randomness": "seed"},
+        "secure_aggregation": {},
+    },
+}
+
+
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.slow_after_first
+def test_site_with_flipped_labels_ignores_its_peers_and_saves_its_own_head(
+    tmp_path: Path, mode: str
+) -> None:
+    summary = run_sites(write_sites(tmp_path, flipped="west"), **MODES[mode])
+    benefit = summary["evaluation"]["benefit"]
+    assert set(summary["peer_weights"]["west"]["weights"].values()) == {0}
+    west = benefit["sites"]["west"]
+    assert west["shared"][0] < 0.2 < 0.9 < west["own"][0] == west["used"][0]
+    assert west["difference"][0] == 0
+    assert float(assess_run(load_run(tmp_path / "run")).figures[0].value) > 0.9
+    assert summary["status"] == "done"
+    for site, expected in (("west", True), ("east", False)):
+        model = p2pftl.load_model(tmp_path / "run" / "models" / f"{site}.safetensors")
+        assert (model.predict(tmp_path / "west-1.png")["p(ill)"][0] > 0.5) == expected
+
+
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.slow
+def test_sites_do_not_credit_peers_for_memorising_their_patients(tmp_path: Path, mode: str) -> None:
+    sites = run_sites(write_sites(tmp_path, signal=0), **MODES[mode])["peer_weights"]
+    assert np.mean([[*site["weights"].values()] for site in sites.values()]) < 0.5
+
+
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.slow
+def test_alike_sites_give_each_other_high_weights(tmp_path: Path, mode: str) -> None:
+    sites = run_sites(write_sites(tmp_path), **MODES[mode])["peer_weights"]
+    assert np.min([[*site["weights"].values()] for site in sites.values()]) > 0.7
+
+
+@pytest.mark.parametrize("mode", ["records", "secure sum"])
+@pytest.mark.parametrize("task", ["multilabel", "regression"])
+@pytest.mark.slow
+def test_labels_and_values_are_learnt_despite_gaps_and_a_flipped_site(
+    tmp_path: Path, task: str, mode: str
+) -> None:
+    table = write_sites(tmp_path, flipped="west")
+    settings = add_targets(table, task) | MODES[mode]
+    summary = run_sites(table, **settings, knowledge={"min_patients": 5})
+    assert summary["status"] == "done"
+    assert set(summary["peer_weights"]["west"]["weights"].values()) == {0}
+    model = p2pftl.load_model(tmp_path / "run/models/east.safetensors")
+    normal, ill = (model.predict(tmp_path / f"north-{k}.png") for k in (0, 1))
+    score = summary["evaluation"]["benefit"]["sites"]["west"]["used"][0]
+    if task == "multilabel":
+        assert ill["p(ill)"][0] > 0.5 > normal["p(ill)"][0]
+        assert ill["p(well)"][0] < 0.5 < normal["p(well)"][0]  # east never gives this label
+        assert score > 0.9
+    else:
+        assert (normal["size"][0], ill["size"][0]) == pytest.approx((100, 120), abs=8)
+        assert score < 6  # the absolute error of the mean is 10
+
+
+def add_targets(table: Path, task: str) -> dict[str, Any]:
+    """Replace the class by two labels and a value, with gaps. Return the scenario's changes."""
+    lines = ["file,patient,scanner,ill,well,size"]
+    for number, line in enumerate(table.read_text("utf-8").splitlines()[1:]):
+        file, label, patient, site = line.split(",")
+        ill = int(label == "ill")
+        well = "" if site == "east" else 1 - ill
+        size = 100 + 20 * ill if number % 7 else ""
+        lines.append(f"{file},{patient},{site},{ill},{well},{size}")
+    table.write_text("\n".join(lines), "utf-8")
+    targets = ["size"] if task == "regression" else ["ill", "well"]
+    return {"task": task, "data": describe_scenario(table)["data"] | {"targets": targets}}
+
+
+@pytest.mark.parametrize("task", ["multilabel", "regression"])
+def test_privacy_is_refused_for_labels_and_values(tmp_path: Path, task: str) -> None:
+    table = write_sites(tmp_path, patients=4)
+    with pytest.raises(ScenarioError, match="only for classification"):
+        run_sites(table, **add_targets(table, task), privacy={"epsilon": 3})
+
+
+@pytest.mark.slow
+def test_averaged_statistics_give_the_same_head_as_their_sum(tmp_path: Path) -> None:
+    methods: dict[str, dict[str, Any]] = {
+        "gossip_lda": {"exchange": {"head": "shared"}},
+        "gossip_exact": {"transfer": "head", "knowledge": "lda"},
+        "fedavg": {"transfer": "head", "knowledge": "lda"},
+    }
+    sizes = []
+    for method, settings in methods.items():
+        (folder := tmp_path / method).mkdir()
+        table = write_sites(folder, signal=8)
+        run_sites(table, method=method, **add_targets(table, "regression"), **settings)
+        model = p2pftl.load_model(folder / "run/models/east.safetensors")
+        sizes.append(model.predict(folder / "east-1.png")["size"][0])
+    assert sizes == pytest.approx([sizes[0]] * 3, abs=0.02)
+
+
+@pytest.mark.slow
+def test_forcing_shared_lda_head_gives_all_twins_same_model(tmp_path: Path) -> None:
+    summary = run_sites(write_sites(tmp_path, flipped="west"), exchange={"head": "shared"})
+    assert len({twin["model"] for twin in summary["twins"].values()}) == 1
+    assert summary["evaluation"]["benefit"]["sites"]["west"]["used"][0] < 0.2
+
+
+@pytest.mark.slow
+def test_local_lda_head_is_calibrated_despite_few_validation_patients(tmp_path: Path) -> None:
+    table = write_sites(tmp_path, flipped="west", patients=30)
+    run_sites(table)
+    model = p2pftl.load_model(tmp_path / "run/models/west.safetensors")
+    normal, ill = (model.predict(tmp_path / f"west-{k}.png")["p(ill)"][0] for k in (0, 1))
+    assert ill - normal > 0.3
+
+
+def test_model_card_warns_if_local_head_was_selected_earlier() -> None:
+    state = RunState()
+    for twin, is_own in (("west", True), ("west", False), ("east", False)):
+        state.apply_event(
+            PeersWeighted(t=0, twin=twin, round=0, weights={}, patients=10, is_personalised=is_own)
+        )
+    cards = complete_cards({name: {"caveats": []} for name in ("east", "west")}, state)
+    assert [card["caveats"] for card in cards.values()] == [[], [BEST_STAYS_AT_SITE]]
