@@ -126,7 +126,7 @@ def _no_gossip(summary: str, cloud: str | None, **keys: object) -> Method:
 METHODS = {
     "gossip": _gossip("decentralised averaging with neighbours, no server"),
     "gossip_lda": Method(
-        "the LDA head that pooled data would give, on frozen features, without a server",
+        "a closed-form head on frozen features, with a weight for each peer, without a server",
         {"partners": "all", "cloud": None, "exchange": "records"},
         {"transfer": "head", "knowledge": "lda", "training": {"own_prior": True}},
     ),

@@ -65,8 +65,9 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
     twins. Evaluation uses the head fitted to the statistics. If labels belong to bags, the model's
     stored last layer selects the key slices that enter the twin's statistics.
 
-    With `LdaSettings.stores_head`, the exchange writes the head in use into the last layer. That head
-    can depend on the peer weights, so each round first restores the head that selects key slices.
+    With `LdaSettings.stores_head`, the exchange writes the head in use into the last layer. That
+    head can depend on the peer weights, so each round first restores the head that selects key
+    slices.
 
     Attributes:
         is_normalised: whether the network scales each embedding to a mean square of 1

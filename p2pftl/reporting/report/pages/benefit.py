@@ -24,7 +24,7 @@ from p2pftl.reporting.results.summary import SummaryDict
 from p2pftl.reporting.results.suspicion import abbreviate_names
 from p2pftl.reporting.results.table import Cell, Table
 
-LOW_WEIGHT = 0.5
+LOW_WEIGHT = 0.2  # a small site that is like the others can well get 0.4
 _OUTCOME_STYLES = {"better": "good", "worse": "bad"}
 
 
