@@ -123,7 +123,7 @@ def renew_and_propose(reader: Reader) -> None:
 def test_three_hospital_tutorial_runs_without_differential_privacy(tmp_path: Path) -> None:
     reader = Reader(tmp_path, TUTORIAL, NODE)
     make_sites(reader, is_private=False)
-    reader.run("north", "federate *privacy=null")
+    reader.run("north", "federate *privacy=null", "--set=exchange.head=shared")
     assert STAYS_AT_SITE not in run_federation(reader)
     assert "without differential privacy" in p2pftl(tmp_path / "south", "site", "status").output
 

@@ -289,10 +289,10 @@ def test_run_continues_when_server_side_training_diverges(tmp_path: Path) -> Non
 
 @pytest.mark.parametrize(
     "values",
-    [[0, 0, 0, 0, 3, 0, -1, 1, 1], [1e30, 0, 0, 0, 1, 0, 1, 1, 1]],
-    ids=["singular", "overflow"],
+    [[0, 0, 0, 0, 3, 0, -2, 1, 1], [1e30, 0, 0, 0, 1, 0, 1, 1, 1]],
+    ids=["indefinite", "overflow"],
 )
-def test_lda_head_is_unchanged_by_singular_or_overflowing_class_statistics(
+def test_lda_head_is_unchanged_by_indefinite_or_overflowing_class_statistics(
     values: list[float],
 ) -> None:
     layout = ParameterLayout(("w", "b"), ((2, 2), (2,)), ("weight", "weight"), (0, 0))

@@ -48,19 +48,16 @@ def test_local_baseline_of_lda_run_also_uses_lda_head(tmp_path: Path) -> None:
     assert alone["mean"]["loss"] != pytest.approx(trained["mean"]["loss"])
 
 
-@pytest.mark.parametrize(("method", "shrink"), [("local", 0.9), ("pooled", 0.3), ("fedavg", 0.3)])
+@pytest.mark.parametrize("method", ["local", "pooled", "fedavg"])
 @pytest.mark.slow_after_first
 @pytest.mark.nightly_after_first
-def test_default_lda_shrinkage_is_higher_only_for_local_training(
-    method: str, shrink: float, tmp_path: Path
-) -> None:
+def test_explicit_shrinkage_replaces_the_ridge_penalty(method: str, tmp_path: Path) -> None:
     runs = {
         value: run_skewed(tmp_path / str(value), method=method, knowledge=HEAD | {"shrink": value})
         for value in (None, 0.3, 0.9)
     }
     losses = {value: run.summary["mean"]["loss"] for value, run in runs.items()}
-    assert losses[None] == losses[shrink]
-    assert losses[0.3] != losses[0.9]
+    assert len({*losses.values()}) == 3
 
 
 @pytest.mark.parametrize("knowledge", [HEAD, "scaffold"])
