@@ -173,8 +173,10 @@ class LiveResults:
         """
         scenario = plan.scenario
         known = self._predictions
-        is_trained = isinstance(scenario.task, NetworkTask) and not scenario.sends_statistics_once
-        if not (known and is_trained and scenario.exchanges_models):
+        if not (known and isinstance(scenario.task, NetworkTask) and scenario.exchanges_models):
+            return
+        # The predictions of a closed-form classifier already include those of its local head.
+        if scenario.sends_statistics_once and scenario.task.is_classifier:
             return
         has_heads = name in known.twins and known.twins[name].heads
         if has_heads or not is_evaluated(name, self.summary.last_state):

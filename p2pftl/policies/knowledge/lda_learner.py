@@ -219,6 +219,8 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
 
         task = self.base.policy
         images = self.base.cohort("train", data)
+        if not len(images):
+            return 0.0
         network = self.base.make_predictor(self.extract_model(vector), round)
         outputs = compute_case_predictions(network, images).float()
         return float(task.compute_loss(outputs, task.get_targets(images, images.case_rows)))

@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Any
 
+import msgpack
 import numpy as np
 import pytest
+import yaml
 
 import p2pftl
 from p2pftl.core.errors import ScenarioError
 from p2pftl.core.events import PeersWeighted
 from p2pftl.experiments.runner.model_card import BEST_STAYS_AT_SITE, complete_cards
 from p2pftl.reporting.report.pages.verdict import assess_run
+from p2pftl.reporting.results.event_log import read_events
 from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.reporting.results.run_state import RunState
+from tests.support.live.nodes import p2pftl as run_command
 from tests.support.policies.striped_sites import describe_scenario, run_sites, write_sites
 
 MODES = {
@@ -81,6 +86,33 @@ def test_labels_and_values_are_learnt_despite_gaps_and_a_flipped_site(
     else:
         assert (normal["size"][0], ill["size"][0]) == pytest.approx((100, 120), abs=8)
         assert score < 6  # the absolute error of the mean is 10
+
+
+@pytest.mark.parametrize(
+    ("task", "mode"), [("multilabel", "records"), ("regression", "secure sum")]
+)
+@pytest.mark.slow
+@pytest.mark.nightly_after_first
+def test_live_run_of_labels_or_values_matches_the_simulation(
+    tmp_path: Path, task: str, mode: str
+) -> None:
+    table = write_sites(tmp_path, flipped="west", patients=30)
+    settings = add_targets(table, task) | MODES[mode] | {"knowledge": {"min_patients": 5}}
+    simulated = run_sites(table, **settings, local_baseline=True)
+    (tmp_path / "s.yaml").write_text(yaml.safe_dump(describe_scenario(table) | settings))
+    result = run_command(tmp_path, "run", "s.yaml", "--live", "--executor=local", "--out=live")
+    assert result.exit_code == 0, result.output
+    live = json.loads((tmp_path / "live/summary.json").read_text("utf-8"))
+    assert live["peer_weights"] == simulated["peer_weights"]
+    assert live["evaluation"]["benefit"] == simulated["evaluation"]["benefit"]
+
+
+def test_event_log_with_a_head_choice_of_version_0_3_can_be_read(tmp_path: Path) -> None:
+    fields = {"t": 0, "twin": "west", "round": 0, "patients": 9}
+    old = 0.0, "HeadChosen", fields | {"head": "own"}
+    new = 1.0, "PeersWeighted", fields | {"weights": {}, "is_personalised": False}
+    (tmp_path / "log").write_bytes(msgpack.packb(old) + msgpack.packb(new))
+    assert [wall for wall, _ in read_events(tmp_path / "log")] == [1.0]
 
 
 def add_targets(table: Path, task: str) -> dict[str, Any]:
