@@ -413,6 +413,7 @@ def test_run_folder_docs_list_every_summary_key_and_output_file(
     }
     # these only with their section of the scenario, where they are tested
     assert top == flat | {"source", "attackers", "privacy", "secure_aggregation"} | {
+        "peer_weights",
         "records",
         "own_prior",
         "sites",
