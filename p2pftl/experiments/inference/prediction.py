@@ -137,7 +137,7 @@ class Predictions:
 
     Attributes:
         slices: the per-image rows, before any grouping
-        key_slices: the `slices` that the predictions in `rows` rely on, most influential first
+        key_slices: the `slices` that the predictions in `rows` rely on, highest score first
         warning: message on how many images are unlike the training images; "" if there are none
         examples: up to MAX_EXAMPLES images to display; empty unless requested
     """

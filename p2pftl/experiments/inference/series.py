@@ -53,7 +53,7 @@ def pool_predictions_by_group(model: TrainedModel, rows: Sequence[Row], by: str)
     """Combine per-image predictions into one prediction per group, such as a series or study.
 
     A group is flagged as unlike the training data if most of its images are. The optional entry
-    KEY_SLICES holds the rows of its key slices, most influential first.
+    KEY_SLICES holds the rows of its key slices, highest score first.
 
     Raises:
         UsageError: E613 if an image has no identifier for that level
@@ -122,7 +122,7 @@ def format_key_slices(rows: Sequence[Row]) -> str:
 
 
 def _find_key_rows(bags: Bags, outputs: Any, pooled: Any) -> Rows:
-    """Return the indices of the slices that contribute most to their group's prediction.
+    """Return the indices of the slices with the highest scores in their group.
 
     With several labels, these are the key slices of the top label and of every other probable one.
     """

@@ -40,7 +40,7 @@ class Findings:
         choices: name -> categorical value, such as the predicted class
         numbers: name -> numeric value, without a unit
         images: number of images that the model has seen
-        key_slices: file and frame of the most influential slices, in descending order. The frame is
+        key_slices: file and frame of the highest-scoring slices, in descending order. The frame is
             0 for a single-frame file.
         located: a detector's findings, which are written with image regions
     """
@@ -183,7 +183,7 @@ def _name_key_slices(key_slices: Sequence[tuple[Path, int]]) -> list[str]:
             names.append(f"frame {frame}" if frame else f"image {number}")
     if not names:
         return []
-    return [f"Key slices, the most telling first: {', '.join(names)}."]
+    return [f"Slices that scored highest: {', '.join(names)}. They do not locate a finding."]
 
 
 def _refer_to_slice(source: Dataset, file: Path, frame: int) -> sr.SourceImageForMeasurementGroup:
