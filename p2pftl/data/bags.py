@@ -2,7 +2,7 @@
 
 A label often belongs to a whole series, study or patient. The images that share the label form a
 *bag*. A finding may be visible in only a few slices, and the mean over the bag would dilute it. A
-bag is therefore scored by its *key slices*, the images that the model ranks highest. This is
+bag can therefore be scored by its *key slices*, the images that the model ranks highest. This is
 multiple-instance learning.
 
 Example: a study has two series of 40 slices, and the key slices are the top 5 %, so two per series.
@@ -34,6 +34,7 @@ Rows = npt.NDArray[np.int64]
 Floats = npt.NDArray[np.float64]
 
 KEY_SHARE = 0.05
+MEAN_POOLING = "the mean of all its images"
 
 
 class BagMembership(NamedTuple):
@@ -70,7 +71,7 @@ class Pooling:
     def describe(self, classes: Sequence[str]) -> str:
         """Describe in words which images of a bag determine its prediction."""
         if self.share == 1:
-            return "the mean of all its images"
+            return MEAN_POOLING
         slices = f"its key slices: the {100 * self.share:g} % of a series that"
         if self.negative is None:
             return f"{slices} show a label most"
@@ -97,8 +98,7 @@ class Bags:
     Attributes:
         keys: bag number of each image, [N]
         series: series number of each image, [N]
-        is_key: whether each image represents its bag in class statistics, [N]. None means all
-            images.
+        is_key: whether each image is proposed for the statistics of key slices, [N], or None
     """
 
     unit: Unit
@@ -132,6 +132,12 @@ class Bags:
         """Return a copy of this grouping that has only the images at the indices `rows`."""
         is_key = None if self.is_key is None else self.is_key[rows]
         return replace(self, keys=self.keys[rows], series=self.series[rows], is_key=is_key)
+
+    def average(self, values: Floats) -> Floats:
+        """Average per-image values [N, K] over each bag, which gives [bags, K]."""
+        with np.errstate(all="ignore"):
+            means = [values[rows].mean(0) for rows in self.rows]
+        return np.array(means).reshape(len(self), values.shape[1])
 
     def find_top_scoring_rows(self, scores: Floats) -> list[Rows]:
         """Return the indices of the highest-scoring slices in each labelled group of images."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from statistics import fmean
 
 import numpy as np
@@ -10,6 +11,7 @@ from p2pftl.core.events.facts import PredictedCost
 from p2pftl.core.params import ParameterLayout, count_elements
 from p2pftl.learning.batching import samples_seen
 from p2pftl.learning.distillation.extension import has_extra_parameters
+from p2pftl.learning.lda.key_slices import PASSES
 from p2pftl.policies.exchanges.tree import SpanningTree
 from p2pftl.scenario.federation import Federation
 from p2pftl.topology.graph import CLOUD, Graph
@@ -87,6 +89,9 @@ def _predict_exchange_cost(
     graph = federation.topology.union_graph()
     exchanges = rounds - federation.scenario.fine_tune
     cost = exchange.predict_cost(graph, exchanges, payload)
+    if federation.compares_pooling:  # each selection of key slices can give one more record
+        records = 1 + min(max(exchanges - 1, 1), PASSES)
+        cost = replace(cost, full_messages=records * cost.full_messages)
     size = header_size + payload
     if federation.settings.secure_aggregation:
         is_once = exchange.releases_once

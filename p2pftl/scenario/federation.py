@@ -225,6 +225,8 @@ class Federation:
         knowledge = scenario.knowledge
         if knowledge and scenario.exchanges_models:
             knowledge = knowledge.with_senders(senders)
+        if knowledge and self.catalogue.label_unit != "image":
+            knowledge = knowledge.with_study_labels()
         return ProtocolSettings(
             run=f"{scenario.name}-{derive_seed(scenario.seed, 'run', scenario.name, bits=32):08x}",
             seed=scenario.seed,
@@ -384,6 +386,15 @@ class Federation:
         """What one label describes: a single image, or a group of images such as a study."""
         is_pooled = self.scenario.choose_pooling(self.catalogue.classes) is not None
         return self.catalogue.label_unit if is_pooled else "image"
+
+    @property
+    def compares_pooling(self) -> bool:
+        """Whether cross-validation chooses between the mean over a study and its key slices."""
+        knowledge = self.scenario.knowledge
+        if not (knowledge and knowledge.compares_pooling) or self.catalogue.label_unit == "image":
+            return False
+        pooling = self.scenario.choose_pooling(self.catalogue.classes)
+        return pooling is not None and pooling.negative is not None
 
     def list_cases(self, samples: Sequence[Sample]) -> Sequence[Sample]:
         """Return the samples to score, keeping one of each group of images labelled together."""

@@ -22,6 +22,7 @@ from p2pftl.core.params import ParameterLayout
 from p2pftl.core.plugins.policy_files import find_policy_files
 from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.core.utils.progress import track_activity
+from p2pftl.data.bags import MEAN_POOLING
 from p2pftl.data.cohort import measure_target_scale
 from p2pftl.data.sources.domains import Domains
 from p2pftl.learning.config import ComputeSettings
@@ -259,6 +260,9 @@ class Plan(Federation):
             facts["unit"] = self.label_unit
             facts["cases"] = len(self.list_cases(samples))
             facts["pooling"] = self.describe_pooling()
+            if self.compares_pooling:
+                choice = f"{MEAN_POOLING} or, if cross-validation favours them, by"
+                facts["pooling"] = f"{choice} {self.describe_pooling()}"
         facts["test"] = len(self.test_cases)
         if has_common_test:
             facts["tests"] = self._count_test_patients()
@@ -276,6 +280,9 @@ class Plan(Federation):
         text = pooling.describe(self.catalogue.classes)
         if pooling.negative is not None and self.positive_class and self.positive_class[1]:
             return f"{text} (a guess: set evaluate.positive_class)"
+        knowledge = self.scenario.knowledge
+        if knowledge and knowledge.has_closed_form_head and not knowledge.compares_pooling:
+            return text
         if self.scenario.task.choose_pooling(0) != pooling and pooling.negative is None:
             return f'{text}; to detect findings on only a few slices, name one class like "normal"'
         return text

@@ -349,13 +349,20 @@ class Scenario:
         """Whether twins share each patient's statistics once, instead of sharing models."""
         return self.exchange is not None and self.exchange.releases_once
 
-    def choose_pooling(self, classes: Sequence[str], *, guess: bool = True) -> Pooling | None:
+    def choose_pooling(self, classes: Sequence[str], *, has_bags: bool = True) -> Pooling | None:
         """Return how the task combines the predictions for images that are labelled together.
 
-        See `find_negative_class` for `guess`.
+        A closed-form head uses the mean. If it can also choose key slices, these are returned.
+
+        Args:
+            has_bags: whether the training labels belong to several images. Only then is the
+                negative class guessed, see `find_negative_class`.
         """
+        head = self.knowledge
+        if has_bags and head and head.has_closed_form_head and not head.compares_pooling:
+            return Pooling()
         positive = self.evaluate.positive_class
-        return self.task.choose_pooling(find_negative_class(classes, positive, guess=guess))
+        return self.task.choose_pooling(find_negative_class(classes, positive, guess=has_bags))
 
     @property
     def uses_dp_sgd(self) -> bool:

@@ -134,6 +134,20 @@ class PeersWeighted(Event):
 
 
 @dataclass(frozen=True, kw_only=True)
+class PoolingChosen(Event):
+    """A twin chose between the mean over a study's slices and its key slices.
+
+    Attributes:
+        losses: the federation's held-out log losses of the mean and of key slices. Empty if they
+            could not be compared.
+    """
+
+    round: int
+    uses_key_slices: bool
+    losses: tuple[float, ...]
+
+
+@dataclass(frozen=True, kw_only=True)
 class SecureSumCompleted(Event):
     """A twin obtained the result of secure aggregation over `members` twins."""
 

@@ -146,9 +146,7 @@ def _score_patients(part: TwinContribution, whitening: Floats) -> AttackScores:
     sender = part.sender
     by_image = sender.usual_leverage - compute_log_leverage(sender.features, whitening)
     members = [by_image[sender.mask_patient_images(one) & part.rows].mean() for one in part.members]
-    # Key slices are unusual images, so compare the members' key slices only with key slices.
-    is_key = sender.cohort.find_key_slices()
-    others = [by_image[sender.mask_patient_images(one) & is_key].mean() for one in part.others]
+    others = [by_image[sender.mask_patient_images(one)].mean() for one in part.others]
     return AttackScores.join(np.array(members), np.array(others))
 
 

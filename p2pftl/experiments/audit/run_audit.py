@@ -256,8 +256,8 @@ def _list_message_notes(
     if changes:
         fewest = format_count(min(view.patients for view in changes), group)
         yield f"each update of the statistics adds or removes at least {fewest}"
-    if plan.label_unit != "image" and not (scenario.privacy or scenario.secure_aggregation):
-        yield "versions that differ only in their choice of key slices were not attacked"
+    if plan.compares_pooling:
+        yield "only the statistics of study means were attacked, not those of key slices"
     if "patient_added" not in attacks:
         yield f"the twins have too few {group}s to test what the arrival of new ones reveals"
     if scenario.arrivals or scenario.attacks or scenario.incidents:

@@ -46,7 +46,8 @@ class AuditedTwin:
     Attributes:
         task: the twin's learner, whose "train" cohort has the training and validation patients
         is_training: whether an image is a training image of the run, [images]
-        features: feature vectors that the statistics are computed from, [images, width]
+        features: feature vectors that the statistics are computed from, [images, width]. Each slice
+            of a labelled study has the vector of that study.
         usual_leverage: log leverage under the test images, which the attacker is given, [images]
     """
 
@@ -118,17 +119,19 @@ def load_audited_twins(plan: Plan, names: Sequence[str]) -> Iterator[tuple[str, 
         cohort = replace(factory.read_samples(name, samples), patients=number_patients(samples))
         task = cast(LdaLearner, factory.build_task(name, {"train": cohort}))
         vector = task.initial_parameters()
-        embeddings = task.read_rows(vector, "train", 0, CurrentData())[0].embeddings
+        embeddings = task.read_images(vector, "train", 0, CurrentData())[0].embeddings
         # The test images are the attacker's reference sample. Twins may share a test set.
         if shard.test not in references:
             test = CurrentData(cohorts={"train": factory.source.read(shard.test)})
-            others = task.read_rows(vector, "train", 0, test)[0].embeddings
+            others = task.read_images(vector, "train", 0, test)[0].embeddings
             references[shard.test] = compute_reference_whitening(project_features(others))
-        features = project_features(embeddings)
+        rows = embeddings
+        privacy = plan.scenario.privacy
+        if cohort.bags and not (privacy and privacy.unit == "image"):
+            rows = cohort.bags.average(embeddings)[cohort.bags.bag_indices]
+        features = project_features(rows)
         usual = compute_log_leverage(features, references[shard.test])
-        # Fix the key slices and embeddings once, so that repeated releases are cheap.
-        model = task.split_vector(task.install_key_slice_head(vector, 0, CurrentData()))[0]
-        cohort = task.mark_key_slices(model, cohort, 0)
+        # Fix the embeddings once, so that repeated releases are cheap.
         task = replace(task, base=cast(Any, _EmbeddedLearner(task.base, embeddings)))
         is_training = np.arange(len(samples)) < len(shard.train)
         sender = AuditedTwin(task, vector, cohort, is_training, features, usual)

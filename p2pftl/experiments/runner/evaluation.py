@@ -209,7 +209,7 @@ def describe_pooling(round: int, task: Any, vector: Vector, data: CurrentData) -
 
     learner = task.base if isinstance(task, WrappingLearner) else task
     if isinstance(task, LdaLearner):
-        bags = task.find_bags(vector, data, round)
+        bags = task.find_bags(vector, "train", data, round)
     else:
         cohort = learner.cohort("train", data) if isinstance(learner, Learner) else None
         bags = cohort.bags if isinstance(cohort, Cohort) else None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Callable, Collection, Mapping, Set
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from functools import partial
 from operator import call
 from pathlib import Path
@@ -17,6 +17,7 @@ from p2pftl.core.errors import CheckpointError, describe_os_error
 from p2pftl.core.params import Ranges, Vector, gather_ranges
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.core.utils.progress import track_activity
+from p2pftl.data.bags import Pooling
 from p2pftl.experiments.runner.evaluation import describe_pooling, describe_threshold
 from p2pftl.learning.distillation.extension import has_extra_parameters, strip_extra_layout
 from p2pftl.learning.interfaces import CurrentData, Task
@@ -33,6 +34,7 @@ from p2pftl.learning.tasks.out_of_distribution import compute_ood_reference
 from p2pftl.learning.tasks.probes import record_probe_predictions
 from p2pftl.learning.thresholds import ThresholdRule
 from p2pftl.policies.attacks.interfaces import list_attackers
+from p2pftl.policies.knowledge.lda_settings import LdaSettings
 from p2pftl.reporting.results.formatting import format_bytes
 from p2pftl.scenario.plan import Plan
 from p2pftl.simulation.checkpoint_store import DISK_FULL
@@ -111,7 +113,8 @@ def save_final_models(
         entries = executor.query_models(twin, query) if run_digest and is_whole else [{}, {}]
         for (place, model), own in zip(models.items(), entries, strict=False):
             saved = _select_tensors(plan, model, saved_names)
-            card = {**cards[twin], "run_digest": run_digest, "answers": None, **own}
+            card = {**cards[twin], "run_digest": run_digest, "answers": None}
+            card |= _describe_mean_pooling(plan, model) | own
             if frozen.digest:
                 card["backbone"] = frozen.digest
             try:
@@ -143,6 +146,18 @@ def _describe_decisions(
     """Return the pooling and threshold entries of a model card."""
     pooling = describe_pooling(round, task, vector, data)
     return pooling | describe_threshold(rule, round, task, vector, data)
+
+
+def _describe_mean_pooling(plan: Plan, vector: Vector) -> dict[str, object]:
+    """Return a card's pooling entry if the mean has won over the planned key slices, else {}."""
+    policy = plan.settings.knowledge
+    if (
+        isinstance(policy, LdaSettings)
+        and policy.has_studies
+        and not policy.uses_key_slices(vector)
+    ):
+        return {"pooling": {"unit": plan.label_unit, **asdict(Pooling())}}
+    return {}
 
 
 def _find_compared_ranges(plan: Plan) -> Ranges:

@@ -186,6 +186,8 @@ def _format_closing_lines(
     if at_site := "sites" in document:
         yield from describe_site_scores(document)
     yield from describe_peer_weights(document, outcome.summary.last_state.facts.split_unit)
+    if pooling := document.get("evaluation", {}).get("pooling"):
+        yield f"pooling: each {document['evaluation']['unit']} is scored by {pooling}"
     confounding = document.get("evaluation", {}).get("confounding")
     if confounding and at_site:
         yield f"confounding: {SiteConfounding(**confounding).describe()}"

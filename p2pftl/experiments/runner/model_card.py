@@ -63,7 +63,7 @@ def describe_models(plan: Plan) -> dict[str, dict[str, object]]:
         classes = plan.catalogue.classes_by_twin.get(twin, plan.catalogue.classes)
         classes = classes[:: -1 if twin in scenario.data.permuted_labels else 1]
         cards[twin] = {**shared, "input": inputs[twin], "twin": twin, "classes": classes}
-        if pooling := scenario.choose_pooling(classes, guess=plan.label_unit != "image"):
+        if pooling := scenario.choose_pooling(classes, has_bags=plan.label_unit != "image"):
             cards[twin]["pooling"] = {"unit": plan.label_unit, **asdict(pooling)}
         # The class counts have no privacy noise, so a DP-SGD model must not include the prior.
         if scenario.training.own_prior and not scenario.uses_dp_sgd:  # no noise covers the counts

@@ -62,6 +62,7 @@ class DistillationPolicy(Component, ABC):
     Attributes:
         shares_sums: whether the policy sends sums over images, which can be added across twins
         has_closed_form_head: whether the policy solves for the head instead of training it
+        compares_pooling: whether that head may use key slices instead of the mean over a study
         uses_embeddings: whether the network must provide embeddings
         needs_common_classes: whether all twins must have the same classes
         disclosure: a description of what the policy's messages reveal, shown to a live site's
@@ -89,6 +90,7 @@ class DistillationPolicy(Component, ABC):
 
     shares_sums: ClassVar[bool] = False
     has_closed_form_head: ClassVar[bool] = False
+    compares_pooling: bool = False
     uses_embeddings: ClassVar[bool] = False
     needs_common_classes: ClassVar[bool] = True
     disclosure: ClassVar[str] = ""
@@ -105,6 +107,10 @@ class DistillationPolicy(Component, ABC):
 
     def adapt_to_scenario(self, scenario: Any) -> DistillationPolicy:
         """Return this policy adapted to a scenario's task, model and privacy (default: as is)."""
+        return self
+
+    def with_study_labels(self) -> DistillationPolicy:
+        """Return this policy for data whose labels belong to several images (default: as is)."""
         return self
 
     def with_senders(self, count: int) -> DistillationPolicy:

@@ -62,21 +62,27 @@ def compute_class_statistics(
     labels: npt.NDArray[np.int64],
     classes: int,
     selected: npt.NDArray[np.bool_] | None = None,
+    weights: npt.NDArray[np.float64] | None = None,
 ) -> Vector:
     """Compute the LDA statistics from embeddings [images, width] and labels [images].
 
     Args:
         selected: mask of the images to include, [images]. The default is all images.
+        weights: number of times that each image counts, [images]. The default is 1.
     """
     rows = np.arange(len(labels)) if selected is None else np.flatnonzero(selected)
-    counts = np.bincount(labels[rows], minlength=classes)
+    counts = np.bincount(labels[rows], None if weights is None else weights[rows], classes)
     width = embeddings.shape[1]
     sums = np.zeros((classes, width))
     products = np.zeros((width, width))
     for part in np.split(rows, range(_CHUNK_ROWS, len(rows), _CHUNK_ROWS)):
         chunk = embeddings[part]
         chunk_labels = labels[part]
-        sums += np.stack([chunk[chunk_labels == label].sum(0) for label in range(classes)])
+        weighted = chunk
+        if weights is not None:
+            weighted = chunk * weights[part, None]
+            chunk = chunk * np.sqrt(weights[part, None])
+        sums += np.stack([weighted[chunk_labels == label].sum(0) for label in range(classes)])
         products += chunk.T @ chunk
     upper = products[_mask_upper(width)]
     return np.concatenate((sums.ravel(), upper, counts)).astype(np.float32)
@@ -141,12 +147,20 @@ def choose_temperature(losses: Sequence[Vector]) -> float:
         losses: each site's result of `sum_log_losses`. Sites with negative or non-finite values are
             ignored.
     """
-    valid = [site for site in losses if np.isfinite(site).all() and (site >= 0).all()]
-    total = np.array(valid, np.float64).sum(0) if valid else np.zeros((0, 1))
+    curve = average_balanced_losses([*filter(are_valid_losses, losses)])
+    return 1.0 if curve is None else float(1 / INVERSE_TEMPERATURES[curve.argmin()])
+
+
+def are_valid_losses(losses: Vector) -> bool:
+    """Return whether a site's result of `sum_log_losses` is finite and not negative."""
+    return bool(np.isfinite(losses).all() and (losses >= 0).all())
+
+
+def average_balanced_losses(losses: Sequence[Vector]) -> npt.NDArray[np.float64] | None:
+    """Return the sites' class-balanced loss at each temperature, or None without two classes."""
+    total = np.array(losses, np.float64).sum(0) if losses else np.zeros((0, 1))
     total = total[total[:, 0] >= 1]
-    if len(total) < 2:
-        return 1.0
-    return float(1 / INVERSE_TEMPERATURES[(total[:, 1:] / total[:, :1]).sum(0).argmin()])
+    return (total[:, 1:] / total[:, :1]).mean(0) if len(total) >= 2 else None
 
 
 def memoize_result(key: Hashable, compute: Callable[..., T], *arguments: object) -> T:

@@ -3,9 +3,9 @@
 A bag is a series or study with one label for all its slices. In a positive bag, only a few slices
 may show the finding. The key slices are those that the head scores highest for the bag's class.
 
-Fitting starts with every slice labelled like its bag. It then alternates between selecting the key
-slices and refitting the head on them and on all slices of the negative bags. For example, if the
-slices of a positive bag score -2, 3 and -1 and one slice is kept, the next fit uses only the
+Fitting starts with the head of the bags' mean embeddings. It then alternates between selecting the
+key slices and refitting the head on them and on all slices of the negative bags. For example, if
+the slices of a positive bag score -2, 3 and -1 and one slice is kept, the next fit uses only the
 second. This follows MI-SVM (Andrews, Tsochantaridis and Hofmann 2002, "Support vector machines for
 multiple-instance learning").
 
@@ -27,6 +27,18 @@ from p2pftl.learning.lda.ridge import LinearHead, Penalty, Ridge
 from p2pftl.learning.privacy.ledger import RowMask
 
 PASSES = 4
+NEGATIVE_STUDY_WEIGHT = 20  # the default share of key slices is one in 20
+
+
+def compute_slice_weights(is_key: RowMask, labels: Rows, bags: Bags) -> Floats:
+    """Return weights [N] with which all bags of a class count equally, whatever their lengths.
+
+    The sum of the negative class is then a multiple of the sum of the bags' means. Without the
+    weights, subtracting the two sums would isolate a patient whose study has an unusual length.
+    """
+    totals = np.where(labels == bags.pooling.negative, NEGATIVE_STUDY_WEIGHT, 1)
+    counts = np.bincount(bags.bag_indices, is_key)[bags.bag_indices]
+    return np.asarray(is_key * totals / np.maximum(counts, 1))
 
 
 def select_key_slices(logits: Floats, labels: Rows, bags: Bags) -> RowMask:
@@ -59,15 +71,19 @@ def fit_key_slice_head(
         embeddings: [N, width], of one site
     """
     is_negative = labels == bags.pooling.negative
-    fixed = compute_class_statistics(embeddings, labels, classes, is_negative)
-    selected = np.ones(len(labels), np.bool_)
     head: LinearHead = np.zeros((classes, embeddings.shape[1])), np.full(classes, ABSENT_CLASS_BIAS)
     # If the embeddings have overflowed and solving fails, keep the previous head.
     with np.errstate(all="ignore"):
-        for _ in range(PASSES):
-            chosen = compute_class_statistics(embeddings, labels, classes, selected & ~is_negative)
+        weights = compute_slice_weights(is_negative, labels, bags)
+        fixed = compute_class_statistics(embeddings, labels, classes, is_negative, weights)
+        means = compute_class_statistics(bags.average(embeddings), labels[bags.first_rows], classes)
+        head = Ridge(means, classes, penalty).fit_head() or head
+        for _ in range(PASSES - 1):
+            is_key = select_key_slices(embeddings @ head[0].T + head[1], labels, bags)
+            is_key &= ~is_negative
+            weights = compute_slice_weights(is_key, labels, bags)
+            chosen = compute_class_statistics(embeddings, labels, classes, is_key, weights)
             head = Ridge(fixed + chosen, classes, penalty).fit_head() or head
-            selected = select_key_slices(embeddings @ head[0].T + head[1], labels, bags)
     return head
 
 

@@ -14,6 +14,7 @@ from p2pftl.core.params import Vector
 from p2pftl.data.bags import Bags, group_rows
 from p2pftl.learning.lda.class_statistics import ABSENT_CLASS_BIAS, compute_class_statistics
 from p2pftl.learning.lda.key_slices import (
+    compute_slice_weights,
     fit_key_slice_head,
     measure_logit_offsets,
     select_key_slices,
@@ -41,6 +42,7 @@ class SiteRows:
         bags: the groups of rows that share a label, or None
         classes: number of classes, or `REGRESSION`
         values: standardised regression targets [N, 1], or None
+        weights: number of times that each row counts if it is fitted, [N]. None means once.
     """
 
     embeddings: Floats
@@ -49,6 +51,7 @@ class SiteRows:
     bags: Bags | None
     classes: int
     values: Floats | None = None
+    weights: Floats | None = None
 
     @property
     def targets(self) -> Floats:
@@ -71,13 +74,33 @@ class SiteRows:
             patients=self.patients[mask],
             bags=self.bags.select(np.flatnonzero(mask)) if self.bags else None,
             values=None if self.values is None else self.values[mask],
+            weights=None if self.weights is None else self.weights[mask],
         )
+
+    def average_bags(self) -> SiteRows:
+        """Return one row for each bag, with the mean embedding of its images."""
+        if not self.bags:
+            return self
+        first = self.bags.first_rows
+        means = self.bags.average(self.embeddings)
+        values = None if self.values is None else self.values[first]
+        return SiteRows(means, self.labels[first], self.patients[first], None, self.classes, values)
+
+    def weigh_key_slices(self, is_key: RowMask) -> SiteRows:
+        """Return the rows with the weights of `compute_slice_weights`."""
+        if not self.bags:
+            return self
+        return replace(self, weights=compute_slice_weights(is_key, self.labels, self.bags))
+
+    def get_fitted_weights(self, is_fitted: RowMask) -> Floats:
+        """Return the number of times that each row counts in the statistics of `is_fitted`."""
+        return is_fitted * (np.ones(len(is_fitted)) if self.weights is None else self.weights)
 
     def compute_statistics(self, mask: RowMask) -> Vector:
         """Sum the rows in `mask` whose target is known."""
         rows = self.embeddings if self.values is None else np.hstack((self.embeddings, self.values))
         known = mask & (self.labels != UNKNOWN)
-        return compute_class_statistics(rows, self.labels, self.classes, known)
+        return compute_class_statistics(rows, self.labels, self.classes, known, self.weights)
 
     def count_patients(self) -> Floats:
         """Count the patients of each class, [classes]."""
@@ -147,7 +170,9 @@ def compute_held_out_scores(
     solution = ridge.solve()
     assert solution is not None
     scores = solution.compute_scores(rows.embeddings)
-    residuals = rows.targets - scores
+    counts = rows.get_fitted_weights(is_fitted)
+    roots = np.sqrt(counts)[:, None]
+    residuals = roots * (rows.targets - scores)
     patients = group_rows(rows.patients.tolist())
     step = max(1, _CHUNK_ROWS * len(patients) // max(len(scores), 1))
     for start in range(0, len(patients), step):
@@ -156,8 +181,9 @@ def compute_held_out_scores(
         ends = np.cumsum([len(own) for own in chunk])
         for own, points in zip(chunk, np.split(whitened, ends[:-1]), strict=True):
             fitted = is_fitted[own]
-            if weight * (fitted.sum() + 0.5) < solution.counts.sum():  # other patients remain
-                scores[own] -= points @ _compute_influence(points[fitted], residuals[own[fitted]])
+            if weight * (counts[own].sum() + 0.5) < solution.counts.sum():  # other patients remain
+                weighted = (roots[own] * points)[fitted]
+                scores[own] -= points @ _compute_influence(weighted, residuals[own[fitted]])
     return scores
 
 
@@ -168,8 +194,9 @@ def compute_held_out_logits(
     solution = ridge.solve()
     assert solution is not None
     logits = solution.convert_to_outputs(compute_held_out_scores(ridge, rows, is_fitted, weight))
+    counts = rows.get_fitted_weights(is_fitted)
     for own in group_rows(rows.patients.tolist()):
-        removed = np.bincount(rows.labels[own], is_fitted[own], rows.classes)
+        removed = np.bincount(rows.labels[own], counts[own], rows.classes)
         logits[np.ix_(own, solution.counts < weight * (removed + 0.5))] = ABSENT_CLASS_BIAS
     return logits
 

@@ -58,6 +58,7 @@ class Checks:
         shrink: see `Penalty`, also for `towards`
         is_normalised: whether the network scales each embedding to a mean square of 1
         max_images: maximum image count by site. Sites that are not listed have no limit.
+        has_study_means: whether each row is the mean embedding of a study
     """
 
     outputs: int
@@ -66,6 +67,7 @@ class Checks:
     is_normalised: bool
     max_images: Mapping[str, int]
     kind: TargetKind = "classes"
+    has_study_means: bool = False
 
     @property
     def record_format(self) -> RecordFormat:
@@ -152,7 +154,9 @@ def _check_blocks(
         limit = VALUE_RATIO * max(1.0, float(np.median([*squares.values()])))
         extreme = [site for site, square in squares.items() if square > limit]
         refused |= dict.fromkeys(extreme, "its target values are far from those of the other sites")
-    wrong = find_implausible_norms(mean_squares, is_normalised=checks.is_normalised)
+    wrong = find_implausible_norms(
+        mean_squares, is_normalised=checks.is_normalised, has_study_means=checks.has_study_means
+    )
     return refused | dict.fromkeys(wrong, "its trace does not fit its count")
 
 
@@ -190,17 +194,20 @@ def _is_semidefinite(moments: Moments) -> bool:
     return True
 
 
-def find_implausible_norms(mean_squares: Mapping[str, float], *, is_normalised: bool) -> list[str]:
+def find_implausible_norms(
+    mean_squares: Mapping[str, float], *, is_normalised: bool, has_study_means: bool = False
+) -> list[str]:
     """Return the sites whose embeddings have an implausible mean squared length.
 
     Args:
         mean_squares: by site, see `inspect_statistics`
         is_normalised: whether the network scales each embedding to a mean square of 1. Otherwise
             the median of at least three sites is the reference.
+        has_study_means: whether the embeddings are means, which shorten as the slices differ more
     """
     usual = float(np.median([*mean_squares.values()])) if mean_squares else 1.0
     if is_normalised:  # layers that hardly respond stay below 1
-        low = 0.9 * min(usual, 1.0)
+        low = (0.5 if has_study_means else 0.9) * min(usual, 1.0)
         high = 1.01
     elif len(mean_squares) >= 3:
         low = usual / LENGTH_RATIO

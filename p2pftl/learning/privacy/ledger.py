@@ -21,9 +21,19 @@ RowMask = npt.NDArray[np.bool_]
 """Selects images of a cohort, [images]."""
 
 
-def get_image_targets(cohort: Cohort, row: int) -> tuple[float, ...]:
-    """Return the labels or the value of an image, or () if the images have classes."""
-    return tuple(cohort.targets[row].tolist()) if cohort.targets.size else ()
+def describe_candidate(
+    cohort: Cohort, row: int, patient: int, image: bytes, label: str
+) -> CandidateImage:
+    """Describe one image for `select_groups`, given its patient, hash and class in the ledger."""
+    targets = tuple(cohort.targets[row].tolist()) if cohort.targets.size else ()
+    candidate = CandidateImage(patient, image, label, targets=targets)
+    if not (bags := cohort.bags):
+        return candidate
+    bag = int(bags.bag_indices[row])
+    return candidate._replace(
+        is_key=None if bags.is_key is None else bool(bags.is_key[row]),
+        bag=bag if len(bags.rows[bag]) > 1 else None,
+    )
 
 
 class ReleaseLedger(ABC):
@@ -65,7 +75,8 @@ class ReleaseLedger(ABC):
     ) -> RowMask:
         """Choose and record the images whose class statistics may be shared without noise.
 
-        See `select_groups`. With `min_patients` 1 these are all key slices that are allowed.
+        See `select_groups`. With `min_patients` 1 these are all images that are allowed. If the
+        cohort proposes key slices (`Bags.is_key`), the result holds only key slices.
         """
 
 
@@ -113,18 +124,17 @@ class SimulatedLedger(ReleaseLedger):
     def select_for_exact_release(
         self, cohort: Cohort, allowed: RowMask, min_patients: int
     ) -> RowMask:
-        is_key = cohort.find_key_slices()
         if min_patients == 1:
-            return allowed & is_key
+            return allowed & cohort.find_key_slices()
         rows = np.flatnonzero(allowed)
         patients = cohort.get_patients().tolist()
         offered = [
-            CandidateImage(
+            describe_candidate(
+                cohort,
+                int(row),
                 patients[row],
                 hash_pixels(cohort.pixels[row]),
                 str(cohort.labels[row]),
-                is_key[row],
-                get_image_targets(cohort, int(row)),
             )
             for row in rows
         ]

@@ -15,6 +15,10 @@ that patient.
 
 With several labels, the sums of different labels can be subtracted too. Each combination of labels
 therefore counts as a class, and each set of known labels needs m patients in a group.
+
+If labels belong to studies, a twin sends sums of study means and sums of key slices. A patient's
+division into studies and first key slices therefore stay fixed. Studies of one slice cancel when
+the two sums are subtracted, so the patients with longer studies must meet the minimums alone.
 """
 
 from __future__ import annotations
@@ -22,12 +26,15 @@ from __future__ import annotations
 import hashlib
 import math
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence, Set
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, replace
 from typing import NamedTuple
+
+from p2pftl.data.bags import encode_keys_as_integers
 
 MIN_PER_CLASS = 3  # with fewer patients, a class's sum is close to one patient's embedding
 _KNOWN_PREFIX = "\tknown "  # no class name has a control character
+_SLICES_SUFFIX = "\tslices"
 
 
 class CandidateImage(NamedTuple):
@@ -35,17 +42,18 @@ class CandidateImage(NamedTuple):
 
     Attributes:
         image: hash of its pixels
-        is_key: whether the image is currently a key slice. Other slices count only if they were
-            released before, because changing a patient's slices would expose them in the
-            difference.
+        is_key: whether the image is proposed as a key slice, or None if all slices are wanted.
+            Only a patient's first proposal counts, because a change would show in the difference.
         targets: the labels or the value of an image that has no class, with NaN for unknown
+        bag: number of the study whose label the image shares with other images, or None
     """
 
     patient: int
     image: bytes
     label: str
-    is_key: bool = True
+    is_key: bool | None = None
     targets: tuple[float, ...] = ()
+    bag: int | None = None
 
     @property
     def content_hash(self) -> bytes:
@@ -56,6 +64,8 @@ class CandidateImage(NamedTuple):
     @property
     def categories(self) -> tuple[str, ...]:
         """The names of the sets of images with this one whose sum a receiver can isolate."""
+        if not self.targets and self.bag is not None:
+            return self.label, self.label + _SLICES_SUFFIX, _KNOWN_PREFIX + _SLICES_SUFFIX
         if not self.targets:
             return (self.label,)
         # Values of 0 and 1 also count as classes in regression. If all other values are 0, the sum
@@ -67,11 +77,19 @@ class CandidateImage(NamedTuple):
 
 @dataclass(frozen=True)
 class ReleasedPatient:
-    """The image hashes and labels that a patient had when their statistics were first shared."""
+    """The image hashes and labels that a patient had when their statistics were first shared.
+
+    Attributes:
+        bags: for each image, the number of its study within the patient. Empty if no images share
+            a label.
+        key_slices: those of `images` that were released as key slices, if any
+    """
 
     patient: int
     images: tuple[bytes, ...]
     labels: tuple[str, ...]
+    bags: tuple[int, ...] = ()
+    key_slices: tuple[bytes, ...] = ()
 
 
 PatientGroup = tuple[ReleasedPatient, ...]
@@ -101,25 +119,53 @@ def select_groups(
 ) -> ReleaseSelection:
     """Select the images to share statistics of, in patient groups that hide each individual.
 
-    A patient counts as withdrawn while one of the images first released is missing or relabelled.
-    The same offer gives the same selection again.
+    A patient counts as withdrawn while one of the images first released is missing, relabelled
+    or moved to another study. The same offer gives the same selection again.
     """
     keys = [image.content_hash for image in offered]
-    present = frozenset(keys)
-    known = {member.patient for group in groups for member in group}
-    new = _list_patients(one for one in offered if one.is_key and one.patient not in known)
-    # Split withdrawn patients off their groups, and form one group of the new patients.
-    parts = [part for group in groups for part in _split_group(group, present, min_patients)]
-    if len(fresh := _drop_rare_classes(new, min_patients)) >= min_patients:
-        parts.append(fresh)
-    used = [member for part in parts if _is_present(part, present) for member in part]
-    if len(used) < min_patients:  # these groups were formed under a lower limit
-        used = []
     # A copy of a file must not count twice, or the difference would be that image.
     row_of = {key: row for row, key in enumerate(keys)}
-    rows = {row_of[key] for member in used for key in member.images}
+    # Studies of different patients can contain the same image, such as a blank slice.
+    own_row_of = {
+        (one.patient, keys[row]): row for row, one in enumerate(offered) if one.bag is not None
+    }
+
+    def find_rows(member: ReleasedPatient, images: Iterable[bytes]) -> list[int]:
+        return [own_row_of.get((member.patient, key), row_of[key]) for key in images]
+
+    def is_intact(member: ReleasedPatient) -> bool:
+        if not all(key in row_of for key in member.images):
+            return False
+        return member.bags == _number_bags(
+            [offered[row] for row in find_rows(member, member.images)]
+        )
+
+    def fix_key_slices(member: ReleasedPatient) -> ReleasedPatient:
+        proposed = (keys[row] for row in find_rows(member, member.images) if offered[row].is_key)
+        return replace(member, key_slices=member.key_slices or tuple(proposed))
+
+    known = {member.patient for group in groups for member in group}
+    new = _list_patients(one for one in offered if one.patient not in known)
+    # Split withdrawn patients off their groups, and form one group of the new patients.
+    parts = [part for group in groups for part in _split_group(group, is_intact, min_patients)]
+    if len(fresh := _drop_rare_classes(new, min_patients)) >= min_patients:
+        parts.append(fresh)
+    wants_key_slices = any(one.is_key is not None for one in offered)
+    if wants_key_slices:
+        parts = [
+            tuple(map(fix_key_slices, part)) if all(map(is_intact, part)) else part
+            for part in parts
+        ]
+    used = [member for part in parts if all(map(is_intact, part)) for member in part]
+    if len(used) < min_patients:  # these groups were formed under a lower limit
+        used = []
+    rows = {
+        row
+        for member in used
+        for row in find_rows(member, member.key_slices if wants_key_slices else member.images)
+    }
     left_out = {image.patient for image in offered} - {offered[row].patient for row in rows}
-    intact = {m.patient for group in groups for m in group if _is_present([m], present)}
+    intact = {m.patient for group in groups for m in group if is_intact(m)}
     return ReleaseSelection(
         tuple(parts),
         tuple(row in rows for row in range(len(offered))),
@@ -131,22 +177,27 @@ def select_groups(
 
 def _list_patients(offered: Iterable[CandidateImage]) -> PatientGroup:
     """Group images by patient, sorted by image hash so that the order reveals nothing."""
-    by_patient: dict[int, list[CandidateImage]] = defaultdict(list)
+    by_patient: dict[int, dict[bytes, CandidateImage]] = defaultdict(dict)
     for image in offered:
-        by_patient[image.patient].append(image)
+        by_patient[image.patient][image.content_hash] = image
     members = [
         ReleasedPatient(
             patient,
-            tuple(sorted({i.content_hash for i in own})),
-            tuple(sorted({name for i in own for name in i.categories})),
+            tuple(sorted(own)),
+            tuple(sorted({name for i in own.values() for name in i.categories})),
+            _number_bags([own[key] for key in sorted(own)]),
         )
         for patient, own in by_patient.items()
     ]
     return tuple(sorted(members, key=lambda member: member.images))
 
 
-def _is_present(members: Iterable[ReleasedPatient], present: Set[bytes]) -> bool:
-    return all(key in present for member in members for key in member.images)
+def _number_bags(images: Sequence[CandidateImage]) -> tuple[int, ...]:
+    """Number a patient's studies independently of other patients. See `ReleasedPatient.bags`."""
+    if all(image.bag is None for image in images):
+        return ()
+    studies = (image.image if image.bag is None else image.bag for image in images)
+    return tuple(encode_keys_as_integers(studies).tolist())
 
 
 def _count_classes(members: Iterable[ReleasedPatient]) -> Counter[str]:
@@ -169,13 +220,15 @@ def _drop_rare_classes(members: Sequence[ReleasedPatient], min_patients: int) ->
     return tuple(members)
 
 
-def _split_group(group: PatientGroup, present: Set[bytes], min_patients: int) -> list[PatientGroup]:
+def _split_group(
+    group: PatientGroup, is_intact: Callable[[ReleasedPatient], bool], min_patients: int
+) -> list[PatientGroup]:
     """Split withdrawn patients off a group, along with enough others to hide who withdrew.
 
     The others, called the cover, come from every class, so that the class counts do not reveal a
     withdrawn patient's label. The group stays whole if too few patients would remain.
     """
-    staying = [member for member in group if _is_present([member], present)]
+    staying = [member for member in group if is_intact(member)]
     if len(staying) == len(group):
         return [group]
     cover_size = min_patients if min_patients > 1 else 0

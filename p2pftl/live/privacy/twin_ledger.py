@@ -71,9 +71,8 @@ from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.class_names import simplify_spelling
 from p2pftl.data.cohort import Catalogue, Cohort, SampleIdentity, Shard
-from p2pftl.learning.privacy.ledger import ReleaseLedger, RowMask, get_image_targets
+from p2pftl.learning.privacy.ledger import ReleaseLedger, RowMask, describe_candidate
 from p2pftl.learning.privacy.patient_groups import (
-    CandidateImage,
     PatientGroup,
     ReleasedPatient,
     ReleaseSelection,
@@ -231,16 +230,15 @@ class TwinLedger(ReleaseLedger):
         rows = np.flatnonzero(allowed)
         key = self._site.secret
         classes = [simplify_spelling(name) for name in self._release.classes]
-        is_key = cohort.find_key_slices()
         with open_transaction(self._site) as ledger:
             patients = self._recognise(ledger, TrainingPatients.from_cohort(cohort))
             offered = [
-                CandidateImage(
+                describe_candidate(
+                    cohort,
+                    int(row),
                     patients[row],
                     compute_keyed_hash(key, b"sample", b"".join(cohort.identities[row].images)),
                     classes[cohort.labels[row]],
-                    is_key[row],
-                    get_image_targets(cohort, int(row)),
                 )
                 for row in rows
             ]
@@ -250,7 +248,7 @@ class TwinLedger(ReleaseLedger):
                 _write_groups(ledger, selection.groups)
             ledger.commit()
         if min_patients == 1:  # the groups are still recorded, in case the limit is raised later
-            return allowed & is_key
+            return allowed & cohort.find_key_slices()
         self._note_selection(selection, min_patients)
         return np.isin(np.arange(len(cohort)), rows[np.array(selection.is_used, np.bool_)])
 
@@ -427,14 +425,28 @@ def _add_charges(ledger: Transaction, release: str, patients: Iterable[int]) -> 
 def _read_groups(ledger: Transaction) -> tuple[PatientGroup, ...]:
     groups: dict[int, list[ReleasedPatient]] = defaultdict(list)
     for part, patient, images, labels in ledger.query("SELECT * FROM members ORDER BY rowid"):
-        keys = tuple(map(bytes.fromhex, images.split()))
-        groups[part].append(ReleasedPatient(patient, keys, tuple(json.loads(labels))))
+        hashes, _, studies = images.partition(";")
+        bags, _, key_slices = studies.partition(";")
+        member = ReleasedPatient(
+            patient,
+            tuple(map(bytes.fromhex, hashes.split())),
+            tuple(json.loads(labels)),
+            tuple(map(int, bags.split())),
+            tuple(map(bytes.fromhex, key_slices.split())),
+        )
+        groups[part].append(member)
     return tuple(map(tuple, groups.values()))
+
+
+def _format_images(member: ReleasedPatient) -> str:
+    """Format a patient's images as "hashes;study numbers;hashes of key slices"."""
+    parts = map(bytes.hex, member.images), map(str, member.bags), map(bytes.hex, member.key_slices)
+    return ";".join(map(" ".join, parts)).rstrip(";")
 
 
 def _write_groups(ledger: Transaction, groups: Sequence[PatientGroup]) -> None:
     rows = [
-        (part, one.patient, " ".join(key.hex() for key in one.images), json.dumps(one.labels))
+        (part, one.patient, _format_images(one), json.dumps(one.labels))
         for part, group in enumerate(groups)
         for one in group
     ]

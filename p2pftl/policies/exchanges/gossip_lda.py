@@ -38,6 +38,10 @@ Invariants:
 - A twin that forwards a record cannot alter it. An origin that signs two different records with the
   same version is excluded (see `record_store.py`).
 
+If labels belong to studies, the statistics record sums their means, and a third record sums key
+slices (`lda_key_slices.py`). The calibration records hold the losses of both, and decide between
+them (`p2pftl.learning.lda.pooling_choice`).
+
 With differential privacy, the statistics record is the sum of the twin's noisy releases, and the
 calibration record contains no losses. With secure aggregation there are no records at all: see
 `lda_batches.py`.
@@ -54,18 +58,20 @@ import hashlib
 import math
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, cast
 
 import numpy as np
 
 from p2pftl.core import codes, events
 from p2pftl.core.errors import MessageError
-from p2pftl.core.params import Vector, count_elements, weighted_sum
+from p2pftl.core.params import Vector, weighted_sum
 from p2pftl.core.plugins.requirements import Conflict, Requires
 from p2pftl.learning.lda.class_statistics import (
     INVERSE_TEMPERATURES,
     choose_temperature,
 )
+from p2pftl.learning.lda.pooling_choice import PoolingChoice, compare_pooling_rules
 from p2pftl.learning.lda.site_head import PeerRecord
 from p2pftl.learning.lda.statistics_checks import StatisticsCheckResult, validate_and_find_suspects
 from p2pftl.learning.transfer import Head
@@ -83,11 +89,13 @@ from p2pftl.policies.exchanges.lda_heads import (
     install_shared_head,
     install_site_head,
 )
+from p2pftl.policies.exchanges.lda_key_slices import SliceSelector
 from p2pftl.policies.exchanges.record_store import Key, RecordStore, Stamp, StatisticsRecord
 from p2pftl.policies.exchanges.tree_parts import rank_twins
 from p2pftl.policies.knowledge.lda import LdaHead
 from p2pftl.policies.knowledge.lda_learner import LdaLearner
 from p2pftl.policies.knowledge.lda_private import PrivateLdaLearner
+from p2pftl.policies.knowledge.lda_studies import StudyLdaLearner
 from p2pftl.policies.partners import AllNeighbours, NoPartners
 from p2pftl.twin import io
 from p2pftl.twin.checkpoint import EMPTY_VECTOR
@@ -105,6 +113,7 @@ if TYPE_CHECKING:
 KINDS = ("inventory", "request", "record")
 STATISTICS = 0
 CALIBRATION = 1
+KEY_STATISTICS = 2
 BASIS_VALUES = 8  # number of hash bytes, one per value, at the start of a calibration record
 MANY_TWINS = 100
 EQUIVOCATION = "it signed two records of one version"
@@ -225,6 +234,7 @@ class RecordExchangeState:
     has_news: bool
     is_waiting: bool
     is_extended: bool
+    selector: SliceSelector
 
 
 class RecordExchange(Exchange[RecordExchangeState]):
@@ -246,7 +256,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
     """
 
     replies_at_once: ClassVar[bool] = True
-    state_types = (RecordExchangeState, StatisticsRecord)
+    state_types = (RecordExchangeState, StatisticsRecord, SliceSelector)
 
     def __init__(self, twin: Twin, round_trip: Callable[[str], float], policy: Records) -> None:
         self.twin = twin
@@ -256,13 +266,20 @@ class RecordExchange(Exchange[RecordExchangeState]):
         self._head = policy.head
         layout = self.learner.layout
         record_format = self.learner.record_format
+        # The message format does not depend on the site's labels, but the candidates do.
+        compares_pooling = self.learner.policy.compares_pooling
+        self._parts = (STATISTICS, KEY_STATISTICS) if compares_pooling else (STATISTICS,)
+        self._candidates = {STATISTICS: self.learner}
+        self._set_selector(SliceSelector())
         self._loss_shape = (
+            len(self._parts),
             record_format.blocks,
             record_format.classes,
             1 + len(INVERSE_TEMPERATURES),
         )
-        size = count_elements(layout.ranges(layout.extra_names))
-        sizes = size, BASIS_VALUES + math.prod(self._loss_shape)
+        self._size = len(self.learner.split_vector(np.empty(layout.size, np.float32))[1])
+        sizes = [self._size for _ in self._parts]
+        sizes.insert(CALIBRATION, BASIS_VALUES + math.prod(self._loss_shape))
         self.store = RecordStore(twin.keys, twin.settings.everyone, sizes, layout.digest)
         self.asked: dict[Key, dict[str, tuple[Stamp, float]]] = {}
         self.overdue: set[Key] = set()
@@ -271,7 +288,12 @@ class RecordExchange(Exchange[RecordExchangeState]):
         self.has_news = self.is_waiting = self.is_extended = False
         # Passed from `check` to `receive`, so that each record is hashed only once.
         self._verified: StatisticsRecord
-        self._pooled: tuple[object, StatisticsCheckResult, Vector] | None = None
+        self._pooled: dict[int, tuple[object, StatisticsCheckResult, Vector]] = {}
+
+    def _set_selector(self, selector: SliceSelector) -> None:
+        self._selector = selector
+        if isinstance(self.learner, StudyLdaLearner):
+            self._candidates[KEY_STATISTICS] = self.learner.make_key_slice_learner(selector.head)
 
     @property
     def is_aggregating(self) -> bool:
@@ -287,6 +309,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
             has_news=self.has_news,
             is_waiting=self.is_waiting,
             is_extended=self.is_extended,
+            selector=self._selector,
         )
 
     def load_state(self, saved: RecordExchangeState) -> None:
@@ -298,6 +321,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
         self.has_news = saved.has_news
         self.is_waiting = saved.is_waiting
         self.is_extended = saved.is_extended
+        self._set_selector(saved.selector)
 
     # ------------------------------------------------------------------ anti-entropy
 
@@ -416,14 +440,21 @@ class RecordExchange(Exchange[RecordExchangeState]):
         twin = self.twin
         current = self.twin.get_round()
         self.store.drop_former_members()
-        if current.withheld:  # an earlier version stays valid
-            if (twin.name, STATISTICS) not in self.store.records or twin.get_data().retracts:
-                self._publish(now, STATISTICS, EMPTY_VECTOR)
-            return
-        own = self.learner.compute_frozen_statistics(twin.vector, current.number, twin.get_data())
-        own = twin.attack_hooks.present_model(own)
-        is_silent = current.receives_only or not own.any()
-        self._publish(now, STATISTICS, EMPTY_VECTOR if is_silent else own)
+        # The ledger may fix the first key slices, so wait for a shared head if possible.
+        can_select = self._selector.head or self._is_last_round() or not current.degree
+        for part, learner in self._candidates.items():
+            if current.withheld:  # an earlier version stays valid
+                if (twin.name, part) not in self.store.records or twin.get_data().retracts:
+                    self._publish(now, part, EMPTY_VECTOR)
+            elif part == KEY_STATISTICS and not can_select:
+                self._publish(now, part, EMPTY_VECTOR)
+            else:
+                own = learner.compute_frozen_statistics(
+                    twin.vector, current.number, twin.get_data()
+                )
+                own = twin.attack_hooks.present_model(own)
+                is_silent = current.receives_only or not own.any()
+                self._publish(now, part, EMPTY_VECTOR if is_silent else own)
 
     def _publish_calibration(self, now: float) -> bool:
         """Publish the twin's losses for temperature scaling if outdated; return True if so."""
@@ -431,21 +462,22 @@ class RecordExchange(Exchange[RecordExchangeState]):
         basis = self._hash_statistics()
         if self._is_calibrated(twin.name, basis):
             return False
-        values = self._measure_losses()
-        if values is None:
-            values = np.zeros(math.prod(self._loss_shape), np.float32)
-        self._publish(now, CALIBRATION, np.concatenate((basis, values)))
+        values = np.zeros(self._loss_shape, np.float32)
+        for number, part in enumerate(self._candidates):
+            if (losses := self._measure_losses(part)) is not None:
+                values[number] = losses
+        self._publish(now, CALIBRATION, np.concatenate((basis, values.ravel())))
         return True
 
-    def _measure_losses(self) -> Vector | None:
+    def _measure_losses(self, part: int) -> Vector | None:
         twin = self.twin
-        (verdict, total) = self._pool_statistics()
+        verdict, total = self._pool_statistics(part)
         # While the twin withholds new studies, its record does not describe its current images.
         if not (weight := verdict.weights.get(twin.name)) or twin.get_round().withheld:
             return None
         number = twin.get_round().number
         data = twin.get_data()
-        return self.learner.measure_losses(twin.vector, number, data, total, weight).ravel()
+        return self._candidates[part].measure_losses(twin.vector, number, data, total, weight)
 
     def _publish(self, now: float, part: int, values: Vector) -> None:
         # The version includes the time, so a site restored from a backup does not reuse a version.
@@ -453,7 +485,11 @@ class RecordExchange(Exchange[RecordExchangeState]):
         self.has_news |= self.store.sign_and_store(part, values, version)
 
     def _hash_statistics(self) -> Vector:
-        stamps = {origin: r.stamp[1] for origin, r in self.store.select_by_type(STATISTICS).items()}
+        stamps = {
+            r.key: r.stamp[1]
+            for part in self._parts
+            for r in self.store.select_by_type(part).values()
+        }
         # The last round has a different hash, which signals that the twin's statistics are final.
         digest = hashlib.sha256(repr((stamps, self._is_last_round())).encode()).digest()
         return np.frombuffer(digest[:BASIS_VALUES], np.uint8).astype(np.float32)
@@ -518,15 +554,15 @@ class RecordExchange(Exchange[RecordExchangeState]):
             if n not in held and self.twin.keys.has_public_keys(n)
         ]
 
-    def _pool_statistics(self) -> tuple[StatisticsCheckResult, Vector]:
+    def _pool_statistics(self, part: int) -> tuple[StatisticsCheckResult, Vector]:
         """Validate the statistics records, and return the result and their weighted sum."""
         settings = self.twin.settings
-        records = self.store.select_by_type(STATISTICS)
+        records = self.store.select_by_type(part)
         tests = self._drops_suspects or self._is_last_round() or not self._list_missing()
         key = tests, [(n, r.stamp, settings.max_samples.get(n)) for n, r in records.items()]
-        if self._pooled is None or self._pooled[0] != key:
+        if part not in self._pooled or self._pooled[part][0] != key:
             published = {name: r for name, r in records.items() if len(r.values)}
-            verdict = self._judge(published, names_suspects=tests)
+            verdict = self._judge(part, published, names_suspects=tests)
             weights = dict(verdict.weights)
             # A suspect keeps its own statistics: it may be honest and have an unusual scanner.
             if self.twin.name in verdict.suspects:
@@ -535,13 +571,13 @@ class RecordExchange(Exchange[RecordExchangeState]):
             total = (
                 weighted_sum(vectors, [weights[name] for name in sorted(weights)])
                 if weights
-                else np.zeros_like(self.twin.shared_model.vector)
+                else np.zeros(self._size, np.float32)
             )
-            self._pooled = key, verdict, total
-        return self._pooled[1:]
+            self._pooled[part] = key, verdict, total
+        return self._pooled[part][1:]
 
     def _judge(
-        self, records: Mapping[str, StatisticsRecord], *, names_suspects: bool
+        self, part: int, records: Mapping[str, StatisticsRecord], *, names_suspects: bool
     ) -> StatisticsCheckResult:
         suspects: Literal["name", "drop"] | None = None
         if self._drops_suspects:
@@ -551,27 +587,46 @@ class RecordExchange(Exchange[RecordExchangeState]):
         return validate_and_find_suspects(
             {name: r.values for name, r in records.items()},
             {name: r.stamp[1] for name, r in records.items()},
-            self.learner.make_validation_rules(self.twin.settings.max_samples),
+            self._candidates[part].make_validation_rules(self.twin.settings.max_samples),
             suspects=suspects,
         )
 
-    def _adopt(self, verdict: StatisticsCheckResult, total: Vector) -> SharedHead:
-        """Install the shared head, calibrated on the held-out losses of all twins."""
-        losses = [
-            record.values[BASIS_VALUES:].reshape(self._loss_shape)
+    def _collect_losses(self, part: int) -> dict[str, Vector]:
+        """Return the held-out losses of one candidate, from the twins whose record is used."""
+        accepted = self._pool_statistics(part)[0].weights
+        return {
+            name: record.values[BASIS_VALUES:].reshape(self._loss_shape)[self._parts.index(part)]
             for name, record in self.store.select_by_type(CALIBRATION).items()
-            if name in verdict.weights and len(record.values)
-        ]
+            if name in accepted and len(record.values)
+        }
+
+    def _choose_pooling(self) -> PoolingChoice | None:
+        """Compare study means with key slices, or return None if there is only one candidate."""
+        if KEY_STATISTICS not in self._candidates:
+            return None
+        mean, key_slices = map(self._collect_losses, self._candidates)
+        names = [name for name in mean if name in key_slices]
+        return compare_pooling_rules([mean[n][0] for n in names], [key_slices[n][0] for n in names])
+
+    def _advance_selector(self) -> None:
+        totals = (self._pool_statistics(part)[1] for part in self._candidates)
+        if (selector := self._selector.advance(self.learner, *totals)) is not self._selector:
+            self._set_selector(selector)
+
+    def _adopt(self, part: int) -> SharedHead:
+        """Install the shared head, calibrated on the held-out losses of all twins."""
+        total = self._pool_statistics(part)[1]
+        losses = self._collect_losses(part).values()
         blocks = range(self.learner.record_format.blocks)
         temperatures = [choose_temperature([site[k] for site in losses]) for k in blocks]
-        return install_shared_head(self.twin, total, temperatures)
+        return install_shared_head(self.twin, self._candidates[part], total, temperatures)
 
-    def _list_peers(self) -> dict[str, PeerRecord]:
+    def _list_peers(self, part: int) -> dict[str, PeerRecord]:
         """Return the accepted records of the other twins."""
-        records = self.store.select_by_type(STATISTICS)
+        records = self.store.select_by_type(part)
         return {
             name: PeerRecord(records[name].values, records[name].stamp[1], cap)
-            for name, cap in sorted(self._pool_statistics()[0].weights.items())
+            for name, cap in sorted(self._pool_statistics(part)[0].weights.items())
             if name != self.twin.name
         }
 
@@ -579,10 +634,12 @@ class RecordExchange(Exchange[RecordExchangeState]):
         """Install the head of the pooled statistics, report the merge and finish the round."""
         twin = self.twin
         current = self.twin.get_round()
-        verdict, total = self._pool_statistics()
-        shared = self._adopt(verdict, total)
+        choice = self._choose_pooling()
+        part = KEY_STATISTICS if choice and choice.uses_key_slices else STATISTICS
+        verdict = self._pool_statistics(part)[0]
+        shared = self._adopt(part)
         conflicts = dict.fromkeys(self.store.select_by_type(self.store.conflict), EQUIVOCATION)
-        records = self.store.select_by_type(STATISTICS)
+        records = self.store.select_by_type(part)
         shares = {name: share for name, share in verdict.shares.items() if name != twin.name}
         is_alone = isinstance(twin.settings.partners, NoPartners)
         twin.emit(
@@ -607,7 +664,18 @@ class RecordExchange(Exchange[RecordExchangeState]):
             )
         )
         if verdict.weights:
-            install_site_head(twin, now, self._head, shared, self._list_peers)
+            install_site_head(twin, now, self._head, shared, partial(self._list_peers, part))
+        if choice:
+            twin.emit(
+                events.PoolingChosen(
+                    t=now,
+                    twin=twin.name,
+                    round=current.number,
+                    uses_key_slices=choice.uses_key_slices,
+                    losses=tuple(round(loss, 3) for loss in choice.losses),
+                )
+            )
+            self._advance_selector()
         self.is_waiting = False
         twin.finish_round(now, len(shares))
 
@@ -632,15 +700,15 @@ class PrivateRecordExchange(RecordExchange):
             own = grown if record_release(twin, now, rows, grown.tobytes()) else own
         self._publish(now, STATISTICS, own)
 
-    def _list_peers(self) -> dict[str, PeerRecord]:
-        verdict = self._pool_statistics()[0]
+    def _list_peers(self, part: int) -> dict[str, PeerRecord]:
+        verdict = self._pool_statistics(part)[0]
         return list_total_as_peer(self.twin, is_member=self.twin.name in verdict.weights)
 
-    def _measure_losses(self) -> None:
+    def _measure_losses(self, part: int) -> None:
         return None
 
     def _judge(
-        self, records: Mapping[str, StatisticsRecord], *, names_suspects: bool
+        self, part: int, records: Mapping[str, StatisticsRecord], *, names_suspects: bool
     ) -> StatisticsCheckResult:
         sound = [name for name, r in records.items() if np.abs(r.values).max() <= MAX_VALUE]
         return StatisticsCheckResult(
@@ -650,5 +718,6 @@ class PrivateRecordExchange(RecordExchange):
             suspects=(),
         )
 
-    def _adopt(self, verdict: StatisticsCheckResult, total: Vector) -> SharedHead:
-        return install_shared_head(self.twin, total if verdict.weights else None)
+    def _adopt(self, part: int) -> SharedHead:
+        verdict, total = self._pool_statistics(part)
+        return install_shared_head(self.twin, self.learner, total if verdict.weights else None)

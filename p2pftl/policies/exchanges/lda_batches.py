@@ -66,7 +66,7 @@ class StatisticsSummand(SecureSumInput):
         total = (
             weighted_sum([one.values for one in totals], [1.0] * len(totals)) if totals else None
         )
-        shared = install_shared_head(twin, total)
+        shared = install_shared_head(twin, self.learner, total)
         known = filter(twin.keys.has_public_keys, twin.settings.everyone)
         twin.emit(
             events.RecordsMerged(
@@ -88,11 +88,7 @@ def find_releasable_images(twin: Twin) -> RowMask:
     cohort = learner.base.cohort("train", twin.get_data())
     if twin.get_round().sends_nothing or not len(cohort):
         return np.zeros(len(cohort), np.bool_)
-    # The head in use can depend on the peer weights, so it must not select the key slices.
-    number = twin.get_round().number
-    vector = learner.install_key_slice_head(twin.vector, number, twin.get_data())
-    marked = learner.mark_key_slices(learner.split_vector(vector)[0], cohort, number)
-    return learner.select_images_to_release(marked, twin.ledger.mask_unreleased_images(cohort))
+    return learner.select_images_to_release(cohort, twin.ledger.mask_unreleased_images(cohort))
 
 
 def list_total_as_peer(twin: Twin, *, is_member: bool) -> dict[str, PeerRecord]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Mapping, Sequence
 from statistics import fmean, geometric_mean
-from typing import Literal, NamedTuple, cast
+from typing import Literal, NamedTuple
 
 import numpy as np
 
@@ -20,11 +20,12 @@ HeadRule = Literal["best", "shared"]
 
 
 class SharedHead(NamedTuple):
-    """The head and the temperature of each block, and a hash that twins can compare."""
+    """The head and temperature of each block, a hash for twins to compare, and their learner."""
 
     heads: Sequence[LinearHead | None]
     temperatures: Sequence[float]
     digest: str
+    learner: LdaLearner
 
     @property
     def mean_temperature(self) -> float:
@@ -33,7 +34,7 @@ class SharedHead(NamedTuple):
 
 
 def install_shared_head(
-    twin: Twin, total: Vector | None, temperatures: Sequence[float] = ()
+    twin: Twin, learner: LdaLearner, total: Vector | None, temperatures: Sequence[float] = ()
 ) -> SharedHead:
     """Give a twin the head of the summed records, or that of its own images if `total` is None.
 
@@ -41,7 +42,6 @@ def install_shared_head(
         temperatures: the federation's temperature for each block. Without them, the twin
             calibrates on its validation patients.
     """
-    learner = cast(LdaLearner, twin.task)
     number = twin.get_round().number
     data = twin.get_data()
     vector = twin.vector
@@ -50,13 +50,13 @@ def install_shared_head(
         heads = learner.fit_local_heads(vector, number, data)
     else:
         digest.update(total.data)
-        vector = np.concatenate((learner.split_vector(vector)[0], total))
+        vector = learner.replace_statistics(vector, total)
         heads = learner.fit_shared_heads(vector, number, data)
     if not temperatures:
         validation = learner.read_rows(vector, "validation", number, data)
         temperatures = [*map(calibrate_locally, heads, validation)]
     twin.set_vector(learner.install_heads(vector, heads, temperatures))
-    return SharedHead(heads, temperatures, digest.hexdigest()[:16])
+    return SharedHead(heads, temperatures, digest.hexdigest()[:16], learner)
 
 
 def install_site_head(
@@ -67,7 +67,7 @@ def install_site_head(
     list_peers: Callable[[], Mapping[str, PeerRecord]],
 ) -> None:
     """At the end of a training cycle, replace the shared head by that of the weighted records."""
-    learner = cast(LdaLearner, twin.task)
+    learner = shared.learner
     number = twin.get_round().number
     if rule == "shared" or twin.settings.partners.chooses_none:
         return

@@ -12,8 +12,8 @@ Terms:
   the embeddings' outer products. They are appended to the model's parameter vector.
 - The *shared head* is fitted to all twins' statistics, and the *local head* to one twin's images.
   The *site head* is fitted to a twin's images and the weighted statistics of its peers.
-- A *bag* is a group of slices with a single label, such as a study. Its *key slices* are the slices
-  selected to represent that label in the statistics.
+- A *bag* is a group of slices with a single label, such as a study. It enters the statistics as
+  its mean embedding. Its highest-scoring *key slices* are a second candidate (`lda_studies`).
 - A *release* is the statistics of a batch of patients, sent under differential privacy or secure
   aggregation.
 
@@ -61,6 +61,7 @@ from p2pftl.policies.codecs import Dense
 from p2pftl.policies.knowledge.lda_learner import LdaLearner
 from p2pftl.policies.knowledge.lda_private import PrivateLdaLearner
 from p2pftl.policies.knowledge.lda_settings import LdaSettings
+from p2pftl.policies.knowledge.lda_studies import StudyLdaLearner
 
 if TYPE_CHECKING:
     from p2pftl.learning.tasks.classification.task import ClassificationLearner
@@ -89,8 +90,15 @@ class LdaHead(LdaSettings):
             sums = f"for each label, {sums}"
         if self.kind == "values":
             sums = "the number of images, and sums of their embeddings, values and all products"
+        sums += " (a study with one label counts as one image, the mean of its slices)"
         if self.privacy:
             return f"{sums}: projected, clipped for each {self.privacy.unit}, with noise, and once"
+        if self.compares_pooling:
+            sums += (
+                "; for such studies also the same sums of single slices (all slices of negative"
+                " studies, and the highest-scoring slices of the others), and the held-out log"
+                " losses of both kinds of sums"
+            )
         return (
             f"{sums}; with fewer images than features these reveal the span of the embeddings, and"
             " with one image of a class its embedding; with min_patients 1, differences of versions"
@@ -137,13 +145,21 @@ class LdaHead(LdaSettings):
                     yield Conflict(f"knowledge.{key}", problem)
 
     def adapt_to_scenario(self, scenario: Any) -> LdaHead:
+        # The organiser of a live federation has no data, so this cannot depend on the labels.
+        pooling = scenario.task.choose_pooling(0)
+        has_key_slices = pooling is not None and pooling.negative is not None
+        is_plain = not (scenario.privacy or scenario.secure_aggregation)
         return replace(
             self,
+            compares_pooling=scenario.sends_statistics_once and is_plain and has_key_slices,
             privacy=scenario.privacy if scenario.sends_statistics_once else None,
             kind=_get_target_kind(scenario.task) or "classes",
             covariates=scenario.model.covariate_width,
             stores_head=scenario.sends_statistics_once,
         )
+
+    def with_study_labels(self) -> LdaHead:
+        return replace(self, has_studies=True)
 
     def with_senders(self, count: int) -> LdaHead:
         return replace(self, averaged_twins=1 if self.stores_head else count)
@@ -158,9 +174,13 @@ class LdaHead(LdaSettings):
         blocks = record_format.blocks
         prefixes = [f"{self.prefix}{k}." for k in range(blocks)] if blocks > 1 else [self.prefix]
         names = tuple(prefix + part for prefix in prefixes for part in parts)
+        shapes *= blocks
+        if self.compares_pooling:
+            names += (f"{self.prefix}uses_key_slices",)
+            shapes += ((1,),)
         groups = (layout.depth - 1,) * len(names)
         return ParameterLayout(
-            names, shapes * blocks, tuple("sum" for _ in names), groups, layout.channels_last
+            names, shapes, tuple("sum" for _ in names), groups, layout.channels_last
         )
 
     def without_exchange(self) -> LdaHead:
@@ -185,7 +205,10 @@ class LdaHead(LdaSettings):
             return PrivateLdaLearner(task, self, layout, projection=setup.projection)
         spec = setup.data.model  # a volume's embedding holds maxima over its slices
         is_normalised = spec.embedding != "last" and not (spec.volume_slices or spec.covariates)
-        return LdaLearner(
+        bags = (cohort.bags for cohort in task.cohorts.values())
+        has_key_slices = any(one and one.pooling.negative is not None for one in bags)
+        learner = StudyLdaLearner if self.compares_pooling and has_key_slices else LdaLearner
+        return learner(
             task,
             self,
             layout,

@@ -6,7 +6,7 @@ import zlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, ClassVar, TypeVar, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -25,13 +25,6 @@ from p2pftl.learning.lda.class_statistics import (
     get_class_counts,
     get_last_weight_shape,
     sum_log_losses,
-)
-from p2pftl.learning.lda.key_slices import (
-    PASSES,
-    fit_key_slice_head,
-    measure_logit_offsets,
-    select_key_slices,
-    with_offsets,
 )
 from p2pftl.learning.lda.projection import Floats
 from p2pftl.learning.lda.record_format import RecordFormat
@@ -62,12 +55,9 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
     """Learner that computes class statistics and optionally trains the layers below the head.
 
     The parameter vector is [model | class statistics], and the statistics are merged over the
-    twins. Evaluation uses the head fitted to the statistics. If labels belong to bags, the model's
-    stored last layer selects the key slices that enter the twin's statistics.
-
-    With `LdaSettings.stores_head`, the exchange writes the head in use into the last layer. That
-    head can depend on the peer weights, so each round first restores the head that selects key
-    slices.
+    twins. Evaluation uses the head fitted to the statistics. If labels belong to bags, each bag
+    enters the statistics as one row, its mean embedding. With `LdaSettings.stores_head`, the
+    exchange writes the head in use into the last layer.
 
     Attributes:
         is_normalised: whether the network scales each embedding to a mean square of 1
@@ -79,6 +69,7 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
     exact_rounds: int = field(default=0, kw_only=True)
     ledger: ReleaseLedger = field(default_factory=SimulatedLedger, kw_only=True)
     _known: dict[str, tuple[Cohort, object, Any]] = field(default_factory=dict, init=False)
+    fits_key_slices: ClassVar[bool] = False
 
     @property
     def record_format(self) -> RecordFormat:
@@ -90,15 +81,35 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         """The per-patient epsilon of sharing class statistics, or None if they get no noise."""
         return None
 
+    def split_vector(self, vector: Vector) -> tuple[Vector, Vector]:
+        """Return the model's parameters and the statistics, without the choice of pooling."""
+        return super().split_vector(vector[:-1] if self.policy.compares_pooling else vector)
+
+    def replace_statistics(self, vector: Vector, total: Vector) -> Vector:
+        """Return `vector` with the summed statistics `total`, and this learner's pooling."""
+        choice = [self.fits_key_slices] if self.policy.compares_pooling else []
+        return np.concatenate((self.split_vector(vector)[0], total, choice), dtype=np.float32)
+
     # ------------------------------------------------------------------ the site's rows
 
     def read_rows(
-        self, vector: Vector, split: str, round: int, data: CurrentData
+        self, vector: Vector, split: str, round: int, data: CurrentData, mask: RowMask | None = None
     ) -> list[SiteRows]:
         """Return the rows of a split, which may be empty, for each block of the record.
 
         All statistics, peer weights and temperatures are computed from these rows.
+
+        Args:
+            mask: the images to use, [images]. The default is all images.
         """
+        blocks = self.read_images(vector, split, round, data)
+        selected = blocks if mask is None else (images.select_rows(mask) for images in blocks)
+        return [images if self.fits_key_slices else images.average_bags() for images in selected]
+
+    def read_images(
+        self, vector: Vector, split: str, round: int, data: CurrentData
+    ) -> list[SiteRows]:
+        """Return one row for each image of a split, for each block of the record."""
         images = self.base.cohort(split, data)
         embeddings = np.empty((0, get_last_weight_shape(self.base.layout)[1]))
         if len(images):
@@ -107,39 +118,31 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         if self.policy.kind == "values":
             targets = self.base.policy.get_targets(images, np.arange(len(images)))
             values = targets.double().numpy().reshape(-1, 1)
-        bags = images.bags
-        if bags and self.policy.kind == "labels":  # the first class of a block lacks the label
-            bags = replace(bags, pooling=replace(bags.pooling, negative=0))
         classes = self.record_format.classes
         return [
-            SiteRows(embeddings, labels, images.get_patients(), bags, classes, values)
+            SiteRows(embeddings, labels, images.get_patients(), images.bags, classes, values)
             for labels in self.record_format.list_block_labels(images)
         ]
 
     def read_local_data(self, vector: Vector, round: int, data: CurrentData) -> list[LocalData]:
         """Return each block's rows and local statistics, including images that are not shared."""
-        train = self.read_rows(vector, "train", round, data)
+        images = self.read_images(vector, "train", round, data)
+        is_finite = np.isfinite(images[0].embeddings).all(1)
+        train = [block.select_rows(is_finite).average_bags() for block in images]
         validation = self.read_rows(vector, "validation", round, data)
-        is_fitted = self._mask_fitted_rows(vector, round, data, train[0])
         blocks = self.record_format.split_record(
-            self._sum_frozen_rows(vector, round, data, is_fitted)
+            self._sum_frozen_rows(vector, round, data, is_finite)
         )
+        is_fitted = np.ones(len(train[0].labels), np.bool_)
         return [
             LocalData(train[k], validation[k], is_fitted, block) for k, block in enumerate(blocks)
         ]
 
-    def _mask_fitted_rows(
-        self, vector: Vector, round: int, data: CurrentData, rows: SiteRows
-    ) -> RowMask:
-        """Return a mask of the training images to which the site head is fitted."""
-        model = self.split_vector(vector)[0]
-        images = self.mark_key_slices(model, self.base.cohort("train", data), round)
-        return np.asarray(images.find_key_slices() & np.isfinite(rows.embeddings).all(1))
-
     def _sum_rows(self, vector: Vector, round: int, data: CurrentData, mask: RowMask) -> Vector:
         """Return the record of the training images in `mask`."""
-        blocks = self.read_rows(vector, "train", round, data)
-        return np.concatenate([rows.compute_statistics(mask) for rows in blocks])
+        images = self.read_images(vector, "train", round, data)
+        blocks = (block.select_rows(mask).average_bags() for block in images)
+        return np.concatenate([rows.compute_statistics(rows.labels != UNKNOWN) for rows in blocks])
 
     def _sum_frozen_rows(
         self, vector: Vector, round: int, data: CurrentData, mask: RowMask
@@ -148,63 +151,17 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         compute = partial(self._sum_rows, vector, round, data, mask)
         return self._get_or_compute("sums", self.base.cohort("train", data), [mask], compute)
 
-    # ------------------------------------------------------------------ key slices
-
-    def mark_key_slices(self, model: Vector, images: Cohort, round: int) -> Cohort:
-        """Mark the slices that best show the label of their series or study, using `model`."""
-
-        def flag_key_slices(bags: Bags) -> Cohort:
-            logits = self.base.compute_image_logits(model, images, round).double().numpy()
-            is_key = select_key_slices(logits, images.labels, bags)
-            return replace(images, bags=replace(bags, is_key=is_key))
-
-        bags = images.bags
-        if not bags or bags.pooling.negative is None:
-            return images
-        return self._get_or_compute("keys", images, [model], partial(flag_key_slices, bags))
-
-    def find_bags(self, vector: Vector, data: CurrentData, round: int) -> Bags | None:
-        """Group the training slices that share a label, and fit logit offsets for such groups."""
-        images = self.base.cohort("train", data)
-        model = self.extract_model(vector)
-
-        def measure(bags: Bags) -> Bags:
-            logits = self.base.compute_image_logits(model, images, round).double().numpy()
-            return with_offsets(bags, measure_logit_offsets(logits, images.labels, bags))
-
-        bags = images.bags
-        if not bags or bags.pooling.negative is None:
-            return bags or None
-        return self._get_or_compute("offsets", images, [model], partial(measure, bags))
-
-    def install_key_slice_head(self, vector: Vector, round: int, data: CurrentData) -> Vector:
-        """Return `vector` with the head that is used to pick each case's most telling slices.
-
-        The shared head is used if it covers the negative class and all of the twin's classes.
-        Otherwise a head is fitted to the local images.
-        """
-        images = self.base.cohort("train", data)
-        merged = self.split_vector(vector)[1]
-        bags = images.bags
-        if not bags or bags.pooling.negative is None:
-            return vector
-        classes = self.record_format.classes
-
-        def fit_local_head() -> LinearHead:
-            (rows,) = self.read_rows(vector, "train", round, data)
-            return fit_key_slice_head(
-                rows.embeddings, rows.labels, bags, classes, self.policy.penalty
-            )
-
-        head = None
-        needed = [bags.pooling.negative, *np.unique(images.labels)]
-        if (get_class_counts(merged, classes)[needed] > 0).all():
-            head = Ridge(merged, classes, self.policy.merged_penalty).fit_head()
-        backbone = vector[: self.base.layout.spans[-2][0]]
-        head = head or self._get_or_compute("key slice head", images, [backbone], fit_local_head)
-        return replace_head(vector, head, self.base.layout)
-
     # ------------------------------------------------------------------ training and scoring
+
+    def find_bags(self, vector: Vector, split: str, data: CurrentData, round: int) -> Bags | None:
+        """Return the bags of a split with the pooling of the head in `vector`, if it has bags."""
+        bags = self.base.cohort(split, data).bags
+        return (
+            replace(bags, pooling=self._find_pooling(bags, vector, data, round)) if bags else None
+        )
+
+    def _find_pooling(self, bags: Bags, vector: Vector, data: CurrentData, round: int) -> Pooling:
+        return Pooling()
 
     def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:
         if self.policy.kind == "classes":
@@ -229,10 +186,13 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         self, vector: Vector, split: str, data: CurrentData, round: int
     ) -> tuple[Tensor, npt.NDArray[np.int64]]:
         """Return the logits and the true labels for a data split, using the fitted LDA head."""
-        logits, labels = self.base.compute_logits(self.extract_model(vector), split, data, round)
-        if (bags := self.find_bags(vector, data, round)) and bags.pooling.offsets:
-            logits = logits - logits.new_tensor(bags.pooling.offsets)
-        return logits, labels
+        model = self.extract_model(vector)
+        bags = self.find_bags(vector, split, data, round)
+        if not bags:
+            return self.base.compute_logits(model, split, data, round)
+        images = self.base.cohort(split, data)
+        logits = self.base.compute_image_logits(model, images, round).double()
+        return logits.new_tensor(bags.pool(logits.numpy())), images.labels[bags.first_rows]
 
     def compute_outputs(self, vector: Vector, images: Tensor) -> list[Tensor]:
         """Return the logits for a batch of images, using the fitted LDA head."""
@@ -258,8 +218,6 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         - The local statistics have changed.
         - The round computes an exact mean. A twin that missed the first round would otherwise never
           be included.
-        - Key slices are selected again, as in the first rounds on the same data. All twins then
-          start afresh, so that earlier selections do not remain in the mean.
 
         `teachers` are ignored.
 
@@ -272,25 +230,12 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
             own = self.compute_own_statistics(model, round, data)
             return replace(result, vector=np.concatenate((model, own)))
         loss = self._measure_training_loss(vector, round, data)  # of the last merged head
-        # No optimiser runs, so its state stores the key slice selection and a checksum instead.
+        # No optimiser runs, so its state stores a checksum instead.
         earlier = optimizer_state or {}
-        state = dict[str, Any]()
-        chooses = False
-        if bags := self.base.cohort("train", data).bags:
-            passes = earlier.get("passes", 0) if earlier.get("version") == data.version else 0
-            chooses = passes <= PASSES and bags.pooling.negative is not None
-            head = slice(self.base.layout.spans[-2][0], self.base.layout.size)
-            if chooses or "head" not in earlier:
-                vector = self.install_key_slice_head(vector, round, data)
-            elif bags.pooling.negative is not None:
-                vector = np.concatenate(
-                    (vector[: head.start], earlier["head"], vector[head.stop :])
-                )
-            state = {"passes": passes + 1, "version": data.version, "head": vector[head].copy()}
         own = self.compute_frozen_statistics(vector, round, data)
-        state["statistics"] = zlib.crc32(own.data)
+        state: dict[str, Any] = {"statistics": zlib.crc32(own.data)}
         has_changed = state["statistics"] != earlier.get("statistics")
-        if not self.policy.stores_head and (has_changed or chooses or round < self.exact_rounds):
+        if not self.policy.stores_head and (has_changed or round < self.exact_rounds):
             vector = np.concatenate((self.split_vector(vector)[0], own))
         return LocalTrainingResult(vector, loss, 0, 0, 0.0, state)
 
@@ -301,9 +246,10 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         among = np.ones(len(images), np.bool_) if among is None else among
         blocks = self.record_format.list_block_labels(images)
         is_allowed = among & (np.array(blocks) != UNKNOWN).any(0)
+        is_case = np.isin(np.arange(len(images)), images.case_rows)
         # Withholding the images of one rare label can make another label rare.
         while True:
-            is_counted = is_allowed & images.find_key_slices()
+            is_counted = is_allowed & is_case
             is_rare = np.zeros(len(images), np.bool_)
             for labels in blocks:
                 counts = np.bincount(labels - UNKNOWN, is_counted)[labels - UNKNOWN]
@@ -313,24 +259,27 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
             is_allowed &= ~is_rare
         return self.ledger.select_for_exact_release(images, is_allowed, self.policy.min_patients)
 
-    def _mask_sent_images(self, vector: Vector, round: int, data: CurrentData) -> RowMask:
+    def _mask_sent_images(self, data: CurrentData) -> RowMask:
         images = self.base.cohort("train", data)
-        if not len(images):
-            return np.zeros(0, np.bool_)
-        model = self.split_vector(vector)[0]
-        return self.mask_shareable_images(self.mark_key_slices(model, images, round))
+        return self.mask_shareable_images(images) if len(images) else np.zeros(0, np.bool_)
+
+    def _read_sent_rows(
+        self, vector: Vector, round: int, data: CurrentData, is_sent: RowMask
+    ) -> list[tuple[SiteRows, RowMask]]:
+        """Return each block's rows of the sent images, and which of them are in the record."""
+        blocks = self.read_rows(vector, "train", round, data, is_sent)
+        return [(rows, rows.labels != UNKNOWN) for rows in blocks]
 
     def compute_own_statistics(self, vector: Vector, round: int, data: CurrentData) -> Vector:
         """Return the record of the training images that may be shared."""
         sum_rows = self._sum_frozen_rows if self._is_frozen(round) else self._sum_rows
-        return sum_rows(vector, round, data, self._mask_sent_images(vector, round, data))
+        return sum_rows(vector, round, data, self._mask_sent_images(data))
 
     def compute_frozen_statistics(self, vector: Vector, round: int, data: CurrentData) -> Vector:
         """Return `compute_own_statistics` of frozen features, cached between rounds."""
         images = self.base.cohort("train", data)
-        inputs = [self.split_vector(vector)[0]] if images.bags else []
         compute = partial(self.compute_own_statistics, vector, round, data)
-        return self._get_or_compute("statistics", images, inputs, compute)
+        return self._get_or_compute("statistics", images, [], compute)
 
     def measure_losses(
         self, vector: Vector, round: int, data: CurrentData, total: Vector, weight: float
@@ -344,43 +293,33 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         Returns:
             The result of `sum_log_losses` for each block. All are 0 in regression.
         """
-        is_sent = self._mask_sent_images(vector, round, data)
+        is_sent = self._mask_sent_images(data)
 
         def measure_blocks() -> Vector:
             blocks = self.record_format.split_record(total)
-            pairs = zip(self.read_rows(vector, "train", round, data), blocks, strict=True)
-            losses = [self._measure_block_losses(*pair, is_sent, weight) for pair in pairs]
+            pairs = zip(self._read_sent_rows(vector, round, data, is_sent), blocks, strict=True)
+            losses = [self._measure_block_losses(*sent, block, weight) for sent, block in pairs]
             return np.array(losses, np.float32)
 
         images = self.base.cohort("train", data)
         return self._get_or_compute("losses", images, [total, is_sent], measure_blocks)
 
+    def measure_local_losses(self, vector: Vector, round: int, data: CurrentData) -> Vector:
+        """Return a classifier's `measure_losses` for the local head, which are never sent."""
+        (local,) = self.read_local_data(vector, round, data)
+        losses = self._measure_block_losses(local.train, local.is_fitted, local.statistics, 1.0)
+        return losses.astype(np.float32)
+
     def _measure_block_losses(
-        self, rows: SiteRows, total: Vector, is_sent: RowMask, weight: float
+        self, rows: SiteRows, is_fitted: RowMask, total: Vector, weight: float
     ) -> Floats:
         ridge = Ridge(total, rows.classes, self.policy.penalty)
         if rows.values is not None or not ridge.solve():
             return np.zeros((rows.classes, 1 + len(INVERSE_TEMPERATURES)))
-        # Score a bag on all its slices, unless the loss could then change for a single patient.
-        mask = is_sent
-        if rows.bags and self.policy.min_patients == 1:
-            mask = np.isin(rows.bags.keys, rows.bags.keys[is_sent])
-        mask = rows.mask_scored_rows(mask)
+        mask = rows.mask_scored_rows()
         rows = rows.select_rows(mask)
-        logits = compute_held_out_logits(ridge, rows, is_sent[mask], weight)
-        pooled = self._pool_held_out(rows, logits)
-        return weight * sum_log_losses(pooled, rows.labels[rows.case_rows])
-
-    def _pool_held_out(self, rows: SiteRows, logits: Floats) -> Floats:
-        """Pool held-out slice logits into one row per labelled series or study."""
-        bags = rows.bags
-        pooled = rows.pool_with_offsets(logits)
-        if not bags or self.policy.min_patients == 1 or bags.pooling.negative not in rows.labels:
-            return pooled
-        # Only the key slices of a positive bag were released, so their plain mean is used.
-        offsets = measure_logit_offsets(logits, rows.labels, bags)
-        means = replace(bags, pooling=Pooling(offsets=offsets)).pool(logits)
-        return np.where(rows.labels[bags.first_rows, None] == bags.pooling.negative, pooled, means)
+        logits = compute_held_out_logits(ridge, rows, is_fitted[mask], weight)
+        return weight * sum_log_losses(rows.pool_with_offsets(logits), rows.labels[rows.case_rows])
 
     def select_images_to_release(self, images: Cohort, unreleased: RowMask) -> RowMask:
         """Return a mask of the training images whose statistics the twin will share next."""
@@ -401,7 +340,13 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         policy = self.policy
         outputs = self.record_format.outputs
         return Checks(
-            outputs, policy.shrink, policy.towards, self.is_normalised, max_samples, policy.kind
+            outputs,
+            policy.shrink,
+            policy.towards,
+            self.is_normalised,
+            max_samples,
+            policy.kind,
+            policy.has_studies,
         )
 
     # ------------------------------------------------------------------ heads, one for each block
@@ -418,13 +363,9 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         self, vector: Vector, round: int, data: CurrentData
     ) -> list[LinearHead | None]:
         """Fit uncalibrated heads to the twin's training images alone."""
-        penalty = self.policy.penalty
-        mask = np.ones(len(self.base.cohort("train", data)), np.bool_)
-        if self.policy.kind == "classes":
-            mask = self.read_rows(vector, "train", round, data)[0].mask_local_rows(penalty)
-        return self.record_format.fit_heads(
-            self._sum_frozen_rows(vector, round, data, mask), penalty
-        )
+        blocks = self.read_local_data(vector, round, data)
+        record = np.concatenate([block.statistics for block in blocks])
+        return self.record_format.fit_heads(record, self.policy.penalty)
 
     def fit_site_heads(
         self, vector: Vector, round: int, data: CurrentData, peers: Mapping[str, PeerRecord]
@@ -456,19 +397,17 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
     ) -> PeerRecord:
         """Return the sum in `vector` as one peer, if possible without the twin's own images.
 
-        That is impossible if the released patients' key slices, images or labels have changed.
+        That is impossible if the released patients' images or labels have changed.
         """
         total = self.split_vector(vector)[1]
-        bags = self.base.cohort("train", data).bags
         if not released.any():
             return PeerRecord(total)
-        if not bags or bags.pooling.negative is None:
-            rest = total - self._sum_frozen_rows(vector, round, data, released)
-            classes = self.record_format.classes
-            blocks = self.record_format.split_record(rest)
-            filled = (block for block in blocks if get_class_counts(block, classes).any())
-            if all(has_valid_scatter(block, classes) for block in filled):
-                return PeerRecord(rest)
+        rest = total - self._sum_frozen_rows(vector, round, data, released)
+        classes = self.record_format.classes
+        blocks = self.record_format.split_record(rest)
+        filled = (block for block in blocks if get_class_counts(block, classes).any())
+        if all(has_valid_scatter(block, classes) for block in filled):
+            return PeerRecord(rest)
         return PeerRecord(total, includes_site=True)
 
     def install_heads(
@@ -494,12 +433,23 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         """
         if not all(map(self._is_frozen, {0, round})):
             return {}
-        (shared,) = self.fit_shared_heads(vector, round, data)
-        if shared is None:
+        shared, local = self._choose_compared_learners(vector, round, data)
+        (shared_head,) = shared.fit_shared_heads(vector, round, data)
+        if shared_head is None:
             return {}
-        heads = {SHARED: shared, OWN: self.fit_local_heads(vector, round, data)[0]}
-        (rows,) = self.read_rows(vector, split, round, data)
-        return {name: rows.pool_cases(rows.apply_head(head)) for name, head in heads.items()}
+        (local_head,) = local.fit_local_heads(vector, round, data)
+        (images,) = self.read_images(vector, split, round, data)
+        logits = {}
+        for name, learner, head in ((SHARED, shared, shared_head), (OWN, local, local_head)):
+            rows = images if learner.fits_key_slices else images.average_bags()
+            logits[name] = rows.pool_cases(rows.apply_head(head))
+        return logits
+
+    def _choose_compared_learners(
+        self, vector: Vector, round: int, data: CurrentData
+    ) -> tuple[LdaLearner, LdaLearner]:
+        """Return the learners of the shared head and of the local head."""
+        return self, self
 
     def _is_frozen(self, round: int) -> bool:
         plan = self.policy.extend_plan(self.base.training_plan(round), self.layout, round)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -61,17 +60,6 @@ class PrivateLdaLearner(LdaLearner):
     def epsilon(self) -> float:
         return self.privacy.plan_release()[1]
 
-    def mark_key_slices(self, model: Vector, images: Cohort, round: int) -> Cohort:
-        """Return the images unchanged, because under differential privacy all slices are used.
-
-        If a noise-free head selected key slices, one patient could change the contributions of all
-        other patients.
-        """
-        return images
-
-    def install_key_slice_head(self, vector: Vector, round: int, data: CurrentData) -> Vector:
-        return vector
-
     def train_locally(
         self,
         vector: Vector,
@@ -96,31 +84,27 @@ class PrivateLdaLearner(LdaLearner):
     ) -> Floats:
         privacy = self.privacy
         task = self.base
-        clipped = self._sum_clipped(self.read_rows(vector, "train", round, data)[0], rows)
+        clipped = self._sum_clipped(self.read_images(vector, "train", round, data)[0], rows)
         is_seeded = privacy.randomness == "seed"
         generator = make_generator(task.seed, "release", task.name, round) if is_seeded else None
         noise = privacy.plan_release()[0] * math.sqrt(noise_share)
         return private.make_release(clipped, noise, generator)
 
-    def _sum_clipped(self, train: SiteRows, rows: RowMask) -> Floats:
+    def _sum_clipped(self, images: SiteRows, mask: RowMask) -> Floats:
         assert self.projection is not None
-        owners = np.arange(len(rows)) if self.privacy.unit == "image" else train.patients
-        units = private.project_to_sphere(train.embeddings[rows], self.projection)
-        return private.sum_clipped_statistics(
-            units, train.labels[rows], owners[rows], train.classes
-        )
-
-    def _mask_fitted_rows(
-        self, vector: Vector, round: int, data: CurrentData, rows: SiteRows
-    ) -> RowMask:
-        compute = partial(rows.mask_local_rows, self.policy.penalty)
-        return self._get_or_compute("local rows", self.base.cohort("train", data), [], compute)
+        rows = images.select_rows(mask)
+        owners = np.arange(len(rows.labels))
+        if self.privacy.unit != "image":  # one image could turn a mean by more than the bound
+            rows = rows.average_bags()
+            owners = rows.patients
+        units = private.project_to_sphere(rows.embeddings, self.projection)
+        return private.sum_clipped_statistics(units, rows.labels, owners, rows.classes)
 
     def fit_shared_heads(
         self, vector: Vector, round: int, data: CurrentData
     ) -> list[LinearHead | None]:
         (train,) = self.read_rows(vector, "train", round, data)
-        fitted = train.select_rows(self._mask_fitted_rows(vector, round, data, train))
+        fitted = train.select_rows(train.mask_usable_rows())
         return [self._fit_noisy_head(self.split_vector(vector)[1], fitted)]
 
     def _fit_noisy_head(self, total: Vector, rows: SiteRows) -> LinearHead | None:
@@ -138,7 +122,7 @@ class PrivateLdaLearner(LdaLearner):
     def subtract_own_release(
         self, vector: Vector, round: int, data: CurrentData, released: RowMask
     ) -> PeerRecord:
-        (train,) = self.read_rows(vector, "train", round, data)
+        (train,) = self.read_images(vector, "train", round, data)
         own = np.append(self._sum_clipped(train, released), 0.0)  # the noise stays
         return PeerRecord((self.split_vector(vector)[1] - own).astype(np.float32))
 

@@ -20,6 +20,8 @@ from p2pftl.learning.lda.ridge import (
 )
 from p2pftl.learning.privacy.settings import Privacy
 
+STUDY_PENALTY_FACTOR = 0.3  # a mean over slices is less noisy than one image
+
 
 @dataclass(frozen=True)
 class LdaSettings(ParameterExtension):
@@ -35,7 +37,7 @@ class LdaSettings(ParameterExtension):
             between two versions of them. Above 1, a class with only one or two patients is also
             withheld. Cannot be combined with `privacy`.
         min_images_per_class: minimum number of images that a twin needs of a class to include that
-            class in its statistics
+            class in its statistics. Images that share a label count as one.
         privacy: differential privacy settings, or None for exact statistics. Not a scenario key.
         kind: the kind of targets of the task. Not a scenario key.
         covariates: number of covariate inputs of the head. Not a scenario key.
@@ -43,6 +45,9 @@ class LdaSettings(ParameterExtension):
             fitted to the merged statistics whenever it is needed. Not a scenario key.
         averaged_twins: number of twins of whose statistics a twin holds the mean, or 1 if it holds
             a sum. Not a scenario key.
+        has_studies: whether a label belongs to several images. Not a scenario key.
+        compares_pooling: whether key slices may compete with the mean over a study. The parameter
+            vector then ends with 1 if they have won, and otherwise with 0. Not a scenario key.
     """
 
     shrink: Annotated[float, Interval(gt=0, le=1)] | None = None
@@ -54,16 +59,23 @@ class LdaSettings(ParameterExtension):
     covariates: int = field(default=0, metadata={"key": False})
     stores_head: bool = field(default=False, metadata={"key": False})
     averaged_twins: int = field(default=1, metadata={"key": False})
+    has_studies: bool = field(default=False, metadata={"key": False})
+    compares_pooling: bool = field(default=False, metadata={"key": False})
 
     @property
     def penalty(self) -> Penalty:
         """The ridge penalty for a sum of statistics."""
-        return Penalty(self.shrink, self.towards, self.covariates)
+        factor = STUDY_PENALTY_FACTOR if self.has_studies else 1.0
+        return Penalty(self.shrink, self.towards, self.covariates, factor)
 
     @property
     def merged_penalty(self) -> Penalty:
         """The ridge penalty for the merged statistics that a twin holds, which may be a mean."""
         return replace(self.penalty, factor=self.penalty.factor / self.averaged_twins)
+
+    def uses_key_slices(self, vector: Vector) -> bool:
+        """Return whether the head in a twin's parameter vector was fitted to key slices."""
+        return self.compares_pooling and bool(vector[-1])
 
     def get_record_format(self, layout: ParameterLayout) -> RecordFormat:
         """Return the format of the statistics for a model with this layout."""

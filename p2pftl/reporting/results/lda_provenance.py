@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Set
 
-from p2pftl.core.events import PeersWeighted, RecordsMerged
+from p2pftl.core.events import PeersWeighted, PoolingChosen, RecordsMerged
+from p2pftl.data.bags import MEAN_POOLING
 from p2pftl.reporting.results.formatting import format_count
 from p2pftl.reporting.results.suspicion import abbreviate_names
 
@@ -20,6 +21,7 @@ class RecordTracker:
             from. A number is appended whenever it changes.
         peer_weights: the weights that each twin last gave to its peers
         personalised: twins that have at some point used a head other than the shared head
+        pooling: each twin's latest choice between the mean over a study and key slices
     """
 
     def __init__(self) -> None:
@@ -27,6 +29,7 @@ class RecordTracker:
         self.site_counts: dict[str, list[int]] = {}
         self.peer_weights: dict[str, PeersWeighted] = {}
         self.personalised: set[str] = set()
+        self.pooling: dict[str, PoolingChosen] = {}
 
     def record_merge(self, event: RecordsMerged) -> list[str]:
         """Record that a twin merged class statistics, and return any new warnings."""
@@ -61,6 +64,29 @@ class RecordTracker:
         if silent := {name for event in events for name in event.silent}:
             parts.append(f"{abbreviate_names(silent)} published nothing")
         return "; ".join([*parts, *filter(None, [self.describe_missing_statistics()])])
+
+    def describe_pooling(self, planned: str) -> str:
+        """Describe how the twins score a study.
+
+        Args:
+            planned: description of the task's rule, which is key slices if the twins had a choice
+        """
+        if not self.pooling:
+            return planned
+        averaging = {name for name, event in self.pooling.items() if not event.uses_key_slices}
+        if 0 < len(averaging) < len(self.pooling):
+            return f"{MEAN_POOLING} at {abbreviate_names(averaging)}, and elsewhere by {planned}"
+        rule = MEAN_POOLING if averaging else planned
+        losses = {event.losses for event in self.pooling.values()}
+        if not any(losses):
+            return f"{rule} (too few studies were shared to try key slices)"
+        if len(losses) > 1:
+            return f"{rule} (chosen by cross-validation)"
+        mean, key_slices = losses.pop()
+        return (
+            f"{rule} (chosen by cross-validation, with a log loss of {mean:.2f} for the mean and"
+            f" {key_slices:.2f} for key slices)"
+        )
 
     def describe_missing_statistics(self) -> str:
         """Describe which twins are missing class statistics, or return "" if none are."""

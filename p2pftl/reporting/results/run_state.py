@@ -572,6 +572,9 @@ class RunState:
         for finding in self.records.record_merge(event):
             self._add_note(event.t, "warn", finding, kind=finding)
 
+    def _on_pooling_chosen(self, event: events.PoolingChosen) -> None:
+        self.records.pooling[event.twin] = event
+
     def _on_peers_weighted(self, event: events.PeersWeighted) -> None:
         if event.twin not in self.attackers:
             self.records.peer_weights[event.twin] = event
@@ -776,6 +779,7 @@ _STATE_EVENT_HANDLERS: dict[type[Event], Callable[[RunState, Any], None]] = {
     events.UpdateRefused: RunState._on_update_refused,
     events.Merged: RunState._on_merged,
     events.OwnPriorCompared: RunState._on_own_prior,
+    events.PoolingChosen: RunState._on_pooling_chosen,
     events.PeersWeighted: RunState._on_peers_weighted,
     events.RecordsMerged: RunState._on_records_merged,
     events.SecureSumCompleted: RunState._on_secure_sum,

@@ -72,7 +72,10 @@ def _summarize_evaluation(
 ) -> dict[str, object]:
     summary: dict[str, object] = {"flow": run.test.flow}
     if run.test.unit != "image":
-        summary |= {"unit": run.test.unit, "pooling": run.test.pooling}
+        summary |= {
+            "unit": run.test.unit,
+            "pooling": state.records.describe_pooling(run.test.pooling),
+        }
     # Classifiers and detectors get a full analysis. Other tasks get only their leading metric.
     if predictions := run.combine_class_predictions():
         classes = state.plan.classes if state.plan else ()
