@@ -21,14 +21,15 @@ from p2pftl.data.cohort import Cohort
 from p2pftl.learning.config import ModelSpec, TrainingConfig
 from p2pftl.learning.distillation.extension import extend_layout
 from p2pftl.learning.interfaces import CurrentData
-from p2pftl.learning.lda.class_statistics import get_class_counts
-from p2pftl.learning.lda.key_slices import PASSES, measure_logit_offsets, select_key_slices
+from p2pftl.learning.lda.class_statistics import get_class_counts, unpack_statistics
+from p2pftl.learning.lda.key_slices import measure_logit_offsets, select_key_slices
 from p2pftl.learning.lda.projection import Projection
 from p2pftl.learning.privacy.settings import Privacy
 from p2pftl.learning.transfer import Head, Phase
 from p2pftl.policies.knowledge.lda import LdaHead
 from p2pftl.policies.knowledge.lda_learner import LdaLearner
 from p2pftl.policies.knowledge.lda_private import PrivateLdaLearner
+from p2pftl.policies.knowledge.lda_studies import KeySliceLearner
 from tests.support.learning.classifiers import build_classifier, flatten_module
 
 SLICES, SIDE = 20, 4
@@ -61,35 +62,58 @@ def build_task(cohort: Cohort, policy: LdaHead, **fields: Any) -> LdaLearner:
     return kind(learner, policy, extend_layout(learner.layout, ModelSpec(), policy), **fields)
 
 
-def choose_rows(task: LdaLearner, cohort: Cohort) -> tuple[Vector, np.ndarray]:
-    """Return a twin's vector after its first round's training, and the images that it sends."""
-    vector = task.train_locally(task.initial_parameters(), 0, DATA, None).vector
-    marked = task.mark_key_slices(task.split_vector(vector)[0], cohort, 0)
-    return vector, task.select_images_to_release(marked, np.ones(len(cohort), bool))
+def build_candidates(cohort: Cohort, min_patients: int = 1, **fields: Any) -> list[LdaLearner]:
+    """Return a twin's learners of study means and of key slices."""
+    mean = build_task(cohort, LdaHead(min_patients=min_patients, has_studies=True), **fields)
+    return [mean, KeySliceLearner(mean.base, mean.policy, mean.layout, ledger=mean.ledger)]
 
 
-def test_key_slice_selection_picks_lesion_slice_of_each_positive_study() -> None:
+def compute_record(task: LdaLearner) -> Vector:
+    return task.compute_own_statistics(task.initial_parameters(), 0, DATA)
+
+
+def test_key_slice_record_sums_lesion_slice_of_each_positive_study() -> None:
+    task = build_candidates(draw_studies(range(40), finding=150))[1]
+    (rows,) = task.read_images(task.initial_parameters(), "train", 0, DATA)
+    sums, _, counts = unpack_statistics(compute_record(task), 2)
+    assert counts.tolist() == [20 * SLICES, 20]
+    assert sums[1] == pytest.approx(rows.embeddings[SLICES + 3 :: 2 * SLICES].sum(0), abs=1e-4)
+
+
+def test_subtracting_the_two_records_does_not_isolate_a_study_of_unusual_length() -> None:
+    cohort = draw_studies(range(20)).select(range(7, 20 * SLICES))
+    means, slices = (
+        unpack_statistics(compute_record(task), 2)[0] for task in build_candidates(cohort, 10)
+    )
+    assert means.all()
+    assert slices[0] == pytest.approx(SLICES * means[0], abs=1e-3)
+
+
+def test_only_study_with_several_slices_is_withheld_from_both_records() -> None:
+    """The studies of one slice would cancel in the difference of the records."""
+    rows = [*range(0, 21 * SLICES, SLICES), *range(21 * SLICES, 22 * SLICES)]
+    for task in build_candidates(draw_studies(range(22)).select(rows), 10):
+        assert get_class_counts(compute_record(task), 2)[1] == 10
+
+
+def test_splitting_a_released_study_removes_a_whole_group_of_patients() -> None:
     cohort = draw_studies(range(40))
-    rows = choose_rows(build_task(cohort, LdaHead()), cohort)[1].reshape(40, SLICES)
-    assert rows[::2].all()
-    assert np.argwhere(rows[1::2])[:, 1].tolist() == [3] * 20
+    task = build_candidates(cohort, 10)[0]
+    assert get_class_counts(compute_record(task), 2).sum() == 40
+    assert cohort.bags is not None
+    bags = replace(cohort.bags, keys=np.append([99] * 5, cohort.bags.keys[5:]))
+    later = build_candidates(replace(cohort, bags=bags), 10, ledger=task.ledger)[0]
+    assert get_class_counts(compute_record(later), 2).sum() == 30
 
 
-def test_averaged_class_statistics_count_reselected_key_slices_once() -> None:
-    cohorts = draw_studies(range(0, 20, 2)), draw_studies(range(1, 20, 2))
-    tasks = [build_task(cohort, LdaHead()) for cohort in cohorts]
-    vectors = [task.initial_parameters() for task in tasks]
-    states: list[Any] = [None, None]
-    for round in range(PASSES + 3):
-        results = [
-            task.train_locally(vector, round, DATA, state)
-            for task, vector, state in zip(tasks, vectors, states, strict=True)
-        ]
-        models, own = zip(*(tasks[0].split_vector(one.vector) for one in results), strict=True)
-        mean = np.mean(own, 0)
-        vectors = [np.concatenate((model, mean)) for model in models]
-        states = [one.optimizer_state for one in results]
-    assert (2 * get_class_counts(mean, 2)).tolist() == [10 * SLICES, 10]
+def test_new_patient_with_the_same_blank_slice_changes_no_released_mean() -> None:
+    cohort = draw_studies(range(21))
+    cohort.pixels[::SLICES] = 0
+    task = build_candidates(cohort.select(range(20 * SLICES)), 10)[0]
+    before = compute_record(task)
+    assert before.any()
+    later = build_candidates(cohort, 10, ledger=task.ledger)[0]
+    assert compute_record(later) == pytest.approx(before, abs=1e-5)
 
 
 def test_key_slice_selection_keeps_all_slices_when_head_lacks_a_class() -> None:
@@ -112,19 +136,16 @@ def test_key_slice_logit_offset_is_half_of_score_gain_on_negative_studies() -> N
 def test_key_slices_of_released_patients_stay_fixed_in_later_releases(
     min_patients: int, is_exposed: bool
 ) -> None:
-    # The finding is faint, so that a head from more patients would choose other slices.
-    first, second = draw_studies(range(20), finding=20), draw_studies(range(40), finding=20)
-    task = build_task(first, LdaHead(min_patients=min_patients))
-    before = choose_rows(task, first)[1]
-    after = choose_rows(build_task(second, task.policy, ledger=task.ledger), second)[1]
-    assert before.sum() == 10 * SLICES + 10
-    assert after.sum() == 2 * before.sum()
-    assert (before != after[: len(before)]).any() == is_exposed
+    task: Any = build_candidates(draw_studies(range(20)), min_patients)[1]
+    before = compute_record(task)
+    after = compute_record(replace(task, selector=(np.eye(2, SIDE**2), np.zeros(2))))
+    assert get_class_counts(before, 2).tolist() == [10 * SLICES, 10]
+    assert (before != after).any() == is_exposed
 
 
 @pytest.mark.parametrize(("min_patients", "is_exposed"), [(1, True), (10, False)])
 @pytest.mark.parametrize("patient", [18, 19])
-def test_shared_calibration_losses_do_not_leak_added_series_of_one_patient(
+def test_records_and_losses_do_not_leak_added_series_of_one_patient(
     min_patients: int, is_exposed: bool, patient: int
 ) -> None:
     first = draw_studies(range(20), finding=20)
@@ -134,27 +155,43 @@ def test_shared_calibration_losses_do_not_leak_added_series_of_one_patient(
     pixels = np.concatenate((first.pixels, whole.pixels[-SLICES:]))
     second = Cohort(pixels, owners % 2, "grey", patients=owners)
     second = replace(second, bags=replace(whole.bags, keys=owners))
-    task = build_task(first, LdaHead(min_patients=min_patients))
-    vector = choose_rows(task, first)[0]
-    total = task.split_vector(vector)[1]
-    before, after = (
-        one.measure_losses(vector, 0, DATA, total, 1.0)
-        for one in (task, build_task(second, task.policy, ledger=task.ledger))
-    )
-    assert before.any()
-    assert (before != after).any() == is_exposed
+    tasks = build_candidates(first, min_patients)
+    later_tasks = build_candidates(second, min_patients, ledger=tasks[0].ledger)
+    for task, later in zip(tasks, later_tasks, strict=True):
+        total = compute_record(task)
+        vector = task.initial_parameters()
+        before, after = (one.measure_losses(vector, 0, DATA, total, 1.0) for one in (task, later))
+        assert before.any()
+        assert (before != after).any() == is_exposed
+        assert (compute_record(later) != total).any() == is_exposed
 
 
-def test_dp_key_slice_statistics_have_per_patient_sensitivity_of_one() -> None:
-    policy = LdaHead(privacy=Privacy(epsilon=3))
-    projection, releases = Projection(np.zeros(SIDE**2), np.eye(SIDE**2)), []
-    for patients in (range(41), range(42), [*range(41), 99]):
-        cohort = draw_studies(patients, finding=20)
-        task = build_task(cohort, policy, projection=projection)
-        vector, rows = choose_rows(task, cohort)
-        releases.append(task.compute_batch(vector, 0, DATA, rows, noise_share=1e-12))
-    for other in releases[1:]:
-        assert np.linalg.norm(other - releases[0]) == pytest.approx(1, abs=1e-3)
+def release_without_noise(cohort: Cohort, unit: Any = "patient") -> Any:
+    policy = LdaHead(privacy=Privacy(epsilon=3, unit=unit), has_studies=True)
+    task = build_task(cohort, policy, projection=Projection(np.zeros(SIDE**2), np.eye(SIDE**2)))
+    rows = np.ones(len(cohort), bool)
+    return task.compute_batch(task.initial_parameters(), 0, DATA, rows, noise_share=1e-12)
+
+
+@pytest.mark.parametrize("studies", [1, 6])
+def test_dp_study_means_have_per_patient_sensitivity_of_one(studies: int) -> None:
+    cohort = draw_studies(range(40 + studies))
+    cohort = replace(cohort, patients=cohort.get_patients().clip(max=40))
+    difference = release_without_noise(cohort) - release_without_noise(draw_studies(range(40)))
+    assert np.linalg.norm(difference) == pytest.approx(1, abs=1e-3)
+
+
+def test_dp_release_of_a_study_equals_that_of_its_mean_image() -> None:
+    study = draw_studies([0]).select([0, 1])
+    study.pixels[1] = 100 - study.pixels[0]
+    mean = replace(study.select([0]), pixels=np.full((1, SIDE, SIDE), 50, np.uint8))
+    assert release_without_noise(study) == pytest.approx(release_without_noise(mean), abs=1e-4)
+
+
+def test_dp_release_of_studies_has_per_image_sensitivity_of_one() -> None:
+    study = draw_studies([0]).select([0, 1])
+    before, after = (release_without_noise(one, "image") for one in (study.select([0]), study))
+    assert np.linalg.norm(after - before) == pytest.approx(1, abs=1e-3)
 
 
 def test_multiple_instance_batch_ignores_other_patients_and_loss_pools_slices() -> None:

@@ -606,7 +606,12 @@ class RecordExchange(Exchange[RecordExchangeState]):
             return None
         mean, key_slices = map(self._collect_losses, self._candidates)
         names = [name for name in mean if name in key_slices]
-        return compare_pooling_rules([mean[n][0] for n in names], [key_slices[n][0] for n in names])
+        choice = compare_pooling_rules(
+            [mean[n][0] for n in names], [key_slices[n][0] for n in names]
+        )
+        if names and not choice.losses:  # twins that withhold new studies measure no losses
+            return PoolingChoice(self.learner.policy.uses_key_slices(self.twin.vector))
+        return choice
 
     def _advance_selector(self) -> None:
         totals = (self._pool_statistics(part)[1] for part in self._candidates)

@@ -79,7 +79,7 @@ class RecordTracker:
         rule = MEAN_POOLING if averaging else planned
         losses = {event.losses for event in self.pooling.values()}
         if not any(losses):
-            return f"{rule} (too few studies were shared to try key slices)"
+            return f"{rule} (too few studies were shared to compare the mean with key slices)"
         if len(losses) > 1:
             return f"{rule} (chosen by cross-validation)"
         mean, key_slices = losses.pop()

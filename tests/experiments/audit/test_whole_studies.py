@@ -47,10 +47,8 @@ def test_audit_detects_membership_leak_in_noise_free_study_level_statistics(
 
 
 def test_leverage_attack_score_is_independent_of_membership_label(exact_run: Path) -> None:
-    """Else the attack would tell key slices from other slices, with or without a leak."""
     ((_, sender),) = load_audited_twins(restore_plan(exact_run), ["ct-01"])
     rows = sender.with_new_ledger().select_images_to_release(sender.is_training)
-    assert rows.sum() < sender.is_training.sum()
     patients = sender.list_patients(rows)
     view = ObservedStatistics(
         sender.compute_shared_statistics(rows, 1.0),

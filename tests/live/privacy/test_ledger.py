@@ -15,6 +15,7 @@ import pytest
 
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError
+from p2pftl.data.bags import Bags, Pooling
 from p2pftl.data.cohort import Cohort
 from p2pftl.data.patients import make_identity
 from p2pftl.live.membership.site import Site, SiteLimits, create_site, open_site
@@ -206,6 +207,24 @@ def test_site_with_legacy_privacy_accounts_is_refused(site: Site) -> None:
     ):
         assert read_error(action).code == codes.DAMAGED_PRIVACY_BUDGET
     assert file.exists()
+
+
+def test_first_key_slices_of_each_study_persist_across_federations(site: Site) -> None:
+    patients = np.arange(60) // 3
+    identities = tuple(make_identity([f"patient {k // 3}"], [bytes([k])]) for k in range(60))
+    pixels = np.zeros((60, 1, 1), np.uint8)
+    cohort = Cohort(pixels, patients % 2, "grey", patients=patients, identities=identities)
+
+    def publish(federation: str, is_key: Any) -> Any:
+        bags = Bags("study", patients, patients, Pooling(0.05, 0), is_key=is_key)
+        ledger = open_ledger(site, federation)
+        return ledger.select_for_exact_release(replace(cohort, bags=bags), np.ones(60, bool), 10)
+
+    is_first = np.arange(60) % 3 == 0
+    assert publish("one", None).all()
+    assert (publish("one", is_first) == is_first).all()
+    assert (publish("two", ~is_first) == is_first).all()
+    assert publish("two", None).all()
 
 
 def test_patient_anonymity_groups_persist_across_federations_twins_and_renames(site: Site) -> None:

@@ -17,7 +17,7 @@ from p2pftl.learning.privacy.ledger import SimulatedLedger
 from p2pftl.policies.exchanges.gossip_lda import Records
 from p2pftl.topology.topologies import Ring
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
-from tests.support.policies.lda_sites import draw_site, make_sites
+from tests.support.policies.lda_sites import STUDY_POLICY, draw_site, make_sites
 from tests.support.toys import simulate
 
 
@@ -40,6 +40,7 @@ def test_peer_weights_change_no_statistics_losses_or_traffic(
         "rounds": 8,
         "cycle": 1,
         "studies": studies,
+        "policy": replace(STUDY_POLICY, compares_pooling=not secure_aggregation),
         "secure_aggregation": secure_aggregation,
     }
     weighted, shared = (
@@ -49,6 +50,7 @@ def test_peer_weights_change_no_statistics_losses_or_traffic(
     assert {e.round for e in weighted.of(events.PeersWeighted) if e.is_personalised} == {*range(8)}
     # A merge holds a hash of the sum of all records, and the temperature of all losses.
     assert weighted.of(events.RecordsMerged) == shared.of(events.RecordsMerged)
+    assert weighted.of(events.PoolingChosen) == shared.of(events.PoolingChosen)
     assert weighted.of(events.MessageSent) == shared.of(events.MessageSent)
 
 

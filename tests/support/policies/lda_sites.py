@@ -22,6 +22,7 @@ from p2pftl.learning.transfer import Head, TrainingPlan
 from p2pftl.policies.exchanges.gossip_lda import Records
 from p2pftl.policies.knowledge.lda import LdaHead
 from p2pftl.policies.knowledge.lda_learner import LdaLearner
+from p2pftl.policies.knowledge.lda_studies import StudyLdaLearner
 from p2pftl.policies.pace import Synchronous
 from p2pftl.twin.twin import Twin
 from p2pftl.twin.twin_parts import AttackHooks
@@ -33,6 +34,7 @@ LAYOUT = ParameterLayout(
     ("head.weight", "head.bias"), ((CLASSES, WIDTH), (CLASSES,)), ("weight", "weight"), (0, 0)
 )
 POLICY = LdaHead(stores_head=True)
+STUDY_POLICY = LdaHead(stores_head=True, has_studies=True, compares_pooling=True)
 
 
 def draw_site(name: str, patients: int = 20, *, flipped: bool = False) -> Cohort:
@@ -52,13 +54,14 @@ class Embedded:
 
     studies: Callable[[int], Cohort]
     now: list[Cohort] = field(default_factory=list)
-    layout, classes, training_config, samples = LAYOUT, CLASSES, TrainingConfig(), 40
+    layout: ParameterLayout = LAYOUT
+    classes, training_config, samples = CLASSES, TrainingConfig(), 40
 
     def initial_parameters(self) -> Vector:
-        return np.zeros(LAYOUT.size, np.float32)
+        return np.zeros(self.layout.size, np.float32)
 
     def training_plan(self, round: int) -> TrainingPlan:
-        return Head().plan(round, LAYOUT)
+        return Head().plan(round, self.layout)
 
     def workload(self, round: int, data: CurrentData) -> RoundWorkload:
         self.now[:] = [self.studies(round)]
@@ -73,7 +76,7 @@ class Embedded:
     def compute_image_logits(self, model: Vector, cohort: Cohort, round: int) -> Any:
         import torch
 
-        head = get_head(model)
+        head = get_head(model, self.layout)
         return torch.from_numpy(cohort.pixels @ head[:, :-1].T + head[:, -1])
 
     def compute_logits(self, *_: object) -> tuple[None, None]:
@@ -90,11 +93,15 @@ class Sites(Toy):
     studies: Mapping[str, Callable[[int], Cohort]] = field(default_factory=dict)
     forge: Mapping[str, Callable[[Vector], Vector]] = field(default_factory=dict)
     policy: LdaHead = POLICY
+    head_layout: ParameterLayout = LAYOUT
 
     def __call__(self, name: str) -> Twin:
-        inner: Any = Embedded(self.studies.get(name, lambda _: draw_site(name)))
-        layout = extend_layout(LAYOUT, ModelSpec(), self.policy)
-        task = LdaLearner(inner, self.policy, layout, is_normalised=True)
+        inner: Any = Embedded(
+            self.studies.get(name, lambda _: draw_site(name)), layout=self.head_layout
+        )
+        layout = extend_layout(self.head_layout, ModelSpec(), self.policy)
+        learner = StudyLdaLearner if self.policy.compares_pooling else LdaLearner
+        task = learner(inner, self.policy, layout, is_normalised=True)
         exchange, attack_hooks = self.settings.exchange, AttackHooks()
         assert exchange is not None
         if name in self.forge:
@@ -121,7 +128,11 @@ class Sites(Toy):
 
 
 def make_sites(topology: Any = None, *, suspects: Any = "name", **settings: Any) -> Sites:
-    own = {key: settings.pop(key) for key in ("studies", "forge", "policy") if key in settings}
+    own = {
+        key: settings.pop(key)
+        for key in ("studies", "forge", "policy", "head_layout")
+        if key in settings
+    }
     settings = {
         "rounds": 3,
         "pace": Synchronous(5.0),
@@ -130,8 +141,8 @@ def make_sites(topology: Any = None, *, suspects: Any = "name", **settings: Any)
     return Sites(**vars(toy(topology and topology.build(1), **settings)), **own)
 
 
-def get_head(vector: Vector) -> Any:
-    weight, bias = LAYOUT.unflatten(vector[: LAYOUT.size]).values()
+def get_head(vector: Vector, layout: ParameterLayout = LAYOUT) -> Any:
+    weight, bias = layout.unflatten(vector[: layout.size]).values()
     return np.column_stack((weight, bias))
 
 

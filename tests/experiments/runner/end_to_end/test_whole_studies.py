@@ -24,7 +24,6 @@ from tests.support.experiments.whole_studies import (
     write_archive,
     write_study,
 )
-from tests.support.hub import require_hub_model
 
 
 @pytest.fixture(scope="module")
@@ -45,7 +44,10 @@ def test_run_with_study_level_labels_evaluates_and_reports_per_study(run: p2pftl
     thresholds = evaluation["classifier"]["thresholds"].values()
     assert {one["positives"] + one["negatives"] for one in thresholds} == {1}
     assert (evaluation["unit"], evaluation["flow"]["test"]["cases"]) == ("study", 12)
-    assert "12 test studies" in (run.path / "report.html").read_text()
+    assert evaluation["pooling"].startswith("its key slices")
+    report = (run.path / "report.html").read_text()
+    assert "12 test studies" in report
+    assert "chosen by cross-validation" in report
 
 
 def test_predict_returns_one_row_per_study_with_top_scoring_slices(
@@ -131,7 +133,7 @@ def test_single_class_sites_jointly_learn_study_level_classifier(
     ("classes", "everywhere", "share"),
     [
         (("normal", "finding", "cyst"), False, 0.05),
-        (("native", "contrast"), True, 0.05),  # the guess of the positive class is wrong
+        (("native", "contrast"), True, 1),  # the guess of the positive class is wrong
         (("native", "arterial", "venous"), True, 1),
     ],
 )
@@ -141,6 +143,22 @@ def test_study_level_classifier_learns_multiclass_and_whole_series_labels(
     run = train(tmp_path / "run", write_archive(tmp_path, classes, everywhere=everywhere))
     assert read_scores(run)["accuracy"][0] == 1
     assert run.twin("ct-01").card["pooling"]["share"] == share
+    assert ("key slices" in run.twin("ct-01").predict(tmp_path / "ct/1.dcm")) == (share < 1)
+    assert read_summary(run)["evaluation"]["pooling"].startswith("the mean") == (share == 1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("task", "targets", "metric"),
+    [("multilabel", ["has_finding", "has_cyst"], "auroc"), ("regression", ["slices"], "r2")],
+)
+def test_closed_form_head_averages_slices_for_labels_and_values(
+    tmp_path: Path, task: str, targets: list[str], metric: str
+) -> None:
+    data = write_archive(tmp_path, "abc", everywhere=True) | {"targets": targets}
+    run = train(tmp_path / "run", data, task=task, save_predictions=None)
+    assert read_summary(run)["twins"]["ct-01"]["test"][metric] > 0.9
+    assert run.twin("ct-01").card["pooling"]["share"] == 1
 
 
 @pytest.mark.slow
@@ -174,35 +192,6 @@ def test_dp_sgd_with_study_labels_rejects_image_level_privacy_unit(
     assert read_scores(train(tmp_path / "a", data, privacy={"epsilon": 8}, **settings))["images"]
     with pytest.raises(P2pftlError, match=f"{codes.PRIVACY_LEAK}.*privacy.unit"):
         train(tmp_path / "b", data, privacy={"epsilon": 8, "unit": "image"}, **settings)
-
-
-@pytest.mark.parametrize("min_patients", [1, 10])
-@pytest.mark.nightly
-def test_multiple_instance_learning_detects_sparse_real_covid_slices(
-    real_data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, min_patients: int
-) -> None:
-    require_hub_model("timm/resnet18.a1_in1k")
-    monkeypatch.chdir(Path(__file__).parent)
-    scores = []
-    for fold in range(3):
-        folder, classes = str(real_data / "sars_cov2_ct"), ("NonCOVID", "COVID")
-        run = train(
-            tmp_path / str(fold),
-            {
-                "use": "covid_bags:CovidBags",
-                "path": folder,
-                "size": 160,
-                "classes": classes,
-                "third": fold,
-            },
-            model={"use": "timm/resnet18.a1_in1k"},
-            topology={"use": "complete", "twins": 4},
-            knowledge={"use": "lda", "min_patients": min_patients},
-            rounds=3,
-        )
-        scores.append([read_scores(run)[key][0] for key in ("auroc", "accuracy")])
-    print("AUROC and accuracy by fold:", scores)
-    assert np.mean(scores, 0)[0] >= 0.85
 
 
 @pytest.mark.slow

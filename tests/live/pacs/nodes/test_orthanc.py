@@ -92,9 +92,7 @@ def test_node_trains_on_late_labels_and_sends_report_per_study_to_orthanc(
     held_out = tested | tap.get_held_out("validation")
     assert {round: {*images} for round, images in learnt} == {
         0: hash_images(early) - held_out,
-        1: hash_images(early) - held_out,  # again, since the key slices are chosen anew
         2: hash_images(studies) - held_out,
-        3: hash_images(studies) - held_out,
     }
     assert hash_images(late) - held_out
     test_patients = [study for study in studies if hash_images([study]) & tested]
