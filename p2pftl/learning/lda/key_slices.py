@@ -18,10 +18,12 @@ from dataclasses import replace
 
 import numpy as np
 
+from p2pftl.core.params import Vector
 from p2pftl.data.bags import Bags, Floats, Rows
 from p2pftl.learning.lda.class_statistics import (
     ABSENT_CLASS_BIAS,
     compute_class_statistics,
+    get_class_counts,
 )
 from p2pftl.learning.lda.ridge import LinearHead, Penalty, Ridge
 from p2pftl.learning.privacy.ledger import RowMask
@@ -85,6 +87,26 @@ def fit_key_slice_head(
             chosen = compute_class_statistics(embeddings, labels, classes, is_key, weights)
             head = Ridge(fixed + chosen, classes, penalty).fit_head() or head
     return head
+
+
+def estimate_slice_statistics(
+    means: Vector, embeddings: Floats, labels: Rows, bags: Bags, classes: int
+) -> Vector:
+    """Estimate the statistics of all sites' slices from `means`, those of their bags' means.
+
+    A head of the means alone does not know how slices normally vary within a study, and often
+    selects a slice for its anatomy. That variation is taken from one site's negative bags.
+    """
+    is_negative = labels == bags.pooling.negative
+    if not is_negative.any():
+        return means
+    weights = compute_slice_weights(is_negative, labels, bags)
+    weights *= get_class_counts(means, classes).sum() / weights.sum()
+    centred = embeddings - bags.average(embeddings)[bags.bag_indices]
+    within = compute_class_statistics(centred, labels, classes, is_negative, weights)
+    get_class_counts(within, classes)[:] = 0
+    # Match the size of a record of key slices in which half of the bags are negative.
+    return np.asarray(NEGATIVE_STUDY_WEIGHT / 2 * (means + within), np.float32)
 
 
 def with_offsets(bags: Bags, offsets: tuple[float, ...]) -> Bags:

@@ -615,7 +615,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
 
     def _advance_selector(self) -> None:
         totals = (self._pool_statistics(part)[1] for part in self._candidates)
-        if (selector := self._selector.advance(self.learner, *totals)) is not self._selector:
+        if (selector := self._selector.advance(self.twin, *totals)) is not self._selector:
             self._set_selector(selector)
 
     def _adopt(self, part: int) -> SharedHead:

@@ -118,7 +118,11 @@ VARIANTS = {
 def test_study_level_labels_suffice_to_learn_single_slice_finding(
     data: dict[str, Any], tmp_path: Path, variant: str
 ) -> None:
-    assert read_summary(train(tmp_path, data, **VARIANTS[variant]))["mean"]["auroc"] >= 0.95
+    run = train(tmp_path, data, **VARIANTS[variant])
+    uses_mean = variant in ("secure_sum", "private", "trained_body")
+    assert (run.twin("ct-01").card["pooling"]["share"] == 1) == uses_mean
+    # The mean dilutes a finding in one slice.
+    assert read_summary(run)["mean"]["auroc"] >= (0.8 if uses_mean else 0.95)
 
 
 def test_single_class_sites_jointly_learn_study_level_classifier(
@@ -156,7 +160,7 @@ def test_closed_form_head_averages_slices_for_labels_and_values(
     tmp_path: Path, task: str, targets: list[str], metric: str
 ) -> None:
     data = write_archive(tmp_path, "abc", everywhere=True) | {"targets": targets}
-    run = train(tmp_path / "run", data, task=task, save_predictions=None)
+    run = train(tmp_path / "run", data, task=task, model="compact", save_predictions=None)
     assert read_summary(run)["twins"]["ct-01"]["test"][metric] > 0.9
     assert run.twin("ct-01").card["pooling"]["share"] == 1
 
