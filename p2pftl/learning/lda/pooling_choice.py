@@ -19,6 +19,9 @@ from p2pftl.core.params import Vector
 from p2pftl.learning.lda.class_statistics import are_valid_losses, average_balanced_losses
 
 MIN_LOSS_GAIN = 0.01  # if both rules are about equally good, the mean stays
+# Key slices that make no errors cannot gain that much. They are still preferred, because they also
+# detect a finding in fewer slices than any training study had.
+FLAWLESS_LOSS = 0.01
 
 
 class PoolingChoice(NamedTuple):
@@ -44,4 +47,5 @@ def compare_pooling_rules(mean: Sequence[Vector], key_slices: Sequence[Vector]) 
     losses = tuple(float(curve.min()) for curve in curves if curve is not None)
     if not losses:
         return PoolingChoice()
-    return PoolingChoice(losses[1] < losses[0] - MIN_LOSS_GAIN, losses)
+    mean_loss, key_loss = losses
+    return PoolingChoice(key_loss < max(mean_loss - MIN_LOSS_GAIN, FLAWLESS_LOSS), losses)

@@ -269,7 +269,6 @@ class RecordExchange(Exchange[RecordExchangeState]):
         # The message format does not depend on the site's labels, but the candidates do.
         compares_pooling = self.learner.policy.compares_pooling
         self._parts = (STATISTICS, KEY_STATISTICS) if compares_pooling else (STATISTICS,)
-        self._candidates = {STATISTICS: self.learner}
         self._set_selector(SliceSelector())
         self._loss_shape = (
             len(self._parts),
@@ -293,7 +292,18 @@ class RecordExchange(Exchange[RecordExchangeState]):
     def _set_selector(self, selector: SliceSelector) -> None:
         self._selector = selector
         if isinstance(self.learner, StudyLdaLearner):
-            self._candidates[KEY_STATISTICS] = self.learner.make_key_slice_learner(selector.head)
+            self._key_slice_learner = self.learner.make_key_slice_learner(selector.head)
+
+    @property
+    def _candidates(self) -> dict[int, LdaLearner]:
+        """The learner of each statistics record that the twin's current labels call for."""
+        learner = self.learner
+        has_published = (self.twin.name, KEY_STATISTICS) in self.store.records  # keep it up to date
+        if isinstance(learner, StudyLdaLearner) and (
+            has_published or learner.can_use_key_slices(self.twin.get_data())
+        ):
+            return {STATISTICS: learner, KEY_STATISTICS: self._key_slice_learner}
+        return {STATISTICS: learner}
 
     @property
     def is_aggregating(self) -> bool:
@@ -587,7 +597,9 @@ class RecordExchange(Exchange[RecordExchangeState]):
         return validate_and_find_suspects(
             {name: r.values for name, r in records.items()},
             {name: r.stamp[1] for name, r in records.items()},
-            self._candidates[part].make_validation_rules(self.twin.settings.max_samples),
+            self._candidates[part].make_validation_rules(
+                self.twin.settings.max_samples, self.twin.get_data()
+            ),
             suspects=suspects,
         )
 

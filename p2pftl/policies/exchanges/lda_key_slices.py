@@ -46,7 +46,7 @@ class SliceSelector:
         total = key_slices
         if not get_class_counts(key_slices, classes)[is_present].all():
             total = _add_variation_within_studies(twin, means)
-        head = Ridge(total, classes, learner.policy.penalty).fit_head()
+        head = Ridge(total, classes, learner.get_settings(twin.get_data()).penalty).fit_head()
         return SliceSelector(head, passes + 1, studies)
 
 

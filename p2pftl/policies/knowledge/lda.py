@@ -205,9 +205,7 @@ class LdaHead(LdaSettings):
             return PrivateLdaLearner(task, self, layout, projection=setup.projection)
         spec = setup.data.model  # a volume's embedding holds maxima over its slices
         is_normalised = spec.embedding != "last" and not (spec.volume_slices or spec.covariates)
-        bags = (cohort.bags for cohort in task.cohorts.values())
-        has_key_slices = any(one and one.pooling.negative is not None for one in bags)
-        learner = StudyLdaLearner if self.compares_pooling and has_key_slices else LdaLearner
+        learner = StudyLdaLearner if self.compares_pooling else LdaLearner
         return learner(
             task,
             self,

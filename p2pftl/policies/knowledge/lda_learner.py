@@ -81,6 +81,11 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         """The per-patient epsilon of sharing class statistics, or None if they get no noise."""
         return None
 
+    def get_settings(self, data: CurrentData) -> LdaSettings:
+        """Return the settings for the current data, which a PACS node lacks when it is planned."""
+        has_bags = bool(self.base.cohort("train", data).bags)
+        return replace(self.policy, has_studies=True) if has_bags else self.policy
+
     def split_vector(self, vector: Vector) -> tuple[Vector, Vector]:
         """Return the model's parameters and the statistics, without the choice of pooling."""
         return super().split_vector(vector[:-1] if self.policy.compares_pooling else vector)
@@ -127,7 +132,7 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
     def read_local_data(self, vector: Vector, round: int, data: CurrentData) -> list[LocalData]:
         """Return each block's rows and local statistics, including images that are not shared."""
         images = self.read_images(vector, "train", round, data)
-        is_finite = np.isfinite(images[0].embeddings).all(1)
+        is_finite = np.asarray(np.isfinite(images[0].embeddings).all(1))
         train = [block.select_rows(is_finite).average_bags() for block in images]
         validation = self.read_rows(vector, "validation", round, data)
         blocks = self.record_format.split_record(
@@ -298,7 +303,9 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         def measure_blocks() -> Vector:
             blocks = self.record_format.split_record(total)
             pairs = zip(self._read_sent_rows(vector, round, data, is_sent), blocks, strict=True)
-            losses = [self._measure_block_losses(*sent, block, weight) for sent, block in pairs]
+            losses = [
+                self._measure_block_losses(*sent, block, weight, data) for sent, block in pairs
+            ]
             return np.array(losses, np.float32)
 
         images = self.base.cohort("train", data)
@@ -307,13 +314,15 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
     def measure_local_losses(self, vector: Vector, round: int, data: CurrentData) -> Vector:
         """Return a classifier's `measure_losses` for the local head, which are never sent."""
         (local,) = self.read_local_data(vector, round, data)
-        losses = self._measure_block_losses(local.train, local.is_fitted, local.statistics, 1.0)
+        losses = self._measure_block_losses(
+            local.train, local.is_fitted, local.statistics, 1.0, data
+        )
         return losses.astype(np.float32)
 
     def _measure_block_losses(
-        self, rows: SiteRows, is_fitted: RowMask, total: Vector, weight: float
+        self, rows: SiteRows, is_fitted: RowMask, total: Vector, weight: float, data: CurrentData
     ) -> Floats:
-        ridge = Ridge(total, rows.classes, self.policy.penalty)
+        ridge = Ridge(total, rows.classes, self.get_settings(data).penalty)
         if rows.values is not None or not ridge.solve():
             return np.zeros((rows.classes, 1 + len(INVERSE_TEMPERATURES)))
         mask = rows.mask_scored_rows()
@@ -335,9 +344,9 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         """
         return self._sum_rows(vector, round, data, rows).astype(np.float64)
 
-    def make_validation_rules(self, max_samples: Mapping[str, int]) -> Checks:
+    def make_validation_rules(self, max_samples: Mapping[str, int], data: CurrentData) -> Checks:
         """Build the validation rules for received statistics, given each twin's image limit."""
-        policy = self.policy
+        policy = self.get_settings(data)
         outputs = self.record_format.outputs
         return Checks(
             outputs,
@@ -356,7 +365,7 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
     ) -> list[LinearHead | None]:
         """Fit uncalibrated heads to the merged statistics in `vector`."""
         return self.record_format.fit_heads(
-            self.split_vector(vector)[1], self.policy.merged_penalty
+            self.split_vector(vector)[1], self.get_settings(data).merged_penalty
         )
 
     def fit_local_heads(
@@ -365,7 +374,7 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         """Fit uncalibrated heads to the twin's training images alone."""
         blocks = self.read_local_data(vector, round, data)
         record = np.concatenate([block.statistics for block in blocks])
-        return self.record_format.fit_heads(record, self.policy.penalty)
+        return self.record_format.fit_heads(record, self.get_settings(data).penalty)
 
     def fit_site_heads(
         self, vector: Vector, round: int, data: CurrentData, peers: Mapping[str, PeerRecord]
@@ -388,7 +397,7 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         for k, local in enumerate(self.read_local_data(vector, round, data)):
             blocks = {name: peer.select_block(record_format, k) for name, peer in peers.items()}
             blocks = {name: block for name, block in blocks.items() if block.statistics.any()}
-            shared = Ridge(totals[k], record_format.classes, self.policy.penalty)
+            shared = Ridge(totals[k], record_format.classes, self.get_settings(data).penalty)
             heads.append(fit_site_head(local, shared, blocks))
         return heads
 

@@ -137,4 +137,4 @@ class PrivateLdaLearner(LdaLearner):
         peer = self._fit_noisy_head(others, fitted)
         if shared is None or peer is None:
             return [SiteHead(self.fit_local_heads(vector, round, data)[0], {ALL_PEERS: 0.0})]
-        return [fit_private_site_head(local, self.policy.penalty, shared, peer)]
+        return [fit_private_site_head(local, self.get_settings(data).penalty, shared, peer)]

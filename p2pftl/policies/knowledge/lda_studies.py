@@ -41,16 +41,16 @@ class KeySliceLearner(LdaLearner):
     selector: LinearHead | None = field(default=None, kw_only=True)
     fits_key_slices: ClassVar[bool] = True
 
-    def _mask_key_slices(self, rows: SiteRows) -> RowMask:
+    def _mask_key_slices(self, rows: SiteRows, data: CurrentData) -> RowMask:
         if self.selector is None or not rows.bags:
-            return rows.mask_local_rows(self.policy.penalty)
+            return rows.mask_local_rows(self.get_settings(data).penalty)
         is_key = select_key_slices(rows.apply_head(self.selector), rows.labels, rows.bags)
         return is_key & rows.mask_usable_rows()
 
     def read_local_data(self, vector: Vector, round: int, data: CurrentData) -> list[LocalData]:
         (train,) = self.read_rows(vector, "train", round, data)
         (validation,) = self.read_rows(vector, "validation", round, data)
-        select = partial(self._mask_key_slices, train)
+        select = partial(self._mask_key_slices, train, data)
         is_key = self._get_or_compute(
             "local key slices", self.base.cohort("train", data), [], select
         )
@@ -67,7 +67,7 @@ class KeySliceLearner(LdaLearner):
             if not images.bags:
                 return is_sent
             proposed = is_sent.copy()
-            proposed[is_sent] = self._mask_key_slices(rows)
+            proposed[is_sent] = self._mask_key_slices(rows, data)
             # With `min_patients`, the ledger replaces the proposal by a patient's first selection.
             marked = replace(images, bags=replace(images.bags, is_key=proposed))
             return self.mask_shareable_images(marked)
@@ -79,14 +79,19 @@ class KeySliceLearner(LdaLearner):
         ((rows, is_key),) = self._read_sent_rows(vector, round, data, self._mask_sent_images(data))
         return rows.compute_statistics(is_key)
 
-    def make_validation_rules(self, max_samples: Mapping[str, int]) -> Checks:
+    def make_validation_rules(self, max_samples: Mapping[str, int], data: CurrentData) -> Checks:
         limits = {name: NEGATIVE_STUDY_WEIGHT * count for name, count in max_samples.items()}
-        return replace(super().make_validation_rules(limits), has_study_means=False)
+        return replace(super().make_validation_rules(limits, data), has_study_means=False)
 
 
 @dataclass(frozen=True)
 class StudyLdaLearner(LdaLearner):
     """Learner that fits study means, and scores studies by the rule that its vector stores."""
+
+    def can_use_key_slices(self, data: CurrentData) -> bool:
+        """Return whether the current labels belong to studies and have a negative class."""
+        bags = self.base.cohort("train", data).bags or self.base.cohort("test", data).bags
+        return bags is not None and bags.pooling.negative is not None
 
     def make_key_slice_learner(self, selector: LinearHead | None = None) -> KeySliceLearner:
         """Return the learner of the second candidate, for the same twin."""
@@ -116,6 +121,8 @@ class StudyLdaLearner(LdaLearner):
     def _choose_compared_learners(
         self, vector: Vector, round: int, data: CurrentData
     ) -> tuple[LdaLearner, LdaLearner]:
+        if not self.can_use_key_slices(data):
+            return self, self
         key_slices = self.make_key_slice_learner()
         shared = key_slices if self.policy.uses_key_slices(vector) else self
         # Alone, the site would choose the rule on its own patients.

@@ -38,6 +38,7 @@ SETTINGS: dict[str, dict[str, Any]] = {
     "one_round": {"rounds": 1},
     "late_joiner": {"incidents": [Join("ct-01", 500.0)]},
     "crash": {"incidents": [Crash("ct-03", 3.0, 1.0)], "rounds": 5, "round_seconds": 2.0},
+    "planned_without_data": {"policy": replace(STUDY_POLICY, has_studies=False)},
     "min_patients": {"policy": replace(STUDY_POLICY, min_patients=10)},
 }
 
@@ -68,7 +69,7 @@ def test_head_is_the_ridge_of_study_means_with_a_reduced_penalty(
     tmp_path: Path, secure_aggregation: Any
 ) -> None:
     studies = draw_studies(is_sparse=False)
-    policy = replace(STUDY_POLICY, compares_pooling=False)
+    policy = replace(STUDY_POLICY, compares_pooling=False, has_studies=False)  # as at a PACS node
     run = make_study_sites(studies, policy=policy, secure_aggregation=secure_aggregation)
     found = get_head(simulate(run, tmp_path).vectors["ct-02"], run.head_layout)[1, :-1]
     means = np.stack([study.slices.mean(0) for study in studies])
@@ -97,3 +98,8 @@ def test_pooling_choice_ignores_sites_with_invalid_or_missing_losses() -> None:
     assert choice == (False, (0.3, 0.5))
     assert compare_pooling_rules([high], [low]).uses_key_slices
     assert not compare_pooling_rules([low], [low]).uses_key_slices
+
+
+def test_key_slices_are_chosen_if_neither_rule_makes_errors() -> None:
+    flawless = np.array([[10, 0], [10, 0]], np.float32)
+    assert compare_pooling_rules([flawless], [flawless]).uses_key_slices

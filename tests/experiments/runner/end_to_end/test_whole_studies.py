@@ -18,6 +18,7 @@ from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.experiments.runner.restored_plan import restore_plan
 from tests.support.data.hospital import make_slice, save
 from tests.support.experiments.whole_studies import (
+    STUDIES,
     read_scores,
     read_summary,
     train,
@@ -101,6 +102,22 @@ def test_saved_study_level_model_reproduces_test_loss_of_run(run: p2pftl.Run) ->
     assert score_model(model, source.read(samples), samples)[0] == 1
 
 
+@pytest.mark.slow
+def test_mean_wins_for_the_extent_of_a_finding_and_its_model_names_no_slices(
+    tmp_path: Path,
+) -> None:
+    data = write_archive(tmp_path, ("normal", "finding"))
+    for study in range(STUDIES):
+        extent = 15 if study % 2 else 3
+        write_study(tmp_path / "ct", study, 20, dict.fromkeys(range(extent), "finding"))
+    run = train(tmp_path / "run", data)
+    assert read_scores(run)["accuracy"][0] == 1
+    assert read_summary(run)["evaluation"]["pooling"].startswith("the mean of all")
+    table = run.twin("ct-01").predict(tmp_path / "ct/1.dcm", tmp_path / "ct/2.dcm")
+    assert table["prediction"].tolist() == ["finding", "normal"]
+    assert "key slices" not in table
+
+
 SECURE = {"topology": {"use": "complete", "twins": 3}, "secure_aggregation": {"k": 3}}
 ADAM = {"optimizer": "adam", "lr": 0.003, "epochs": 2}
 VARIANTS = {
@@ -137,7 +154,7 @@ def test_single_class_sites_jointly_learn_study_level_classifier(
     ("classes", "everywhere", "share"),
     [
         (("normal", "finding", "cyst"), False, 0.05),
-        (("native", "contrast"), True, 1),  # the guess of the positive class is wrong
+        (("native", "contrast"), True, 0.05),  # the guess of the positive class is wrong
         (("native", "arterial", "venous"), True, 1),
     ],
 )
