@@ -41,7 +41,7 @@ class Classification(NetworkTask):
     Attributes:
         key_slices: fraction of a series' slices used for its prediction when labels belong to a
             series, study or patient. The slices that look most like a finding are used. 1 averages
-            all slices
+            all slices. `gossip_lda` uses key slices only if cross-validation favours them
     """
 
     key_slices: Annotated[float, Interval(gt=0, le=1)] = field(default=KEY_SHARE, kw_only=True)
