@@ -103,3 +103,8 @@ def test_pooling_choice_ignores_sites_with_invalid_or_missing_losses() -> None:
 def test_key_slices_are_chosen_if_neither_rule_makes_errors() -> None:
     flawless = np.array([[10, 0], [10, 0]], np.float32)
     assert compare_pooling_rules([flawless], [flawless]).uses_key_slices
+
+
+def test_consent_text_mentions_single_slices_only_if_key_slices_can_be_sent() -> None:
+    assert "single slices" in STUDY_POLICY.disclosure
+    assert "single slices" not in replace(STUDY_POLICY, compares_pooling=False).disclosure
