@@ -15,6 +15,7 @@ when they are needed.
 
 from __future__ import annotations
 
+import math
 from functools import lru_cache
 
 import numpy as np
@@ -61,6 +62,31 @@ def compute_release_epsilon(noise: float, delta: float) -> float:
     if _compute_delta(MAX_EPSILON, noise) > delta:
         return np.inf
     return float(brentq(lambda epsilon: _compute_delta(epsilon, noise) - delta, 0.0, MAX_EPSILON))
+
+
+@lru_cache(maxsize=1024)
+def compose_gaussian_releases(guarantees: tuple[tuple[float, float], ...], delta: float) -> float:
+    """Return the exact epsilon at `delta` of several Gaussian releases of the same patient.
+
+    Together they equal one release whose 1 / noise^2 is the sum of theirs (Dong, Roth and Su 2019,
+    corollary 3.3, https://arxiv.org/abs/1905.02383). The result is inf above `MAX_EPSILON`.
+
+    Args:
+        guarantees: (epsilon, delta) of each release. Each is assumed to have the least noise that
+            gives its guarantee, so the result is never too low.
+    """
+    if any(epsilon >= MAX_EPSILON for epsilon, _ in guarantees):
+        return math.inf
+    precision = math.fsum(_find_least_noise(*guarantee) ** -2 for guarantee in guarantees)
+    return compute_release_epsilon(precision**-0.5, delta)
+
+
+def _find_least_noise(epsilon: float, delta: float) -> float:
+    """Return the noise that gives exactly (epsilon, delta), without rounding or limits."""
+    from scipy.optimize import brentq
+
+    log_noise = brentq(lambda value: _compute_delta(epsilon, math.exp(value)) - delta, -10, 50)
+    return math.exp(log_noise)
 
 
 def add_noise(

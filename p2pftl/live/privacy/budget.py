@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -13,6 +13,12 @@ from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.learning.standardisation import find_standardised_head
 from p2pftl.live.membership.records import format_fingerprint
 from p2pftl.live.membership.site import SITE_FILE, Site
+from p2pftl.live.privacy.composition import (
+    ReleaseCost,
+    compose_epsilon,
+    find_reporting_delta,
+    read_patient_costs,
+)
 from p2pftl.live.privacy.ledger_file import has_ledger, open_transaction
 from p2pftl.live.privacy.twin_ledger import PrivacyCharge, TrainingPatients, TwinLedger
 from p2pftl.scenario.plan import Plan
@@ -85,19 +91,30 @@ def describe_budget(site: Site) -> str:
     Raises:
         P2pftlError: any error of `open_transaction`
     """
-    spent: list[float] = []
+    spent: list[list[ReleaseCost]] = []
     if has_ledger(site):
-        sql = "SELECT sum(epsilon) FROM charges JOIN releases ON release = name GROUP BY patient"
         with open_transaction(site, verify=True) as ledger:
-            spent = [epsilon for (epsilon,) in ledger.query(sql)]
+            spent = list(read_patient_costs(ledger).values())
     budget = site.config.limits.epsilon_budget
-    private = [*filter(math.isfinite, spent)]
+    private = [costs for costs in spent if all(math.isfinite(cost.epsilon) for cost in costs)]
     parts = [f"epsilon {budget:g} for each patient" if math.isfinite(budget) else "no limit"]
     if private:
-        parts.append(f"{format_count(len(private), 'patient')} spent up to {max(private):g}")
+        highest = _describe_highest_total(private, site.config.limits.max_delta)
+        parts.append(f"{format_count(len(private), 'patient')} spent up to {highest}")
     if unprotected := len(spent) - len(private):
         parts.append(f"{format_count(unprotected, 'patient')} shared without differential privacy")
     return "; ".join(parts if parts[1:] else [*parts, "nothing spent"])
+
+
+def _describe_highest_total(patients: Sequence[Sequence[ReleaseCost]], max_delta: float) -> str:
+    """Describe the highest total epsilon of any patient, with its delta if releases compose."""
+    if all(sum(cost.is_gaussian for cost in costs) < 2 for costs in patients):
+        highest = max(math.fsum(cost.epsilon for cost in costs) for costs in patients)
+        return f"{highest:g}"
+    delta = max(map(find_reporting_delta, patients))
+    highest = max(compose_epsilon(costs, delta) for costs in patients)
+    counted = max(compose_epsilon(costs, max_delta) for costs in patients)
+    return f"{highest:.2f} at delta {delta:g} ({counted:.2f} at the budget's delta {max_delta:g})"
 
 
 def _check_named_patients(site: Site, twin: str, plan: Plan) -> None:

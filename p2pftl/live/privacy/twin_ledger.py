@@ -11,8 +11,8 @@ Terms:
   patients an (epsilon, delta). Without patient-level differential privacy, epsilon is infinite.
 - A *charge* records that a patient is in a release. Patients are recognised by keyed hashes of
   their IDs and images, see `patients.py`.
-- The *budget* limits the sum of each patient's charges (`limits.max_epsilon` and
-  `limits.max_delta`).
+- The *budget* limits the total of each patient's charges (`limits.max_epsilon` and
+  `limits.max_delta`), see `composition.py`.
 - A *batch* is a set of patients whose class statistics are released together, once. It is not a
   minibatch.
 
@@ -29,14 +29,15 @@ The ledger is used in three ways:
    together, so that subtracting two versions cannot isolate fewer than `min_patients` patients.
 
 Example: a site with a budget of epsilon 8 runs three twins. Twin A has the patients P and Q, twin B
-has Q and R, and twin C has S. The table shows each patient's total epsilon.
+has Q and R, and twin C has S. The table shows each patient's total epsilon, where the
+batches are composed at their own delta of 1e-5.
 
     federation                         P     Q     R     S
     1: DP-SGD, planned epsilon 3       3     6     3     3     A and B both train on Q
        settled at epsilon 2.5          2.5   5     2.5   2.5
     2: batches, epsilon 2              4.5   7     4.5   4.5   only one twin releases Q
-    3: batches, epsilon 2              6.5   7     6.5   6.5   Q would reach 9 and is left out
-    4: DP-SGD, planned epsilon 1       6.5   7     6.5   6.5   refused: Q would reach 7 + 1 + 1
+    3: batches, epsilon 2              5.4   7.9   5.4   5.4   two batches cost 2.9 together
+    4: DP-SGD, planned epsilon 1       5.4   7.9   5.4   5.4   refused: Q would pay 1 + 1 more
 
 Invariants:
 
@@ -79,14 +80,18 @@ from p2pftl.learning.privacy.patient_groups import (
     select_groups,
 )
 from p2pftl.live.membership.site import SITE_FILE, Site
+from p2pftl.live.privacy.composition import (
+    ReleaseCost,
+    fits_budget,
+    read_patient_costs,
+    read_release_costs,
+)
 from p2pftl.live.privacy.ledger_file import Transaction, open_transaction
 from p2pftl.live.privacy.patients import (
     assign_patient_numbers,
     compute_keyed_hash,
     find_privacy_charges,
 )
-
-ROUNDING = 1 + 1e-9  # float tolerance, so that three charges of 0.1 fit a budget of 0.3
 
 
 @dataclass(frozen=True)
@@ -193,7 +198,7 @@ class TwinLedger(ReleaseLedger):
             numbers = self._recognise(ledger, training)
             self._charge(ledger, {numbers[row] for row in np.flatnonzero(rows)})
             self._store_state(ledger, state)
-            # This zero-cost row only records that this twin has released a batch.
+            # This zero-cost row records that this twin has released a batch, see `composition.py`.
             sql = "INSERT OR IGNORE INTO releases (name, epsilon, delta) VALUES (?, 0, 0)"
             ledger.write(sql, [(self._own_name,)])
             ledger.commit()
@@ -345,38 +350,31 @@ class TwinLedger(ReleaseLedger):
         self, ledger: Transaction, training: TrainingPatients
     ) -> tuple[set[object], set[object]]:
         """Return the patients already charged, and those with too little privacy budget left."""
-        epsilons = dict(ledger.query("SELECT name, epsilon FROM releases"))
-        deltas = dict(ledger.query("SELECT name, delta FROM releases"))
+        costs = read_release_costs(ledger)
         charges = find_privacy_charges(
             ledger, self._site.secret, training.keys, training.identities
         )
         released: set[object] = set()
         exhausted: set[object] = set()
         for patient, names in charges.items():
-            epsilon = math.fsum(epsilons[name] for name in names)
-            delta = math.fsum(deltas[name] for name in names)
             if self._name in names:
                 released.add(patient)
-            elif self._exceeds_budget(epsilon, delta):
+            elif self._exceeds_budget([costs[name] for name in names]):
                 exhausted.add(patient)
         return released, exhausted
 
     def _find_exhausted(self, ledger: Transaction, patients: Iterable[int]) -> set[int]:
         """Return the patients whose remaining privacy budget is too small for this release."""
-        sql = """SELECT patient, sum(epsilon), sum(delta) FROM charges JOIN releases
-            ON release = name WHERE name != ? GROUP BY patient"""
-        spent = {patient: sums for patient, *sums in ledger.query(sql, self._name)}
-        return {one for one in patients if self._exceeds_budget(*spent.get(one, (0.0, 0.0)))}
+        spent = read_patient_costs(ledger, without=self._name)
+        return {one for one in patients if self._exceeds_budget(spent.get(one, []))}
 
-    def _exceeds_budget(self, spent_epsilon: float, spent_delta: float) -> bool:
-        """Return whether this release would exceed a patient's budget, by basic composition."""
+    def _exceeds_budget(self, spent: Sequence[ReleaseCost]) -> bool:
+        """Return whether this release would exceed the budget of a patient with these charges."""
         limits = self._site.config.limits
-        if math.isinf(limits.epsilon_budget):
-            return False
-        return (
-            spent_epsilon + self._release.epsilon > limits.epsilon_budget * ROUNDING
-            or spent_delta + self._release.delta > limits.max_delta * ROUNDING
-        )
+        release = self._release
+        is_gaussian = release.is_batched and release.delta > 0
+        cost = ReleaseCost(release.epsilon, release.delta, is_gaussian)
+        return not fits_budget([*spent, cost], limits.epsilon_budget, limits.max_delta)
 
     def _list_charged(self, ledger: Transaction) -> set[int]:
         rows = ledger.query("SELECT patient FROM charges WHERE release = ?", self._name)

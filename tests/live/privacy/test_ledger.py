@@ -20,7 +20,7 @@ from p2pftl.data.cohort import Cohort
 from p2pftl.data.patients import make_identity
 from p2pftl.live.membership.site import Site, SiteLimits, create_site, open_site
 from p2pftl.live.privacy.budget import describe_budget
-from p2pftl.live.privacy.ledger_file import make_ledger_backup_folder
+from p2pftl.live.privacy.ledger_file import make_ledger_backup_folder, open_transaction
 from p2pftl.live.privacy.twin_ledger import PrivacyCharge, TrainingPatients, TwinLedger
 
 LEDGER = "privacy/ledger.sqlite"
@@ -46,7 +46,7 @@ def make_cohort(patients: Iterable[int], name: str = "patient", scan: str = "sca
 
 
 def open_ledger(site: Site, federation: str, twin: str = "a", **release: Any) -> TwinLedger:
-    release = {"epsilon": 5, "delta": 1e-5, "is_batched": True} | release
+    release = {"epsilon": 7, "delta": 1e-5, "is_batched": True} | release
     return TwinLedger(
         site, PrivacyCharge(federation, ("x", "y"), **release), TrainingPatients(), twin
     )
@@ -81,13 +81,45 @@ def test_privacy_ledger_releases_each_patient_once_per_federation_across_twins(s
 
 @pytest.mark.parametrize(
     ("cost", "federations"),
-    [({"epsilon": 3}, 2), ({"epsilon": 8 / 3}, 3), ({"epsilon": 1, "delta": 6e-5}, 1)],
+    [({"epsilon": 3}, 6), ({"epsilon": 5}, 2), ({"epsilon": 8, "delta": 1e-4}, 1)],
 )
 def test_privacy_ledger_accumulates_epsilon_and_delta_across_federations(
     site: Site, cost: dict[str, float], federations: int
 ) -> None:
-    found = [release(site, str(k), make_cohort([0]), **cost) for k in range(4)]
-    assert found == [1] * federations + [0] * (4 - federations)
+    found = [release(site, str(k), make_cohort([0]), **cost) for k in range(7)]
+    assert found == [1] * federations + [0] * (7 - federations)
+
+
+def test_gaussian_releases_compose_exactly(site: Site) -> None:
+    totals = []
+    for federation in "abcdef":
+        release(site, federation, make_cohort([0]), epsilon=3)
+        totals.append(float(describe_budget(site).partition("up to ")[2].split()[0]))
+    assert totals == [3, 4.46, 5.66, 6.71, 7.67, 8.56]
+
+
+@pytest.mark.parametrize(
+    ("rows", "total"),
+    [
+        ([("old", 3, 1e-5, ""), ("old a", 0, 0, "")], "4.46"),  # a noisy batch
+        ([("old a", 3, 1e-5, "0.1 1.2")], "6"),  # DP-SGD
+        ([("old", 3, 1e-5, "")], "6"),  # an imported account with an unknown mechanism
+    ],
+)
+def test_old_ledger_entries_compose_exactly_only_if_known_to_be_gaussian(
+    site: Site, rows: list[tuple[Any, ...]], total: str
+) -> None:
+    release(site, "new", make_cohort([0]), epsilon=3)
+    with open_transaction(site) as ledger:
+        ledger.write("INSERT INTO releases VALUES (?, ?, ?, ?, 0)", rows)
+        ledger.write("INSERT INTO charges VALUES (1, ?)", [rows[0][:1]])
+        ledger.commit()
+    assert describe_budget(site).partition("up to ")[2].split()[0] == total
+
+
+def test_dp_sgd_that_spends_all_delta_leaves_no_budget_for_statistics(site: Site) -> None:
+    train(site, "one", make_cohort([0]), epsilon=1, delta=1e-4)
+    assert release(site, "two", make_cohort([0]), epsilon=1) == 0
 
 
 def test_privacy_ledger_recognises_patient_by_id_or_image_hash(site: Site) -> None:
@@ -101,9 +133,9 @@ def test_privacy_ledger_recognises_patient_by_id_or_image_hash(site: Site) -> No
 
 
 def test_privacy_ledger_sums_spent_budget_when_patient_records_merge(site: Site) -> None:
-    release(site, "one", make_cohort([0]), epsilon=3)
-    release(site, "two", make_cohort([0], name="alias", scan="other"), epsilon=3)
-    assert release(site, "three", make_cohort([0], scan="other"), epsilon=3) == 0
+    release(site, "one", make_cohort([0]), epsilon=5)
+    release(site, "two", make_cohort([0], name="alias", scan="other"), epsilon=5)
+    assert release(site, "three", make_cohort([0], scan="other"), epsilon=5) == 0
 
 
 def test_only_one_concurrent_privacy_charge_for_same_patients_succeeds(site: Site) -> None:
@@ -123,7 +155,7 @@ def test_dp_training_and_statistics_releases_share_one_privacy_budget(site: Site
     for federation, twin in (("two", "a"), ("one", "b")):
         error = read_error(lambda: train(site, federation, make_cohort([3, 9]), twin=twin))  # noqa: B023
         assert error.code == codes.SITE_LIMIT
-    ledger.refund_unspent_epsilon(2.5)
+    ledger.refund_unspent_epsilon(0.5)
     assert release(site, "two", make_cohort(range(4))) == 4
     assert "4 patients spent up to 7.5" in describe_budget(site)
 

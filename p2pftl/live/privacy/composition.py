@@ -1,0 +1,80 @@
+"""Combine the costs of a patient's releases into one privacy guarantee.
+
+Noisy class statistics are Gaussian releases, which compose exactly. The epsilon and delta of any
+other release, such as DP-SGD, are added to the result (basic composition).
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from p2pftl.learning.privacy.gaussian import compose_gaussian_releases
+from p2pftl.live.privacy.ledger_file import Transaction
+
+ROUNDING = 1 + 1e-9  # float tolerance, so that three charges of 0.1 fit a budget of 0.3
+
+# Only `charge_privacy_budget` writes a zero-cost row "RELEASE TWIN", as it did in version 0.3.0.
+# That row therefore tells noisy batches from DP-SGD and from imported accounts.
+_COSTS = """
+SELECT name, epsilon, delta, delta > 0 AND mechanism = '' AND EXISTS (
+    SELECT 1 FROM releases AS batch
+    WHERE instr(batch.name, releases.name || ' ') = 1 AND batch.epsilon = 0 AND batch.delta = 0
+) FROM releases"""
+
+
+class ReleaseCost(NamedTuple):
+    """The guarantee of one release for each of its patients."""
+
+    epsilon: float
+    delta: float
+    is_gaussian: bool
+
+
+def read_release_costs(ledger: Transaction) -> dict[str, ReleaseCost]:
+    """Return the cost of every release in the ledger, by its name."""
+    return {name: ReleaseCost(*cost) for name, *cost in ledger.query(_COSTS)}
+
+
+def read_patient_costs(ledger: Transaction, *, without: str = "") -> dict[int, list[ReleaseCost]]:
+    """Return the costs charged to each patient number, except for the release `without`."""
+    costs = read_release_costs(ledger)
+    charged = defaultdict(list)
+    sql = "SELECT patient, release FROM charges WHERE release != ?"
+    for patient, release in ledger.query(sql, without):
+        charged[patient].append(costs[release])
+    return dict(charged)
+
+
+def compose_epsilon(costs: Sequence[ReleaseCost], delta: float) -> float:
+    """Return the total epsilon of releases at a total `delta`, or inf if there is no guarantee."""
+    gaussian = sorted((cost.epsilon, cost.delta) for cost in costs if cost.is_gaussian)
+    others = [cost for cost in costs if not cost.is_gaussian]
+    basic = _add_epsilons(costs, delta)
+    delta_left = delta - math.fsum(cost.delta for cost in others)
+    if not gaussian or delta_left <= 0:
+        return basic
+    exact = compose_gaussian_releases(tuple(gaussian), delta_left)
+    return min(basic, exact + math.fsum(cost.epsilon for cost in others))
+
+
+def fits_budget(costs: Sequence[ReleaseCost], epsilon: float, delta: float) -> bool:
+    """Return whether releases are (epsilon, delta)-differentially private together."""
+    limit = epsilon * ROUNDING
+    # The plain sum is tried first, because Opacus takes seconds to import.
+    return _add_epsilons(costs, delta) <= limit or compose_epsilon(costs, delta) <= limit
+
+
+def find_reporting_delta(costs: Sequence[ReleaseCost]) -> float:
+    """Return the delta at which a total is comparable with the epsilons of its releases."""
+    gaussian = max((cost.delta for cost in costs if cost.is_gaussian), default=0.0)
+    return gaussian + math.fsum(cost.delta for cost in costs if not cost.is_gaussian)
+
+
+def _add_epsilons(costs: Sequence[ReleaseCost], delta: float) -> float:
+    """Return the epsilon of basic composition, or inf if the deltas exceed `delta`."""
+    if math.fsum(cost.delta for cost in costs) > delta * ROUNDING:
+        return math.inf
+    return math.fsum(cost.epsilon for cost in costs)
