@@ -19,6 +19,7 @@ import yaml
 from examples.hospital.network import HOST, Address, end_process, find_free_port
 from examples.hospital.pacs import TITLE
 from p2pftl.core.utils.atomic_write import write_atomically
+from p2pftl.live.consortium.experiments import select_experiment
 from p2pftl.live.membership.site import SITE_FILE, open_site
 from p2pftl.live.pacs.overview import SiteOverview, read_overview
 from p2pftl.live.site_page import PAGE_FILE
@@ -154,7 +155,7 @@ class HospitalSite:
 
     def read_overview(self) -> SiteOverview:
         """Return what the site's page shows of scanner, studies, models and answers."""
-        with closing(open_site(self.folder).open_store()) as store:
+        with closing(select_experiment(open_site(self.folder)).open_store()) as store:
             return read_overview(store, [self.twin], time.time())
 
 

@@ -3,6 +3,7 @@
 import os
 import sys
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -49,6 +50,14 @@ FederationArgument = Annotated[Path, argument(metavar="FILE", help="The .federat
 Which = Annotated[
     Path | None,
     option("--federation", metavar="FILE", help="The federation to use. Default: the newest."),
+]
+ExperimentName = Annotated[
+    str | None,
+    option(
+        "--experiment",
+        metavar="NAME",
+        help="Name of a joined or proposed experiment. Default: the one joined last.",
+    ),
 ]
 
 
@@ -325,6 +334,28 @@ def approve(
 
 
 @app.command()
+@track_activity("reusing the cohort")
+def reuse(
+    earlier: Annotated[
+        str, argument(metavar="EARLIER", help="Name of the experiment that has the cohort.")
+    ],
+    folder: SiteFolder = DEFAULT_FOLDER,
+    experiment: ExperimentName = None,
+) -> int:
+    """Give an experiment the data and labels of an earlier one. Its patients are charged again."""
+    from p2pftl.live.consortium.cohort_reuse import reuse_cohort
+    from p2pftl.live.consortium.experiments import find_experiment
+    from p2pftl.live.membership.site import open_site
+
+    target = find_experiment(open_site(folder), experiment)
+    for note in reuse_cohort(earlier, target):
+        print_text(f"note {note}")
+    for line in target.describe_cohort():
+        print_text(line)
+    return 0
+
+
+@app.command()
 def service(
     file: FederationArgument, folder: SiteFolder = DEFAULT_FOLDER, accept: Accept = None
 ) -> int:
@@ -563,7 +594,7 @@ def find_federation(folder: Path, file: Path | None) -> tuple["Site", "ConsentSt
         raise UsageError(codes.NO_CONSENT, problem, fix="p2pftl run NAME.federation joins one")
     if named:
         consents[-1].reload_members(named.list_members())
-    return site, consents[-1]
+    return replace(site, experiment=consents[-1].terms.experiment_key), consents[-1]
 
 
 def _print_network(view: "NetworkView", own: str, rounds: int) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from p2pftl.core import codes
@@ -98,6 +98,7 @@ def validate_and_ask_consent(
             differs, E648 if the federation has ended
     """
     file = read_federation(path)
+    site = replace(site, experiment=file.terms.experiment_key)
     members = file.list_members()
     consent = ConsentStore(site, file.terms)
     # These checks run at every start, even if consent is already on record.

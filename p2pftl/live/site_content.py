@@ -112,6 +112,14 @@ def list_pacs_result_concerns(answers: PacsResultCounts, now: float) -> Iterator
             yield OperatorAlert("warn", title, advice)
 
 
+def list_cohort_concerns(overview: SiteOverview) -> Iterator[OperatorAlert]:
+    """Yield alerts for stored studies that this experiment does not learn from."""
+    if overview.other_studies and not overview.studies.received:
+        advice = "Send or pull its studies, or give it the cohort of an earlier experiment:"
+        title = "This experiment has no studies yet"
+        yield OperatorAlert("warn", title, advice, "p2pftl site reuse EARLIER")
+
+
 def list_model_concerns(overview: SiteOverview) -> Iterator[OperatorAlert]:
     """Yield an alert for each twin that has no model eligible to produce PACS results."""
     for name, twin in overview.twins.items():

@@ -141,6 +141,7 @@ class SitePage:
         only_answering = [name for name, twin in twins.items() if not twin.learns_from_scanner]
         yield from content.list_scanner_concerns(overview, logs, only_answering)
         yield from content.list_pacs_result_concerns(overview.answers, now)
+        yield from content.list_cohort_concerns(overview)
         yield from content.list_model_concerns(overview)
         yield from content.list_network_concerns(view, self._site.config.name)
         if problem := self._scanner_pages.summary[1]:
@@ -200,6 +201,8 @@ def format_overview(site: Site) -> list[str]:
         if twin.obstacle and not twin.serving:
             lines.append(f"{name}: no model answers; the newest {twin.obstacle}")
     lines += (f"{count:,} {outcome}" for outcome, count in overview.outcomes.items())
+    if overview.other_studies:
+        lines.append(f"studies of other experiments, not used: {overview.other_studies:,}")
     lines.append(f"labels without a study: {overview.unmatched_labels:,}")
     lines.append(f"unreadable files: {overview.unreadable:,}")
     if site.config.pacs.answers:

@@ -23,6 +23,7 @@ from p2pftl.live.live_scenario import (
     load_scenario_from_dict,
     outline_plan,
 )
+from p2pftl.live.membership.consent import list_consents
 from p2pftl.live.membership.descriptions import describe_data
 from p2pftl.live.membership.federation_file import SCENARIO_ENTRY, SOURCE_WEIGHTS, FederationFile
 from p2pftl.live.membership.site import SITE_FILE, Site, SiteTwin, open_site
@@ -146,6 +147,15 @@ def build_site_federation(
     return federation.check_operating_point().fit_task_to_data()
 
 
+def extract_terms(file: FederationFile, site: Site, folder: Path) -> None:
+    """Write a federation's scenario, code and weights into its run folder."""
+    with translate_disk_errors("the terms"):
+        file.extract_files(folder / TERMS_FOLDER)
+        if file.terms.source:
+            weights = read_source_weights(site, file.terms.source)
+            write_atomically(folder / TERMS_FOLDER / SOURCE_WEIGHTS, weights)
+
+
 def read_site_data(file: FederationFile, site: Site, folder: Path) -> dict[str, Federation]:
     """Load the federation's scenario, then list and split the data of each local twin.
 
@@ -160,11 +170,7 @@ def read_site_data(file: FederationFile, site: Site, folder: Path) -> dict[str, 
     Raises:
         P2pftlError: if the terms or the data cannot be used
     """
-    with translate_disk_errors("the terms"):
-        file.extract_files(folder / TERMS_FOLDER)
-        if file.terms.source:
-            weights = read_source_weights(site, file.terms.source)
-            write_atomically(folder / TERMS_FOLDER / SOURCE_WEIGHTS, weights)
+    extract_terms(file, site, folder)
     path = folder / TERMS_FOLDER / SCENARIO_ENTRY
     values = file.scenario.value
     values = values | {"compute": values["compute"] | {"device": site.config.device}}
@@ -233,6 +239,8 @@ def restore_twin(run: Path, name: str) -> Federation:
         P2pftlError: if the site or its data cannot be read, E640 if it no longer has this twin
     """
     site = open_site(run.absolute().parent)
+    keys = {one.terms.folder_name: one.terms.experiment_key for one in list_consents(site)}
+    site = replace(site, experiment=keys.get(run.absolute().name, ""))
     path = run / TERMS_FOLDER / SCENARIO_ENTRY
     if name not in site.config.twins or not path.is_file():
         problem = f"the site has no federation terms or no data for the twin {name}"

@@ -32,6 +32,7 @@ from p2pftl.experiments.runner.run_folder import MODELS_FOLDER, SINKS_FOLDER
 from p2pftl.experiments.runner.run_pass import PassOutcome, create_planned_event
 from p2pftl.experiments.runner.signals import InterruptHandler, block_signals
 from p2pftl.live.admission import AdmittedSite, find_run_folder
+from p2pftl.live.consortium.data_locations import check_data_locations, record_data_locations
 from p2pftl.live.live_run import LiveResults, ParticipantHosts, open_hosts
 from p2pftl.live.live_scenario import make_live_factory
 from p2pftl.live.membership.federation_file import Terms
@@ -164,6 +165,7 @@ def _prepare(
         check_disk(admission)
         if not site.config.participant_names:
             return None, ParticipantHosts({})
+        check_data_locations(site, file.terms)
         view.show_status("reading this site's data")
         federations = read_site_data(file, site, admission.folder)
     names = list(site.config.participant_names)
@@ -174,6 +176,7 @@ def _prepare(
         view.show_status("importing torch")
         plan = plan_site(file, federations, hosts.make_torch_runner(federations[""].scenario.files))
         check_budget(site, plan.twins, file.terms.fingerprint)
+        record_data_locations(site, file.terms)
     return plan, hosts
 
 
@@ -595,7 +598,7 @@ class _SiteRun:
         if name in site.config.scanners and site.config.twins[name].learns_from_scanner:
             # The factory is sent to another process, so it gets a site without loaded keys or
             # sinks.
-            plain_site = Site(site.folder, replace(site.config, sinks=()))
+            plain_site = replace(site, config=replace(site.config, sinks=()))
             build = PacsTwinFactory(replace(factory, shards={}, identities={}), plain_site)
         return HostedParticipant(
             self.hosts.by_name[name], build, accumulator, partial(self._save_between_rounds, name)

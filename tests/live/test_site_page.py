@@ -27,6 +27,7 @@ from p2pftl.live.site_page import SitePage, format_overview
 from p2pftl.reporting.report.figures.figure import Figure
 from p2pftl.reporting.report.scanner.watch_pages import MAX_PAUSE_S, MIN_PAUSE_S
 from p2pftl.scanner.state.log import DeviceLog
+from tests.support.live.site_link import add_to_cohort
 
 HEALTHY = ScannerStatus("active", qa="pass", reason="a baseline of 20 phantoms")
 STOPPED = ScannerStatus("quarantined", 0.0, "fail", "water +7.0 HU", quarantines=((100, None),))
@@ -50,11 +51,12 @@ def make_view(age: float = 1.0, *, present: bool = True, state: Any = "idle") ->
     )
 
 
-def add_series(store: StudyStore, key: str, **changes: object) -> None:
+def add_series(store: StudyStore, key: str, part: str = "", **changes: object) -> None:
     row = {"key": key, "study": f"study-{key}", "patient": f"patient-{key}", "twin": "ct-01"}
     values = row | {"images": 3, "acquired": 0, "arrived": 0, "state": "complete"} | changes
     marks = ", ".join("?" * len(values))
     store.query(f"INSERT INTO series ({', '.join(values)}) VALUES ({marks})", *values.values())
+    add_to_cohort(store, key, part)
 
 
 def add_answer(store: StudyStore, uid: str, state: str, age: float, is_unusual: int = 0) -> None:
@@ -68,7 +70,7 @@ def add_answer(store: StudyStore, uid: str, state: str, age: float, is_unusual: 
 def add_model(store: StudyStore, t: float, score: float, present: float | None) -> None:
     store.query(
         "INSERT INTO models (twin, hash, created, round, metric, score, present_score, patients,"
-        " is_promoted) VALUES ('ct-01', ?, ?, 2, 'accuracy', ?, ?, 9, ?)",
+        " is_promoted, experiment) VALUES ('ct-01', ?, ?, 2, 'accuracy', ?, ?, 9, ?, '')",
         *(f"{t:.0f}", t, score, present, score >= (present or 0)),
     )
 
@@ -127,8 +129,8 @@ def test_site_dashboard_counts_each_study_once_by_most_advanced_series(
         add_series(store, "late", acquired=100)
         add_series(store, "other", twin="ct-09")
         for key in ("a", "study-b", "patient-c", "late", "open"):
-            store.query("INSERT INTO labels (key, cells) VALUES (?, '{}')", key)
-        store.query("INSERT INTO masks (key, series, patient, arrived) VALUES ('m', 'd', 'p', 0)")
+            store.query("INSERT INTO labels VALUES (?, '{}', this_experiment())", key)
+        store.query("INSERT INTO masks VALUES ('m', 'd', 'p', 0, this_experiment())")
     counts = read_twin(store).studies
     assert counts == StudyCounts(*[1] * 9)._replace(unused=4)
     assert counts.received == 12
@@ -160,7 +162,7 @@ def test_site_dashboard_counts_unmatched_labels_and_pending_predictions(
     store.query("INSERT INTO pulls VALUES ('e', 'study-e', '', 'fetched')")
     store.query("INSERT INTO accessions VALUES ('study-a', 'here'), ('study-x', 'asked for')")
     for key in ("a", "study-b", "here", *patients, "study-y", "asked for"):
-        store.query("INSERT INTO labels VALUES (?, '{}')", key)
+        store.query("INSERT INTO labels VALUES (?, '{}', this_experiment())", key)
     for outcome in ("broken", "unreadable", "no_decoder", "scout"):
         store.count_outcome(outcome, 1000)
     figures = dict(re.findall(r"<dt>(.*?)</dt>\s*<dd[^>]*>([\d,]+)", site_with_page.show()))
@@ -188,7 +190,7 @@ def test_site_dashboard_lists_pinned_model_regardless_of_age(site_with_page: Sit
         for t in range(MAX_MODELS + 5):
             add_model(site_with_page.store, t, 0.5, 0.5)
         site_with_page.store.query(
-            "INSERT INTO serving (twin, hash, is_pinned) VALUES ('ct-01', '0', 1)"
+            "INSERT INTO serving VALUES ('ct-01', '0', 1, this_experiment())"
         )
     newest, *_, oldest = build_model_table(read_twin(site_with_page.store)).iterate_cells()
     assert newest[0].text == f"{MAX_MODELS + 4}"

@@ -22,6 +22,7 @@ from examples.hospital.sites import HospitalSite, federate
 from p2pftl.cli.main import app
 from p2pftl.core import codes
 from p2pftl.experiments.runner.model_card import STAYS_AT_SITE
+from p2pftl.live.consortium.experiments import select_experiment
 from p2pftl.live.membership.site import open_site
 from p2pftl.live.pacs.model_files import locate_model, require_card
 from tests.support.hub import require_hub_model
@@ -117,7 +118,9 @@ def renew_and_propose(reader: Reader) -> None:
     scenario = yaml.safe_load((north / "lung.yaml").read_text())
     (north / "next.yaml").write_text(yaml.safe_dump(scenario | {"name": "next"}))
     reader.run("north", "federate next.yaml")
-    reader.run("north", "site approve", "--accept", read_fingerprint(reader.result))
+    fingerprint = read_fingerprint(reader.result)
+    reader.run("north", "site reuse")
+    reader.run("north", "site approve", "--accept", fingerprint)
 
 
 def test_three_hospital_tutorial_runs_without_differential_privacy(tmp_path: Path) -> None:
@@ -167,7 +170,7 @@ def test_pacs_setup_guide_runs_end_to_end(tmp_path: Path) -> None:
     fingerprint = read_fingerprint(p2pftl(north, "federate", "lung.yaml", "north.card"))
 
     def count(rows: str) -> int:
-        with closing(open_site(north / "site").open_store()) as store:
+        with closing(select_experiment(open_site(north / "site")).open_store()) as store:
             return len(store.query(f"SELECT 1 FROM {rows}"))
 
     with ExitStack() as stack:
@@ -188,7 +191,7 @@ def test_pacs_setup_guide_runs_end_to_end(tmp_path: Path) -> None:
             wait_until(lambda n=cycle: count("models WHERE score IS NOT NULL") >= n, "a model")
         wait_until(lambda: len(pacs.list_series(studies[-1].uid)) == 3, "an answer")
     hashes = [line.split()[1] for line in reader.run("north", "site models").splitlines()[1:]]
-    newest = locate_model(north / "site/pacs/models", "ct-01", hashes[-1])
+    newest = locate_model(next(north.glob("site/pacs/models/*")), "ct-01", hashes[-1])
     assert require_card(newest)["familiar"]  # or no report would flag unusual input
     for hash in hashes[:2]:
         assert p2pftl(north, *reader.find("north", "site pin")[:-1], hash).exit_code == 0

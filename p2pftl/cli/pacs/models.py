@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 from p2pftl.cli.options import argument, option
-from p2pftl.cli.site import DEFAULT_FOLDER, SiteFolder
+from p2pftl.cli.site import DEFAULT_FOLDER, ExperimentName, SiteFolder
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError, suggest_name
 from p2pftl.core.utils.terminal_text import print_text
@@ -22,7 +22,7 @@ Twin = Annotated[
 ]
 
 
-def models(folder: SiteFolder = DEFAULT_FOLDER) -> int:
+def models(folder: SiteFolder = DEFAULT_FOLDER, experiment: ExperimentName = None) -> int:
     """List the stored models, their validation scores, and which one serves the PACS."""
     from p2pftl.live.pacs.models import (
         explain_promotion_blocker,
@@ -36,8 +36,9 @@ def models(folder: SiteFolder = DEFAULT_FOLDER) -> int:
     headings = ["twin", "model", "time", "round", "score", "to match", "patients", "state"]
     rows = []
     obstacles = {}  # why each twin's newest model cannot serve
-    with _open_store(folder) as store:
-        for row in store.query("SELECT * FROM models ORDER BY twin, rowid"):
+    with _open_store(folder, experiment) as store:
+        sql = "SELECT * FROM models WHERE experiment = this_experiment() ORDER BY twin, rowid"
+        for row in store.query(sql):
             twin = row["twin"]
             hash = row["hash"]
             if not is_model_stored(store, twin, hash):
@@ -74,6 +75,7 @@ def pin(
     ] = "",
     twin: Twin = None,
     folder: SiteFolder = DEFAULT_FOLDER,
+    experiment: ExperimentName = None,
 ) -> int:
     """Pin the model that produces PACS results.
 
@@ -81,27 +83,31 @@ def pin(
     """
     from p2pftl.live.pacs.models import pin_model
 
-    with _open_store(folder) as store:
+    with _open_store(folder, experiment) as store:
         twin = _choose_twin(store, twin)
         _print_pinned(twin, pin_model(store, twin, hash))
     return 0
 
 
-def rollback(twin: Twin = None, folder: SiteFolder = DEFAULT_FOLDER) -> int:
+def rollback(
+    twin: Twin = None, folder: SiteFolder = DEFAULT_FOLDER, experiment: ExperimentName = None
+) -> int:
     """Roll back to the model that previously served the PACS, and pin it."""
     from p2pftl.live.pacs.models import roll_back_model
 
-    with _open_store(folder) as store:
+    with _open_store(folder, experiment) as store:
         twin = _choose_twin(store, twin)
         _print_pinned(twin, roll_back_model(store, twin))
     return 0
 
 
-def unpin(twin: Twin = None, folder: SiteFolder = DEFAULT_FOLDER) -> int:
+def unpin(
+    twin: Twin = None, folder: SiteFolder = DEFAULT_FOLDER, experiment: ExperimentName = None
+) -> int:
     """Unpin the serving model, so that a new model can replace it if it scores no worse."""
     from p2pftl.live.pacs.models import unpin_model
 
-    with _open_store(folder) as store:
+    with _open_store(folder, experiment) as store:
         twin = _choose_twin(store, twin)
         unpin_model(store, twin)
     print_text(f"{twin}: the next model that scores no worse will serve the PACS")
@@ -111,8 +117,9 @@ def unpin(twin: Twin = None, folder: SiteFolder = DEFAULT_FOLDER) -> int:
 COMMANDS = (models, pin, rollback, unpin)
 
 
-def open_pacs_site(folder: Path) -> Site:
-    """Open the site in `folder`, and raise E640 if it has no PACS configuration."""
+def open_pacs_site(folder: Path, experiment: str | None) -> Site:
+    """Open a site for one of its experiments, and raise E640 if it has no PACS configuration."""
+    from p2pftl.live.consortium.experiments import select_experiment
     from p2pftl.live.membership.site import open_site
 
     site = open_site(folder)
@@ -120,18 +127,19 @@ def open_pacs_site(folder: Path) -> Site:
         problem = "this site is not configured to receive studies"
         fix = "add the section pacs to site.yaml"
         raise UsageError(codes.INVALID_SITE, problem, where=str(folder), fix=fix)
-    return site
+    return select_experiment(site, experiment)
 
 
-def _open_store(folder: Path) -> closing[StudyStore]:
-    return closing(open_pacs_site(folder).open_store())
+def _open_store(folder: Path, experiment: str | None) -> closing[StudyStore]:
+    return closing(open_pacs_site(folder, experiment).open_store())
 
 
 def _choose_twin(store: StudyStore, named: str | None) -> str:
-    twins: list[str] = [row[0] for row in store.query("SELECT DISTINCT twin FROM models")]
+    sql = "SELECT DISTINCT twin FROM models WHERE experiment = this_experiment()"
+    twins: list[str] = [row[0] for row in store.query(sql)]
     if not twins:
         fix = "the node offers one after each cycle of rounds"
-        raise UsageError(codes.INVALID_OPTIONS, "this site has no models yet", fix=fix)
+        raise UsageError(codes.INVALID_OPTIONS, "this experiment has no models yet", fix=fix)
     if named in twins or (named is None and len(twins) == 1):
         return named or twins[0]
     problem = f"no twin {named} has models" if named else "several twins have models; give --twin"

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 from p2pftl.cli.options import argument, option
 from p2pftl.cli.outcomes import DEGRADED_EXIT_CODE
-from p2pftl.cli.site import DEFAULT_FOLDER, SiteFolder, Which, find_federation
+from p2pftl.cli.site import DEFAULT_FOLDER, ExperimentName, SiteFolder
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.progress import track_activity
@@ -18,9 +19,9 @@ from p2pftl.core.utils.terminal_text import format_count, print_text
 
 if TYPE_CHECKING:
     from p2pftl.data.dicom.folder import DicomSource
+    from p2pftl.live.consortium.experiments import SiteExperiment
     from p2pftl.live.membership.site import Site
     from p2pftl.live.pacs.pull.cohort import CohortTableRow
-    from p2pftl.live.pacs.pull.puller import StudyPuller
     from p2pftl.live.pacs.settings import PacsSettings
 
 
@@ -43,52 +44,64 @@ def pull(
             help="The twin that receives studies from scanners without a twin.",
         ),
     ] = None,
-    federation: Which = None,
+    experiment: ExperimentName = None,
 ) -> int:
-    """Fetch training studies from the PACS archive. Safe while the node is running."""
+    """Fetch an experiment's studies from the PACS archive. Safe while the node is running."""
+    from p2pftl.live.consortium.experiments import find_experiment, list_joined_experiments
+    from p2pftl.live.membership.site import open_site
     from p2pftl.live.pacs.intake.service import check_writable
     from p2pftl.live.pacs.pull.cohort import read_cohort
     from p2pftl.live.pacs.pull.feeder import InboxFeeder
+    from p2pftl.live.pacs.pull.puller import StudyPuller
 
     if not rate > 0:
         raise UsageError(codes.INVALID_OPTIONS, "--rate must be above 0", fix="for example 30")
-    site, settings, source = _open_site(folder, federation)
+    target = find_experiment(open_site(folder), experiment)
+    site = target.site
+    settings = _get_pull_settings(site)
+    source = _load_dicom_source(target, settings)
     twin = _choose_twin(site, twin)
     lines = read_cohort(cohort, source)
     report = cohort.with_name(f"{cohort.stem}.missing.csv")
     check_writable(cohort.absolute().parent)
+    # Studies that are sent to the node meanwhile belong to the present experiment.
+    present = list_joined_experiments(site)[-1]
+    present_source = _load_dicom_source(present, settings)
     feeder = InboxFeeder(
-        settings, site.config.scanners, site.open_store, source, _print_unless_info
+        settings, site.config.scanners, present.site.open_store, present_source, _print_unless_info
     )
-    with feeder, track_activity("pulling") as activity:
+    with feeder, closing(site.open_store()) as store, track_activity("pulling") as activity:
         report.unlink(missing_ok=True)
-        puller = StudyPuller(settings, source, feeder, twin, rate, _print_unless_info)
+        puller = StudyPuller(settings, source, store, feeder, twin, rate, _print_unless_info)
         problems = puller.pull(lines, lambda done: activity.update(done, len(lines)))
     here = f"{len(lines) - len(problems)} of {format_count(len(lines), 'line')} of the cohort"
     print_text(f"{here} complete; studies fetched in this run: {puller.fetched}")
+    for line in target.describe_cohort():
+        print_text(line)
     if problems:
         _report_problems(report, problems, twin)
     return DEGRADED_EXIT_CODE if problems else 0
 
 
-def _open_site(folder: Path, federation: Which) -> tuple[Site, PacsSettings, DicomSource]:
-    """Open a site with an archive, and return it with its PACS settings and data source."""
+def _load_dicom_source(experiment: SiteExperiment, settings: PacsSettings) -> DicomSource:
     from p2pftl.data.dicom.folder import DicomSource
-    from p2pftl.live.admission import find_run_folder
     from p2pftl.live.pacs.intake.service import check_intake
-    from p2pftl.live.site_plan import restore_source
 
-    site, consent = find_federation(folder, federation)
+    source = experiment.load_source()
+    check_intake(settings, source)
+    assert isinstance(source, DicomSource)
+    return source
+
+
+def _get_pull_settings(site: Site) -> PacsSettings:
+    """Return the PACS settings of a site, or raise E640 if they name no archive."""
     settings = site.config.pacs
     if settings is None or settings.archive is None:
         problem = "this site has no archive configured to pull studies from"
         fix = "add to pacs: archive: {at: AE@HOST:PORT}"
-        raise UsageError(codes.INVALID_SITE, problem, where=str(folder / "site.yaml"), fix=fix)
-    source = restore_source(find_run_folder(site, consent.terms))
-    check_intake(settings, source)
-    assert isinstance(source, DicomSource)
+        raise UsageError(codes.INVALID_SITE, problem, where=str(site.folder / "site.yaml"), fix=fix)
     # Only the node reads pacs.labels. Here, a missing table would look like a cohort error.
-    return site, replace(settings, labels=None), source
+    return replace(settings, labels=None)
 
 
 def _choose_twin(site: Site, named: str | None) -> str:

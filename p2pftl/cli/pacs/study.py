@@ -8,7 +8,7 @@ from typing import Annotated
 from p2pftl.cli.options import option
 from p2pftl.cli.pacs.models import open_pacs_site
 from p2pftl.cli.pacs.withdraw import ask_for_id
-from p2pftl.cli.site import DEFAULT_FOLDER, SiteFolder
+from p2pftl.cli.site import DEFAULT_FOLDER, ExperimentName, SiteFolder
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.terminal_text import print_text
@@ -19,11 +19,12 @@ def study(
     resend: Annotated[
         bool, option("--resend", help="Send the study's PACS results again.")
     ] = False,
+    experiment: ExperimentName = None,
 ) -> int:
     """Prompt for an accession number or study UID, and show how that study was processed."""
     from p2pftl.live.pacs.study_history import describe_study, find_study_keys, resend_pacs_results
 
-    site = open_pacs_site(folder)
+    site = open_pacs_site(folder, experiment)
     are_answers_on = bool(site.config.pacs and site.config.pacs.answers)
     if resend and not are_answers_on:
         problem = "this site is not configured to send PACS results"

@@ -7,6 +7,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.live.admission import AdmittedSite, AskConsent, validate_and_ask_consent
+from p2pftl.live.consortium.data_locations import check_data_locations
+from p2pftl.live.consortium.experiments import SiteExperiment
 from p2pftl.live.membership.cards import Members, SiteCard
 from p2pftl.live.membership.consent import ConsentStore, check_fingerprint, list_settings
 from p2pftl.live.membership.federation_file import (
@@ -17,6 +19,7 @@ from p2pftl.live.membership.federation_file import (
 from p2pftl.live.membership.proposals import ProposalStore
 from p2pftl.live.membership.records import format_fingerprint
 from p2pftl.live.membership.site import Site
+from p2pftl.live.site_plan import extract_terms
 from p2pftl.live.site_run import is_federation_over
 
 Rows = Sequence[tuple[str, str]]
@@ -30,7 +33,7 @@ def approve_proposal(site: Site, present: ConsentStore, ask: AskConsent) -> Admi
 
     Raises:
         P2pftlError: E650 if there is no proposal, E641 if the proposal is invalid, or any error of
-            `validate_and_ask_consent`
+            `validate_and_ask_consent` or `check_data_locations`
     """
     store = ProposalStore(site.folder, present.terms)
     members = present.load_members()
@@ -48,6 +51,7 @@ def approve_proposal(site: Site, present: ConsentStore, ask: AskConsent) -> Admi
         raise UsageError(codes.INVALID_FEDERATION, problem, where=str(path), fix=fix)
     organiser = _find_organiser(file, members)
     earlier = present.read_consent()
+    cohort = list(SiteExperiment.from_terms(site, file.terms, file).describe_cohort())
 
     def ask_about_changes(rows: Rows) -> str:
         fingerprint = format_fingerprint(file.terms.fingerprint)
@@ -62,14 +66,18 @@ def approve_proposal(site: Site, present: ConsentStore, ask: AskConsent) -> Admi
                 ("follows", f"{present.terms.name}, {ending}"),
                 *_compare_rows(earlier.shown, rows),
                 *_compare_settings(earlier.settings, list_settings(file)),
+                *(("" if index else "cohort", line) for index, line in enumerate(cohort)),
             ]
         )
         fix = "to approve, type the fingerprint shown above, or give --accept FINGERPRINT"
         check_fingerprint(typed, fingerprint, "the proposal", fix)
+        check_data_locations(site, file.terms)  # now, while the present experiment still runs
         return typed
 
     known = [card.fingerprint for card in members.cards.values()]
     admission = validate_and_ask_consent(site, path, ask_about_changes, known_cards=known)
+    if site.config.pacs:  # `site pull` needs the terms, also before the node starts
+        extract_terms(file, site, admission.folder)
     present.record_next_experiment(path)
     return admission
 

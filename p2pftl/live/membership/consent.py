@@ -33,8 +33,8 @@ from p2pftl.live.membership.privacy_terms import (
     describe_privacy,
     has_meaningful_privacy,
 )
-from p2pftl.live.membership.records import Count, Signed, StrictModel, format_fingerprint
-from p2pftl.live.membership.site import Site
+from p2pftl.live.membership.records import Count, Signed, StrictModel
+from p2pftl.live.membership.site import CONSENTS_FOLDER, Site
 from p2pftl.scenario.load import DATA_PATTERN, iterate_strings
 from p2pftl.scenario.parsing.validation import PATH_KEYS
 from p2pftl.scenario.parsing.yaml_text import KeyPath
@@ -75,7 +75,7 @@ class ConsentStore:
 
     def __init__(self, site: Site, terms: Terms) -> None:
         self.terms = terms
-        self._file = site.folder / "consents" / f"{format_fingerprint(terms.fingerprint)}.json"
+        self._file = site.folder / CONSENTS_FOLDER / f"{terms.experiment_key}.json"
         self._members_file = self._file.with_suffix(".members")
         self._next_file = self._file.with_suffix(".next")
         self._site_folder = site.folder
@@ -176,7 +176,7 @@ class ConsentStore:
 
 def list_consents(site: Site) -> list[ConsentStore]:
     """Return the federations that a site has agreed to, the oldest consent first."""
-    consents = [_read_consent(file) for file in site.folder.glob("consents/*.json")]
+    consents = [_read_consent(file) for file in site.folder.glob(f"{CONSENTS_FOLDER}/*.json")]
     consents.sort(key=lambda consent: (consent.serial, consent.given_at))
     return [ConsentStore(site, consent.terms) for consent in consents]
 

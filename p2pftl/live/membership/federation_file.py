@@ -20,7 +20,15 @@ from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.live.membership.cards import MemberList, Members, check_cards
-from p2pftl.live.membership.records import RELEASE, Count, Key, Name, Signed, StrictModel
+from p2pftl.live.membership.records import (
+    RELEASE,
+    Count,
+    Key,
+    Name,
+    Signed,
+    StrictModel,
+    format_fingerprint,
+)
 from p2pftl.scenario.parsing.yaml_text import MAX_BYTES, Document, parse_yaml
 
 FEDERATION_SUFFIX = ".federation"
@@ -162,6 +170,11 @@ class Terms(StrictModel):
         # Omit unset keys, so that adding an optional key does not change existing fingerprints.
         unset = {key for key, value in self if value is None}
         return hashlib.sha256(self.model_dump_json(exclude=unset).encode()).digest()
+
+    @property
+    def experiment_key(self) -> str:
+        """Key of the experiment's consent, cohort, models and privacy charges at each site."""
+        return format_fingerprint(self.fingerprint)
 
     @property
     def folder_name(self) -> str:

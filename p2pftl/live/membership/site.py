@@ -23,6 +23,7 @@ from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.core.utils.connections import is_loopback
 from p2pftl.live.membership.cards import URL_PATTERN, ParticipantEntry, SiteCard
 from p2pftl.live.membership.certificates import make_tls_context, read_certificate, write_identity
+from p2pftl.live.pacs.migration import UNASSIGNED
 from p2pftl.live.pacs.settings import PacsSettings, ScannerRule, split_address
 from p2pftl.live.pacs.store import StudyStore
 from p2pftl.scenario.parsing.error_messages import explain_validation_error
@@ -35,6 +36,7 @@ from p2pftl.twin.security.key_files import check_permissions, read_private_keys,
 from p2pftl.twin.security.keys import PrivateKeys
 
 SITE_FILE = "site.yaml"
+CONSENTS_FOLDER = "consents"
 DEFAULT_MAX_SAMPLES = 100_000
 DEFAULT_EPSILON_BUDGET = 8.0
 MIN_PROFILE_PATIENTS = 5
@@ -264,10 +266,16 @@ class SiteConfig:
 
 @dataclass(frozen=True)
 class Site:
-    """A site's settings and its private folder of keys, consents and runs."""
+    """A site's settings and its private folder of keys, consents and runs.
+
+    Attributes:
+        experiment: key of the experiment whose cohort and models `open_store` shows. With "", it
+            shows those of no experiment.
+    """
 
     folder: Path
     config: SiteConfig
+    experiment: str = ""
 
     @property
     def keys_folder(self) -> Path:
@@ -359,7 +367,9 @@ class Site:
 
     def open_store(self) -> StudyStore:
         """Open the store of the received studies; the caller closes it."""
-        return StudyStore(self.folder, self.secret)
+        joined = [file.stem for file in (self.folder / CONSENTS_FOLDER).glob("*.json")]
+        heir = joined[0] if len(joined) == 1 else UNASSIGNED
+        return StudyStore(self.folder, self.secret, self.experiment, heir=heir)
 
     def make_card(self) -> SiteCard:
         """Build the site card from the site's current settings and public keys.

@@ -12,14 +12,15 @@ from p2pftl.live.pacs.store import StudyStore
 UNSENT = "('queued', 'refused')"
 """SQL: the states of an answer whose file waits in `store.outgoing`."""
 
-ANSWERABLE = "series.state IN ('complete', 'doubtful') AND key NOT IN (SELECT series FROM pulls)"
-"""SQL: whether a row of `series` should get a PACS result."""
+ANSWERABLE = """cohort.state IN ('complete', 'doubtful') AND is_pushed
+    AND key NOT IN (SELECT series FROM pulls)"""
+"""SQL: whether a row of `cohort` should get a PACS result."""
 
 UNANSWERED = f"""{ANSWERABLE} AND NOT EXISTS (
-    SELECT 1 FROM answers WHERE answers.series = series.key AND answers.images = series.images
+    SELECT 1 FROM answers WHERE answers.series = cohort.key AND answers.images = cohort.images
     AND answers.state != 'void'
 )"""
-"""SQL: whether the PACS result for a row of `series` has yet to be created."""
+"""SQL: whether the PACS result for a row of `cohort` has yet to be created."""
 
 
 def get_pacs_result(store: StudyStore, series: sqlite3.Row) -> sqlite3.Row | None:

@@ -2,7 +2,7 @@
 
 A new model is promoted if it beats chance on the site's validation patients and scores no worse
 than the current serving model. The operator can instead pin a model or roll back. A model that was
-measured at chance level is never served.
+measured at chance level is never served. Each experiment has models of its own.
 """
 
 from __future__ import annotations
@@ -42,8 +42,9 @@ from p2pftl.simulation.interfaces import RunWithTorch
 KEPT_MODELS = 3
 """Number of newest models, and of previously served models, that are kept for each twin."""
 _INPUT_KEYS = ("unit", "window", "size", "slices", "spacing")
-_MEASURED = """
-SELECT 1 FROM models JOIN verdicts USING (twin, hash) WHERE twin = ? AND hash = ?
+_OF_TWIN = "experiment = this_experiment() AND twin = ?"
+_MEASURED = f"""
+SELECT 1 FROM models JOIN verdicts USING (experiment, twin, hash) WHERE {_OF_TWIN} AND hash = ?
 AND (score IS NOT NULL OR verdict = 'chance') AND verdicts.patients >= ?"""
 
 _offer_lock = threading.Lock()  # twins share the files of frozen layers
@@ -128,7 +129,7 @@ def submit_candidate_model(
 
 def get_serving_model(store: StudyStore, twin: str) -> tuple[str, bool]:
     """Return the hash of a twin's serving model ("" if none), and whether it is pinned."""
-    rows = store.query("SELECT hash, is_pinned FROM serving WHERE twin = ?", twin)
+    rows = store.query(f"SELECT hash, is_pinned FROM serving WHERE {_OF_TWIN}", twin)
     return (rows[0][0], bool(rows[0][1])) if rows else ("", False)
 
 
@@ -171,7 +172,7 @@ def pin_model(store: StudyStore, twin: str, prefix: str = "") -> str:
     """
     with store.transaction():
         wanted = prefix.lower() or get_serving_model(store, twin)[0]
-        known = [row[0] for row in store.query("SELECT hash FROM models WHERE twin = ?", twin)]
+        known = [row[0] for row in store.query(f"SELECT hash FROM models WHERE {_OF_TWIN}", twin)]
         found = [
             hash for hash in known if hash.startswith(wanted) and is_model_stored(store, twin, hash)
         ]
@@ -197,7 +198,7 @@ def roll_back_model(store: StudyStore, twin: str) -> str:
         UsageError: E613 if there is none, or its files are deleted
     """
     with store.transaction():
-        rows = store.query("SELECT * FROM served WHERE twin = ? ORDER BY place DESC", twin)
+        rows = store.query(f"SELECT * FROM served WHERE {_OF_TWIN} ORDER BY place DESC", twin)
         rows = [row for row in rows if not is_at_chance(store, twin, row["hash"])]
         if not rows or not is_model_stored(store, twin, rows[0]["hash"]):
             problem = (
@@ -206,17 +207,19 @@ def roll_back_model(store: StudyStore, twin: str) -> str:
             )
             raise UsageError(codes.INVALID_OPTIONS, problem, fix="see p2pftl site models")
         store.query("DELETE FROM served WHERE place = ?", rows[0]["place"])
-        store.query("REPLACE INTO serving VALUES (?, ?, 1)", twin, rows[0]["hash"])
+        store.query(
+            "REPLACE INTO serving VALUES (?, ?, 1, this_experiment())", twin, rows[0]["hash"]
+        )
         return str(rows[0]["hash"])
 
 
 def unpin_model(store: StudyStore, twin: str) -> None:
     """Unpin the serving model, so that new models can be promoted again."""
-    store.query("UPDATE serving SET is_pinned = 0 WHERE twin = ?", twin)
+    store.query(f"UPDATE serving SET is_pinned = 0 WHERE {_OF_TWIN}", twin)
 
 
 def _get_verdict(store: StudyStore, twin: str, hash: str) -> sqlite3.Row | None:
-    rows = store.query("SELECT * FROM verdicts WHERE twin = ? AND hash = ?", twin, hash)
+    rows = store.query(f"SELECT * FROM verdicts WHERE {_OF_TWIN} AND hash = ?", twin, hash)
     return rows[0] if rows else None
 
 
@@ -225,20 +228,20 @@ def _record_verdict(
 ) -> bool:
     """Record whether a model beats guessing, and return whether it was taken out of service."""
     row = twin, hash, evidence.verdict, evidence.reason, patients
-    store.query("REPLACE INTO verdicts VALUES (?, ?, ?, ?, ?)", *row)
+    store.query("REPLACE INTO verdicts VALUES (?, ?, ?, ?, ?, this_experiment())", *row)
     if evidence.verdict != "chance":
         return False
     invalidate_unsent_pacs_results(
         store, "model = ? AND series IN (SELECT key FROM series WHERE twin = ?)", hash, twin
     )
-    sql = "DELETE FROM serving WHERE twin = ? AND hash = ? RETURNING hash"
+    sql = f"DELETE FROM serving WHERE {_OF_TWIN} AND hash = ? RETURNING hash"
     return bool(store.query(sql, twin, hash))
 
 
 def _serve(store: StudyStore, twin: str, hash: str, *, is_pinned: bool) -> None:
     if (present := get_serving_model(store, twin)[0]) not in ("", hash):
-        store.query("INSERT INTO served (twin, hash) VALUES (?, ?)", twin, present)
-    store.query("REPLACE INTO serving VALUES (?, ?, ?)", twin, hash, is_pinned)
+        store.query("INSERT INTO served VALUES (NULL, ?, ?, this_experiment())", twin, present)
+    store.query("REPLACE INTO serving VALUES (?, ?, ?, this_experiment())", twin, hash, is_pinned)
 
 
 def _retry_after_crashes(
@@ -266,7 +269,7 @@ def _decide(
 ) -> bool:
     """Record a new model's scores, promote it if it qualifies, and log the decision."""
     with store.transaction():
-        sql = "SELECT reason, patients FROM verdicts WHERE twin = ? ORDER BY rowid DESC LIMIT 1"
+        sql = f"SELECT reason, patients FROM verdicts WHERE {_OF_TWIN} ORDER BY rowid DESC LIMIT 1"
         is_repeated = [*map(tuple, store.query(sql, twin))] == [(scores.evidence.reason, patients)]
         # Store both tests against chance. This may take the serving model out of service.
         tested = {rival: scores.present_evidence, hash: scores.evidence}
@@ -283,7 +286,7 @@ def _decide(
         is_promoted &= scores.is_no_worse or not present
         if hash != rival:
             store.query(
-                "REPLACE INTO models VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
+                "REPLACE INTO models VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, this_experiment())",
                 *(twin, hash, time.time(), round, scores.metric.title),
                 *(scores.new, scores.present, patients, is_promoted),
             )
@@ -326,7 +329,7 @@ def _delete_old_models(store: StudyStore, twin: str) -> None:
     with store.transaction():  # so that none is pinned meanwhile
         kept = {get_serving_model(store, twin)[0]}
         for table in ("models", "served"):
-            sql = f"SELECT hash FROM {table} WHERE twin = ? ORDER BY rowid DESC LIMIT ?"
+            sql = f"SELECT hash FROM {table} WHERE {_OF_TWIN} ORDER BY rowid DESC LIMIT ?"
             kept.update(row[0] for row in store.query(sql, twin, KEPT_MODELS))
         delete_other_models(store.models, twin, kept)
 

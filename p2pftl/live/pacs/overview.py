@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from p2pftl.live.pacs.answer_records import UNANSWERED
 from p2pftl.live.pacs.intake.outcomes import OUTCOMES
-from p2pftl.live.pacs.models import explain_promotion_blocker
+from p2pftl.live.pacs.models import explain_promotion_blocker, get_serving_model
 from p2pftl.live.pacs.patient_keys import ID_LENGTH
 from p2pftl.live.pacs.store import ScannerStatus, StudyStore
 
@@ -17,12 +17,15 @@ MAX_MODELS = 200  # only the newest models of each twin are listed
 RECENT_S = 86_400.0
 _UNREADABLE = ("broken", "unreadable", "no_decoder")  # of `OUTCOMES`
 _UNMATCHED_LABELS = f"""
-SELECT count(*) FROM (SELECT key FROM labels UNION SELECT study FROM cohort_labels)
-WHERE key NOT IN (SELECT key FROM series) AND key NOT IN (SELECT study FROM series)
-AND key NOT IN (SELECT accession FROM accessions JOIN series USING (study))
-AND key NOT IN (SELECT patient FROM series)  -- either side may lack the issuer
-AND key NOT IN (SELECT substr(patient, 1, {ID_LENGTH}) FROM series)
-AND substr(key, 1, {ID_LENGTH}) NOT IN (SELECT patient FROM series)"""
+SELECT count(*) FROM (
+    SELECT key FROM own_labels
+    UNION SELECT study FROM cohort_labels WHERE experiment = this_experiment()
+) WHERE key NOT IN (SELECT key FROM cohort) AND key NOT IN (SELECT study FROM cohort)
+AND key NOT IN (SELECT accession FROM accessions JOIN cohort USING (study))
+AND key NOT IN (SELECT patient FROM cohort)  -- either side may lack the issuer
+AND key NOT IN (SELECT substr(patient, 1, {ID_LENGTH}) FROM cohort)
+AND substr(key, 1, {ID_LENGTH}) NOT IN (SELECT patient FROM cohort)"""
+_OTHER_STUDIES = "SELECT count(*) FROM (SELECT study FROM series EXCEPT SELECT study FROM cohort)"
 
 
 class StudyCounts(NamedTuple):
@@ -115,7 +118,8 @@ class SiteOverview:
     Attributes:
         outcomes: why objects were refused or set aside -> their number, the largest first
         unreadable: number of objects that are damaged or cannot be decoded
-        unmatched_labels: labels that name no study, series or patient of this site
+        unmatched_labels: labels that name no study, series or patient of this experiment
+        other_studies: studies that the site keeps only for other experiments
     """
 
     twins: dict[str, TwinOverview]
@@ -123,6 +127,7 @@ class SiteOverview:
     outcomes: dict[str, int]
     unreadable: int
     unmatched_labels: int
+    other_studies: int
 
     @property
     def studies(self) -> StudyCounts:
@@ -145,22 +150,22 @@ def read_overview(store: StudyStore, twins: Iterable[str], now: float) -> SiteOv
         {OUTCOMES[outcome]: objects for outcome, objects in outcomes},
         sum(objects for outcome, objects in outcomes if outcome in _UNREADABLE),
         store.query(_UNMATCHED_LABELS)[0][0],
+        store.query(_OTHER_STUDIES)[0][0],
     )
 
 
 def _read_twin(store: StudyStore, twin: str) -> TwinOverview:
     scanner = store.get_scanner_status(twin)
-    chosen = store.query("SELECT hash, is_pinned FROM serving WHERE twin = ?", twin)
-    serving, is_pinned = chosen[0] if chosen else ("", False)
+    serving, is_pinned = get_serving_model(store, twin)
     rows = store.query(
         f"SELECT {', '.join(CandidateModelResult._fields)} FROM models WHERE twin = ?"
-        " ORDER BY hash = ? DESC, created DESC LIMIT ?",
+        " AND experiment = this_experiment() ORDER BY hash = ? DESC, created DESC LIMIT ?",
         *(twin, serving, MAX_MODELS),
     )
     models = sorted(map(CandidateModelResult._make, rows), key=lambda model: model.created)
     studies = _count_studies(store, twin, scanner)
     obstacle = explain_promotion_blocker(store, twin, models[-1].hash) if models else ""
-    return TwinOverview(scanner, studies, tuple(models), serving, bool(is_pinned), obstacle)
+    return TwinOverview(scanner, studies, tuple(models), serving, is_pinned, obstacle)
 
 
 def _count_studies(store: StudyStore, twin: str, scanner: ScannerStatus) -> StudyCounts:
@@ -181,7 +186,7 @@ def _count_studies(store: StudyStore, twin: str, scanner: ScannerStatus) -> Stud
                 WHEN state IN ('incomplete', 'doubtful') THEN {incomplete}
                 WHEN state != 'complete' THEN {unselected}
                 WHEN {was_quarantined} THEN {kept_out}
-                WHEN label IS NOT NULL OR key IN (SELECT series FROM masks) THEN {unused}
+                WHEN label IS NOT NULL OR key IN (SELECT series FROM own_masks) THEN {unused}
                 ELSE {waiting} END
             ) AS field FROM labelled WHERE twin = ? GROUP BY +study  -- no index: it is slower
         ) GROUP BY field
@@ -207,5 +212,5 @@ def _count_answers(store: StudyStore, now: float) -> PacsResultCounts:
         unusual=sum(row["unusual"] for row in rows),
         in_quarantine=sum(row["marked"] for row in rows),
         queued_since=next((row["oldest"] for row in rows if row["state"] == "queued"), None),
-        awaited=store.query(f"SELECT count(*) FROM series WHERE {UNANSWERED}")[0][0],
+        awaited=store.query(f"SELECT count(*) FROM cohort WHERE {UNANSWERED}")[0][0],
     )

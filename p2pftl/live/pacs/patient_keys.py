@@ -10,10 +10,10 @@ ID_LENGTH = 24
 
 _ID = f"substr(series.patient, 1, {ID_LENGTH})"
 PATIENT_LABEL = f"""(
-    SELECT cells FROM labels WHERE labels.key BETWEEN {_ID} AND {_ID} || '.' AND (
+    SELECT cells FROM own_labels AS labels WHERE labels.key BETWEEN {_ID} AND {_ID} || '.' AND (
         (labels.key = series.patient AND labels.key != {_ID}) OR {_ID} NOT IN (
             SELECT substr(patient, 1, {ID_LENGTH}) FROM (
-                SELECT patient FROM series UNION SELECT key FROM labels
+                SELECT patient FROM series UNION SELECT key FROM own_labels
                 UNION SELECT patient FROM withdrawn
             ) WHERE patient GLOB '*-*' GROUP BY 1 HAVING count(*) > 1
         )

@@ -8,10 +8,14 @@
     pacs/masks/              de-identified SEG and RTSTRUCT objects
     pacs/transfers/          notes of the series that are arriving
     pacs/scanners/           device logs, as `p2pftl twin watch` writes them
-    pacs/models/             the models that answer, and earlier ones
+    pacs/models/EXPERIMENT/  the models that answer, and earlier ones
     pacs/index.sqlite        pseudonyms, states and counts
 
 The receiver, the twins and the operator's commands each open a `StudyStore` of their own.
+
+Images and patients belong to the site, so a withdrawal or correction reaches all experiments.
+Labels, masks, selected series and models belong to one experiment. Their tables have the column
+`experiment`, and the SQL function `this_experiment()` gives the key that the store was opened for.
 """
 
 from __future__ import annotations
@@ -29,6 +33,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError
 from p2pftl.core.utils.atomic_write import make_private_folder
 from p2pftl.data.issuers import simplify_issuer
+from p2pftl.live.pacs.migration import UNASSIGNED, migrate_site_wide_cohort
 from p2pftl.live.pacs.patient_keys import ID_LENGTH, PATIENT_LABEL, drop_issuer
 
 PACS_FOLDER = "pacs"
@@ -49,8 +54,7 @@ CREATE TABLE IF NOT EXISTS series (
     acquired REAL NOT NULL,          -- by the scanner's clock, as in its device log; -inf for a
                                      -- pulled series that no quarantine concerns
     arrived REAL NOT NULL,           -- of its last image, POSIX seconds
-    state TEXT NOT NULL,             -- open, incomplete, doubtful, unselected, monitoring, complete
-    part TEXT NOT NULL DEFAULT ''    -- train, validation or test while its twin uses it
+    state TEXT NOT NULL              -- open, incomplete, doubtful, monitoring, complete
 );
 CREATE INDEX IF NOT EXISTS series_by_state ON series (state);
 CREATE INDEX IF NOT EXISTS series_by_study ON series (study);
@@ -69,32 +73,67 @@ CREATE TABLE IF NOT EXISTS instances (
     key TEXT PRIMARY KEY,            -- pseudonymous SOPInstanceUID; the files are KEY.dcm
     series TEXT NOT NULL,
     number INTEGER,                  -- InstanceNumber
-    position REAL,                   -- along the normal of the slice, mm
-    fits INTEGER NOT NULL DEFAULT 1  -- whether its original meets the conditions of data.series
+    position REAL                    -- along the normal of the slice, mm
 );
 CREATE INDEX IF NOT EXISTS instances_by_series ON instances (series);
-CREATE TABLE IF NOT EXISTS labels (
-    key TEXT PRIMARY KEY,            -- pseudonym of a series, study, accession number or patient
-    cells TEXT NOT NULL              -- JSON: column of the table -> its text
+CREATE TABLE IF NOT EXISTS experiments (
+    key TEXT PRIMARY KEY,            -- see `Terms.experiment_key`
+    rules TEXT,                      -- `IntakeRules` as JSON; NULL for data of version 0.3.0
+    label_file TEXT DEFAULT ''       -- where its rows of `labels` were read; NULL if unknown
 );
+CREATE TABLE IF NOT EXISTS matches (
+    series TEXT NOT NULL,
+    instance TEXT NOT NULL,
+    fits INTEGER NOT NULL,           -- whether the image meets the conditions of data.series
+    experiment TEXT NOT NULL,
+    PRIMARY KEY (series, experiment, instance)
+) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS selections (  -- the series that each experiment was given
+    series TEXT NOT NULL,
+    is_selected INTEGER NOT NULL,    -- the verdict of its data.series
+    is_pushed INTEGER NOT NULL,      -- whether it was sent to the node, and not pulled or reused
+    part TEXT NOT NULL,              -- train, validation or test while its twin uses it, else ''
+    experiment TEXT NOT NULL,
+    PRIMARY KEY (series, experiment)
+);
+CREATE TEMP VIEW IF NOT EXISTS cohort AS  -- the series of this experiment
+SELECT key, study, patient, twin, images, acquired, arrived, part, is_pushed,
+    CASE WHEN is_selected OR state = 'open' THEN state ELSE 'unselected' END AS state
+FROM series JOIN selections ON series = key WHERE experiment = this_experiment();
+CREATE TABLE IF NOT EXISTS labels (  -- from pacs.labels
+    key TEXT NOT NULL,               -- pseudonym of a series, study, accession number or patient
+    cells TEXT NOT NULL,             -- JSON: column of the table -> its text
+    experiment TEXT NOT NULL,
+    PRIMARY KEY (experiment, key)
+);
+CREATE TEMP VIEW IF NOT EXISTS own_labels AS
+SELECT key, cells FROM labels WHERE experiment = this_experiment();
 CREATE TABLE IF NOT EXISTS accessions (study TEXT PRIMARY KEY, accession TEXT NOT NULL);
 CREATE INDEX IF NOT EXISTS accessions_by_number ON accessions (accession);
-CREATE TABLE IF NOT EXISTS cohort_labels (study TEXT PRIMARY KEY, cells TEXT NOT NULL);
-CREATE TEMP VIEW labelled AS SELECT *, coalesce(  -- the series; label may be NULL
-    (SELECT cells FROM labels WHERE labels.key = series.key),
-    (SELECT cells FROM labels WHERE labels.key = series.study),
-    (SELECT cells FROM accessions AS own JOIN labels ON labels.key = own.accession
+CREATE TABLE IF NOT EXISTS cohort_labels (  -- from the table of `site pull`
+    study TEXT NOT NULL, cells TEXT NOT NULL, experiment TEXT NOT NULL,
+    PRIMARY KEY (experiment, study)
+);
+CREATE TEMP VIEW IF NOT EXISTS labelled AS SELECT *, coalesce(  -- the cohort; label may be NULL
+    (SELECT cells FROM own_labels WHERE key = series.key),
+    (SELECT cells FROM own_labels WHERE key = series.study),
+    (SELECT cells FROM accessions AS own JOIN own_labels ON key = own.accession
         WHERE own.study = series.study AND NOT EXISTS (  -- unless another patient has that number
             SELECT 1 FROM accessions JOIN series AS other USING (study)
             WHERE accessions.accession = own.accession AND other.patient != series.patient)),
     {PATIENT_LABEL},
-    (SELECT cells FROM cohort_labels WHERE cohort_labels.study = series.study)
+    (SELECT cells FROM cohort_labels WHERE study = series.study AND experiment = this_experiment())
 ) AS label, coalesce(  -- what that label belongs to
-    (SELECT key FROM labels WHERE labels.key = series.key),
+    (SELECT key FROM own_labels WHERE key = series.key),
     (SELECT accession FROM accessions WHERE study = series.study AND accession IN (
-        SELECT key FROM labels)),
+        SELECT key FROM own_labels)),
     CASE WHEN {PATIENT_LABEL} IS NOT NULL THEN patient ELSE study END
-) AS owner FROM series;
+) AS owner FROM cohort AS series;
+CREATE TABLE IF NOT EXISTS requests (  -- the experiment for which a running pull fetches a series
+    series TEXT PRIMARY KEY, study TEXT NOT NULL, is_fetched INTEGER NOT NULL,
+    experiment TEXT NOT NULL
+);
+CREATE INDEX IF NOT EXISTS requests_by_study ON requests (study);
 CREATE TABLE IF NOT EXISTS pulls (   -- series that `site pull` has asked for; they get no answer
     series TEXT PRIMARY KEY,
     study TEXT NOT NULL,
@@ -102,12 +141,18 @@ CREATE TABLE IF NOT EXISTS pulls (   -- series that `site pull` has asked for; t
     progress TEXT NOT NULL           -- fetching, fetched or failed
 );
 CREATE INDEX IF NOT EXISTS pulls_by_study ON pulls (study);
+CREATE TEMP VIEW IF NOT EXISTS pulled AS  -- series whose end is known without a quiet time
+SELECT series FROM pulls UNION ALL SELECT series FROM requests WHERE is_fetched;
 CREATE TABLE IF NOT EXISTS masks (
-    key TEXT PRIMARY KEY,            -- pseudonymous SOPInstanceUID-HASH; the file is masks/KEY.dcm
+    key TEXT NOT NULL,               -- pseudonymous SOPInstanceUID-HASH; the file is masks/KEY.dcm
     series TEXT NOT NULL,            -- the images that it was drawn on
     patient TEXT NOT NULL,
-    arrived REAL NOT NULL
+    arrived REAL NOT NULL,
+    experiment TEXT NOT NULL,        -- the copy keeps only the names of this one's structures
+    PRIMARY KEY (experiment, key)
 );
+CREATE TEMP VIEW IF NOT EXISTS own_masks AS
+SELECT * FROM masks WHERE experiment = this_experiment();
 CREATE TABLE IF NOT EXISTS mask_times (  -- when each was made, which its copy no longer says
     key TEXT PRIMARY KEY, made TEXT NOT NULL
 );
@@ -154,7 +199,8 @@ CREATE TABLE IF NOT EXISTS models (
     present_score REAL,              -- of the model that answered then, on the same patients
     patients INTEGER NOT NULL,
     is_promoted INTEGER NOT NULL,
-    PRIMARY KEY (twin, hash)
+    experiment TEXT NOT NULL,
+    PRIMARY KEY (experiment, twin, hash)
 );
 CREATE TABLE IF NOT EXISTS verdicts (  -- the latest test of each model against chance
     twin TEXT NOT NULL,
@@ -162,13 +208,15 @@ CREATE TABLE IF NOT EXISTS verdicts (  -- the latest test of each model against 
     verdict TEXT NOT NULL,           -- with the reason, a `ChanceTestResult`
     reason TEXT NOT NULL,
     patients INTEGER NOT NULL,
-    PRIMARY KEY (twin, hash)
+    experiment TEXT NOT NULL,
+    PRIMARY KEY (experiment, twin, hash)
 );
 CREATE TABLE IF NOT EXISTS serving (
-    twin TEXT PRIMARY KEY, hash TEXT NOT NULL, is_pinned INTEGER NOT NULL
+    twin TEXT NOT NULL, hash TEXT NOT NULL, is_pinned INTEGER NOT NULL, experiment TEXT NOT NULL,
+    PRIMARY KEY (experiment, twin)
 );
 CREATE TABLE IF NOT EXISTS served (  -- the models that answered before, the latest last
-    place INTEGER PRIMARY KEY, twin TEXT NOT NULL, hash TEXT NOT NULL
+    place INTEGER PRIMARY KEY, twin TEXT NOT NULL, hash TEXT NOT NULL, experiment TEXT NOT NULL
 );
 """
 
@@ -213,12 +261,18 @@ class StudyStore:
     Args:
         site: folder of the site
         secret: the site's key, from which the pseudonyms are derived
+        experiment: key of the experiment whose cohort and models are used, or "" at a site that has
+            joined none
+        heir: key of the experiment that receives the cohort and models of version 0.3.0
 
     Raises:
         CheckpointError: E509 if the store cannot be written, E502 if it is damaged
     """
 
-    def __init__(self, site: Path, secret: bytes) -> None:
+    def __init__(
+        self, site: Path, secret: bytes, experiment: str = "", *, heir: str = UNASSIGNED
+    ) -> None:
+        self.experiment = experiment
         self.site = site
         self.folder = site / PACS_FOLDER
         self.identified = self.folder / "identified"
@@ -228,13 +282,13 @@ class StudyStore:
         self.studies = self.folder / "studies"
         self.masks = self.folder / "masks"
         self.scanners = self.folder / "scanners"
-        self.models = self.folder / "models"
+        self.models = self.folder / "models" / experiment
         self.transfers = self.folder / "transfers"
         self._key = hmac.digest(secret, b"pseudonyms", "sha256")
         with self._translate_errors():
             for folder in (
                 self.folder, self.identified, self.incoming, self.originals, self.outgoing,
-                self.studies, self.masks, self.models, self.transfers,
+                self.studies, self.masks, self.models.parent, self.models, self.transfers,
             ):  # fmt: skip
                 make_private_folder(folder)
             self._db = sqlite3.connect(
@@ -244,8 +298,11 @@ class StudyStore:
                 check_same_thread=False,
             )
             self._db.row_factory = sqlite3.Row
+            self._db.create_function("this_experiment", 0, lambda: experiment, deterministic=True)
             # Without secure_delete, the rows of a withdrawn patient would stay in free pages.
-            self._db.executescript(f"PRAGMA secure_delete = ON; BEGIN; {_SCHEMA} COMMIT;")
+            self._db.execute("PRAGMA secure_delete = ON")
+            migrate_site_wide_cohort(self._db, self.folder, _SCHEMA, heir)
+            self._db.executescript(f"BEGIN; {_SCHEMA} COMMIT;")
 
     def close(self) -> None:
         self._db.close()

@@ -37,8 +37,9 @@ _ANSWERS = {
     "void": "no longer valid",
 }
 _SERIES = """
-SELECT labelled.*, progress, is_cut, key IN (SELECT series FROM masks) AS has_mask,
-    2 * (SELECT sum(fits) FROM instances WHERE instances.series = labelled.key) > images AS fits
+SELECT labelled.*, progress, is_cut, key IN (SELECT series FROM own_masks) AS has_mask,
+    (SELECT avg(fits) > 0.5 FROM matches
+        WHERE matches.series = labelled.key AND experiment = this_experiment()) AS fits
 FROM labelled LEFT JOIN pulls ON pulls.series = key LEFT JOIN transfers ON transfers.series = key
 WHERE labelled.study = ? ORDER BY arrived"""
 
@@ -59,7 +60,7 @@ def find_study_keys(store: StudyStore, name: str) -> list[str]:
         problem = "the study was deleted because its patient is withdrawn"
         raise UsageError(codes.INVALID_OPTIONS, problem)
     problem = "this site keeps no study with this AccessionNumber or StudyInstanceUID"
-    if store.query("SELECT 1 FROM labels WHERE key IN (?, ?)", *keys):
+    if store.query("SELECT 1 FROM own_labels WHERE key IN (?, ?)", *keys):
         problem += ", only a label for it"
     fix = (
         "check capitals and leading zeros; after a pull see COHORT.missing.csv, otherwise see the"
@@ -82,6 +83,9 @@ def describe_study(store: StudyStore, study: str, *, are_answers_on: bool) -> It
             yield "  quarantine: acquired during a scanner quarantine, so never learnt from"
         for line in _describe_answers(store, series, are_answers_on):
             yield f"  answer: {line}"
+    sql = "SELECT count(*) FROM series WHERE study = ? AND key NOT IN (SELECT key FROM cohort)"
+    if others := store.query(sql, study)[0][0]:
+        yield f"{others} series of other experiments; choose one with --experiment"
     sql = "SELECT count(*) FROM pulls WHERE study = ? AND series NOT IN (SELECT key FROM series)"
     if missing := store.query(sql, study)[0][0]:
         yield f"{missing} series that site pull asked for left no CT image, as scouts and masks do"
@@ -92,7 +96,7 @@ def describe_study(store: StudyStore, study: str, *, are_answers_on: bool) -> It
 def resend_pacs_results(store: StudyStore, study: str) -> list[str]:
     """Schedule a study's PACS results for resending, and return a status line per series."""
     with store.transaction():
-        rows = store.query(f"SELECT * FROM series WHERE study = ? AND {records.ANSWERABLE}", study)
+        rows = store.query(f"SELECT * FROM cohort WHERE study = ? AND {records.ANSWERABLE}", study)
         return [f"{_name_series(store, row)}: {_resend_answer(store, row)}" for row in rows]
 
 
@@ -163,8 +167,8 @@ def _describe_answers(store: StudyStore, series: sqlite3.Row, are_on: bool) -> I
 def _explain_no_answer(store: StudyStore, series: sqlite3.Row, are_on: bool) -> str:
     if not are_on:
         return "none, as pacs.answers is not set"
-    if series["progress"]:
-        return "none, as pulled series are not answered"
+    if series["progress"] or not series["is_pushed"]:
+        return "none, as pulled and reused series are not answered"
     if series["state"] not in ("complete", "doubtful"):
         return "none in this state"
     if not records.has_originals(store, series):

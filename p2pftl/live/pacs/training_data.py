@@ -37,9 +37,9 @@ SELECT * FROM labelled WHERE {_USABLE} AND label IS NOT NULL ORDER BY arrived DE
 """
 _BY_MASK = f"""
 SELECT key, study, patient, images, acquired, '' AS label, key AS owner
-FROM series WHERE {_USABLE} AND key IN (SELECT series FROM masks) ORDER BY arrived DESC
+FROM cohort WHERE {_USABLE} AND key IN (SELECT series FROM own_masks) ORDER BY arrived DESC
 """
-_MASKS = "SELECT series, key FROM masks LEFT JOIN mask_times USING (key) ORDER BY made, arrived"
+_MASKS = "SELECT series, key FROM own_masks LEFT JOIN mask_times USING (key) ORDER BY made, arrived"
 
 
 @dataclass(frozen=True)
@@ -185,10 +185,11 @@ def record_series_splits(store: StudyStore, twin: str, shard: Shard) -> None:
         for sample in samples
         for name in Path(sample.file).parts[-2:]
     }
+    update = "UPDATE selections SET part = ? WHERE series = ? AND experiment = this_experiment()"
     with store.transaction():
-        for key, part in store.query("SELECT key, part FROM series WHERE twin = ?", twin):
+        for key, part in store.query("SELECT key, part FROM cohort WHERE twin = ?", twin):
             if keys.get(key, "") != part:
-                store.query("UPDATE series SET part = ? WHERE key = ?", keys.get(key, ""), key)
+                store.query(update, keys.get(key, ""), key)
 
 
 def _make_row(series: LabelledSeries, twin: str, *, by_mask: bool) -> dict[str, str]:

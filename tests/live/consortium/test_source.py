@@ -35,7 +35,7 @@ from tests.support.live.nodes import (
     read_fingerprint,
     write_pictures,
 )
-from tests.support.live.proposals import answer, get_store, propose
+from tests.support.live.proposals import answer, get_store, propose, reuse_data
 from tests.support.live.running_sites import SITES, stay, wait_for, wait_for_status
 from tests.support.live.single_site import ALONE
 from tests.support.runs import run_locally
@@ -65,6 +65,7 @@ def finished(tmp_path_factory: pytest.TempPathFactory) -> Path:
                 finished_sites,
                 lambda site=site: get_store(finished_sites, site).read_proposal_number() == 1,
             )
+            reuse_data(finished_sites, second, site)
             result = answer(finished_sites, "--accept", second, site=site)
             assert result.exit_code == 0, result.output
         for site in SITES:

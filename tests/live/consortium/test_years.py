@@ -17,7 +17,7 @@ from tests.support.live.nodes import (
     read_error,
     read_fingerprint,
 )
-from tests.support.live.proposals import CODE, answer, get_store, propose
+from tests.support.live.proposals import CODE, answer, get_store, propose, reuse_data
 from tests.support.live.renewal import renew, replace_card
 from tests.support.live.running_sites import PATIENCE, SITES, stay, wait_for, wait_for_status
 from tests.support.live.single_site import ALONE, PRIVATE, init
@@ -64,6 +64,7 @@ def test_three_sites_run_consecutive_experiments_with_key_renewal_between(tmp_pa
                 sites_folder,
                 lambda site=site: get_store(sites_folder, site).read_proposal_number() == 2,
             )
+            reuse_data(sites_folder, second, site)
             assert answer(sites_folder, "--accept", second, site=site).exit_code == 0
         for site in SITES:
             wait_for_status(sites_folder, site, second, "standing by")
@@ -91,8 +92,10 @@ def test_site_runs_next_experiment_after_approving_one_over_privacy_budget(
     with stay(sites_folder, "north", first):
         wait_for_status(sites_folder, "north", "1/50")
         greedy = propose(sites_folder, topology=ALONE, transfer="head", privacy={"epsilon": 8})
+        reuse_data(sites_folder, greedy, "north")
         assert answer(sites_folder, "--accept", greedy, site="north").exit_code == 0
         wait_for_status(sites_folder, "north", greedy, codes.SITE_LIMIT, "standing by")
         modest = propose(sites_folder, topology=ALONE, transfer="head", privacy={"epsilon": 1})
+        reuse_data(sites_folder, modest, "north")
         assert answer(sites_folder, "--accept", modest, site="north").exit_code == 0
         wait_for_status(sites_folder, "north", modest, f"{SCENARIO['rounds']}/2", "standing by")

@@ -246,7 +246,9 @@ def test_data_split_and_privacy_ledger_follow_patient_id_corrections(tmp_path: P
             for k in range(8) if not studies else [study]:
                 bench.receive(slices := make_series(f"P{k}", study=k, **elements))
                 studies[key := bench.store.pseudonymize_uid(slices[0].SeriesInstanceUID)] = k
-                bench.store.query("REPLACE INTO labels VALUES (?, ?)", key, '{"label": "a"}')
+                bench.store.query(
+                    "REPLACE INTO labels VALUES (?, ?, this_experiment())", key, '{"label": "a"}'
+                )
             bench.work()
         found = list_received_studies(scenario, site, TWIN)
         samples = found.catalogue.samples

@@ -31,7 +31,9 @@ def list_used(
         keys = [bench.store.pseudonymize_uid(own[0].SeriesInstanceUID) for own, _ in studies]
         for key, (slices, cells) in zip(keys, studies, strict=True):
             bench.receive(slices)
-            bench.store.query("INSERT INTO labels VALUES (?, ?)", key, json.dumps(cells))
+            bench.store.query(
+                "INSERT INTO labels VALUES (?, ?, this_experiment())", key, json.dumps(cells)
+            )
         bench.work()
     found = list_received_studies(scenario, site, TWIN)
     used = {Path(sample.file).parent.name for sample in found.catalogue.samples}

@@ -59,7 +59,7 @@ def test_series_label_overrides_study_and_patient_labels(store: StudyStore) -> N
 def test_masks_are_listed_by_arrival_with_only_latest_version_of_each(store: StudyStore) -> None:
     add_series(store, 1, 2)
     for key, arrived in (("b-1", 5), ("b-2", 7), ("z-1", 6)):
-        store.query("INSERT INTO masks VALUES (?, '1', 'p1', ?)", key, arrived)
+        store.query("INSERT INTO masks VALUES (?, '1', 'p1', ?, this_experiment())", key, arrived)
     assert [(s.key, s.label) for s in select_series(store, TWIN, by_mask=True)] == [
         ("1", "z-1 b-2")
     ]

@@ -57,9 +57,10 @@ def test_site_study_command_reports_each_processing_stage(bench: Bench) -> None:
         assert words in ask(bench, NUMBER)
     answer(bench)
     store.query(
-        """INSERT INTO labels VALUES (?, '{"label": "healthy"}')""", store.pseudonymize_uid(uid)
+        """INSERT INTO labels VALUES (?, '{"label": "healthy"}', this_experiment())""",
+        store.pseudonymize_uid(uid),
     )
-    store.query("UPDATE series SET part = 'validation'")
+    store.query("UPDATE selections SET part = 'validation'")
     store.set_scanner_status(TWIN, ScannerStatus(quarantines=((0, None),)))
     for words in ("label: healthy", "for validation", "quarantine", "for the PACS (model model"):
         assert words in ask(bench, NUMBER)

@@ -25,7 +25,7 @@ def place(heights: Sequence[float], series: int = 0) -> list[Dataset]:
 
 
 def count_usable(bench: Bench) -> int:
-    bench.store.query("REPLACE INTO labels SELECT study, '{}' FROM series")
+    bench.store.query("REPLACE INTO labels SELECT study, '{}', this_experiment() FROM series")
     return len(select_series(bench.store, TWIN, by_mask=False))
 
 

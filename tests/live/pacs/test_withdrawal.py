@@ -100,8 +100,8 @@ def test_withdraw_command_reads_patient_id_from_stdin_without_printing_it(tmp_pa
     site = create_site(tmp_path / "site", settings)
     command = ["site", "withdraw", "--site", str(site.folder)]
     with closing(site.open_store()) as store:
-        row = "1", "2", store.pseudonymize_patient(PATIENT), "ct-01", 6, 0, 0, "complete", ""
-        store.query("INSERT INTO series VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", *row)
+        row = "1", "2", store.pseudonymize_patient(PATIENT), "ct-01", 6, 0, 0, "complete"
+        store.query("INSERT INTO series VALUES (?, ?, ?, ?, ?, ?, ?, ?)", *row)
         mistyped = CliRunner().invoke(app, [*command, "4711"])
         assert (mistyped.exit_code, "4711" in mistyped.output) == (2, False)
         assert not store.is_withdrawn(store.pseudonymize_patient("4711"), "")

@@ -88,7 +88,11 @@ def test_removing_any_patient_changes_private_release_by_at_most_one(
         for slices, label in make_labelled_series(case):
             bench.receive(slices)
             key = bench.store.pseudonymize_uid(slices[0].SeriesInstanceUID)
-            bench.store.query("INSERT INTO labels VALUES (?, ?)", key, json.dumps({"label": label}))
+            bench.store.query(
+                "INSERT INTO labels VALUES (?, ?, this_experiment())",
+                key,
+                json.dumps({"label": label}),
+            )
         bench.work()
         series = select_series(bench.store, TWIN, by_mask=False)
 

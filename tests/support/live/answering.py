@@ -25,6 +25,7 @@ from p2pftl.live.pacs.store import StudyStore
 from p2pftl.scenario.load import load_scenario
 from tests.support.data.ct_volume import PIXEL_MM, SLICE_MM, make_volume, write_nifti, write_series
 from tests.support.experiments.trained_models import train
+from tests.support.live.site_link import add_to_cohort
 
 TWIN = "ct-01"
 
@@ -163,6 +164,7 @@ class LoggedStore:
             " VALUES (?, '', '', ?, ?, 50, (SELECT count(*) FROM series), ?)",
             *(key, TWIN, len([*folder.iterdir()]), state),
         )
+        add_to_cohort(self.store, key)
         return folder
 
     def list_states(self) -> list[str]:

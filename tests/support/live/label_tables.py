@@ -16,4 +16,4 @@ def write_table(bench: Bench, path: Path, text: str) -> dict[str, Any]:
     path.write_text(text)
     bench.work(later=0)
     bench.work(later=10)
-    return {key: json.loads(cells) for key, cells in bench.store.query("SELECT * FROM labels")}
+    return {key: json.loads(cells) for key, cells in bench.store.query("SELECT * FROM own_labels")}

@@ -18,6 +18,7 @@ from examples.hospital.network import wait_until
 from examples.hospital.pacs import Pacs
 from examples.hospital.scanners import SimulatedCt, Study
 from examples.hospital.sites import HospitalSite
+from p2pftl.live.consortium.experiments import select_experiment
 from p2pftl.live.membership.site import open_site
 from p2pftl.live.pacs.overview import StudyCounts
 from tests.support.live.tap import hash_image
@@ -49,7 +50,7 @@ class WatchedSite(HospitalSite):
         return self.read_overview().answers.states["sent"]
 
     def query(self, sql: str) -> list[tuple[Any, ...]]:
-        with closing(open_site(self.folder).open_store()) as store:
+        with closing(select_experiment(open_site(self.folder)).open_store()) as store:
             return [*map(tuple, store.query(sql))]
 
 

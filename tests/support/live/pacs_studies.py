@@ -119,7 +119,8 @@ class Bench:
         """Work as if it were `later` seconds from now; return state and images of each series."""
         while not self.worker.process_inbox(time.time() + later):
             pass
-        return [*map(tuple, self.store.query("SELECT state, images FROM series ORDER BY rowid"))]
+        sql = "SELECT cohort.state, cohort.images FROM cohort JOIN series USING (key)"
+        return [*map(tuple, self.store.query(f"{sql} ORDER BY series.rowid"))]
 
     @property
     def outcomes(self) -> dict[str, int]:
@@ -133,6 +134,7 @@ def open_bench(
     source: DicomSource = SOURCE,
     scanners: dict[str, ScannerRule] = SCANNERS,
     key: bytes = KEY,
+    experiment: str = "",
     **settings: Any,
 ) -> Iterator[Bench]:
     """Open an intake with a quiet time of 30 s."""
@@ -143,7 +145,10 @@ def open_bench(
     def say(line: str, tone: str) -> None:
         lines.append(line)
 
-    with closing(StudyStore(site, key)) as store, ScannerTwins(pacs, {}, store, say) as twins:
+    with (
+        closing(StudyStore(site, key, experiment)) as store,
+        ScannerTwins(pacs, {}, store, say) as twins,
+    ):
         worker = IntakeWorker(
             pacs, source, store, twins, say, lambda: completions.append(None), time.time()
         )

@@ -47,5 +47,12 @@ def propose(sites_folder: Path, **changes: Any) -> str:
     return read_fingerprint(p2pftl(sites_folder, "federate", "next.yaml", *options))
 
 
+def reuse_data(sites_folder: Path, fingerprint: str, site: str) -> None:
+    """Give the proposal `next` with this fingerprint the data of the experiment `lung`."""
+    options = f"--site={site}/site", f"--experiment=next-{fingerprint.replace('-', '')[:8]}"
+    result = p2pftl(sites_folder, "site", "reuse", "lung", *options)
+    assert result.exit_code == 0, result.output
+
+
 def answer(sites_folder: Path, *options: str, site: str = "south") -> Result:
     return p2pftl(sites_folder, "site", "approve", f"--site={site}/site", *options)

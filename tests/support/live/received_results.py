@@ -26,7 +26,7 @@ def answer(bench: Bench, meanwhile: Any = lambda: None) -> list[Any]:
         meanwhile()
         return made
 
-    bench.store.query("REPLACE INTO serving VALUES (?, 'model', 0)", TWIN)
+    bench.store.query("REPLACE INTO serving VALUES (?, 'model', 0, this_experiment())", TWIN)
     answerer = PacsResultProducer(bench.store, run, lambda *_: None, threading.Event())
     while answerer.process_pending(0):
         pass

@@ -26,13 +26,21 @@ def add_series(
     """Add series N of study sN and patient pN, acquired at N s."""
     for n in numbers:
         row = str(n), f"s{n}", f"p{n}", twin, n, n, state
-        store.query("INSERT INTO series VALUES (?, ?, ?, ?, 1, ?, ?, ?, '')", *row)
+        store.query("INSERT INTO series VALUES (?, ?, ?, ?, 1, ?, ?, ?)", *row)
+        add_to_cohort(store, str(n))
         if label:
             set_label(store, f"s{n}", label)
 
 
+def add_to_cohort(store: StudyStore, key: str, part: str = "") -> None:
+    """Select a series for the store's experiment, as if it had been sent to the node."""
+    store.query("REPLACE INTO selections VALUES (?, 1, 1, ?, this_experiment())", key, part)
+
+
 def set_label(store: StudyStore, key: str, label: str) -> None:
-    store.query("REPLACE INTO labels VALUES (?, ?)", key, json.dumps({"label": label}))
+    store.query(
+        "REPLACE INTO labels VALUES (?, ?, this_experiment())", key, json.dumps({"label": label})
+    )
 
 
 def run_cycle(link: SiteLink) -> set[str]:

@@ -27,7 +27,8 @@ from p2pftl.simulation.interfaces import RunWithTorch
 
 RELOAD_S = 30.0  # pause before a model that could not be loaded is tried again
 
-_WAITING = f"SELECT series.* FROM series JOIN serving USING (twin) WHERE {UNANSWERED}"
+_WAITING = f"""SELECT cohort.* FROM cohort JOIN serving USING (twin)
+WHERE experiment = this_experiment() AND {UNANSWERED}"""
 
 
 class PacsResultProducer:
@@ -90,7 +91,8 @@ class PacsResultProducer:
 
     def _load_models(self, now: float) -> None:
         """Load each twin's serving model if it has changed, retrying failed loads later."""
-        for twin, hash in self._store.query("SELECT twin, hash FROM serving"):
+        sql = "SELECT twin, hash FROM serving WHERE experiment = this_experiment()"
+        for twin, hash in self._store.query(sql):
             failed, retry_at = self._unloadable.get(twin, ("", 0.0))
             if self._loaded.get(twin) == hash or (failed == hash and now < retry_at):
                 continue

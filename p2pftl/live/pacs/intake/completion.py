@@ -7,7 +7,9 @@ series moves to one of these states:
 - `incomplete`: the transfer was aborted, or slices are missing.
 - `doubtful`: no gap is visible, but the node stopped during the transfer.
 - `monitoring`: all slices lie at one position, as in contrast bolus monitoring.
-- `unselected`: excluded by `data.series`.
+
+Each experiment then applies its own `data.series`. The view `cohort` shows an excluded series in
+the state `unselected`.
 """
 
 from __future__ import annotations
@@ -30,6 +32,7 @@ from p2pftl.data.volumes.dicom_series import MIN_GAP_MM, WIDE_GAP
 from p2pftl.data.volumes.odd_slices import select_consistent_slices
 from p2pftl.live.pacs.answer_records import UNSENT, invalidate_pacs_results
 from p2pftl.live.pacs.intake.corrections import correct_patient_pseudonym, is_corrected
+from p2pftl.live.pacs.intake.rules import read_intake_rules
 from p2pftl.live.pacs.store import NoticeCallback, StudyStore
 
 FINAL_STATES = ("complete", "unselected", "monitoring")
@@ -63,9 +66,7 @@ def has_missing_slices(numbers: Sequence[int | None], positions: Sequence[float 
     return max(gaps) > WIDE_GAP * median(sorted(gaps)[:-1])
 
 
-def finish_study(
-    store: StudyStore, study: str, choice: SeriesChoice | None, say: NoticeCallback
-) -> bool:
+def finish_study(store: StudyStore, study: str, say: NoticeCallback) -> bool:
     """Decide which series of a study are complete; return whether any became ready for inference.
 
     A late series can replace an earlier one as the series chosen by `data.series.pick`.
@@ -74,17 +75,11 @@ def finish_study(
     if is_corrected(store, study):
         for row in rows:
             correct_patient_pseudonym(store.studies / row["twin"] / row["key"], row["patient"])
-    # Classify each series, then apply `pick` to the complete ones.
+    # Classify each series, then let each experiment choose among them.
     states = {row["key"]: _judge_series(store, row) for row in rows}
-    states |= dict.fromkeys(_find_monitoring(store, rows, states), "monitoring")
-    whole = [row for row in rows if states[row["key"]] == "complete"]
-    if choice and choice.pick != "all" and len(whole) > 1:
-        found = {
-            row["key"]: _read_headers(store.studies / row["twin"] / row["key"]) for row in whole
-        }
-        found = {key: headers for key, headers in found.items() if headers}
-        verdicts = SeriesChoice(pick=choice.pick).find_exclusion_reasons([*found.values()])
-        states |= {key: "unselected" for key, out in zip(found, verdicts, strict=True) if out}
+    states |= dict.fromkeys(_find_monitoring(store, rows), "monitoring")
+    sql = "SELECT DISTINCT experiment FROM selections JOIN series ON series = key WHERE study = ?"
+    verdicts = {key: choose_series(store, key, rows, states) for (key,) in store.query(sql, study)}
     # Save and report the states that changed.
     changed = [row for row in rows if states[row["key"]] != row["state"]]
     with store.transaction():
@@ -93,9 +88,42 @@ def finish_study(
             store.query("UPDATE series SET state = ? WHERE key = ?", states[row["key"]], row["key"])
             if states[row["key"]] == "complete":  # replace a result that is marked INCOMPLETE
                 invalidate_pacs_results(store, _MARKED, row["key"], row["images"])
-    for row in changed:
+        for experiment, chosen in verdicts.items():
+            save_series_choice(store, experiment, chosen)
+    wanted = [row for row in changed if any(own.get(row["key"]) for own in verdicts.values())]
+    for row in wanted:
         _report_state(row, states[row["key"]], say)
-    return any(states[row["key"]] in ("complete", "doubtful") for row in changed)
+    return any(states[row["key"]] in ("complete", "doubtful") for row in wanted)
+
+
+def choose_series(
+    store: StudyStore, experiment: str, rows: Sequence[sqlite3.Row], states: Mapping[str, str]
+) -> dict[str, bool]:
+    """Return whether an experiment's `data.series` selects each series of one study.
+
+    Args:
+        rows: the study's rows of the table `series`
+        states: the state of each series, by its key
+    """
+    sql = "SELECT avg(fits) > 0.5 FROM matches WHERE series = ? AND experiment = ?"  # a majority
+    chosen = {key: bool(store.query(sql, key, experiment)[0][0]) for key in states}
+    whole = [row for row in rows if chosen[row["key"]] and states[row["key"]] == "complete"]
+    rules = read_intake_rules(store, experiment)
+    if rules and rules.series.pick != "all" and len(whole) > 1:
+        found = {
+            row["key"]: _read_headers(store.studies / row["twin"] / row["key"]) for row in whole
+        }
+        found = {key: headers for key, headers in found.items() if headers}
+        reasons = SeriesChoice(pick=rules.series.pick).find_exclusion_reasons([*found.values()])
+        chosen |= {key: reason is None for key, reason in zip(found, reasons, strict=True)}
+    return chosen
+
+
+def save_series_choice(store: StudyStore, experiment: str, chosen: Mapping[str, bool]) -> None:
+    """Store the result of `choose_series`."""
+    sql = "UPDATE selections SET is_selected = ? WHERE series = ? AND experiment = ?"
+    for key, is_selected in chosen.items():
+        store.query(sql, is_selected, key, experiment)
 
 
 def _report_state(row: sqlite3.Row, state: str, say: NoticeCallback) -> None:
@@ -131,12 +159,10 @@ def delete_expired_pacs_results(store: StudyStore, oldest: float) -> None:
 
 
 def _judge_series(store: StudyStore, row: sqlite3.Row) -> str:
-    images = store.query(
-        "SELECT number, position, fits FROM instances WHERE series = ?", row["key"]
-    )
-    if 2 * sum(image["fits"] for image in images) <= len(images):  # a majority must match
-        return "unselected"
-    numbers, positions, _ = zip(*images, strict=True)
+    images = store.query("SELECT number, position FROM instances WHERE series = ?", row["key"])
+    if not images:  # its patient was withdrawn just now
+        return "incomplete"
+    numbers, positions = zip(*images, strict=True)
     folder = store.studies / row["twin"] / row["key"]
     is_cut = row["is_cut"] or (
         has_missing_slices(numbers, positions) and _stack_lacks_slices(folder)
@@ -146,15 +172,13 @@ def _judge_series(store: StudyStore, row: sqlite3.Row) -> str:
     return "doubtful" if row["is_interrupted"] else "complete"
 
 
-def _find_monitoring(
-    store: StudyStore, rows: Sequence[sqlite3.Row], states: Mapping[str, str]
-) -> list[str]:
+def _find_monitoring(store: StudyStore, rows: Sequence[sqlite3.Row]) -> list[str]:
     """Return the bolus-monitoring series, which scan one position repeatedly.
 
     Single planning slices at that position are included. Perfusion and two-phase series also repeat
     positions, but cover more than one.
     """
-    judged = [row for row in rows if states[row["key"]] != "unselected" and not row["is_cut"]]
+    judged = [row for row in rows if not row["is_cut"]]
     found = {row["key"]: _list_positions(store, row) for row in judged}
     still = {key: own for key, own in found.items() if own and max(own) - min(own) < SAME_PLACE_MM}
     watched = [own[0] for own in still.values() if len(own) > 1]

@@ -14,11 +14,6 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from p2pftl.core.utils.atomic_write import make_private_folder, sync_folder, write_atomically
-from p2pftl.data.dicom.folder import DicomSource
-from p2pftl.data.dicom.kernels import find_added_kernel
-from p2pftl.data.dicom.series_choice import SeriesChoice
-from p2pftl.data.dicom.slice_header import SliceHeader
-from p2pftl.data.sources.volumes import Volumes
 from p2pftl.data.volumes.mask_choice import read_creation_time
 from p2pftl.live.pacs import answer_records as records
 from p2pftl.live.pacs.intake import corrections
@@ -27,6 +22,7 @@ from p2pftl.live.pacs.intake.deidentify import deidentify, list_mask_regions
 from p2pftl.live.pacs.intake.inbox import NO_SCANNER, InboxEntry, ObjectPseudonyms
 from p2pftl.live.pacs.intake.objects import ReceivedObject, inspect_object
 from p2pftl.live.pacs.intake.outcomes import OutcomeLog
+from p2pftl.live.pacs.intake.rules import IntakeRules, read_intake_rules
 from p2pftl.live.pacs.intake.structure_names import match_structures
 from p2pftl.live.pacs.intake.withdrawal import erase_moved_study
 from p2pftl.live.pacs.store import StudyStore
@@ -43,7 +39,10 @@ class PreparedEntry:
         outcome: key of `OUTCOMES` if the object is discarded, else ""
         copy: the de-identified file, None if nothing is kept
         acquired: an image's acquisition time by the scanner's clock, s
-        number, position, fits: as in the table `instances`
+        number, position: as in the table `instances`
+        experiment: key of the experiment that the object has arrived for
+        is_pushed: whether the object was sent to the node without a request of `site pull`
+        fits: whether an image meets the conditions of that experiment's `data.series`
         identity: an image's patient identity, from `hash_identity`
         made: a mask's creation time, from `read_creation_time`
         accession: pseudonym of an image's AccessionNumber, "" if it has none
@@ -55,6 +54,8 @@ class PreparedEntry:
     acquired: float = 0.0
     number: int | None = None
     position: float | None = None
+    experiment: str = ""
+    is_pushed: bool = True
     fits: bool = True
     identity: str = ""
     made: str = ""
@@ -71,7 +72,6 @@ class StudyWriter:
     """
 
     store: StudyStore
-    source: DicomSource
     phantoms: SitePhantomRule
     keeps_originals: bool
     log: OutcomeLog
@@ -83,9 +83,14 @@ class StudyWriter:
         """Read and de-identify an inbox entry, without writing anything."""
         if entry.is_cut:
             return PreparedEntry(entry)
+        requester = self._find_requesting_experiment(entry)
+        experiment = self.store.experiment if requester is None else requester
+        rules = read_intake_rules(self.store, experiment)
+        assert rules is not None
         try:
             data = entry.path.read_bytes()
-            return self._prepare_object(entry, data, inspect_object(data))
+            item = self._prepare_object(entry, data, inspect_object(data), rules)
+            return replace(item, experiment=experiment, is_pushed=requester is None)
         except FileNotFoundError:  # its patient has been withdrawn
             return PreparedEntry(entry)
         except Exception:  # one odd file must not block the queue; the text may quote its header
@@ -110,20 +115,29 @@ class StudyWriter:
             if outcome:
                 self.log.record_outcome(outcome, item.entry.association)
 
+    def _find_requesting_experiment(self, entry: InboxEntry) -> str | None:
+        """Return the experiment for which an object is being pulled, or None if it was pushed."""
+        sql = "SELECT experiment FROM requests WHERE"
+        if entry.twin:
+            rows = self.store.query(f"{sql} series = ?", entry.keys.series)
+        else:  # a mask is queued under the series of its images, which may be here already
+            rows = self.store.query(f"{sql} study = ?", entry.keys.study)
+        return rows[0][0] if rows else None
+
     def _prepare_object(
-        self, entry: InboxEntry, data: bytes, found: ReceivedObject
+        self, entry: InboxEntry, data: bytes, found: ReceivedObject, rules: IntakeRules
     ) -> PreparedEntry:
         """De-identify a usable image or mask, or record why the object is discarded."""
         patient = entry.keys.patient
         pseudonymize = self.store.pseudonymize_uid
         if found.kind == "mask":
-            return self._prepare_mask(entry, data, found)
+            return self._prepare_mask(entry, data, found, rules)
         values = HeaderValues(found.elements.split_frames("")[0])
         if found.kind == "report" or values.is_phantom(self.phantoms):
             return PreparedEntry(entry)
         if found.kind != "image":
             return PreparedEntry(entry, "unreadable" if found.kind == "broken" else found.kind)
-        if not self.source.assume_hu and any(header.unit_unspecified for header in found.slices):
+        if not rules.assume_hu and any(header.unit_unspecified for header in found.slices):
             return PreparedEntry(entry, "unusable")
         first = found.slices[0]
         acquired = values.acquisition_time()
@@ -134,30 +148,22 @@ class StudyWriter:
             acquired=entry.arrived if acquired is None else acquired,
             number=number if abs(number or 0) <= MAX_INSTANCE_NUMBER else None,
             position=first.position if len(found.slices) == 1 else None,
-            fits=self._meets_conditions(found.slices),
+            fits=rules.matches_image(found.slices),
             identity=corrections.hash_identity(self.store, found.elements),
             accession=first.accession and self.store.pseudonymize_accession(first.accession),
         )
 
-    def _prepare_mask(self, entry: InboxEntry, data: bytes, found: ReceivedObject) -> PreparedEntry:
+    def _prepare_mask(
+        self, entry: InboxEntry, data: bytes, found: ReceivedObject, rules: IntakeRules
+    ) -> PreparedEntry:
         """De-identify a mask, or discard it if it has no structure that training can use."""
-        source = self.source
-        if not isinstance(source, Volumes):
+        if not rules.structures:
             return PreparedEntry(entry, "mask_unmatched")
-        drawn = [d for d in list_mask_regions(data) if match_structures(d.name, source.structures)]
-        if not any(source.automatic_masks or not drawing.is_automatic for drawing in drawn):
+        drawn = [d for d in list_mask_regions(data) if match_structures(d.name, rules.structures)]
+        if not any(rules.automatic_masks or not drawing.is_automatic for drawing in drawn):
             return PreparedEntry(entry, "mask_automatic" if drawn else "mask_unmatched")
-        copy = deidentify(data, entry.keys.patient, self.store.pseudonymize_uid, source.structures)
+        copy = deidentify(data, entry.keys.patient, self.store.pseudonymize_uid, rules.structures)
         return PreparedEntry(entry, copy=copy, made=read_creation_time(found.elements))
-
-    def _meets_conditions(self, slices: Sequence[SliceHeader]) -> bool:
-        """Return whether the slices match the `data.series` filter.
-
-        This must be checked now, because de-identification removes the series description.
-        """
-        if added := find_added_kernel(slices[0].kernel_text, self.source.kernels):
-            slices = [replace(own, kernel=added[0], kernel_group=added[1]) for own in slices]
-        return (self.source.series or SeriesChoice()).find_exclusion_reasons([slices]) == [None]
 
     def _file_entry(self, item: PreparedEntry) -> str:
         """Store a received image or mask, and return the outcome to report ("" if none)."""
@@ -172,7 +178,7 @@ class StudyWriter:
         if self.store.is_withdrawn(keys.patient, keys.series, keys.study):
             return "withdrawn"
         if not entry.twin:
-            return self._file_mask(entry, item.copy, item.made)
+            return self._file_mask(item, item.copy)
         return self._file_image(item, item.copy)
 
     def _file_image(self, item: PreparedEntry, copy: bytes) -> str:
@@ -198,8 +204,9 @@ class StudyWriter:
         if pull := store.query("SELECT twin FROM pulls WHERE series = ?", keys.series):
             item = self._place_pulled(item, pull[0]["twin"])
             entry = item.entry
+        is_repeated = not self._add_to_cohort(item)
         # Ignore a duplicate, unless its original file is needed for a PACS result.
-        is_done = known and series and series["state"] in FINAL_STATES
+        is_done = is_repeated and series and series["state"] in FINAL_STATES
         if is_done and not (self._needs_answer(keys.series) or self._lacks_original(keys)):
             return "repeated"
         # Write the de-identified copy, and update the series and its transfer.
@@ -208,8 +215,8 @@ class StudyWriter:
         if not known:
             folder = _make_durable_folder(_make_durable_folder(store.studies / twin) / keys.series)
             write_atomically(folder / name, copy, mode=0o600, durable=True)
-            facts = keys.instance, keys.series, item.number, item.position, item.fits
-            store.query("INSERT INTO instances VALUES (?, ?, ?, ?, ?)", *facts)
+            facts = keys.instance, keys.series, item.number, item.position
+            store.query("INSERT INTO instances VALUES (?, ?, ?, ?)", *facts)
         store.query(
             "INSERT INTO series (key, study, patient, twin, images, acquired, arrived, state)"
             " VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, 'open') ON CONFLICT DO UPDATE SET"
@@ -227,7 +234,18 @@ class StudyWriter:
             self._moves[entry] = _make_durable_folder(store.originals / keys.series) / name
         if stale:
             return "corrected"
-        return "repeated" if known else ""
+        return "repeated" if is_repeated else ""
+
+    def _add_to_cohort(self, item: PreparedEntry) -> bool:
+        """Give an image to its experiment, and return whether it is new to that experiment."""
+        keys = item.entry.keys
+        self.store.query(
+            "INSERT INTO selections VALUES (?1, 0, ?2, '', ?3)"
+            " ON CONFLICT DO UPDATE SET is_pushed = 1 WHERE ?2 AND NOT is_pushed",
+            *(keys.series, item.is_pushed, item.experiment),
+        )
+        sql = "INSERT OR IGNORE INTO matches VALUES (?, ?, ?, ?) RETURNING 1"
+        return bool(self.store.query(sql, keys.series, keys.instance, item.fits, item.experiment))
 
     def _withhold_conflict(self, keys: ObjectPseudonyms, others: Set[str]) -> None:
         """Withhold the PACS results of series whose UIDs reappeared in another study or series."""
@@ -264,23 +282,24 @@ class StudyWriter:
         if records.delete_undelivered_pacs_results(self.store, series):
             return True
         rows = self.store.query(
-            f"SELECT * FROM series WHERE key = ? AND {records.UNANSWERED}", series
+            f"SELECT * FROM cohort WHERE key = ? AND {records.UNANSWERED}", series
         )
         return bool(rows) and not records.has_originals(self.store, rows[0])
 
-    def _file_mask(self, entry: InboxEntry, copy: bytes, made: str) -> str:
+    def _file_mask(self, item: PreparedEntry, copy: bytes) -> str:
+        entry = item.entry
         keys = entry.keys
         # Some planning systems keep the UID of an edited structure set. Twins see only the key, so
         # it includes a content hash.
         key = f"{keys.instance}-{hashlib.sha256(copy).hexdigest()[:16]}"
-        sql = "SELECT key, max(arrived) FROM masks WHERE key GLOB ?"
-        is_repeated = self.store.query(sql, f"{keys.instance}-*")[0]["key"] == key
-        self.store.query("REPLACE INTO mask_times VALUES (?, ?)", key, made)
+        sql = "SELECT key, max(arrived) FROM masks WHERE key GLOB ? AND experiment = ?"
+        is_repeated = self.store.query(sql, f"{keys.instance}-*", item.experiment)[0]["key"] == key
+        self.store.query("REPLACE INTO mask_times VALUES (?, ?)", key, item.made)
         if is_repeated:
             return "repeated"
         write_atomically(self.store.masks / f"{key}.dcm", copy, mode=0o600, durable=True)
-        row = key, keys.series, keys.patient, entry.arrived
-        self.store.query("REPLACE INTO masks VALUES (?, ?, ?, ?)", *row)
+        row = key, keys.series, keys.patient, entry.arrived, item.experiment
+        self.store.query("REPLACE INTO masks VALUES (?, ?, ?, ?, ?)", *row)
         return ""
 
     def _mark_cut(self, entry: InboxEntry) -> None:

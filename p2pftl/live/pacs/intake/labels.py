@@ -17,6 +17,9 @@ from p2pftl.live.pacs.patient_keys import drop_issuer
 from p2pftl.live.pacs.store import NoticeCallback, StudyStore
 
 SETTLE_S = 0.5  # how long the file must be unchanged before reading; it may still be being written
+_FOREIGN = """
+SELECT labels.key, cells FROM labels JOIN experiments ON experiments.key = experiment
+WHERE label_file = ? AND labels.key NOT IN (SELECT key FROM own_labels)"""
 
 
 class LabelWatcher:
@@ -52,8 +55,28 @@ class LabelWatcher:
             line = f"{problem.where}: {problem.problem}{fix}; the labels stay as they were"
             self._say(line, "warn")
         else:
-            _replace_labels(store, labels)
+            _replace_labels(store, self._drop_labels_of_other_experiments(store, labels))
         self._read = stamp
+
+    def _drop_labels_of_other_experiments(
+        self, store: StudyStore, labels: dict[str, str]
+    ) -> dict[str, str]:
+        """Remove the unchanged lines that another experiment has read from the same file.
+
+        A line such as "patient 7, normal" answers that experiment's question, not this one's.
+        """
+        file = self._path.name  # without the folder, which changes when the site moves
+        store.query(
+            "UPDATE experiments SET label_file = ?"
+            " WHERE key = this_experiment() OR label_file IS NULL",
+            file,
+        )
+        foreign = {key for key, cells in store.query(_FOREIGN, file) if labels.get(key) == cells}
+        if foreign:
+            lines = format_count(len(foreign), "line")
+            fix = "give pacs.labels a new file name, or run p2pftl site reuse"
+            self._say(f"{self._path}: {lines} of another experiment left out; {fix}", "warn")
+        return {key: cells for key, cells in labels.items() if key not in foreign}
 
     def _parse(self, manifest: Manifest, store: StudyStore) -> dict[str, str]:
         """Map the pseudonym of each labelled row to its label values as JSON."""
@@ -122,8 +145,8 @@ def _replace_labels(store: StudyStore, labels: dict[str, str]) -> None:
         keys = {key for (key,) in barred}
         ids = {*map(drop_issuer, keys)}  # a line without an issuer may be a withdrawn patient's
         labels = {k: v for k, v in labels.items() if not (k in ids or {k, drop_issuer(k)} & keys)}
-        old = {row["key"]: row["cells"] for row in store.query("SELECT * FROM labels")}
+        old = {row["key"]: row["cells"] for row in store.query("SELECT * FROM own_labels")}
         for key in old.keys() - labels.keys():
-            store.query("DELETE FROM labels WHERE key = ?", key)
+            store.query("DELETE FROM labels WHERE key = ? AND experiment = this_experiment()", key)
         for key, cells in labels.items() - old.items():
-            store.query("REPLACE INTO labels VALUES (?, ?)", key, cells)
+            store.query("REPLACE INTO labels VALUES (?, ?, this_experiment())", key, cells)

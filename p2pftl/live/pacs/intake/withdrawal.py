@@ -138,7 +138,15 @@ def _erase_series(store: StudyStore, series: Set[str], studies: Set[str]) -> Non
     """Delete the images and rows of series, and block them and their studies from returning."""
     for key in series:
         delete_paths([store.originals / key, *store.studies.glob(f"*/{key}")])
-        for table in ("instances", "transfers", "interruptions", "answers", "answer_series"):
+        for table in (
+            "instances",
+            "matches",
+            "selections",
+            "transfers",
+            "interruptions",
+            "answers",
+            "answer_series",
+        ):
             store.query(f"DELETE FROM {table} WHERE series = ?", key)
         store.query("DELETE FROM series WHERE key = ?", key)
     for key in series | studies:
@@ -148,7 +156,14 @@ def _erase_series(store: StudyStore, series: Set[str], studies: Set[str]) -> Non
     )
     for table in ("labels", "identities"):
         store.query(f"DELETE FROM {table} WHERE key IN erased")
-    for table in ("aliases", "former_identities", "accessions", "cohort_labels", "pulls"):
+    for table in (
+        "aliases",
+        "former_identities",
+        "accessions",
+        "cohort_labels",
+        "pulls",
+        "requests",
+    ):
         store.query(f"DELETE FROM {table} WHERE study IN erased")
 
 

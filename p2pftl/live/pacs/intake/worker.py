@@ -17,6 +17,7 @@ from p2pftl.live.pacs.intake.inbox import NO_SCANNER, Inbox, InboxEntry
 from p2pftl.live.pacs.intake.labels import LabelWatcher
 from p2pftl.live.pacs.intake.open_transfers import list_arriving_studies, record_interruptions
 from p2pftl.live.pacs.intake.outcomes import OutcomeLog
+from p2pftl.live.pacs.intake.rules import save_intake_rules
 from p2pftl.live.pacs.intake.scanner_twins import ScannerTwins
 from p2pftl.live.pacs.settings import PacsSettings
 from p2pftl.live.pacs.store import NoticeCallback, StudyStore
@@ -33,10 +34,10 @@ RESTART_QUIET_TIMES = 10
 
 _PUSHED = """
 SELECT study, max(arrived) FROM series
-WHERE state = 'open' AND key NOT IN (SELECT series FROM pulls) GROUP BY study"""
+WHERE state = 'open' AND key NOT IN pulled GROUP BY study"""
 # A pull records when a study has been fetched, so there is no need to wait for `quiet_seconds`.
 _PULLED = """
-SELECT DISTINCT study FROM series WHERE state = 'open' AND key IN (SELECT series FROM pulls)
+SELECT DISTINCT study FROM series WHERE state = 'open' AND key IN pulled
 AND NOT EXISTS (SELECT 1 FROM pulls WHERE pulls.study = series.study AND progress = 'fetching')"""
 
 
@@ -62,12 +63,12 @@ class IntakeWorker:
         self.inbox = Inbox(store.incoming)
         self.log = OutcomeLog(say)
         self._settings = settings
-        self._choice = source.series
+        save_intake_rules(store, source)
         self._store = store
         self._twins = twins
         self._say = say
         self._on_complete = on_complete
-        self._filing = StudyWriter(store, source, twins.phantoms, bool(settings.answers), self.log)
+        self._filing = StudyWriter(store, twins.phantoms, bool(settings.answers), self.log)
         self._labels = None
         if settings.labels and source.has_masks:
             say("pacs.labels is not read: this federation learns from masks", "warn")
@@ -120,7 +121,7 @@ class IntakeWorker:
             self._has_fed = False
         due += [study for (study,) in pulled if study not in busy and study not in left]
         for study in due:
-            if finish_study(self._store, study, self._choice, self._say):
+            if finish_study(self._store, study, self._say):
                 self._on_complete()
         self._run_housekeeping(now)
         return 0.0 if waiting else min([POLL_S, *(s for s in left.values() if s > 0)])
@@ -134,7 +135,7 @@ class IntakeWorker:
             if (size := size + len(item.copy or b"")) >= BATCH_BYTES:
                 break
         # Archived images do not reflect the scanner's current condition, so its twin skips them.
-        sql = "SELECT 1 FROM pulls WHERE series = ?"
+        sql = "SELECT 1 FROM pulls WHERE series = ?1 UNION SELECT 1 FROM requests WHERE series = ?1"
         if pushed := [i.entry for i in batch if not self._store.query(sql, i.entry.keys.series)]:
             self._twins.ingest_files(
                 [entry for entry in pushed if entry.twin not in ("", NO_SCANNER)]

@@ -28,7 +28,7 @@ TOKEN = "sitepull"  # association token of a pull, which appears in its inbox fi
 # A study that is also being sent to the node waits for the quiet time, and is left out here.
 _UNJUDGED = """
 SELECT count(*) FROM series WHERE state = 'open' AND study NOT IN (
-    SELECT study FROM series WHERE state = 'open' AND key NOT IN (SELECT series FROM pulls)
+    SELECT study FROM series WHERE state = 'open' AND key NOT IN pulled
 )"""
 
 

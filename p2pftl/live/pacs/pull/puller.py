@@ -14,6 +14,7 @@ from p2pftl.data.dicom.folder import DicomSource
 from p2pftl.data.dicom.patient_ids import is_placeholder_id
 from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.live.pacs.intake.completion import FINAL_STATES
+from p2pftl.live.pacs.intake.rules import save_intake_rules
 from p2pftl.live.pacs.pull.archive import (
     Archive,
     FoundSeries,
@@ -26,7 +27,7 @@ from p2pftl.live.pacs.pull.cohort import CohortTableRow
 from p2pftl.live.pacs.pull.dimse import DimseArchive
 from p2pftl.live.pacs.pull.feeder import InboxFeeder
 from p2pftl.live.pacs.settings import PacsSettings
-from p2pftl.live.pacs.store import NoticeCallback
+from p2pftl.live.pacs.store import NoticeCallback, StudyStore
 
 ATTEMPTS = 2  # for each series in one pull
 MASK_MODALITIES = ("SEG", "RTSTRUCT")
@@ -50,6 +51,7 @@ class StudyPuller:
     """Fetches a cohort's studies from the archive into the site's store.
 
     Attributes:
+        source, store: those of the experiment that gets the studies, which need not be running
         twin: twin for the series that match no twin's scanner, or "" to drop them
         rate: maximum number of studies to fetch per minute
         fetched: number of studies for which at least one series was requested
@@ -57,6 +59,7 @@ class StudyPuller:
 
     settings: PacsSettings
     source: DicomSource
+    store: StudyStore
     feeder: InboxFeeder
     twin: str
     rate: float
@@ -64,9 +67,6 @@ class StudyPuller:
     fetched: int = 0
     _next_start: float = 0.0
     _said: set[str] = field(default_factory=set)
-
-    def __post_init__(self) -> None:
-        self._store = self.feeder.store
 
     def pull(
         self, cohort: Sequence[CohortTableRow], show_progress: Callable[[int], None]
@@ -79,6 +79,7 @@ class StudyPuller:
         Raises:
             P2pftlError: E646 if the archive or the node fails altogether, E509 for a full disk
         """
+        save_intake_rules(self.store, self.source)
         results = {}
         with closing(self._open_archive()) as archive:
             self._settle()
@@ -88,7 +89,7 @@ class StudyPuller:
                     results[line] = self._pull_line(archive, line)
             finally:
                 self._give_up_unfinished()
-        self.feeder.wait_until_stored()
+        self._settle()
         show_progress(len(cohort))
         problems = {line: own or self._judge(studies) for line, (own, studies) in results.items()}
         return {line: problem for line, problem in problems.items() if problem}
@@ -102,12 +103,13 @@ class StudyPuller:
         return WebArchive(self.settings.archive, self.feeder.enqueue_files)
 
     def _settle(self) -> None:
-        """Finish processing an earlier pull's objects, so that the database is up to date."""
+        """Finish processing the fetched objects, so that the database is up to date."""
         self._give_up_unfinished()
         self.feeder.wait_until_stored()
+        self.store.query("DELETE FROM requests")
 
     def _give_up_unfinished(self) -> None:
-        self._store.query("UPDATE pulls SET progress = 'failed' WHERE progress = 'fetching'")
+        self.store.query("UPDATE pulls SET progress = 'failed' WHERE progress = 'fetching'")
 
     def _pull_line(self, archive: Archive, line: CohortTableRow) -> tuple[str, list[str]]:
         """Fetch the studies named in a table row; return an error code or "", and their keys."""
@@ -128,7 +130,7 @@ class StudyPuller:
             for study, series in zip(studies, wanted, strict=True)
             if series
         ]
-        keys = [self._store.pseudonymize_uid(study["StudyInstanceUID"]) for study in studies]
+        keys = [self.store.pseudonymize_uid(study["StudyInstanceUID"]) for study in studies]
         return "" if all(are_whole) else "transfer", keys
 
     def _check_studies(self, studies: Sequence[Match]) -> str:
@@ -143,9 +145,9 @@ class StudyPuller:
         return "withdrawn" if any(map(self._is_withdrawn, studies)) else ""
 
     def _is_withdrawn(self, study: Match) -> bool:
-        patient = self._store.pseudonymize_patient(study["PatientID"], study["IssuerOfPatientID"])
-        key = self._store.pseudonymize_uid(study["StudyInstanceUID"])
-        return self._store.is_withdrawn(patient, "", key)
+        patient = self.store.pseudonymize_patient(study["PatientID"], study["IssuerOfPatientID"])
+        key = self.store.pseudonymize_uid(study["StudyInstanceUID"])
+        return self.store.is_withdrawn(patient, "", key)
 
     def _choose_series(self, archive: Archive, study: str) -> list[FoundSeries]:
         """Return a study's series that look usable from the archive's metadata alone."""
@@ -168,7 +170,7 @@ class StudyPuller:
         if missing:
             time.sleep(max(self._next_start - time.monotonic(), 0.0))
             self._next_start = time.monotonic() + 60 / self.rate
-        with self._store.transaction():
+        with self.store.transaction():
             if self._is_withdrawn(study):  # withdrawn since the query
                 return False
             self._record_study(study, cells)
@@ -179,48 +181,57 @@ class StudyPuller:
         return all(are_whole)
 
     def _is_already_fetched(self, series: FoundSeries) -> bool:
-        store = self._store
+        store = self.store
         key, study = map(store.pseudonymize_uid, (series.uid, series.study))
         pull = store.query("SELECT progress, twin FROM pulls WHERE series = ?", key)
         if pull and pull[0]["progress"] != "fetched":
             return False
-        if filed := store.query("SELECT state, images FROM series WHERE key = ?", key):
+        if filed := store.query("SELECT state, images FROM cohort WHERE key = ?", key):
             state, images = filed[0]
             return state in FINAL_STATES and bool(pull or images >= series.objects)
+        if store.query("SELECT 1 FROM series WHERE key = ?", key):
+            return False  # it came for another experiment, and data.series needs the originals
+        sql = "SELECT 1 FROM own_masks JOIN series ON series = series.key WHERE study = ?"
+        if series.modality in MASK_MODALITIES and not store.query(sql, study):
+            return False  # an earlier pull may have fetched it for other structures
         # Scouts and masks leave no row in `series`, but neither do lost or unrouted series.
-        has_others = store.query("SELECT 1 FROM series WHERE study = ?", study)
+        has_others = store.query("SELECT 1 FROM cohort WHERE study = ?", study)
         return bool(pull and has_others and pull[0]["twin"] == self.twin)
 
     def _record_study(self, study: Match, cells: str | None) -> None:
-        store = self._store
+        store = self.store
         key = store.pseudonymize_uid(study["StudyInstanceUID"])
         if study["AccessionNumber"]:  # old images may lack it
             accession = store.pseudonymize_accession(study["AccessionNumber"])
             store.query("INSERT OR IGNORE INTO accessions VALUES (?, ?)", key, accession)
         if cells:
-            store.query("REPLACE INTO cohort_labels VALUES (?, ?)", key, cells)
+            store.query("REPLACE INTO cohort_labels VALUES (?, ?, this_experiment())", key, cells)
         elif cells is not None:
-            store.query("DELETE FROM cohort_labels WHERE study = ?", key)
+            sql = "DELETE FROM cohort_labels WHERE study = ? AND experiment = this_experiment()"
+            store.query(sql, key)
 
     def _announce(self, series: FoundSeries) -> None:
         """Mark a series as being pulled, unless the node has already received it directly.
 
         A series that was sent directly must still get its PACS result.
         """
-        self._store.query(
+        keys = [self.store.pseudonymize_uid(uid) for uid in (series.uid, series.study)]
+        self.store.query("REPLACE INTO requests VALUES (?, ?, 0, this_experiment())", *keys)
+        self.store.query(
             "REPLACE INTO pulls SELECT ?1, ?2, ?3, 'fetching'"
             " WHERE ?1 IN (SELECT series FROM pulls) OR ?1 NOT IN (SELECT key FROM series)",
-            *map(self._store.pseudonymize_uid, (series.uid, series.study)),
+            *keys,
             self.twin,
         )
 
     def _fetch(self, archive: Archive, series: FoundSeries) -> bool:
         is_whole = any(self._try_to_fetch(archive, series) for _ in range(ATTEMPTS))
-        store = self._store
-        key = self._store.pseudonymize_uid(series.uid)
+        store = self.store
+        key = self.store.pseudonymize_uid(series.uid)
         with store.transaction():
             progress = "fetched" if is_whole else "failed"
             store.query("UPDATE pulls SET progress = ? WHERE series = ?", progress, key)
+            store.query("UPDATE requests SET is_fetched = ? WHERE series = ?", is_whole, key)
             store.query(
                 "UPDATE series SET state = 'open' WHERE key = ? AND state = 'incomplete'", key
             )
@@ -239,8 +250,8 @@ class StudyPuller:
 
     def _judge(self, studies: Sequence[str]) -> str:
         """Return a code for why the fetched studies are unusable, or "" if they are usable."""
-        sql = "SELECT state FROM series WHERE study = ?"
-        states = {row[0] for study in studies for row in self._store.query(sql, study)}
+        sql = "SELECT state FROM cohort WHERE study = ?"
+        states = {row[0] for study in studies for row in self.store.query(sql, study)}
         if states & {"incomplete", "doubtful"}:
             return "gaps"
         if states & {"complete", "open"}:

@@ -52,7 +52,7 @@ open_store = lambda: StudyStore(site, b"secret")
 with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
     run, store = lambda job: pool.submit(job).result(), open_store()
     submit_candidate_model(open_store, *offer, run, print)
-    store.query("REPLACE INTO serving SELECT twin, hash, 0 FROM models")
+    store.query("REPLACE INTO serving SELECT twin, hash, 0, this_experiment() FROM models")
     store.query("DELETE FROM verdicts")  # it is too small to beat chance
     with PacsResultService(settings, open_store, run, print) as service:
         while not store.query("SELECT 1 FROM answers WHERE state != 'queued'"):

@@ -17,6 +17,7 @@ from pynetdicom import evt
 from examples.hospital.network import is_listening, send_once, send_until_stored, wait_until
 from examples.hospital.pacs import TITLE, BuiltInPacs
 from examples.hospital.sites import federate
+from p2pftl.live.consortium.experiments import select_experiment
 from p2pftl.live.membership.site import open_site
 from tests.support.live.pacs_sites import (
     ALONE,
@@ -105,7 +106,7 @@ def test_repeated_node_kills_neither_lose_nor_duplicate_studies_or_predictions(
             expected = Counter(hash_images(studies) - held_out)
             site.wait("the last cycle", lambda: tap.list_learnt()[-1][1] == expected)
 
-    with closing(open_site(site.folder).open_store()) as store:
+    with closing(select_experiment(open_site(site.folder)).open_store()) as store:
         assert not [*store.incoming.iterdir(), *store.outgoing.iterdir()]
         copies = [dcmread(file) for file in store.studies.glob("*/*/*")]
         assert {data.SOPInstanceUID: data.PixelData for data in copies} == {

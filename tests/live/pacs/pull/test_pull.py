@@ -88,7 +88,9 @@ class Rig:
         (file := self.store.site.with_name("cohort.csv")).write_text("\n".join(rows))
         cohort = read_cohort(file, self.source)
         with self.open_feeder() as opened:
-            puller = StudyPuller(self.settings, self.source, opened, twin, rate, self.say)
+            puller = StudyPuller(
+                self.settings, self.source, self.store, opened, twin, rate, self.say
+            )
             return {line.value: problem for line, problem in puller.pull(cohort, bool).items()}
 
     def list_series(self) -> list[tuple[str, int]]:
@@ -190,7 +192,7 @@ def test_node_predicts_on_pushed_studies_but_not_on_pulled_studies(rig: Rig) -> 
     # Without originals, each series that awaits an answer gets an expired one.
     for file in list_files(rig.store.originals):
         file.unlink()
-    rig.store.query("INSERT INTO serving VALUES (?, 'hash', 0)", TWIN)
+    rig.store.query("INSERT INTO serving VALUES (?, 'hash', 0, this_experiment())", TWIN)
     PacsResultProducer(rig.store, bool, rig.say, threading.Event()).process_pending(time.time())
     assert [row[0] for row in rig.store.query("SELECT series FROM answers")] == [key]
 
@@ -221,11 +223,29 @@ def test_pacs_pull_labels_are_overridden_by_label_table_and_erased_on_withdrawal
     rig.pull("AccessionNumber,label", "1,Lung nodule", "2,")
     assert (len(rig.archive.retrieved), rig.list_labels()) == (2, ["Lung nodule"])
     label = rig.store.pseudonymize_accession("1"), '{"label": "healthy"}'
-    rig.store.query("INSERT INTO labels VALUES (?, ?)", *label)
+    rig.store.query("INSERT INTO labels VALUES (?, ?, this_experiment())", *label)
     assert rig.list_labels() == ["healthy"]
     withdraw_patient(rig.store, rig.store.pseudonymize_patient(f"{PATIENT}-0"))
     tables = "labels", "cohort_labels", "accessions", "pulls"
     assert [len(rig.store.query(f"SELECT * FROM {table}")) for table in tables] == [0, 0, 1, 1]
+
+
+@pytest.mark.slow_after_first
+def test_pull_for_other_experiment_applies_its_rules_while_node_runs(rig: Rig) -> None:
+    rig.source = replace(SOURCE, series=SeriesChoice(description="chest"))
+    pushed = rig.add("pushed", 0, SeriesDescription="Head")
+    rig.add("new", 1, SeriesDescription="Head")
+    rig.add("both", 2, SeriesDescription="Head and chest")
+    with rig.run_node() as node, closing(StudyStore(rig.store.site, KEY, "head")) as store:
+        send(node.port, pushed)
+        assert rig.pull("AccessionNumber,label", "both,healthy") == {}
+        source = replace(SOURCE, series=SeriesChoice(description="head"))
+        head = replace(rig, store=store, source=source)
+        rows = [f"{number},Lung nodule" for number in ("pushed", "new", "both")]
+        assert head.pull("AccessionNumber,label", *rows) == {}
+        assert head.list_labels() == ["Lung nodule"] * 3
+    assert rig.list_labels() == ["healthy"]
+    assert len(list_files(rig.store.studies)) == 6
 
 
 @only_web

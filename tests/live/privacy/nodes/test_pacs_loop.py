@@ -82,5 +82,5 @@ def test_continual_dp_releases_patients_once_and_withdrawal_changes_only_local_h
         assert released.count_images(site.twin).total() == site.count_booked() == learnt
         assert not site.list_events(events.SecureSumAborted)
     serving = north.read_overview().twins[north.twin].serving
-    card = require_card(locate_model(north.folder / "pacs/models", north.twin, serving))
+    card = require_card(locate_model(next(north.folder.glob("pacs/models/*")), north.twin, serving))
     assert STAYS_AT_SITE in card["caveats"]

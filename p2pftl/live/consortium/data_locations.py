@@ -1,0 +1,92 @@
+"""Keep an experiment from reading the folders and tables that were meant for another one.
+
+`site.yaml` names one location for each twin. The file consents/EXPERIMENT.data lists the locations
+that an experiment has run on, or was given by `p2pftl site reuse`.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Set
+from pathlib import Path
+
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
+from p2pftl.core.utils.atomic_write import write_atomically
+from p2pftl.live.membership.consent import list_consents
+from p2pftl.live.membership.federation_file import Terms
+from p2pftl.live.membership.site import CONSENTS_FOLDER, SITE_FILE, Site
+from p2pftl.reporting.results.event_log import EVENTS_FILE
+from p2pftl.simulation.checkpoint_store import translate_disk_errors
+
+
+def list_data_locations(site: Site) -> dict[str, str]:
+    """Map each twin that reads files to the table or folder that holds its labels."""
+    return {
+        name: os.path.realpath(location)
+        for name, twin in site.config.twins.items()
+        if (location := twin.manifest or twin.annotations or twin.boxes or twin.path)
+    }
+
+
+def check_data_locations(site: Site, terms: Terms) -> None:
+    """Raise E640 if a twin would read another experiment's data without `p2pftl site reuse`."""
+    granted = _read_locations(site, terms)
+    owners: dict[str, Terms] = {}  # the latest experiment that used each location
+    for consent in list_consents(site):
+        owners |= dict.fromkeys(_read_locations(site, consent.terms) - granted, consent.terms)
+    for twin, location in list_data_locations(site).items():
+        if location in owners and not _is_repetition(terms, owners[location]):
+            owner = owners[location]
+            problem = f"{twin} would read {location}, the data of the experiment {owner.name}"
+            fix = (
+                f"give twins.{twin} the data for {terms.name}, or keep them with p2pftl site reuse"
+                f" {owner.folder_name} --experiment {terms.folder_name}"
+            )
+            where = str(site.folder / SITE_FILE)
+            raise UsageError(codes.INVALID_SITE, problem, where=where, fix=fix)
+
+
+def record_data_locations(site: Site, terms: Terms) -> None:
+    """Record that an experiment runs on the locations in `site.yaml`."""
+    locations = _read_locations(site, terms).union(list_data_locations(site).values())
+    _write_locations(site, terms, locations)
+
+
+def reuse_data_locations(site: Site, earlier: Terms, terms: Terms) -> dict[str, str]:
+    """Let an experiment read the locations of an earlier one, and return those in use, by twin."""
+    old = _read_locations(site, earlier)
+    reused = {twin: path for twin, path in list_data_locations(site).items() if path in old}
+    _write_locations(site, terms, _read_locations(site, terms).union(reused.values()))
+    return reused
+
+
+def _is_repetition(terms: Terms, earlier: Terms) -> bool:
+    """Return whether the operator starts a new file of the same experiment, as after an upgrade."""
+    is_alike = terms.name == earlier.name and terms.outline.data == earlier.outline.data
+    return is_alike and terms.sequel is None
+
+
+def _read_locations(site: Site, terms: Terms) -> set[str]:
+    file = _locate_record(site, terms)
+    if not file.exists():
+        if not (site.folder / terms.folder_name / EVENTS_FILE).exists():
+            return set()
+        # Version 0.3.0 kept no record. Assume that its run has read the present locations.
+        _write_locations(site, terms, set(list_data_locations(site).values()))
+    try:
+        return set(json.loads(file.read_bytes()))
+    except (OSError, ValueError, TypeError):
+        problem = "the record of an experiment's data cannot be read"
+        fix = "restore it from a backup, or remove it"
+        raise UsageError(codes.INVALID_SITE, problem, where=str(file), fix=fix) from None
+
+
+def _write_locations(site: Site, terms: Terms, locations: Set[str]) -> None:
+    with translate_disk_errors("the record of the experiment's data"):
+        write_atomically(_locate_record(site, terms), json.dumps(sorted(locations)), durable=True)
+
+
+def _locate_record(site: Site, terms: Terms) -> Path:
+    return site.folder / CONSENTS_FOLDER / f"{terms.experiment_key}.data"
