@@ -168,6 +168,7 @@ CREATE TABLE IF NOT EXISTS former_identities (
 );
 CREATE TABLE IF NOT EXISTS withdrawn (patient TEXT PRIMARY KEY);
 CREATE TABLE IF NOT EXISTS erased (key TEXT PRIMARY KEY);  -- their studies and series
+CREATE TABLE IF NOT EXISTS rejected (key TEXT PRIMARY KEY);  -- objects that the PACS has recalled
 CREATE TABLE IF NOT EXISTS outcomes (outcome TEXT PRIMARY KEY, objects INTEGER NOT NULL);
 CREATE TABLE IF NOT EXISTS scanners (twin TEXT PRIMARY KEY, status TEXT NOT NULL);
 CREATE TABLE IF NOT EXISTS answers (

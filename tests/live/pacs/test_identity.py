@@ -33,6 +33,7 @@ from tests.support.live.pacs_studies import (
     Bench,
     list_files,
     make_mask,
+    make_rejection_note,
     make_series,
     open_bench,
 )
@@ -267,3 +268,41 @@ def test_data_split_and_privacy_ledger_follow_patient_id_corrections(tmp_path: P
     assert receive(8, PatientID=f"P{tested}", IssuerOfPatientID="NORTH")[8] == before[tested]
     after = receive(trained, PatientID=f"P{tested}")
     assert after[trained] == after[tested] == (False, min(before[tested][1], before[trained][1]))
+
+
+@pytest.mark.parametrize("state", ["queued", "sent"])
+def test_rejection_note_deletes_images_and_unsent_predictions(bench: Bench, state: str) -> None:
+    wrong = make_series("WRONG")[:2]
+    bench.receive(wrong)
+    bench.work()
+    assert len(answer(bench)) == 1
+    bench.store.query("UPDATE answers SET state = ?", state)
+    bench.receive([make_rejection_note(wrong), *make_series("RIGHT")[:2]])
+    assert bench.work() == [("complete", 2)]
+    assert [result.PatientID for result in answer(bench)] == ["RIGHT"]
+    assert len(list_files(bench.store.studies)) == 2
+    assert not any(b"WRONG" in file.read_bytes() for file in list_files(bench.store.folder))
+    assert bench.outcomes.get("rejected_answer", 0) == (state == "sent")
+
+
+@pytest.mark.parametrize("is_note_first", [True, False])
+@pytest.mark.parametrize(("title", "left"), [("113001", 2), ("113000", 3)])  # 113000: Of Interest
+def test_only_rejected_images_are_dropped_in_any_order_of_arrival(
+    bench: Bench, is_note_first: bool, title: str, left: int
+) -> None:
+    images = make_series()[:3]
+    note = make_rejection_note(images[2:], title)
+    bench.receive([note, *images] if is_note_first else [*images, note])
+    assert bench.work() == [("complete", left)]
+    assert len(list_files(bench.store.studies)) == len(list_files(bench.store.originals)) == left
+
+
+def test_rejected_mask_is_no_longer_a_label(tmp_path: Path) -> None:
+    images = make_series()
+    mask = make_mask("rtstruct", images, ["liver", "lesion"], tmp_path / "mask")
+    with open_bench(tmp_path, Volumes("", structures={"liver": "liver"})) as bench:
+        for objects, count in (([*images, mask], 1), ([make_rejection_note([mask])], 0)):
+            bench.receive(objects)
+            bench.work()
+            assert len(select_series(bench.store, TWIN, by_mask=True)) == count
+            assert len(list_files(bench.store.masks)) == count

@@ -12,7 +12,8 @@ from typing import Any
 
 import pytest
 from pydicom import dcmread
-from pydicom.dataset import Dataset
+from pydicom.dataset import Dataset, FileMetaDataset
+from pydicom.uid import ExplicitVRLittleEndian, KeyObjectSelectionDocumentStorage
 
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.dicom.elements import silence_pydicom
@@ -65,6 +66,30 @@ def make_mask(kind: str, slices: Sequence[Dataset], names: Sequence[str], folder
     mask = dcmread(folder / "mask.dcm")
     mask.Manufacturer = "A workstation"
     return mask
+
+
+def make_rejection_note(objects: Sequence[Dataset], title: str = "113038") -> Dataset:
+    """Return a Key Object Selection document that names objects of one study."""
+
+    def make_item(**elements: Any) -> Dataset:
+        item = Dataset()
+        item.update(elements)
+        return item
+
+    references = [make_item(ReferencedSOPInstanceUID=one.SOPInstanceUID) for one in objects]
+    note = make_item(
+        SOPClassUID=KeyObjectSelectionDocumentStorage,
+        SOPInstanceUID=make_uid("note"),
+        SeriesInstanceUID=make_uid("notes"),
+        Modality="KO",
+        ConceptNameCodeSequence=[make_item(CodeValue=title, CodingSchemeDesignator="DCM")],
+        ContentSequence=[make_item(ReferencedSOPSequence=[one]) for one in references],
+    )
+    for keyword in ("PatientID", "StudyInstanceUID", "AccessionNumber"):
+        setattr(note, keyword, objects[0].get(keyword))
+    note.file_meta = FileMetaDataset()
+    note.file_meta.TransferSyntaxUID = ExplicitVRLittleEndian
+    return note
 
 
 def encode(data: Dataset) -> bytes:

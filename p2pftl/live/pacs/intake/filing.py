@@ -22,6 +22,7 @@ from p2pftl.live.pacs.intake.deidentify import deidentify, list_mask_regions
 from p2pftl.live.pacs.intake.inbox import NO_SCANNER, InboxEntry, ObjectPseudonyms
 from p2pftl.live.pacs.intake.objects import ReceivedObject, inspect_object
 from p2pftl.live.pacs.intake.outcomes import OutcomeLog
+from p2pftl.live.pacs.intake.rejection import delete_rejected_objects, list_rejected_uids
 from p2pftl.live.pacs.intake.rules import IntakeRules, read_intake_rules
 from p2pftl.live.pacs.intake.structure_names import match_structures
 from p2pftl.live.pacs.intake.withdrawal import erase_moved_study
@@ -46,6 +47,7 @@ class PreparedEntry:
         identity: an image's patient identity, from `hash_identity`
         made: a mask's creation time, from `read_creation_time`
         accession: pseudonym of an image's AccessionNumber, "" if it has none
+        rejected: pseudonyms of the objects that a rejection note names
     """
 
     entry: InboxEntry
@@ -60,6 +62,7 @@ class PreparedEntry:
     identity: str = ""
     made: str = ""
     accession: str = ""
+    rejected: frozenset[str] = frozenset()
 
 
 @dataclass
@@ -132,6 +135,10 @@ class StudyWriter:
         pseudonymize = self.store.pseudonymize_uid
         if found.kind == "mask":
             return self._prepare_mask(entry, data, found, rules)
+        if found.kind == "rejection":
+            rejected = frozenset(map(pseudonymize, list_rejected_uids(found.elements)))
+            outcome = "rejection" if rejected else "unreadable"
+            return PreparedEntry(entry, outcome, rejected=rejected)
         values = HeaderValues(found.elements.split_frames("")[0])
         if found.kind == "report" or values.is_phantom(self.phantoms):
             return PreparedEntry(entry)
@@ -173,8 +180,14 @@ class StudyWriter:
             self._mark_cut(entry)
         if entry.is_cut and erase_moved_study(self.store, keys):
             return "corrected"
+        if item.rejected:
+            delete_rejected_objects(self.store, item.rejected)
+            for recalled in [one for one in self._moves if one.keys.instance in item.rejected]:
+                del self._moves[recalled]
         if item.copy is None:
             return item.outcome
+        if self.store.query("SELECT 1 FROM rejected WHERE key = ?", keys.instance):
+            return "rejected"
         if self.store.is_withdrawn(keys.patient, keys.series, keys.study):
             return "withdrawn"
         if not entry.twin:

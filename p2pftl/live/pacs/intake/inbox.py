@@ -46,7 +46,7 @@ class InboxEntry:
     Attributes:
         arrived: arrival time, POSIX seconds
         association: token of the DICOM association that delivered the object
-        twin: name of the receiving twin, "" for a mask, or `NO_SCANNER`
+        twin: name of the receiving twin, "" for a mask or a rejection note, or `NO_SCANNER`
         is_cut: whether the file is only a marker for an aborted transfer or a withdrawn patient
     """
 

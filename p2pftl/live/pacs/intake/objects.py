@@ -24,6 +24,7 @@ from p2pftl.data.dicom.pixels import can_decode
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.volumes.dicom_series import find_references
 from p2pftl.live.pacs.intake.inbox import ObjectPseudonyms
+from p2pftl.live.pacs.intake.rejection import KEY_OBJECT_CLASS, is_rejection_note
 from p2pftl.live.pacs.store import StudyStore
 
 SEGMENTATION_CLASSES = ("1.2.840.10008.5.1.4.1.1.66.4", "1.2.840.10008.5.1.4.1.1.66.7")
@@ -42,7 +43,7 @@ _NOT_FOR_TRAINING: dict[str, Kind] = {
 }
 
 Kind = Literal[
-    "image", "mask", "report", "scout", "burned_in", "unusable",
+    "image", "mask", "report", "scout", "burned_in", "unusable", "rejection", "unneeded",
     "other", "own_answer", "mask_unplaced", "mismatch", "broken", "unreadable", "no_decoder",
 ]  # fmt: skip
 """Kinds of received objects. All except the first three are keys of `OUTCOMES`."""
@@ -114,6 +115,8 @@ def _is_cut_short(header: DicomHeader, data: bytes) -> bool:
 
 def _classify(header: DicomHeader) -> Kind:
     text = header.elements.get_text
+    if text("SOPClassUID") == KEY_OBJECT_CLASS:
+        return "rejection" if is_rejection_note(header.elements) else "unneeded"
     is_ct = text("SOPClassUID") in CT_IMAGE_CLASSES
     if not is_ct and text("Manufacturer").casefold() == MANUFACTURER:
         return "own_answer"

@@ -24,6 +24,10 @@ OUTCOMES = {
     " are withheld",
     "corrected": "studies that came again under another identity: only series that are sent again"
     " whole are answered; check answers that are already in the PACS",
+    "rejection": "rejection notes: the objects that they name are deleted, with unsent answers",
+    "rejected": "set aside: objects that a rejection note has recalled",
+    "rejected_answer": "answers that were sent before their images were recalled; remove them from"
+    " the PACS",
     "mask_unmatched": "set aside: masks without any of the federation's structures",
     "mask_automatic": "set aside: masks that a program has drawn (see data.automatic_masks)",
     "mask_unplaced": "set aside: masks that do not refer to exactly one series",

@@ -14,6 +14,7 @@ from p2pftl.live.pacs.intake.inbox import NO_SCANNER, Inbox, ObjectPseudonyms
 from p2pftl.live.pacs.intake.objects import MASK_CLASSES, ReceivedObject, inspect_object
 from p2pftl.live.pacs.intake.open_transfers import close_transfer, open_transfer
 from p2pftl.live.pacs.intake.outcomes import OutcomeLog
+from p2pftl.live.pacs.intake.rejection import KEY_OBJECT_CLASS
 from p2pftl.live.pacs.settings import ScannerRule
 from p2pftl.live.pacs.store import StudyStore
 from p2pftl.scanner.monitor import receive
@@ -27,7 +28,9 @@ _STATUSES = {
 }
 _NOT_QUEUED = (
     "broken", "unreadable", "no_decoder", "mismatch", "other", "own_answer", "mask_unplaced",
+    "unneeded",
 )  # fmt: skip
+_WITHOUT_SCANNER = ("mask", "rejection")  # these come from a workstation or the PACS itself
 # These outcomes queue a marker. For "withdrawn", the marker lets the worker detect a stored study
 # that has been reassigned to the withdrawn patient.
 _LEAVE_A_GAP = ("broken", "no_decoder", "backlog", "disk_full", "withdrawn")
@@ -68,7 +71,7 @@ class IncomingDicomHandler:
         store: a store connection for the exclusive use of this object
     """
 
-    classes: tuple[str, ...] = MASK_CLASSES
+    classes: tuple[str, ...] = (*MASK_CLASSES, KEY_OBJECT_CLASS)
 
     def __init__(
         self, scanners: Mapping[str, ScannerRule], store: StudyStore, inbox: Inbox, log: OutcomeLog
@@ -88,7 +91,7 @@ class IncomingDicomHandler:
             outcome = self._queue(found, keys, data, association)
         except (OSError, CheckpointError):
             outcome = "disk_full"
-        self._track_transfer(association, None if found.kind == "mask" else keys, outcome)
+        self._track_transfer(association, None if found.kind in _WITHOUT_SCANNER else keys, outcome)
         with suppress(OSError):  # on a full disk the next image is refused, which is noted
             self._note_transfers(association)
         if outcome:
@@ -121,7 +124,11 @@ class IncomingDicomHandler:
         """Add a DICOM object to the inbox. Return "" on success, or why it was not added."""
         if found.kind in _NOT_QUEUED:
             return found.kind
-        twins = [""] if found.kind == "mask" else self._route(found.elements, association.caller)
+        twins = (
+            [""]
+            if found.kind in _WITHOUT_SCANNER
+            else self._route(found.elements, association.caller)
+        )
         if len(twins) != 1 and self._is_pulled_for_twin(keys):
             twins = [NO_SCANNER]
         if len(twins) != 1:

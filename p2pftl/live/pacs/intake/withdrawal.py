@@ -94,7 +94,7 @@ def withdraw_patient(store: StudyStore, patient: str) -> WithdrawalCounts:
     waiting = sum(not e.is_cut for e in queued)
     result = WithdrawalCounts(len(rows), images, masks, waiting, answers, was_withdrawn)
     if was_withdrawn or not result.is_empty:
-        _clear_cache(store)
+        clear_image_caches(store)
     return result
 
 
@@ -112,7 +112,7 @@ def erase_moved_study(store: StudyStore, keys: ObjectPseudonyms) -> bool:
     _delete_masks(store, keys.patient, series, set())
     _delete_answers(store, keys.patient, series)
     _erase_series(store, series, studies)
-    _clear_cache(store)
+    clear_image_caches(store)
     return True
 
 
@@ -137,25 +137,15 @@ def _select_series(store: StudyStore, patient: str, queued: Set[str]) -> list[sq
 def _erase_series(store: StudyStore, series: Set[str], studies: Set[str]) -> None:
     """Delete the images and rows of series, and block them and their studies from returning."""
     for key in series:
-        delete_paths([store.originals / key, *store.studies.glob(f"*/{key}")])
-        for table in (
-            "instances",
-            "matches",
-            "selections",
-            "transfers",
-            "interruptions",
-            "answers",
-            "answer_series",
-        ):
+        delete_series(store, key)
+        for table in ("answers", "answer_series"):
             store.query(f"DELETE FROM {table} WHERE series = ?", key)
-        store.query("DELETE FROM series WHERE key = ?", key)
     for key in series | studies:
         store.query("INSERT OR IGNORE INTO erased VALUES (?)", key)
     store.query(
         "INSERT OR IGNORE INTO erased SELECT accession FROM accessions WHERE study IN erased"
     )
-    for table in ("labels", "identities"):
-        store.query(f"DELETE FROM {table} WHERE key IN erased")
+    store.query("DELETE FROM labels WHERE key IN erased")
     for table in (
         "aliases",
         "former_identities",
@@ -167,7 +157,17 @@ def _erase_series(store: StudyStore, series: Set[str], studies: Set[str]) -> Non
         store.query(f"DELETE FROM {table} WHERE study IN erased")
 
 
-def _clear_cache(store: StudyStore) -> None:
+def delete_series(store: StudyStore, key: str) -> None:
+    """Delete the images of a series, and remove it from the index and from every cohort."""
+    delete_paths([store.originals / key, *store.studies.glob(f"*/{key}")])
+    for table in ("instances", "matches", "selections", "transfers", "interruptions"):
+        store.query(f"DELETE FROM {table} WHERE series = ?", key)
+    for table in ("series", "identities"):
+        store.query(f"DELETE FROM {table} WHERE key = ?", key)
+
+
+def clear_image_caches(store: StudyStore) -> None:
+    """Delete the site's cached pixels and features, which may stem from deleted images."""
     cache = str(store.site / SITE_CACHE)
     for item in list_cache(cache):
         if item.part in ("decoded", "features"):

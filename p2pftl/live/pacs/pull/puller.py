@@ -159,8 +159,10 @@ class StudyPuller:
             if series.modality in ("CT", "")
             and not choice.excludes_by_description(series.description, series.body_part)
         ]
-        masks = [series for series in found if series.modality in MASK_MODALITIES]
-        return images + masks if images and self.source.has_masks else images
+        # A key object may be a rejection note for images that the archive still delivers.
+        modalities = ("KO", *MASK_MODALITIES) if self.source.has_masks else ("KO",)
+        others = [series for series in found if series.modality in modalities]
+        return images + others if images else []
 
     def _pull_study(
         self, archive: Archive, study: Match, wanted: Sequence[FoundSeries], cells: str | None

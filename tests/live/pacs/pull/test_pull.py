@@ -41,6 +41,7 @@ from tests.support.live.pacs_studies import (
     SOURCE,
     TWIN,
     list_files,
+    make_rejection_note,
     make_series,
     pynetdicom,
     send,
@@ -339,3 +340,10 @@ def test_invalid_cohort_csv_is_rejected_with_line_number(
         read_cohort(file, SOURCE)
     assert caught.value.where == f"{file}:{line}"
     assert PATIENT not in caught.value.problem
+
+
+@only_web
+def test_pull_applies_rejection_note_in_archive(rig: Rig) -> None:
+    rig.archive.series.append([make_rejection_note(rig.add("1", 0))])
+    assert rig.pull("AccessionNumber", "1") == {"1": "unusable"}
+    assert list_files(rig.store.studies) == []
