@@ -32,6 +32,7 @@ class FakeArchive:
         node_port: where C-MOVE sends to, None if it does not know the node
         withheld: SOPInstanceUIDs that it lists and does not send
         authorization: header that DICOMweb demands
+        page: most matches in one reply, of which only DICOMweb gives a warning
         asked, retrieved: the values of all queries, and the UIDs of the series that it has sent
     """
 
@@ -39,6 +40,8 @@ class FakeArchive:
     series: list[list[Dataset]] = field(default_factory=list)
     withheld: set[str] = field(default_factory=set)
     authorization: str | None = None
+    page: int = 100
+    ignores_offset: bool = False
     asked: list[str] = field(default_factory=list)
     retrieved: list[str] = field(default_factory=list)
 
@@ -49,6 +52,8 @@ class FakeArchive:
                 match = Dataset()
                 match.update({name: images[0].get(name, "") for name in _RETURNED[level]})
                 match.NumberOfSeriesRelatedInstances = len(images)
+                studies = [other[0].StudyInstanceUID for other in self.series]
+                match.NumberOfStudyRelatedSeries = studies.count(images[0].StudyInstanceUID)
                 yield match
 
     def retrieve(self, uid: str) -> list[Dataset]:
@@ -64,7 +69,8 @@ def serve_dimse(archive: FakeArchive) -> Iterator[str]:
     def find(event: Any) -> Iterator[tuple[int, Dataset]]:
         keys = event.identifier
         keyword = "StudyInstanceUID" if keys.StudyInstanceUID else "AccessionNumber"
-        for match in archive.find(keys.QueryRetrieveLevel, keyword, keys.get(keyword)):
+        found = list(archive.find(keys.QueryRetrieveLevel, keyword, keys.get(keyword)))
+        for match in found[: archive.page]:
             yield 0xFF00, match
 
     def move(event: Any) -> Iterator[Any]:
@@ -98,16 +104,21 @@ def serve_web(archive: FakeArchive) -> Iterator[str]:
             if len(path) == 3:
                 parts = (b"--end\r\n\r\n%b\r\n" % encode(d) for d in archive.retrieve(path[2]))
                 return self.reply("multipart/related; boundary=end", b"".join(parts) + b"--end--")
+            query = dict(parse_qsl(url.query))
+            offset = int(query.pop("offset", 0))
             if path:
                 found = archive.find("SERIES", "StudyInstanceUID", path[0])
             else:
-                (key,) = (pair for pair in parse_qsl(url.query) if pair[0] != "includefield")
+                (key,) = (pair for pair in query.items() if pair[0] != "includefield")
                 found = archive.find("STUDY", *key)
-            text = json.dumps([match.to_json_dict() for match in found])
-            return self.reply("application/dicom+json", text.encode())
+            left = list(found)[0 if archive.ignores_offset else offset :]
+            text = json.dumps([match.to_json_dict() for match in left[: archive.page]])
+            return self.reply("application/dicom+json", text.encode(), len(left) - archive.page)
 
-        def reply(self, kind: str, body: bytes) -> None:
+        def reply(self, kind: str, body: bytes, more: int = 0) -> None:
             self.send_response(200)
+            if more > 0:
+                self.send_header("Warning", f"299 pacs: There are {more} additional results")
             self.send_header("Content-Type", kind)
             self.end_headers()
             self.wfile.write(body)

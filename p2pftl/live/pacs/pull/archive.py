@@ -15,7 +15,13 @@ Level = Literal["STUDY", "SERIES"]
 Match = Mapping[str, str]
 """DICOM keyword -> value, "" if the archive does not return it."""
 
-_STUDY_FIELDS = ("StudyInstanceUID", "AccessionNumber", "PatientID", "IssuerOfPatientID")
+_STUDY_FIELDS = (
+    "StudyInstanceUID",
+    "AccessionNumber",
+    "PatientID",
+    "IssuerOfPatientID",
+    "NumberOfStudyRelatedSeries",
+)
 _SERIES_FIELDS = (
     "StudyInstanceUID",
     "SeriesInstanceUID",
@@ -94,6 +100,12 @@ def find_series(archive: Archive, study: str) -> list[FoundSeries]:
         for match in _query(archive, "SERIES", "StudyInstanceUID", study, _SERIES_FIELDS)
         if match["StudyInstanceUID"] in (study, "")
     ]
+
+
+def is_listing_complete(study: Match, series: Sequence[FoundSeries]) -> bool:
+    """Return False if a study has more series than were listed, as under a silent result limit."""
+    count = study["NumberOfStudyRelatedSeries"]
+    return not count.isdecimal() or int(count) <= len(series)
 
 
 def _query(

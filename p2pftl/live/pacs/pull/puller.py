@@ -22,6 +22,7 @@ from p2pftl.live.pacs.pull.archive import (
     RequestFailed,
     find_series,
     find_studies,
+    is_listing_complete,
 )
 from p2pftl.live.pacs.pull.cohort import CohortTableRow
 from p2pftl.live.pacs.pull.dimse import DimseArchive
@@ -39,6 +40,7 @@ PROBLEMS = {
     "ambiguous": "ambiguous: several patients have this id",
     "withdrawn": "the patient is withdrawn",
     "query": "the query failed",
+    "unlisted": "the archive lists only some of the series; raise its limit on query results",
     "transfer": "the transfer failed, or images were refused",
     "gaps": "slices are missing",
     "unselected": "no CT series that data.series takes",
@@ -119,19 +121,21 @@ class StudyPuller:
             studies = find_studies(archive, line)
             if problem := self._check_studies(studies):
                 return problem, []
-            wanted = [self._choose_series(archive, study["StudyInstanceUID"]) for study in studies]
+            listed = [find_series(archive, study["StudyInstanceUID"]) for study in studies]
         except RequestFailed as failure:
             self._warn(failure)
             return "query", []
+        problem = "" if all(map(is_listing_complete, studies, listed)) else "unlisted"
+        wanted = [self._choose_series(series) for series in listed]
         if not any(wanted):
-            return "unselected", []
+            return problem or "unselected", []
         are_whole = [
             self._pull_study(archive, study, series, line.cells)
             for study, series in zip(studies, wanted, strict=True)
             if series
         ]
         keys = [self.store.pseudonymize_uid(study["StudyInstanceUID"]) for study in studies]
-        return "" if all(are_whole) else "transfer", keys
+        return problem if all(are_whole) else "transfer", keys
 
     def _check_studies(self, studies: Sequence[Match]) -> str:
         patients = {
@@ -149,9 +153,8 @@ class StudyPuller:
         key = self.store.pseudonymize_uid(study["StudyInstanceUID"])
         return self.store.is_withdrawn(patient, "", key)
 
-    def _choose_series(self, archive: Archive, study: str) -> list[FoundSeries]:
+    def _choose_series(self, found: Sequence[FoundSeries]) -> list[FoundSeries]:
         """Return a study's series that look usable from the archive's metadata alone."""
-        found = find_series(archive, study)
         choice = self.source.series or SeriesChoice()
         images = [
             series

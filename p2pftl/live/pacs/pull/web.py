@@ -19,9 +19,18 @@ from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError, UsageError
 from p2pftl.data.dicom.elements import get_tag
 from p2pftl.live.pacs.answers.link import CONNECT_TIMEOUT_S
-from p2pftl.live.pacs.pull.archive import PATIENCE_S, FoundSeries, Level, Match, RequestFailed
+from p2pftl.live.pacs.pull.archive import (
+    MAX_MATCHES,
+    PATIENCE_S,
+    FoundSeries,
+    Level,
+    Match,
+    RequestFailed,
+)
 from p2pftl.live.pacs.settings import ArchiveSettings
 from p2pftl.twin.security.key_files import check_permissions
+
+_MORE_RESULTS = re.compile(r"(?<!\b0 )(additional|more) (results|matches)|exceeded", re.IGNORECASE)
 
 
 class WebArchive:
@@ -44,6 +53,8 @@ class WebArchive:
         self._name = settings.at
         self._deliver = deliver
         self._session = _open_session(settings)
+        self._warning = ""  # the Warning header of the last response
+        self._session.hooks["response"].append(self._record_warning)
         self._client = DICOMwebClient(
             settings.at.rstrip("/"),
             self._session,
@@ -52,13 +63,17 @@ class WebArchive:
         )
 
     def query(self, level: Level, keyword: str, value: str, fields: Sequence[str]) -> list[Match]:
-        with self._translate_errors("QIDO-RS"):
-            if level == "STUDY":
-                keys = {keyword: value}
-                found = self._client.search_for_studies(fields=fields, search_filters=keys)
-            else:
-                found = self._client.search_for_series(value, fields=fields)
-            return [{name: _read_value(match, name) for name in fields} for match in found]
+        found: list[Match] = []
+        while len(found) <= MAX_MATCHES:
+            page = self._query_page(level, {keyword: value}, fields, len(found))
+            # An archive announces further pages in a warning, whose wording varies.
+            has_more = _MORE_RESULTS.search(self._warning)
+            if has_more and all(match in found for match in page):
+                raise RequestFailed("QIDO-RS: the archive has more matches, but ignores `offset`")
+            found += page
+            if not has_more:
+                break
+        return found
 
     def retrieve(self, series: FoundSeries) -> int:
         with self._translate_errors("WADO-RS"):
@@ -68,6 +83,22 @@ class WebArchive:
 
     def close(self) -> None:
         self._session.close()
+
+    def _query_page(
+        self, level: Level, keys: dict[str, str], fields: Sequence[str], skipped: int
+    ) -> list[Match]:
+        client = self._client
+        offset = skipped or None
+        with self._translate_errors("QIDO-RS"):
+            if level == "STUDY":
+                found = client.search_for_studies(fields=fields, search_filters=keys, offset=offset)
+            else:
+                study = keys["StudyInstanceUID"]
+                found = client.search_for_series(study, fields=fields, offset=offset)
+            return [{name: _read_value(match, name) for name in fields} for match in found]
+
+    def _record_warning(self, response: requests.Response, **_: object) -> None:
+        self._warning = response.headers.get("Warning", "")
 
     @contextmanager
     def _translate_errors(self, service: str) -> Iterator[None]:

@@ -347,3 +347,31 @@ def test_pull_applies_rejection_note_in_archive(rig: Rig) -> None:
     rig.archive.series.append([make_rejection_note(rig.add("1", 0))])
     assert rig.pull("AccessionNumber", "1") == {"1": "unusable"}
     assert list_files(rig.store.studies) == []
+
+
+@pytest.mark.parametrize(
+    ("rig", "ignores_offset", "problems", "fetched"),
+    [
+        (serve_web, False, {}, 3),
+        (serve_web, True, {"1": "query"}, 0),
+        (serve_dimse, False, {"1": "unlisted"}, 2),
+    ],
+    indirect=["rig"],
+)
+@pytest.mark.slow_after_first
+def test_pull_reads_all_pages_or_reports_line_as_incomplete(
+    rig: Rig, ignores_offset: bool, problems: dict[str, str], fetched: int
+) -> None:
+    rig.archive.page = 2
+    rig.archive.ignores_offset = ignores_offset
+    uids = [rig.add("1", 0, series)[0].SeriesInstanceUID for series in range(3)]
+    assert rig.pull("AccessionNumber", "1") == problems
+    assert rig.archive.retrieved == uids[:fetched]
+
+
+@only_web
+def test_second_patient_on_later_page_makes_accession_number_ambiguous(rig: Rig) -> None:
+    rig.archive.page = 1
+    rig.add("1", 0)
+    rig.add("1", 1)
+    assert rig.pull("AccessionNumber", "1") == {"1": "ambiguous"}
