@@ -19,7 +19,13 @@ from p2pftl.live.pacs.pull.dimse import FIND, MOVE
 from tests.support.live.pacs_studies import CALLER, encode, pynetdicom
 
 _RETURNED = {
-    "STUDY": ("StudyInstanceUID", "AccessionNumber", "PatientID"),
+    "STUDY": (
+        "StudyInstanceUID",
+        "AccessionNumber",
+        "PatientID",
+        "PatientName",
+        "PatientBirthDate",
+    ),
     "SERIES": ("SeriesInstanceUID", "Modality", "SeriesDescription", "BodyPartExamined"),
 }
 

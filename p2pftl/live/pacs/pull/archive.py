@@ -82,7 +82,8 @@ def find_studies(archive: Archive, line: CohortTableRow) -> list[Match]:
 
     The archive's own matching may be looser.
     """
-    found = _query(archive, "STUDY", line.keyword, line.value, _STUDY_FIELDS)
+    fields = sorted({*_STUDY_FIELDS, *(keyword for keyword, _ in line.identity)})
+    found = _query(archive, "STUDY", line.keyword, line.value, fields)
     return [study for study in found if study[line.keyword] == line.value]
 
 

@@ -38,6 +38,7 @@ PROBLEMS = {
     "invalid": "not asked for: the id is empty, or has a wildcard or another odd character",
     "not_found": "not found",
     "ambiguous": "ambiguous: several patients have this id",
+    "other_patient": "not fetched: the patient or order in this line differs from the archive's",
     "withdrawn": "the patient is withdrawn",
     "query": "the query failed",
     "unlisted": "the archive lists only some of the series; raise its limit on query results",
@@ -118,7 +119,13 @@ class StudyPuller:
         if not line.is_single_value:
             return "invalid", []
         try:
-            studies = find_studies(archive, line)
+            found = find_studies(archive, line)
+            studies = [study for study in found if line.agrees_with(study)]
+            if found and not studies:
+                return "other_patient", []
+            # Images are fetched by UID, so every patient listed under that UID must be checked.
+            uids = {study["StudyInstanceUID"] for study in studies}
+            studies = [study for study in found if study["StudyInstanceUID"] in uids]
             if problem := self._check_studies(studies):
                 return problem, []
             listed = [find_series(archive, study["StudyInstanceUID"]) for study in studies]

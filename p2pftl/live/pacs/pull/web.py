@@ -159,6 +159,8 @@ def _read_secret(path: Path) -> bytes:
 
 def _read_value(match: dict[str, dict[str, list[object]]], keyword: str) -> str:
     values = match.get(f"{get_tag(keyword):08X}", {}).get("Value") or ()
+    # A person's name is an object with one entry for each script.
+    values = [value.get("Alphabetic") if isinstance(value, dict) else value for value in values]
     return "\\".join(str(value) for value in values if value is not None).strip()
 
 

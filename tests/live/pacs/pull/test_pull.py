@@ -375,3 +375,24 @@ def test_second_patient_on_later_page_makes_accession_number_ambiguous(rig: Rig)
     rig.add("1", 0)
     rig.add("1", 1)
     assert rig.pull("AccessionNumber", "1") == {"1": "ambiguous"}
+
+
+@pytest.mark.parametrize(
+    ("column", "value"),
+    [
+        ("PatientID", "4711"),
+        ("MRN", "4711"),
+        ("Patient Name", "jane doe"),
+        ("PatientBirthDate", "1960-01-02"),
+    ],
+)
+@pytest.mark.slow_after_first
+def test_pull_fetches_only_studies_of_patient_that_cohort_names(
+    rig: Rig, column: str, value: str
+) -> None:
+    wanted = rig.add("1", 0, PatientID="4711", PatientName="DOE^JANE", PatientBirthDate="19600102")
+    rig.add("1", 1)
+    rig.add("typo", 2)
+    rows = f"AccessionNumber,{column},label", f"1,{value},healthy", f"typo,{value},healthy"
+    assert rig.pull(*rows) == {"typo": "other_patient"}
+    assert rig.archive.retrieved == [wanted[0].SeriesInstanceUID]
