@@ -95,10 +95,12 @@ class SampleIdentity:
     Attributes:
         patient: hashes of the patient's identifiers, the most reliable first. May be empty.
         images: fingerprint of the image's pixels, or of each slice of a volume
+        lacks_patient_id: whether the sample is from a DICOM study that names no patient
     """
 
     patient: tuple[bytes, ...]
     images: tuple[bytes, ...]
+    lacks_patient_id: bool = False
 
 
 @dataclass(frozen=True)

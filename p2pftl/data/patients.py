@@ -35,11 +35,15 @@ def hash_samples(samples: Sequence[Sample], contents: Iterable[object]) -> str:
     return checksum.hexdigest()[:32]
 
 
-def make_identity(names: Iterable[str], fingerprints: Iterable[bytes]) -> SampleIdentity:
+def make_identity(
+    names: Iterable[str], fingerprints: Iterable[bytes], lacks_patient_id: bool = False
+) -> SampleIdentity:
     """Build a sample's identity from its non-empty patient names and image fingerprints."""
     texts = [name.encode(errors="surrogatepass") for name in names if name]
     return SampleIdentity(
-        tuple(hashlib.sha256(text).digest() for text in texts), tuple(fingerprints)
+        tuple(hashlib.sha256(text).digest() for text in texts),
+        tuple(fingerprints),
+        lacks_patient_id,
     )
 
 

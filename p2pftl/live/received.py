@@ -23,6 +23,7 @@ from p2pftl.live.pacs.training_data import (
     locate_source,
     select_series,
 )
+from p2pftl.live.privacy.patients import needs_patient_ids
 from p2pftl.live.privacy.twin_ledger import TrainingPatients, TwinLedger
 from p2pftl.live.site_split import split_patients
 from p2pftl.scenario.participant_factory import ParticipantFactory
@@ -81,7 +82,12 @@ def list_received_studies(
     source = scenario.data.source
     if series is None:
         with closing(site.open_store()) as store:
-            series = select_series(store, name, by_mask=source.has_masks)
+            series = select_series(
+                store,
+                name,
+                by_mask=source.has_masks,
+                needs_patient_ids=needs_patient_ids(site, name, scenario),
+            )
     empty = Catalogue((), get_declared_classes(source), synthetic=False, unit="HU")
     if not series:
         return StudySnapshot(empty, NO_SAMPLES)
@@ -191,6 +197,7 @@ class PacsTwinFactory:
             read,
             1 if is_private else scenario.live.new_studies or 1,
             by_mask=scenario.data.source.has_masks,
+            needs_patient_ids=needs_patient_ids(self.site, name, scenario),
             batch_patients=self.site.config.limits.batch_patients if is_private else 0,
         )
         return twin

@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from p2pftl.core.utils.terminal_text import format_count
+from p2pftl.live.membership.site import SiteTwin
 from p2pftl.live.node.view import NetworkView
 from p2pftl.live.pacs.overview import PacsResultCounts, SiteOverview, TwinOverview
 from p2pftl.live.pacs.store import ScannerStatus
@@ -118,6 +119,20 @@ def list_cohort_concerns(overview: SiteOverview) -> Iterator[OperatorAlert]:
         advice = "Send or pull its studies, or give it the cohort of an earlier experiment:"
         title = "This experiment has no studies yet"
         yield OperatorAlert("warn", title, advice, "p2pftl site reuse EARLIER")
+
+
+def list_identity_concerns(
+    overview: SiteOverview, twins: Mapping[str, SiteTwin]
+) -> Iterator[OperatorAlert]:
+    """Yield an alert for each twin with unused studies that have no PatientID."""
+    for name, twin in overview.twins.items():
+        if twin.unidentified and not twins[name].one_study_per_patient:
+            advice = (
+                "They stay out of private releases and class statistics. Send them with IDs or, if"
+                f" all are of different people, set twins.{name}.one_study_per_patient: true."
+            )
+            title = f"Studies of {name} without a PatientID: {twin.unidentified:,}"
+            yield OperatorAlert("warn", title, advice)
 
 
 def list_model_concerns(overview: SiteOverview) -> Iterator[OperatorAlert]:

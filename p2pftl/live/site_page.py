@@ -142,6 +142,7 @@ class SitePage:
         yield from content.list_scanner_concerns(overview, logs, only_answering)
         yield from content.list_pacs_result_concerns(overview.answers, now)
         yield from content.list_cohort_concerns(overview)
+        yield from content.list_identity_concerns(overview, twins)
         yield from content.list_model_concerns(overview)
         yield from content.list_network_concerns(view, self._site.config.name)
         if problem := self._scanner_pages.summary[1]:
@@ -201,6 +202,8 @@ def format_overview(site: Site) -> list[str]:
         if twin.obstacle and not twin.serving:
             lines.append(f"{name}: no model answers; the newest {twin.obstacle}")
     lines += (f"{count:,} {outcome}" for outcome, count in overview.outcomes.items())
+    for alert in content.list_identity_concerns(overview, site.config.twins):
+        lines.append(f"{alert.title}. {alert.advice}")
     if overview.other_studies:
         lines.append(f"studies of other experiments, not used: {overview.other_studies:,}")
     lines.append(f"labels without a study: {overview.unmatched_labels:,}")

@@ -28,7 +28,12 @@ from p2pftl.live.membership.descriptions import describe_data
 from p2pftl.live.membership.federation_file import SCENARIO_ENTRY, SOURCE_WEIGHTS, FederationFile
 from p2pftl.live.membership.site import SITE_FILE, Site, SiteTwin, open_site
 from p2pftl.live.membership.source_model import read_source_weights
-from p2pftl.live.privacy.patients import group_files, scope_file_names_to_twin
+from p2pftl.live.privacy.patients import (
+    drop_unidentified_studies,
+    group_files,
+    needs_patient_ids,
+    scope_file_names_to_twin,
+)
 from p2pftl.live.received import (
     check_models_for_pacs_results,
     list_received_studies,
@@ -282,6 +287,8 @@ def _load_twin_data(
     if twin.scanner:
         check_models_for_pacs_results(scenario, site)
     catalogue = list_site_samples(scenario.data.source, scenario.seed)
+    if needs_patient_ids(site, name, scenario):
+        catalogue = drop_unidentified_studies(catalogue, name)
     check_colour_is_declared(scenario, catalogue)
     names_patients = catalogue.group == "patient"
     if twin.files_per_patient and catalogue.group == "image":

@@ -22,7 +22,12 @@ from p2pftl.data.cohort import Catalogue, Cohort, Sample, Window
 from p2pftl.data.dicom.decoders import SliceDecoder, measure_pixel_mm
 from p2pftl.data.dicom.folder import COPY, DicomSource, FolderReader, ListedSlice, group_by_series
 from p2pftl.data.dicom.kernels import UNKNOWN_KERNEL
-from p2pftl.data.dicom.patient_ids import SHARED_ID, identify_patients, remove_institution_suffix
+from p2pftl.data.dicom.patient_ids import (
+    SHARED_ID,
+    identify_patients,
+    is_placeholder_id,
+    remove_institution_suffix,
+)
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.dicom.voc_files import find_boxed_slices, list_box_keys
 from p2pftl.data.findings import (
@@ -299,6 +304,7 @@ class Dicom(DicomSource):
 
 
 def _make_item(entry: ListedSlice, class_name: str, patient: str) -> ListedItem:
+    is_named_in_table = entry.row and entry.row.patient
     return ListedItem(
         entry.file.path,
         entry.header.frame,
@@ -312,6 +318,7 @@ def _make_item(entry: ListedSlice, class_name: str, patient: str) -> ListedItem:
         scanner=entry.header.scanner,
         slice_mm=entry.header.thickness or 0.0,
         series=(entry.header.study, entry.header.series),
+        lacks_patient_id=not is_named_in_table and is_placeholder_id(entry.header.patient),
     )
 
 

@@ -36,6 +36,7 @@ class ListedItem:
         row: manifest row with the split, scanner and targets
         scanner: scanner name to use if `row` has none
         series: (study, series). For an ordinary image file, both are the file's folder.
+        lacks_patient_id: see `SampleIdentity`
     """
 
     file: Path
@@ -53,6 +54,7 @@ class ListedItem:
     series: tuple[Hashable, Hashable] = ("", "")
     place: BagMembership | None = None
     slice_mm: float = 0.0
+    lacks_patient_id: bool = False
 
 
 def unify_labels(
@@ -206,7 +208,9 @@ def build_catalogue(
         amounts=tuple(classes[k] for k, values in enumerate(columns) if {*values} - {None, 0, 1}),
         checksum=hash_samples(samples, [item.content for item in items]),
         group=group,
-        identities=tuple(make_identity(item.names, item.fingerprints) for item in items),
+        identities=tuple(
+            make_identity(item.names, item.fingerprints, item.lacks_patient_id) for item in items
+        ),
         input_facts=input_facts,
     )
 

@@ -12,7 +12,11 @@ from p2pftl.core import codes
 from p2pftl.data.cache.decode_cache import DecodedItem
 from p2pftl.data.cohort import Catalogue, Sample
 from p2pftl.data.dicom.folder import DicomSource
-from p2pftl.data.dicom.patient_ids import identify_patients, remove_institution_suffix
+from p2pftl.data.dicom.patient_ids import (
+    identify_patients,
+    is_placeholder_id,
+    remove_institution_suffix,
+)
 from p2pftl.data.findings import SkipReason, count_reasons
 from p2pftl.data.patients import merge_keys
 from p2pftl.data.sources.conflicts import (
@@ -107,6 +111,7 @@ def build_volume_catalogue(
     links = dict(zip(unnamed, patients, strict=True))
     for k, link in links.items():
         items[k].names = (f"DICOM {remove_institution_suffix(link)}", *items[k].names)
+        items[k].lacks_patient_id = is_placeholder_id(unnamed[k].patient)
     keys = merge_keys([item.patient for item in items], map(links.get, range(len(items))))
     for item, key in zip(items, keys, strict=True):
         item.patient = key

@@ -70,6 +70,8 @@ class SiteTwin:
             reject updates that claim more
         files_per_patient: for data without patient IDs, the number of consecutive files in a folder
             that belong to one patient
+        one_study_per_patient: declares that DICOM studies without a PatientID are all of different
+            patients. Otherwise they are left out wherever a limit applies to patients
     """
 
     path: str | None = None
@@ -79,6 +81,7 @@ class SiteTwin:
     scanner: Annotated[ScannerRule, SectionField()] | None = None
     max_samples: Annotated[int, Interval(ge=1, le=10**9)] = DEFAULT_MAX_SAMPLES
     files_per_patient: Annotated[int, Ge(1)] | None = None
+    one_study_per_patient: bool = False
 
     @property
     def learns_from_scanner(self) -> bool:

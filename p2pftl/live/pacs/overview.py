@@ -25,6 +25,9 @@ AND key NOT IN (SELECT accession FROM accessions JOIN cohort USING (study))
 AND key NOT IN (SELECT patient FROM cohort)  -- either side may lack the issuer
 AND key NOT IN (SELECT substr(patient, 1, {ID_LENGTH}) FROM cohort)
 AND substr(key, 1, {ID_LENGTH}) NOT IN (SELECT patient FROM cohort)"""
+_UNIDENTIFIED = """
+SELECT count(DISTINCT study) FROM cohort
+WHERE twin = ? AND state = 'complete' AND part = '' AND patient IN unidentified"""
 _OTHER_STUDIES = "SELECT count(*) FROM (SELECT study FROM series EXCEPT SELECT study FROM cohort)"
 
 
@@ -80,6 +83,7 @@ class TwinOverview:
         models: the newest models and the serving model, oldest first
         serving: hash of the serving model, "" if there is none
         obstacle: why the newest model cannot be promoted, with a fix; "" if no reason is known
+        unidentified: number of selected studies without a PatientID that the twin does not use
     """
 
     scanner: ScannerStatus
@@ -88,6 +92,7 @@ class TwinOverview:
     serving: str
     is_pinned: bool
     obstacle: str
+    unidentified: int
 
 
 @dataclass(frozen=True)
@@ -165,7 +170,8 @@ def _read_twin(store: StudyStore, twin: str) -> TwinOverview:
     models = sorted(map(CandidateModelResult._make, rows), key=lambda model: model.created)
     studies = _count_studies(store, twin, scanner)
     obstacle = explain_promotion_blocker(store, twin, models[-1].hash) if models else ""
-    return TwinOverview(scanner, studies, tuple(models), serving, is_pinned, obstacle)
+    unidentified = store.query(_UNIDENTIFIED, twin)[0][0]
+    return TwinOverview(scanner, studies, tuple(models), serving, is_pinned, obstacle, unidentified)
 
 
 def _count_studies(store: StudyStore, twin: str, scanner: ScannerStatus) -> StudyCounts:

@@ -62,6 +62,7 @@ class SiteLink:
     Args:
         new_studies: number of new labelled studies that triggers a training cycle
         by_mask: whether the labels are masks
+        needs_patient_ids: whether to leave out studies without a PatientID
         batch_patients: new series are held back until they cover this many new patients. Other
             members can observe when that happens, so patients are counted before the scenario
             selects and splits them.
@@ -79,6 +80,7 @@ class SiteLink:
         new_studies: int,
         *,
         by_mask: bool,
+        needs_patient_ids: bool = False,
         batch_patients: int = 0,
     ) -> None:
         self.name = name
@@ -86,6 +88,7 @@ class SiteLink:
         self._read = read
         self._new_studies = new_studies
         self._by_mask = by_mask
+        self._needs_patient_ids = needs_patient_ids
         self._batch_patients = batch_patients
         self.scanner = ScannerStatus()
         self.studies = read(())
@@ -147,7 +150,9 @@ class SiteLink:
 
     def _select_batches(self) -> list[LabelledSeries]:
         """Return the labelled series, omitting new ones until there are enough new patients."""
-        series = select_series(self._store, self.name, by_mask=self._by_mask)
+        series = select_series(
+            self._store, self.name, by_mask=self._by_mask, needs_patient_ids=self._needs_patient_ids
+        )
         used = [one for one in series if one.digest in self._used]
         new = {one.patient for one in series} - {one.patient for one in used}
         return series if len(new) >= self._batch_patients else used

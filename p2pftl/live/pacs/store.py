@@ -166,6 +166,9 @@ CREATE TABLE IF NOT EXISTS identities (  -- of each series: see `hash_identity`
 CREATE TABLE IF NOT EXISTS former_identities (
     study TEXT NOT NULL, identity TEXT NOT NULL, PRIMARY KEY (study, identity)
 );
+CREATE TABLE IF NOT EXISTS unidentified (  -- keys that stand for a study without a PatientID
+    patient TEXT PRIMARY KEY
+);
 CREATE TABLE IF NOT EXISTS withdrawn (patient TEXT PRIMARY KEY);
 CREATE TABLE IF NOT EXISTS erased (key TEXT PRIMARY KEY);  -- their studies and series
 CREATE TABLE IF NOT EXISTS rejected (key TEXT PRIMARY KEY);  -- objects that the PACS has recalled

@@ -92,12 +92,18 @@ def locate_source(source: DataSource, store: StudyStore, twin: str) -> DataSourc
     return replace(source, **values)  # type: ignore[type-var]
 
 
-def select_series(store: StudyStore, twin: str, *, by_mask: bool) -> list[LabelledSeries]:
+def select_series(
+    store: StudyStore, twin: str, *, by_mask: bool, needs_patient_ids: bool = False
+) -> list[LabelledSeries]:
     """Return a twin's complete, labelled, non-quarantined series, newest first.
 
-    A series-level label takes precedence over a study-level or patient-level label.
+    A series-level label takes precedence over a study-level or patient-level label. With
+    `needs_patient_ids`, studies without a PatientID are left out.
     """
     rows = store.query(_BY_MASK if by_mask else _BY_TABLE, twin)
+    if needs_patient_ids:
+        unidentified = {patient for (patient,) in store.query("SELECT patient FROM unidentified")}
+        rows = [row for row in rows if row["patient"] not in unidentified]
     masks = _list_masks(store) if by_mask else {}
     scanner = store.get_scanner_status(twin)  # afterwards, so that it is no older than the series
     return [

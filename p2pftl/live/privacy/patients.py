@@ -6,12 +6,18 @@ import hmac
 from collections import Counter, defaultdict
 from collections.abc import Hashable, Sequence
 from dataclasses import replace
+from itertools import compress
 from pathlib import Path
 
 from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
+from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import Catalogue, SampleIdentity
+from p2pftl.data.findings import DataWarning
 from p2pftl.data.patients import merge_keys, pseudonymize_keys
+from p2pftl.live.membership.site import SITE_FILE, Site
 from p2pftl.live.privacy.ledger_file import Transaction
+from p2pftl.scenario.schema import Scenario
 
 
 def assign_patient_numbers(
@@ -96,6 +102,42 @@ def _list_marks(key: bytes, identity: SampleIdentity) -> list[bytes]:
 def compute_keyed_hash(key: bytes, purpose: bytes, content: bytes) -> bytes:
     """Return a keyed hash (HMAC) that cannot be linked to a patient without the site's key."""
     return hmac.digest(key, b"ledger " + purpose + b" " + content, "sha256")[:16]
+
+
+def needs_patient_ids(site: Site, twin: str, scenario: Scenario) -> bool:
+    """Return whether a twin must leave out DICOM studies without a PatientID.
+
+    Several such studies may be of one person, whom a limit on patients would then not protect.
+    """
+    if site.config.twins[twin].one_study_per_patient:
+        return False
+    if scenario.privacy and scenario.privacy.unit == "patient":
+        return True
+    shares_statistics = scenario.knowledge and scenario.knowledge.min_patients is not None
+    return bool(shares_statistics) and site.config.limits.min_patients > 1
+
+
+def drop_unidentified_studies(catalogue: Catalogue, twin: str) -> Catalogue:
+    """Remove the samples of DICOM studies without a PatientID, and count them in a note.
+
+    Raises:
+        UsageError: E644 if no sample is left
+    """
+    is_kept = [not identity.lacks_patient_id for identity in catalogue.identities]
+    if all(is_kept):
+        return catalogue
+    fix = f"name the patients in a table, or declare twins.{twin}.one_study_per_patient: true"
+    if not any(is_kept):
+        problem = "no study has a PatientID, so the limits on patients cannot be enforced"
+        raise UsageError(codes.SITE_LIMIT, problem, where=SITE_FILE, fix=fix)
+    count = format_count(is_kept.count(False), "image")
+    note = DataWarning(codes.PATIENT_IDENTITY, f"{count} without a PatientID left out; {fix}")
+    return replace(
+        catalogue,
+        samples=tuple(compress(catalogue.samples, is_kept)),
+        identities=tuple(compress(catalogue.identities, is_kept)),
+        notes=(*catalogue.notes, str(note)),
+    )
 
 
 def group_files(catalogue: Catalogue, files_per_patient: int, *, merge: bool = True) -> Catalogue:

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from p2pftl.core.utils.atomic_write import make_private_folder, sync_folder, write_atomically
+from p2pftl.data.dicom.patient_ids import is_placeholder_id
 from p2pftl.data.volumes.mask_choice import read_creation_time
 from p2pftl.live.pacs import answer_records as records
 from p2pftl.live.pacs.intake import corrections
@@ -47,6 +48,7 @@ class PreparedEntry:
         identity: an image's patient identity, from `hash_identity`
         made: a mask's creation time, from `read_creation_time`
         accession: pseudonym of an image's AccessionNumber, "" if it has none
+        lacks_patient_id: whether an image's PatientID is empty or a placeholder
         rejected: pseudonyms of the objects that a rejection note names
     """
 
@@ -62,6 +64,7 @@ class PreparedEntry:
     identity: str = ""
     made: str = ""
     accession: str = ""
+    lacks_patient_id: bool = False
     rejected: frozenset[str] = frozenset()
 
 
@@ -158,6 +161,7 @@ class StudyWriter:
             fits=rules.matches_image(found.slices),
             identity=corrections.hash_identity(self.store, found.elements),
             accession=first.accession and self.store.pseudonymize_accession(first.accession),
+            lacks_patient_id=is_placeholder_id(found.elements.get_text("PatientID")),
         )
 
     def _prepare_mask(
@@ -212,6 +216,8 @@ class StudyWriter:
             stale := corrections.apply_identity_correction(store, entry, item.identity)
         )
         series = next(iter(store.query("SELECT * FROM series WHERE key = ?", keys.series)), None)
+        if item.lacks_patient_id:
+            store.query("INSERT OR IGNORE INTO unidentified VALUES (?)", keys.patient)
         if item.accession:
             store.query("REPLACE INTO accessions VALUES (?, ?)", keys.study, item.accession)
         if pull := store.query("SELECT twin FROM pulls WHERE series = ?", keys.series):
