@@ -17,7 +17,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError, P2pftlError
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.live.admission import AdmittedSite
-from p2pftl.live.consortium.data_locations import check_data_locations
+from p2pftl.live.data_locations import check_data_locations
 from p2pftl.live.live_scenario import make_live_factory
 from p2pftl.live.membership.cards import SiteCard
 from p2pftl.live.membership.records import RELEASE

@@ -32,7 +32,7 @@ from p2pftl.experiments.runner.run_folder import MODELS_FOLDER, SINKS_FOLDER
 from p2pftl.experiments.runner.run_pass import PassOutcome, create_planned_event
 from p2pftl.experiments.runner.signals import InterruptHandler, block_signals
 from p2pftl.live.admission import AdmittedSite, find_run_folder
-from p2pftl.live.consortium.data_locations import check_data_locations, record_data_locations
+from p2pftl.live.data_locations import check_data_locations, record_data_locations
 from p2pftl.live.live_run import LiveResults, ParticipantHosts, open_hosts
 from p2pftl.live.live_scenario import make_live_factory
 from p2pftl.live.membership.federation_file import Terms

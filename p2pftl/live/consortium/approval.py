@@ -7,8 +7,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.live.admission import AdmittedSite, AskConsent, validate_and_ask_consent
-from p2pftl.live.consortium.data_locations import check_data_locations
 from p2pftl.live.consortium.experiments import SiteExperiment
+from p2pftl.live.data_locations import check_data_locations
 from p2pftl.live.membership.cards import Members, SiteCard
 from p2pftl.live.membership.consent import ConsentStore, check_fingerprint, list_settings
 from p2pftl.live.membership.federation_file import (

@@ -7,8 +7,8 @@ from contextlib import closing
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.data.dicom.folder import DicomSource
-from p2pftl.live.consortium.data_locations import reuse_data_locations
 from p2pftl.live.consortium.experiments import SiteExperiment, find_experiment
+from p2pftl.live.data_locations import reuse_data_locations
 from p2pftl.live.pacs.migration import UNASSIGNED
 from p2pftl.live.pacs.reuse import reuse_received_studies
 from p2pftl.live.pacs.training_data import check_source

@@ -15,7 +15,7 @@ from p2pftl.data.cohort import DataSource
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.volumes import Volumes
 from p2pftl.live.admission import find_run_folder
-from p2pftl.live.consortium.data_locations import list_data_locations
+from p2pftl.live.data_locations import list_data_locations
 from p2pftl.live.membership.consent import list_consents
 from p2pftl.live.membership.federation_file import (
     FEDERATION_SUFFIX,
