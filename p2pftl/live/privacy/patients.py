@@ -136,6 +136,7 @@ def drop_unidentified_studies(catalogue: Catalogue, twin: str) -> Catalogue:
         catalogue,
         samples=tuple(compress(catalogue.samples, is_kept)),
         identities=tuple(compress(catalogue.identities, is_kept)),
+        copy_groups=tuple(compress(catalogue.copy_groups, is_kept)),
         notes=(*catalogue.notes, str(note)),
     )
 
