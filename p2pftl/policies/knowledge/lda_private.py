@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -31,9 +30,6 @@ from p2pftl.learning.lda.site_rows import SiteRows
 from p2pftl.learning.privacy.ledger import RowMask
 from p2pftl.learning.privacy.settings import Privacy
 from p2pftl.policies.knowledge.lda_learner import LdaLearner
-
-if TYPE_CHECKING:
-    pass
 
 
 @dataclass(frozen=True)

@@ -71,9 +71,11 @@ def test_fedavg_server_test_loss_equals_mean_twin_test_loss(knowledge: Any, tmp_
 def test_local_accuracy_estimate_uses_predictions_adjusted_by_site_class_prior(
     tmp_path: Path,
 ) -> None:
-    ran = run_skewed(tmp_path, training={**SKEWED["training"], "own_prior": True})
+    # The prior needs enough validation patients to show its gain.
+    data = SKEWED["data"] | {"patients": 48, "validation": 0.6, "split": "one_class"}
+    ran = run_skewed(tmp_path, data=data, training={**SKEWED["training"], "own_prior": True})
     reported = ran.summary["mean"]["own_accuracy"]
-    assert reported > run_skewed(tmp_path / "plain").summary["mean"]["own_accuracy"]
+    assert reported > run_skewed(tmp_path / "plain", data=data).summary["mean"]["own_accuracy"]
     predictions = collect_run_result("base", 3, load_run(ran.folder)).predictions
     assert predictions is not None
     estimate = predictions.estimate_metric("own_accuracy")

@@ -208,7 +208,7 @@ def test_lora_pretraining_initializes_target_backbone(folder: Path) -> None:
         load_model(ran.folder / part / "models/ct-01.safetensors").tensors
         for part in ("source", "")
     )
-    name = "backbone.layer4.0.conv2.weight"
+    name = "backbone.layer3.0.conv2.weight"
     assert (source[name] == target[name]).all()
     assert (source[name] != load_file(folder / "tiny/model.safetensors")[name[9:]].numpy()).any()
 
