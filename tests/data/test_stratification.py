@@ -121,3 +121,10 @@ def test_given_test_set_needs_no_site() -> None:
     test = tuple(Sample("test", k, k % 2, f"t{k}", split="test") for k in range(8))
     catalogue = replace(catalogue, samples=(*catalogue.samples, *test))
     assert split_into_shards(catalogue, ["x", "y"], BySite(), 0.2, 0.2, 1)["x"].test == test
+
+
+def test_sites_together_give_rare_class_its_share_of_validation() -> None:
+    sites = [[5, 45]] * 10
+    shards = split_into_shards(make_catalogue(sites), name_twins(sites), BySite(), 0.2, 0.1, 1)
+    validation = [sample for shard in shards.values() for sample in shard.validation]
+    assert count_patients(validation).tolist() == [4, 36]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
@@ -85,13 +85,14 @@ def split_into_shards(
     # Split each twin's patients into training and validation.
     shards = {}
     tested_site = fold and fold.find_held_out_site(twins)
-    for twin in (twin for twin in twins if twin != tested_site):
+    shortfall: dict[Hashable, float] = {}
+    for twin in sorted(twin for twin in twins if twin != tested_site):
         own = {key: rest[key] for key in assigned[twin]}
         # Only a test set that was drawn from this site's own patients affects its class mix.
         test_classes = []
         if fold or (site_of and not given_test):
             test_classes = [majority_label(patients[key]) for key in own_test[twin]]
-        held_out = _draw_validation_patients(own, validation, test_classes, seed, twin)
+        held_out = _draw_validation_patients(own, validation, test_classes, shortfall, seed, twin)
         train = _collect_samples(rest, own.keys() - set(held_out), rank)
         shards[twin] = Shard(
             train,
@@ -99,6 +100,7 @@ def split_into_shards(
             test_samples,
             _collect_samples(patients, own_test[twin], rank),
         )
+    shards = {twin: shards[twin] for twin in twins if twin in shards}
     _check_shards(shards, catalogue, is_fold=fold is not None)
     # All patients of a left-out site are test patients.
     for site in left_out_sites:
@@ -203,13 +205,18 @@ def _draw_test_patients(
 
 
 def _draw_validation_patients(
-    patients: Patients, fraction: float, test_classes: Sequence[int], seed: int, twin: str
+    patients: Patients,
+    fraction: float,
+    test_classes: Sequence[int],
+    shortfall: dict[Hashable, float],
+    seed: int,
+    twin: str,
 ) -> list[str]:
     """Return a twin's validation patients, drawn at random unless the source defines them."""
     if fixed := [key for key, samples in patients.items() if samples[0].split == "val"]:
         return fixed
     shuffled = shuffle_within_sites(patients, dict.fromkeys(patients, twin), seed, "validation")
-    return draw_validation_patients(shuffled.get(twin, {}), fraction, test_classes)
+    return draw_validation_patients(shuffled.get(twin, {}), fraction, test_classes, shortfall)
 
 
 def _check_shards(shards: Mapping[str, Shard], catalogue: Catalogue, *, is_fold: bool) -> None:

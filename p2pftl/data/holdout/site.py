@@ -331,7 +331,7 @@ def _stratify(
     }
     tested = draw_test_patients({"": labels}, test)
     test_classes = [labels.pop(key) for key in tested]
-    held_out = draw_validation_patients(labels, validation, test_classes)
+    held_out = draw_validation_patients(labels, validation, test_classes, {})
     parts = dict.fromkeys(tested, "test") | dict.fromkeys(held_out, "val")
     for key, group in shuffled.items():
         group.part = parts.get(key, "train")

@@ -16,7 +16,7 @@ gives no bound for a single site, and supports only fractions of the form 1/k.
 from __future__ import annotations
 
 import math
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Collection, Hashable, Mapping
 
 ShuffledPatients = Mapping[str, Hashable]
@@ -41,7 +41,7 @@ def draw_test_patients(
     mixes = {site: Counter(patients.values()) for site, patients in sorted(sites.items())}
     # A class that is still missing is taken from the site that can spare it best.
     donors = _find_largest_sites(mixes) if needs_every_class else {}
-    shortfall: dict[Hashable, float] = defaultdict(float)
+    shortfall: dict[Hashable, float] = {}
     drawn: list[str] = []
     for site, mix in mixes.items():
         patients = sites[site]
@@ -55,7 +55,10 @@ def draw_test_patients(
 
 
 def draw_validation_patients(
-    patients: ShuffledPatients, fraction: float, test_classes: Collection[Hashable]
+    patients: ShuffledPatients,
+    fraction: float,
+    test_classes: Collection[Hashable],
+    shortfall: dict[Hashable, float],
 ) -> list[str]:
     """Draw `fraction` of one site's remaining patients for validation.
 
@@ -65,6 +68,7 @@ def draw_validation_patients(
     Args:
         patients: the site's patients who are not in the test set
         test_classes: the class of each test patient who was drawn from this site
+        shortfall: the rounding errors of the earlier sites, at first empty. Updated in place.
     """
     if fraction <= 0 or len(patients) < MIN_PATIENTS_FOR_VALIDATION:
         return []
@@ -74,7 +78,7 @@ def draw_validation_patients(
     # Select the training patients, so that two rounding errors do not add up in their class mix.
     backwards = dict(reversed(list(patients.items())))
     share = count / mix.total()
-    training = set(_select_patients(backwards, mix, count, share, defaultdict(float), available))
+    training = set(_select_patients(backwards, mix, count, share, shortfall, available))
     held_out = [key for key in patients if key not in training]
     return held_out or [max(patients, key=lambda key: available[patients[key]])]
 
@@ -87,7 +91,7 @@ def draw_fold(sites: Mapping[str, ShuffledPatients], folds: int, number: int) ->
     remaining = [dict(patients) for _, patients in sorted(sites.items())]
     drawn: list[str] = []
     for folds_left in range(folds, folds - number, -1):
-        shortfall: dict[Hashable, float] = defaultdict(float)
+        shortfall: dict[Hashable, float] = {}
         drawn = []
         patients_seen = 0
         for patients in remaining:
@@ -129,13 +133,13 @@ def _select_patients(
         # The quota also stays within one patient of the class's unrounded share. The rounding
         # here only removes floating-point noise, as in 0.2 * 15.
         gap = round(fraction * mix[label] - quotas[label], 9)
-        return remainder > 0, gap >= 1, gap > 0, remainder + shortfall[label]
+        return remainder > 0, gap >= 1, gap > 0, remainder + shortfall.get(label, 0.0)
 
     for _ in range(count - sum(quotas.values())):
         unfilled = [label for label in quotas if quotas[label] < available[label]]
         quotas[max(unfilled, key=rank_class)] += 1
     for label, quota in quotas.items():
-        shortfall[label] += fraction * mix[label] - quota
+        shortfall[label] = shortfall.get(label, 0.0) + fraction * mix[label] - quota
 
     selected = []
     for key, label in patients.items():
