@@ -241,6 +241,11 @@ def _survey_datasets(sites: Mapping[_Role, _Dataset]) -> _Survey:
             places.append(item.where)
             labels.add(item.label)
             patients.add((item.role.site, item.patient))
+    tested = {name for site, name in patients if name and not site}
+    if leaked := tested & {name for site, name in patients if site}:
+        problem = f"{len(leaked)} of {len(tested)} patient ids of `test` also occur in `data`"
+        fix = "remove these patients from one side, or give different people different ids"
+        raise DataError(codes.PATIENT_IDENTITY, problem, where="test", fix=fix)
     if shared := sum(n > 1 for n in Counter(name for _, name in patients if name).values()):
         notices.warning(
             f"warning {codes.PATIENT_IDENTITY} {shared} patient ids occur at several sites, and are"

@@ -46,9 +46,10 @@ def test_given_test_set_replaces_the_drawn_one(
         (0.3, "E613"),
         ({"north": make_images(6, 300)}, "E303"),
         ({"north": make_images(6, 100), "south": make_images(6, 400)}, "E306"),
-        (make_images(20, 100), "E305"),
+        (make_images(6, 100), "E306"),
+        ((*make_images(20, 100)[:2], np.arange(20)), "E305"),
     ],
-    ids=["fraction", "missing site", "training patients", "training images"],
+    ids=["fraction", "missing site", "training patients", "common patients", "training images"],
 )
 def test_incomplete_or_leaking_test_set_is_refused(tmp_path: Path, test: object, code: str) -> None:
     with pytest.raises(P2pftlError, match=code):
