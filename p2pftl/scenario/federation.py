@@ -189,21 +189,38 @@ class Federation:
 
     @property
     def data_notes(self) -> tuple[str, ...]:
-        """Warnings from reading the data, and about images that the split assigned to no twin."""
+        """Warnings from reading and splitting the data."""
+        return *self.catalogue.notes, *self._note_unused_images(), *self._note_uneven_test_set()
+
+    def _note_uneven_test_set(self) -> Iterator[str]:
+        """Yield a warning if the data's own test set does not come from the training sites."""
+        if not self._has_real_sites or self.scenario.evaluate.lead == "all":
+            return
+        samples = self.catalogue.samples
+        tested = {one.site or one.scanner for one in samples if one.split == "test"}
+        trained = {one.site or one.scanner for one in samples if one.split != "test"}
+        if tested and tested != trained and not self.scenario.data.folds:
+            yield (
+                f"{codes.SCANNER_MISMATCH} the data's test set covers {len(tested & trained)} of"
+                f" {len(trained)} training sites and {len(tested - trained)} other sites, so"
+                " results by site can mislead; evaluate.lead: all scores every model on the whole"
+                " test set"
+            )
+
+    def _note_unused_images(self) -> Iterator[str]:
+        """Yield a warning about images that the split assigned to no twin."""
         catalogue = self.catalogue
         shards = (*self.acquired_shards.values(), *self.left_out_shards.values())
         total = len(catalogue.samples)
         lost = total - sum(len(s.train) + len(s.validation) + len(s.own_test) for s in shards)
         lost -= len(self.test_samples) if self.tested_site else 0
         if not (lost and self._has_real_sites) or catalogue.classes_by_twin:
-            return catalogue.notes
+            return
         problem = (
             "left out: their patient belongs to the twin of another scanner; if these are"
             " different people, give them different ids in the table's `patient` column"
         )
-        return *catalogue.notes, str(
-            DataWarning(codes.PATIENT_IDENTITY, problem, lost, total, "images")
-        )
+        yield str(DataWarning(codes.PATIENT_IDENTITY, problem, lost, total, "images"))
 
     @property
     def held_out_twins(self) -> frozenset[str]:
