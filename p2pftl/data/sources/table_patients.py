@@ -54,8 +54,10 @@ def unify_patient_ids(
     if independent:
         _refuse_patient_alias(notes)
     ids = [item.row.patient or item.patient for item in items]
-    in_headers = Counter(map(normalize_id, {*dicom_ids} & {*ids}))
-    keys = [one if in_headers[normalize_id(one)] > 1 else normalize_id(one) for one in ids]
+    in_headers = Counter(map(_normalize_patient, {*dicom_ids} & {*ids}))
+    keys = [
+        one if in_headers[_normalize_patient(one)] > 1 else _normalize_patient(one) for one in ids
+    ]
     total = len({*keys})
 
     def warn_about_ids(problem: str, count: int) -> None:
@@ -77,6 +79,10 @@ def unify_patient_ids(
     if not independent:
         for item, key in zip(items, keys, strict=True):
             item.patient = key
+
+
+def _normalize_patient(patient: str) -> str:
+    return normalize_id(patient.casefold())
 
 
 def _refuse_patient_alias(notes: WarningCollector) -> None:

@@ -26,6 +26,7 @@ FolderLevels = Literal[
 MAX_CLASSES = 20  # more folders than this may be patients
 FEW_CLASSES = 4  # more folders than this may be patients, unless most are large
 LARGE_CLASS = 500  # number of files from which a folder counts as large
+MAX_STRAY_SHARE = 0.05  # of the images, which may lie beside the patient folders and are left out
 MIN_PATIENT_FOLDERS = 4  # with fewer subfolders per class, they are assumed to be subclasses
 _UNLABELLED = re.compile(r"(?i)un(label+ed|sorted)|no[ _-]?labels?")
 _NUMBERED_PATIENT = re.compile(r"(?i)(p|pat|patient|case|subject|sub|id)[ _-]*\d+")
@@ -90,7 +91,8 @@ def read_class_folders(
     paths = _drop_general_folders(folder, examples, declared)
     wrappers = _count_wrappers(paths.values(), levels, declared)
     paths = {names: path[wrappers:] for names, path in paths.items() if path[wrappers:]}
-    chosen = levels or _infer_levels({*paths.values()}, declared, find_patients)
+    sizes = Counter(paths[names] for names in folder.images.values() if names in paths)
+    chosen = levels or _infer_levels(sizes, declared, find_patients)
     roles = chosen.split("/")
     labels = {}
     for names, path in paths.items():
@@ -144,15 +146,16 @@ def _count_wrappers(
 
 
 def _infer_levels(
-    paths: Collection[FolderNames], declared: Collection[str], find_patients: bool
+    paths: Counter[FolderNames], declared: Collection[str], find_patients: bool
 ) -> FolderLevels:
     tops = {path[0] for path in paths}
     is_nested = any(path[1:] for path in paths)
     may_precede_classes = is_nested and not any(simplify_spelling(top) in declared for top in tops)
     has_sites = may_precede_classes and all(find_word(top, SITE_WORD) for top in tops)
     depth = 2 if has_sites else 1
-    if find_patients and paths and all(len(path) > depth for path in paths):
-        patients = {path[: depth + 1] for path in paths}
+    strays = sum(images for path, images in paths.items() if len(path) <= depth)
+    if find_patients and paths and strays <= MAX_STRAY_SHARE * paths.total():
+        patients = {path[: depth + 1] for path in paths if len(path) > depth}
         if len(patients) >= MIN_PATIENT_FOLDERS * len({path[:depth] for path in paths}):
             return "scanner/class/patient" if has_sites else "class/patient"
     return "scanner/class" if has_sites else "class"

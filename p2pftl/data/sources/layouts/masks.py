@@ -5,8 +5,9 @@ from __future__ import annotations
 import re
 import warnings
 from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 
 from PIL import Image
@@ -14,7 +15,12 @@ from PIL import Image
 from p2pftl.data.archives import open_file
 from p2pftl.data.class_names import simplify_spelling
 from p2pftl.data.sources.image_file import FILE_CAP, FORMATS, PIXEL_CAP
-from p2pftl.data.sources.layouts.names import MASK_WORD, find_word, is_image_folder_name
+from p2pftl.data.sources.layouts.names import (
+    MASK_WORD,
+    find_word,
+    is_image_folder_name,
+    list_distinctive_words,
+)
 
 MAX_MASK_VALUES = 16
 SAMPLED_MASKS = 3
@@ -34,8 +40,9 @@ def find_masks(
 ) -> set[Path]:
     """Return the image files that are masks: `NAME_mask.png`, `masks/NAME.png` and the like.
 
-    Files with the same mark in their names are masks if at least half of them match an image. A
-    mask whose image is missing is therefore found too, but a class `with_mask` is kept.
+    Files with the same mark in their names are masks if at least half of them match an image, or
+    if they have only a few pixel values. A mask whose image is missing is therefore found too,
+    but a class `with_mask` is kept.
 
     Args:
         folders: the names of the folders above each image file, from the data folder down
@@ -64,10 +71,21 @@ def find_masks(
             are_masks = is_certain or mark.lower() in _CERTAIN_MARKS
         else:
             paired = sum(stem in stems for stem in files.values())
-            are_masks = bool(plain) and (is_certain or 2 * paired >= len(files))
+            is_paired = 2 * paired >= len(files)
+            # A folder such as seg_neutrophil may be a class whose files are numbered alike.
+            if mark in folder_marks.values() and list_distinctive_words(mark):
+                is_paired = False
+            are_masks = bool(plain) and (is_certain or is_paired or _look_like_masks(files, plain))
         if are_masks:
             masks.update(files)
     return masks if by_name_only else masks | _find_masks_by_content(plain)
+
+
+def _look_like_masks(files: Iterable[Path], images: Iterable[Path]) -> bool:
+    """Return whether a sample of `files` has few values, unlike a sample of `images`."""
+    if not all(map(_has_few_values, islice(files, SAMPLED_MASKS))):
+        return False
+    return not all(map(_has_few_values, islice(images, SAMPLED_MASKS)))
 
 
 def _find_mask_folder(names: Sequence[str], classes: Collection[str]) -> str:
