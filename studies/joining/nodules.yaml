@@ -8,3 +8,4 @@ topology:
 data: {use: images, manifest: ../data/lidc_nodules/manifest.csv, size: 64, split: scanner, validation: 0.1}
 model: {use: timm/resnet18.a1_in1k, size: 64, crop: 0.5, embedding: all, levels: 4}
 method: gossip_lda
+exchange: {head: shared}   # the question is what one common model learns
