@@ -80,7 +80,7 @@ def test_bf16_training_is_close_to_fp32(tmp_path: Path, task: str) -> None:
     ("settings", "reason"),
     [
         (CASES["regression"] | {"knowledge": "mutual"}, "logits"),
-        (CASES["regression"] | {"knowledge": "lda"}, "each class"),
+        (CASES["detection"] | {"knowledge": "lda"}, "one prediction"),
         (CASES["detection"] | {"compute": {"precision": "bf16"}}, "bfloat16"),
         ({"task": "custom:Custom", "method": "scaffold"}, "build_task"),
     ],
