@@ -402,7 +402,7 @@ def test_image_source_lists_and_reads_real_covid_dataset() -> None:
     catalogue = source.list_samples({}, 0)
     assert catalogue.classes == ("COVID", "NonCOVID")
     assert Counter(s.label for s in catalogue.samples) == {0: 313, 1: 308}
-    assert len({s.patient for s in catalogue.samples}) == 63
+    assert len({s.patient for s in catalogue.samples}) == 57  # 63 blocks, some share near copies
     assert {
         max(n for _, n in group.items())
         for group in [Counter(s.patient for s in catalogue.samples)]

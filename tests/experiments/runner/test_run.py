@@ -283,7 +283,7 @@ def test_ray_and_local_executors_give_identical_digest_and_models(
 def test_local_baseline_reuses_ray_actors(on_ray: CliResult) -> None:
     actors = [line for line in on_ray.commands if line.startswith("ray::WorkerActor")]
     started = [int(count) for count in re.findall(r"starting (\d+) actors?", on_ray.out)]
-    assert len(started) == 2
+    assert len(started) == 1
     baseline = replace(on_ray, folder=on_ray.folder / "local_baseline")
     assert len(actors) == started[0] + len(on_ray.of(facts.Revived) + baseline.of(facts.Revived))
 
