@@ -462,9 +462,17 @@ class RecordExchange(Exchange[RecordExchangeState]):
                 own = learner.compute_frozen_statistics(
                     twin.vector, current.number, twin.get_data()
                 )
-                own = twin.attack_hooks.present_model(own)
+                own = self._apply_attacks(own)
                 is_silent = current.receives_only or not own.any()
                 self._publish(now, part, EMPTY_VECTOR if is_silent else own)
+
+    def _apply_attacks(self, record: Vector) -> Vector:
+        """Return the record as a scripted attacker forges it, or unchanged for an honest twin."""
+        hooks = self.twin.attack_hooks
+        if not self.learner.policy.compares_pooling:
+            return hooks.present_model(record)
+        # An attack expects all shared values, which end with the choice of pooling.
+        return hooks.present_model(np.pad(record, (0, 1)))[:-1]
 
     def _publish_calibration(self, now: float) -> bool:
         """Publish the twin's losses for temperature scaling if outdated; return True if so."""

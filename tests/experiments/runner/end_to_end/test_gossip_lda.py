@@ -111,3 +111,9 @@ def test_class_prior_summary_reports_per_twin_and_per_image_averages() -> None:
     assert [summary["without"][key] for key in keys] == pytest.approx([5 / 8, 0.7, 1, 1])
     assert [summary["with"][key] for key in keys] == pytest.approx([11 / 16, 0.8, 1 / 3, 0.2])
     assert [summary["most_frequent"][key] for key in keys] == [5 / 8, 0.7, 0, None]
+
+
+@pytest.mark.parametrize("attack", ["sign_flip", "alie"])
+def test_gossip_lda_finishes_with_a_scripted_attacker(tmp_path: Path, attack: str) -> None:
+    ran = run(tmp_path, "--no-report", rounds=2, attacks=[{"use": attack, "twins": ["ct-02"]}])
+    assert ran.summary["records"]["ct-01"]["used"] >= 3
