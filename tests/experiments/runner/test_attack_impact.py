@@ -204,7 +204,13 @@ def test_chance_level_accuracy_warns_and_degrades_only_longer_runs(
 ) -> None:
     settings = ["attacks=[]", "training.lr=1e-9", "training.steps=1", f"rounds={rounds}"]
     settings += ["topology={use: complete, twins: 2}", "aggregator=weighted_mean"]
-    settings += ["data.images=1200", "data.validation=0.6", "evaluate.every=10"]
+    settings += [
+        "data.images=1200",
+        "data.validation=0.6",
+        "data.split=iid",
+        "seed=2",
+        "evaluate.every=10",
+    ]
     words = [word for setting in settings for word in ("--set", setting)]
     ran = run_locally(SCENARIO, *words, out=tmp_path / "run")
     assert (ran.code, len(ran.summary["reasons"])) == (code, code > 0)
