@@ -406,7 +406,7 @@ def test_image_source_lists_and_reads_real_covid_dataset() -> None:
     assert {
         max(n for _, n in group.items())
         for group in [Counter(s.patient for s in catalogue.samples)]
-    } == {10}
+    } == {20}
     cohort = source.read(catalogue.samples[::40])
     assert cohort.pixels.shape == (16, 128, 128)
     assert 0.3 < cohort.images().mean() < 0.9
