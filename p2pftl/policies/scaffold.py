@@ -40,10 +40,11 @@ class Scaffold(LocalAlgorithm):
     gradient would have moved the model.
 
     Twins send c_i with their model, which doubles the message size. With a cloud, c is the mean
-    over the twins that uploaded. Without a cloud, it is the mean over the neighbourhood. All c_i
-    count equally, while the models are weighted as in FedAvg.
+    over the twins that uploaded. Without a cloud, it is the mean over the neighbourhood. As in the
+    paper, all twins count equally, whereas FedAvg weights them by their sizes.
     """
 
+    weights_twins_equally: ClassVar[bool] = True
     sends: ClassVar[Mapping[str, SentValue]] = {
         "control": SentValue("the mean gradient on the training images", includes_unsampled=True)
     }

@@ -60,7 +60,7 @@ def run_fedprox(w: Weights, clients: list[Client], mu: float = 0.01) -> list[Wei
 def run_scaffold(
     x: Weights, clients: list[Client], schedule: Schedule = EVERYONE, momentum: float = MOMENTUM
 ) -> list[Weights]:
-    """Run algorithm 1 with option II, and FedAvg's weights for the models."""
+    """Run algorithm 1 with option II and a global step size of 1."""
     c = make_zeros(x)
     controls = [make_zeros(x) for _ in clients]
     for t, sampled in enumerate(schedule):
@@ -76,7 +76,7 @@ def run_scaffold(
             controls[i] = {n: c_i[n] - c[n] + (x[n] - y[n]) / length for n in x}
             next_c = {n: next_c[n] + (controls[i][n] - c_i[n]) / len(clients) for n in x}
             models.append(y)
-        x = average(models, [clients[i].size for i in sampled])
+        x = average(models)
         c = next_c
     return [x] * len(clients)
 
