@@ -4,7 +4,7 @@
 # At first one link is slow and one twin is away: watch the column "learnt from" grow to six sites.
 # `make run` and `p2pftl run quickstart` run this scenario.
 name: quickstart
-seed: 7
+seed: 1
 rounds: 4
 
 topology: {use: ring, twins: 6}
@@ -14,7 +14,6 @@ data: {use: synthetic_ct, task: opacity_type, patients: 240, slices: 1, size: 12
 model: {backbone: compact, weights: SYNTHETIC_CT_V1, embedding: all}   # installed with p2pftl
 
 method: gossip_lda           # twins share class statistics, and each computes the classifier from them
-exchange: {head: shared}     # the sites are too small to weigh their peers; remove this line if you edit `method`
 pace: {use: synchronous, deadline: 3}
 training: {seconds_per_sample: 0.01}   # simulated computing time
 

@@ -105,10 +105,9 @@ def test_equal_problems_share_one_solution() -> None:
 def test_two_class_weight_follows_the_documented_formula() -> None:
     rows = replace(draw_rows(2, count=36), labels=np.arange(36) % 2, patients=np.arange(36))
     noise = np.outer(np.arange(36) // 2 % 2, [-1, 1]) * 3**0.5  # halves the correlation
-    peers = [
-        PeerScores(rows.targets + noise, np.array(p, float)) for p in ([50, 50], [2, 2], [9, 0])
-    ]
-    assert compute_peer_weights(rows, rows.targets, peers) == pytest.approx([0.1, 0.5, 1])
+    patients = np.array([[50, 50], [8, 8], [2, 2], [9, 0]], float)
+    peers = [PeerScores(rows.targets + noise, by_class) for by_class in patients]
+    assert compute_peer_weights(rows, rows.targets, peers) == pytest.approx([0.28, 7 / 15, 1, 1])
 
 
 @ALL_TASKS

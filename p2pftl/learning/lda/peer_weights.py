@@ -3,11 +3,13 @@
 Let c_k be the correlation of peer k's scores with the site's targets. Let c* be the largest
 correlation, including that of the site's own leave-one-patient-out scores, and at least 0.3. Then
 
-    weight_k = clip(1 - 2 m / (m + 4) * (1 - c_k / c*), 0, 1)
+    weight_k = clip(1 - 2 m / (m + 4) * shortfall_k, 0, 1)        shortfall_k = 1 - c_k / c*
 
 The evidence m is the smaller of the two sites' effective numbers of patients. With p_0 and p_1
-patients in two classes, that number is 4 p_0 p_1 / (p_0 + p_1). For example, with m = 36 a peer
-that predicts half as well as the best gets the weight 0.1. Without evidence a peer counts fully.
+patients in two classes, that number is 4 p_0 p_1 / (p_0 + p_1). Without evidence a peer counts
+fully. A shortfall within the standard error of a correlation, 1 / sqrt(m), is put down to chance.
+For example, with m = 36 a peer that predicts 5/6 as well as the best still has the weight 1, and a
+peer that predicts half as well has 0.28.
 
 With more classes, the shortfall 1 - c_k / c* is averaged over the pairs of classes that both sites
 have. In regression, an offset or too large a scale also lowers the correlation.
@@ -66,8 +68,19 @@ def compute_peer_weights(rows: SiteRows, own_scores: Floats, peers: Sequence[Pee
     # A patient occurs in one pair for each other class that both sites have.
     pairs_per_patient = (((patients > 0) & (patients[0] > 0)).sum(1) - 1).clip(1)
     size = evidence.sum(0) / pairs_per_patient
+    shortfall = _discount_sampling_error(shortfall, size)
     weights: Floats = 1 - 2 * size / (size + HALF_EVIDENCE_PATIENTS) * shortfall
     return weights[1:].clip(0, 1)
+
+
+def _discount_sampling_error(shortfall: Floats, patients: Floats) -> Floats:
+    """Map shortfalls between one standard error and 1 linearly to the range from 0 to 1.
+
+    The best of several noisy correlations is too high. Without this correction, a small site would
+    lower the weights of peers that are just like it.
+    """
+    error = 1 / np.sqrt(patients.clip(MIN_PATIENTS))
+    return np.asarray(np.minimum(shortfall, (shortfall - error) / (1 - error)).clip(0))
 
 
 def _compare_class_pairs(rows: SiteRows, scores: Floats, patients: Floats) -> tuple[Floats, Floats]:
