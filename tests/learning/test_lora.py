@@ -98,3 +98,12 @@ def test_lora_initialisation_is_deterministic_per_seed(tmp_path: Path) -> None:
     first, second, other = (build_model(spec, 2, k, transfer=transfer) for k in (1, 1, 2))
     assert first.to_vector().tobytes() == second.to_vector().tobytes()
     assert (first.to_vector()[:8] != other.to_vector()[:8]).all()
+
+
+@pytest.mark.slow
+def test_lora_dropout_is_active_after_a_frozen_layer_group() -> None:
+    spec = CustomModelSpec("tests.support.textbook:build_network", image_size=16)
+    model = build_model(spec, 2, 1, transfer=Lora(dropout=0.5))
+    model.set_trainable(model.layout.names)
+    dropouts = [part for part in model.module.modules() if isinstance(part, nn.Dropout)]
+    assert [part.training for part in dropouts] == [True]

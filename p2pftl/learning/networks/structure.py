@@ -156,9 +156,14 @@ def trace_structure(
         kinds, key=lambda name: (groups[name], _KIND_ORDER.index(kinds[name]), positions[name])
     )
     paths = sorted(trace.positions, key=trace.positions.__getitem__)
+    module_groups = {path: bisect_right(cuts, trace.positions[path]) for path in paths}
+    # LoRA's dropout runs before its adapter. In a preceding frozen group, it would be switched off.
+    for path in paths:
+        adapter = path.replace(".lora_dropout.", ".lora_A.")
+        module_groups[path] = module_groups.get(adapter, module_groups[path])
     return NetworkStructure(
         _make_layout(module, {name: (kinds[name], groups[name]) for name in names}),
-        {path: bisect_right(cuts, trace.positions[path]) for path in paths},
+        module_groups,
         next((path for path in paths if trace.positions[path] == [0, *cuts][-1]), ""),
         tuple(
             name
