@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from p2pftl.data.holdout.partition_table import PartitionTable
 from p2pftl.learning.distillation.extension import has_extra_parameters
 from p2pftl.policies.attacks.interfaces import Attack
+from p2pftl.policies.server.clustered import ClusteredFL
 from p2pftl.scenario.checks import read_setting
 from p2pftl.scenario.schema import Scenario
 
@@ -32,6 +33,8 @@ _EXCHANGE_KEYS = (
     "security",
     "fine_tune",
     "training.drift_correction",
+    "knowledge.min_patients",
+    "knowledge.min_images_per_class",
 )
 _OPTIMIZER_KEYS = tuple(
     f"training.{key}"
@@ -53,7 +56,18 @@ def list_ignored_settings(scenario: Scenario) -> list[str]:
         if changed:
             verb = "has" if len(changed) == 1 else "have"
             notes.append(f"{', '.join(changed)} {verb} no effect, because {reason}")
-    return notes
+    return [*notes, *_note_late_clustering(scenario)]
+
+
+def _note_late_clustering(scenario: Scenario) -> Iterator[str]:
+    cloud = scenario.cloud
+    if cloud and isinstance(cloud.coordinator, ClusteredFL):
+        aggregations = (scenario.rounds - scenario.fine_tune) // cloud.every
+        if aggregations <= max(cloud.coordinator.after, 1):
+            yield (
+                "clustering has no effect, because the run ends before the first split (see"
+                " `cloud.after`). The result is that of FedAvg"
+            )
 
 
 def _is_changed(scenario: Scenario, key: str) -> bool:
@@ -85,6 +99,8 @@ def _list_unused_keys(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str
     knowledge = scenario.knowledge
     if knowledge and knowledge.has_closed_form_head and scenario.transfer.trains_only_head:
         yield _OPTIMIZER_KEYS, "the head is computed in closed form and nothing is trained"
+    if not scenario.trains_linear_probe:
+        yield ("transfer.standardise",), "no head is trained on pretrained features"
     training = scenario.training
     if scenario.task.is_classifier and not (training.shift or training.flip or training.augment):
         yield ("training.views",), "the images are not augmented"
@@ -106,9 +122,10 @@ def _list_unused_merge_keys(scenario: Scenario) -> Iterator[tuple[tuple[str, ...
     if has_teachers or scenario.device:
         return
     if scenario.cloud and scenario.cloud.every == 1 and not scenario.incidents:
-        yield ("aggregator", "mixing"), "the server's model replaces each merge (see `cloud.every`)"
+        keys = ("aggregator", "mixing", "pace.max_staleness", "pace.power")
+        yield keys, "the server's model replaces each merge (see `cloud.every`)"
     if not scenario.aggregator.uses_mixing_weights:
-        yield ("mixing",), "this aggregator uses no mixing weights"
+        yield ("mixing", "pace.power"), "this aggregator uses no mixing weights"
     if scenario.mixing.needs_device:
         yield ("mixing",), "without `device`, all scanners count as equally similar"
 

@@ -5,28 +5,22 @@ The keys come from the schema. A new key needs a value in `CHANGES`, or a place 
 
 from __future__ import annotations
 
-from dataclasses import fields
 from pathlib import Path
 
 import pytest
 
-from p2pftl.core import events
 from p2pftl.core.errors import ScenarioError
 from p2pftl.learning.config import TrainingConfig
 from p2pftl.policies.pace import Synchronous
 from p2pftl.scenario.ignored_settings import list_ignored_settings
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.methods import METHODS
-from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.sections import CloudSection
-from p2pftl.simulation.held_events import incident_events
-from p2pftl.simulation.local import LocalExecutor
-from p2pftl.simulation.scheduler import Scheduler
 from p2pftl.topology.links import Link
 from tests.support.runs import run_locally
+from tests.support.setting_effects import is_noted, list_keys, record_run
 from tests.support.textbook import write_textbook_scenario
-from tests.support.toys import QuickStore
 
 SECTIONS = {"training": TrainingConfig, "cloud": CloudSection, "pace": Synchronous, "links": Link}
 CHANGES = {
@@ -90,19 +84,6 @@ EXEMPT = {
 }
 
 
-def list_keys(section: type) -> list[str]:
-    return [item.name for item in fields(section) if item.metadata.get("key", True)]
-
-
-def record_run(scenario: Scenario, folder: Path) -> list[events.Event]:
-    """Return the participants' events, which include a hash of each final model."""
-    plan = compile_plan(scenario).prepare_data()
-    executor = LocalExecutor()
-    factory = plan.make_participant_factory(None)
-    first = executor.start_participants(factory, [plan.names], QuickStore(folder))
-    return list(Scheduler(plan.simulated_network, executor, first, incident_events([])))
-
-
 def test_every_key_of_the_schema_is_changed_or_exempt() -> None:
     nested = [f"{name}.{key}" for name, section in SECTIONS.items() for key in list_keys(section)]
     assert {*list_keys(Scenario), *nested} == {*CHANGES, *" ".join(EXEMPT.values()).split()}
@@ -131,7 +112,7 @@ def test_changed_key_gives_a_note_exactly_if_the_run_stays_the_same(
         rounds=2,
         evaluate={"every": 2},
         pace="synchronous",
-        cloud={"every": 2} if method == "hybrid" else None,
+        cloud={"hybrid": {"every": 2}, "clustered": {"after": 1}}.get(method),
     )
     (tmp_path / "darken.py").write_text(
         "def darken(images, targets, generator):\n    return images / 2, targets\n"
@@ -150,11 +131,10 @@ def test_changed_key_gives_a_note_exactly_if_the_run_stays_the_same(
             run = record_run(changed, tmp_path)
         except ScenarioError:
             continue
-        notes = list_ignored_settings(changed)
-        is_noted = any(note.split()[0].rstrip(",") in (key, key.split(".")[0]) for note in notes)
-        if run == baseline and not is_noted:
+        has_note = is_noted(key, list_ignored_settings(changed))
+        if run == baseline and not has_note:
             wrong[key] = "silently ignored"
         # An ignored policy still changes the run if it displaces the method's own.
-        if is_noted and run != baseline and key not in METHODS[method].keys:
+        if has_note and run != baseline and key not in METHODS[method].keys:
             wrong[key] = "false note"
     assert not wrong, str(wrong)

@@ -59,7 +59,8 @@ class ClusteredFL(Coordinator):
         eps2: a cluster may be split only if its largest update norm exceeds this value. null means
             0.4 times the largest update norm so far.
         after: number of cloud aggregations before the first split. The paper's value of 20 suits
-            runs of hundreds of rounds, and would prevent any split in a short run.
+            runs of hundreds of rounds, and would prevent any split in a short run. The first
+            aggregation never splits.
         linkage: how to measure the similarity of two groups of twins. `complete` uses their least
             similar pair, and `single` their most similar pair.
         gamma: relative noise of the updates. A cluster is split only if gamma < sqrt((1 - s) / 2),
