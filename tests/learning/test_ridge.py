@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from p2pftl.core.params import Vector
-from p2pftl.learning.lda.class_statistics import REGRESSION
+from p2pftl.learning.lda.class_statistics import REGRESSION, compute_class_statistics
 from p2pftl.learning.lda.peer_weights import PeerScores, compute_peer_weights
 from p2pftl.learning.lda.private_site_head import fit_private_site_head
 from p2pftl.learning.lda.record_format import RecordFormat
@@ -20,6 +20,7 @@ from p2pftl.learning.lda.site_rows import UNKNOWN, SiteRows, compute_held_out_sc
 from p2pftl.learning.lda.statistics_checks import (
     Checks,
     StatisticsCheckResult,
+    find_suspects,
     validate_and_find_suspects,
 )
 
@@ -206,3 +207,15 @@ def test_checks_cover_every_label_and_accept_a_label_that_a_site_lacks() -> None
     result = check_records(records, Checks(2, None, "diagonal", False, {}, "labels"))
     assert result.refused.keys() == {"negative"}
     assert result.suspects == ("reversed",)
+
+
+@pytest.mark.parametrize("attackers", [(), ("ct-03",), ("ct-03", "ct-31")])
+def test_attackers_are_the_only_suspects_among_forty_sites(attackers: tuple[str, ...]) -> None:
+    generator = np.random.default_rng(0)
+    labels = np.arange(60) % 2
+    records = {}
+    for name in (f"ct-{number:02}" for number in range(40)):
+        shift = -3.0 if name in attackers else 0.25
+        embeddings = generator.normal(size=(60, 96)) + shift * labels[:, None]
+        records[name] = compute_class_statistics(embeddings, labels, 2)
+    assert find_suspects(records, Checks(2, None, "diagonal", False, {})) == attackers

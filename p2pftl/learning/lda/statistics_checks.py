@@ -47,6 +47,7 @@ LEAST_ERRORS = 8  # minimum drop counted in images, since a small sample's rate 
 MIN_SITES = 4  # for one suspect
 MAX_SUSPECTS = 2
 MAX_CANDIDATES = 10  # for pairs of suspects; all pairs would take n^3 / 6 solves
+MAX_EXAMINED_SITES = 24  # beyond this, candidates and subspace stop growing with the federation
 
 
 @dataclass(frozen=True)
@@ -229,6 +230,7 @@ def find_suspects(statistics: Mapping[str, Vector], checks: Checks) -> tuple[str
     Each other site is left out in turn, and its balanced error follows from its own statistics.
     The suspects are the set that lowers this error most, by more than LEAST_GAIN for each. Pairs
     are tried because two attackers hide each other. One suspect needs four sites, two need six.
+    In a large federation, only the `MAX_EXAMINED_SITES` worst predicted sites are candidates.
 
     With several labels, the errors of all labels are averaged. In regression, the two classes are
     the values below and above each site's mean.
@@ -247,7 +249,11 @@ def find_suspects(statistics: Mapping[str, Vector], checks: Checks) -> tuple[str
     def measure_gain(suspects: tuple[str, ...]) -> float:
         return sum(test.measure_error_reduction(suspects) for test in tests)
 
-    gains: dict[tuple[str, ...], float] = {(name,): measure_gain((name,)) for name in names}
+    def count_errors(name: str) -> float:
+        return sum(test.errors_by_site.get(name, 0.0) for test in tests)
+
+    examined = sorted(sorted(names, key=count_errors)[-MAX_EXAMINED_SITES:])
+    gains: dict[tuple[str, ...], float] = {(name,): measure_gain((name,)) for name in examined}
     if most > 1:
         candidates = sorted(gains, key=gains.__getitem__, reverse=True)[:MAX_CANDIDATES]
         pairs = itertools.combinations(sorted(site for (site,) in candidates), 2)
@@ -296,7 +302,11 @@ class _LeaveOut:
         width = len(within)
         sums = np.concatenate([s[: classes * width].reshape(classes, width) for s in statistics])
         directions = np.linalg.solve((1 - shrink) * within + np.diag(target), sums.T)
-        basis = np.linalg.qr(directions[:, sums.any(1)])[0] if sums.any() else np.eye(width, 1)
+        if len(statistics) > MAX_EXAMINED_SITES:
+            directions = _reduce_directions(directions * np.repeat([*weights], classes), classes)
+        basis = (
+            np.linalg.qr(directions[:, directions.any(0)])[0] if sums.any() else np.eye(width, 1)
+        )
         self._shrink = shrink
         self._target = (basis.T * target) @ basis
         sites = [
@@ -306,6 +316,9 @@ class _LeaveOut:
         self._sums, self._products, self._counts = map(np.stack, zip(*sites, strict=True))
         self._means, self._scatter = map(np.stack, zip(*map(compute_scatter, sites), strict=True))
         self._errors = self._count_errors(())
+        self.errors_by_site: dict[str, float] = dict(
+            zip(self._names, self._errors.sum(1), strict=True)
+        )
 
     def measure_error_reduction(self, names: tuple[str, ...]) -> float:
         """Return the drop in balanced error from excluding suspect sites, less a penalty each."""
@@ -346,6 +359,13 @@ class _LeaveOut:
         rates = np.where(is_known, np.minimum(1.0, (confused * rivals).sum(2)), 1.0)
         errors: Array = rates * self._counts[others]
         return errors
+
+
+def _reduce_directions(directions: Array, classes: int) -> Array:
+    """Reduce directions [width, sites * classes] to the pooled ones and the main axes."""
+    pooled = directions.reshape(len(directions), -1, classes).sum(1)
+    axes = np.linalg.svd(directions, full_matrices=False)[0][:, : MAX_EXAMINED_SITES * classes]
+    return np.hstack((pooled, axes))
 
 
 def _project(moments: Moments, basis: Array, weight: float) -> Moments:
