@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
@@ -61,53 +63,105 @@ def split_into_shards(
         _check_shards({twin: listed[twin] for twin in twins}, catalogue, is_fold=False)
         return listed
     check_one_split_per_patient(patients)
-    given_test = [key for key in patients if patients[key][0].split == "test" and not fold]
-    site_of, usable = _group_by_real_site(patients, split, given_test)
-    # Hold out the test patients. With cross-validation they are chosen below instead.
-    in_test = given_test
-    if not (fold or given_test):
+    sites = _divide_among_sites(
+        patients, twins, left_out_sites, split, len(catalogue.classes), None if fold else test, seed
+    )
+    tested_site = ""
+    if fold:
+        sites = _hold_out_fold(sites, twins, fold, seed)
+        tested_site = fold.find_held_out_site(twins)
+    shards = _build_twin_shards(sites, twins, tested_site, validation, seed)
+    _check_shards(shards, catalogue, is_fold=fold is not None)
+    return shards | {site: _build_left_out_shard(sites, site) for site in left_out_sites}
+
+
+@dataclass(frozen=True)
+class _SitePatients:
+    """The patients of each twin and left-out site, before validation patients are drawn.
+
+    Attributes:
+        patients: all samples of each patient
+        trainable: the samples of each patient that a twin may train on
+        test, remaining: the test patients and the other patients of each site
+        is_test_drawn_by_site: whether each site gave its test patients from its own patients
+    """
+
+    patients: Patients
+    trainable: Patients
+    test: Mapping[str, Sequence[str]]
+    remaining: Mapping[str, Sequence[str]]
+    is_test_drawn_by_site: bool
+
+    @cached_property
+    def rank(self) -> dict[str, int]:
+        """Each patient's position in the catalogue, which gives sets a reproducible order."""
+        return {key: position for position, key in enumerate(self.patients)}
+
+
+def _divide_among_sites(
+    patients: Patients,
+    twins: Sequence[str],
+    left_out_sites: Sequence[str],
+    split: PatientSplit,
+    classes: int,
+    test: float | None,
+    seed: int,
+) -> _SitePatients:
+    """Hold out the test patients, unless `test` is None, and give every patient a site."""
+    in_test = [key for key in patients if patients[key][0].split == "test" and test is not None]
+    site_of, trainable = _group_by_real_site(patients, split, in_test)
+    is_drawn_by_site = bool(site_of) and not in_test
+    if test is not None and not in_test:
         in_test = _draw_test_patients(patients, site_of, test, seed)
     tested = set(in_test)
-    # Divide the remaining patients among the sites.
-    rest = {key: samples for key, samples in usable.items() if key not in tested}
+    rest = {key: samples for key, samples in trainable.items() if key not in tested}
     sites = (*twins, *left_out_sites)
-    assigned = split.assign_patients(rest, sites, len(catalogue.classes), seed)
+    assigned = split.assign_patients(rest, sites, classes, seed)
     _check_assignment(assigned, rest, sites)
     own_test = _assign_test_patients_to_sites(in_test, assigned, patients, site_of)
-    if fold:
-        tested = fold.select_patients(patients, {twin: assigned[twin] for twin in twins}, seed)
-        own_test = {site: [key for key in assigned[site] if key in tested] for site in sites}
-        assigned = {site: [key for key in assigned[site] if key not in tested] for site in sites}
-    # Patients pass through sets below, whose order differs between processes.
-    rank = {key: i for i, key in enumerate(patients)}
-    common_test = [key for twin in twins for key in own_test[twin]]
-    test_samples = _collect_samples(patients, common_test, rank)
-    # Split each twin's patients into training and validation.
+    return _SitePatients(patients, trainable, own_test, assigned, is_drawn_by_site)
+
+
+def _hold_out_fold(
+    sites: _SitePatients, twins: Sequence[str], fold: Fold, seed: int
+) -> _SitePatients:
+    """Make the patients of one cross-validation fold the test patients of their sites."""
+    assigned = sites.remaining
+    tested = fold.select_patients(sites.patients, {twin: assigned[twin] for twin in twins}, seed)
+    test = {site: [key for key in keys if key in tested] for site, keys in assigned.items()}
+    rest = {site: [key for key in keys if key not in tested] for site, keys in assigned.items()}
+    return replace(sites, test=test, remaining=rest, is_test_drawn_by_site=True)
+
+
+def _build_twin_shards(
+    sites: _SitePatients, twins: Sequence[str], tested_site: str, validation: float, seed: int
+) -> dict[str, Shard]:
+    """Draw the validation patients of each twin except `tested_site`, and return the shards."""
+    common_test = [key for twin in twins for key in sites.test[twin]]
+    test_samples = _collect_samples(sites.patients, common_test, sites.rank)
     shards = {}
-    tested_site = fold and fold.find_held_out_site(twins)
     shortfall: dict[Hashable, float] = {}
     for twin in sorted(twin for twin in twins if twin != tested_site):
-        own = {key: rest[key] for key in assigned[twin]}
+        own = {key: sites.trainable[key] for key in sites.remaining[twin]}
         # Only a test set that was drawn from this site's own patients affects its class mix.
         test_classes = []
-        if fold or (site_of and not given_test):
-            test_classes = [majority_label(patients[key]) for key in own_test[twin]]
+        if sites.is_test_drawn_by_site:
+            test_classes = [majority_label(sites.patients[key]) for key in sites.test[twin]]
         held_out = _draw_validation_patients(own, validation, test_classes, shortfall, seed, twin)
-        train = _collect_samples(rest, own.keys() - set(held_out), rank)
         shards[twin] = Shard(
-            train,
-            _collect_samples(rest, held_out, rank),
+            _collect_samples(own, own.keys() - set(held_out), sites.rank),
+            _collect_samples(own, held_out, sites.rank),
             test_samples,
-            _collect_samples(patients, own_test[twin], rank),
+            _collect_samples(sites.patients, sites.test[twin], sites.rank),
         )
-    shards = {twin: shards[twin] for twin in twins if twin in shards}
-    _check_shards(shards, catalogue, is_fold=fold is not None)
-    # All patients of a left-out site are test patients.
-    for site in left_out_sites:
-        keys = [*assigned[site], *own_test[site]]
-        samples = _collect_samples(patients, keys, rank)
-        shards[site] = Shard((), (), samples, own_test=samples)
-    return shards
+    return {twin: shards[twin] for twin in twins if twin in shards}
+
+
+def _build_left_out_shard(sites: _SitePatients, site: str) -> Shard:
+    """Return a shard in which all patients of a site are test patients."""
+    keys = [*sites.remaining[site], *sites.test[site]]
+    samples = _collect_samples(sites.patients, keys, sites.rank)
+    return Shard((), (), samples, own_test=samples)
 
 
 def _group_by_real_site(
