@@ -118,8 +118,8 @@ class Catalogue:
         group: meaning of `Sample.patient`: a patient or, if patients are unknown, a block of
             neighbouring images or a single image
         identities: identity of each sample. Required only in the catalogue of a live site.
-        copy_groups: at a live site, a key for each sample that its near copies share. Empty if
-            there are none. In a simulation, near copies share `Sample.patient` instead.
+        copy_groups: a key for each sample that its near copies share, or empty. A simulation needs
+            it only for copies in different given parts, as the others share `Sample.patient`.
         input_facts: properties of the files that `predict` needs, stored under `input` in the model
             card
         is_colour: whether the images are to be read as RGB, see `DataSource.colour`

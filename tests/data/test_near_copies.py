@@ -69,11 +69,16 @@ def test_near_copies_stay_together_in_simulated_and_live_splits(tmp_path: Path) 
             assert 2 * len({int(Path(s.file).stem) % 20 for s in part}) == len(part) > 0
 
 
-def test_near_copies_in_given_parts_or_sites_are_only_counted(tmp_path: Path) -> None:
-    for place, start in (("x,test", "E305 5 of 5 test "), ("y,", "E305 10 of 25 ")):
-        catalogue = list_images(tmp_path, DOUBLED[:25], place)
-        assert count_patients(catalogue) == 25
-        assert [note.startswith(start) for note in catalogue.notes] == [True]
+def test_near_copies_in_given_test_set_are_only_counted(tmp_path: Path) -> None:
+    catalogue = list_images(tmp_path, DOUBLED[:25], "x,test")
+    assert count_patients(catalogue) == 25
+    assert [note.startswith("E305 5 of 5 test ") for note in catalogue.notes] == [True]
+
+
+def test_near_copies_at_two_sites_are_one_patient_with_a_note(tmp_path: Path) -> None:
+    catalogue = list_images(tmp_path, DOUBLED[:25], "y,")
+    assert count_patients(catalogue) == 20
+    assert catalogue.notes[-1].startswith("E305 10 of 25 ")
 
 
 def test_look_alike_images_do_not_merge_but_their_copies_do(tmp_path: Path) -> None:

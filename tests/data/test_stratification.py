@@ -14,6 +14,9 @@ from hypothesis import strategies as st
 from p2pftl.data.cohort import Catalogue, Sample
 from p2pftl.data.holdout.folds import Fold
 from p2pftl.data.holdout.shards import split_into_shards
+from p2pftl.data.near_copies import compute_signature
+from p2pftl.data.sources.copy_groups import group_near_copies
+from p2pftl.data.sources.images import Images
 from p2pftl.data.split import BySite, Iid
 
 SITES = st.integers(2, 4).flatmap(
@@ -40,6 +43,24 @@ def make_catalogue(sites: Sequence[Sequence[int]], seed: int = 0) -> Catalogue:
     return Catalogue(tuple(samples), tuple("abcd"[: len(sites[0])]), False, "grey")
 
 
+def add_near_copies(catalogue: Catalogue, sites: Sequence[str], part: str, seed: int) -> Catalogue:
+    """Add a noisy copy of an image of every fourth patient, and run the search for near copies.
+
+    A copy has a new patient id and the given part. Its `file` still names the true patient. It
+    lies at one of `sites`, or at the site of its original if `sites` is empty.
+    """
+    generator = np.random.default_rng(seed)
+    samples = [*catalogue.samples]
+    images = [*generator.normal(size=(len(samples), 24, 24))]
+    rows = [row for row, sample in enumerate(samples) if sample.index == 0]
+    for row in rows[::4]:
+        site = str(generator.choice(sites or [samples[row].site]))
+        samples.append(replace(samples[row], index=9, patient=f"copy{row}", site=site, split=part))
+        images.append(0.8 * images[row] + generator.normal(0, 0.02, (24, 24)))
+    signatures = [*map(compute_signature, images)]
+    return group_near_copies(replace(catalogue, samples=tuple(samples)), signatures, Images())
+
+
 def name_twins(sites: Sequence[object]) -> list[str]:
     return [f"s{site:02d}" for site in range(len(sites))]
 
@@ -49,12 +70,13 @@ def count_patients(samples: Sequence[Sample], classes: int = 2) -> np.ndarray:
     return np.bincount(np.array(list(labels.values()), int), minlength=classes)
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(SITES, st.floats(0.1, 0.4), st.floats(0.1, 0.3), st.integers(0, 10**6))
 def test_test_and_training_sets_have_site_class_mix_within_one_patient(
     sites: list[list[int]], test: float, validation: float, seed: int
 ) -> None:
-    catalogue = make_catalogue(sites, seed)
+    catalogue = add_near_copies(make_catalogue(sites, seed), (), "", seed)
     shards = split_into_shards(catalogue, name_twins(sites), BySite(), test, validation, seed)
     parts_of_patient = Counter[str]()
     for (twin, shard), mix in zip(shards.items(), np.array(sites), strict=True):
@@ -64,7 +86,24 @@ def test_test_and_training_sets_have_site_class_mix_within_one_patient(
             assert counts == pytest.approx(counts.sum() * mix / mix.sum(), abs=1)
         for part in (shard.own_test, shard.validation, shard.train):
             assert {sample.site for sample in part} == {twin}
-            parts_of_patient.update({sample.patient for sample in part})
+            parts_of_patient.update({sample.file for sample in part})
+    assert list(parts_of_patient.values()) == [1] * np.sum(sites)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("part", "fold"), [("", None), ("train", None), ("test", Fold(3, 2)), ("", Fold("sites", 1))]
+)
+@settings(max_examples=10, deadline=None)
+@given(sites=SITES, split=st.sampled_from([BySite(), Iid()]), seed=st.integers(0, 10**6))
+def test_near_copy_at_any_site_is_never_on_both_sides_of_a_drawn_split(
+    part: str, fold: Fold | None, sites: list[list[int]], split: BySite | Iid, seed: int
+) -> None:
+    twins = name_twins(sites)
+    catalogue = add_near_copies(make_catalogue(sites, seed), twins, part, seed)
+    shards = [*split_into_shards(catalogue, twins, split, 0.2, 0.2, seed, fold=fold).values()]
+    parts = [shards[0].test, *(own for shard in shards for own in (shard.train, shard.validation))]
+    parts_of_patient = Counter(file for own in parts for file in {sample.file for sample in own})
     assert list(parts_of_patient.values()) == [1] * np.sum(sites)
 
 

@@ -10,10 +10,12 @@ from functools import cached_property
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.core.utils.terminal_text import format_count
+from p2pftl.data.bags import group_rows
 from p2pftl.data.cohort import Catalogue, PatientSplit, Sample, Shard, collect_class_labels
 from p2pftl.data.holdout.folds import Fold
 from p2pftl.data.holdout.partition_table import PartitionTable
 from p2pftl.data.holdout.stratify import draw_test_patients, draw_validation_patients
+from p2pftl.data.patients import merge_keys
 from p2pftl.data.split import (
     Patients,
     ScannerSplit,
@@ -63,6 +65,8 @@ def split_into_shards(
         _check_shards({twin: listed[twin] for twin in twins}, catalogue, is_fold=False)
         return listed
     check_one_split_per_patient(patients)
+    if fold and catalogue.copy_groups:  # folds replace the given parts, which separated the copies
+        patients = _group_by_near_copies(catalogue)
     sites = _divide_among_sites(
         patients, twins, left_out_sites, split, len(catalogue.classes), None if fold else test, seed
     )
@@ -96,6 +100,13 @@ class _SitePatients:
     def rank(self) -> dict[str, int]:
         """Each patient's position in the catalogue, which gives sets a reproducible order."""
         return {key: position for position, key in enumerate(self.patients)}
+
+
+def _group_by_near_copies(catalogue: Catalogue) -> dict[str, list[Sample]]:
+    """Return the samples of each group of patients that `Catalogue.copy_groups` links."""
+    samples = catalogue.samples
+    keys = merge_keys([sample.patient for sample in samples], catalogue.copy_groups)
+    return {keys[rows[0]]: [samples[row] for row in rows] for rows in group_rows(keys)}
 
 
 def _divide_among_sites(

@@ -28,10 +28,7 @@ _TOO_MANY = (
     "look like near copies of too many others to stay with them in the split; if they show the"
     " same patients, scores are optimistic: name the patients in a table"
 )
-_OTHER_SITE = (
-    "have near copies at another site or scanner, which the split can separate, so scores may be"
-    " optimistic"
-)
+_OTHER_SITE = "have near copies at another site or scanner, and count as one patient with them"
 _PRIVATE = (
     "have near copies under another patient id. Differential privacy splits and protects each id"
     " separately, so give one person only one id"
@@ -43,9 +40,10 @@ def group_near_copies(
 ) -> Catalogue:
     """Return the catalogue with one patient key for patients who share a near copy, and notes.
 
-    Copies that the data put into different parts, sites or scanners are only counted. So are all
-    copies under differential privacy, where one patient must not affect another. At any other live
-    site the result goes to `Catalogue.copy_groups`, and the patient keys stay unchanged.
+    Copies that the data put into different parts keep their patient keys. They are linked in
+    `Catalogue.copy_groups`, for folds. Under differential privacy, where one patient must not
+    affect another, copies are only counted. At any other live site the result goes to
+    `Catalogue.copy_groups`, and the patient keys stay unchanged.
 
     Args:
         signatures: result of `compute_signature` for each sample
@@ -54,27 +52,26 @@ def group_near_copies(
     pairs, correlations = _search_with_cache(_Search(signatures, number_patients(samples)), source)
     if not len(pairs):
         return catalogue
-    same_part = _are_equal([sample.split for sample in samples], pairs)
+    same_part = _are_equal([sample.split or "train" for sample in samples], pairs)
     same_site = _are_equal([(sample.site, sample.scanner) for sample in samples], pairs)
     if source.independent_patients:
         counts = {_PRIVATE: len(np.unique(pairs))}
     else:
-        is_free = same_part & same_site
-        groups = _merge_patients(samples, NearCopies(pairs[is_free], correlations[is_free]))
+        groups = _merge_patients(samples, NearCopies(pairs[same_part], correlations[same_part]))
         together = _are_equal(groups, pairs)
         counts = {
             _TOGETHER: _count_copies(pairs[together]),
-            _TOO_MANY: len(np.unique(pairs[is_free & ~together])),
-            _OTHER_SITE: len(np.unique(pairs[same_part & ~same_site & ~together])),
+            _TOO_MANY: len(np.unique(pairs[same_part & ~together])),
+            _OTHER_SITE: len(np.unique(pairs[together & ~same_site])),
         }
         if source.at_site:  # a privacy ledger would merge equal keys for good
             catalogue = replace(catalogue, copy_groups=tuple(groups))
         else:
-            merged = (
-                sample if sample.patient == key else replace(sample, patient=key)
-                for sample, key in zip(samples, groups, strict=True)
-            )
-            catalogue = replace(catalogue, samples=tuple(merged))
+            catalogue = replace(catalogue, samples=_rename_patients(samples, groups))
+            if not same_part.all():
+                crossing = NearCopies(pairs[~same_part], correlations[~same_part])
+                linked = _merge_patients(catalogue.samples, crossing)
+                catalogue = replace(catalogue, copy_groups=tuple(linked))
     warnings = [
         DataWarning(codes.DUPLICATE_IMAGE, problem, count, len(samples), "images")
         for problem, count in counts.items()
@@ -82,6 +79,18 @@ def group_near_copies(
     warnings += _count_leaks_between_parts(samples, pairs[~same_part])
     notes = (str(warning) for warning in warnings if warning.count)
     return replace(catalogue, notes=(*catalogue.notes, *notes))
+
+
+def _rename_patients(samples: Sequence[Sample], keys: Sequence[str]) -> tuple[Sample, ...]:
+    """Give the samples new patient keys. A sample without a part follows its copy into "train"."""
+    keyed = [*zip(samples, keys, strict=True)]
+    parts = {key: sample.split for sample, key in keyed if sample.split}
+    renamed = []
+    for sample, key in keyed:
+        part = sample.split or parts.get(key, "")
+        is_changed = (key, part) != (sample.patient, sample.split)
+        renamed.append(replace(sample, patient=key, split=part) if is_changed else sample)
+    return tuple(renamed)
 
 
 class _Search(NamedTuple):
@@ -150,7 +159,8 @@ def _merge_patients(samples: Sequence[Sample], copies: NearCopies) -> list[str]:
         for rows in group_rows(roots[patient] for patient in ends[::2]):
             group = members[roots[ends[2 * rows[0]]]]
             counts = Counter(strata[patient] for patient in group)
-            if all(count <= _limit_group_size(sizes[key]) for key, count in counts.items()):
+            fits = all(count <= _limit_group_size(sizes[key]) for key, count in counts.items())
+            if fits or len(group) == 2:  # a lone pair is no chain, even in a site's rarest class
                 merged |= dict.fromkeys(group, min(group))
             else:
                 own = links[rows]
@@ -168,7 +178,7 @@ def _limit_group_size(patients: int) -> int:
 
 def _count_leaks_between_parts(samples: Sequence[Sample], pairs: Rows) -> list[DataWarning]:
     """Count the held-out images whose near copy the data put into another part."""
-    leaked: dict[str, set[int]] = {"test": set(), "val": set(), "": set()}
+    leaked: dict[str, set[int]] = {"test": set(), "val": set()}
     for pair in pairs.tolist():
         rows = {samples[row].split: row for row in pair}
         part = next(part for part in leaked if part in rows)
@@ -176,8 +186,6 @@ def _count_leaks_between_parts(samples: Sequence[Sample], pairs: Rows) -> list[D
     sizes = Counter(sample.split for sample in samples)
     problem = "have near copies in another part of the data's own split, so scores are optimistic"
     return [
-        DataWarning(
-            codes.DUPLICATE_IMAGE, problem, len(own), sizes[part], f"{part or 'unassigned'} images"
-        )
+        DataWarning(codes.DUPLICATE_IMAGE, problem, len(own), sizes[part], f"{part} images")
         for part, own in leaked.items()
     ]
