@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -193,18 +194,24 @@ class Federation:
         return *self.catalogue.notes, *self._note_unused_images(), *self._note_uneven_test_set()
 
     def _note_uneven_test_set(self) -> Iterator[str]:
-        """Yield a warning if the data's own test set does not come from the training sites."""
-        if not self._has_real_sites or self.scenario.evaluate.lead == "all":
+        """Yield warnings if the data's own test set does not come from the training sites."""
+        if not self._has_real_sites or self.scenario.data.folds:
             return
-        samples = self.catalogue.samples
-        tested = {one.site or one.scanner for one in samples if one.split == "test"}
+        left_out = {one for shard in self.left_out_shards.values() for one in shard.test}
+        samples = [one for one in self.catalogue.samples if one not in left_out]
+        tested = Counter(one.site or one.scanner for one in samples if one.split == "test")
         trained = {one.site or one.scanner for one in samples if one.split != "test"}
-        if tested and tested != trained and not self.scenario.data.folds:
+        if foreign := sum(tested[site] for site in tested.keys() - trained):
             yield (
-                f"{codes.SCANNER_MISMATCH} the data's test set covers {len(tested & trained)} of"
-                f" {len(trained)} training sites and {len(tested - trained)} other sites, so"
-                " results by site can mislead; evaluate.lead: all scores every model on the whole"
-                " test set"
+                f"{codes.SCANNER_MISMATCH} {foreign} of {tested.total()} test images are from no"
+                " training site, but count in the results of those sites; to score them apart,"
+                " name their site in data.left_out_sites"
+            )
+        if tested and trained - tested.keys() and self.scenario.evaluate.lead != "all":
+            yield (
+                f"{codes.SCANNER_MISMATCH} the data's test set covers"
+                f" {len(trained & tested.keys())} of {len(trained)} training sites, so results by"
+                " site can mislead; evaluate.lead: all scores every model on the whole test set"
             )
 
     def _note_unused_images(self) -> Iterator[str]:

@@ -121,16 +121,32 @@ def _divide_among_sites(
     """Hold out the test patients, unless `test` is None, and give every patient a site."""
     in_test = [key for key in patients if patients[key][0].split == "test" and test is not None]
     site_of, trainable = _group_by_real_site(patients, split, in_test)
+    # The split matches a site that has only test patients to its name in `left_out_sites`.
+    external = _find_patients_of_test_only_sites(site_of, in_test) if left_out_sites else set()
+    in_test = [key for key in in_test if key not in external]
     is_drawn_by_site = bool(site_of) and not in_test
     if test is not None and not in_test:
-        in_test = _draw_test_patients(patients, site_of, test, seed)
+        internal = {key: samples for key, samples in patients.items() if key not in external}
+        in_test = _draw_test_patients(internal, site_of, test, seed)
     tested = set(in_test)
     rest = {key: samples for key, samples in trainable.items() if key not in tested}
     sites = (*twins, *left_out_sites)
     assigned = split.assign_patients(rest, sites, classes, seed)
     _check_assignment(assigned, rest, sites)
+    for twin in twins:
+        if external.intersection(assigned[twin]):
+            problem = f"twin {twin} cannot train, because its site has only test images"
+            fix = "name it in data.left_out_sites, or match twins to sites in data.split.twins"
+            raise DataError(codes.SCANNER_MISMATCH, problem, where="data.split", fix=fix)
     own_test = _assign_test_patients_to_sites(in_test, assigned, patients, site_of)
     return _SitePatients(patients, trainable, own_test, assigned, is_drawn_by_site)
+
+
+def _find_patients_of_test_only_sites(
+    site_of: Mapping[str, str], test_patients: Collection[str]
+) -> set[str]:
+    other_sites = {site_of[key] for key in site_of.keys() - test_patients}
+    return {key for key, site in site_of.items() if site not in other_sites}
 
 
 def _hold_out_fold(

@@ -23,13 +23,20 @@ class SiteTwins:
 
     Attributes:
         kind: "site" or "scanner", or "" if patients are assigned at random
-        twins: the sites or scanners of each twin, by twin name
+        twins: the sites or scanners of each twin and left-out site, by its name
         note: a remark for the user, which never names a site or scanner
+        left_out: the names in `twins` that have test patients but no training patients
     """
 
     kind: str = ""
     twins: Mapping[str, Sequence[str]] = field(default_factory=dict)
     note: str = ""
+    left_out: tuple[str, ...] = ()
+
+    @property
+    def training_twins(self) -> list[str]:
+        """The names of the twins in the topology."""
+        return [name for name in self.twins if name not in self.left_out]
 
     def describe_split(self) -> object:
         """Return the value of `data.split`."""
@@ -68,16 +75,29 @@ def _make_twins(samples: Sequence[Sample], kind: str) -> SiteTwins:
     enough = f"{MIN_SITE_CASES} patients to train on"
     if len(twins) < 2:
         return SiteTwins(note=f"fewer than two {kind}s have {enough}, {at_random}")
-    if not (small := [name for name in names if sizes[name] < MIN_SITE_CASES]):
-        return SiteTwins(kind, twins)
-    # Small sites form one twin if together they are large enough, or else join the smallest twin.
-    if sum(sizes[name] for name in small) >= MIN_SITE_CASES:
-        twins[_name_twin("others", kind, twins)] = small
-    else:
-        min(twins.values(), key=lambda own: sizes[own[0]]).extend(small)
-    count = format_count(len(small), kind)
-    note = f"{count} with fewer than {enough} must share a twin: see data.split"
-    return SiteTwins(kind, twins, note)
+    notes = []
+    test_only = sorted({name for name, own in patients if own[0].split == "test"} - sizes.keys())
+    if small := [name for name in names if sizes[name] < MIN_SITE_CASES and name not in test_only]:
+        count = format_count(len(small), kind)
+        notes.append(f"{count} with fewer than {enough} must share a twin: see data.split")
+        # Small sites form one twin if together they are large enough, or else join the smallest
+        # twin. That twin is renamed, so that its results are not taken for those of one site.
+        if sum(sizes[name] for name in small) >= MIN_SITE_CASES:
+            twins[_name_twin("others", kind, twins)] = small
+        else:
+            smallest = min(twins, key=lambda twin: sizes[twins[twin][0]])
+            shared = [*twins.pop(smallest), *small]
+            twins[_name_twin(f"{smallest}-and-others", kind, twins)] = shared
+    left_out = []
+    for name in test_only:
+        left_out.append(_name_twin(name, kind, twins))
+        twins[left_out[-1]] = [name]
+    if left_out:
+        count = format_count(len(left_out), kind)
+        notes.append(
+            f"{count} without training images will be scored apart: see data.left_out_sites"
+        )
+    return SiteTwins(kind, twins, "; ".join(notes), tuple(left_out))
 
 
 def _name_twin(text: str, kind: str, taken: Collection[str]) -> str:

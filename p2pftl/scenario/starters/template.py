@@ -50,6 +50,7 @@ _COMMENTS = {
     "size": "width and height of the network's input, in pixels",
     "spacing": "volumes are resampled to this voxel size, mm",
     "split": "how patients are distributed; uneven: {use: dirichlet, alpha: 0.5}",
+    "left_out_sites": "external test sites, on which every model is scored",
     "test": "fraction of the patients for the test set, unless the data have one",
     "validation": "fraction of each twin's patients held out for validation",
 }
@@ -156,7 +157,7 @@ def write_starter(
     # Collect the advice that the command prints.
     note = _PATIENTS_NOTE if found.use == "images" and not found.has_patients else ""
     note = "; ".join(filter(None, (sites.note, note)))
-    twins = f"; {len(sites.twins)} twins, by {sites.kind}" if sites.twins else ""
+    twins = f"; {len(sites.training_twins)} twins, by {sites.kind}" if sites.twins else ""
     missing = [] if found.use == "volumes" else list_missing_packages("pretrained")
     install = format_install_command(*missing) if missing else ""
     todo = _find_todo(found, table)
@@ -200,6 +201,8 @@ def _render_scenario(path: Path, data: RecognisedData, table: Path, sites: SiteT
     keys |= {"split": sites.describe_split(), "test": 0.2}
     if data.use != "volumes":
         keys["validation"] = 0.1
+    if sites.left_out:
+        keys["left_out_sites"] = sites.left_out
     # Render the `data` section, with aligned comments.
     lines = [f"  use: {data.use}"]
     for key, value in keys.items():
@@ -261,7 +264,7 @@ def _render_entries(entries: dict[str, object], indent: str) -> list[str]:
 def _render_twins(data: RecognisedData, sites: SiteTwins) -> str:
     if not sites.twins:
         return f"  twins: {max(MIN_TWINS, min(data.patients // PATIENTS_PER_TWIN, MAX_TWINS))}"
-    names = f"  names: {_quote([*sites.twins])}"
+    names = f"  names: {_quote(sites.training_twins)}"
     return textwrap.fill(names, 100, subsequent_indent=" " * 10, break_on_hyphens=False)
 
 

@@ -300,3 +300,32 @@ def test_starter_for_real_dicom_with_voc_files_is_detector(real_data):
     starter = write_starter("mine", data=real_data / "dicom_ct")
     assert "37 Pascal VOC files" in starter.found
     assert load_scenario(starter.path, SMALL).data.source.has_boxes
+
+
+def write_sites_with_external_hospital(own_test_split):
+    """Write two training sites of 15 images each, and a site `far` with six test images."""
+    write_images(DATA, PICTURES, "{n}.png")
+    splits = [own_test_split] * 8 + ["train"] * 22 + ["test"] * 6
+    sites = ["east", "west"] * 15 + ["far"] * 6
+    lines = [f"{n}.png,{n // 2 % 2},{sites[n]},{splits[n]}" for n in range(36)]
+    write_file(DATA / "labels.csv", "\n".join(["file,label,hospital,split", *lines]))
+
+
+@pytest.mark.parametrize(("own_test_split", "tested"), [("test", 4), ("train", 3)])
+def test_hospital_with_only_test_images_is_scored_apart(own_test_split, tested):
+    write_sites_with_external_hospital(own_test_split)
+    federation = build_starter()
+    shards = {**federation.shards, **federation.left_out_shards}
+    sites = {name: [one.site for one in shard.own_test] for name, shard in shards.items()}
+    assert sites == {"east": ["east"] * tested, "west": ["west"] * tested, "far": ["far"] * 6}
+    assert not any(note.startswith("E303") for note in federation.data_notes)
+
+
+def test_hospital_with_only_test_images_never_trains_or_joins_a_twin_unnoticed():
+    write_sites_with_external_hospital("test")
+    path = write_starter("mine", data=DATA).path
+    joined = load_scenario(path, (*SMALL, "data.left_out_sites=[]", "evaluate.lead=all"))
+    assert build_federation(joined).data_notes[-1].startswith("E303 6 of 14 ")
+    swapped = (*SMALL, "data.left_out_sites=[east]", "topology.names=[far, west]")
+    with pytest.raises(DataError, match=r"E303.*far"):
+        build_federation(load_scenario(path, swapped))

@@ -449,7 +449,7 @@ def test_readme_workflow_compares_methods_on_image_folder_with_warnings(
         ("site", {"1": 6, "no": 8}, {"1": 6, "no": 8}),
         ("scanner", {"CT 1": 6, "CT 10": 8, "ct/1": 4}, {"CT-1": 6, "CT-10": 8, "ct-1-2": 4}),
         ("site", {"Zürich": 6, "cloud": 8, "北京": 4}, {"Zurich": 6, "cloud-2": 8, "site": 4}),
-        ("site", {"a": 8, "b": 6, "c": 1}, {"a": 8, "b": 7}),
+        ("site", {"a": 8, "b": 6, "c": 1}, {"a": 8, "b-and-others": 7}),
         ("site", {"a": 8, "b": 6, "c": 3, "d": 2}, {"a": 8, "b": 6, "others": 5}),
         ("site,scanner", {"a,x": 4, "a,y": 6, "b,z": 8}, {"x": 4, "y": 6, "z": 8}),
         ("site,scanner", {"a,x": 4, "a,y": 6, "b,x": 8}, {"a": 10, "b": 8}),
