@@ -6,6 +6,7 @@ import json
 import os
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -125,7 +126,7 @@ def read_manifest(
             value, E353 for a bad covariate, E334 for any other fault in it
     """
     return parse_manifest(
-        read_table(manifest),
+        read_table(manifest, allow_ragged=True),
         root,
         targets,
         allow_ids=allow_ids,
@@ -167,8 +168,8 @@ def parse_manifest(
     issuers = plain.get("issuerofpatientid", "") if id_field == "patient" else ""
     # Parse each line, and leave out the faulty ones.
     collector = notes or WarningCollector("refuse")
-    collector.totals["lines"] += len(table.lines)
-    files = set()
+    table.record_lines(collector)
+    files = _find_files_of_ragged_lines(table, folder) if key == "file" else set()
     for number, cells in table.lines:
         where = f"{manifest}:{number}"
         file = None
@@ -239,6 +240,16 @@ def _drop_unused_aliases(table: Table, required: Sequence[str], *, is_dicom: boo
     if is_dicom and "patientid" in map(simplify_column_name, table.columns):
         table = table.drop_alias("patient")
     return table
+
+
+def _find_files_of_ragged_lines(table: Table, folder: Path) -> set[Path]:
+    """Return the paths that ragged lines may name, which must not inherit their folder's label."""
+    column = table.columns.index(table.aliases.get("file", ["file"])[0])
+    files = set()
+    for _, cells in table.ragged_lines:
+        with suppress(DataError, IndexError):
+            files.add(resolve_cell_path(cells[column], folder, table.name))
+    return files
 
 
 def _check_rows(

@@ -31,7 +31,7 @@ from p2pftl.data.column_aliases import (
 )
 from p2pftl.data.faults import Fault, summarize_faults
 from p2pftl.data.files import check_regular_file, translate_os_error
-from p2pftl.data.findings import DataWarning
+from p2pftl.data.findings import DataWarning, WarningCollector
 
 SIZE_CAP = 64 * 2**20  # bytes
 _DELIMITERS = ",;\t|"
@@ -58,6 +58,8 @@ class Table:
             not a comma
         aliases: the result of `find_aliases` for each standard column that was copied from a
             column with another name
+        ragged_lines: the error and the cells of each line with too few or too many cells. These
+            are not in `lines`, see `read_table`.
     """
 
     name: str
@@ -66,6 +68,13 @@ class Table:
     findings: tuple[DataWarning, ...]
     has_decimal_comma: bool
     aliases: Mapping[str, Sequence[str]]
+    ragged_lines: tuple[tuple[DataError, Sequence[str]], ...] = ()
+
+    def record_lines(self, notes: WarningCollector) -> None:
+        """Add the number of lines to `notes`, and a fault for each ragged line."""
+        notes.totals["lines"] += len(self.lines) + len(self.ragged_lines)
+        for error, _ in self.ragged_lines:
+            notes.record_fault("lines", error)
 
     def require_columns(self, required: Sequence[str], first_line: str) -> None:
         """Check that the table has the `required` columns.
@@ -111,10 +120,14 @@ class Table:
         return replace(self, columns=columns, lines=lines, aliases=aliases)
 
 
-def read_table(name: str) -> Table:
+def read_table(name: str, *, allow_ragged: bool = False) -> Table:
     """Read a table whose cells are separated by commas, semicolons, tabs or vertical bars.
 
     The encoding can be UTF-8, or UTF-16 with a byte order mark. Otherwise Windows-1252 is assumed.
+
+    Args:
+        allow_ragged: whether a few lines with too few or too many cells are set aside instead of
+            refused. Report them with `Table.record_lines`.
 
     Raises:
         DataError: E301, E307, E308 or E334
@@ -127,7 +140,13 @@ def read_table(name: str) -> Table:
     names = [cell.lower() for cell in lines.pop(0)[1]] if lines else []
     if _has_row_names(header, len(names), [cells for _, cells in lines]):
         names.insert(0, "")
-    _check_shape(names, lines, name)
+    _check_column_names(names, name)
+    ragged = _find_ragged_lines(len(names), lines, name)
+    lines = [(number, cells) for number, cells in lines if len(cells) == len(names)]
+    # Skipping is no cure for a wrong header, or for an open quote that swallows further lines.
+    has_open_quote = any(len(cell.splitlines()) > 1 for _, cells in ragged for cell in cells)
+    if ragged and (not allow_ragged or len(ragged) >= len(lines) or has_open_quote):
+        raise summarize_faults([Fault(error) for error, _ in ragged])
     # Add the standard columns that have another name, and clean the cells.
     columns = {column: [cells[k] for _, cells in lines] for k, column in enumerate(names)}
     aliases = {
@@ -141,7 +160,7 @@ def read_table(name: str) -> Table:
         (number, {column: cells[k] for column, cells in columns.items()})
         for k, (number, _) in enumerate(lines)
     )
-    return Table(name, tuple(columns), rows, warnings, delimiter != ",", aliases)
+    return Table(name, tuple(columns), rows, warnings, delimiter != ",", aliases, tuple(ragged))
 
 
 def _find_delimiter(header: str) -> str:
@@ -161,20 +180,25 @@ def _has_row_names(header: str, width: int, rows: Sequence[Sequence[str]]) -> bo
     return len(names) == len(rows) and (header.startswith('"') or all(map(str.isdecimal, names)))
 
 
-def _check_shape(columns: Sequence[str], lines: Sequence[tuple[int, list[str]]], name: str) -> None:
-    """Raise E334 for a repeated column name, or for lines with too few or too many cells."""
+def _check_column_names(columns: Sequence[str], name: str) -> None:
+    """Raise E334 for a repeated column name."""
     if any(n > 1 and column for column, n in Counter(columns).items()):
         problem = "the table has two columns of the same name"
         raise DataError(codes.INVALID_MANIFEST, problem, where=f"{name}:1", fix="keep one")
-    faults = []
+
+
+def _find_ragged_lines(
+    width: int, lines: Sequence[tuple[int, list[str]]], name: str
+) -> list[tuple[DataError, list[str]]]:
+    """Return an error and the cells of each line that does not have `width` cells."""
+    ragged = []
     for number, cells in lines:
-        if len(cells) != len(columns):
-            problem = f"the line has {len(cells)} cells, but the header line has {len(columns)}"
+        if len(cells) != width:
+            problem = f"the line has the wrong number of cells: {len(cells)} instead of {width}"
             fix = "put cells with commas or semicolons in quotes"
             error = DataError(codes.INVALID_MANIFEST, problem, where=f"{name}:{number}", fix=fix)
-            faults.append(Fault(error))
-    if faults:
-        raise summarize_faults(faults)
+            ragged.append((error, cells))
+    return ragged
 
 
 def _clean_column(column: str, cells: Sequence[str]) -> list[str]:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Container
-from pathlib import Path
+from collections.abc import Container, Mapping
+from dataclasses import replace
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
-from p2pftl.data.annotations import read_voc_file
+from p2pftl.data.annotations import AnnotatedImage, read_voc_file
 from p2pftl.data.archives import list_files_and_zip_members
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.files import (
@@ -27,17 +27,28 @@ def list_box_keys(header: SliceHeader) -> list[BoxKey]:
     return keys
 
 
-def find_boxed_slices(folder: str, wanted: Container[BoxKey] | None = None) -> dict[BoxKey, Path]:
-    """Return the Pascal VOC files in `folder` that have at least one box.
+def get_slice_annotation(
+    annotations: Mapping[BoxKey, AnnotatedImage], header: SliceHeader
+) -> AnnotatedImage | None:
+    """Return a slice's entry in the result of `find_boxed_slices`, if it has one."""
+    return next(filter(None, map(annotations.get, list_box_keys(header))), None)
+
+
+def find_boxed_slices(
+    folder: str, wanted: Container[BoxKey] | None = None
+) -> dict[BoxKey, AnnotatedImage]:
+    """Read the Pascal VOC files in `folder`, and return those that have a box or an `error`.
+
+    The `file` of each result is the annotation file.
 
     Args:
         wanted: keys of the files to open; None for all
 
     Raises:
-        DataError: E301; E333 for a file that is not Pascal VOC, or whose name refers to frame 0
+        DataError: E301; E333 for a file whose name refers to frame 0
     """
     paths = [path for path in list_files_and_zip_members(folder) if path.suffix.lower() == ".xml"]
-    boxed: dict[BoxKey, Path] = {}
+    boxed: dict[BoxKey, AnnotatedImage] = {}
     for number, path in enumerate(paths, 1):
         where = describe_file_by_position(folder, number, len(paths))
         match = re.fullmatch(r"(.+)_(\d+)", path.stem)
@@ -48,6 +59,15 @@ def find_boxed_slices(folder: str, wanted: Container[BoxKey] | None = None) -> d
             )
             fix = "count frames from 1, as DICOM does, in the names of all files"
             raise DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
-        if (wanted is None or key in wanted) and read_voc_file(path, where).boxes:
-            boxed[key] = path
+        if wanted is not None and key not in wanted:
+            continue
+        try:
+            annotation = replace(read_voc_file(path, where), file=path)
+            if key in boxed and boxed[key].boxes != annotation.boxes:
+                problem = "the slice has several Pascal VOC files with different boxes"
+                raise DataError(codes.INVALID_LABEL, problem, where=where, fix="keep one of them")
+        except DataError as error:
+            annotation = AnnotatedImage(path, where, error=error)
+        if annotation.boxes or annotation.error:
+            boxed[key] = annotation
     return boxed

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from functools import partial
 from pathlib import Path
-from typing import Annotated, ClassVar, Literal
+from typing import Annotated, ClassVar, Literal, NamedTuple
 
 import numpy as np
 from annotated_types import Ge, Interval
@@ -17,7 +17,7 @@ from annotated_types import Ge, Interval
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, suggest_name
 from p2pftl.data.acquisition_settings import AcquisitionSettings
-from p2pftl.data.annotations import AnnotatedImage, BoxAnnotations, Edges, read_voc_file
+from p2pftl.data.annotations import AnnotatedImage, BoxAnnotations, Edges
 from p2pftl.data.boxes import BoxCohort, Boxes, label_images
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.class_names import check_missing_names
@@ -25,10 +25,11 @@ from p2pftl.data.cohort import Catalogue, Group, Sample, SiteSource, Window
 from p2pftl.data.dicom.decoders import HeaderDecoder
 from p2pftl.data.dicom.folder import DicomSource
 from p2pftl.data.dicom.slice_header import SliceHeader
-from p2pftl.data.dicom.voc_files import find_boxed_slices, list_box_keys
+from p2pftl.data.dicom.voc_files import find_boxed_slices, get_slice_annotation, list_box_keys
 from p2pftl.data.findings import (
     SkipReason,
     WarningCollector,
+    count_reasons,
     raise_if_error,
 )
 from p2pftl.data.manifest import ManifestRow
@@ -91,6 +92,14 @@ class BoxSample(Sample):
         return tuple(sorted({kind for kind in self.kinds if kind > 0})) or (0,)
 
 
+class _SliceBoxes(NamedTuple):
+    """The findings [k, 4] and ignored regions [m, 5] of a slice, and warnings about them."""
+
+    found: Boxes
+    ignored: Boxes
+    doubts: Sequence[SkipReason] = ()
+
+
 @dataclass(frozen=True)
 class _BoxSource(SiteSource):
     """Base class of the data sources for images with bounding boxes."""
@@ -140,7 +149,12 @@ class DicomBoxes(_BoxSource, DicomSource):
         """
         catalogue = self._slices.list_samples(scanners, seed)
         boxes = self._read_boxes(self._read_headers(catalogue.samples))
-        return self._add_checksum(catalogue, [(catalogue.checksum, own.tolist()) for own in boxes])
+        warnings = count_reasons((why for own in boxes for why in own.doubts), len(boxes), "slices")
+        catalogue = replace(catalogue, notes=(*catalogue.notes, *map(str, warnings)))
+        contents = [
+            (catalogue.checksum, own.found.tolist(), *own.ignored.tolist()) for own in boxes
+        ]
+        return self._add_checksum(catalogue, contents)
 
     def read(self, samples: Sequence[Sample]) -> BoxCohort:
         """Read boxes, and pixels as [N, size, size] int16 HU.
@@ -153,9 +167,15 @@ class DicomBoxes(_BoxSource, DicomSource):
         boxes = self._read_boxes(headers)
         spacings = tuple(max(header.extent) / self.size for header in headers)
         spacings = spacings if all(header.spacing for header in headers) else ()
-        kinds = tuple(np.ones(len(image_boxes), np.int64) for image_boxes in boxes)
+        kinds = tuple(np.ones(len(own.found), np.int64) for own in boxes)
         described = vars(cohort) | {"labels": label_images(kinds)}
-        return BoxCohort(**described, boxes=tuple(boxes), kinds=kinds, spacings=spacings)
+        return BoxCohort(
+            **described,
+            boxes=tuple(own.found for own in boxes),
+            kinds=kinds,
+            ignored=tuple(own.ignored for own in boxes),
+            spacings=spacings,
+        )
 
     def _read_headers(self, samples: Sequence[Sample]) -> list[SliceHeader]:
         files = {
@@ -166,18 +186,14 @@ class DicomBoxes(_BoxSource, DicomSource):
         frames = {file: entry.facts for file, entry in zip(files, decoded, strict=True)}
         return [frames[sample.file][sample.index] for sample in samples]
 
-    def _read_boxes(self, headers: Sequence[SliceHeader]) -> list[Boxes]:
-        """Return the boxes [k, 4] of each slice, in pixels of the resampled slice."""
+    def _read_boxes(self, headers: Sequence[SliceHeader]) -> list[_SliceBoxes]:
+        """Return the boxes of each slice, in pixels of the resampled slice."""
         wanted = {key for header in headers for key in list_box_keys(header)}
         annotations = find_boxed_slices(self.boxes, wanted)
-        boxes = []
-        for header in headers:
-            path = next(filter(None, map(annotations.get, list_box_keys(header))), None)
-            if path:
-                boxes.append(_read_voc_boxes(path, header, self.boxes, self.size))
-            else:
-                boxes.append(np.empty((0, 4), np.float32))
-        return boxes
+        return [
+            _place_slice_boxes(get_slice_annotation(annotations, header), header, self.size)
+            for header in headers
+        ]
 
     @property
     def _slices(self) -> Dicom:
@@ -356,15 +372,9 @@ class CocoBoxes(_BoxSource):
         if orientation != SliceOrientation():
             side = np.float32(self.size)
             boxes = orientation.reorient_boxes(boxes / side) * side
-        overhang = max(max(-x0, -y0, x1 - width, y1 - height) for x0, y0, x1, y1 in edges)
-        warnings = {
-            _CLIPPED: overhang > 1,
-            _IGNORED: any(box.is_ignored for box in image.boxes),
-            _TINY: (boxes[:, 2:] - boxes[:, :2]).min() < MIN_BOX_SIDE,
-            _OTHER_SIZE: (width, height) != tuple(actual_size),
-            self._explain_box_orientation(orientation): facts.turn != SliceOrientation(),
-        }
-        notes.reasons["images"] += [reason for reason, applies in warnings.items() if applies]
+        notes.reasons["images"] += _list_box_doubts(image, actual_size, boxes)
+        if facts.turn != SliceOrientation():
+            notes.reasons["images"].append(self._explain_box_orientation(orientation))
         return boxes
 
     def _make_item(
@@ -465,13 +475,36 @@ def _label_by_rarest_class(
         item.label = min(sorted(own), key=counts.__getitem__, default=0)
 
 
-def _read_voc_boxes(path: Path, header: SliceHeader, folder: str, size: int) -> Boxes:
-    """Read the boxes of a Pascal VOC file, reoriented and scaled to match their slice."""
-    edges = read_voc_file(path, folder).compute_pixel_edges(header.columns, header.rows)
-    shares = _scale_boxes(edges, (header.columns, header.rows), 1)
+def _list_box_doubts(
+    image: AnnotatedImage, actual_size: tuple[int, int], resampled: Boxes
+) -> list[SkipReason]:
+    """Return the warnings about an image's usable boxes, of which it has at least one."""
+    width, height = image.size or actual_size
+    edges = image.compute_pixel_edges(width, height)
+    overhang = max(max(-x0, -y0, x1 - width, y1 - height) for x0, y0, x1, y1 in edges)
+    warnings = {
+        _CLIPPED: overhang > 1,
+        _IGNORED: any(box.is_ignored for box in image.boxes),
+        _TINY: (resampled[:, 2:] - resampled[:, :2]).min() < MIN_BOX_SIDE,
+        _OTHER_SIZE: (width, height) != tuple(actual_size),
+    }
+    return [reason for reason, applies in warnings.items() if applies]
+
+
+def _place_slice_boxes(image: AnnotatedImage | None, header: SliceHeader, size: int) -> _SliceBoxes:
+    """Reorient and scale the boxes of a Pascal VOC file to match their resampled slice."""
+    if image is None:
+        return _SliceBoxes(np.empty((0, 4), np.float32), np.empty((0, 5), np.float32))
+    actual_size = (header.columns, header.rows)
+    stated_size = image.size or actual_size
+    shares = _scale_boxes(image.compute_pixel_edges(*stated_size), stated_size, 1)
     top, left, rows, columns = place_in_square(header.extent, size)
     boxes = header.reorientation.reorient_boxes(shares) * (columns, rows, columns, rows)
-    return (boxes + (left, top) * 2).astype(np.float32)
+    placed = (boxes + (left, top) * 2).astype(np.float32)
+    is_ignored = np.array([box.is_ignored for box in image.boxes])
+    with_class = np.column_stack((placed, np.ones(len(placed), np.float32)))
+    doubts = _list_box_doubts(image, actual_size, placed)
+    return _SliceBoxes(placed[~is_ignored], with_class[is_ignored], doubts)
 
 
 def _scale_boxes(edges: Sequence[Edges], image_size: tuple[float, float], size: int) -> Boxes:

@@ -17,6 +17,7 @@ from annotated_types import Ge, Interval
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.acquisition_settings import AcquisitionSettings
+from p2pftl.data.annotations import AnnotatedImage
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.cohort import Catalogue, Cohort, Sample, Window
 from p2pftl.data.dicom.decoders import SliceDecoder, measure_pixel_mm
@@ -29,7 +30,12 @@ from p2pftl.data.dicom.patient_ids import (
     remove_institution_suffix,
 )
 from p2pftl.data.dicom.slice_header import SliceHeader
-from p2pftl.data.dicom.voc_files import find_boxed_slices, list_box_keys
+from p2pftl.data.dicom.voc_files import (
+    BoxKey,
+    find_boxed_slices,
+    get_slice_annotation,
+    list_box_keys,
+)
 from p2pftl.data.findings import (
     CachedDataError,
     DataWarning,
@@ -68,6 +74,7 @@ _LOST = CachedDataError(
 )
 
 _Pair = tuple[ListedItem, ListedSlice]
+_Annotations = Mapping[BoxKey, AnnotatedImage]
 LabelSource = Literal["manifest", "boxes", "manufacturer", "kernel", "kernel_group"]
 
 
@@ -145,7 +152,9 @@ class Dicom(DicomSource):
             slices = reader.match_ids(slices, manifest, independent=self.independent_patients)
         slices = reader.check_pixels(reader.choose_series(slices), self.size)
         # Assign labels and patients, and drop duplicates.
-        entries = dict(self._list_items(label, slices, manifest, notes))
+        boxed = find_boxed_slices(self.boxes or "") if label == "boxes" else {}
+        slices = _drop_slices_with_faulty_boxes(slices, boxed, notes)
+        entries = dict(self._list_items(label, slices, manifest, boxed, notes))
         if label == "manifest":
             notes.findings += unify_labels([*entries], self, "slices")
         items = drop_undeclared_classes([*entries], self, notes, "slices")
@@ -167,7 +176,7 @@ class Dicom(DicomSource):
         if manifest:
             _warn_about_unused_rows(manifest, slices, notes)
         if label == "boxes":
-            _warn_about_unused_boxes(self.boxes or "", slices, notes)
+            _warn_about_unused_boxes(boxed, slices, notes)
         changes = [reason for entry in slices for reason in self._explain_slice(entry)]
         texts = notes.format_warnings(count_reasons(changes, notes.totals["slices"], "slices"))
         catalogue = build_catalogue(
@@ -232,11 +241,12 @@ class Dicom(DicomSource):
         label: LabelSource,
         slices: Sequence[ListedSlice],
         manifest: Manifest | None,
+        boxed: _Annotations,
         notes: WarningCollector,
     ) -> list[_Pair]:
         """Build a catalogue item for each labelled slice, and return (item, slice) pairs."""
         labelled = []
-        for entry, name in zip(slices, self._read_labels(label, slices), strict=True):
+        for entry, name in zip(slices, self._read_labels(label, slices, boxed), strict=True):
             if name or self.targets:
                 labelled.append((entry, name))
                 continue
@@ -251,12 +261,13 @@ class Dicom(DicomSource):
         keys = _find_patients(entries, manifest, notes, self.independent_patients)
         return [(_make_item(*own, key), own[0]) for own, key in zip(labelled, keys, strict=True)]
 
-    def _read_labels(self, label: LabelSource, slices: Sequence[ListedSlice]) -> list[str]:
+    def _read_labels(
+        self, label: LabelSource, slices: Sequence[ListedSlice], boxed: _Annotations
+    ) -> list[str]:
         headers = [entry.header for entry in slices]
         if label == "manifest":
             return [entry.row.label if entry.row else "" for entry in slices]
         if label == "boxes":
-            boxed = find_boxed_slices(self.boxes or "")
             names = [LESION_CLASSES[any(key in boxed for key in list_box_keys(h))] for h in headers]
             # For a multi-frame file, an annotation without a frame number is ambiguous.
             unclear = [h.frames > 1 and (h.instance, None) in boxed for h in headers]
@@ -348,6 +359,23 @@ def _find_patients(
     return keys
 
 
+def _drop_slices_with_faulty_boxes(
+    slices: Sequence[ListedSlice], boxed: _Annotations, notes: WarningCollector
+) -> list[ListedSlice]:
+    """Record a fault for each slice whose annotation is unusable, and return the other slices."""
+    kept = []
+    for entry in slices:
+        header = entry.header
+        if annotation := get_slice_annotation(boxed, header):
+            try:
+                annotation.compute_pixel_edges(*annotation.size or (header.columns, header.rows))
+            except DataError as error:
+                notes.record_fault("slices", error, file=annotation.file)
+                continue
+        kept.append(entry)
+    return kept
+
+
 def _drop_copies(
     items: Sequence[ListedItem], notes: WarningCollector, independent: bool
 ) -> list[ListedItem]:
@@ -385,13 +413,12 @@ def _warn_about_unused_rows(
 
 
 def _warn_about_unused_boxes(
-    folder: str, slices: Sequence[ListedSlice], notes: WarningCollector
+    boxed: _Annotations, slices: Sequence[ListedSlice], notes: WarningCollector
 ) -> None:
     """Warn about box annotations that match no usable slice.
 
     If the UIDs were changed after annotation, the annotated slices would count as free of lesions.
     """
-    boxed = find_boxed_slices(folder)
     unused = len(boxed.keys() - {key for s in slices for key in list_box_keys(s.header)})
     problem = "with boxes have no slice that is used"
     notes.add_counted_warning(codes.INVALID_LABEL, problem, unused, len(boxed), "annotations")

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
-from pathlib import Path
 from typing import Annotated, ClassVar
 
 import numpy as np
@@ -14,9 +13,10 @@ from annotated_types import Interval
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.acquisition_settings import AcquisitionSettings
+from p2pftl.data.bags import group_rows
 from p2pftl.data.cache.decode_cache import DecodedItem
 from p2pftl.data.cohort import Catalogue, Cohort, Sample, Window
-from p2pftl.data.findings import SkipReason
+from p2pftl.data.findings import SkipReason, WarningCollector
 from p2pftl.data.manifest import ManifestRow, read_manifest
 from p2pftl.data.patients import name_patient_by_path
 from p2pftl.data.sources.conflicts import (
@@ -38,6 +38,9 @@ from p2pftl.data.volumes.volume_reader import (
     VolumeMetadata,
     read_volume,
 )
+
+_RowVolume = tuple[ManifestRow, int, VolumeFiles]
+"""A manifest row, and the number and files of one of its volumes."""
 
 AIR_HU = -500.0  # darker voxels are ignored when locating the patient
 _OTHER_NIFTI = SkipReason(
@@ -137,8 +140,8 @@ class LabelledVolumes(VolumeSource):
             with notes.skip_on_error("lines", file=row.file):
                 own = _find_row_volumes(row, finder)
                 found += [(row, index, files) for index, files in enumerate(own)]
+        found = _drop_repeated_volumes(found, notes)
         volumes = [files for _, _, files in found]
-        _check_listed_once(volumes)
         # Decode the volumes, and keep those that are usable.
         results = self.open_cache().decode_and_index(self._make_decoder(), volumes)
         used = finder.check_volumes(
@@ -222,15 +225,26 @@ def _find_row_volumes(row: ManifestRow, finder: VolumeFinder) -> list[VolumeFile
     return volumes
 
 
-def _check_listed_once(volumes: Sequence[VolumeFiles]) -> None:
-    """Check that no volume matches two manifest rows, such as its study's and its patient's.
+def _drop_repeated_volumes(
+    found: Sequence[_RowVolume], notes: WarningCollector
+) -> list[_RowVolume]:
+    """Record E334 for each volume that matches a second row, such as its study's and patient's.
 
-    Raises:
-        DataError: E334
+    The volume stays with its first row if the rows agree, and is left out otherwise.
     """
-    first: dict[Path, str] = {}
-    for volume in volumes:
-        if (other := first.setdefault(volume.paths[0].resolve(), volume.where)) != volume.where:
-            problem = f"a volume of this manifest line is already in {other}"
-            fix = "keep one of the lines"
-            raise DataError(codes.INVALID_MANIFEST, problem, where=volume.where, fix=fix)
+    dropped: set[int] = set()
+    for group in group_rows(files.paths[0].resolve() for _, _, files in found):
+        first = found[group[0]][0]
+        for k in group:
+            row = found[k][0]
+            if row.where == first.where:
+                continue
+            problem = "a volume of this line is also in an earlier line"
+            dropped.add(k)
+            if replace(row, where=first.where, file=first.file) != first:
+                problem += ", with different values"
+                dropped.update(group)
+            fix = f"it is already in {first.where}; keep one of the lines"
+            error = DataError(codes.INVALID_MANIFEST, problem, where=row.where, fix=fix)
+            notes.record_fault("lines", error, file=row.file, other_file=first.file)
+    return [volume for k, volume in enumerate(found) if k not in dropped]

@@ -20,6 +20,7 @@ from p2pftl.data.dicom.patient_ids import (
 from p2pftl.data.findings import SkipReason, count_reasons
 from p2pftl.data.patients import merge_keys
 from p2pftl.data.sources.conflicts import (
+    drop_conflicting_copies,
     keep_one_part_per_patient,
 )
 from p2pftl.data.sources.listing import (
@@ -115,9 +116,14 @@ def build_volume_catalogue(
     keys = merge_keys([item.patient for item in items], map(links.get, range(len(items))))
     for item, key in zip(items, keys, strict=True):
         item.patient = key
+    usable = drop_conflicting_copies(
+        items, finder.notes, "volumes", same_patient=False, within_patients=independent
+    )
+    if not usable:
+        raise finder.notes.make_no_usable_data_error("volume", "data")
     reason = UNMERGED_COPY if independent else _COPY
     copies = [reason] * pseudonymize_patients(items, merge=not independent)
     finder.notes.findings += count_reasons([*guesses, *copies], len(items), "volumes")
     finder.notes.totals["volumes"] = finder.volume_count
-    items = keep_one_part_per_patient(items, finder.notes, "volumes")
+    items = keep_one_part_per_patient(usable, finder.notes, "volumes")
     return build_catalogue(items, classes, "HU", finder.format_notes(), scale=finder.scale)

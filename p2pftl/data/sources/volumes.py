@@ -234,8 +234,8 @@ class Volumes(VolumeSource):
         finder.notes.totals["cases"] = len(listing.cases)
         found = []
         for index, case in enumerate(listing.cases):
-            _check_names(case, tuple(decoder.patterns))
             with finder.notes.skip_on_error("cases", file=case.image):
+                _check_names(case, tuple(decoder.patterns))
                 if files := find_case_files(case, finder):
                     found.append((index, case, files))
         volumes = [files for _, _, files in found]

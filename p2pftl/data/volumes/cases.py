@@ -143,7 +143,7 @@ def list_cases(
     if (root / NNUNET_FILE).is_file():
         return _list_nnunet_cases(path, root)
     if is_totalsegmentator(root):
-        return _list_totalsegmentator_cases(root, site_by)
+        return _list_totalsegmentator_cases(root, site_by, notes)
     # In any other layout, each subfolder or zip file holds one patient.
     files = list_files(path)
     folders = sorted(
@@ -187,10 +187,10 @@ def _read_cases_table(table: str, root: Path, notes: WarningCollector | None) ->
     """Read the cases from a CSV table with the columns TABLE_COLUMNS."""
     cases = []
     images: dict[Path, int] = {}
-    content = read_table(table)
+    content = read_table(table, allow_ragged=True)
     content.require_columns(("image", "mask"), TABLE_COLUMNS)
     collector = notes or WarningCollector("refuse")
-    collector.totals["lines"] += len(content.lines)
+    content.record_lines(collector)
     for number, cells in content.lines:
         with collector.skip_on_error("lines", file=root / cells["image"]):
             case = _parse_case(cells, root, table, number)
@@ -326,10 +326,12 @@ def is_totalsegmentator(root: Path) -> bool:
     """
     meta = root / META_FILE
     has_layout = meta.is_file() and any(root.glob(f"*/{MASK_FOLDER}"))
-    return has_layout and "image_id" in read_table(str(meta)).columns
+    return has_layout and "image_id" in read_table(str(meta), allow_ragged=True).columns
 
 
-def _list_totalsegmentator_cases(root: Path, site_by: SiteKind) -> CaseList:
+def _list_totalsegmentator_cases(
+    root: Path, site_by: SiteKind, notes: WarningCollector | None
+) -> CaseList:
     """List the TotalSegmentator cases that have both a row in meta.csv and a volume.
 
     The folder must have the layout published on Zenodo.
@@ -339,39 +341,45 @@ def _list_totalsegmentator_cases(root: Path, site_by: SiteKind) -> CaseList:
     Raises:
         DataError: E301 if there is no such case; E334 for an error in the table
     """
-    table = read_table(str(root / META_FILE))
+    table = read_table(str(root / META_FILE), allow_ragged=True)
     if site_by == "scanner" and not {*_SITE_COLUMNS[site_by]} <= {*table.columns}:
         problem = "the table lacks the column manufacturer or scanner_model"
         fix = "use version 2 of the data set or a later one, or set site_by: institute"
         raise DataError(codes.INVALID_MANIFEST, problem, where=table.name, fix=fix)
     folders = {file.parent.name for file in root.glob(f"*/{IMAGE_FILE}")}
     cases: dict[str, Case] = {}
+    collector = notes or WarningCollector("refuse")
+    table.record_lines(collector)
     for number, cells in table.lines:
         name = cells["image_id"]
         where = f"{table.name}:{number}"
-        if name in cases:
-            problem = f"the same image_id is already in {cases[name].where}"
-            fix = "keep one line"
-            raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
-        if name in folders:
+        if name not in folders:
+            continue
+        with collector.skip_on_error("lines", file=root / name):
+            if name in cases:
+                problem = "the same image_id is in an earlier line"
+                fix = f"it is already in {cases[name].where}; keep one line"
+                raise DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
             site = _name_site(cells, site_by)
             split = parse_split(cells.get("split", ""), where)
             image = root / name / IMAGE_FILE
             masks = root / name / MASK_FOLDER
             cases[name] = Case(where, image, masks, name, site, split)
+    if notes is None or not cases:
+        collector.raise_faults()
     if not cases:
         problem = f"no image_id names a folder with {IMAGE_FILE}"
         fix = "unpack the CT data set of TotalSegmentator beside this table"
         raise DataError(codes.DATA_NOT_FOUND, problem, where=table.name, fix=fix)
-    notes = [*table.findings, *_explain_gaps(table, cases, len(folders))]
+    warnings = [*table.findings, *_explain_gaps(table, cases, folders)]
     if site_by == "institute" and {*_SITE_COLUMNS["scanner"]} <= {*table.columns}:
         problem = "sites are institutes, also for split: scanner; see data.site_by"
-        notes.append(DataWarning(codes.SCANNER_MISMATCH, problem))
+        warnings.append(DataWarning(codes.SCANNER_MISMATCH, problem))
     masks_by_case = [_list_masks(case) for case in cases.values()]
     structures = set[str]().union(*masks_by_case)
     return CaseList(
         tuple(cases.values()),
-        findings=tuple(notes),
+        findings=tuple(warnings),
         # An absent structure has an empty mask. A missing file leaves the structure unknown.
         complete=all(own == structures for own in masks_by_case),
         structures=tuple(sorted(structures)),
@@ -388,15 +396,17 @@ def _list_masks(case: Case) -> set[str]:
     return {get_stem(file) for file in files if get_stem(file) != file.name}
 
 
-def _explain_gaps(table: Table, cases: Mapping[str, Case], folders: int) -> list[DataWarning]:
+def _explain_gaps(table: Table, cases: Mapping[str, Case], folders: set[str]) -> list[DataWarning]:
     """Return warnings for rows without a volume, volumes without a row, and unknown sites."""
-    lines = len(table.lines)
+    names = [cells["image_id"] for _, cells in table.lines]
+    missing = sum(name not in folders for name in names)
+    unlisted = len(folders.difference(names))
     used = len(cases)
     code = codes.INVALID_MANIFEST
     unknown = sum(case.site == UNKNOWN_SITE for case in cases.values())
     warnings = [
-        DataWarning(code, f"of {META_FILE} have no {IMAGE_FILE}", lines - used, lines, "lines"),
-        DataWarning(code, f"left out: not in {META_FILE}", folders - used, folders, "folders"),
+        DataWarning(code, f"of {META_FILE} have no {IMAGE_FILE}", missing, len(names), "lines"),
+        DataWarning(code, f"left out: not in {META_FILE}", unlisted, len(folders), "folders"),
         DataWarning(code, f"have no site, and get the site {UNKNOWN_SITE}", unknown, used, "cases"),
     ]
     return [warning for warning in warnings if warning.count]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -32,7 +32,7 @@ from p2pftl.data.sources.layouts.image_folder import (
 )
 from p2pftl.data.sources.layouts.label_tables import TABLE_SUFFIXES, TableReader, list_tables
 from p2pftl.data.sources.layouts.labels import ImageLabels, ask_about_folders, read_image_labels
-from p2pftl.scenario.starters.recognised_data import RecognisedData, take_sample
+from p2pftl.scenario.starters.recognised_data import RecognisedData, count_left_out, take_sample
 
 SAMPLED_IMAGES = 8  # images that are decoded
 MIN_BOX_PATIENTS = 5  # a category with fewer patients cannot be both learnt and tested
@@ -90,7 +90,7 @@ def describe_pictures(root: Path, files: Sequence[Path], hints: LayoutHints) -> 
     else:
         labels = read_image_labels(reader, given, hints.folders, hints.classes)
         data = _describe_labels(folder, labels, hints)
-    left_out = [*data.left_out, *_count_left_out(reader.notes.reasons["lines"], "table line")]
+    left_out = [*data.left_out, *count_left_out(reader.notes.reasons["lines"], "table line")]
     if others := sum(not is_image(file) and not is_text_file(file) for file in folder.files):
         left_out.append(f"{format_count(others, 'file')}: not a supported image format")
     keys = {**data.keys, **_choose_window(sample)}
@@ -115,13 +115,6 @@ def _choose_window(sample: Sequence[ImageMetadata]) -> dict[str, object]:
     return {"window": [round((low + high) / 2), max(round(high - low), 1)]}
 
 
-def _count_left_out(reasons: Iterable[SkipReason], noun: str = "image") -> list[str]:
-    return [
-        f"{format_count(count, noun)}: {reason.text.removeprefix('left out: ')}"
-        for reason, count in Counter(reasons).items()
-    ]
-
-
 def _describe_origins(origins: Sequence[Sample], has_patients: bool) -> str:
     """Return the end of the description: the number of patients, and the given splits."""
     text = ""
@@ -139,7 +132,7 @@ def _describe_labels(
     """Describe images that are labelled by tables or class folders, or that have no labels."""
     rows = labels.manifest.rows
     classes = len({simplify_spelling(row.label) for row in rows})
-    left_out = _count_left_out(labels.left_out)
+    left_out = count_left_out(labels.left_out)
     keys: dict[str, object] = {}
     if by_folder := labels.class_folders:
         sizes = [*by_folder.count_images().values()]
@@ -189,7 +182,7 @@ def _describe_labels(
 
 
 def _describe_unlabelled(folder: ImageFolder) -> RecognisedData:
-    left_out = _count_left_out(folder.left_out.values())
+    left_out = count_left_out(folder.left_out.values())
     if tables := len(list_tables(folder.files)):
         left_out.append(f"{format_count(tables, 'table')}: no columns file,label for these images")
     count = len(folder.images)
@@ -235,7 +228,7 @@ def _describe_boxes(
     small_side = min(float(np.quantile(sides[name], 0.2)) for name in classes)
     native = float(np.median([max(image.size or typical_size) for image in images]))
     size = np.clip(min(native, max(128, AMPLE_BOX_SIDE / small_side)), 64, 1024)
-    left_out = _count_left_out([*list_unannotated(folder, boxes), *faults])
+    left_out = count_left_out([*list_unannotated(folder, boxes), *faults])
     if rare := len(sides) - len(classes):
         left_out.append(
             f"{rare} of {len(sides)} categories: fewer than {MIN_BOX_PATIENTS} patients"

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TypeVar
 
+from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import Sample
+from p2pftl.data.findings import SkipReason
 
 Item = TypeVar("Item")
 Row = Mapping[str, str]
@@ -46,3 +49,11 @@ def take_sample(items: Sequence[Item], count: int) -> Sequence[Item]:
     """Return at most `count` items, evenly spread."""
     count = min(count, len(items))
     return [items[k * len(items) // count] for k in range(count)]
+
+
+def count_left_out(reasons: Iterable[SkipReason], noun: str = "image") -> list[str]:
+    """Return a counted phrase for each distinct reason, for `RecognisedData.left_out`."""
+    return [
+        f"{format_count(count, noun)}: {reason.text.removeprefix('left out: ')}"
+        for reason, count in Counter(reasons).items()
+    ]

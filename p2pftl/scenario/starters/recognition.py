@@ -24,6 +24,7 @@ from p2pftl.data.dicom.folder import FolderReader, ListedSlice
 from p2pftl.data.dicom.patient_ids import identify_patients
 from p2pftl.data.dicom.voc_files import find_boxed_slices
 from p2pftl.data.files import is_text_file
+from p2pftl.data.findings import WarningCollector
 from p2pftl.data.manifest import read_manifest
 from p2pftl.data.sources.image_file import FORMATS
 from p2pftl.data.sources.layouts.class_folders import MAX_CLASSES, read_class_folders
@@ -49,7 +50,12 @@ from p2pftl.data.volumes.nifti import (
 from p2pftl.data.volumes.scales import SHIFTED, guess_intensity_scale
 from p2pftl.data.volumes.volume_finder import IMAGE_NAME, NIFTI, VolumeFinder
 from p2pftl.scenario.starters.pictures import LayoutHints, describe_pictures
-from p2pftl.scenario.starters.recognised_data import RecognisedData, Row, take_sample
+from p2pftl.scenario.starters.recognised_data import (
+    RecognisedData,
+    Row,
+    count_left_out,
+    take_sample,
+)
 
 SAMPLED_FILES = 200  # DICOM headers that are read
 SAMPLED_CASES = 8  # cases whose masks are read
@@ -201,7 +207,7 @@ def _find_common_folder(root: Path, files: Sequence[Path]) -> Path:
 def read_columns(table: Path) -> tuple[str, ...]:
     """Return the column names of a table, or an empty tuple if it cannot be read."""
     with suppress(DataError):
-        return read_table(str(table)).columns
+        return read_table(str(table), allow_ragged=True).columns
     return ()
 
 
@@ -228,8 +234,11 @@ def _find_label_table(
             continue
         # Try each folder that the table's paths could be relative to.
         for base in dict.fromkeys((root, data.path, table.parent)):
+            notes = WarningCollector()
             try:
-                manifest = read_manifest(str(table), str(base), allow_ids=bool(headers))
+                manifest = read_manifest(
+                    str(table), str(base), allow_ids=bool(headers), notes=notes
+                )
             except DataError:
                 if "file" in columns:
                     raise
@@ -255,8 +264,16 @@ def _find_label_table(
                 for row in rows
             ]
             data = replace(data, has_patients=bool(named) or len(rows) < covered, origins=origins)
-            return replace(data, found=found, path=base, patients=patients, keys=keys)
+            data = replace(data, found=found, path=base, patients=patients, keys=keys)
+            return _skip_faulty_lines(data, notes)
     return None
+
+
+def _skip_faulty_lines(data: RecognisedData, notes: WarningCollector) -> RecognisedData:
+    """Add `broken: skip` and the counts to a description, if its table has faulty lines."""
+    if left_out := count_left_out(notes.reasons["lines"], "table line"):
+        return replace(data, keys={**data.keys, "broken": "skip"}, left_out=left_out)
+    return data
 
 
 def _choose_volume_window(use: str, images: Sequence[Path]) -> dict[str, object]:
@@ -383,10 +400,11 @@ def _describe_masks(
     """Return a `volumes` data source with the structures found in a sample of the masks."""
     keys: dict[str, object] = {"manifest": table} if table else {}
     labels: Mapping[str, object] = {}
+    notes = WarningCollector()
     if pairs:
         cases = [Case(str(base), base / p["image"], base / p["mask"], p["image"]) for p in pairs]
     else:
-        listing = list_cases(str(base), str(table) if table else None)
+        listing = list_cases(str(base), str(table) if table else None, notes=notes)
         cases = list(listing.cases)
         labels = listing.labels
     if labels:
@@ -410,9 +428,9 @@ def _describe_masks(
         f" {format_count(len(names), 'structure')}, {layout}"
     )
     patients = len({case.patient for case in cases})
-    return RecognisedData(
-        "volumes", found, base, patients, keys, pairs, origins=_list_origins(cases)
-    )
+    origins = _list_origins(cases)
+    data = RecognisedData("volumes", found, base, patients, keys, pairs, origins=origins)
+    return _skip_faulty_lines(data, notes)
 
 
 def _list_origins(cases: Iterable[Case]) -> list[Sample]:
@@ -421,17 +439,18 @@ def _list_origins(cases: Iterable[Case]) -> list[Sample]:
 
 def _describe_totalsegmentator(root: Path) -> RecognisedData:
     """Return a `volumes` source for TotalSegmentator, with a twin per large institute."""
-    listing = list_cases(str(root), None)
+    notes = WarningCollector()
+    listing = list_cases(str(root), None, notes=notes)
     found = (
         f"{format_count(len(listing.cases), 'volume')} with masks of"
         f" {format_count(len(listing.structures), 'structure')}, in TotalSegmentator's layout"
     )
-    data = RecognisedData("volumes", found, root, len(listing.cases))
+    data = _skip_faulty_lines(RecognisedData("volumes", found, root, len(listing.cases)), notes)
     sites = {case.site for case in listing.cases} - {*listing.find_small_sites(), UNKNOWN_SITE}
     if len(sites) < 2:
         return data
     origins = _list_origins(case for case in listing.cases if case.site in sites)
-    return replace(data, keys={"sites": sorted(sites)}, origins=origins)
+    return replace(data, keys={**data.keys, "sites": sorted(sites)}, origins=origins)
 
 
 def _make_pattern(name: str) -> str:

@@ -232,7 +232,7 @@ def _render_scenario(path: Path, data: RecognisedData, table: Path, sites: SiteT
     manifest = data.keys.get("manifest")
     covariates = subgroups = ""
     if manifest and data.use != "volumes":
-        covariates, subgroups = suggest_columns(read_table(str(manifest)))
+        covariates, subgroups = suggest_columns(read_table(str(manifest), allow_ragged=True))
     if data.use in _DETECTION_SOURCES:
         learning = _render_detector(data)
     elif data.use == "volumes":

@@ -245,6 +245,24 @@ def test_pascal_voc_boxes_are_rescaled_with_resized_slice(tmp_path: Path) -> Non
         catch_boxes_error(lambda: source.read(catalogue.samples), "E333")
 
 
+def test_dicom_boxes_follow_stated_image_size_and_difficult_flag(tmp_path: Path) -> None:
+    halved = "<annotation><size><width>16</width><height>16</height></size>"
+    annotations = [
+        "<annotation/>",
+        VOC.format(9).replace("<annotation>", halved),
+        VOC.format(9).replace("<name>", "<difficult>1</difficult><name>"),
+    ]
+    for k, annotation in enumerate(annotations):
+        (tmp_path / f"{k}.dcm").write_bytes(encode(elements(32, instance=f"1.2.{k}", z=float(k))))
+        (tmp_path / f"1.2.{k}.xml").write_text(annotation)
+    source = DicomBoxes(str(tmp_path), str(tmp_path), size=64)
+    catalogue = source.list_samples({}, 0)
+    cohort = source.read(catalogue.samples)
+    assert [boxes.tolist() for boxes in cohort.boxes] == [[], [[32, 16, 64, 48]], []]
+    assert cohort.ignored[2].tolist() == [[16, 8, 32, 24, 1]]
+    assert sum(note.startswith("E333 1 of 3 ") for note in catalogue.notes) == 2
+
+
 def test_dicom_boxes_source_reads_real_pascal_voc_annotations(real_data: Path) -> None:
     folder = real_data / "dicom_ct"
     source = DicomBoxes(str(folder), str(folder / "annotations_voc"), size=128)

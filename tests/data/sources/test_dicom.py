@@ -294,10 +294,12 @@ def test_dicom_slice_is_labelled_lesion_when_annotation_has_box(tmp_path: Path) 
     catalogue = Dicom(str(root), boxes=str(boxes)).list_samples({}, 0)
     assert catalogue.classes == ("no lesion", "lesion")
     assert Counter(s.label for s in catalogue.samples) == {0: 7, 1: 1}
-    (boxes / "x.xml").write_text('<!DOCTYPE a [<!ENTITY b "c">]><annotation>&b;</annotation>')
-    catch_dicom_error(lambda: find_boxed_slices(str(boxes)), "E333")
+    (boxes / "1.2.1.0.xml").write_text('<!DOCTYPE a [<!ENTITY b "c">]><annotation>&b;</annotation>')
+    catch_dicom_error(lambda: Dicom(str(root), boxes=str(boxes)).list_samples({}, 0), "E333")
     (boxes / "1.2.0.3.xml").symlink_to(boxes / "gone")
-    error = catch_dicom_error(lambda: find_boxed_slices(str(boxes)), "E301")
+    error = catch_dicom_error(
+        lambda: Dicom(str(root), boxes=str(boxes)).list_samples({}, 0), "E301"
+    )
     assert "file 3 of 4" in error.where
 
 

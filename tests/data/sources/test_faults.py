@@ -1,14 +1,23 @@
 """All faults of a data set are reported at once, and `broken: skip` leaves them out."""
 
 import csv
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 import pytest
 from PIL import Image
 
+from p2pftl.core.errors import DataError
+from p2pftl.data.sources.boxes import DicomBoxes
 from p2pftl.data.sources.images import Images
+from p2pftl.data.sources.labelled_volumes import LabelledVolumes
+from p2pftl.data.sources.volumes import Volumes
+from tests.support.data.ct_file import elements, encode
+from tests.support.data.ct_volume import write_nifti
+from tests.support.data.example_volume import HU, MASK
 from tests.support.data.image_folders import catch_image_error, table
+from tests.support.data.voc import VOC
 
 
 def write_data(root: Path, more_lines: str) -> str:
@@ -68,9 +77,80 @@ def test_faults_of_different_kinds_share_one_error(tmp_path: Path) -> None:
     assert "E305" in error.fix
 
 
-def test_file_of_skipped_line_does_not_inherit_label_of_its_folder(tmp_path: Path) -> None:
+@pytest.mark.parametrize("label", ["", "b,surplus"])
+def test_file_of_skipped_line_does_not_inherit_label_of_its_folder(
+    tmp_path: Path, label: str
+) -> None:
     (tmp_path / "x").mkdir()
     write_data(tmp_path / "x", "")
-    manifest = table(tmp_path, "file,label\nx,a\nx/4.png,b\nx/5.png,\n")
+    manifest = table(tmp_path, f"file,label\nx,a\nx/4.png,b\nx/5.png,{label}\n")
     catalogue = Images(manifest=manifest, broken="skip").list_samples({}, 0)
     assert {Path(sample.file).stem for sample in catalogue.samples} & {*"345"} == {*"34"}
+
+
+def count_faults_and_kept_samples(source, code: str) -> tuple[int, int]:
+    """Return the length of the fault list, and the number of samples under `broken: skip`."""
+    with pytest.raises(DataError, match=f"{code}.*such faults") as refusal:
+        source.list_samples({}, 0)
+    listed = Path(refusal.value.fix.split()[-1]).read_text().splitlines()[1:]
+    catalogue = replace(source, broken="skip").list_samples({}, 0)
+    assert any(note.startswith(code) and "left out" in note for note in catalogue.notes)
+    return len(listed), len(catalogue.samples)
+
+
+@pytest.mark.parametrize("line", ["SECRET-new{k}.png,a", "SECRET-new{k}.png,a,Doe, J,train"])
+def test_ragged_lines_are_listed_and_skippable(tmp_path: Path, line: str) -> None:
+    source = Images(manifest=write_data(tmp_path, line))
+    assert count_faults_and_kept_samples(source, "E334") == (3, 6)
+
+
+def test_open_quote_that_swallows_lines_cannot_be_skipped(tmp_path: Path) -> None:
+    source = Images(manifest=write_data(tmp_path, 'SECRET-new{k}.png,"a,x'), broken="skip")
+    catch_image_error(lambda: source.list_samples({}, 0), "E334")
+
+
+def write_volumes(root: Path, header: str, sound_line: str, faulty_line: str) -> str:
+    """Write a table of four sound lines, and two faulty lines that may name copies."""
+    write_nifti(root / "mask.nii", MASK)
+    for k in range(4):
+        write_nifti(root / f"{k}/ct.nii", HU + k)
+        write_nifti(root / f"copy{k}.nii", HU + k)
+    lines = [sound_line.format(k=k, label=k % 2) for k in range(4)]
+    lines += [faulty_line.format(k=k, other=1 - k) for k in range(2)]
+    return table(root, "\n".join([header, *lines]))
+
+
+@pytest.mark.parametrize(
+    ("line", "code", "kept"),
+    [
+        ("{k}/ct.nii,{k}", "E334", 4),
+        ("{k}/ct.nii,{other}", "E334", 2),
+        ("copy{k}.nii,{other}", "E305", 2),
+        ("copy{k}.nii", "E334", 4),
+    ],
+)
+def test_faults_of_labelled_volumes_are_listed_and_skippable(
+    tmp_path: Path, line: str, code: str, kept: int
+) -> None:
+    source = LabelledVolumes(write_volumes(tmp_path, "file,label", "{k},{label}", line))
+    assert count_faults_and_kept_samples(source, code) == (2, kept)
+
+
+@pytest.mark.parametrize(
+    ("cells", "code"), [("mask.nii,lung", "E333"), ("gone.nii,", "E301"), ("mask.nii", "E334")]
+)
+def test_faults_of_volumes_with_masks_are_listed_and_skippable(
+    tmp_path: Path, cells: str, code: str
+) -> None:
+    header = "image,mask,structures"
+    path = write_volumes(tmp_path, header, "{k}/ct.nii,mask.nii,", "copy{k}.nii," + cells)
+    assert count_faults_and_kept_samples(Volumes(path, structures={"liver": "1"}), code) == (2, 4)
+
+
+@pytest.mark.parametrize("text", ["<annotation>", VOC.format(30)])
+def test_slices_with_faulty_boxes_are_listed_and_skippable(tmp_path: Path, text: str) -> None:
+    for k, annotation in enumerate(["<annotation/>", VOC.format(9), text, text]):
+        (tmp_path / f"{k}.dcm").write_bytes(encode(elements(32, instance=f"1.2.{k}", z=float(k))))
+        (tmp_path / f"1.2.{k}.xml").write_text(annotation)
+    source = DicomBoxes(str(tmp_path), str(tmp_path), size=64)
+    assert count_faults_and_kept_samples(source, "E333") == (2, 2)

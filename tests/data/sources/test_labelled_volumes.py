@@ -29,8 +29,10 @@ def test_dicom_and_reoriented_nifti_give_same_cropped_volume(tmp_path: Path) -> 
     write_series(tmp_path / "a", HU)
     write_nifti(tmp_path / "b.nii.gz", HU, "PIR")
     depth, height, width = HU.shape
-    source = make_source(tmp_path, "file,label\na,ill\nb.nii.gz,well", slices=depth - 2, size=32)
-    cohort = source.read(source.list_samples({}, 0).samples)
+    write_nifti(tmp_path / "c.nii", HU + 1)
+    table = "file,label\na,ill\nb.nii.gz,ill\nc.nii,well"
+    source = make_source(tmp_path, table, slices=depth - 2, size=32)
+    cohort = source.read(source.list_samples({}, 0).samples[:2])
     expected = np.full((depth - 2, 32, 32), -1000)
     top, left = (32 - height) // 2, (32 - width) // 2
     expected[:, top : top + height, left : left + width] = HU[1:-1]

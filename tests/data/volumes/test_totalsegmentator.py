@@ -110,3 +110,14 @@ def test_generated_totalsegmentator_scenario_has_one_twin_per_large_institute(
     assert not starter.todo
     shards = compile_plan(load_scenario(starter.path)).shards.values()
     assert [{sample.scanner for sample in shard.train} for shard in shards] == [{"A"}, {"I"}]
+
+
+def test_faulty_metadata_lines_share_one_error_and_starter_skips_them(
+    source: Volumes, tmp_path: Path
+) -> None:
+    write_meta(Path(source.path), [*LINES[:-2], *[("A", "later", "", "")] * 2])
+    with pytest.raises(DataError, match=r"E334.*first of 2"):
+        source.list_samples({}, 0)
+    starter = write_starter(str(tmp_path / "mine"), data=Path(source.path))
+    assert starter.left_out[0].startswith("2 table lines")
+    assert len(load_scenario(starter.path).data.source.list_samples({}, 0).samples) == 9

@@ -49,7 +49,7 @@ class TableReader:
 
     def read_table(self, name: str) -> Table:
         """Read a table. If it has a 0/1 column for each class, as in ISIC, add a column `label`."""
-        table = read_table(name)
+        table = read_table(name, allow_ragged=True)
         known = {"", "file", *_ORIGIN_COLUMNS}.union(*table.aliases.values())
         classes = [column for column in table.columns if column not in known]
         if self.targets or "label" in table.columns or len(classes) < 2:
@@ -222,7 +222,7 @@ def list_named_files(table: Path) -> list[Path] | None:
     This avoids listing the table's whole folder, which may hold many unrelated files.
     """
     files = []
-    for _, cells in read_table(str(table)).lines:
+    for _, cells in read_table(str(table), allow_ragged=True).lines:
         with suppress(DataError):  # reported when the table is parsed
             path = resolve_cell_path(cells.get("file", ""), table.parent, "")
             if is_folder(path):
