@@ -18,6 +18,10 @@ from p2pftl.data.findings import DataWarning
 Edges = tuple[float, float, float, float]
 """Left, top, right and bottom of a box, measured from the top left corner of the image."""
 
+# Limits for recognising boxes that are wrongly given by their corners.
+MIN_SUSPECT_BOXES = 10  # fewer boxes can all look like corners by chance
+MIN_SUSPECT_SHARE = 0.9  # a few damaged boxes must not hide the format of the others
+MAX_CLIPPED_SHARE = 0.1
 _XML_CAP = 2**20  # bytes
 _VOC_EDGES = ("xmin", "ymin", "xmax", "ymax")
 
@@ -129,18 +133,39 @@ def read_voc_file(path: Path, where: str) -> AnnotatedImage:
     if b"<!DOCTYPE" not in text and b"<!ENTITY" not in text:  # entities can expand to GBs
         with suppress(ElementTree.ParseError, ValueError, LookupError):
             root = ElementTree.fromstring(text)
-            boxes = tuple(map(_parse_voc_object, root.findall("object[bndbox]")))
-            width = float(root.findtext("size/width") or 0)
-            height = float(root.findtext("size/height") or 0)
-            size = (width, height) if min(width, height) >= 1 else None
+            for element in root.iter():
+                element.tag = element.tag.rpartition("}")[2].lower()  # without its namespace
+            boxes = tuple(box for entry in root.iter("object") for box in _parse_voc_object(entry))
+            if not boxes and root.tag != "annotation":
+                raise ValueError("another XML format does not show that the image has no finding")
+            size = parse_image_size(root.findtext("size/width"), root.findtext("size/height"))
             return AnnotatedImage(Path(root.findtext("filename") or ""), where, boxes, size)
-    problem = "the annotation file is not a Pascal VOC file"
+    problem = "the annotation file is not a Pascal VOC file with a bndbox for each object"
     raise DataError(codes.INVALID_LABEL, problem, where=where, fix="export the boxes again")
 
 
-def _parse_voc_object(entry: ElementTree.Element) -> Box:
-    left, top, right, bottom = (float(entry.findtext(f"bndbox/{e}") or "") for e in _VOC_EDGES)
+def parse_image_size(
+    width: str | float | None, height: str | float | None
+) -> tuple[float, float] | None:
+    """Return the size that an annotation states, or None if a side is missing or 0.
+
+    Raises:
+        ValueError: if a side is not a finite number
+    """
+    size = (float(width or 0), float(height or 0))
+    if not math.isfinite(sum(size)):
+        raise ValueError("the stated image size is not finite")
+    return size if min(size) >= 1 else None
+
+
+def _parse_voc_object(entry: ElementTree.Element) -> list[Box]:
     name = (entry.findtext("name") or "").strip() or "finding"
-    is_difficult = (entry.findtext("difficult") or "").strip() == "1"
-    # Pixels count from 1 in Pascal VOC, and the last one belongs to the box.
-    return Box(name, (left - 1, top - 1, right, bottom), is_difficult)
+    is_difficult = (entry.findtext("difficult") or "").strip().lower() in ("1", "true")
+    boxes = []
+    for corners in entry.findall("bndbox"):
+        left, top, right, bottom = (float(corners.findtext(edge) or "") for edge in _VOC_EDGES)
+        # Pixels count from 1 in Pascal VOC, and the last one belongs to the box.
+        boxes.append(Box(name, (left - 1, top - 1, right, bottom), is_difficult))
+    if len(entry) and not boxes:
+        raise ValueError("an object without a bndbox would be learnt as background")
+    return boxes

@@ -335,7 +335,7 @@ class CocoBoxes(_BoxSource):
         """Read the boxes, and check that they have the declared classes."""
         where = self.annotations or self.path
         folder = list_image_folder(self.path, independent_patients=self.independent_patients)
-        annotations = read_box_annotations(folder, self.annotations, notes)
+        annotations = read_box_annotations(folder, self.annotations, notes, self.classes)
         if annotations is None:
             problem = "found no COCO, Pascal VOC or YOLO boxes for the images"
             fix = "set data.annotations to the COCO file, or to the folder of the annotation files"
@@ -399,6 +399,8 @@ class CocoBoxes(_BoxSource):
             row=ManifestRow(
                 image.where, image.file, "", "", image.split, image.scanner, site=image.site
             ),
+            # Identical images contradict each other if their boxes show different classes.
+            class_name=",".join(sorted({classes[kind - 1] for kind in kinds if kind > 0})),
             label=min((kind for kind in kinds if kind > 0), default=0),
             make_sample=partial(BoxSample, edges=edges, kinds=kinds),
         )

@@ -148,8 +148,8 @@ def test_box_overlay_draws_colored_outline_and_keeps_interior_grey() -> None:
 def coco(folder: Path, **changes: Any) -> CocoBoxes:
     """Two pictures of 40 x 20 pixels; the first with a box of each of two categories."""
     folder.mkdir(exist_ok=True)
-    for name in ("a.png", "b.png"):
-        Image.fromarray(np.arange(800, dtype=np.uint8).reshape(20, 40)).save(folder / name)
+    for k, name in enumerate(("a.png", "b.png")):
+        Image.fromarray(np.arange(800, dtype=np.uint8).reshape(20, 40) + k).save(folder / name)
     document = {
         "categories": [{"id": 3, "name": "lung"}, {"id": 5, "name": "opacity"}],
         "images": [
@@ -188,7 +188,7 @@ def test_coco_boxes_are_rescaled_with_resized_image(tmp_path: Path) -> None:
     "changes",
     [
         {"images": [{"id": 7, "file_name": "../a.png", "width": 40, "height": 20}]},
-        {"images": [{"id": 7, "file_name": "a.png", "width": 0, "height": 20}]},
+        {"images": [{"id": 7, "file_name": "a.png", "width": "wide", "height": 20}]},
         {"annotations": [{"image_id": 9, "category_id": 5, "bbox": [0, 0, 1, 1]}]},
         {"annotations": [{"image_id": 7, "category_id": 5, "bbox": [0, 0, 1]}]},
         {"images": [{"id": 7, "file_name": "a.png", "width": 40, "height": 20}] * 2},

@@ -8,11 +8,15 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+import numpy as np
 import yaml
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.annotations import (
+    MAX_CLIPPED_SHARE,
+    MIN_SUSPECT_BOXES,
+    MIN_SUSPECT_SHARE,
     AnnotatedImage,
     Box,
     BoxAnnotations,
@@ -25,6 +29,8 @@ from p2pftl.data.sources.layouts.image_folder import ImageFolder
 from p2pftl.data.sources.layouts.names import map_names_to_splits
 
 MAX_FRACTION = 1.5  # a larger YOLO coordinate cannot be a box that slightly overhangs its image
+MAX_OVERHANG = 0.02  # fraction of the side by which a sound box may reach beyond its image
+_YOLO_FIX = "write class x_centre y_centre width height"
 _TEXT_CAP = 64 * 2**20  # bytes
 _NAMES_FILE = re.compile(r"(?i)(_?classes|labels)\.txt|.*\.(names|labels|ya?ml)")
 _YOLO_LINE = re.compile(r"\d+(\.0*)?(\s+[-+.\deE]+){4,}")
@@ -34,7 +40,7 @@ def read_voc_boxes(folder: ImageFolder, files: Sequence[Path]) -> BoxAnnotations
     """Read the Pascal VOC files among `files`, or return None if they have no box of an image.
 
     Raises:
-        DataError: E335 if files and images do not match one to one, E306 for overlapping splits
+        DataError: E335 if files and images do not match one to one
     """
     paths = [file for file in files if file.suffix.lower() == ".xml"]
     read = {}
@@ -59,13 +65,19 @@ def read_yolo_boxes(folder: ImageFolder, files: Sequence[Path]) -> BoxAnnotation
     """Read the YOLO label files among `files`, or return None if they have no box of an image.
 
     A line is `class x_centre y_centre width height`, in fractions of the image's sides. A polygon
-    becomes its bounding box. See `read_voc_boxes` for the errors.
+    becomes its bounding box, and keypoints are ignored.
+
+    Raises:
+        DataError: E333 if classes count from 1 or boxes are given by corners; E335
     """
     paths = [file for file in files if file.suffix.lower() == ".txt"]
     texts = {path: _read_lines(path, folder) for path in paths}
     if not any(_YOLO_LINE.fullmatch(line) for lines in texts.values() for line in lines):
         return None
-    names = _read_yolo_names(folder, [*dict.fromkeys((*files, *folder.files))])
+    all_files = [*dict.fromkeys((*files, *folder.files))]
+    names = _read_yolo_names(folder, all_files)
+    if _declares_keypoints(folder, all_files):
+        texts = {path: [" ".join(line.split()[:5]) for line in own] for path, own in texts.items()}
     read = {}
     for number, (path, lines) in enumerate(texts.items(), 1):
         where = f"{folder.root}: text file {number} of {len(paths)} (sorted by path)"
@@ -76,7 +88,36 @@ def read_yolo_boxes(folder: ImageFolder, files: Sequence[Path]) -> BoxAnnotation
             read[path] = AnnotatedImage(Path(), where, error=error)
     used = {box.category for image in read.values() for box in image.boxes}
     categories = [*dict.fromkeys(names.values())] or sorted(used, key=natural_sort_key)
-    return _match_to_images(folder, "YOLO", read, categories)
+    matched = _match_to_images(folder, "YOLO", read, categories)
+    if matched:
+        rows = [_parse_yolo_numbers(line) for path in matched.files for line in texts[path]]
+        _check_yolo_conventions([*filter(None, rows)], names, str(folder.root))
+    return matched
+
+
+def _declares_keypoints(folder: ImageFolder, files: Sequence[Path]) -> bool:
+    """Return whether data.yaml describes a pose data set, whose lines look like polygons."""
+    settings = (file for file in files if file.suffix.lower() in (".yaml", ".yml"))
+    return any(re.search(r"(?m)^kpt_shape\s*:", _read_text(file, folder)) for file in settings)
+
+
+def _check_yolo_conventions(
+    rows: Sequence[Sequence[float]], names: Mapping[int, str], where: str
+) -> None:
+    """Raise E333 for a mistake that affects all lines, though single lines look valid."""
+    if names and {row[0] for row in rows} == {number + 1 for number in names}:
+        problem = "the YOLO files count their classes from 1, so every box would get a wrong name"
+        fix = "count classes from 0, or add a first name to data.yaml or classes.txt"
+        raise DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
+    boxes = np.array([row[1:] for row in rows if len(row) == 5]).reshape(-1, 4)
+    could_be_corners = ((boxes[:, :2] < boxes[:, 2:]) & (boxes[:, 2:] <= 1)).all(axis=1)
+    if could_be_corners.sum() < max(MIN_SUSPECT_BOXES, MIN_SUSPECT_SHARE * len(boxes)):
+        return
+    centres, sides = np.hsplit(boxes[could_be_corners], 2)
+    overhangs = (np.abs(centres - 0.5) + sides / 2 - 0.5).max(axis=1)
+    if np.mean(overhangs > MAX_OVERHANG) > MAX_CLIPPED_SHARE:
+        problem = f"the {len(boxes):,} YOLO boxes are plausible only as [left, top, right, bottom]"
+        raise DataError(codes.INVALID_LABEL, problem, where=where, fix=_YOLO_FIX)
 
 
 def _count_from_zero(box: Box) -> Box:
@@ -92,15 +133,19 @@ def _read_lines(path: Path, folder: ImageFolder) -> list[str]:
     return [*filter(None, map(str.strip, _read_text(path, folder).splitlines()))]
 
 
-def _parse_yolo_line(line: str, names: Mapping[int, str], where: str) -> Box:
-    values: list[float] = []
+def _parse_yolo_numbers(line: str) -> list[float]:
+    """Return the class number and coordinates of a line, or [] for any other text."""
     if _YOLO_LINE.fullmatch(line):
         with suppress(ValueError):
-            values = [*map(float, line.split())]
+            return [*map(float, line.split())]
+    return []
+
+
+def _parse_yolo_line(line: str, names: Mapping[int, str], where: str) -> Box:
+    values = _parse_yolo_numbers(line)
     if len(values) % 2 == 0 or not values[0].is_integer():
         problem = "a line of the YOLO file is neither a box nor a polygon"
-        fix = "write class x_centre y_centre width height"
-        raise DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
+        raise DataError(codes.INVALID_LABEL, problem, where=where, fix=_YOLO_FIX)
     number = int(values.pop(0))
     if max(values) > MAX_FRACTION:
         problem = "the coordinates of a YOLO box are not between 0 and 1"
@@ -227,10 +272,13 @@ def _apply_split_lists(folder: ImageFolder, images: list[AnnotatedImage]) -> lis
                     found = folder.find_images(name.name, file.parent, split)
                 listed[split].update(found)
     listed["train"] |= listed.pop("trainval") - listed["val"]
-    if leaked := listed["train"] & (listed["val"] | listed["test"]):
-        problem = f"the training list shares {len(leaked)} of its images with val.txt or test.txt"
-        fix = "list each image once, or remove the lists"
-        raise DataError(codes.PATIENT_IDENTITY, problem, where=str(folder.root), fix=fix)
     splits = {file: split for split, files in listed.items() for file in files}
     images = [replace(image, split=splits.get(image.file, image.split)) for image in images]
+    leaked = listed["train"] & (listed["val"] | listed["test"])
+    for k, image in enumerate(images):
+        if image.file in leaked:
+            problem = "the image is in the training list, and also in val.txt or test.txt"
+            fix = "list each image once, or remove the lists"
+            error = DataError(codes.PATIENT_IDENTITY, problem, where=image.where, fix=fix)
+            images[k] = replace(image, error=error)
     return [image for image in images if image.split or not listed["train"]]

@@ -11,6 +11,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.annotations import AnnotatedImage, BoxAnnotations
 from p2pftl.data.archives import is_folder
+from p2pftl.data.class_names import unify_spellings
 from p2pftl.data.findings import DataWarning, SkipReason, WarningCollector
 from p2pftl.data.manifest import list_table_paths
 from p2pftl.data.sources.layouts.box_files import read_voc_boxes, read_yolo_boxes
@@ -22,20 +23,25 @@ _NOT_ANNOTATED = SkipReason(codes.INVALID_LABEL, "left out: not covered by the a
 
 
 def read_box_annotations(
-    folder: ImageFolder, annotations: str | None, notes: WarningCollector
+    folder: ImageFolder,
+    annotations: str | None,
+    notes: WarningCollector,
+    classes: Sequence[str] = (),
 ) -> BoxAnnotations | None:
     """Read the boxes of a folder's images, or return None if there are none.
 
     Args:
         annotations: a COCO file, a folder of annotation files, or None to search `folder`
         notes: records the faulty lines of a table of patients
+        classes: the declared categories, whose spelling is preferred
 
     Raises:
         DataError: E335 if there are several sets of boxes; the errors of the readers
     """
     if annotations and not is_folder(path := normalise_path(annotations)):
         split = folder.find_splits_of_files([path])[path]
-        return _add_origins(folder, read_coco_file(path, annotations, folder, split), notes)
+        boxes = read_coco_file(path, annotations, folder, split)
+        return _add_origins(folder, _clean_boxes(boxes, classes), notes)
     files = list_table_paths(annotations) if annotations else folder.files
     found = _read_coco_sets(folder, files)
     found += filter(None, (read_voc_boxes(folder, files), read_yolo_boxes(folder, files)))
@@ -50,7 +56,7 @@ def read_box_annotations(
             where=str(folder.root),
             fix="name its file or folder by `p2pftl new --labels PATH` or data.annotations",
         )
-    return _add_origins(folder, found[0], notes)
+    return _add_origins(folder, _clean_boxes(found[0], classes), notes)
 
 
 def list_unannotated(folder: ImageFolder, boxes: BoxAnnotations) -> list[SkipReason]:
@@ -112,6 +118,22 @@ def _have_same_boxes(first: BoxAnnotations, second: BoxAnnotations) -> bool:
     return count_boxes(first) == count_boxes(second)
 
 
+def _clean_boxes(boxes: BoxAnnotations, classes: Sequence[str]) -> BoxAnnotations:
+    """Give each category one spelling, and drop repeated boxes, which no detector could find."""
+    names = [box.category for image in boxes.images for box in image.boxes]
+    unified, warnings = unify_spellings(names, [""] * len(names), classes, "boxes")
+    spellings = dict(zip(names, unified, strict=True))
+    images = []
+    for image in boxes.images:
+        renamed = (box._replace(category=spellings[box.category]) for box in image.boxes)
+        images.append(replace(image, boxes=tuple(dict.fromkeys(renamed))))
+    if repeats := len(names) - sum(len(image.boxes) for image in images):
+        problem = "left out: they repeat another box of their image"
+        warnings += (DataWarning(codes.INVALID_LABEL, problem, repeats, len(names), "boxes"),)
+    categories = tuple(dict.fromkeys(spellings.get(name, name) for name in boxes.categories))
+    return replace(boxes, categories=categories, images=images, warnings=boxes.warnings + warnings)
+
+
 def _add_origins(
     folder: ImageFolder, boxes: BoxAnnotations, notes: WarningCollector
 ) -> BoxAnnotations:
@@ -136,11 +158,12 @@ def _add_origins(
 
     images = [*map(add_origin, boxes.images)]
     # A lone instances_val.json is the whole data set, which is still to be split.
-    if len({image.split for image in images}) == 1 and not folder.independent_patients:
+    sound = [image for image in images if not image.error]
+    if len({image.split for image in sound}) == 1 and not folder.independent_patients:
         images = [replace(image, split="") for image in images]
     warnings = boxes.warnings
-    unnamed = sum(not image.patient for image in images)
-    if 0 < unnamed < len(images):
+    unnamed = sum(not image.patient for image in sound)
+    if 0 < unnamed < len(sound):
         problem = "have no patient, and are split as single images"
-        warnings += (DataWarning(codes.PATIENT_IDENTITY, problem, unnamed, len(images), "images"),)
+        warnings += (DataWarning(codes.PATIENT_IDENTITY, problem, unnamed, len(sound), "images"),)
     return replace(boxes, images=images, warnings=warnings)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -13,13 +14,21 @@ import numpy as np
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
-from p2pftl.data.annotations import AnnotatedImage, Box, BoxAnnotations, read_annotation_bytes
+from p2pftl.data.annotations import (
+    MAX_CLIPPED_SHARE,
+    MIN_SUSPECT_BOXES,
+    MIN_SUSPECT_SHARE,
+    AnnotatedImage,
+    Box,
+    BoxAnnotations,
+    parse_image_size,
+    read_annotation_bytes,
+)
 from p2pftl.data.findings import DataWarning
 from p2pftl.data.manifest import JSON_CAP, parse_split
 from p2pftl.data.sources.layouts.image_folder import ImageFolder
 
-MIN_SUSPECT_BOXES = 10  # fewer boxes can all look like corners by chance
-MAX_CLIPPED_SHARE = 0.1
+_PARSE_ERRORS = (KeyError, TypeError, ValueError, AttributeError, OverflowError, RecursionError)
 BBOX_FIX = "write bbox as [left, top, width, height] in pixels"
 
 
@@ -39,21 +48,28 @@ def read_coco_file(path: Path, where: str, folder: ImageFolder, split: str) -> B
         DataError: E333 for an invalid file, or for boxes given by their corners; E301, E307, E308
     """
     text = read_annotation_bytes(path, where, JSON_CAP)
-    # Any missing key or malformed value ends in the single error below.
-    with suppress(KeyError, TypeError, ValueError, AttributeError, OverflowError, RecursionError):
+    # A fault in the file's structure ends in the error below. Other faults affect one image.
+    with suppress(*_PARSE_ERRORS):
         document = json.loads(text)
         names = _parse_categories(document)
         entries = {_parse_id(entry["id"]): entry for entry in document["images"]}
         if len(entries) < len(document["images"]):
             raise ValueError("two images of the COCO file have the same id")
-        boxes: dict[str, list[Box]] = {key: [] for key in entries}
+        annotations = defaultdict(list)
         for entry in document["annotations"]:
-            boxes[_parse_id(entry["image_id"])].append(_parse_box(entry, names))
+            annotations[_parse_id(entry["image_id"])].append(entry)
         images = []
+        areas = []
         for number, (key, entry) in enumerate(entries.items(), 1):
-            image = _parse_image(entry, boxes[key], f"{where}: image {number} of {len(entries)}")
+            own = annotations.pop(key, [])
+            image = _parse_image(entry, own, names, f"{where}: image {number} of {len(entries)}")
             images.append(_locate_image(image, folder, path.parent, split))
-        warnings = _check_for_corners(document["annotations"], entries, where)
+            areas.append([box.get("area") or 0 for box in own])
+        warnings = _check_for_corners(images, areas, where)
+        images = _mark_repeated_images(images)
+        problem = "boxes have an image_id that is not among the images of the COCO file"
+        orphan = DataError(codes.INVALID_LABEL, problem, where=where, fix="remove these boxes")
+        images += [AnnotatedImage(path, where, error=orphan)] * len(annotations)
         return BoxAnnotations("COCO", [path], (*dict.fromkeys(names.values()),), images, warnings)
     raise DataError(
         codes.INVALID_LABEL,
@@ -69,7 +85,7 @@ def _parse_id(value: object) -> str:
 
 def _parse_categories(document: Mapping[str, Any]) -> dict[str, str]:
     """Return the category names by id, without the unused parent category that Roboflow adds."""
-    used = {_parse_id(entry["category_id"]) for entry in document["annotations"]}
+    used = {_parse_id(entry.get("category_id")) for entry in document["annotations"]}
     parents = {entry.get("supercategory") for entry in document["categories"]}
     names = {}
     for entry in document["categories"]:
@@ -87,17 +103,57 @@ def _parse_box(entry: Mapping[str, Any], names: Mapping[str, str]) -> Box:
     return Box(category, (left, top, left + width, top + height), is_ignored)
 
 
-def _parse_image(entry: Mapping[str, Any], boxes: Sequence[Box], where: str) -> AnnotatedImage:
+def _parse_image(
+    entry: Mapping[str, Any],
+    annotations: Sequence[Mapping[str, Any]],
+    names: Mapping[str, str],
+    where: str,
+) -> AnnotatedImage:
+    """Convert an image entry and its annotations. A fault becomes the image's `error`."""
     file = Path(str(entry["file_name"]).replace("\\", "/"))
-    size = float(entry["width"]), float(entry["height"])
-    if ".." in file.parts or file.is_absolute() or min(size) < 1:
-        raise ValueError("an image of the COCO file has an unsafe path or an invalid size")
-    texts = (entry.get(key) for key in ("patient", "site", "scanner", "split"))
-    patient, site, scanner, split = ("" if text is None else str(text).strip() for text in texts)
-    split = parse_split(split, where)
-    return AnnotatedImage(
-        file, where, tuple(boxes), size, patient=patient, site=site, scanner=scanner, split=split
-    )
+    if ".." in file.parts or file.is_absolute():
+        problem = "file_name is an absolute path, or leads out of the data folder"
+        error = DataError(codes.INVALID_LABEL, problem, where=where, fix="write a relative path")
+        return AnnotatedImage(Path(file.name), where, error=error)
+    try:
+        return AnnotatedImage(
+            file,
+            where,
+            tuple(_parse_box(box, names) for box in annotations),
+            parse_image_size(entry.get("width"), entry.get("height")),
+            patient=_parse_text(entry.get("patient")),
+            site=_parse_text(entry.get("site")),
+            scanner=_parse_text(entry.get("scanner")),
+            split=parse_split(_parse_text(entry.get("split")), where),
+        )
+    except DataError as invalid_split:
+        error = invalid_split
+    except _PARSE_ERRORS:
+        problem = "the image has an invalid bbox, category_id, width or height"
+        fix = f"{BBOX_FIX}, and list its category under categories"
+        error = DataError(codes.INVALID_LABEL, problem, where=where, fix=fix)
+    return AnnotatedImage(file, where, error=error)
+
+
+def _parse_text(value: object) -> str:
+    """Return a value as text, or "" for null and for the NaN that pandas writes."""
+    is_nan = isinstance(value, float) and np.isnan(value)
+    return "" if value is None or is_nan else str(value).strip()
+
+
+def _mark_repeated_images(images: Sequence[AnnotatedImage]) -> list[AnnotatedImage]:
+    """Give an error to the entries that name the same file, but have different boxes."""
+    versions = {(image.file, frozenset(image.boxes)) for image in images if not image.error}
+    counts = Counter(file for file, _ in versions)
+    problem = "the same file_name is in several entries, with different boxes"
+    fix = "list each image once, with all of its boxes"
+    marked = []
+    for image in images:
+        error = image.error
+        if counts[image.file] > 1:
+            error = DataError(codes.INVALID_LABEL, problem, where=image.where, fix=fix)
+        marked.append(replace(image, error=error))
+    return marked
 
 
 def _locate_image(
@@ -109,7 +165,7 @@ def _locate_image(
         found = folder.find_images(str(image.file), near, image.split)
     if len(found) == 1:
         return replace(image, file=found[0])
-    error = None
+    error = image.error
     if found:
         problem = "several images have this file_name: which one is meant?"
         fix = "write file_name with its folders"
@@ -118,17 +174,22 @@ def _locate_image(
 
 
 def _check_for_corners(
-    annotations: Sequence[Mapping[str, Any]], images: Mapping[str, Mapping[str, Any]], where: str
+    images: Sequence[AnnotatedImage], stated_areas: Sequence[Sequence[float]], where: str
 ) -> tuple[DataWarning, ...]:
     """Raise E333 if the boxes are [left, top, right, bottom], or warn if they may be."""
-    boxes = np.array([entry["bbox"] for entry in annotations], float).reshape(-1, 4)
-    owners = [images[_parse_id(entry["image_id"])] for entry in annotations]
-    sizes = np.array([(one["width"], one["height"]) for one in owners], float).reshape(-1, 2)
-    starts = boxes[:, :2]
-    ends = boxes[:, 2:]
-    if len(boxes) < MIN_SUSPECT_BOXES or not ((starts < ends) & (ends <= sizes + 1)).all():
+    suspects = []
+    for image, own_areas in zip(images, stated_areas, strict=True):
+        width, height = image.size or (np.inf, np.inf)
+        for box, area in zip(image.boxes, own_areas, strict=not image.error):
+            left, top, right, bottom = box.edges
+            if left < right - left <= width + 1 and top < bottom - top <= height + 1:
+                suspects.append((left, top, right - left, bottom - top, width, height, area))
+    total = sum(len(image.boxes) for image in images)
+    if len(suspects) < max(MIN_SUSPECT_BOXES, MIN_SUSPECT_SHARE * total):
         return ()
-    areas = np.array([entry.get("area") or 0 for entry in annotations], float)
+    boxes = np.array(suspects, float)
+    starts, ends, sizes = np.hsplit(boxes[:, :6], 3)
+    areas = boxes[:, 6]
     areas_fit_sides = np.allclose(areas, ends.prod(1), rtol=0.01)
     areas_fit_corners = np.allclose(areas, (ends - starts).prod(1), rtol=0.01)
     clipped_share = (starts + ends > sizes + 1).any(1).mean()
@@ -137,5 +198,5 @@ def _check_for_corners(
         raise DataError(codes.INVALID_LABEL, problem, where=where, fix=BBOX_FIX)
     if areas_fit_sides:
         return ()
-    problem = f"every box could also be [left, top, right, bottom]; if so, {BBOX_FIX}"
+    problem = f"the boxes could also be [left, top, right, bottom]; if so, {BBOX_FIX}"
     return (DataWarning(codes.INVALID_LABEL, problem),)
