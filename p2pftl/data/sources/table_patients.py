@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Sequence
+from dataclasses import replace
 from itertools import combinations
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.cells import normalize_id
+from p2pftl.data.cohort import Sample
 from p2pftl.data.files import natural_sort_key
 from p2pftl.data.findings import WarningCollector
 from p2pftl.data.sources.listing import ListedItem
@@ -68,7 +70,7 @@ def unify_patient_ids(
     if shared := _count_shared_ids(keys, sites):
         if not independent and _numbering_restarts(keys, sites):
             warn_about_ids(_RESTARTED, shared)
-            keys = [f"{site}\0{key}" for site, key in zip(sites, keys, strict=True)]
+            keys = _prefix_with_sites(keys, sites)
         else:
             warn_about_ids(_SHARED.format("site"), shared)
     elif _count_shared_ids(keys, scanners) and _numbering_restarts(keys, scanners):
@@ -79,6 +81,19 @@ def unify_patient_ids(
     if not independent:
         for item, key in zip(items, keys, strict=True):
             item.patient = key
+
+
+def unify_sample_patients(samples: Sequence[Sample]) -> list[Sample]:
+    """Apply the rules of `unify_patient_ids` to a table's lines, without reading their images."""
+    keys = [_normalize_patient(sample.patient) for sample in samples]
+    sites = [sample.site for sample in samples]
+    if _count_shared_ids(keys, sites) and _numbering_restarts(keys, sites):
+        keys = _prefix_with_sites(keys, sites)
+    return [replace(sample, patient=key) for sample, key in zip(samples, keys, strict=True)]
+
+
+def _prefix_with_sites(keys: Sequence[str], sites: Sequence[str]) -> list[str]:
+    return [f"{site}\0{key}" for site, key in zip(sites, keys, strict=True)]
 
 
 def _normalize_patient(patient: str) -> str:

@@ -32,6 +32,7 @@ from p2pftl.data.sources.layouts.image_folder import (
 )
 from p2pftl.data.sources.layouts.label_tables import TABLE_SUFFIXES, TableReader, list_tables
 from p2pftl.data.sources.layouts.labels import ImageLabels, ask_about_folders, read_image_labels
+from p2pftl.data.sources.table_patients import unify_sample_patients
 from p2pftl.scenario.starters.recognised_data import RecognisedData, count_left_out, take_sample
 
 SAMPLED_IMAGES = 8  # images that are decoded
@@ -168,6 +169,7 @@ def _describe_labels(
     origins = [
         Sample("", 0, 0, r.patient or r.where, r.scanner, r.split, site=r.site) for r in used
     ]
+    origins = unify_sample_patients(origins)
     has_patients = any(row.patient or row.file not in folder.images for row in used)
     return RecognisedData(
         "images",
@@ -213,11 +215,12 @@ def _describe_boxes(
     """Choose the classes and the image size for a detection data set."""
     typical_size = max((image.size for image in sample), default=(1024, 1024))
     images, sides, faults = _measure_boxes(folder, boxes, typical_size)
+    origins = _list_box_origins(images)
     patients = Counter(
         name
         for _, name in {
-            (image.patient or image.where, box.category)
-            for image in images
+            (origin.patient, box.category)
+            for origin, image in zip(origins, images, strict=True)
             for box in image.boxes
             if not box.is_ignored
         }
@@ -233,13 +236,6 @@ def _describe_boxes(
         left_out.append(
             f"{rare} of {len(sides)} categories: fewer than {MIN_BOX_PATIENTS} patients"
         )
-    # Prefer sites to scanners, because averaging fewer, larger twins learns faster.
-    by_scanner = len({image.site for image in images}) < 2
-    origins = []
-    for image in images:
-        scanner = image.scanner if by_scanner else ""
-        patient = image.patient or image.where
-        origins.append(Sample("", 0, 0, patient, scanner, image.split, site=image.site))
     has_patients = any(image.patient for image in images)
     found = (
         f"{format_count(len(images), 'image')} with {sum(len(sides[n]) for n in classes):,} boxes"
@@ -255,6 +251,18 @@ def _describe_boxes(
         has_patients=has_patients,
         left_out=left_out,
     )
+
+
+def _list_box_origins(images: Sequence[AnnotatedImage]) -> list[Sample]:
+    """Return the patient, site, scanner and split of each image."""
+    # Prefer sites to scanners, because averaging fewer, larger twins learns faster.
+    by_scanner = len({image.site for image in images}) < 2
+    origins = []
+    for image in images:
+        scanner = image.scanner if by_scanner else ""
+        patient = image.patient or image.where
+        origins.append(Sample("", 0, 0, patient, scanner, image.split, site=image.site))
+    return unify_sample_patients(origins)
 
 
 def _measure_boxes(

@@ -31,6 +31,7 @@ from p2pftl.data.sources.layouts.class_folders import MAX_CLASSES, read_class_fo
 from p2pftl.data.sources.layouts.image_folder import ImageFolder, list_named_folders, name_folders
 from p2pftl.data.sources.layouts.label_tables import list_tables
 from p2pftl.data.sources.layouts.names import MASK_WORD, find_word
+from p2pftl.data.sources.table_patients import unify_sample_patients
 from p2pftl.data.tables import read_table
 from p2pftl.data.volumes.cases import (
     NNUNET_FILE,
@@ -252,17 +253,18 @@ def _find_label_table(
             if not covered:
                 continue
             keys = {"manifest": table, **data.keys, **_choose_volume_window(data.use, images)}
-            named = len({row.patient for row in rows} - {""})
             classes = len({row.label for row in rows})
             found = f"{data.found} of {classes} classes, labelled in a table (data.manifest)"
             if covered < len(files):
                 found += f" that covers only {covered:,} of {len(files):,}"
                 found += " sampled slices" if headers else ""
-            patients = named or (data.patients if headers else len(rows))
             origins = [
                 Sample("", 0, 0, row.patient or row.where, row.scanner, row.split, site=row.site)
                 for row in rows
             ]
+            origins = unify_sample_patients(origins)
+            named = len({one.patient for one in origins}) if rows[0].patient else 0
+            patients = named or (data.patients if headers else len(rows))
             data = replace(data, has_patients=bool(named) or len(rows) < covered, origins=origins)
             data = replace(data, found=found, path=base, patients=patients, keys=keys)
             return _skip_faulty_lines(data, notes)
@@ -427,8 +429,8 @@ def _describe_masks(
         f"{format_count(len(cases), 'volume')} with masks of"
         f" {format_count(len(names), 'structure')}, {layout}"
     )
-    patients = len({case.patient for case in cases})
-    origins = _list_origins(cases)
+    origins = unify_sample_patients(_list_origins(cases))
+    patients = len({one.patient for one in origins})
     data = RecognisedData("volumes", found, base, patients, keys, pairs, origins=origins)
     return _skip_faulty_lines(data, notes)
 

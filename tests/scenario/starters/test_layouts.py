@@ -329,3 +329,11 @@ def test_hospital_with_only_test_images_never_trains_or_joins_a_twin_unnoticed()
     swapped = (*SMALL, "data.left_out_sites=[east]", "topology.names=[far, west]")
     with pytest.raises(DataError, match=r"E303.*far"):
         build_federation(load_scenario(path, swapped))
+
+
+def test_starter_has_twin_for_each_hospital_whose_ids_start_anew():
+    write_images(DATA, PICTURES, "{n}.png")
+    lines = [f"{n}.png,{n % 2},{'abc'[n // 12]},{n % 12}" for n in range(36)]
+    write_file(DATA / "labels.csv", "\n".join(["file,label,hospital,patient_id", *lines]))
+    assert [*build_starter().shards] == ["a", "b", "c"]
+    assert "36 patients" in write_starter("other", data=DATA).found
