@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from safetensors.numpy import load_file
 from typer.testing import CliRunner
 
 from p2pftl.cli.main import app
@@ -79,6 +80,20 @@ def invoke(*words):
     return result.output
 
 
+def run_and_evaluate(name, suffix=""):
+    """Run `new` and `run` on a folder, and `evaluate` on `name + suffix`. Return the results."""
+    changes = [f"--set={change}" for change in (*SMALL, "rounds=2", "local_baseline=false")]
+    invoke("new", name, "--data", name)
+    invoke("run", f"{name}.yaml", "--executor=local", "--no-report", f"--out={name}-run", *changes)
+    model = min(Path(f"{name}-run/models").glob("*.safetensors"))
+    invoke("evaluate", str(model), name + suffix, f"--out={name}-scores")
+    scores = json.loads(Path(f"{name}-scores.json").read_text())["evaluation"]
+    mean = json.loads(Path(f"{name}-run/summary.json").read_text())["mean"]
+    # So short a run can score 0 with any boxes, but its weights depend on every box.
+    weights = {key: hash(values.tobytes()) for key, values in load_file(model).items()}
+    return mean, scores.get("classifier") or scores["detector"], weights
+
+
 @pytest.mark.parametrize("layout", ALL_LAYOUTS)
 def test_starter_for_dirty_layout_loads_same_cohorts_as_clean_table(layout):
     write_dirty_and_clean(layout, PICTURES)
@@ -100,22 +115,35 @@ def test_zipped_real_radiographs_load_same_cohorts_as_clean_table(layout, radiog
 
 @pytest.mark.slow
 @pytest.mark.nightly_after_first
-@pytest.mark.parametrize("layout", [layouts.covid_qu_ex, layouts.isic, layouts.yolo_images_first])
+@pytest.mark.parametrize("layout", ALL_LAYOUTS)
 def test_new_run_and_evaluate_give_same_figures_as_clean_table(layout, radiographs):
     write_dirty_and_clean(layout, radiographs)
-    changes = [f"--set={change}" for change in (*SMALL, "rounds=2", "local_baseline=false")]
-    results = []
-    for name in ("data", "clean"):
-        invoke("new", name, "--data", name)
-        invoke(
-            "run", f"{name}.yaml", "--executor=local", "--no-report", f"--out={name}-run", *changes
-        )
-        model = min(Path(f"{name}-run/models").glob("*.safetensors"))
-        invoke("evaluate", str(model), name, f"--out={name}-scores")
-        scores = json.loads(Path(f"{name}-scores.json").read_text())["evaluation"]
-        mean = json.loads(Path(f"{name}-run/summary.json").read_text())["mean"]
-        results.append((mean, scores.get("classifier") or scores["detector"]))
-    assert results[0] == results[1]
+    assert run_and_evaluate("data") == run_and_evaluate("clean")
+
+
+@pytest.mark.slow
+@pytest.mark.nightly_after_first
+@pytest.mark.parametrize(
+    ("header", "line"),
+    [
+        ("\ufeffFile;Label;Patient ID;Hospital", "{file};{label};{id:03};{site}"),
+        ('"","file","label","patient_id","hospital"', '"{n}","{file}",{label},{id},"{site}"'),
+        (",filename,label,patient_id,hospital", "{n},{file},{label},{id}.0,{site}"),
+    ],
+    ids=["spreadsheet", "R", "pandas"],
+)
+def test_exported_table_gives_same_figures_as_clean_table(header, line, radiographs):
+    dirty = [header, line.format(n=99, file="preview.png", label="NA", id=1, site="a"), "cut off"]
+    clean = ["file,label,patient,site"]
+    for n, picture in enumerate(radiographs):
+        site = "ab"[n % 2]
+        dirty.append(line.format(n=n, file=f"{n}.png", label=picture.label, id=n // 4, site=site))
+        clean.append(f"{n}.png,{picture.label},{site}{n // 4},{site}")
+    for root, lines in ((DATA, dirty), (Path("clean"), clean)):
+        write_images(root, radiographs, "{n}.png")
+        write_file(root / "labels.csv", "\r\n".join(lines))
+    layouts.add_dirt(DATA)
+    assert run_and_evaluate("data", ".yaml") == run_and_evaluate("clean", ".yaml")
 
 
 def test_new_counts_masks_and_starter_skips_damaged_image():

@@ -214,6 +214,11 @@ def clean_coco(root, pictures):
     write_coco(root, pictures, "coco.json", "{n}.png", has_split=True)
 
 
+def coco_in_one_file(root, pictures):
+    write_images(root, pictures, "images/{long}/{k}.png")
+    write_coco(root, pictures, "annotations/instances.json", "{long}/{k}.png")
+
+
 def roboflow_coco(root, pictures):
     write_images(root, pictures, "{long}/{k}.png")
     write_coco(root, pictures, "{long}/_annotations.coco.json", "{k}.png", has_parent=True)
@@ -274,6 +279,7 @@ WITHOUT_SPLITS = (
     unlabelled_test_folder,
 )
 WITH_BOXES = (
+    coco_in_one_file,
     roboflow_coco,
     coco_2017,
     voc_devkit,
