@@ -20,7 +20,9 @@ def count_usable_cores() -> int:
     It may be smaller than that of the machine: a batch system or `taskset` sets the affinity of a
     process, and a container has a quota of processor time, which is rounded up to whole cores.
     """
-    return min([len(os.sched_getaffinity(0)), *map(math.ceil, _read_cgroup_quotas())])
+    has_affinity = hasattr(os, "sched_getaffinity")  # macOS has none
+    cores = len(os.sched_getaffinity(0)) if has_affinity else os.cpu_count()
+    return min([cores or 1, *map(math.ceil, _read_cgroup_quotas())])
 
 
 def reduce_garbage_collection() -> None:

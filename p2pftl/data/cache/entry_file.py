@@ -104,8 +104,19 @@ def create_temporary_memmap(
     """
     with tempfile.TemporaryFile(dir=folder) as file:
         # Reserve the space now. Otherwise a full disk would kill the process with SIGBUS.
-        os.posix_fallocate(file.fileno(), 0, math.prod(shape) * np.dtype(dtype).itemsize)
+        _reserve_disk_space(file, math.prod(shape) * np.dtype(dtype).itemsize)
         return np.ndarray(shape, dtype, _map_file(file, mmap.ACCESS_WRITE))
+
+
+def _reserve_disk_space(file: BinaryIO, size: int) -> None:
+    """Fill an empty file with `size` zero bytes that occupy space on the disk."""
+    if hasattr(os, "posix_fallocate"):  # macOS lacks it
+        os.posix_fallocate(file.fileno(), 0, size)
+        return
+    zeros = bytes(2**20)
+    for start in range(0, size, len(zeros)):
+        file.write(zeros[: size - start])
+    file.flush()
 
 
 def _map_file(file: BinaryIO, access: int) -> mmap.mmap:

@@ -1,0 +1,30 @@
+"""Imitate Python on macOS, which lacks some functions of `os`. This proves nothing about a Mac."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from p2pftl.core.utils import resources
+from p2pftl.data.cache.entry_file import create_temporary_memmap
+
+
+def test_core_count_without_affinity_and_cgroups_is_that_of_the_machine(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.delattr(os, "sched_getaffinity", raising=False)
+    monkeypatch.setattr(os, "cpu_count", lambda: 7)
+    monkeypatch.setattr(resources, "CGROUP_LIST", tmp_path / "missing")
+    assert resources.count_usable_cores() == 7
+
+
+def test_temporary_memmap_without_fallocate_is_writable_and_zeroed(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.delattr(os, "posix_fallocate", raising=False)
+    array = create_temporary_memmap((3, 200_001), np.int16, tmp_path)
+    array[-1, -1] = 5
+    assert array.sum() == 5
