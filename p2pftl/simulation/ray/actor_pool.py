@@ -175,6 +175,11 @@ class ActorRegistry:
                 return True
         return _wait_for_actor_death(record.actor)
 
+    def is_machine_lost(self, number: int) -> bool:
+        """Return whether the machine that was chosen for an actor has left the cluster."""
+        online = {machine.id for machine in self.cluster.machines()}
+        return self.actors[number].placement.machine not in online
+
     def describe_actor_death(self, record: ActorRecord) -> str:
         """Describe why an actor is dead."""
         if record.frozen:

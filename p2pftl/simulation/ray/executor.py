@@ -521,9 +521,12 @@ class RayExecutor:
             try:
                 step = self._revive_in_actor(number, name, incarnation, at)
             except RayError as error:
+                # Ray lists a lost machine as alive for some seconds, so the replacement may have
+                # been placed there. Only that is worth a second attempt.
+                is_misplaced = isinstance(error, ActorUnschedulableError)
+                is_misplaced = is_misplaced or self._actors.is_machine_lost(number)
                 self._replace_actor(number)
-                # try again only if its machine was lost meanwhile
-                if is_last or not isinstance(error, ActorUnschedulableError):
+                if is_last or not is_misplaced:
                     raise P2pftlError(
                         codes.TWIN_UNREACHABLE,
                         f"the new process of {name} did not respond ({type(error).__name__})",
