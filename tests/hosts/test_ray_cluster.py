@@ -14,6 +14,7 @@ import pytest
 from PIL import Image
 
 from tests.support.hosts.namespaces import Host, Network
+from tests.support.hub import save_timm_model
 from tests.support.runs import ROOT, CliResult, run_locally, write_scenario
 
 pytestmark = pytest.mark.live
@@ -139,3 +140,34 @@ def test_data_unreadable_on_ray_worker_fails_with_multi_site_tutorial_hint(
     assert cluster.net.hosts["worker"].address in line
     assert "all images" in line
     assert "docs/tutorials/three-hospitals.md" in line
+
+
+def test_documented_ray_job_reproduces_local_run(cluster: Cluster, local_digest: str) -> None:
+    (command,) = re.findall(r"^\$ (ray job submit .*)", PAGE, re.MULTILINE)
+    code, text = cluster.shell(cluster.net.hosts["head"], command)
+    assert code == 0, text
+    assert CliResult(code, text, "", cluster.shared / "runs/job").digest == local_digest
+    assert len(cluster.locate_twins()) == 2
+
+
+@pytest.mark.parametrize("workers", [1, 2])
+def test_run_folder_that_a_machine_lacks_is_refused_with_its_address(
+    cluster: Cluster, workers: int
+) -> None:
+    ran = cluster.run("head", f"/shared/only-head/.run-{workers}", f"--workers {workers}")
+    assert ran.code == 2, ran.out
+    (line,) = re.findall(r"^E623 .*", ran.out, re.MULTILINE)
+    assert cluster.net.hosts["worker"].address in line
+
+
+@pytest.mark.parametrize("workers", [1, 2])
+def test_weights_that_a_machine_lacks_are_refused_with_its_address(
+    cluster: Cluster, workers: int
+) -> None:
+    folder = cluster.shared / f"only-head/.weights-{workers}"
+    save_timm_model(folder)
+    options = f"--workers {workers} --set 'model={{use: {folder}}}'"
+    ran = cluster.run("head", f"/shared/runs/weights-{workers}", options)
+    assert ran.code == 2, ran.out
+    (line,) = re.findall(r"^E127 .*", ran.out, re.MULTILINE)
+    assert cluster.net.hosts["worker"].address in line

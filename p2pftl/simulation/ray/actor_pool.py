@@ -22,6 +22,7 @@ from p2pftl.simulation.ray.reports import ActorLocation, identify_machine
 
 ANSWER_TIMEOUT = 60.0  # seconds for an actor to reply to a short call, or to exit
 ACTOR_START_TIMEOUT = 120.0  # seconds for a new process to start on a cluster that may be full
+ACTOR_TIMEOUT = 600.0  # seconds for an actor to read its studies, or for a message to arrive
 CUSTOM_RESOURCE_SHARE = 0.001  # small, because the resource only decides where an actor runs
 
 

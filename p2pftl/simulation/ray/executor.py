@@ -15,6 +15,7 @@ import contextlib
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -35,8 +36,14 @@ from p2pftl.simulation.interfaces import (
     ParticipantsDied,
     T,
 )
-from p2pftl.simulation.ray.actor_pool import ACTOR_START_TIMEOUT, ANSWER_TIMEOUT, ActorRegistry
+from p2pftl.simulation.ray.actor_pool import (
+    ACTOR_START_TIMEOUT,
+    ACTOR_TIMEOUT,
+    ANSWER_TIMEOUT,
+    ActorRegistry,
+)
 from p2pftl.simulation.ray.cluster import RayCluster
+from p2pftl.simulation.ray.machine_checks import check_machines, name_machine_in_error
 from p2pftl.simulation.ray.placement import split_by_data_location
 from p2pftl.simulation.ray.reports import ActorFailure, MessageId, RoutingUpdate, StepReports
 from p2pftl.simulation.ray.watchdog import ActorWatchdog
@@ -44,12 +51,12 @@ from p2pftl.simulation.worker import (
     AdvanceOrder,
     ModelQuery,
     ParticipantBuilder,
+    Worker,
     split_private_keys,
 )
 from p2pftl.topology.graph import CLOUD
 from p2pftl.twin.security.keys import PrivateKeys
 
-ACTOR_TIMEOUT = 600.0  # seconds for an actor to read its studies, or for a message to arrive
 MAX_START_ATTEMPTS = 3  # for an actor that dies before its first round
 FirstStepsRef: TypeAlias = "ray.ObjectRef[list[StepResult] | ActorFailure]"
 
@@ -130,6 +137,8 @@ class RayExecutor:
                 )
             except RayError as error:
                 self._restart_actor(number, "importing torch", error)
+            except P2pftlError as error:
+                raise name_machine_in_error(error, self._actors, number) from None
             else:
                 return result
 
@@ -197,6 +206,8 @@ class RayExecutor:
                 starting[begin(group)] = group
             if self._run == 1:  # later starts find the actors running, and take a moment
                 self.notice(f"{len(steps)} of {len(worker_groups)} actors are ready")
+        if self._run == 1 and len(self.cluster.machines()) > 1:
+            check_machines(self._actors, store.folder, self._make_trial(build_participant, store))
         first_steps = [step for group in worker_groups for step in steps[group[0]]]
         self._unfinished = {step.name for step in first_steps if not step.done} - {CLOUD}
         return first_steps
@@ -216,6 +227,16 @@ class RayExecutor:
                     ray.kill(record.actor)
         finally:
             self.cluster.stop()
+
+    def _make_trial(
+        self, build_participant: ParticipantBuilder, store: CheckpointStore
+    ) -> Callable[[], None] | None:
+        """Return a function that builds a twin which may run on any machine, if there is one."""
+        for name, number in self._actor_numbers.items():
+            if name != CLOUD and not self._actors[number].placement.custom_resource:
+                keys = {name: self._private_keys[name]} if self._private_keys else {}
+                return partial(_build_and_discard, build_participant, store, keys, name)
+        return None
 
     def _assign_actors(self, worker_groups: Sequence[Sequence[str]]) -> list[int]:
         """Assign an actor to each worker group, and return their numbers."""
@@ -292,19 +313,7 @@ class RayExecutor:
                 codes.PROCESS_DIED, problem, fix="free some memory, or raise twins_per_actor"
             ) from error
         except P2pftlError as error:
-            if (
-                error.code not in (codes.DATA_NOT_FOUND, codes.PERMISSION_DENIED)
-                or len(self.cluster.machines()) == 1
-            ):
-                raise
-            fix = (
-                "every machine must see all images at the same path (synthetic CT: set P2PFTL_CACHE"
-                " to a shared folder); hospitals that each hold their own data use live mode"
-                " (docs/tutorials/three-hospitals.md)"
-            )
-            raise type(error)(
-                error.code, f"{error.problem} on the machine {address}", where=error.where, fix=fix
-            ) from None
+            raise name_machine_in_error(error, self._actors, number) from None
         return steps
 
     def _forget_actor(self, number: int, names: Collection[str]) -> None:
@@ -584,6 +593,16 @@ class RayExecutor:
         self._reports.append(
             ParticipantsDied(tuple(names), self._actors.describe_actor_death(record))
         )
+
+
+def _build_and_discard(
+    build_participant: ParticipantBuilder,
+    store: CheckpointStore,
+    keys: Mapping[str, PrivateKeys],
+    name: str,
+) -> None:
+    Worker(build_participant, store).add_private_keys(keys)
+    build_participant(name)
 
 
 @contextlib.contextmanager
