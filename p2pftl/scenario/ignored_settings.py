@@ -10,7 +10,6 @@ from collections.abc import Iterator
 from p2pftl.data.holdout.partition_table import PartitionTable
 from p2pftl.learning.distillation.extension import has_extra_parameters
 from p2pftl.policies.attacks.interfaces import Attack
-from p2pftl.policies.server.clustered import ClusteredFL
 from p2pftl.scenario.checks import read_setting
 from p2pftl.scenario.schema import Scenario
 
@@ -61,9 +60,9 @@ def list_ignored_settings(scenario: Scenario) -> list[str]:
 
 def _note_late_clustering(scenario: Scenario) -> Iterator[str]:
     cloud = scenario.cloud
-    if cloud and isinstance(cloud.coordinator, ClusteredFL):
+    if cloud and cloud.coordinator.aggregations_before_clustering:
         aggregations = (scenario.rounds - scenario.fine_tune) // cloud.every
-        if aggregations <= max(cloud.coordinator.after, 1):
+        if aggregations <= cloud.coordinator.aggregations_before_clustering:
             yield (
                 "clustering has no effect, because the run ends before the first split (see"
                 " `cloud.after`). The result is that of FedAvg"

@@ -87,6 +87,11 @@ class Coordinator(Component, ABC):
         """The Byzantine-robust aggregator that this strategy uses, if any."""
         return None
 
+    @property
+    def aggregations_before_clustering(self) -> int:
+        """The number of aggregations for which a clustering strategy acts like FedAvg."""
+        return 0
+
     def create_memory(self, build_initial_model: Callable[[], Vector]) -> CoordinatorMemory:
         """Return the memory for the first call of `aggregate`. By default, it is empty.
 

@@ -76,6 +76,10 @@ class ClusteredFL(Coordinator):
     gamma: Annotated[float, Interval(ge=0, le=1)] | None = None
     forms_clusters: ClassVar[bool] = True
 
+    @property
+    def aggregations_before_clustering(self) -> int:
+        return max(self.after, 1)
+
     def aggregate(
         self, uploads: Mapping[str, Upload], layout: ParameterLayout, memory: CoordinatorMemory
     ) -> CoordinatorReply:
