@@ -22,10 +22,10 @@ from p2pftl.core.errors import DataError
 from p2pftl.data.dicom.dicom_file import open_dicom_file
 from p2pftl.data.files import list_files
 from p2pftl.scanner.monitor.phantom_reading import (
-    MeasuredSlice,
     combine_phantom_slices,
     measure_phantom_slice,
 )
+from p2pftl.scanner.monitor.phantom_slices import MeasuredSlice
 from p2pftl.scanner.qa.limits import HuRanges, LimitRule, find_rules
 from p2pftl.scanner.qa.protocol_charts import PhantomScan, record_phantom_scan
 from p2pftl.scanner.qa.verdicts import QaPolicy
@@ -114,7 +114,7 @@ def check_phantom_files(
             checks[f"{title}: {label}"] = results
     if not checks:
         reasons_text = "; ".join(sorted(left_out))
-        fix = "give a water phantom, CatPhan CTP404 or CTP486, or ACR module 1"
+        fix = "give a water phantom, CatPhan CTP404 or CTP486, or ACR module 1 or 3"
         problem = f"none of the phantom images can be evaluated: {reasons_text}"
         raise DataError(codes.UNKNOWN_PHANTOM, problem, fix=fix)
     return PhantomCheckReport(checks, refused, left_out, rules)

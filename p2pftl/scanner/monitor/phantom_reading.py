@@ -4,28 +4,34 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 from p2pftl.core.errors import DataError
 from p2pftl.data.dicom.kernels import UNKNOWN_KERNEL
+from p2pftl.scanner.monitor.phantom_slices import (
+    OTHER,
+    UNIFORM,
+    UNKNOWN_INSERTS,
+    MeasuredSlice,
+    assign_slices,
+    measure_distance_from_water,
+)
 from p2pftl.scanner.qa.limits import WATER, QaProtocol
 from p2pftl.scanner.qa.phantom_ranges import ACR, ACR_MODULE_1, CATPHAN, CTP404, UNIFORM_MODULES
 from p2pftl.scanner.qa.protocol import MAX_MAS, PhantomProtocol
 from p2pftl.scanner.qa.protocol_charts import PhantomScan
 from p2pftl.scanner.readers.headers import AcquisitionParameters
+from p2pftl.scanner.state.tube import SECONDS_PER_DAY
 
 if TYPE_CHECKING:
     import numpy.typing as npt
 
 UNJUDGED_PHANTOM = "unjudged"
-UNIFORM = "uniform"
-OTHER = "other"
-SOLID_HU = 60.0  # an object without a wall that is further than this from water is plastic
-UNIFORM_MODULE_HU = 30.0  # the other modules of CatPhan and ACR phantom are further from water
+SOLID_HU = 30.0  # an object without a wall that is further than this from water is plastic
+CROPPED_SOLID_HU = 60.0  # the same if a wall could lie outside the field of view
 MIN_CLEAR_MM = 45.0  # radius in which five regions fit side by side
-MeasuredSlice = Mapping[str, Any]
 
 
 def measure_received_phantom(
@@ -51,8 +57,9 @@ def measure_phantom_slice(
     """Measure one image of a phantom, [n, m] in HU.
 
     Returns:
-        JSON values: those of `analyse_phantom_image`, time `t`, `series`, the `protocol` [kV,
-        kernel, kernel group, slice thickness], and the `expected` noise in HU (None if unknown)
+        JSON values: those of `analyse_phantom_image`, time `t`, `series`, position `z` in mm, the
+        `protocol` [kV, kernel, kernel group, slice thickness], and the `expected` noise in HU
+        (None if unknown)
 
     Raises:
         DataError: E338 if the image shows no round phantom
@@ -69,6 +76,7 @@ def measure_phantom_slice(
         **found,
         "t": image.t,
         "series": image.series,
+        "z": image.z,
         "protocol": [kvp, kernel, group, slice_mm],
         "expected": model and predict_phantom_noise(model),
     }
@@ -80,7 +88,8 @@ def analyse_phantom_image(hu: npt.ArrayLike, pixel_mm: float) -> dict[str, Any]:
     Returns:
         JSON values: the `kind` (a module with inserts, `UNIFORM`, or `OTHER` with the `reason`),
         its `values`, the `make` (CatPhan, ACR, "" if this image does not show it), whether it has
-        a `wall`, its `diameter_mm`, and whether that is of the `whole` phantom or of the field
+        a `wall`, the `outer_hu` of its periphery, its `diameter_mm`, and whether that is of the
+        `whole` phantom or of the field
 
     Raises:
         DataError: E338 if the image shows no round phantom
@@ -95,6 +104,7 @@ def analyse_phantom_image(hu: npt.ArrayLike, pixel_mm: float) -> dict[str, Any]:
         "kind": OTHER,
         "make": CATPHAN if interior.has_housing else "",
         "wall": interior.has_wall,
+        "outer_hu": interior.outer_hu,
         "diameter_mm": 2 * view.position.radius_mm,
         "whole": bool(view.free_rim.any()),
     }
@@ -104,7 +114,9 @@ def analyse_phantom_image(hu: npt.ArrayLike, pixel_mm: float) -> dict[str, Any]:
     if inserts := phantom_modules.measure_ctp404(view):
         return found | {"kind": CTP404, "make": CATPHAN, "values": inserts}
     if interior.has_inserts:
-        return found | {"reason": "inserts of a module that is not measured"}
+        return found | {"reason": UNKNOWN_INSERTS}
+    if interior.has_water_shell and not interior.has_housing:
+        return found | {"make": ACR, "reason": "ACR module 2 (low contrast), which is not measured"}
     # Otherwise the phantom is uniform. Measure the part that is free of wall and housing.
     clear = interior.clear_mm
     if interior.has_housing:
@@ -112,10 +124,12 @@ def analyse_phantom_image(hu: npt.ArrayLike, pixel_mm: float) -> dict[str, Any]:
     if clear < MIN_CLEAR_MM:
         return found | {"reason": "too little of the phantom is in the field of view"}
     reading = water_phantom.measure_phantom_view(view, clear)
-    # Distinguish plastic from miscalibrated water. A calibration offset shifts the air too, and
-    # anything inside a wall is assumed to be water.
-    contrast = interior.core_hu - (0 if math.isnan(reading.air) else reading.air + 1000)
-    is_solid = not interior.has_wall and min(abs(interior.core_hu), abs(contrast)) > SOLID_HU
+    # Distinguish plastic from miscalibrated water. Anything inside a wall is assumed to be water.
+    # The modules of a CatPhan are told apart later, by `assign_slices`.
+    levels = (reading.mean, interior.outer_hu)
+    distance = min(measure_distance_from_water(hu, reading.air) for hu in levels)
+    solid_hu = SOLID_HU if found["whole"] else CROPPED_SOLID_HU
+    is_solid = not (interior.has_wall or interior.has_housing) and distance > solid_hu
     if is_solid or not reading.sd > 0:
         return found | {"reason": "a uniform material that is not water"}
     return found | {"kind": UNIFORM, "values": asdict(reading)}
@@ -127,46 +141,36 @@ def combine_phantom_slices(slices: Sequence[MeasuredSlice]) -> tuple[list[Phanto
     Returns:
         The scans, and the reason for each slice that was left out.
     """
-    groups: dict[str, list[tuple[QaProtocol, MeasuredSlice]]] = {}
-    left_out = []
-    for image in sorted(slices, key=lambda image: image["diameter_mm"]):
-        phantom = _name_phantom(image, slices)
-        if phantom is None:
-            left_out.append(image.get("reason", "a module that is not measured"))
-            continue
+    groups, left_out = group_phantom_slices(slices)
+    return [_combine_scan(protocol, images) for protocol, images in groups], left_out
+
+
+def group_phantom_slices(
+    slices: Sequence[MeasuredSlice],
+) -> tuple[list[tuple[QaProtocol, list[MeasuredSlice]]], list[str]]:
+    """Group the measured slices of a study by phantom, protocol and day.
+
+    Some sites add each day's scan to the same study. A median over days would hide a failure.
+
+    Returns:
+        The protocol and slices of each group, and the reason for each slice that was left out.
+    """
+    assigned, left_out = assign_slices(slices)
+    start = min((image["t"] for image in slices if image["t"] is not None), default=0.0)
+    groups: dict[tuple[str, int], tuple[QaProtocol, list[MeasuredSlice]]] = {}
+    for phantom, image in sorted(assigned, key=lambda pair: pair[1]["diameter_mm"]):
+        day = 0 if image["t"] is None else round((image["t"] - start) / SECONDS_PER_DAY)
         kvp, kernel, group, slice_mm = image["protocol"]
         protocol = QaProtocol(kvp, kernel, group, slice_mm, phantom)
         if phantom == WATER:
             # A diameter such as 21.5 cm can round either way. Keep those slices in one group.
             size = round(image["diameter_mm"] / 10)
-            smaller = replace(protocol, diameter_cm=size - 1)
-            protocol = smaller if smaller.label in groups else replace(protocol, diameter_cm=size)
-        groups.setdefault(protocol.label, []).append((protocol, image))
-    scans = [
-        _combine_scan(group[0][0], [image for _, image in group])
-        for _, group in sorted(groups.items())
-    ]
-    return scans, left_out
-
-
-def _name_phantom(image: MeasuredSlice, study: Sequence[MeasuredSlice]) -> str | None:
-    """Identify which kind of phantom an image shows, or return None if it is unsupported.
-
-    A uniform image counts as a CatPhan or ACR module if the study shows that make of phantom.
-    """
-    if image["kind"] != UNIFORM:
-        return None if image["kind"] == OTHER else str(image["kind"])
-    makes = [
-        other["make"]
-        for other in study
-        if other["make"]
-        and abs(other["diameter_mm"] - image["diameter_mm"]) < 10
-        and (other["series"] == image["series"] or not image["wall"])
-    ]
-    if not makes:
-        return WATER
-    make = ACR if ACR in makes else CATPHAN
-    return UNIFORM_MODULES[make] if abs(image["values"]["mean"]) < UNIFORM_MODULE_HU else None
+            protocol = replace(protocol, diameter_cm=size - 1)
+            if (protocol.label, day) not in groups:
+                protocol = replace(protocol, diameter_cm=size)
+        _, images = groups.setdefault((protocol.label, day), (protocol, []))
+        images.append(image)
+    return [groups[key] for key in sorted(groups)], left_out
 
 
 def _combine_scan(protocol: QaProtocol, images: Sequence[MeasuredSlice]) -> PhantomScan:

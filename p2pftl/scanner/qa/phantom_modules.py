@@ -28,17 +28,21 @@ class PhantomInterior:
 
     Attributes:
         core_hu: median within half of the phantom's radius, HU
+        outer_hu: median at 70 % of the radius of the water or the module, HU
         clear_mm: radius that is free of wall, air bubble and padding, mm
-        has_wall: whether the phantom is a vessel rather than a solid piece
+        has_wall: whether the phantom is a vessel, whose wall is denser than its content
         has_inserts: whether the phantom contains other materials
         has_housing: whether the phantom is a 150 mm disc in another material, like a CatPhan module
+        has_water_shell: whether a denser core lies in water-equivalent plastic, like ACR module 2
     """
 
     core_hu: float
+    outer_hu: float
     clear_mm: float
     has_wall: bool
     has_inserts: bool
     has_housing: bool
+    has_water_shell: bool
 
 
 def inspect_interior(view: PhantomView) -> PhantomInterior:
@@ -67,12 +71,18 @@ def inspect_interior(view: PhantomView) -> PhantomInterior:
     foreign = ndimage.binary_opening(
         residual > max(INSERT_HU, 5 * noise), np.ones((_count_pixels(view, 3),) * 2)
     )
+    has_housing = _has_housing(view, at, profile)
+    outer_mm = 0.7 * (CATPHAN_MODULE_MM if has_housing else clear)
+    rim_hu = np.median(np.interp(np.linspace(inner, radius - 3, 9), at, profile))
+    is_rim_denser = rim_hu > np.interp(0.72 * radius, at, profile)
     return PhantomInterior(
         core_hu=core,
+        outer_hu=float(np.median(np.interp(outer_mm + np.arange(-5, 6), at, profile))),
         clear_mm=float(clear),
-        has_wall=inner < radius,
+        has_wall=bool(inner < radius and is_rim_denser),
         has_inserts=_has_compact_part(foreign, view.pixel_mm),
-        has_housing=_has_housing(at, profile, radius),
+        has_housing=has_housing,
+        has_water_shell=_has_water_shell(at, profile, radius, core),
     )
 
 
@@ -191,12 +201,27 @@ def _find_inner_radius(view: PhantomView, at: Pixels, profile: Pixels) -> float:
     return float(wall.min()) if count and wall.max() > outermost - 5 else radius
 
 
-def _has_housing(at: Pixels, profile: Pixels, radius: float) -> bool:
+def _has_water_shell(at: Pixels, profile: Pixels, radius: float, core_hu: float) -> bool:
+    """Return whether a radial HU profile steps down from a flat core to a flat shell near 0 HU.
+
+    The step is 90 HU in ACR module 2, and less in a slice that lies partly in the next module.
+    """
+    if not 95 < radius < 105 or at.max() < radius - 4:
+        return False
+    body = np.interp(radius - np.arange(14, 22), at, profile)
+    shell = np.interp(radius - np.arange(4, 9), at, profile)
+    step = np.median(body) - np.median(shell)
+    unevenness = max(abs(np.median(body) - core_hu), np.ptp(shell))
+    return bool(abs(np.median(shell)) < 15 and step > max(5.0, 2 * unevenness))
+
+
+def _has_housing(view: PhantomView, at: Pixels, profile: Pixels) -> bool:
     """Return whether a radial HU profile shows the outer casing of a CatPhan phantom.
 
     The casing appears as a step at the module's edge, rather than as a slope.
     """
-    if not 90 < radius < 115 or at.max() < 88:
+    smallest_mm = 90 if view.free_rim.any() else 82  # the field of view may cut off the casing
+    if not smallest_mm < view.position.radius_mm < 115 or at.max() < smallest_mm - 2:
         return False
     bands = [profile[np.abs(at - CATPHAN_MODULE_MM - mm) <= 4] for mm in (-20, -7, 7)]
     far, near, outer = (float(np.median(band)) for band in bands)

@@ -12,7 +12,8 @@ import pytest
 
 from p2pftl.core.errors import DataError
 from p2pftl.scanner.monitor.external_phantoms import check_phantom_files
-from p2pftl.scanner.monitor.phantom_reading import OTHER, UNIFORM, analyse_phantom_image
+from p2pftl.scanner.monitor.phantom_reading import analyse_phantom_image
+from p2pftl.scanner.monitor.phantom_slices import OTHER, UNIFORM
 from p2pftl.scanner.qa.phantom_ranges import ACR_MODULE_1, CTP404
 from p2pftl.scanner.qa.water_phantom import measure_water_phantom
 from p2pftl.scanner.state.text_view import load_twin_log
