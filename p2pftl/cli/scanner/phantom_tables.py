@@ -32,6 +32,8 @@ def print_phantom_checks(report: PhantomCheckReport, policy: QaPolicy | None) ->
     for number, (title, checks) in enumerate(report.checks.items()):
         print_text(("\n" if number else "") + title)
         _print_table(checks)
+    if any(checks[0].ranges is None for checks in report.checks.values()):
+        print_text("Noise is judged only against earlier scans. MTF50 and NPS have no limit.")
     for reason, count in sorted(report.left_out.items()):
         print_text(f"not judged: {format_count(count, 'image')}, {reason}")
     _print_unused_rules(policy, report.rules)
@@ -83,5 +85,7 @@ def _print_table(checks: Sequence[PhantomCheck]) -> None:
         print_text("  ".join(filter(None, (*cells, check.status, "; ".join(check.reasons)))))
     if ranges is not None:
         allowed = {name: f"{low:g}..{high:g}" for name, (low, high) in ranges.items()}
-        cells = [allowed.get(name, "any").rjust(len(title)) for name, (title, _) in columns.items()]
+        cells = [
+            allowed.get(name, "no limit").rjust(len(title)) for name, (title, _) in columns.items()
+        ]
         print_text("  ".join(["allowed".rjust(14), *cells]))

@@ -2,6 +2,7 @@
 
 CatPhan: The Phantom Laboratory, Catphan 503 manual (2017), "Sensitometry" and "CTP486"; the bone
 inserts of the CatPhan 604 as in pylinac 3.49. ACR: CT accreditation program, phantom criteria.
+CTP486 takes the ACR's limit for uniformity.
 Not all were checked against the originals: see docs/how-to/monitor-scanner.md.
 """
 
@@ -33,16 +34,17 @@ PUBLISHED_RANGES: dict[str, dict[str, tuple[float, float]]] = {
         "acrylic": (110, 135),
         "bone": (850, 970),
     },
-    UNIFORM_MODULES[CATPHAN]: {"centre": (-20, 20)},
-    UNIFORM_MODULES[ACR]: {"edge": (0, 5)},
+    UNIFORM_MODULES[CATPHAN]: {"centre": (-20, 20), "edge": (0, 5)},
+    UNIFORM_MODULES[ACR]: {"centre": (-7, 7), "edge": (0, 5)},
 }
 
 
 def find_published_ranges(module: str, kvp: float | None) -> dict[str, tuple[float, float]]:
     """Return the published (lowest, highest) HU of each measurement of a phantom module.
 
-    Outside 120 to 130 kV, only the ranges for air and edge uniformity apply.
+    Outside 120 to 130 kV, only the ranges for air, water and edge uniformity apply. Air and water
+    define the HU scale at every voltage, whereas the CT numbers of plastics depend on it.
     """
     usual = kvp is not None and 119.5 <= kvp <= 130.5
     ranges = PUBLISHED_RANGES[module]
-    return {name: ranges[name] for name in ranges if usual or name in ("air", "edge")}
+    return {name: ranges[name] for name in ranges if usual or name in ("air", "water", "edge")}

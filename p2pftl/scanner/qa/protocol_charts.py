@@ -183,7 +183,8 @@ def _judge_module(scan: PhantomScan, rules: Sequence[LimitRule]) -> dict[str, An
     """Check the HU values of a phantom module against their allowed ranges.
 
     A value outside a published range gives only a warning, because the HU of plastics differ
-    between healthy scanners. A value outside a range set by the site fails.
+    between healthy scanners. A value outside a range set by the site fails. The reason of a pass
+    names the values that have no range, because the pass says nothing about them.
     """
     protocol = scan.protocol
     own = {name: limits for rule in rules for name, limits in rule.inserts.items()}
@@ -200,7 +201,11 @@ def _judge_module(scan: PhantomScan, rules: Sequence[LimitRule]) -> dict[str, An
     elif outside:
         status = "warn"
     else:
-        status = "pass"
+        status = "pass" if ranges else "not judged"
+        if unlimited := [name for name in scan.values if name not in ranges]:
+            reasons.append(f"no limit for {', '.join(unlimited)}")
+            if ranges:
+                reasons.insert(0, f"only {' and '.join(ranges)} judged")
     values = {"status": status, "reason": "; ".join(reasons), "last.t": scan.t}
     if status == "pass":
         values["last_pass"] = scan.t

@@ -59,7 +59,7 @@ def build_phantom_table(scanner: ScannerRecord, scans: Sequence[LoggedPhantomSca
         values = scan.insert_ct_numbers or scan.values
         cells = (_format_value(values.get(key), digits) for key, (_, digits) in columns.items())
         rows.append(
-            (scanner.history.format_time(scan.t), _show_status(scan), *cells, scan.failure_reason)
+            (scanner.history.format_time(scan.t), _show_status(scan), *cells, scan.values["reason"])
         )
     if len(scans) > LAST_PHANTOMS:
         measured = [scan.insert_ct_numbers or scan.values for scan in scans]
