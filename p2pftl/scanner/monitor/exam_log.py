@@ -45,8 +45,11 @@ def _assess_study(store: IngestStore, name: str, study: str, arrived: float) -> 
     reports = store.reports_of_exam(name, study)
     if not reports and store.has_report(name, study):
         return None  # its exposures were reported under another study before
-    series = [record.series_summary for record in store.series_of_study(name, study)]
-    return assess_exam(reports, series, arrived)
+    records = store.series_of_study(name, study)
+    # An exam whose headers have a date but no time belongs to that date.
+    days = [day for record in records if (day := record.image.get("day")) is not None]
+    series = [record.series_summary for record in records]
+    return assess_exam(reports, series, min(days, default=arrived))
 
 
 def _serialize_exam(exam: Exam) -> StoredExam:

@@ -10,9 +10,10 @@ from __future__ import annotations
 import secrets
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -27,7 +28,12 @@ from p2pftl.scanner.monitor.phantom_reading import (
 )
 from p2pftl.scanner.monitor.phantom_slices import MeasuredSlice
 from p2pftl.scanner.qa.limits import HuRanges, LimitRule, find_rules
-from p2pftl.scanner.qa.protocol_charts import PhantomScan, record_phantom_scan
+from p2pftl.scanner.qa.protocol_charts import (
+    PhantomScan,
+    find_chart_label,
+    find_failure,
+    record_phantom_scan,
+)
 from p2pftl.scanner.qa.verdicts import QaPolicy
 from p2pftl.scanner.readers import headers
 from p2pftl.scanner.readers.header_text import HashSalt, describe_model
@@ -53,9 +59,9 @@ class PhantomCheck:
     """The QA result of one phantom study.
 
     Attributes:
-        day: days since the first study of this scanner and protocol, None if the header has no time
+        day: days since the first study of this scanner and protocol, None if the header has no date
         values: median of each value: the fields of `PhantomReading`, or material -> HU
-        status: pass, warn or fail, "" if it was not judged
+        status: pass, warn or fail
         ranges: material -> lowest and highest HU allowed; None for water
     """
 
@@ -211,20 +217,29 @@ def _judge_scans(
     first: dict[str, float] = {}
     for scan in scans:
         data = record_phantom_scan(log, scan, policy, names)
-        label = data["protocol"] if data else scan.protocol.label
+        if data is None:
+            data = _judge_without_charts(log, scan, policy, names)
+        label = find_chart_label(log, scan)
         day = None
         if scan.t is not None:
             day = (scan.t - first.setdefault(label, scan.t)) / SECONDS_PER_DAY
-        if data:
-            status = data["values"]["status"]
-            reason = data["values"]["reason"]
-            ranges = data.get("ranges")
-        else:
-            cause = "no time in the header" if day is None else "same time as the one before"
-            status = ""
-            reason = f"{cause}: not judged"
-            ranges = None if scan.protocol.diameter_cm else {}
-        reasons = tuple(filter(None, reason.split("; ")))
+        status = data["values"]["status"]
+        reasons = tuple(filter(None, data["values"]["reason"].split("; ")))
+        ranges = data.get("ranges")
         check = PhantomCheck(day, scan.image_count, scan.values, status, reasons, ranges)
         checks.setdefault(label, []).append(check)
     return checks
+
+
+def _judge_without_charts(
+    log: DeviceLog, scan: PhantomScan, policy: QaPolicy, names: Sequence[str | None]
+) -> dict[str, Any]:
+    """Check a scan that has no place in the order of time against the limits alone."""
+    empty_log = DeviceLog.create("phantom", 0.0, source="qa")
+    data = record_phantom_scan(empty_log, replace(scan, t=0.0), policy, names)
+    assert data is not None  # the first scan of a log is always recorded
+    if failure := find_failure(log, scan, policy, names):  # this includes the baseline of the noise
+        data["values"] |= {"status": "fail", "reason": failure}
+    cause = "no date in the header" if scan.t is None else "same time as the one before"
+    data["values"]["reason"] += f"; {cause}, so not on the control charts"
+    return data

@@ -248,7 +248,7 @@ class DicomIngest:
         self, frames: list[AcquisitionParameters], now: float, previous_outcome: str, twin: str
     ) -> IngestResult:
         image = frames[0]
-        t = now if image.t is None else image.t
+        t = image.estimate_time(now)
         device = self._find_or_add_device(image.device, image.study, t, twin)
         if not self.store.mark_key_seen(image.instance):
             return self._count_duplicate(device, previous_outcome)
@@ -454,6 +454,7 @@ def _extract_image_values(image: AcquisitionParameters) -> SeriesImage:
     """Extract the header values that are stored for a series' representative image."""
     return {
         "t": image.t,
+        "day": image.day,
         "z": image.z,
         "values": {path: value for path, value in image.values.items() if path not in _EXAM_PATHS},
         "derived": dict(image.derived),

@@ -15,7 +15,7 @@ import sqlite3
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any, TypedDict
+from typing import Any, NotRequired, TypedDict
 
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError, UsageError, describe_os_error
@@ -122,6 +122,7 @@ class SeriesImage(TypedDict):
     """The header values of the one image that is kept to represent a DICOM series."""
 
     t: float | None
+    day: NotRequired[float | None]
     z: float | None
     values: dict[str, object]
     derived: dict[str, object]

@@ -40,15 +40,19 @@ def measure_received_phantom(
     """Measure each phantom image in a received DICOM file.
 
     Args:
-        now: fallback time for images without an acquisition time, POSIX seconds
+        now: time of arrival, for images without an acquisition time, POSIX seconds
     """
     from p2pftl.scanner.readers.hounsfield_image import measure_frames
 
+    def measure_dated_slice(
+        hu: npt.ArrayLike, pixel_mm: float, image: AcquisitionParameters
+    ) -> dict[str, Any]:
+        return measure_phantom_slice(hu, pixel_mm, image) | {"t": image.estimate_time(now)}
+
     try:
-        slices = measure_frames(file, where, frames, measure_phantom_slice)
+        return measure_frames(file, where, frames, measure_dated_slice)
     except DataError:
         return []
-    return [{**image, "t": now if image["t"] is None else image["t"]} for image in slices]
 
 
 def measure_phantom_slice(
@@ -74,7 +78,7 @@ def measure_phantom_slice(
         kernel = f"unknown kernel {image.kernel_key[:4]}"
     return {
         **found,
-        "t": image.t,
+        "t": image.day if image.t is None else image.t,
         "series": image.series,
         "z": image.z,
         "protocol": [kvp, kernel, group, slice_mm],

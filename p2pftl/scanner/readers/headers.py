@@ -39,8 +39,10 @@ from p2pftl.scanner.readers.header_text import (
     normalize_model_name,
 )
 from p2pftl.scanner.readers.protocol_names import clean_body_region, clean_protocol_name
+from p2pftl.scanner.state.tube import SECONDS_PER_DAY
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_DATED_EVENTS = ("Acquisition", "Content", "Series", "Study")
 _FIX = "export the file again, or leave it out"
 
 
@@ -168,6 +170,7 @@ class AcquisitionParameters:
         protocol: name of the protocol, see `protocol_names.clean_protocol_name`
         region: body part, "" if unknown
         odd_values: descriptions of the attributes whose values were dropped as implausible
+        day: start of the day of acquisition, POSIX seconds, None if the header has no date
     """
 
     device: DeviceIdentity
@@ -186,6 +189,18 @@ class AcquisitionParameters:
     protocol: str = ""
     region: str = ""
     odd_values: tuple[str, ...] = ()
+    day: float | None = None
+
+    def estimate_time(self, arrived: float) -> float:
+        """Return the time of acquisition, or an estimate if the header has none, POSIX seconds.
+
+        The estimate is the time of arrival, unless the header names another day.
+        """
+        if self.t is not None:
+            return self.t
+        if self.day is None or 0 <= arrived - self.day < SECONDS_PER_DAY:
+            return arrived
+        return self.day
 
     def get(self, path: str) -> Any:
         """Return a scan parameter as read from the header, else as derived, else None."""
@@ -291,6 +306,7 @@ def _parse_acquisition(
         protocol=text.protocol_name(site),
         region=clean_body_region(text.text("BodyPartExamined")),
         odd_values=tuple(text.odd_values),
+        day=text.acquisition_day(),
     )
 
 
@@ -409,11 +425,18 @@ class HeaderValues:
         t = parse_dicom_datetime(
             self.text("FrameAcquisitionDateTime") or self.text("AcquisitionDateTime"), zone
         )
-        for name in ("Acquisition", "Content", "Series", "Study"):
+        for name in _DATED_EVENTS:
             if t is not None:
                 break
             t = _combine_date_and_time(self.text(f"{name}Date"), self.text(f"{name}Time"), zone)
         return t
+
+    def acquisition_day(self) -> float | None:
+        """Return the start of the day of acquisition, POSIX seconds, None if there is no date."""
+        dates = [self.text("FrameAcquisitionDateTime")[:8], self.text("AcquisitionDateTime")[:8]]
+        dates += [self.text(f"{name}Date") for name in _DATED_EVENTS]
+        days = (_combine_date_and_time(date, "00", self.utc_offset()) for date in dates)
+        return next((day for day in days if day is not None), None)
 
     def latest_date(self, date: str, time: str = "") -> float | None:
         """Return the latest date of a multi-valued attribute in POSIX seconds, or None.
