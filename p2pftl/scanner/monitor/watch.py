@@ -362,6 +362,7 @@ def watch_folder(
     _check_folder_readable(folder)
     with DicomIngest(out, site) as ingest, _stop_on_signals(stop or threading.Event()) as stopped:
         watcher = FolderWatcher(folder, ingest)
+        hint = _explain_missing_phantoms(site)
         last_text = ""
         last_time = float("-inf")
         while True:
@@ -374,6 +375,9 @@ def watch_folder(
             if on_update and (final or stopped.is_set() or not once):
                 on_update(ingest.logs)
             totals = collect_sync_totals(ingest)
+            if hint and totals.images and not totals.phantoms and (final or not once):
+                say(hint)
+                hint = ""
             if final or stopped.is_set():
                 break
             # Report progress only when the totals have changed, and at a limited rate.
@@ -389,6 +393,18 @@ def watch_folder(
     for line in totals.format_lines():
         say(line)
     return totals
+
+
+def _explain_missing_phantoms(site: SitePhantomRule) -> str:
+    """Tell the user how to name phantom scans, which few scanners mark in the header."""
+    cause = "Few scanners mark their phantom scans."
+    if site.patient or site.protocol:
+        cause = "No new image matches your pattern, which must cover the whole ID or name."
+    return (
+        f"No phantom scan was seen so far, so image quality is not checked. {cause}\n"
+        'Name phantom scans by patient ID (--phantom-patient "QA*") or by protocol name'
+        ' (--phantom-protocol "*daily*"). To read the same files again, choose a new --out.'
+    )
 
 
 def update_twins(
