@@ -15,7 +15,7 @@ MIN_PITCH = 0.2
 MAX_PITCH = 2.0
 # These settings are described and hashed only if they differ from their defaults, so that digests
 # and caches made without them stay valid.
-OPTIONAL_SETTINGS = ("pitch", "modulation", "reference_mm")
+OPTIONAL_SETTINGS = ("pitch", "modulation", "reference_mm", "phantom_mm")
 
 
 @dataclass(frozen=True)
@@ -36,6 +36,7 @@ class AcquisitionSettings:
             1 for the same noise in all patients
         reference_mm: water-equivalent patient diameter in mm at which tube current modulation gives
             exactly `mas`
+        phantom_mm: diameter in mm of the water phantom that a simulated scanner scans every day
         kernels: the scenario's custom kernels, by name. This is not a key of the scenario file.
     """
 
@@ -50,6 +51,7 @@ class AcquisitionSettings:
     pitch: Annotated[float, Interval(ge=MIN_PITCH, le=MAX_PITCH)] = 1.0
     modulation: Annotated[float, Interval(ge=0, le=1)] = 0.0
     reference_mm: Annotated[float, Interval(ge=100, le=500)] = 240.0
+    phantom_mm: Annotated[float, Interval(ge=125, le=500)] = 200.0
     kernels: Mapping[str, Kernel] = field(default_factory=dict, hash=False, metadata={"key": False})
 
     @property
@@ -66,7 +68,8 @@ class AcquisitionSettings:
     def cache_key(self) -> tuple[str | float, ...]:
         """The settings that change the pixels of a simulated image."""
         numbers = self.kvp, self.mas, self.dose, self.slice_mm, self.hu_offset
-        optional = [f"{name}={value}" for name, value in self._select_optional().items()]
+        changed = self._select_optional()
+        optional = [f"{name}={changed[name]}" for name in changed if name != "phantom_mm"]
         if self.kvp != REFERENCE_KV:
             optional.append("contrast")  # older caches have the contrast of 120 kV at any voltage
         if self.kernel in self.kernels:

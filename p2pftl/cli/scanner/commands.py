@@ -417,6 +417,35 @@ def service(
     return 0
 
 
+@app.command()
+def fit(
+    places: Annotated[
+        list[Path], argument(metavar="FILES_OR_DIR", help="DICOM scan of a water phantom.")
+    ],
+    scanner: Annotated[
+        str, typer.Option(metavar="NAME", help="Name of the twin in the scenario.")
+    ] = "ct-01",
+    out: Annotated[
+        Path | None, option(metavar="FILE", help="Also write the result to this new YAML file.")
+    ] = None,
+) -> int:
+    """Fit the simulated scanner to a real water phantom, and print its entry for a scenario.
+
+    Exits with code 1 if the simulated noise or MTF50 is more than 10 % off.
+    """
+    from p2pftl.cli.scanner.fit_output import format_fit, name_fitted_kernel, save_fit
+    from p2pftl.scanner.simulator.fit import fit_scanner
+    from p2pftl.topology.graph import check_names
+
+    check_names([scanner], where="--scanner")
+    result = fit_scanner(places, name_fitted_kernel(scanner))
+    text = format_fit(result, scanner)
+    if out:
+        save_fit(text, out)
+    print_text(text.rstrip())
+    return 0 if result.matches else PHANTOM_FAILED
+
+
 def _load_limits(file: Path | None) -> "QaPolicy | None":
     if file is None:
         return None

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import secrets
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -24,10 +24,11 @@ from p2pftl.data.dicom.dicom_file import open_dicom_file
 from p2pftl.data.files import list_files
 from p2pftl.scanner.monitor.phantom_reading import (
     combine_phantom_slices,
+    group_phantom_slices,
     measure_phantom_slice,
 )
 from p2pftl.scanner.monitor.phantom_slices import MeasuredSlice
-from p2pftl.scanner.qa.limits import HuRanges, LimitRule, find_rules
+from p2pftl.scanner.qa.limits import WATER, HuRanges, LimitRule, QaProtocol, find_rules
 from p2pftl.scanner.qa.protocol_charts import (
     PhantomScan,
     find_chart_label,
@@ -43,6 +44,7 @@ from p2pftl.scanner.state.log import DeviceLog
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY
 
 Pixels = npt.NDArray[np.float32]
+MeasureSlice = Callable[[Pixels, float, AcquisitionParameters], MeasuredSlice]
 
 
 @dataclass(frozen=True)
@@ -88,6 +90,58 @@ class PhantomCheckReport:
     refused: Mapping[str, Sequence[Path]] = field(repr=False)  # paths can name patients
     left_out: Mapping[str, int]
     rules: Sequence[LimitRule]
+
+
+@dataclass(frozen=True)
+class WaterScan:
+    """The slices of one scan of a water phantom, each with its header."""
+
+    protocol: QaProtocol
+    slices: Sequence[MeasuredSlice]
+    headers: Sequence[AcquisitionParameters]
+
+    def compute_median(self, name: str) -> float:
+        """Return the median of a field of `PhantomReading` over the slices."""
+        return float(np.median([image["values"][name] for image in self.slices]))
+
+
+def read_latest_water_scan(
+    places: Sequence[Path],
+    site: SitePhantomRule = NO_SITE_RULE,
+    salt: HashSalt | None = None,
+    measure: MeasureSlice = measure_phantom_slice,
+) -> WaterScan:
+    """Measure the phantom images in files and folders, and return the latest water phantom scan.
+
+    Args:
+        salt: key with which the scanner's identity is hashed, a random one by default
+        measure: a function that returns at least the values of `measure_phantom_slice`
+
+    Raises:
+        DataError: E338 unless the water phantom scans are of exactly one scanner and protocol;
+            others as `check_phantom_files`
+    """
+    images, _ = _measure_files(places, site, salt, measure)
+    scans = []
+    titles = set()
+    for title, group in _group_by_scanner(images).items():
+        studies: dict[str, list[MeasuredSlice]] = {}
+        for image in group:
+            values = {**image.values, "header": image.acquisition}
+            studies.setdefault(image.acquisition.study, []).append(values)
+        for study in studies.values():
+            for protocol, slices in group_phantom_slices(study)[0]:
+                if protocol.phantom == WATER:
+                    scans.append(WaterScan(protocol, slices, [one["header"] for one in slices]))
+                    titles.add(f"{title}: {replace(protocol, diameter_cm=None).label}")
+    if not scans:
+        problem = "none of the images shows the uniform section of a water phantom"
+        fix = "give a slice that contains only water"
+        raise DataError(codes.UNKNOWN_PHANTOM, problem, fix=fix)
+    if len(titles) > 1:
+        problem = f"the images are of several scanners or protocols ({'; '.join(sorted(titles))})"
+        raise DataError(codes.UNKNOWN_PHANTOM, problem, fix="give the files of one series")
+    return max(scans, key=lambda scan: scan.slices[0]["t"] or 0.0)
 
 
 def check_phantom_files(
@@ -144,7 +198,10 @@ def _group_by_scanner(slices: Sequence[_Slice]) -> dict[str, list[_Slice]]:
 
 
 def _measure_files(
-    places: Sequence[Path], site: SitePhantomRule
+    places: Sequence[Path],
+    site: SitePhantomRule,
+    salt: HashSalt | None = None,
+    measure: MeasureSlice = measure_phantom_slice,
 ) -> tuple[list[_Slice], Mapping[str, Sequence[Path]]]:
     """Measure each distinct image. Return the slices and the rejected files by error code."""
     for place in places:
@@ -161,7 +218,7 @@ def _measure_files(
         problem = "the given folders contain no files"
         fix = "give DICOM files of a water phantom, or their folder"
         raise DataError(codes.DATA_NOT_FOUND, problem, fix=fix)
-    salt = HashSalt(secrets.token_bytes(32))
+    salt = salt or HashSalt(secrets.token_bytes(32))
     images: list[_Slice] = []
     refused: dict[str, list[Path]] = {}
     instances: set[str] = set()
@@ -170,7 +227,9 @@ def _measure_files(
         try:
             with open_dicom_file(file, where) as stream:
                 frames = headers.read_frames(stream, where, salt, site)
-                slices = measure_frames(stream, where, frames, partial(_measure_phantom, number))
+                slices = measure_frames(
+                    stream, where, frames, partial(_measure_phantom, measure, number)
+                )
         except DataError as error:
             if len(files) == 1:
                 raise
@@ -187,9 +246,13 @@ def _measure_files(
 
 
 def _measure_phantom(
-    number: int, hu: Pixels, pixel_mm: float, acquisition: AcquisitionParameters
+    measure: MeasureSlice,
+    number: int,
+    hu: Pixels,
+    pixel_mm: float,
+    acquisition: AcquisitionParameters,
 ) -> _Slice:
-    return _Slice(number, acquisition, measure_phantom_slice(hu, pixel_mm, acquisition))
+    return _Slice(number, acquisition, measure(hu, pixel_mm, acquisition))
 
 
 def _combine_studies(

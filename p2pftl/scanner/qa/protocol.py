@@ -67,6 +67,8 @@ class PhantomProtocol:
             mas=scanner.mas * scanner.dose / scanner.pitch,
             slice_mm=scanner.slice_mm,
             kernel=kernel.group,
+            fov_mm=max(cls.fov_mm, scanner.phantom_mm + 30),
+            diameter_mm=scanner.phantom_mm,
             mtf=kernel.mtf,
         )
 

@@ -247,15 +247,35 @@ def _measure_ring_index(image: Pixels, position: PhantomPosition, pixel_mm: floa
 
 
 def _measure_edge_mtf50(image: Pixels, position: PhantomPosition, pixel_mm: float) -> float:
-    """Return the frequency at 50 % modulation transfer, measured at the rim of the phantom, 1/mm.
+    """Return the frequency at 50 % modulation transfer at the rim of the phantom, 1/mm."""
+    curve = measure_edge_mtf(image, position, pixel_mm)
+    if curve is None:
+        return math.nan
+    f, modulation = curve
+    under = int(np.argmax(modulation < 0.5))
+    if not under:
+        return math.nan
+    return float(
+        np.interp(0.5, [modulation[under], modulation[under - 1]], [f[under], f[under - 1]])
+    )
 
-    The edge profile over all directions is differentiated and Fourier transformed.
+
+def measure_edge_mtf(
+    image: Pixels, position: PhantomPosition, pixel_mm: float
+) -> tuple[Pixels, Pixels] | None:
+    """Measure the modulation transfer function (MTF) at the rim of a phantom, [n, m] in HU.
+
+    The edge profile over all directions is differentiated and Fourier transformed. Pixels that
+    are NaN are ignored.
+
+    Returns:
+        Frequencies in 1/mm and the modulation transfer at each, or None if the rim is out of view.
     """
     r = _compute_distance_map(image.shape, position, pixel_mm)
     step = EDGE_BIN * pixel_mm
     near = (np.abs(r - position.radius_mm) < EDGE_MM) & np.isfinite(image)
     if not near.any():
-        return math.nan
+        return None
     # Edge spread function: the mean by distance from the centre, with empty bins interpolated.
     bins = ((r[near] - position.radius_mm + EDGE_MM) / step).astype(np.int64)
     count = np.bincount(bins)
@@ -269,12 +289,7 @@ def _measure_edge_mtf50(image: Pixels, position: PhantomPosition, pixel_mm: floa
     f = np.fft.rfftfreq(4096, step)
     # corrected for binning and differencing
     modulation = wave / wave[0] / np.maximum(np.sinc(f * step), 0.1) ** 2
-    under = int(np.argmax(modulation < 0.5))
-    if not under:
-        return math.nan
-    return float(
-        np.interp(0.5, [modulation[under], modulation[under - 1]], [f[under], f[under - 1]])
-    )
+    return np.asarray(f, dtype=np.float64), modulation
 
 
 def _measure_noise_frequency(image: Pixels, position: PhantomPosition, pixel_mm: float) -> float:
