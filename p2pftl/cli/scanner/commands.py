@@ -10,7 +10,11 @@ import typer
 
 from p2pftl.cli.options import argument, option
 from p2pftl.cli.scanner import monitor as twin_monitor
-from p2pftl.cli.scanner.phantom_tables import print_phantom_checks, print_unused_limits
+from p2pftl.cli.scanner.phantom_tables import (
+    print_history_import,
+    print_phantom_checks,
+    print_unused_limits,
+)
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, UsageError, suggest_name
 from p2pftl.core.utils.terminal_text import print_text
@@ -34,6 +38,8 @@ DEFAULT_HISTORY_KINDS = (
     "maintained",
     "happened",
     "quarantine",
+    "past_service",
+    "baseline",
 )
 
 app = typer.Typer(
@@ -414,6 +420,47 @@ def service(
     state = record_service(place, name, kind, t, by=by, part=part, note=note, downtime_h=hours)
     result = f"recorded, now {state.lifecycle}" if state else "handed to the running watch"
     print_text(f"{name}: {kind.replace('_', ' ')} {result}")
+    return 0
+
+
+@app.command("import")
+def import_table(
+    table: Annotated[
+        Path,
+        argument(
+            metavar="TABLE", help="CSV with the columns date, water_hu, noise_hu and service."
+        ),
+    ],
+    out: Out = Path("twins"),
+    phantom: Annotated[
+        Path | None,
+        option(
+            metavar="FILE_OR_DIR",
+            help="A recent DICOM scan of the water phantom. It identifies the scanner and the"
+            " protocol, and is required for a new twin.",
+        ),
+    ] = None,
+    scanner: Annotated[str, option(metavar="NAME", help="Name of the twin.")] = "",
+    limits: LimitsFile = None,
+    kernels: KernelsFile = None,
+) -> int:
+    """Import earlier QA values and services, so that the control charts start with a baseline."""
+    from p2pftl.reporting.results.scanners.record import CHART_DAYS
+    from p2pftl.scanner.monitor.history_import import import_history
+    from p2pftl.topology.graph import check_names
+
+    _refuse_file(out)
+    _require_path(table, "give a CSV table of earlier QA values")
+    if scanner:
+        check_names([scanner], where="--scanner")
+    policy = _load_limits(limits)
+    site = _load_site_rule(kernels)
+    result = import_history(
+        table, out, time.time(), name=scanner, phantom=phantom, policy=policy, site=site
+    )
+    print_history_import(result)
+    names = _list_twin_names(out, None)
+    print_text(f"page: {twin_monitor.write_pages(out, names, None, None, CHART_DAYS)}")
     return 0
 
 

@@ -1,4 +1,4 @@
-"""Print the tables of `p2pftl twin qa`, and the unused entries of a limits file."""
+"""Print the results of `p2pftl twin qa` and `import`, and the unused entries of a limits file."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from p2pftl.reporting.results.formatting import format_count
 
 if TYPE_CHECKING:
     from p2pftl.scanner.monitor.external_phantoms import PhantomCheck, PhantomCheckReport
+    from p2pftl.scanner.monitor.history_import import HistoryImport
     from p2pftl.scanner.qa.limits import LimitRule
     from p2pftl.scanner.qa.verdicts import QaPolicy
 
@@ -37,6 +38,28 @@ def print_phantom_checks(report: PhantomCheckReport, policy: QaPolicy | None) ->
     for reason, count in sorted(report.left_out.items()):
         print_text(f"not judged: {format_count(count, 'image')}, {reason}")
     _print_unused_rules(policy, report.rules)
+
+
+def print_history_import(result: HistoryImport) -> None:
+    """Print how many rows were imported, and the resulting baseline of each protocol."""
+    count = sum(len(protocol.verdicts) for protocol in result.protocols.values())
+    services = format_count(result.service_count, "service")
+    print_text(f"{result.twin}: imported {format_count(count, 'phantom scan')} and {services}")
+    for label, protocol in result.protocols.items():
+        verdicts = protocol.verdicts
+        failed = sum(verdict.status == "fail" for verdict in verdicts)
+        print_text(f"{label}: {format_count(len(verdicts), 'scan')}, {failed} outside the limits")
+        baseline = protocol.baseline
+        line = f"  baseline: {baseline.n} of {protocol.policy.charts.days} scans"
+        if baseline.n:
+            line += f", water {baseline.mean:+z.1f} HU, noise {baseline.sd:.2f} HU"
+        if protocol.keeps_own_baseline:
+            line += " (unchanged, because the twin has enough scans of its own)"
+        print_text(line)
+        if verdicts and verdicts[-1].reasons:
+            print_text(f"  the latest imported scan fails: {'; '.join(verdicts[-1].reasons)}")
+    for note in result.notes:
+        print_text(f"note: {note}")
 
 
 def print_unused_limits(policy: QaPolicy | None, out: Path) -> None:

@@ -13,13 +13,14 @@ caller's clock, POSIX seconds.
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import BinaryIO
 
 from p2pftl.core import codes
-from p2pftl.core.errors import CheckpointError, DataError
+from p2pftl.core.errors import CheckpointError, DataError, UsageError
 from p2pftl.data.dicom.dicom_file import read_dicom_header
 from p2pftl.scanner.monitor.exam_log import record_changed_exams
 from p2pftl.scanner.monitor.ingest_outcomes import (
@@ -157,6 +158,30 @@ class DicomIngest:
             self.store.count_outcome(previous_outcome, -1)
         self.store.count_outcome(result.outcome)
         return result
+
+    def register_scanner(self, image: AcquisitionParameters, now: float, name: str = "") -> str:
+        """Return the name of the twin of an image's scanner, without ingesting the image.
+
+        Args:
+            name: name that the twin must have. By default, a new twin is named after its vendor.
+
+        Raises:
+            UsageError: E613 if the scanner or the name belongs to another twin
+        """
+        identity = image.device
+        t = image.estimate_time(now)
+        if not name:
+            return self._find_or_add_device(identity, image.study, t, "").name
+        owner = self.store.find_device(identity.key)
+        device = self._find_or_add_device(identity, image.study, t, name)
+        # A node assigns files by their sender, so its twins have no keys.
+        is_free = owner is None and not self.store.has_device_key(name)
+        if owner != name and not (is_free and device.model == identity.model):
+            problem = f"the phantom scan is from {owner or 'another scanner'}, not from {name}"
+            raise UsageError(codes.INVALID_OPTIONS, problem, fix="check --scanner and --phantom")
+        for key in filter(None, (identity.key, identity.station_key)):
+            self.store.bind_device_key(key, name)
+        return name
 
     def finish_series(
         self, now: float, *, series_timeout: float = 0.0, report_timeout: float = 0.0
@@ -338,7 +363,9 @@ class DicomIngest:
     def _add_device(self, file: DeviceIdentity, t: float, name: str = "") -> str:
         """Add a twin and return its name. The default name follows the vendor: siemens-1."""
         vendors = [device.vendor for device in self.store.device_records.values()]
-        name = name or f"{file.vendor.lower()}-{1 + vendors.count(file.vendor)}"
+        numbers = itertools.count(1 + vendors.count(file.vendor))
+        defaults = (f"{file.vendor.lower()}-{number}" for number in numbers)
+        name = name or next(one for one in defaults if one not in self.store.device_records)
         device = DeviceRecord(name, file.vendor, file.model, file.serial, file.anonymous)
         self.store.add_device(device)
         self.store.queue_log_entry(device, "created", t, "header", {})

@@ -301,6 +301,10 @@ class IngestStore:
         name = self._select_value("SELECT name FROM keys WHERE key = ?", key)
         return None if name is None else str(name)
 
+    def has_device_key(self, name: str) -> bool:
+        """Return whether any scanner's identifying key is assigned to twin `name`."""
+        return self._select_value("SELECT 1 FROM keys WHERE name = ?", name) is not None
+
     def bind_device_key(self, key: str, name: str) -> None:
         """Assign a scanner's identifying key to twin `name`, unless it is already assigned."""
         self._execute("INSERT OR IGNORE INTO keys VALUES (?, ?)", key, name)

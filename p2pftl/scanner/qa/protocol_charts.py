@@ -66,7 +66,7 @@ def record_phantom_scan(
         The data of the `qa` entry, or None if the scan has no time or its chart has a newer scan.
         A second scan with the same time is recorded only if it fails and the first did not.
     """
-    protocol = _match_known_diameter(scan.protocol, log.state.protocols)
+    protocol = match_known_diameter(scan.protocol, log.state.protocols)
     chart = log.state.protocols.get(protocol.label, DeviceState())
     t = scan.t
     last = chart.get("qa.last.t", -math.inf)
@@ -107,7 +107,7 @@ def find_failure(
 
     The arguments are those of `record_phantom_scan`.
     """
-    protocol = _match_known_diameter(scan.protocol, log.state.protocols)
+    protocol = match_known_diameter(scan.protocol, log.state.protocols)
     rules = find_rules(policy, names, protocol)
     if protocol.diameter_cm is None:
         values = _judge_module(scan, rules)["values"]
@@ -121,10 +121,10 @@ def find_failure(
 
 def find_chart_label(log: DeviceLog, scan: PhantomScan) -> str:
     """Return the name of the control chart that a phantom scan belongs to."""
-    return _match_known_diameter(scan.protocol, log.state.protocols).label
+    return match_known_diameter(scan.protocol, log.state.protocols).label
 
 
-def _match_known_diameter(protocol: QaProtocol, known: Collection[str]) -> QaProtocol:
+def match_known_diameter(protocol: QaProtocol, known: Collection[str]) -> QaProtocol:
     """Replace a measured phantom diameter by a known one if they differ by at most 1 cm.
 
     This keeps rounding errors from starting a new control chart.
@@ -262,3 +262,5 @@ def _record_next_state(
         status = data["values"]["status"]  # another protocol's warning must not block progress
     if transition := lifecycle.decide_transition(state, status, (reason,), policy):
         lifecycle.record_transition(log, t, transition, last_pass=last_pass)
+    if state.lifecycle == "commissioning" and log.state.lifecycle == "baseline":
+        _record_next_state(log, t, data, policy, last_pass)  # an imported baseline may be complete

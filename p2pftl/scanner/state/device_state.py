@@ -312,6 +312,35 @@ def _apply_happened(state: DeviceState, fact: DeviceEvent) -> DeviceState:
     return state
 
 
+def _apply_past_qa(state: DeviceState, fact: DeviceEvent) -> DeviceState:
+    """Validate an imported phantom scan, which leaves the state unchanged.
+
+    Data: as for a `qa` entry with a protocol.
+    """
+    _ = fact.data["protocol"], fact.data["values"]  # both are required
+    return state
+
+
+def _apply_past_service(state: DeviceState, fact: DeviceEvent) -> DeviceState:
+    """Add an imported service to the list of services, without resetting any present values.
+
+    Data: as for a `maintained` entry.
+    """
+    services = _apply_maintained(state, fact).maintenance
+    return replace(state, maintenance=tuple(sorted(services, key=lambda service: service["t"])))
+
+
+def _apply_baseline(state: DeviceState, fact: DeviceEvent) -> DeviceState:
+    """Set the baseline of a protocol after an import.
+
+    Data: {protocol, values: {path below qa: value}}.
+    """
+    name = fact.data["protocol"]
+    chart = _set_qa_values(state.protocols.get(name, DeviceState()), fact)
+    state = replace(state, protocols={**state.protocols, name: chart})
+    return _set_qa_values(state, fact) if state.get("qa.protocol") == name else state
+
+
 FACT_HANDLERS = {
     "created": _apply_created,
     "observed": _apply_observed,
@@ -323,6 +352,9 @@ FACT_HANDLERS = {
     "maintained": _apply_maintained,
     "quarantine": _apply_quarantine,
     "happened": _apply_happened,
+    "past_qa": _apply_past_qa,
+    "past_service": _apply_past_service,
+    "baseline": _apply_baseline,
 }
 
 

@@ -190,7 +190,9 @@ def _describe_fact(kind: str, data: Mapping[str, Any]) -> str:
             return str(data["name"])
         case "lifecycle":
             return f"now {data['to']}: {data['reason']}"
-        case "maintained":
+        case "baseline":
+            return f"{data['protocol']}: {data['values']['baseline.n']} scans after an import"
+        case "maintained" | "past_service":
             return _describe_service(data)
         case "happened":
             return str(data["text"])
@@ -203,7 +205,7 @@ def _describe_fact(kind: str, data: Mapping[str, Any]) -> str:
             return f"tube: {data['tube']['exposures']} exposures, {data['tube']['mAs']:g} mAs"
         case "exposed":
             return f"{data['kvp']:g} kV, {data['ma']:g} mA, {data['s']:g} s"
-        case "qa" if "protocol" in data:
+        case "qa" | "past_qa" if "protocol" in data:
             return _describe_phantom_scan(data)
     values = data.get("values", {})
     first = list(values.items())[:4]

@@ -221,12 +221,12 @@ def _build_noise_chart(scans: Scans, policy: QaPolicy) -> ControlChart:
         if scan.values.get("baseline.sd") and scan.values.get("last.sd") is not None:
             change = 100 * (scan.values["last.sd"] / scan.values["baseline.sd"] - 1)
             daily.append((day, change))
-            smooth.append((day, 100 * scan.values["ewma"]))
+            if scan.values["ewma"] is not None:  # imported scans have none
+                smooth.append((day, 100 * scan.values["ewma"]))
             if "noise" in scan.failure_reason:
                 # Mark the daily value if it exceeds its limit, and the EWMA otherwise.
-                alarms.append(
-                    (*(daily if abs(change) > limit else smooth)[-1], scan.failure_reason)
-                )
+                is_daily = abs(change) > limit or scan.values["ewma"] is None
+                alarms.append((*(daily if is_daily else smooth)[-1], scan.failure_reason))
     limits = [*_build_symmetric_limits(limit), (ewma_limit, "EWMA"), (-ewma_limit, "")]
     lines = {"daily": daily, "EWMA": smooth}
     return ControlChart("change of noise, %", lines, limits, alarms, scatter="daily")

@@ -6,6 +6,7 @@ installation of the scanner. A real scanner has POSIX times, and its days count 
 
 from __future__ import annotations
 
+from bisect import insort
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
@@ -145,6 +146,13 @@ class DeviceHistory:
             case "qa" if "last.t" in data["values"]:
                 protocol = data.get("protocol", ONLY_PROTOCOL)
                 self.phantoms.setdefault(protocol, []).append(LoggedPhantomScan(t, data))
+            case "past_qa":
+                scans = self.phantoms.setdefault(data["protocol"], [])
+                insort(scans, LoggedPhantomScan(t, data), key=lambda scan: scan.t)
+            case "past_service":
+                insort(self.services, (t, self._describe_service(data)))
+            case "baseline":
+                self._set_baseline(data["protocol"], data["values"])
             case "observed":
                 self._add_observation(t, data["values"])
             case "lifecycle":
@@ -200,10 +208,20 @@ class DeviceHistory:
         if "health.reason" in values:
             self.daily_values.append((t, dict(self.observed)))
 
-    def _add_service(self, t: float, data: Mapping[str, Any]) -> None:
+    def _set_baseline(self, protocol: str, values: Mapping[str, Any]) -> None:
+        """Store a baseline with the protocol's latest scan, from which the page reads it."""
+        last = self.phantoms[protocol][-1]
+        baseline = {name: value for name, value in values.items() if name.startswith("baseline.")}
+        data = {**last.data, "values": {**last.values, **baseline}}
+        self.phantoms[protocol][-1] = LoggedPhantomScan(last.t, data)
+
+    def _describe_service(self, data: Mapping[str, Any]) -> str:
         by = f" by {data['by']}" if data.get("by") else ""
         hours = f", {data['downtime_h']:.0f} h" if data.get("downtime_h") else ""
         more = "".join(f", {data[key]}" for key in ("part", "note") if self.dated and data[key])
-        self.services.append((t, f"{str(data['kind']).replace('_', ' ')}{by}{hours}{more}"))
+        return f"{str(data['kind']).replace('_', ' ')}{by}{hours}{more}"
+
+    def _add_service(self, t: float, data: Mapping[str, Any]) -> None:
+        self.services.append((t, self._describe_service(data)))
         if data["kind"] == "tube_replace":
             self.observed |= {path: None for path in self.observed if path.startswith("tube.")}

@@ -177,7 +177,8 @@ class ScannerRecord:
 
 def note_overdue_phantom(log: DeviceLog, now: float) -> None:
     """If a real scanner's phantom scan is overdue, note this in its log (in memory only)."""
-    if facts := [entry.fact for entry in log.entries if "limits" in entry.fact.data]:
+    scans = (entry.fact for entry in log.entries if entry.fact.kind == "qa")
+    if facts := [fact for fact in scans if "limits" in fact.data]:
         policy = LoggedPhantomScan(facts[-1].t, facts[-1].data).read_policy(QaPolicy())
         record_overdue_phantom(log, now, SECONDS_PER_DAY, policy)
 
