@@ -79,6 +79,7 @@ nav:
           - how-to/pacs.md
           - how-to/pull.md
           - how-to/monitor-scanner.md
+          - how-to/match-scanner.md
       - Protect:
           - how-to/privacy.md
           - how-to/attacks.md

@@ -79,7 +79,7 @@ SHORTENED = {
 }
 SLOW_PAGES = (
     *("attacks", "compare", "monitor-scanner", "predict", "privacy", "python", "resume"),
-    *("external-validation", "run-folder", "segment"),
+    *("external-validation", "match-scanner", "run-folder", "segment"),
 )
 BASE = "rounds: 5\nseed: 1\ntopology: {use: ring, twins: 8}\ndata: {use: synthetic_ct}\n"
 
