@@ -24,6 +24,7 @@ import hashlib
 import struct
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from weakref import WeakValueDictionary
 
 import numpy as np
 
@@ -44,6 +45,8 @@ HEAD_BYTES = _SIGNED.size + SIGNATURE_BYTES
 NO_STAMP: Stamp = 0, bytes(16)
 _CONFLICT_STAMP: Stamp = 1, bytes(16)  # any proof is as good as another
 _WANTED: Stamp = 1, bytes(16)  # in a request
+_verified_records: WeakValueDictionary[bytes, Bytes] = WeakValueDictionary()
+"""Records by header. Without sharing them, 100 twins would hold 47 GB of equal copies."""
 
 
 @dataclass(frozen=True)
@@ -114,7 +117,8 @@ class RecordStore:
                 raise MessageError(
                     codes.INVALID_PAYLOAD, "the statistics record has the wrong size"
                 )
-            return StatisticsRecord(key, (version, digest[:16]), packed, signer)
+            shared = _verified_records.setdefault(packed[:HEAD_BYTES].tobytes(), packed)
+            return StatisticsRecord(key, (version, digest[:16]), shared, signer)
         # The body does not match the hash, so it must be the second header of a conflict proof.
         *same, other_digest = self._read_head(body)
         if body.nbytes != HEAD_BYTES or same != [key, version] or other_digest == digest:

@@ -317,6 +317,14 @@ def test_corrupt_or_truncated_signed_statistics_are_rejected() -> None:
     assert b.add(b.parse_and_verify(packed))
 
 
+def test_twins_of_one_process_share_the_memory_of_a_record() -> None:
+    _, (origin, *receivers) = make_stores()
+    origin.sign_and_store(0, np.ones(4, np.float32), 1)
+    packed = origin.records["a", 0].packed
+    first, second = (store.parse_and_verify(packed.copy()) for store in receivers)
+    assert np.shares_memory(first.values, second.values)
+
+
 def test_statistics_signed_for_different_model_are_rejected() -> None:
     keys, (a, _, _) = make_stores()
     a.sign_and_store(0, np.ones(4, np.float32), 1)
