@@ -65,6 +65,9 @@ class ProtocolSettings:
         skips_rounds: whether a twin skips ahead when an update of a later round arrives. Without
             faults, such an update comes from a fast twin that waits for this one.
         absent_rounds: for each twin, the intervals [start, stop) of rounds that it sits out
+        awaited: the twins without which no secure sum of class statistics is made. Rounds then go
+            on after the last one until there is a sum. None if no organiser decides whom to await,
+            as in a simulation.
     """
 
     run: str
@@ -96,6 +99,7 @@ class ProtocolSettings:
     sampling: ClientSampling | None = None
     skips_rounds: bool = True
     absent_rounds: Mapping[str, Sequence[tuple[float, float]]] = field(default_factory=dict)
+    awaited: frozenset[str] | None = None
 
     def takes_part(self, twin: str, round: int) -> bool:
         """Return whether a twin trains in `round` and contributes its model."""
@@ -118,7 +122,7 @@ class ProtocolSettings:
 
     def has_exchange(self, round: int) -> bool:
         """Return whether twins send and merge models in `round`."""
-        return round < self.rounds - self.fine_tune
+        return round < self.rounds - self.fine_tune or self.awaited is not None
 
     def relative_training_cost(self, teachers: int) -> float:
         """Return the cost of training with `teachers` teachers, relative to plain training."""

@@ -176,6 +176,8 @@ class Twin:
         """Whether the twin has sent its final round's updates. It may still reply to peers."""
         if (phase := self.phase) is RoundPhase.RETIRED:
             return True
+        if self.exchange.needs_another_round:
+            return False
         return phase >= RoundPhase.WAITING and self.get_round().number + 1 >= self.settings.rounds
 
     @property
@@ -276,7 +278,7 @@ class Twin:
         self.attack_hooks.start_round(t)
         limit = self.find_round_limit(self.completed, in_step=self._is_in_step())
         number = next_round(self.mailbox.waiting, self.completed, self.settings, limit)
-        if number >= self.settings.rounds:
+        if number >= self.settings.rounds and not self.exchange.needs_another_round:
             self._retire(t)
             return
         self._advance_device(t)
@@ -587,6 +589,8 @@ class Twin:
         proofs = self.endpoint.signer.proofs
         twins = len(self.settings.everyone)
         limit = find_round_limit(proofs, twins, number, in_step=in_step)
+        if self.exchange.needs_another_round:
+            return limit
         return min(limit, self.settings.rounds - 1)  # attackers must not be able to end the run
 
     def set_shared_model(self, merged: SharedModel) -> None:

@@ -52,6 +52,11 @@ class Exchange(ABC, Generic[State]):
         """Whether this round's aggregation has started but not yet finished."""
         return False
 
+    @property
+    def needs_another_round(self) -> bool:
+        """Whether the twin must go on after its last planned round."""
+        return False
+
     def finish_sharing(self, receivers: tuple[str, ...]) -> None:
         """Run once every message sent by `share` has been reported as delivered or lost."""
         return

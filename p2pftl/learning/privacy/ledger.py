@@ -44,6 +44,10 @@ class ReleaseLedger(ABC):
     to resend.
     """
 
+    def is_cohort_current(self) -> bool:
+        """Return whether the twin has loaded the cohort that its operator wants to release."""
+        return True
+
     @abstractmethod
     def mask_unreleased_images(self, cohort: Cohort) -> RowMask:
         """Return an image mask of the patients with unshared statistics and privacy budget left."""

@@ -67,7 +67,8 @@ class StatisticsSummand(SecureSumInput):
             weighted_sum([one.values for one in totals], [1.0] * len(totals)) if totals else None
         )
         shared = install_shared_head(twin, self.learner, total)
-        known = filter(twin.keys.has_public_keys, twin.settings.everyone)
+        expected = sorted(twin.settings.awaited or twin.settings.everyone)
+        known = filter(twin.keys.has_public_keys, expected)
         twin.emit(
             events.RecordsMerged(
                 t=now, twin=twin.name, round=twin.get_round().number, head=shared.digest,

@@ -5,9 +5,10 @@ reveal D's value. A twin therefore masks each value for only one *roster*, the l
 members. It records this in its ledger before sending, so the rule survives a crash. When asked
 again for the same roster, it sends the same bytes.
 
-A contribution is *open* until its total arrives or it expires. Meanwhile the twin offers no new
-value. Twins of the same site are *siblings*. They may have patients in common, and count as one
-site towards the minimum `k`.
+A contribution is *open* until its total arrives. Meanwhile the twin offers no new value. A masked
+model expires with its round, but masked statistics stay open for as long as their sum can complete.
+Twins of the same site are *siblings*. They may have patients in common, and count as one site
+towards the minimum `k`.
 """
 
 from __future__ import annotations
@@ -31,8 +32,6 @@ from p2pftl.twin.secure_aggregation.masking import (
     mask_values,
 )
 from p2pftl.twin.twin import Twin
-
-OPEN_CYCLES = 2  # cycles until an aborted sum expires, so that its members can release again
 
 
 @dataclass(frozen=True)
@@ -59,12 +58,14 @@ class ContributorState:
         answered: the latest round in which the twin masked a value
         offered: the latest round in which the twin offered a value
         totals: all totals if the summand is cumulative, otherwise only the latest
+        received: the round in which the twin stored its latest total
     """
 
     answered: int = -1
     offered: int = -1
     open: Contribution | None = None
     totals: tuple[Total, ...] = ()
+    received: int = -1
 
 
 CONTRIBUTOR_TYPES = (ContributorState, Contribution, Roster, Total)
@@ -110,6 +111,10 @@ class Contributor:
 
     A masked model is too large to store in the ledger. It is lost in a crash, and the twin then
     contributes to no further sum in that round.
+
+    Attributes:
+        has_offer: whether the value that the twin had at the last roll call is still unused. None
+            before the first roll call.
     """
 
     def __init__(self, twin: Twin, summand: SecureSumInput) -> None:
@@ -118,6 +123,7 @@ class Contributor:
         self.summand = summand
         self.k = twin.settings.secure_aggregation.k
         self.state = ContributorState()
+        self.has_offer: bool | None = None
 
     def restore(self) -> None:
         """Restore the contributor's state from the twin's ledger."""
@@ -128,7 +134,8 @@ class Contributor:
         """Volunteer this twin for the round's secure sum; return False if it cannot take part."""
         has_value = self._is_free() and self.summand.has_value()
         if has_value:
-            self.state = replace(self.state, offered=self.twin.get_round().number)
+            self._replace(replace(self.state, offered=self.twin.get_round().number))
+        self.has_offer = has_value
         return has_value
 
     def check_roster(self, roster: Roster) -> None:
@@ -154,7 +161,7 @@ class Contributor:
             and all(map(twin.keys.has_public_keys, roster.names))
             and ring.count_sites(roster.names) >= self.k
             and self._is_free()
-            and (self.summand.has_value() or self._may_be_covered_by_sibling(roster))
+            and (self.summand.has_value() or self._may_add_empty_batch(roster))
         ):
             return None
         colluders = count_colluders(count_possible_sites(twin.settings.everyone, ring))
@@ -166,6 +173,7 @@ class Contributor:
             state = replace(state, answered=current, open=contribution)
             if self.summand.record_in_ledger(now, self._pack(state)):
                 self.state = state
+                self.has_offer = False
                 return contribution.words
         return None
 
@@ -181,18 +189,49 @@ class Contributor:
             return False
         totals = tuple(sorted((*earlier, total), key=lambda one: one.roster.key))
         is_closed = state.open is not None and state.open.roster == total.roster
+        state = replace(state, received=self.twin.get_round().number)
         self._replace(replace(state, open=None if is_closed else state.open, totals=totals))
         return True
 
+    @property
+    def has_unanswered_offer(self) -> bool:
+        """Whether a roster may count on a batch that the twin has offered but not masked."""
+        return self.summand.is_cumulative and self.state.offered > self.state.answered
+
+    def has_abandoned(self, roster: Roster) -> bool:
+        """Return whether the twin can never again contribute to an unfinished sum of batches."""
+        state = self.state
+        is_open = state.open is not None and state.open.roster == roster
+        is_past = dict(roster.members)[self.twin.name] <= state.answered
+        is_unfinished = self.summand.is_cumulative and self.is_missing_result(roster.key)
+        return is_past and is_unfinished and not is_open
+
+    def list_removed_members(self) -> tuple[str, ...]:
+        """Return the members of the open sum that have left the federation."""
+        names = self.state.open.roster.names if self.state.open else ()
+        # An awaited twin without keys has a new site card, which the operator can still confirm.
+        awaited = self.twin.settings.awaited or ()
+        has_keys = self.twin.keys.has_public_keys
+        return tuple(name for name in names if not has_keys(name) and name not in awaited)
+
     def drop_expired(self) -> None:
-        """Abandon a contribution whose sum will not complete. Its input is never reused."""
+        """Abandon the open contribution if its sum can no longer complete."""
         if self.state.open is None:
             return
         roster = self.state.open.roster
-        cycle = self.twin.settings.cycle
-        age = self.twin.get_round().number - self.state.answered
-        is_old = 0 < OPEN_CYCLES * cycle <= age if self.summand.is_cumulative else age > 0
-        if is_old or not all(map(self.twin.keys.has_public_keys, roster.names)):
+        if self.summand.is_cumulative:  # a member of a later sum never answers an earlier roster
+            is_outdated = any(
+                total.roster.round >= roster.round and set(total.roster.names) & set(roster.names)
+                for total in self.state.totals
+            )
+        else:
+            is_outdated = self.twin.get_round().number > self.state.answered
+        if is_outdated or self.list_removed_members():
+            self.abandon_sum(roster)
+
+    def abandon_sum(self, roster: Roster) -> None:
+        """Discard the twin's masked value for a roster, if any. Its input is never reused."""
+        if self.state.open and self.state.open.roster == roster:
             self._replace(replace(self.state, open=None))
 
     def _is_free(self) -> bool:
@@ -203,14 +242,20 @@ class Contributor:
         ring = self.twin.keys.ring
         return [n for n in roster.names if ring.get_site(n) == ring.get_site(self.twin.name)]
 
-    def _may_be_covered_by_sibling(self, roster: Roster) -> bool:
-        """Return whether another twin at this site may have shared the same patients' data.
+    def _may_add_empty_batch(self, roster: Roster) -> bool:
+        """Return whether the twin may add only its noise, in place of a batch that it offered.
 
-        This twin then contributes an empty batch, because refusing would waste all members'
-        batches.
+        Refusing would waste all members' batches. Either a sibling has released the same patients,
+        or the twin is no longer awaited, and `k` sites with patients remain in the sum.
         """
-        has_offered = self.summand.is_cumulative and self.state.offered > self.state.answered
-        return has_offered and len(self._list_siblings(roster)) > 1
+        if not self.has_unanswered_offer:
+            return False
+        if len(self._list_siblings(roster)) > 1:
+            return True
+        awaited = self.twin.settings.awaited
+        if awaited is None or self.twin.name in awaited:
+            return False
+        return self.twin.keys.ring.count_sites(awaited.intersection(roster.names)) >= self.k
 
     def _replace(self, state: ContributorState) -> None:
         if self.summand.is_cumulative:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 
 from p2pftl.twin.secure_aggregation.masking import Roster
 from p2pftl.twin.secure_aggregation.wire import (
@@ -19,10 +19,15 @@ def merge_roll_calls(calls: Sequence[SubtreeAvailability]) -> SubtreeAvailabilit
     """Merge the subtrees' reports of which twins can contribute to a secure sum."""
     opened = [call.open for call in calls if call.open]
     latest = max(opened, key=lambda roster: (roster.round, roster), default=None)
-    bound = {name for call in calls if latest and call.open == latest for name in call.bound}
+    bound = {name for call in calls if call.open in (latest, None) for name in call.bound}
     offers = {name for call in calls for name in call.offers}
     present = min(sum(call.present for call in calls), MAX_ROUND - 1)
     return SubtreeAvailability(tuple(sorted(offers)), latest, tuple(sorted(bound)), present)
+
+
+def find_sites_without_value(names: Sequence[str], awaited: Set[str], ring: KeyRing) -> set[str]:
+    """Return the sites of the `awaited` twins that have no twin among the contributors `names`."""
+    return set(map(ring.get_site, awaited)) - set(map(ring.get_site, names))
 
 
 def choose_roster(

@@ -39,6 +39,8 @@ Invariants:
 - A twin that loses its parent or a child starts a new attempt. Values that are already masked can
   then be used only by repeating their roster.
 - A total contains every member of its roster. There are no partial results.
+- With `settings.awaited`, a new roster has every awaited site. A deadline ends a round, but never
+  the wait for a site: the twins try again in further rounds.
 
 `p2pftl.policies.exchanges.tree_sweep` implements the same election, heartbeats and retries
 separately. **A fix in either module must be considered for the other.** That module sends readable
@@ -74,7 +76,11 @@ from p2pftl.twin.secure_aggregation.contributor import (
     Total,
 )
 from p2pftl.twin.secure_aggregation.masking import Roster, RosterKey, Words, decode_total
-from p2pftl.twin.secure_aggregation.roll_call import choose_roster, merge_roll_calls
+from p2pftl.twin.secure_aggregation.roll_call import (
+    choose_roster,
+    find_sites_without_value,
+    merge_roll_calls,
+)
 from p2pftl.twin.secure_aggregation.wire import (
     CALLING,
     NO_WAVE,
@@ -94,6 +100,7 @@ from p2pftl.twin.twin import Twin
 from p2pftl.twin.twin_parts import Exchange
 
 STATUS, SUBTOTAL, TOTAL = TREE_SUM_KINDS
+FINAL_REASONS = (wire.UNCANCELLED, wire.ABANDONED)  # sending the same bytes again cannot help
 BEATS_PER_DEADLINE = 4
 TRIES = 5  # maximum number of transmissions of a status that is reported lost
 DEADLINES_PER_TWIN = 3  # time limit of a round, which honest twins do not reach even in a line
@@ -190,6 +197,23 @@ class TreeSum(Exchange[TreeSumState]):
     @property
     def is_aggregating(self) -> bool:
         return self.round is not None
+
+    @property
+    def needs_another_round(self) -> bool:
+        state = self.contributor.state
+        if self.twin.settings.awaited is None:
+            return False
+        if state.totals:  # a total enters the model only when its round is completed
+            return state.received >= self.twin.completed
+        return state.open is not None or state.answered < 0
+
+    @property
+    def is_called(self) -> bool:
+        """Whether a neighbour waits in a round that this twin has not completed."""
+        return any(
+            status.round >= self.twin.completed and status.stage != OVER
+            for _, status in self.statuses.values()
+        )
 
     def save_state(self) -> TreeSumState:
         state = self.contributor.state
@@ -335,7 +359,10 @@ class TreeSum(Exchange[TreeSumState]):
         if before is None or before[0] < order:
             self.statuses[name] = order, status
             self._serve(name)
-            if status.round < self._number and status.stage != OVER:
+            has_final_total = self.twin.retired and bool(self.contributor.state.totals)
+            is_extra_round = status.round >= self.twin.settings.rounds
+            is_past = status.round < self._number or (has_final_total and is_extra_round)
+            if is_past and status.stage != OVER:
                 self._send_status(name)
         if state is None:
             return
@@ -387,7 +414,10 @@ class TreeSum(Exchange[TreeSumState]):
         if name not in self.statuses:
             return False
         status = self.statuses[name][1]
-        return (status.round, status.stage) >= (self._number, OVER)
+        last = self._number
+        if status.totals:  # a twin that has a total begins no round after the planned ones
+            last = min(last, self.twin.settings.rounds - 1)
+        return status.round > self._number or (status.round >= last and status.stage == OVER)
 
     def _is_gone(self, name: str) -> bool:
         is_overdue = self._now >= self._get_round().heard_at[name] + self._deadline
@@ -396,10 +426,12 @@ class TreeSum(Exchange[TreeSumState]):
     def _may_skip(self, name: str) -> bool:
         """Return whether an unreachable neighbour may be dropped before its timeout.
 
-        A batch of patients can enter only one sum, so cumulative sums always wait for the timeout.
+        A batch of patients can enter only one sum, so cumulative sums wait for the timeout, unless
+        `settings.awaited` keeps the neighbour's place.
         """
         is_calling = self._get_round().attempt.stage == CALLING
-        return is_calling and not self.summand.is_cumulative and not self._has_left(name)
+        loses_place = self.summand.is_cumulative and self.twin.settings.awaited is None
+        return is_calling and not loses_place and not self._has_left(name)
 
     def _waits_for(self, name: str) -> bool:
         state = self._get_round()
@@ -491,6 +523,9 @@ class TreeSum(Exchange[TreeSumState]):
     def _begin(self) -> None:
         now = self._now
         twin = self.twin
+        if self.summand.is_cumulative and (removed := self.contributor.list_removed_members()):
+            outcome = SecureSumOutcome(wire.SILENT, removed)
+            twin.emit(outcome.describe_abort(now, twin.name, self._number))
         self.contributor.drop_expired()
         self.round = SumRound(
             dict.fromkeys(filter(twin.keys.has_public_keys, self._neighbours), now),
@@ -573,29 +608,33 @@ class TreeSum(Exchange[TreeSumState]):
     def _reply_to_roll_call(self) -> None:
         """Work out which twins in this twin's subtree can contribute to the secure sum."""
         state = self._get_round()
-        contributor = self.contributor
-        name = self.twin.name
         attempt = state.attempt
-        contribution = contributor.state.open
         calls = {
             child: self._filter_call(status.call)
             for child in state.heard_at
             if (status := self._get_status(child)) and status.is_child
             if status.wave == attempt.wave and not self._has_left(child)
         }
-        offers = (name,) if contributor.volunteer_for_round() else ()
-        own = SubtreeAvailability(offers, present=1)
-        if contribution:
-            own = self._filter_call(
-                SubtreeAvailability((), contribution.roster, (name,), present=1)
-            )
-        attempt.call = merge_roll_calls([own, *calls.values()])
+        attempt.call = merge_roll_calls([self._make_own_call(), *calls.values()])
         attempt.stage = PRESENT
         attempt.children = {
             child: frozenset((*call.offers, *call.bound))
             for child, call in calls.items()
             if call.offers or call.bound
         }
+
+    def _make_own_call(self) -> SubtreeAvailability:
+        """Return this twin's own reply to the roll call."""
+        contributor = self.contributor
+        name = self.twin.name
+        awaited = self.twin.settings.awaited
+        present = int(awaited is None or (name in awaited and self.twin.ledger.is_cohort_current()))
+        if contributor.volunteer_for_round():
+            return SubtreeAvailability((name,), present=present)
+        if contribution := contributor.state.open:
+            return self._filter_call(SubtreeAvailability((), contribution.roster, (name,), present))
+        bound = (name,) if awaited is not None and contributor.has_unanswered_offer else ()
+        return SubtreeAvailability(bound=bound, present=present)
 
     def _filter_call(self, call: SubtreeAvailability) -> SubtreeAvailability:
         """Discard a subtree's request to resume a secure sum that cannot finish in this round.
@@ -629,6 +668,9 @@ class TreeSum(Exchange[TreeSumState]):
             if isinstance(chosen, SecureSumOutcome):
                 state.outcome = chosen
                 return
+            if chosen != attempt.call.open and self._omits_awaited_site(chosen, attempt.call):
+                state.outcome = SecureSumOutcome()
+                return
             attempt.roster = chosen
         elif status and status.wave == attempt.wave and status.roster:
             attempt.roster = status.roster
@@ -638,23 +680,29 @@ class TreeSum(Exchange[TreeSumState]):
         if twin.name in attempt.roster.names:
             words = self.contributor.answer(self._now, attempt.roster)
             if words is None:
-                state.outcome = SecureSumOutcome(wire.REFUSED, (twin.name,))
+                has_abandoned = self.contributor.has_abandoned(attempt.roster)
+                reason = wire.ABANDONED if has_abandoned else wire.REFUSED
+                state.outcome = SecureSumOutcome(reason, (twin.name,))
             else:
                 attempt.subtotals[twin.name] = words
 
-    def _should_postpone_sum(self, call: SubtreeAvailability) -> bool:
-        """Return whether to postpone a sum of statistics because twins or inputs are missing.
+    def _omits_awaited_site(self, roster: Roster, call: SubtreeAvailability) -> bool:
+        """Return whether an awaited twin is absent, or an awaited site is not in a new roster."""
+        awaited = self.twin.settings.awaited or frozenset()
+        missing = find_sites_without_value(roster.names, awaited, self.twin.keys.ring)
+        return bool(missing) or call.present < len(awaited)
 
-        A twin that misses the sum cannot contribute until `k` sites have new patients, so the
-        others wait for it. They stop waiting in the last third of the rounds, which is reserved for
-        repeating an aborted sum.
+    def _should_postpone_sum(self, call: SubtreeAvailability) -> bool:
+        """Return whether a simulation postpones a sum of statistics for missing twins or inputs.
+
+        A simulation has no organiser, and must end. It closes the roster for the last third of its
+        rounds.
         """
         settings = self.twin.settings
-        if not self.summand.is_cumulative or call.open:
+        if not self.summand.is_cumulative or call.open or settings.awaited is not None:
             return False
-        length = settings.cycle or settings.rounds
         members = filter(self.twin.keys.has_public_keys, self._ranks)
-        has_time = self._number % length < 2 * length // 3
+        has_time = self._number < 2 * settings.rounds // 3
         return not call.offers or (has_time and call.present < len([*members]))
 
     def _pass_on_subtotal(self) -> None:
@@ -700,6 +748,9 @@ class TreeSum(Exchange[TreeSumState]):
             # Neighbours in the same wave need no notice: they get the total from their parents.
             if not self._has_left(name) and not (has_total and status and status.wave == wave):
                 self._send_status(name, TRIES if name not in state.heard_at else 1)
+        is_lost = twin.settings.awaited is not None and outcome.reason in FINAL_REASONS
+        if is_lost and state.attempt.roster:
+            self.contributor.abandon_sum(state.attempt.roster)
         if self._is_abort(outcome, number):
             twin.emit(outcome.describe_abort(now, twin.name, number))
         weights = self.summand.apply_sums_to_model(now, self.contributor.state.totals)
@@ -711,14 +762,14 @@ class TreeSum(Exchange[TreeSumState]):
     def _is_abort(self, outcome: SecureSumOutcome, number: int) -> bool:
         """Return whether a round's outcome should be reported as an aborted secure sum.
 
-        Statistics can still be summed in a later round, so only the end of a cycle is reported. In
-        an open-ended federation it is normal that too few sites have new patients.
+        Statistics can still be summed in a later round, so only a final failure is reported.
         """
         settings = self.twin.settings
         if not (outcome.reason and self.summand.is_cumulative):
             return bool(outcome.reason)
-        is_waiting = settings.cycle > 0 and outcome.reason == wire.FEW_SITES
-        return settings.ends_cycle(number) and not is_waiting
+        if settings.awaited is not None:
+            return outcome.reason in FINAL_REASONS
+        return settings.ends_cycle(number)
 
     # ------------------------------------------------------------------ sending
 

@@ -42,7 +42,8 @@ FEW_SITES = "too few sites have a value"
 SILENT = "a member fell silent"
 REFUSED = "a member has no value for the roster"
 UNCANCELLED = "the masks did not cancel"
-REASONS = (FEW_SITES, SILENT, REFUSED, UNCANCELLED)
+ABANDONED = "a member has abandoned the sum"
+REASONS = (FEW_SITES, SILENT, REFUSED, UNCANCELLED, ABANDONED)
 
 
 @dataclass(frozen=True)
@@ -64,8 +65,8 @@ class SubtreeAvailability:
     Attributes:
         offers: twins with a value that no sum has used yet
         open: a roster for which some twins have masked a value without receiving the total
-        bound: the twins that have masked a value for `open`
-        present: number of twins in the subtree, with or without a value
+        bound: the twins that have masked a value for `open`, or can add an empty batch to it
+        present: number of awaited twins in the subtree, with or without a value
     """
 
     offers: tuple[str, ...] = ()
