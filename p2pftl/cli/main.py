@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import typer
 
 from p2pftl import __version__
-from p2pftl.cli import audit, cache, compare, doctor, figures, models, node, site
+from p2pftl.cli import audit, cache, compare, doctor, figures, models, node, participation, site
 from p2pftl.cli.errors import ErrorHandlingGroup, close_stdout, flush_stdout
 from p2pftl.cli.options import (
     ADVANCED,
@@ -414,7 +414,14 @@ for panel, commands in {
 }.items():
     for command in commands:
         app.command(rich_help_panel=panel)(command)
-for site_command in (pull, study, withdraw, *pacs_models.COMMANDS):
+for site_command in (
+    pull,
+    participation.seal,
+    participation.decline,
+    study,
+    withdraw,
+    *pacs_models.COMMANDS,
+):
     site.app.command()(site_command)
 app.add_typer(cache.app, name="cache", rich_help_panel="Privacy and security")
 app.add_typer(site.app, name="site", rich_help_panel=site.PANEL)

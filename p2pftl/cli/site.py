@@ -30,6 +30,10 @@ if TYPE_CHECKING:
 PANEL = "Live mode: real hospitals"
 DEFAULT_FOLDER = Path("site")
 TABLE_NAME = "manifest.csv"
+APPROVE_NEXT = (
+    "next: this site's node distributes the proposal; then every site, including this one,"
+    " runs p2pftl site approve"
+)
 DEFAULT_PACS = {"listen": "127.0.0.1:11112", "labels": "labels.csv", "answers": None}
 
 app = typer.Typer(no_args_is_help=True, help="Set up, check and watch this hospital's node.")
@@ -206,16 +210,18 @@ def check(
     from p2pftl.live.preflight import check_site
 
     failed = []
-    for finding in check_site(admit_site(file, folder, accept)):
+    admission = admit_site(file, folder, accept)
+    for finding in check_site(admission):
         print_text(f"{finding.verdict:<7}{finding.subject}: {finding.text}")
         for table in finding.tables:
-            _print_table(table)
+            print_table(table)
         if finding.verdict == "FAILED":
             failed.append(finding.subject)
     if failed:
         problem = f"{format_count(len(failed), 'check')} failed: {', '.join(failed)}"
         raise UsageError(codes.SITE_CHECK_FAILED, problem, fix="see the lines above")
-    print_text(f"next: p2pftl run {file}")
+    seal = "p2pftl site seal when the cohort is complete, and " if _needs_seal(admission) else ""
+    print_text(f"next: {seal}p2pftl run {file}")
     return 0
 
 
@@ -226,6 +232,7 @@ def status(
 ) -> int:
     """Show the last known status of every site in the federation."""
     from p2pftl.live.admission import find_run_folder
+    from p2pftl.live.membership.decisions import read_end_date
     from p2pftl.live.membership.proposals import PROPOSED, ProposalStore
     from p2pftl.live.membership.records import format_fingerprint
     from p2pftl.live.node.view import read_view
@@ -235,15 +242,14 @@ def status(
     site, consent = find_federation(folder, federation)
     terms = consent.terms
     view = read_view(find_run_folder(site, terms))
-    print_text(
-        f"{terms.name}, fingerprint {format_fingerprint(terms.fingerprint)}, until {terms.ends}"
-    )
+    ends = read_end_date(site.folder, terms)
+    print_text(f"{terms.name}, fingerprint {format_fingerprint(terms.fingerprint)}, until {ends}")
     _print_network(
         view, site.config.name, 0 if terms.outline.rounds_per_cycle else terms.outline.rounds
     )
     if len(view.profiles) > 1:
         for table in tabulate_profiles_for_terminal(view.profiles):
-            _print_table(table)
+            print_table(table)
     # Mention a pending proposal, unless the node's status above has already done so.
     if ProposalStore(site.folder, terms).is_pending() and not (
         view.is_current and PROPOSED in view.waiting
@@ -309,7 +315,7 @@ def confirm(
 def approve(
     folder: SiteFolder = DEFAULT_FOLDER, federation: Which = None, accept: Accept = None
 ) -> int:
-    """Review the changes in a proposed experiment, and approve it.
+    """Review the changes in a proposed experiment or prolongation, and approve it.
 
     A running node switches to the experiment immediately.
     """
@@ -327,7 +333,12 @@ def approve(
         site, present, lambda rows: _ask_for_consent(rows, accept, "the proposal")
     )
     name = admission.file.terms.name
-    print_text(f"approved {name}; the node changes to it now, or when p2pftl run starts it")
+    if admission.file.terms == present.terms:
+        print_text(f"approved {name} until {admission.ends}")
+    else:
+        print_text(f"approved {name}; the node changes to it now, or when p2pftl run starts it")
+    if _needs_seal(admission):
+        print_text("next: p2pftl site seal when the cohort is complete")
     for pending in admission.members.pending:
         print_text(format_new_card_notice(pending))
     return 0
@@ -401,6 +412,14 @@ def federate(
     remove: Annotated[
         list[str] | None, option("--remove", metavar="SITE", help="With --update: remove a site.")
     ] = None,
+    close_roster: Annotated[
+        bool,
+        typer.Option("--close-roster", help="With --update: sum without the awaited sites."),
+    ] = False,
+    prolong: Annotated[
+        Path | None,
+        option("--prolong", metavar="FILE", help="Propose to run it until --days from today."),
+    ] = None,
     folder: SiteFolder = DEFAULT_FOLDER,
 ) -> int:
     """As the organiser, write the federation file that all sites run."""
@@ -411,18 +430,29 @@ def federate(
     from p2pftl.live.membership.site import open_site
     from p2pftl.live.organiser import create_federation, load_without_data, propose_experiment
 
-    # The command has three forms: create a federation, propose a follow-up, or update the members.
-    is_update = bool(update and (add or remove) and not (files or out or settings or after))
-    has_members = len(files or ()) == 1 if after else len(files or ()) > 1
-    if not is_update and (update or add or remove or not has_members):
+    # The command has four forms: create a federation, propose a follow-up, update, or prolong.
+    creates = bool(files or out or settings or after)
+    updates = bool(update or add or remove or close_roster)
+    if prolong:
+        is_valid = not (creates or updates)
+    elif updates:
+        is_valid = update is not None and not creates and bool(add or remove) != close_roster
+    else:
+        is_valid = len(files or ()) == 1 if after else len(files or ()) > 1
+    if not is_valid:
         fix = (
-            "p2pftl federate SCENARIO CARD..., SCENARIO --after FILE, or --update FILE with"
-            " --add CARD or --remove SITE"
+            "p2pftl federate SCENARIO CARD..., SCENARIO --after FILE, --prolong FILE, or --update"
+            " FILE with --add CARD, --remove SITE or --close-roster"
         )
         raise UsageError(codes.INVALID_OPTIONS, "invalid combination of arguments", fix=fix)
     site = open_site(folder)
-    if update:
+    if prolong:
+        _prolong(site, prolong, days)
+    elif update and close_roster:
+        _close_roster(site, update)
+    elif update:
         _update_members(site, update, add or (), remove or ())
+    if not creates:
         return 0
     assert files is not None
     path, *cards = files
@@ -456,10 +486,7 @@ def federate(
     print_text(f"wrote {out}, valid until {file.terms.ends}")
     print_text(f"fingerprint {format_fingerprint(file.terms.fingerprint)}")
     if after:
-        print_text(
-            "next: this site's node distributes the proposal; then every site, including this one,"
-            " runs p2pftl site approve"
-        )
+        print_text(APPROVE_NEXT)
     else:
         print_text(
             f"next: send each site the file and tell it the fingerprint; then p2pftl run {out}"
@@ -493,6 +520,34 @@ def _update_members(site: "Site", path: Path, add: Sequence[Path], remove: Seque
         )
     else:
         print_text("this site's node distributes the new member list")
+
+
+def _close_roster(site: "Site", path: Path) -> None:
+    from p2pftl.live.consortium.roster import close_roster
+    from p2pftl.live.membership.consent import find_current_federation_file
+    from p2pftl.live.membership.federation_file import read_federation
+
+    file = find_current_federation_file(site, read_federation(path))
+    late = close_roster(file, site)
+    print_text(f"{file.terms.name} no longer waits for {', '.join(late)}")
+    print_text("this site's node tells the others")
+
+
+def _prolong(site: "Site", path: Path, days: int) -> None:
+    from p2pftl.live.consortium.prolongation import propose_prolongation
+    from p2pftl.live.membership.federation_file import read_federation
+
+    file = read_federation(path)
+    ends = propose_prolongation(file, site, days)
+    print_text(f"proposed to prolong {file.terms.name} until {ends}")
+    print_text(f"fingerprint {file.terms.experiment_key}")
+    print_text(APPROVE_NEXT)
+
+
+def _needs_seal(admission: "AdmittedSite") -> bool:
+    is_private = admission.file.terms.outline.has_private_statistics
+    has_twins = bool(admission.site.config.twins)
+    return is_private and has_twins and admission.consent.decisions.read_seal() is None
 
 
 def is_federation_file(file: Path) -> bool:
@@ -614,7 +669,9 @@ def _print_network(view: "NetworkView", own: str, rounds: int) -> None:
             state: str = status.state if site.present or status.state == "done" else "absent"
             if status.scanner in OUT_OF_SERVICE:
                 state += f", scanner {status.scanner}"
-            progress = f"{status.round}/{rounds}" if rounds else f"{status.round}"
+            progress = (
+                f"{status.round}/{max(rounds, status.round)}" if rounds else f"{status.round}"
+            )
             busy = format_seconds(status.busy_seconds) if status.busy_seconds else "-"
             sent = format_bytes(status.bytes_sent)
             refused = ", ".join(f"{count} {code}" for code, count in status.refused.items())
@@ -625,7 +682,9 @@ def _print_network(view: "NetworkView", own: str, rounds: int) -> None:
             notes.append(f"{name}: {site.problem}")
     _print_rows(rows, has_header=True)
     notes += map(format_new_card_notice, view.pending)
+    notes += view.describe_unawaited_sites()
     if view.is_current:
+        notes += view.sum_wait.format_lines(own)
         notes += [view.waiting, *(f"{title} {url}" for title, url in view.links.items())]
     for note in filter(None, notes):
         print_text(note)
@@ -639,10 +698,10 @@ def _print_rows(
     cells = [[escape_control_characters(" ".join(cell.split())) for cell in row] for row in rows]
     headings = cells[0] if has_header else [""] * len(cells[0])
     lines = [[Cell(name, style="strong"), *rest] for name, *rest in cells[has_header:]]
-    _print_table(Table(headings, lines), stderr=stderr)
+    print_table(Table(headings, lines), stderr=stderr)
 
 
-def _print_table(table: "Table", *, stderr: bool = False) -> None:
+def print_table(table: "Table", *, stderr: bool = False) -> None:
     from p2pftl.reporting.report.terminal.console import TerminalConsole, format_table
 
     console = TerminalConsole(stderr=stderr)

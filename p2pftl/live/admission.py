@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
+from datetime import date
 from pathlib import Path
 
 from p2pftl.core import codes
@@ -18,6 +19,7 @@ from p2pftl.live.membership.consent import (
     describe_terms,
     list_covered_cards,
 )
+from p2pftl.live.membership.decisions import read_end_date
 from p2pftl.live.membership.federation_file import (
     FINGERPRINT_FILE,
     FederationFile,
@@ -53,6 +55,11 @@ class AdmittedSite:
     def folder(self) -> Path:
         """The site's run folder for this federation."""
         return find_run_folder(self.site, self.file.terms)
+
+    @property
+    def ends(self) -> date:
+        """The last day of the federation, including any prolongation that the site has approved."""
+        return read_end_date(self.site.folder, self.file.terms)
 
     def save_members(self) -> None:
         """Save the newest member list and reload the operator's confirmations of site cards.
@@ -110,17 +117,18 @@ def validate_and_ask_consent(
     if (source := file.terms.source) and site.config.participant_names:
         read_source_weights(site, source)
     if not consent.is_given:
-        if get_today() > file.terms.ends:
-            problem = (
-                f"the federation ended on {file.terms.ends} (this machine's date is {get_today()})"
-            )
-            fix = "correct the clock, or ask the organiser for a new federation"
+        prolongation = members.listed.prolongation
+        if get_today() > (ends := (prolongation or file.terms).ends):
+            problem = f"the federation ended on {ends} (this machine's date is {get_today()})"
+            fix = "correct the clock, or ask the organiser to prolong the federation"
             raise UsageError(codes.FEDERATION_ENDED, problem, where=str(path), fix=fix)
         covered = list_covered_cards(file.terms, members, site, known_cards)
         shown = describe_terms(file, members, site, covered)
         if source:
             shown += describe_source(site, source, members.listed.cards)
         check_fingerprint(ask(shown), format_fingerprint(file.terms.fingerprint), path.name)
+        if prolongation:
+            consent.decisions.record_prolongation(prolongation)
         consent.record_consent(file, shown, covered)
     elif site.config.name in members.pending:
         # The pending card is this site's, and `_check_own_card` has verified it.

@@ -150,7 +150,7 @@ def propose_experiment(
         fix = f"first run p2pftl federate --update {present.path} --add {site.config.name}.card"
         raise UsageError(codes.NOT_A_MEMBER, problem, fix=fix)
     store = ProposalStore(site.folder, terms)
-    number = max(terms.proposal_number, store.read_proposal_number()) + 1
+    number = store.choose_next_number()
     sequel = ExperimentPosition(consortium=terms.consortium_fingerprint, number=number)
     file, notes = create_federation(scenario, path, members.listed.cards, site, out, days, sequel)
     store.publish(number, out.read_bytes(), site.read_signing_keys().values())
@@ -163,14 +163,15 @@ def change_members(
     """Add or remove members, and sign the new version of the member list.
 
     The list is written to the federation file and to the site folder, from which the node
-    distributes it. An added site card replaces any existing card of the same site.
+    distributes it. An added site card replaces any existing card of the same site, and sums wait
+    for that site again.
 
     Raises:
         UsageError: E642 if the site is not the organiser, E641 if the site cards are inconsistent
     """
     terms = file.terms
     members = file.list_members()
-    key = find_organiser_key(site, terms)
+    find_organiser_key(site, terms)
     store = ConsentStore(site, terms)
     store.reload_members(members)  # the file may be an old copy
     cards = {card.site: card for card in members.listed.cards}
@@ -182,14 +183,23 @@ def change_members(
                 fix=suggest_name(name, cards),
             )
     cards |= {card.site: card for card in added}
-    check_cards(list(cards.values()), terms.outline.receivers)
-    listed = MemberList(version=members.listed.version + 1, cards=tuple(cards.values()))
-    members.adopt_if_newer(Signed.sign(listed, key, terms.fingerprint))
-    file.replace_members(members.signed)
+    excused = set(members.listed.excused) - {card.site for card in added} - set(removed)
+    sign_member_list(
+        file, site, members, cards=tuple(cards.values()), excused=tuple(sorted(excused))
+    )
     if store.is_given:
         store.update_confirmed_cards(card.fingerprint for card in added)
     store.reload_members(members)
     return members
+
+
+def sign_member_list(file: FederationFile, site: Site, members: Members, **changes: object) -> None:
+    """Sign the next version of a `MemberList` with changed fields, into `members` and the file."""
+    terms = file.terms
+    listed = members.listed.model_copy(update={"version": members.listed.version + 1, **changes})
+    check_cards(listed.cards, terms.outline.receivers)
+    members.adopt_if_newer(Signed.sign(listed, find_organiser_key(site, terms), terms.fingerprint))
+    file.replace_members(members.signed)
 
 
 def find_organiser_key(site: Site, terms: Terms) -> bytes:

@@ -12,6 +12,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError, UsageError
 from p2pftl.data.cohort import Catalogue, Shard
 from p2pftl.data.holdout.site import get_declared_classes
+from p2pftl.live.membership.decisions import DecisionStore
 from p2pftl.live.membership.site import SITE_FILE, Site
 from p2pftl.live.pacs.patient_keys import drop_issuer
 from p2pftl.live.pacs.site_link import SiteLink, StudySnapshot
@@ -24,6 +25,7 @@ from p2pftl.live.pacs.training_data import (
     select_series,
 )
 from p2pftl.live.privacy.patients import needs_patient_ids
+from p2pftl.live.privacy.sealed_cohort import get_allowed_digests
 from p2pftl.live.privacy.twin_ledger import TrainingPatients, TwinLedger
 from p2pftl.live.site_split import split_patients
 from p2pftl.scenario.participant_factory import ParticipantFactory
@@ -88,6 +90,9 @@ def list_received_studies(
                 by_mask=source.has_masks,
                 needs_patient_ids=needs_patient_ids(site, name, scenario),
             )
+        seal = DecisionStore(site.folder, site.experiment).read_seal()
+        if sealed := get_allowed_digests(seal, name):
+            series = [one for one in series if one.digest in sealed]
     empty = Catalogue((), get_declared_classes(source), synthetic=False, unit="HU")
     if not series:
         return StudySnapshot(empty, NO_SAMPLES)

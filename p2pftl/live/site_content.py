@@ -146,13 +146,19 @@ def list_model_concerns(overview: SiteOverview) -> Iterator[OperatorAlert]:
 
 def list_network_concerns(view: NetworkView, own: str) -> Iterator[OperatorAlert]:
     """Yield alerts for problems that keep the site `own` from exchanging with other sites."""
+    for title, advice, command in view.sum_wait.list_advice(own):
+        yield OperatorAlert("warn", title, advice, command)
     for name, site in view.sites.items():
         states = {twin.state for twin in site.twins.values()}
         if name == own and "disk full" in states:
             yield OperatorAlert(
                 "bad", "The disk is full", "Free some space; the node then goes on."
             )
-        elif name != own and states != {"done"} and (site.problem or not site.present):
+        elif (
+            name not in (own, *view.declined)
+            and states != {"done"}
+            and (site.problem or not site.present)
+        ):
             title = f"Site {name} {'cannot be reached' if site.present else 'is absent'}"
             problem = f"{format_sentence(site.problem)} " if site.problem else ""
             yield OperatorAlert("warn", title, f"{problem}If this lasts, call its operator.")

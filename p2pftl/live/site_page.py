@@ -118,6 +118,7 @@ class SitePage:
             federation=self._federation,
             concerns=concerns,
             waiting="" if is_last else view.waiting,
+            unawaited=view.describe_unawaited_sites(),
             overview=overview,
             studies=overview.studies,
             scanners=content.build_scanner_table(overview, links),

@@ -34,6 +34,7 @@ from p2pftl.live.privacy.patients import (
     needs_patient_ids,
     scope_file_names_to_twin,
 )
+from p2pftl.live.privacy.sealed_cohort import keep_sealed_samples
 from p2pftl.live.received import (
     check_models_for_pacs_results,
     list_received_studies,
@@ -190,7 +191,7 @@ def read_site_data(file: FederationFile, site: Site, folder: Path) -> dict[str, 
         raise UsageError(codes.INVALID_FEDERATION, problem, where=str(file.path), fix=fix)
     for name in site.config.twins:
         try:
-            federations[name] = _load_twin_data(values, path, site, name, keep=True)
+            federations[name] = load_twin_data(values, path, site, name, keep=True)
         except P2pftlError as error:
             raise type(error)(
                 error.code,
@@ -252,7 +253,7 @@ def restore_twin(run: Path, name: str) -> Federation:
         fix = "use p2pftl predict --explain"
         raise UsageError(codes.INVALID_SITE, problem, where=str(run), fix=fix)
     values = parse_yaml(path.read_text(encoding="utf-8"), str(path)).value
-    return _load_twin_data(values, path, site, name, keep=False)
+    return load_twin_data(values, path, site, name, keep=False)
 
 
 def restore_source(run: Path) -> DataSource:
@@ -261,19 +262,32 @@ def restore_source(run: Path) -> DataSource:
     Raises:
         P2pftlError: E640 if the folder contains no terms, or any error of `load_site_scenario`
     """
+    return load_site_scenario(*read_extracted_terms(run)).data.source
+
+
+def read_extracted_terms(run: Path) -> tuple[dict[str, Any], Path]:
+    """Return the values and the path of the scenario in a run folder, or raise E640."""
     path = run / TERMS_FOLDER / SCENARIO_ENTRY
     if not path.is_file():
         problem = "the federation is not set up yet"
         fix = "run p2pftl site check NAME.federation"
         raise UsageError(codes.INVALID_SITE, problem, where=str(run), fix=fix)
-    values = parse_yaml(path.read_text(encoding="utf-8"), str(path)).value
-    return load_site_scenario(values, path).data.source
+    return parse_yaml(path.read_text(encoding="utf-8"), str(path)).value, path
 
 
-def _load_twin_data(
-    values: Mapping[str, Any], path: Path, site: Site, name: str, *, keep: bool
+def load_twin_data(
+    values: Mapping[str, Any],
+    path: Path,
+    site: Site,
+    name: str,
+    *,
+    keep: bool,
+    obeys_seal: bool = True,
 ) -> Federation:
-    """List one twin's samples and split them by patient, saving the split if `keep` is set."""
+    """List one twin's samples and split them by patient, saving the split if `keep` is set.
+
+    Without `obeys_seal`, files that were added after the cohort was sealed are listed too.
+    """
     twin = site.config.twins[name]
     cache = str(site.folder.absolute() / SITE_CACHE)
     if twin.learns_from_scanner:
@@ -297,6 +311,8 @@ def _load_twin_data(
     shard = split_patients(site, scenario, catalogue, keep=keep)
     if not names_patients:
         catalogue = scope_file_names_to_twin(catalogue, name)
+    if obeys_seal:
+        catalogue, shard = keep_sealed_samples(site, name, catalogue, shard)
     if len(shard.train) > twin.max_samples:
         problem = (
             f"the twin has {len(shard.train):,} training images,"

@@ -35,6 +35,7 @@ from p2pftl.live.admission import AdmittedSite, find_run_folder
 from p2pftl.live.data_locations import check_data_locations, record_data_locations
 from p2pftl.live.live_run import LiveResults, ParticipantHosts, open_hosts
 from p2pftl.live.live_scenario import make_live_factory
+from p2pftl.live.membership.decisions import DecisionStore, Seal, read_end_date
 from p2pftl.live.membership.federation_file import Terms
 from p2pftl.live.membership.proposals import PROPOSED
 from p2pftl.live.membership.records import format_fingerprint
@@ -46,6 +47,7 @@ from p2pftl.live.node.network_view import build_network_view
 from p2pftl.live.node.node import TICK_SECONDS, Node
 from p2pftl.live.node.remote_events import RemoteEventFeed, explain_absence
 from p2pftl.live.node.status_accumulator import StatusAccumulator
+from p2pftl.live.node.sum_waiting import find_sum_wait
 from p2pftl.live.node.view import VIEW_FILE, NetworkView, serve_metrics
 from p2pftl.live.organiser import get_today
 from p2pftl.live.preflight import check_disk
@@ -69,6 +71,7 @@ logger = logging.getLogger(__name__)
 FINISHED_FILE = "finished"  # no member needs this node any more
 EXPIRED_FILE = "expired"  # the results were written after the end date, by this machine's clock
 SAVE_SECONDS = 1.0
+DECLINED = "this site has declined the federation"
 
 
 def run_site(
@@ -93,6 +96,8 @@ def run_site(
     """
     site = admission.site
     folder = admission.folder
+    if _has_left(site, admission.file.terms):
+        return RunOutcome(folder, [DECLINED])
     if is_federation_over(site, admission.file.terms):
         cause = "is over" if (folder / FINISHED_FILE).exists() else _describe_expiry(admission)
         line = f"this federation {cause}; its results are in {folder}"
@@ -109,6 +114,7 @@ def run_site(
         with ExitStack() as stack:
             with block_signals():
                 stack.enter_context(view)
+            seal = admission.consent.decisions.read_seal()
             try:
                 plan, hosts = _prepare(admission, executor, view, interrupts, stack)
             except KeyboardInterrupt:
@@ -116,7 +122,7 @@ def run_site(
             # The results of an earlier start are outdated once the run continues.
             lock.remove_derived_files()
             (folder / EXPIRED_FILE).unlink(missing_ok=True)
-            run = _SiteRun(admission, plan, hosts, view, executor, stays)
+            run = _SiteRun(admission, plan, hosts, view, executor, stays, seal)
             if (port := site.config.metrics_port) is not None:
                 with block_signals():
                     run.links["metrics"] = stack.enter_context(
@@ -129,7 +135,9 @@ def run_site(
                 view.show_status(f"page {site.folder / PAGE_FILE}")
             outcome = run.run(interrupts)
         ended = run.finish(outcome)
-        if not outcome.ran_to_end or (stays and interrupts.stop_requested):
+        if _has_left(site, admission.file.terms) and not interrupts.stop_requested:
+            ended.lines.append(DECLINED)
+        elif not outcome.ran_to_end or (stays and interrupts.stop_requested):
             if not run.is_replaced:
                 ended.lines.append("the same command continues")
             ended.stop_signal = interrupts.stop_signal
@@ -142,12 +150,21 @@ def is_federation_over(site: Site, terms: Terms) -> bool:
     A federation that expired only because the clock was wrong resumes once the clock is corrected.
     """
     folder = find_run_folder(site, terms)
-    is_late = get_today() > terms.ends
+    is_late = get_today() > read_end_date(site.folder, terms)
     return (folder / FINISHED_FILE).exists() or (is_late and (folder / EXPIRED_FILE).exists())
 
 
+def _has_left(site: Site, terms: Terms) -> bool:
+    """Return whether a site has declined a federation, and its twins must stop.
+
+    In a private sum they go on without releasing patients, because an open sum may need them.
+    """
+    is_declined = DecisionStore(site.folder, terms.experiment_key).is_declined
+    return is_declined and not terms.outline.has_private_sum
+
+
 def _describe_expiry(admission: AdmittedSite) -> str:
-    return f"ended on {admission.file.terms.ends} (this machine's date is {get_today()})"
+    return f"ended on {admission.ends} (this machine's date is {get_today()})"
 
 
 @track_activity("preparing the node")
@@ -187,7 +204,8 @@ class _SiteRun:
         plan: the site's plans, or None at a relay
         network: the latest network view, which the metrics server reads from another thread
         pacs: the DICOM services, or None if the site receives no studies
-        is_replaced: whether the operator has approved the next experiment, which ends this one
+        is_replaced: whether the operator has ended this experiment, by declining it or by
+            approving the next one
     """
 
     def __init__(
@@ -198,7 +216,9 @@ class _SiteRun:
         view: RunDisplay,
         executor: str,
         stays: bool,
+        seal: Seal | None,
     ) -> None:
+        self._seal_at_start = seal
         self.admission = admission
         self.plan = plan
         self.hosts = hosts
@@ -248,7 +268,7 @@ class _SiteRun:
         self._last_waiting = ""
         self._stays = stays
         self.is_replaced = False
-        self._told_proposal = admission.file.terms.proposal_number
+        self._told_proposal = admission.proposals.read_decided_number()
 
     def run(self, interrupts: InterruptHandler) -> PassOutcome:
         """Run the node until no member needs it, the federation ends or a stop is requested."""
@@ -284,7 +304,7 @@ class _SiteRun:
             raise outcome.error
         expiry = f"the federation {_describe_expiry(self.admission)}"
         if self._is_over and not self.node.started.is_set():
-            fix = "correct the clock, or ask the organiser for a new federation"
+            fix = "correct the clock, or ask the organiser to prolong the federation"
             raise UsageError(codes.FEDERATION_ENDED, f"{expiry}, before a round began", fix=fix)
         if self.plan and self.node.started.is_set():
             ended = finish_run(self.folder, outcome, None, self.executor, wall, "")
@@ -293,7 +313,7 @@ class _SiteRun:
         # Leave a marker file, so that the next start knows that the federation is over.
         if self._is_over and not self.node.presence.list_unfinished_twins():
             (self.folder / FINISHED_FILE).touch()
-        elif self._is_over and get_today() > self.admission.file.terms.ends:
+        elif self._is_over and get_today() > self.admission.ends:
             (self.folder / EXPIRED_FILE).touch()
             ended.lines.append(expiry)
         return ended
@@ -301,6 +321,12 @@ class _SiteRun:
     @property
     def _is_removed(self) -> bool:
         return self.node.site.config.name not in self.node.members.cards
+
+    @property
+    def _sums_batches(self) -> bool:
+        """Whether this site's twins take part in secure sums of batches of patients."""
+        is_batched = self.plan is not None and self.plan.dataless.scenario.sends_statistics_once
+        return is_batched and self.node.outline.secure_sum is not None
 
     def _record(self, event: events.Event) -> None:
         self.results.journal(event)
@@ -323,8 +349,9 @@ class _SiteRun:
         if self._has_report and not unfinished and not node.board.leaving:
             node.board.leaving = True
             node.client.urgent.notify()
-        self._is_over = get_today() > self.admission.file.terms.ends or self._may_leave(unfinished)
-        if waiting := self._explain_waiting():
+        self._is_over = get_today() > self.admission.ends or self._may_leave(unfinished)
+        advice = find_sum_wait(node.presence).format_lines(node.site.config.name)
+        if waiting := "; ".join(advice) or self._explain_waiting():
             self.view.show_status(waiting)
             if waiting != self._last_waiting:
                 logger.info(waiting)
@@ -335,6 +362,7 @@ class _SiteRun:
 
     def _follow_proposals(self) -> None:
         self.is_replaced = self.admission.consent.find_next_experiment() is not None
+        self.is_replaced |= _has_left(self.admission.site, self.admission.file.terms)
         if (number := self.admission.proposals.read_proposal_number()) > self._told_proposal:
             self._told_proposal = number
             self.node.record(events.Notice(t=self.node.clock(), text=PROPOSED))
@@ -358,7 +386,8 @@ class _SiteRun:
         """Return whether the node may stop because no other member needs it any more."""
         node = self.node
         board = self.node.board
-        if not self._has_report or (self._stays and unfinished):
+        # A member that has paid for a sum can get the total only from a running twin.
+        if not self._has_report or (unfinished and (self._stays or self._sums_batches)):
             return False
         if not node.site.config.url and not node.site.config.cloud:
             # This site stores no messages for others, and its relays forward its last status and
@@ -462,7 +491,8 @@ class _SiteRun:
         node = self.node
         if not node.started.is_set() and (awaited := node.presence.list_awaited_participants()):
             return f"waiting for {', '.join(map(self._explain_twin, awaited))}"
-        if {driver.state for name, driver in node.drivers.items() if name != CLOUD} == {"idle"}:
+        states = {driver.state for name, driver in node.drivers.items() if name != CLOUD}
+        if states == {"idle"} and node.outline.rounds_per_cycle:
             return f"idle until a twin has {node.outline.describe_cycle_trigger()}"
         if (
             self._saved_models
@@ -511,7 +541,7 @@ class _SiteRun:
             self.node.outline.rounds_per_cycle
         ):  # there is no last round, so the end date is the normal end
             return self.results.determine_outcome(self._is_over or self.is_replaced, reasons, error)
-        if unfinished and get_today() > (ends := self.admission.file.terms.ends):
+        if unfinished and get_today() > (ends := self.admission.ends):
             reasons.append(
                 f"the federation ended on {ends}, before {', '.join(unfinished)} finished"
             )
@@ -528,6 +558,8 @@ class _SiteRun:
         """
         if not (self.plan and self._saved_models == self.plan.twins.keys()):
             return
+        if self._sums_batches:  # one round is enough, and the sum itself lists its members
+            return
         plan = self.plan.combined_plan
         board = self.node.board
         statuses = {
@@ -538,7 +570,7 @@ class _SiteRun:
         )
         settings = plan.settings
         cloud = plan.settings.cloud
-        for name in sorted(statuses.keys() - {CLOUD}):
+        for name in sorted(statuses.keys() & (self.node.presence.find_awaited_twins() - {CLOUD})):
             # Count the rounds in which the twin should have sent to a member.
             rounds = sum(
                 bool({*find_round_partners(plan.topology, settings, name, round)[0]} & {*statuses})
@@ -591,7 +623,8 @@ class _SiteRun:
         least = site.config.limits.find_min_patients(has_noise=has_noise)
         factory = make_live_factory(plan, keys, outline, site=site.folder, min_patients=least)
         if name in site.config.twins:
-            opener = make_ledger_opener(site, plan, name, self.admission.file.terms.fingerprint)
+            fingerprint = self.admission.file.terms.fingerprint
+            opener = make_ledger_opener(site, plan, name, fingerprint, self._seal_at_start)
             identities = plan.catalogue.map_identities()
             factory = replace(factory, open_ledger=opener, identities=identities)
         build: Callable[[str], Any] = factory

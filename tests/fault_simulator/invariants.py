@@ -37,6 +37,7 @@ def check_events(outcome: Outcome, scenario: FaultScenario) -> None:
         _find_unreached_rounds,
         _find_split_trees,
         _find_stalled_sweeps,
+        _find_incomplete_sums,
     ]
     for check in checks:
         for problem in check(outcome, scenario):
@@ -174,6 +175,14 @@ def _find_split_trees(outcome: Outcome, scenario: FaultScenario) -> Iterator[str
     is_in_time = slowest + 2 * max(transits, default=0.0) < 0.75 * deadline
     if is_in_time and len({vector.tobytes() for vector in outcome.vectors.values()}) > 1:
         yield "a tree without faults ends with different models"
+
+
+def _find_incomplete_sums(outcome: Outcome, scenario: FaultScenario) -> Iterator[str]:
+    """Find twins that end without the batch of every awaited twin, see `CountingSummand`."""
+    awaited = scenario.toy.settings.awaited
+    for name, vector in outcome.vectors.items():
+        if awaited and vector[0] < len(awaited):
+            yield f"{name} ends with {vector[0]:g} of {len(awaited)} batches"
 
 
 def _find_stalled_sweeps(outcome: Outcome, scenario: FaultScenario) -> Iterator[str]:

@@ -52,6 +52,8 @@ from tests.support.toys import Toy
 
 FIRST_SECURE_SEED = 1_000_000
 """From this seed on, every scenario has a secure sum."""
+FIRST_WAITING_SEED = 2_000_000
+"""From this seed on, a sum of batches waits for its members, and every fault ends."""
 
 
 @dataclass(frozen=True)
@@ -95,6 +97,7 @@ class FaultScenario:
             "rounds": settings.rounds,
             "exchange": settings.exchange,
             "secure aggregation": settings.secure_aggregation,
+            "awaited": settings.awaited and sorted(settings.awaited),
             "drift correction": settings.algorithms,
             "aggregator": settings.aggregator,
             "codec": settings.codec,
@@ -153,6 +156,11 @@ def draw_scenario(seed: int) -> FaultScenario:
     toy = _draw_exact(make_generator(seed, "exact"), toy)
     if seed >= FIRST_SECURE_SEED:
         toy = _draw_secure(make_generator(seed, "secure"), toy)
+    stops = make_generator(seed, "stop").random() < 0.15
+    if seed >= FIRST_WAITING_SEED:
+        toy = _draw_waiting(make_generator(seed, "waiting"), toy)
+        unrevivable = ()
+        stops = False
     return FaultScenario(
         seed,
         toy,
@@ -160,7 +168,7 @@ def draw_scenario(seed: int) -> FaultScenario:
         int(generator.integers(1, 4)),
         deaths,
         frozenset(unrevivable),
-        StopSection("loss", 1, 0.5) if make_generator(seed, "stop").random() < 0.15 else None,
+        StopSection("loss", 1, 0.5) if stops else None,
     )
 
 
@@ -204,6 +212,33 @@ def _draw_secure(generator: np.random.Generator, toy: Toy) -> Toy:
         max_samples={name: UnequalTask(name).samples for name in names},
     )
     return replace(toy, settings=settings, task=UnequalTask, coordinator=FedAvg())
+
+
+def _draw_waiting(generator: np.random.Generator, toy: Toy) -> Toy:
+    """Let a sum of batches wait for all twins or all but one, through faults that outlast it."""
+    topology = toy.simulated_network.topology
+    names = topology.names
+    excused = {_choose(generator, names)} if generator.random() < 0.3 else set()
+    settings = replace(
+        toy.settings,
+        rounds=int(generator.integers(1, 4)),
+        secure_aggregation=SecureAggregation(2),
+        exchange=BatchSums(),
+        cloud=None,
+        partners=AllNeighbours(),
+        pace=Synchronous(4.0),
+        awaited=frozenset(names) - excused,
+    )
+    weekend = Crash(_choose(generator, names), _round_time(generator.uniform(0, 2)), 20.0)
+    incidents = [
+        one
+        for one in _draw_incidents(generator, topology, cloud=False, end=25.0)
+        if not isinstance(one, Leave | Join) and math.isfinite(one.time_span()[1])
+        if not (isinstance(one, Crash) and _overlaps_crash(one, [weekend]))
+    ]
+    link = Link(latency=0.2, jitter=0.1, loss=_choose(generator, [0.0, 0.1]), timeout=1.0)
+    network = SimulatedNetwork(topology, link, (weekend, *incidents), seed=settings.seed)
+    return replace(toy, settings=settings, simulated_network=network)
 
 
 def _draw_topology(generator: np.random.Generator, seed: int) -> Topology:

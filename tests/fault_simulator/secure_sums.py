@@ -23,6 +23,7 @@ from p2pftl.twin.twin import Twin
 from tests.fault_simulator.violation import InvariantViolation
 
 ROUNDS_PER_BATCH = 3
+MAX_ROUNDS = 1000  # a sum that still waits then, long after the last fault, will never complete
 
 
 class CountingSummand(SecureSumInput):
@@ -63,6 +64,8 @@ class CountingSummand(SecureSumInput):
         return total.astype(np.float32)
 
     def apply_sums_to_model(self, now: float, totals: tuple[Total, ...]) -> dict[str, float]:
+        if self.twin.completed > MAX_ROUNDS:
+            raise InvariantViolation(f"{self.twin.name} waits for ever")
         counts = sum((total.values for total in totals), np.zeros(self.get_vector_length(0)))
         if not np.isin(counts, (0, 1)).all():
             raise InvariantViolation(f"{self.twin.name} counts a batch twice, or only in part")
@@ -133,6 +136,8 @@ class SumLog:
         name = contributor.twin.name
         if len(roster.members) < contributor.k:
             raise InvariantViolation(f"{name} answers a roster of {len(roster.members)} sites")
+        if left_out := set(contributor.twin.settings.awaited or ()) - set(roster.names):
+            raise InvariantViolation(f"{name} pays for a sum without {sorted(left_out)}")
         if name in self.values[roster]:
             if self.values[roster][name][1] != words.tobytes():
                 raise InvariantViolation(f"{name} uses the same masks for two values")

@@ -20,7 +20,7 @@ from p2pftl.twin.interfaces import SharedModel
 from p2pftl.twin.secure_aggregation.contributor import Contributor
 from p2pftl.twin.transport.mailbox import Mailbox, SeenMessages
 from tests.fault_simulator.__main__ import explain_seed
-from tests.fault_simulator.scenario import FIRST_SECURE_SEED
+from tests.fault_simulator.scenario import FIRST_SECURE_SEED, FIRST_WAITING_SEED
 from tests.fault_simulator.simulate import check_seed
 
 FOUND = {
@@ -64,6 +64,13 @@ def test_secure_aggregation_invariants_hold_under_faults(
 @pytest.mark.nightly
 def test_secure_aggregation_invariants_hold_in_many_random_fault_scenarios(first: int) -> None:
     assert not [failure for seed in range(first, first + 100) if (failure := check_seed(seed))]
+
+
+@pytest.mark.parametrize("first", range(FIRST_WAITING_SEED, FIRST_WAITING_SEED + 40, 4))
+@pytest.mark.slow
+@pytest.mark.nightly_after_first
+def test_waiting_sum_ends_with_every_awaited_twin_under_random_faults(first: int) -> None:
+    assert not [failure for seed in range(first, first + 4) if (failure := check_seed(seed))]
 
 
 # ---------------------------------------------------------------------- faults of ours are found

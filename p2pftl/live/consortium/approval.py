@@ -8,17 +8,22 @@ from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.live.admission import AdmittedSite, AskConsent, validate_and_ask_consent
 from p2pftl.live.consortium.experiments import SiteExperiment
+from p2pftl.live.consortium.prolongation import check_label_file
 from p2pftl.live.data_locations import check_data_locations
-from p2pftl.live.membership.cards import Members, SiteCard
-from p2pftl.live.membership.consent import ConsentStore, check_fingerprint, list_settings
+from p2pftl.live.membership.cards import Members, Prolongation, SiteCard
+from p2pftl.live.membership.consent import (
+    ConsentStore,
+    check_fingerprint,
+    list_settings,
+)
 from p2pftl.live.membership.federation_file import (
-    ExperimentPosition,
     FederationFile,
     read_federation,
 )
 from p2pftl.live.membership.proposals import ProposalStore
 from p2pftl.live.membership.records import format_fingerprint
 from p2pftl.live.membership.site import Site
+from p2pftl.live.privacy.budget import describe_budget
 from p2pftl.live.site_plan import extract_terms
 from p2pftl.live.site_run import is_federation_over
 
@@ -26,7 +31,7 @@ Rows = Sequence[tuple[str, str]]
 
 
 def approve_proposal(site: Site, present: ConsentStore, ask: AskConsent) -> AdmittedSite:
-    """Ask the operator to approve the proposed next experiment, and switch the site to it.
+    """Ask the operator to approve a proposed experiment or prolongation, and switch the site to it.
 
     The approval does not confirm new site cards. Only the cards confirmed in the `present`
     federation carry over.
@@ -43,43 +48,83 @@ def approve_proposal(site: Site, present: ConsentStore, ask: AskConsent) -> Admi
         raise UsageError(codes.NO_PROPOSAL, problem, fix=fix)
     number, path = store.extract_federation_file()
     file = read_federation(path)
-    if file.terms.sequel != ExperimentPosition(
-        consortium=present.terms.consortium_fingerprint, number=number
-    ):
+    prolongation = file.list_members().listed.prolongation
+    signed_number = prolongation.number if prolongation else file.terms.proposal_number
+    is_same_consortium = file.terms.consortium_fingerprint == present.terms.consortium_fingerprint
+    if signed_number != number or not is_same_consortium:
         problem = "the federation file is not the experiment that was proposed"
         fix = "tell the organiser"
         raise UsageError(codes.INVALID_FEDERATION, problem, where=str(path), fix=fix)
     organiser = _find_organiser(file, members)
     earlier = present.read_consent()
-    cohort = list(SiteExperiment.from_terms(site, file.terms, file).describe_cohort())
+    consent = ConsentStore(site, file.terms)
+    if consent.decisions.is_declined:
+        store.mark_declined(number)
+        problem = f"this site has declined {file.terms.name}"
+        raise UsageError(codes.NO_PROPOSAL, problem, fix="ask the organiser for a new experiment")
 
-    def ask_about_changes(rows: Rows) -> str:
+    def ask_for_approval(changes: Rows) -> str:
         fingerprint = format_fingerprint(file.terms.fingerprint)
-        ending = (
-            "which is over"
-            if is_federation_over(site, present.terms)
-            else "which ENDS here, unfinished"
-        )
-        typed = ask(
-            [
-                ("proposal", f"by {organiser.site}, fingerprint {fingerprint}; {path}"),
-                ("follows", f"{present.terms.name}, {ending}"),
-                *_compare_rows(earlier.shown, rows),
-                *_compare_settings(earlier.settings, list_settings(file)),
-                *(("" if index else "cohort", line) for index, line in enumerate(cohort)),
-            ]
-        )
+        rows = [("proposal", f"by {organiser.site}, fingerprint {fingerprint}; {path}")]
+        if file.terms != present.terms:
+            is_over = is_federation_over(site, present.terms)
+            ending = "which is over" if is_over else "which ENDS here, unfinished"
+            rows.append(("follows", f"{present.terms.name}, {ending}"))
+        typed = ask([*rows, *changes, *_describe_patients(site, file)])
         fix = "to approve, type the fingerprint shown above, or give --accept FINGERPRINT"
         check_fingerprint(typed, fingerprint, "the proposal", fix)
         check_data_locations(site, file.terms)  # now, while the present experiment still runs
         return typed
 
+    def ask_about_changes(rows: Rows) -> str:
+        settings = _compare_settings(earlier.settings, list_settings(file))
+        return ask_for_approval([*_compare_rows(earlier.shown, rows), *settings])
+
     known = [card.fingerprint for card in members.cards.values()]
+    is_joined = consent.is_given
     admission = validate_and_ask_consent(site, path, ask_about_changes, known_cards=known)
-    if site.config.pacs:  # `site pull` needs the terms, also before the node starts
+    if prolongation and is_joined:
+        ask_for_approval(_describe_prolongation(admission, prolongation))
+        _apply_prolongation(admission, prolongation, present)
+        return admission
+    if site.config.twins:  # `site pull` and `site seal` need the terms before the node starts
         extract_terms(file, site, admission.folder)
     present.record_next_experiment(path)
     return admission
+
+
+def _describe_patients(site: Site, file: FederationFile) -> Iterator[tuple[str, str]]:
+    """Yield the rows that show the experiment's cohort and the site's privacy budget."""
+    cohort = SiteExperiment.from_terms(site, file.terms, file).describe_cohort()
+    yield from (("" if index else "cohort", line) for index, line in enumerate(cohort))
+    if site.config.twins:
+        yield "budget", describe_budget(site)
+
+
+def _describe_prolongation(admission: AdmittedSite, prolongation: Prolongation) -> Rows:
+    name = admission.file.terms.name
+    return [
+        ("prolongs", f"{name} until {prolongation.ends}, instead of {admission.ends}"),
+        ("unchanged", "all other terms, the cohort, its seal, the totals and the models"),
+        ("cost", "none for the patients who have already been charged"),
+    ]
+
+
+def _apply_prolongation(
+    admission: AdmittedSite, prolongation: Prolongation, present: ConsentStore
+) -> None:
+    """Record the later end date, and return to the experiment if another one has replaced it."""
+    consent = admission.consent
+    if consent.terms == present.terms:
+        consent.decisions.record_prolongation(prolongation)
+        return
+    check_label_file(admission.site, consent.terms)
+    # A card that was revoked in the meantime may have had its keys stolen.
+    known = {card.fingerprint for card in present.load_members().cards.values()}
+    consent.update_confirmed_cards(known, revoked=set(consent.read_consent().cards) - known)
+    consent.reload_members(admission.members)
+    consent.decisions.record_prolongation(prolongation)
+    consent.resume_after(present, admission.file.path)
 
 
 def _find_organiser(file: FederationFile, members: Members) -> SiteCard:

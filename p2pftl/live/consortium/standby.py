@@ -53,13 +53,13 @@ def relay_until_next_experiment(
     """
     site = admission.site
     terms = admission.file.terms
-    was_late = get_today() > terms.ends
+    was_late = get_today() > admission.ends
 
     async def wait_for_next_experiment(node: Node) -> None:
         node.board.leaving = True
         shown = ""
         while not (interrupts.stop_requested or admission.consent.find_next_experiment()):
-            if was_late and get_today() <= terms.ends:
+            if was_late and get_today() <= admission.ends:
                 return
             waiting = _explain_waiting(admission, problem)
             text = "; ".join([waiting, *map(format_new_card_notice, node.members.pending)])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections import Counter
 from collections.abc import Collection, Sequence
+from datetime import date
 from pathlib import Path
 from typing import Annotated
 
@@ -71,11 +72,25 @@ class SiteCard(StrictModel):
         return f"{', '.join(self.seats) or 'relay'}; {', '.join(reached)}"
 
 
+class Prolongation(StrictModel):
+    """A later end date of an experiment, and the number of the proposal that asks for it."""
+
+    ends: date
+    number: Count
+
+
 class MemberList(StrictModel):
-    """The site cards of all members, signed by the organiser. The highest version applies."""
+    """The site cards of all members, signed by the organiser. The highest version applies.
+
+    Attributes:
+        excused: the sites that no sum waits for, because the organiser has closed the roster
+        prolongation: a proposed end date, which applies only at sites that approve it
+    """
 
     version: Count
     cards: tuple[SiteCard, ...]
+    excused: tuple[Name, ...] = ()
+    prolongation: Prolongation | None = None
 
 
 class Members:

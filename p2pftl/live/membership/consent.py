@@ -20,6 +20,7 @@ from p2pftl.core.plugins.policy_files import CODE_FOLDER
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.core.utils.terminal_text import format_count, quote_text
 from p2pftl.live.membership.cards import MemberList, Members, SiteCard
+from p2pftl.live.membership.decisions import DecisionStore
 from p2pftl.live.membership.federation_file import (
     SOURCE_WEIGHTS,
     FederationFile,
@@ -53,8 +54,7 @@ class Consent(StrictModel):
     """The operator's consent to one federation, with the fingerprints of the confirmed `cards`.
 
     Attributes:
-        serial: number of earlier consents at this site, which orders them even if the clock is
-            wrong
+        serial: orders the consents and resumptions at this site, even if the clock is wrong
         shown: the consent form shown to the operator, see `describe_terms`
         settings: the scenario's values by dotted key, see `list_settings`
     """
@@ -79,6 +79,7 @@ class ConsentStore:
         self._members_file = self._file.with_suffix(".members")
         self._next_file = self._file.with_suffix(".next")
         self._site_folder = site.folder
+        self.decisions = DecisionStore(site.folder, terms.experiment_key)
 
     @property
     def is_given(self) -> bool:
@@ -90,7 +91,7 @@ class ConsentStore:
         """Record the operator's consent, the form that was shown and the confirmed site cards."""
         consent = Consent(
             given_at=datetime.now(UTC),
-            serial=len([*self._file.parent.glob("*.json")]),
+            serial=self._choose_next_serial(),
             terms=self.terms,
             cards=tuple(sorted(card.fingerprint for card in cards)),
             shown=tuple(shown),
@@ -117,6 +118,14 @@ class ConsentStore:
         with translate_disk_errors("the consent"):
             name = str(successor.relative_to(self._site_folder))  # the site may move
             write_atomically(self._next_file, name, durable=True)
+
+    def resume_after(self, present: ConsentStore, file: Path) -> None:
+        """Make this earlier experiment the current one again, given its file in the site folder."""
+        with translate_disk_errors("the consent"):
+            self._next_file.unlink(missing_ok=True)  # first, or the successors would form a loop
+        present.record_next_experiment(file)
+        serial = self._choose_next_serial()
+        self._write(self._file, self.read_consent().model_copy(update={"serial": serial}))
 
     def find_next_experiment(self) -> Path | None:
         """Return the federation file of the approved next experiment, or None."""
@@ -159,6 +168,10 @@ class ConsentStore:
         members = Members(self.terms.fingerprint, self.terms.organiser, signed)
         self.reload_members(members)
         return members
+
+    def _choose_next_serial(self) -> int:
+        serials = [_read_consent(file).serial for file in self._file.parent.glob("*.json")]
+        return max(serials, default=-1) + 1
 
     def _read_members(self) -> Signed | None:
         try:
@@ -329,8 +342,9 @@ def describe_terms(
     rounds = f"{terms.outline.rounds} rounds"
     if terms.outline.new_studies:
         rounds += f" whenever a twin has {terms.outline.describe_cycle_trigger()}"
+    ends = (members.listed.prolongation or terms).ends
     # A row with an empty title continues the section above it.
-    rows = [("federation", f"{terms.name}: {rounds}, until {terms.ends}")]
+    rows = [("federation", f"{terms.name}: {rounds}, until {ends}")]
     for index, card in enumerate(cards):
         roles = ""
         if card.key == terms.organiser:

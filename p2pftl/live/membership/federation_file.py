@@ -94,6 +94,11 @@ class ScenarioSummary(StrictModel):
         return self.rounds if self.new_studies else 0
 
     @property
+    def has_private_sum(self) -> bool:
+        """Whether the sites release only noisy class statistics, in a secure sum."""
+        return self.has_private_statistics and self.secure_sum is not None
+
+    @property
     def max_rounds(self) -> int:
         """Number of rounds after which a twin is done."""
         return ENDLESS_ROUNDS if self.new_studies else self.rounds
@@ -146,7 +151,7 @@ class Terms(StrictModel):
     Attributes:
         release: required major and minor version of p2pftl
         organiser: public key that verifies the member list
-        ends: last day on which nodes run, UTC
+        ends: last day on which nodes run, UTC, unless it is prolonged (see `read_end_date`)
         salt: random, so that no two federations have the same fingerprint
         cards: fingerprints of the founding members' site cards. Any other card must be confirmed
             separately.

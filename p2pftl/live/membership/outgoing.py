@@ -33,6 +33,7 @@ STATUS_VALUES = {
     "traffic": ("bytes_sent", "partners", "heard"),
     "counts of error codes": ("refused",),
     "the privacy spent": ("steps", "epsilon"),
+    "readiness for a sum": ("release",),
     "a hash of the final model": ("model",),
 }  # fmt: skip
 """Descriptions of the fields of `SiteStatus` and `TwinStatus`."""

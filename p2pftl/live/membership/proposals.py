@@ -18,6 +18,7 @@ from pydantic import Field
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
+from p2pftl.live.membership.decisions import DecisionStore
 from p2pftl.live.membership.federation_file import FEDERATION_SUFFIX, Terms
 from p2pftl.live.membership.records import Count, Key, Signed, StrictModel, format_fingerprint
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
@@ -57,6 +58,8 @@ class ProposalStore:
         self.terms = terms
         self.file = site / PROPOSALS_FOLDER / format_fingerprint(terms.consortium_fingerprint)
         self._senders: set[str] = set()
+        self._decisions = DecisionStore(site, terms.experiment_key)
+        self._declined_file = self.file.with_suffix(".declined")
 
     def read_proposal_number(self) -> int:
         """Return the number of the stored proposal, or 0 if there is no valid proposal."""
@@ -64,9 +67,26 @@ class ProposalStore:
             return self._open(file.readline(MAX_HEAD_BYTES)).number
         return 0
 
+    def read_decided_number(self) -> int:
+        """Return the number of the latest proposal that the operator has approved or declined."""
+        prolongation = self._decisions.read_prolongation()
+        number = prolongation.number if prolongation else self.terms.proposal_number
+        with suppress(OSError, ValueError):
+            number = max(number, int(self._declined_file.read_bytes()))
+        return number
+
+    def choose_next_number(self) -> int:
+        """Return the number for the organiser's next proposal."""
+        return max(self.read_decided_number(), self.read_proposal_number()) + 1
+
     def is_pending(self) -> bool:
-        """Return whether the stored proposal is newer than the current experiment."""
-        return self.read_proposal_number() > self.terms.proposal_number
+        """Return whether the stored proposal awaits the operator's decision."""
+        return self.read_proposal_number() > self.read_decided_number()
+
+    def mark_declined(self, number: int) -> None:
+        """Stop offering the proposal with this number to the operator. It is still passed on."""
+        with translate_disk_errors("the proposal"):
+            write_atomically(self._declined_file, str(number), durable=True)
 
     def publish(self, number: int, content: bytes, keys: Iterable[bytes]) -> None:
         """Sign a federation file and store it as a proposal for the node to distribute.

@@ -59,6 +59,20 @@ class Scores(StrictModel):
     confusion: tuple[tuple[_Images, ...], ...] = ()
 
 
+class ReleaseStatus(StrictModel):
+    """A twin's readiness to release a batch of class statistics.
+
+    Attributes:
+        cohort: a `SealState`, or "empty" if the twin had nothing to offer at the last roll call
+        open_sum: the members of the sum for which the twin has masked a value and lacks the total
+        sums: number of totals that the twin has
+    """
+
+    cohort: Literal["unsealed", "outdated", "ready", "empty"]
+    open_sum: tuple[Name, ...] = ()
+    sums: Count = 0
+
+
 class TwinStatus(StrictModel):
     """State of a twin or the cloud, as all members see it.
 
@@ -75,6 +89,7 @@ class TwinStatus(StrictModel):
         model: hash of its final parameters
         scores: its last evaluations, if the site shares them
         profile: summary of the twin's data, if the site shares it
+        release: None unless the federation releases class statistics in batches
     """
 
     state: TwinState = "starting"
@@ -93,6 +108,7 @@ class TwinStatus(StrictModel):
     model: Annotated[str, Field(pattern="^[0-9a-f]{0,16}$")] = ""
     scores: Annotated[tuple[Scores, ...], Field(max_length=16)] = ()
     profile: DataProfile | None = None
+    release: ReleaseStatus | None = None
 
 
 class SiteStatus(StrictModel):
@@ -122,17 +138,25 @@ class RelayedStatus(StrictModel):
     age: Amount
 
 
+class DeclineNotice(StrictModel):
+    """A site's final statement that it takes no further part in the federation."""
+
+    site: Name
+
+
 class Swap(StrictModel):
     """The message in which two sites exchange the statuses they know (`POST /status`).
 
     Attributes:
         members_version: version of the sender's member list
         members: the sender's member list, included if the receiver's list may be older
+        declines: the signed `DeclineNotice` of each site that has declined
     """
 
     statuses: dict[Name, RelayedStatus]
     members_version: Count
     members: Signed | None = None
+    declines: dict[Name, Signed] = Field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -158,6 +182,7 @@ class StatusBoard:
         earlier: newest status that an earlier process of this site signed, None if none is known
         is_copy: whether another node runs with this site's keys, and this one must stop
         swapped_at: monotonic time of the last swap with any site
+        declines: see `Swap`
     """
 
     def __init__(
@@ -181,6 +206,7 @@ class StatusBoard:
         self._copies: tuple[bytes, ...] = ()
         self.leaving = self.is_copy = False
         self.earlier: SiteStatus | None = None
+        self.declines: dict[str, Signed] = {}
         self.swapped_at = time.monotonic()
 
     def get_status(self, site: str) -> SiteStatus | None:
@@ -246,13 +272,18 @@ class StatusBoard:
         statuses[self.site] = RelayedStatus(status=signed, age=0.0)
         version = members.listed.version
         listed = members.signed if known_members_version < version else None
-        return Swap(statuses=statuses, members_version=version, members=listed)
+        return Swap(
+            statuses=statuses, members_version=version, members=listed, declines=self.declines
+        )
 
     def merge_status_exchange(self, swap: Swap) -> None:
         """Adopt newer statuses and a newer member list from a peer, ignoring invalid entries."""
         self.swapped_at = time.monotonic()
         if swap.members:
             self.members.adopt_if_newer(swap.members)
+        for site, notice in swap.declines.items():
+            if site not in self.declines and self._is_valid_decline(site, notice):
+                self.declines[site] = notice
         for site, relayed in swap.statuses.items():
             status = self._open(site, relayed.status)
             if status is None:
@@ -273,6 +304,26 @@ class StatusBoard:
     def drop_revoked_statuses(self) -> None:
         """Forget the statuses of removed sites, and those signed with a key that was replaced."""
         self._entries = {s: e for s, e in self._entries.items() if self._open(s, e.signed)}
+        self.declines = {
+            site: notice
+            for site, notice in self.declines.items()
+            if self._is_valid_decline(site, notice)
+        }
+
+    def announce_decline(self) -> None:
+        """Add this site's own `DeclineNotice` to all later status exchanges."""
+        notice = DeclineNotice(site=self.site)
+        self.declines[self.site] = Signed.sign(notice, self._key, self.members.fingerprint)
+
+    def _is_valid_decline(self, site: str, signed: Signed) -> bool:
+        card = self.members.cards.get(site)
+        if card is None or signed.content != DeclineNotice(site=site).model_dump_json():
+            return False
+        try:
+            signed.verify_and_parse(DeclineNotice, card.key, self.members.fingerprint)
+        except ValueError:
+            return False
+        return True
 
     def _open(self, site: str, signed: Signed) -> SiteStatus | None:
         card = self.members.cards.get(site)

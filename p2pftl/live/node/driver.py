@@ -14,6 +14,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import chain, count
 from pathlib import Path
@@ -26,12 +27,13 @@ from p2pftl.core.utils.progress import track_activity
 from p2pftl.experiments.runner.run_folder import STATE_FOLDER
 from p2pftl.live.network.peer_client import PeerClient
 from p2pftl.live.network.spool import MessageId
-from p2pftl.live.network.status import TwinState, TwinStatus
+from p2pftl.live.network.status import ReleaseStatus, TwinState, TwinStatus
 from p2pftl.live.network.transport_state import AsyncNotifier, TransportState
 from p2pftl.live.node.cycles import CyclePlanner
 from p2pftl.live.node.host import Host, HostDied, HostHandle, HostOutputs, InboxMessage
 from p2pftl.live.node.presence import PresenceTracker
 from p2pftl.live.node.status_accumulator import StatusAccumulator
+from p2pftl.live.node.sum_waiting import ReleaseProgress, SumScheduler
 from p2pftl.live.pacs.store import Tone
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 from p2pftl.twin import io
@@ -117,6 +119,8 @@ class ParticipantDriver:
         patience = math.ceil((outline.deadline + outline.absence_timeout) / IDLE_SECONDS)
         self._planner = CyclePlanner(name, node.presence, patience)
         self._scanner = ""
+        self._sum_scheduler = SumScheduler(name, node.presence)
+        self._release: ReleaseStatus | None = None
         self.state: TwinState = "starting"
         self.wake = AsyncNotifier()
         self._incarnation = self._completed = self._failures = self._trainings = 0
@@ -136,6 +140,7 @@ class ParticipantDriver:
             incarnation=self._incarnation,
             goal=self._shown_goal,
             scanner=self._scanner,
+            release=self._release,
             busy_seconds=round(self._busy_seconds / max(self._trainings, 1), 3),
         )
         # These counters must never decrease: other sites keep only the newest status, and a site
@@ -188,7 +193,10 @@ class ParticipantDriver:
         node = self.node
         await self.host.call(Host.build_participant, self._factory, node.folder)
         self._set_state("ready")
-        await node.started.wait()
+        while not node.started.is_set():
+            await self._follow_release()
+            with suppress(TimeoutError):
+                await asyncio.wait_for(node.started.wait(), IDLE_SECONDS)
         self._incarnation = await self._wait_for_disk(self._increment_incarnation)
         await self.host.call(Host.restore, self._incarnation)
         self._queue = []
@@ -217,7 +225,10 @@ class ParticipantDriver:
                 at, _, event = heapq.heappop(self._queue)
                 if not isinstance(event, io.RoundDue):
                     return at, event
-                if await self._prepare_round():
+                release = await self._follow_release()
+                if release and self._sum_scheduler.should_give_up(release):
+                    return now, io.Stop()
+                if await self._prepare_round(release):
                     return self.node.clock(), event
                 # The round cannot start yet, so check again later.
                 self._push(now + IDLE_SECONDS / (1 if self.state == "idle" else 4), event)
@@ -227,18 +238,29 @@ class ParticipantDriver:
             if self.node.clock() - now >= IDLE_SECONDS and self.state != "training":
                 await self.host.call(Host.run, (), int)  # raises if the process has died
 
-    async def _prepare_round(self) -> bool:
+    async def _follow_release(self) -> ReleaseProgress | None:
+        """Ask the host how far the release of statistics is, and publish any change at once."""
+        release = await self._wait_for_disk(lambda: self.host.call(Host.report_release))
+        if release and release.status != self._release:
+            self._release = release.status
+            self.node.client.urgent.notify()
+        return release
+
+    async def _prepare_round(self, release: ReleaseProgress | None) -> bool:
         """Return whether the next round may start, and if so load the twin's newest studies."""
         presence = self.node.presence
         completed = self._completed
-        if completed >= presence.outline.max_rounds:
+        if completed >= presence.outline.max_rounds and not (release and release.needs_round):
             return True
         if self._between_rounds:
             await self._between_rounds(completed)
         has_news, self._scanner = await self._wait_for_disk(
             lambda: self.host.call(Host.poll_for_work)
         )
+        now = self.node.clock()
         if cycle := presence.outline.rounds_per_cycle:
+            if release and not completed % cycle:
+                has_news |= self._sum_scheduler.wants_cycle(now, release)
             self._goal, is_in_time, suspects = self._planner.plan_next_cycle(completed, has_news)
             for site in suspects:
                 self._record_notice(
@@ -252,6 +274,10 @@ class ParticipantDriver:
                 if self.state != "idle":
                     self._set_state("idle")
                 return False
+        elif release and not self._sum_scheduler.may_start_round(now, completed, release):
+            if self.state != "idle":
+                self._set_state("idle")
+            return False
         else:
             others = chain.from_iterable(presence.group_other_twins_by_site(self.name).values())
             is_in_time = all(other.round <= completed for other in others)
@@ -283,10 +309,12 @@ class ParticipantDriver:
 
     async def _follow_members(self) -> None:
         members = self.node.transport_state.members
-        if (seats := members.confirmed_participants) != self._known_seats:
+        seats = members.confirmed_participants
+        awaited = self.node.presence.find_awaited_twins()
+        if (seats, awaited) != self._known_seats:
             ceilings = {name: seat.max_samples for name, seat in seats.items()}
-            await self.host.call(Host.set_members, members.make_key_ring(), ceilings)
-            self._known_seats = seats
+            await self.host.call(Host.set_members, members.make_key_ring(), ceilings, awaited)
+            self._known_seats = seats, awaited
             self._push(self.node.clock(), io.MembersChanged())
 
     async def _follow_earlier_starts(self) -> None:

@@ -30,9 +30,12 @@ from p2pftl.experiments.runner.final_models import save_final_models, store_froz
 from p2pftl.experiments.runner.run_folder import LOCAL_BASELINE_FOLDER, PRIVACY_FOLDER, STATE_FOLDER
 from p2pftl.learning.privacy.accounting import round_up
 from p2pftl.live.network.spool import MessageId
+from p2pftl.live.network.status import ReleaseStatus
 from p2pftl.live.node.append_log import SENT_FOLDER, AppendLog
 from p2pftl.live.node.local_baseline import LocalBaseline
+from p2pftl.live.node.sum_waiting import ReleaseProgress
 from p2pftl.live.pacs.site_link import SiteLink
+from p2pftl.live.privacy.sealed_cohort import get_allowed_digests
 from p2pftl.live.privacy.twin_ledger import TwinLedger
 from p2pftl.reporting.results.evaluation.detections import DetectorPredictions
 from p2pftl.reporting.results.evaluation.prediction_set import TwinPredictions
@@ -42,6 +45,7 @@ from p2pftl.simulation.worker import ModelQuery, convert_error, query_twin_model
 from p2pftl.twin import io
 from p2pftl.twin.cloud import Cloud
 from p2pftl.twin.messaging import make_message_number
+from p2pftl.twin.secure_aggregation.tree import TreeSum
 from p2pftl.twin.security.keys import KeyRing
 from p2pftl.twin.settings import ProtocolSettings
 from p2pftl.twin.transport.mailbox import Mailbox
@@ -124,6 +128,8 @@ class Host:
         self._link = link if isinstance(link, SiteLink) else None
         ledger = self.peer.ledger if isinstance(self.peer, Twin) else None
         self._ledger = ledger if isinstance(ledger, TwinLedger) else None  # a rehearsal has none
+        self._seal = self._ledger.seal if self._ledger else None
+        self._batch_sum = _find_batch_sum(self.peer) if self._ledger else None
         self._budget = self.peer.privacy if isinstance(self.peer, Twin) else None
         if self._ledger and self._budget:
             self._budget.restore(self._ledger.read_dp_sgd_steps(), crashes=0)
@@ -136,6 +142,7 @@ class Host:
         proven = peer.find_round_limit(peer.completed, in_step=False)
         rounds = range(peer.completed, max(peer.completed + peer.settings.cycle, proven + 1))
         is_called = any(update.header.round in rounds for update in peer.mailbox.waiting)
+        is_called |= self._follow_seal()
         if self._link:
             # While this twin was down, the others may have been too few to complete a secure sum.
             is_back = peer.incarnation > 1 and not self._has_trained
@@ -143,6 +150,35 @@ class Host:
             return self._link.check_for_new_studies() or is_called, self._link.scanner.lifecycle
         # A folder is read only at the start, and may have grown since the last one.
         return is_called or not self._has_trained, ""
+
+    def report_release(self) -> ReleaseProgress | None:
+        """Return the twin's part in releasing batches of statistics, or None if there are none."""
+        has_new_data = self._follow_seal()
+        status = ReleaseStatus(cohort=self._seal.state if self._seal else "ready")
+        if self._batch_sum is None:
+            return ReleaseProgress(status) if self._seal else None
+        has_new_data |= self._link is not None and self._link.check_for_new_studies()
+        contributor = self._batch_sum.contributor
+        state = contributor.state
+        is_empty = status.cohort == "ready" and contributor.has_offer is False and not has_new_data
+        status = ReleaseStatus(
+            cohort="empty" if is_empty else status.cohort,
+            open_sum=state.open.roster.names if state.open else (),
+            sums=len(state.totals),
+        )
+        return ReleaseProgress(
+            status, self._batch_sum.needs_another_round, self._batch_sum.is_called
+        )
+
+    def _follow_seal(self) -> bool:
+        """Apply the operator's latest seal, and return whether no round has used it yet."""
+        if self._seal is None:
+            return False
+        self._seal.refresh()
+        if self._link:
+            self._link.restrict_to_seal(get_allowed_digests(self._seal.latest, self.name))
+            self._link.check_for_new_studies()
+        return self._seal.has_changed
 
     def begin_round(self, begins_cycle: bool) -> None:
         """Load the twin's newest studies, and charge its training patients' privacy budgets.
@@ -153,6 +189,8 @@ class Host:
         if self._link:
             self._load_studies(self._link)
             self._link.begin_round(begins_cycle)
+        if self._seal:
+            self._seal.begin_round()
         if self._ledger:
             self._ledger.charge_training_patients()
 
@@ -167,14 +205,19 @@ class Host:
         if self._link is None:
             return None
         if not self._link.current_data().version:  # it was started again between two cycles
+            self._follow_seal()
             self._link.check_for_new_studies()
             self._load_studies(self._link)
         return self._link.studies.catalogue, self._link.studies.shard
 
-    def set_members(self, ring: KeyRing, max_samples: Mapping[str, int]) -> None:
-        """Update the public keys and maximum sample counts of all participants."""
+    def set_members(
+        self, ring: KeyRing, max_samples: Mapping[str, int], awaited: frozenset[str]
+    ) -> None:
+        """Update all participants' public keys and sample limits, and whom a sum waits for."""
         self.peer.keys.ring = ring
         settings = replace(self.peer.settings, max_samples=max_samples)
+        if self._batch_sum:
+            settings = replace(settings, awaited=awaited)
         self.peer.settings = self.peer.endpoint.settings = settings
 
     def restore(self, incarnation: int) -> None:
@@ -434,6 +477,12 @@ def raise_if_error(result: T | P2pftlError) -> T:
     return result
 
 
+def _find_batch_sum(peer: Twin | Cloud) -> TreeSum | None:
+    """Return a twin's exchange if it is a secure sum of batches of patients."""
+    exchange = peer.exchange if isinstance(peer, Twin) else None
+    return exchange if isinstance(exchange, TreeSum) and exchange.summand.is_cumulative else None
+
+
 def _limit_waiting(mailbox: Mailbox) -> None:
     """Keep each sender's newest updates only, so that no member can fill the memory."""
     kept: Counter[str] = Counter()
@@ -445,8 +494,7 @@ def _limit_waiting(mailbox: Mailbox) -> None:
 
 def _explain_waiting(settings: ProtocolSettings) -> str:
     """Explain why some patients' statistics are still unshared at the end of a training cycle."""
-    secure = settings.secure_aggregation
-    who = f"each of {secure.k} sites has" if secure else "it has"
+    who = "every awaited site has" if settings.secure_aggregation else "it has"
     return f"new, until {who} enough new training patients for a batch"
 
 

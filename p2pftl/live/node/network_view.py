@@ -8,6 +8,7 @@ import psutil
 
 from p2pftl.live.node.node import Node
 from p2pftl.live.node.remote_events import RAN_TWICE, explain_absence
+from p2pftl.live.node.sum_waiting import SumWait, find_sum_wait
 from p2pftl.live.node.view import NetworkView, SiteView
 from p2pftl.reporting.results.profiles import Profiles
 
@@ -26,6 +27,9 @@ def build_network_view(
         pending=tuple(node.members.pending),
         links=links,
         profiles={**node.board.list_profiles(), **(own_profiles or {})},
+        sum_wait=SumWait() if node.board.leaving else find_sum_wait(node.presence),
+        declined=tuple(sorted(node.board.declines)),
+        excused=node.members.listed.excused,
     )
 
 

@@ -14,9 +14,11 @@ from p2pftl.core.errors import UsageError
 from p2pftl.core.events import Event
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.live.membership.cards import Members, SiteCard
+from p2pftl.live.membership.decisions import DecisionStore
 from p2pftl.live.membership.federation_file import ScenarioSummary
 from p2pftl.live.membership.proposals import ProposalStore
 from p2pftl.live.membership.site import Site
+from p2pftl.live.network.decline_notices import send_decline_notices_forever
 from p2pftl.live.network.peer_client import PeerClient
 from p2pftl.live.network.peer_server import PeerServer
 from p2pftl.live.network.spool import MessageId, MessageSpool
@@ -99,9 +101,11 @@ class Node:
                 if address := self.site.config.bind_address:
                     await self._peer_server.start(*address)
                 loops = [self._supervise(), *(driver.run() for driver in self.drivers.values())]
+                loops.append(send_decline_notices_forever(self.site))
                 running = [tasks.create_task(loop) for loop in loops]
                 result = await watch(self)
                 # Publish the final status before shutting down.
+                self._follow_decline()
                 with suppress(TimeoutError):
                     await asyncio.wait_for(
                         self.client.exchange_statuses_with_all(), LAST_SWAP_SECONDS
@@ -136,10 +140,17 @@ class Node:
                 raise UsageError(codes.SITE_RUNS_TWICE, f"{problem}, so this one stops", fix=fix)
             if self.members.cards != self._known_cards:
                 self._apply_members()
+            self._follow_decline()
             if not self.started.is_set() and not self.presence.list_awaited_participants():
                 self.clock.start()
                 self.started.set()
             await self.transport_state.news.wait(TICK_SECONDS)
+
+    def _follow_decline(self) -> None:
+        decisions = DecisionStore(self.site.folder, self.site.experiment)
+        if decisions.is_declined and self.board.site not in self.board.declines:
+            self.board.announce_decline()
+            self.client.urgent.notify()
 
     def _apply_members(self) -> None:
         members = self.members

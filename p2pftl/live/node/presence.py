@@ -6,6 +6,7 @@ import math
 from collections.abc import Container
 from dataclasses import dataclass
 
+from p2pftl.live.membership.cards import SiteCard
 from p2pftl.live.membership.federation_file import ScenarioSummary
 from p2pftl.live.network.status import StatusBoard, TwinStatus
 from p2pftl.topology.graph import CLOUD
@@ -35,11 +36,23 @@ class PresenceTracker:
         statuses = filter(None, map(self.board.get_status, self.board.members.cards))
         return {n for s in statuses for n, twin in s.twins.items() if twin.state == "done"}
 
+    def list_awaited_cards(self) -> list[SiteCard]:
+        """Return the sites with participants that have neither declined nor been excused."""
+        listed = self.board.members.listed
+        released = {*listed.excused, *self.board.declines}
+        return [card for card in listed.cards if card.seats and card.site not in released]
+
+    def find_awaited_twins(self) -> frozenset[str]:
+        """Return the participants of `list_awaited_cards`."""
+        return frozenset(name for card in self.list_awaited_cards() for name in card.seats)
+
     def list_unfinished_twins(self) -> list[str]:
-        """Return the names of all twins that have not finished their rounds."""
-        return sorted(
-            self.board.members.confirmed_participants.keys() - self.find_finished_twins() - {CLOUD}
-        )
+        """Return the awaited, running or local twins that have not finished their rounds."""
+        members = self.board.members
+        own = members.cards.get(self.board.site)
+        expected = self.find_awaited_twins().union(self.find_running(), own.seats if own else ())
+        twins = members.confirmed_participants.keys() & expected
+        return sorted(twins - self.find_finished_twins() - {CLOUD})
 
     def group_other_twins_by_site(self, name: str) -> dict[str, list[TwinStatus]]:
         """Return the statuses of the other twins that are running, by site."""
@@ -75,13 +88,14 @@ class PresenceTracker:
         running = self.find_running()
         if self._is_enough(running) or self._has_begun():
             return []
-        return sorted(seats.keys() - running)
+        return sorted((seats.keys() & self.find_awaited_twins()) - running)
 
     def _is_enough(self, names: set[str]) -> bool:
         """Return whether the first round may start with these participants."""
         seats = self.board.members.confirmed_participants
         least = self.outline.start_with
-        return names >= seats.keys() or len(names - {CLOUD}) >= (least or math.inf)
+        awaited = seats.keys() & self.find_awaited_twins()
+        return names >= awaited or len(names - {CLOUD}) >= (least or math.inf)
 
     def _has_begun(self) -> bool:
         """Return whether the first round has started, without trusting a single remote site."""

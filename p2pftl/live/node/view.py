@@ -23,6 +23,7 @@ from p2pftl.core.utils.connections import UnauthenticatedConnections
 from p2pftl.data.sources.profiles import DataProfile
 from p2pftl.live.membership.records import StrictModel
 from p2pftl.live.network.status import TwinStatus
+from p2pftl.live.node.sum_waiting import SumWait
 from p2pftl.simulation.processes import find_process, is_process_alive
 
 logger = logging.getLogger(__name__)
@@ -60,6 +61,8 @@ class NetworkView(StrictModel):
         pending: sites whose cards the operator has not confirmed
         links: addresses of the dashboard and the metrics
         profiles: data profile of each twin. Only the profiles of local twins are exact.
+        declined: sites that have declined the federation
+        excused: sites without which the organiser has closed the roster
     """
 
     taken_at: datetime
@@ -69,6 +72,14 @@ class NetworkView(StrictModel):
     pending: tuple[str, ...]
     links: dict[str, str]
     profiles: dict[str, DataProfile] = Field(default_factory=dict)
+    sum_wait: SumWait = SumWait()
+    declined: tuple[str, ...] = ()
+    excused: tuple[str, ...] = ()
+
+    def describe_unawaited_sites(self) -> list[str]:
+        """Return a line for each site that the others no longer wait for."""
+        lines = [f"site {site} has declined this experiment" for site in self.declined]
+        return lines + [f"the organiser has closed the roster without {s}" for s in self.excused]
 
     @property
     def is_current(self) -> bool:

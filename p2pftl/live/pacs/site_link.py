@@ -10,7 +10,12 @@ from p2pftl.core import events
 from p2pftl.data.cohort import Catalogue, Shard
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.live.pacs.store import ScannerStatus, StudyStore
-from p2pftl.live.pacs.training_data import LabelledSeries, record_series_splits, select_series
+from p2pftl.live.pacs.training_data import (
+    LabelledSeries,
+    has_unfinished_pull,
+    record_series_splits,
+    select_series,
+)
 from p2pftl.twin.interfaces import DeviceStatus
 
 _DIGEST_BYTES = 8
@@ -65,7 +70,7 @@ class SiteLink:
         needs_patient_ids: whether to leave out studies without a PatientID
         batch_patients: new series are held back until they cover this many new patients. Other
             members can observe when that happens, so patients are counted before the scenario
-            selects and splits them.
+            selects and splits them. No batch is formed while a pull is unfinished.
 
     Attributes:
         studies: the currently loaded samples
@@ -90,6 +95,7 @@ class SiteLink:
         self._by_mask = by_mask
         self._needs_patient_ids = needs_patient_ids
         self._batch_patients = batch_patients
+        self._sealed: frozenset[bytes] | None = None
         self.scanner = ScannerStatus()
         self.studies = read(())
         self._version: int | None = None
@@ -100,6 +106,12 @@ class SiteLink:
         self._has_withheld = self._has_changed = self._has_news = False
         self._notes: list[str] = []
         self._data = CurrentData()
+
+    def restrict_to_seal(self, digests: frozenset[bytes] | None) -> None:
+        """Use exactly the series with these digests as one batch, or with None any series."""
+        if digests != self._sealed:
+            self._sealed = digests
+            self._version = None
 
     def check_for_new_studies(self) -> bool:
         """Check the store for changes, and return whether a training cycle should start.
@@ -150,10 +162,15 @@ class SiteLink:
 
     def _select_batches(self) -> list[LabelledSeries]:
         """Return the labelled series, omitting new ones until there are enough new patients."""
+        is_pulling = self._batch_patients > 0 and has_unfinished_pull(self._store)
         series = select_series(
             self._store, self.name, by_mask=self._by_mask, needs_patient_ids=self._needs_patient_ids
         )
+        if self._sealed is not None:
+            return [one for one in series if one.digest in self._sealed]
         used = [one for one in series if one.digest in self._used]
+        if is_pulling:
+            return used
         new = {one.patient for one in series} - {one.patient for one in used}
         return series if len(new) >= self._batch_patients else used
 

@@ -114,6 +114,11 @@ def select_series(
     ]
 
 
+def has_unfinished_pull(store: StudyStore) -> bool:
+    """Return whether `site pull` is fetching studies for this experiment, or was interrupted."""
+    return bool(store.query("SELECT 1 FROM requests WHERE experiment = this_experiment() LIMIT 1"))
+
+
 def _list_masks(store: StudyStore) -> dict[str, str]:
     """Map each series to its mask keys, oldest first, keeping each mask's latest version."""
     found: dict[str, dict[str, str]] = defaultdict(dict)

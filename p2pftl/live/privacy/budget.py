@@ -11,6 +11,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.learning.standardisation import find_standardised_head
+from p2pftl.live.membership.decisions import DecisionStore, Seal
 from p2pftl.live.membership.records import format_fingerprint
 from p2pftl.live.membership.site import SITE_FILE, Site
 from p2pftl.live.privacy.composition import (
@@ -20,12 +21,23 @@ from p2pftl.live.privacy.composition import (
     read_patient_costs,
 )
 from p2pftl.live.privacy.ledger_file import has_ledger, open_transaction
+from p2pftl.live.privacy.sealed_cohort import TwinSeal, hash_samples
 from p2pftl.live.privacy.twin_ledger import PrivacyCharge, TrainingPatients, TwinLedger
+from p2pftl.scenario.federation import Federation
 from p2pftl.scenario.plan import Plan
 
 
 def plan_privacy_cost(plan: Plan, twin: str, fingerprint: bytes) -> PrivacyCharge:
     """Return the privacy cost that a federation charges to each training patient of a twin."""
+    release = plan_batch_cost(plan, fingerprint)
+    if plan.scenario.privacy is None or release.is_batched:
+        return release
+    mechanism = plan.privacy[twin].mechanism
+    return replace(release, mechanism=f"{mechanism.sampling_rate!r} {mechanism.noise:.6g}")
+
+
+def plan_batch_cost(plan: Federation, fingerprint: bytes) -> PrivacyCharge:
+    """Return `plan_privacy_cost` without the mechanism of DP-SGD, which needs the network."""
     scenario = plan.scenario
     privacy = plan.scenario.privacy
     release = PrivacyCharge(format_fingerprint(fingerprint), plan.catalogue.classes)
@@ -37,20 +49,30 @@ def plan_privacy_cost(plan: Plan, twin: str, fingerprint: bytes) -> PrivacyCharg
         release = replace(release, epsilon=privacy.epsilon or math.inf, delta=privacy.delta)
     if scenario.releases_private_statistics:
         return replace(release, is_batched=True, batch_epsilon=privacy.plan_release()[1])
-    mechanism = plan.privacy[twin].mechanism
-    return replace(release, mechanism=f"{mechanism.sampling_rate!r} {mechanism.noise:.6g}")
+    return release
 
 
 def make_ledger_opener(
-    site: Site, plan: Plan, twin: str, fingerprint: bytes
+    site: Site, plan: Plan, twin: str, fingerprint: bytes, seal: Seal | None = None
 ) -> Callable[[str], TwinLedger]:
     """Return a callable that opens a twin's privacy ledger.
 
     The callable contains no private keys, because it is sent to another process.
+
+    Args:
+        seal: the seal from before the data of `plan` were read
     """
     plain_site = Site(site.folder, replace(site.config, sinks=()))
     training = TrainingPatients.from_shard(plan.catalogue, plan.shards[twin])
-    return partial(TwinLedger, plain_site, plan_privacy_cost(plan, twin, fingerprint), training)
+    twin_seal = None
+    if plan.scenario.releases_private_statistics:
+        twin_seal = TwinSeal(
+            DecisionStore(site.folder, format_fingerprint(fingerprint)), twin, seal
+        )
+        if not site.config.twins[twin].learns_from_scanner:
+            twin_seal.loaded = frozenset(hash_samples(site, plan.catalogue))
+    cost = plan_privacy_cost(plan, twin, fingerprint)
+    return partial(TwinLedger, plain_site, cost, training, seal=twin_seal)
 
 
 def check_budget(site: Site, plans: Mapping[str, Plan], fingerprint: bytes) -> int:

@@ -92,6 +92,7 @@ from p2pftl.live.privacy.patients import (
     compute_keyed_hash,
     find_privacy_charges,
 )
+from p2pftl.live.privacy.sealed_cohort import TwinSeal
 
 
 @dataclass(frozen=True)
@@ -151,11 +152,18 @@ class TwinLedger(ReleaseLedger):
         unbooked: the patients that the next `charge_training_patients` will charge, or None if they
             are already charged
         notes: lines for the operator that have not been shown yet
+        seal: the operator's seal, without which no batch is released. None if none is needed.
     """
 
     def __init__(
-        self, site: Site, release: PrivacyCharge, training: TrainingPatients, twin: str
+        self,
+        site: Site,
+        release: PrivacyCharge,
+        training: TrainingPatients,
+        twin: str,
+        seal: TwinSeal | None = None,
     ) -> None:
+        self.seal = seal
         self._site = site
         self._release = release
         self._twin = twin
@@ -170,7 +178,13 @@ class TwinLedger(ReleaseLedger):
 
     # ------------------------------------------------------------------ private batches
 
+    def is_cohort_current(self) -> bool:
+        return self.seal is None or self.seal.is_current()
+
     def mask_unreleased_images(self, cohort: Cohort) -> RowMask:
+        if self.seal and not self.seal.allows_release():
+            self._waiting = 0
+            return np.zeros(len(cohort), np.bool_)
         training = TrainingPatients.from_cohort(cohort)
         with open_transaction(self._site) as ledger:
             released, exhausted = self._find_ineligible(ledger, training)
@@ -188,6 +202,8 @@ class TwinLedger(ReleaseLedger):
     def charge_privacy_budget(self, cohort: Cohort, rows: RowMask, state: bytes) -> bool:
         training = TrainingPatients.from_cohort(cohort)
         chosen = {training.keys[int(row)] for row in np.flatnonzero(rows)}
+        if chosen and self.seal and not self.seal.allows_release():
+            return False
         with open_transaction(self._site) as ledger:
             # Check again under the lock: another twin may have charged these patients meanwhile.
             released, exhausted = self._find_ineligible(ledger, training)

@@ -16,6 +16,7 @@ from p2pftl.core import events
 from p2pftl.live.admission import validate_and_ask_consent
 from p2pftl.live.membership.site import open_site
 from p2pftl.live.network.status import SiteStatus, StatusBoard
+from p2pftl.live.site_plan import extract_terms
 from p2pftl.live.site_run import run_site
 from p2pftl.reporting.report.terminal.live import choose_display
 from p2pftl.reporting.results.event_log import EVENTS_FILE, read_events
@@ -80,12 +81,24 @@ def make_private(sites_folder: Path) -> dict[str, Any]:
     return LDA | {"privacy": {"epsilon": 3, "public": str(sites_folder / "public")}}
 
 
+def join_and_seal(home: Path, file: Path, fingerprint: str, *options: str) -> None:
+    """Consent to a federation at the site in `home`, and seal its cohort if it needs a seal."""
+    admission = validate_and_ask_consent(open_site(home / "site"), file, lambda rows: fingerprint)
+    if admission.file.terms.outline.has_private_statistics:
+        extract_terms(admission.file, admission.site, admission.folder)
+        result = p2pftl(home, "site", "seal", "--yes", *options)
+        assert result.exit_code == 0, result.output
+
+
 def run_federation(sites_folder: Path, **changes: Any) -> Traffic:
     """Make a federation, and run each site's node to its end, in a thread of its own."""
     made = federate(sites_folder, **changes)
     assert ("training patients" in made.output) == ("privacy" in changes)  # how many are needed
     fingerprint = read_fingerprint(made)
     shutil.rmtree(sites_folder / "public")  # so the sites have only the file
+
+    for name in SITES:
+        join_and_seal(sites_folder / name, sites_folder / "lung.federation", fingerprint)
 
     def run_node(name: str) -> None:
         site = open_site(sites_folder / name / "site")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import pickle
 import sqlite3
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
@@ -13,7 +14,7 @@ from typing import Any, TypeVar
 
 import yaml
 
-from examples.hospital.network import Address, send_until_stored, wait_until
+from examples.hospital.network import PATIENCE_S, Address, send_until_stored, wait_until
 from examples.hospital.pacs import TITLE
 from examples.hospital.scanners import SimulatedCt, Study
 from examples.hospital.sites import Federation, federate
@@ -21,7 +22,7 @@ from p2pftl.core import events
 from p2pftl.live.membership.site import SITE_FILE
 from p2pftl.live.node.view import VIEW_FILE, NetworkView
 from p2pftl.reporting.results.event_log import EVENTS_FILE, read_events
-from tests.support.live.nodes import write_pictures
+from tests.support.live.nodes import p2pftl, write_pictures
 from tests.support.live.pacs_sites import WatchedSite, get_labels
 from tests.support.live.watched import SEEN_FOLDER
 
@@ -45,6 +46,24 @@ class PrivateSite(WatchedSite):
     def start(self, federation: Federation) -> None:
         self.running.close()
         self.running.enter_context(self.run_node(federation))
+
+    def run(self, *arguments: object) -> str:
+        """Run a command at the site, in this process, and return its output."""
+        result = p2pftl(self.home, *arguments)
+        assert result.exit_code == 0, result.output
+        return result.output
+
+    def wait_for_status(self, *parts: str) -> None:
+        def is_shown() -> bool:
+            time.sleep(0.5)  # the command takes time from the nodes
+            output = p2pftl(self.home, "site", "status").output
+            return all(part in output for part in parts)
+
+        self.wait(f"the status {parts}", is_shown)
+
+    def wait_for_exit(self) -> int:
+        assert self.process is not None
+        return self.process.wait(PATIENCE_S)
 
     def add_patients(self, count: int) -> None:
         """Send so many studies; `label_and_learn` makes them usable."""

@@ -66,7 +66,9 @@ def check_releases(sites: Sequence[PrivateSite]) -> Releases:
             } <= booked
     assert max(Counter((one.twin, one.roster) for one in found.values).values()) == 1
     for site in sites:
-        assert max(found.count_images(site.twin).values()) == 1  # a patient has one image
+        assert (
+            max(found.count_images(site.twin).values(), default=1) == 1
+        )  # a patient has one image
     return found
 
 

@@ -14,6 +14,7 @@ import pytest
 from p2pftl.core import events
 from p2pftl.core.params import weighted_sum
 from p2pftl.core.utils.atomic_write import write_atomically
+from tests.support.live.federations import join_and_seal
 from tests.support.live.privacy_sites import (
     PrivateSite,
     federate_privately,
@@ -57,6 +58,7 @@ def test_node_kills_in_secure_aggregation_cause_no_double_or_unaccounted_release
     settings = "secure_aggregation={}", "rounds=3", "pace={use: synchronous, deadline: 10}"
     federation = federate_privately(sites, *settings, "data.test=0.1", "data.validation=0.1")
     for site in sites:
+        join_and_seal(site.home, federation.file, federation.fingerprint, "--continuous")
         site.start(federation)
     chance = random.Random(50)
     # Each moment twice at once, and twice a little later.

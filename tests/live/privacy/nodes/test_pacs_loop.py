@@ -10,6 +10,7 @@ from examples.hospital.sites import run_command
 from p2pftl.core import events
 from p2pftl.experiments.runner.model_card import STAYS_AT_SITE
 from p2pftl.live.pacs.model_files import locate_model, require_card
+from tests.support.live.federations import join_and_seal
 from tests.support.live.pacs_sites import hash_images
 from tests.support.live.privacy_sites import (
     PrivateSite,
@@ -47,6 +48,7 @@ def test_continual_dp_releases_patients_once_and_withdrawal_changes_only_local_h
             site.create(answers=pacs.address if site is north else None)
         federation = federate_privately(sites, "secure_aggregation={}")
         for site in sites:
+            join_and_seal(site.home, federation.file, federation.fingerprint, "--continuous")
             site.start(federation)
 
         add_patients(sites, to=[north, south])  # west has no studies, so there is no sum

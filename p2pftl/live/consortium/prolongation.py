@@ -1,0 +1,81 @@
+"""Give an experiment a later end date, also after a further experiment has replaced it.
+
+The fingerprint of the terms is the key of an experiment's cohort, totals, models and charges. The
+later date is therefore signed beside the terms, in the member list. The organiser proposes the same
+federation file again, and the date applies at a site once its operator has approved it.
+"""
+
+from __future__ import annotations
+
+from contextlib import closing
+from datetime import date, timedelta
+from pathlib import Path
+
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
+from p2pftl.live.admission import find_run_folder
+from p2pftl.live.membership.cards import Prolongation
+from p2pftl.live.membership.consent import ConsentStore, find_current_federation_file
+from p2pftl.live.membership.decisions import read_end_date
+from p2pftl.live.membership.federation_file import FederationFile, Terms
+from p2pftl.live.membership.proposals import ProposalStore
+from p2pftl.live.membership.site import SITE_FILE, Site
+from p2pftl.live.organiser import find_organiser_key, get_today, sign_member_list
+from p2pftl.live.site_run import FINISHED_FILE
+
+
+def propose_prolongation(file: FederationFile, site: Site, days: int) -> date:
+    """Propose to run an experiment until `days` from today, and return that date.
+
+    Raises:
+        UsageError: E642 if the site is not the organiser, E613 if it cannot be prolonged so
+    """
+    terms = file.terms
+    find_organiser_key(site, terms)
+    ends = get_today() + timedelta(days)
+    _check_can_prolong(site, terms, ends)
+    members = file.list_members()
+    ConsentStore(site, terms).reload_members(members)  # the file may be an old copy
+    present = find_current_federation_file(site, file)
+    current = present.list_members()
+    ConsentStore(site, present.terms).reload_members(current)
+    # Sites that were removed or got new keys in a later experiment must not return as they were.
+    names = {card.site for card in members.listed.cards}
+    cards = tuple(card for card in current.listed.cards if card.site in names)
+    proposals = ProposalStore(site.folder, present.terms)
+    prolongation = Prolongation(ends=ends, number=proposals.choose_next_number())
+    sign_member_list(file, site, members, cards=cards, prolongation=prolongation)
+    ConsentStore(site, terms).reload_members(members)
+    keys = site.read_signing_keys().values()
+    proposals.publish(prolongation.number, file.path.read_bytes(), keys)
+    return ends
+
+
+def _check_can_prolong(site: Site, terms: Terms, ends: date) -> None:
+    fix = "propose a new experiment with --after"
+    if (find_run_folder(site, terms) / FINISHED_FILE).exists():
+        problem = f"{terms.name} has finished all its rounds, and its models do not expire"
+    elif site.make_card().key != terms.organiser:
+        problem = f"{terms.name} was signed with a key that this site has since replaced"
+    elif ends < (agreed := read_end_date(site.folder, terms)):
+        problem = f"{terms.name} already lasts until {agreed}, which is after {ends}"
+        fix = "raise --days, which counts from today"
+    else:
+        return
+    raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
+
+
+def check_label_file(site: Site, terms: Terms) -> None:
+    """Raise E640 if a resumed experiment would replace its labels by those of another table."""
+    if not (site.config.pacs and site.config.pacs.labels):
+        return
+    sql = """SELECT label_file FROM experiments
+        WHERE key = ? AND label_file != '' AND key IN (SELECT experiment FROM labels)"""
+    with closing(site.open_store()) as store:
+        rows = store.query(sql, terms.experiment_key)
+    present = Path(site.config.pacs.labels).name
+    if rows and rows[0]["label_file"] != present:
+        earlier = rows[0]["label_file"]
+        problem = f"{terms.name} took its labels from {earlier}, but pacs.labels names {present}"
+        where = str(site.folder / SITE_FILE)
+        raise UsageError(codes.INVALID_SITE, problem, where=where, fix=f"name {earlier} again")

@@ -1,0 +1,256 @@
+"""Work out from the statuses whom a sum of class statistics waits for, and when to try it.
+
+The protocol itself makes no roster without an awaited site (`ProtocolSettings.awaited`). This
+module only keeps a twin from running rounds that cannot succeed, and explains the wait to the
+operator. A false status can therefore delay a sum, but cannot change who is in it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Literal
+
+from pydantic import Field
+
+from p2pftl.live.membership.cards import SiteCard
+from p2pftl.live.membership.records import StrictModel
+from p2pftl.live.network.status import ReleaseStatus
+from p2pftl.live.node.presence import RUNNING, PresenceTracker
+
+MAX_RETRY_SECONDS = 900.0
+CLOSE_ROSTER = "p2pftl federate --update FILE --close-roster"
+
+WaitReason = Literal["unconfirmed", "absent", "busy", "unsealed", "outdated", "empty", "link"]
+REASON_TEXTS: dict[WaitReason, str] = {
+    "unconfirmed": "its card is not confirmed here",
+    "absent": "absent",
+    "busy": "preparing its data",
+    "unsealed": "has not sealed its cohort",
+    "outdated": "must restart its node",
+    "empty": "has no new patients to release",
+    "link": "absent, and the topology needs it to pass messages on",
+}
+
+
+class SumWait(StrictModel):
+    """What the next release of class statistics waits for, as one node sees it.
+
+    Attributes:
+        awaited: why each site holds the release up
+        is_open: whether members have already masked their values, and so have paid
+        missing_sites: how many more sites a secure sum needs than are left
+        is_idle: whether there has been a sum, and no site has patients for another one
+    """
+
+    awaited: dict[str, WaitReason] = Field(default_factory=dict)
+    is_open: bool = False
+    missing_sites: int = 0
+    is_idle: bool = False
+
+    @property
+    def is_blocked(self) -> bool:
+        return bool(self.awaited or self.missing_sites)
+
+    def list_advice(self, own: str) -> Iterator[tuple[str, str, str]]:
+        """Yield (situation, advice, command) for the operator of the site `own`."""
+        if self.is_idle:
+            return
+        others = dict(self.awaited)
+        if others.get(own) == "unsealed":
+            del others[own]
+            advice = "Nothing is released so far. When the cohort is complete, run:"
+            yield "This site's cohort is not sealed", advice, "p2pftl site seal"
+        elif others.get(own) == "outdated":
+            del others[own]
+            yield "The sealed files are not those that the node has read", "Restart the node.", ""
+        names = ", ".join(f"{site} ({REASON_TEXTS[reason]})" for site, reason in others.items())
+        if self.missing_sites:
+            advice = "The organiser can add a site with:"
+            command = "p2pftl federate --update FILE --add CARD"
+            yield "Too few sites are left for a secure sum", advice, command
+        elif others and self.is_open:
+            advice = (
+                "It completes at no further cost when they are back. If that may be after the end"
+                " date, the organiser can run:"
+            )
+            yield f"The open sum waits for {names}", advice, "p2pftl federate --prolong FILE"
+        elif others:
+            advice = (
+                "Waiting costs no budget. A site can leave with p2pftl site decline, or the"
+                " organiser can go on without it:"
+            )
+            yield f"The sum waits for {names}", advice, CLOSE_ROSTER
+
+    def format_lines(self, own: str) -> list[str]:
+        """Return `list_advice` as lines for a terminal."""
+        rows = self.list_advice(own)
+        return [f"{title}. {advice} {command}".strip() for title, advice, command in rows]
+
+
+def find_sum_wait(presence: PresenceTracker) -> SumWait:
+    """Return what the next release waits for. It is not blocked in other kinds of federation."""
+    outline = presence.outline
+    releases = _list_releases(presence)
+    has_sum = any(release.sums for release in releases.values())
+    if not releases or (has_sum and not outline.rounds_per_cycle):
+        return SumWait()
+    if not outline.secure_sum:
+        return _find_wait_for_seals(presence)
+    running = presence.find_running()
+    roster = {name for twin in running & releases.keys() for name in releases[twin].open_sum}
+    cards = presence.list_awaited_cards()
+    if roster:
+        cards = [card for card in presence.board.members.listed.cards if roster & card.seats.keys()]
+    awaited = {card.site: reason for card in cards if (reason := _explain_site(presence, card))}
+    if roster:
+        awaited = {site: reason for site, reason in awaited.items() if reason != "empty"}
+    has_patients = any(release.cohort == "ready" for release in releases.values())
+    return SumWait(
+        awaited=awaited or dict.fromkeys(_find_broken_links(presence, cards), "link"),
+        is_open=bool(roster),
+        missing_sites=0 if roster else max(0, outline.secure_sum - len(cards)),
+        is_idle=has_sum and not (roster or has_patients),
+    )
+
+
+def _list_releases(presence: PresenceTracker) -> dict[str, ReleaseStatus]:
+    board = presence.board
+    twins = {name: board.get_twin_status(name) for name in board.members.confirmed_participants}
+    return {name: twin.release for name, twin in twins.items() if twin and twin.release}
+
+
+def _find_wait_for_seals(presence: PresenceTracker) -> SumWait:
+    """Return the wait in a federation where each site releases alone, with the whole noise."""
+    awaited: dict[str, WaitReason] = {}
+    for card in presence.list_awaited_cards():
+        reason = _explain_site(presence, card)
+        # Fixed rounds would be over before a late seal, but cycles take it up.
+        is_needed = card.site == presence.board.site or not presence.outline.rounds_per_cycle
+        if is_needed and reason and reason not in ("absent", "unconfirmed"):
+            awaited[card.site] = reason
+        elif is_needed and reason == "absent" and _was_unsealed(presence, card):
+            awaited[card.site] = "absent"
+    return SumWait(awaited=awaited)
+
+
+def _was_unsealed(presence: PresenceTracker, card: SiteCard) -> bool:
+    releases = _list_releases(presence)
+    return any(releases[name].cohort != "ready" for name in releases.keys() & card.seats.keys())
+
+
+def _explain_site(presence: PresenceTracker, card: SiteCard) -> WaitReason | None:
+    """Return why a site cannot contribute now, or None if it can."""
+    board = presence.board
+    if card.site not in board.members.cards:
+        return "unconfirmed"
+    if not board.is_online(card.site):
+        return "absent"
+    own = board.get_status(board.site)
+    own_round = max((twin.round for twin in own.twins.values()), default=0) if own else 0
+    cohorts = set()
+    for twin in map(board.get_twin_status, card.seats):
+        if not (twin and twin.release and twin.state in (*RUNNING, "done")):
+            return "busy"
+        if twin.state == "training" and twin.round < own_round:  # the others have tried without it
+            return "busy"
+        cohorts.add(twin.release.cohort)
+    if "unsealed" in cohorts:
+        return "unsealed"
+    if "outdated" in cohorts:
+        return "outdated"
+    return None if "ready" in cohorts else "empty"
+
+
+def _find_broken_links(presence: PresenceTracker, cards: list[SiteCard]) -> list[str]:
+    """Return the absent sites that cut the twins of `cards` off from each other."""
+    needed = {name for card in cards for name in card.seats}
+    running = presence.find_running()
+    reached = set(sorted(needed)[:1])
+    while True:
+        neighbours = {one for name in reached for one in presence.outline.receivers.get(name, ())}
+        if neighbours & running <= reached:
+            break
+        reached |= neighbours & running
+    if needed & running <= reached:
+        return []
+    owners = map(presence.board.members.find_hosting_site, neighbours - running)
+    return sorted({card.site for card in owners if card})
+
+
+@dataclass(frozen=True)
+class ReleaseProgress:
+    """A twin's part in the release of class statistics, as its host reports it between rounds.
+
+    Attributes:
+        needs_round: whether the twin's model still lacks a total, see `needs_another_round`
+        is_called: whether a neighbour waits for the twin in a round of the sum
+    """
+
+    status: ReleaseStatus
+    needs_round: bool = False
+    is_called: bool = False
+
+
+class SumScheduler:
+    """Decides for one twin whether a round could bring its sum any further.
+
+    Attempts that fail for no visible reason are repeated after pauses that double.
+    """
+
+    def __init__(self, name: str, presence: PresenceTracker) -> None:
+        self._name = name
+        self._presence = presence
+        self._pause = 0.0
+        self._retry_at = 0.0
+        self._has_asked_finished_twins = False
+
+    def may_start_round(self, now: float, completed: int, progress: ReleaseProgress) -> bool:
+        """Return whether the twin's next round may start, in a federation without cycles."""
+        presence = self._presence
+        is_unsealed = progress.status.cohort in ("unsealed", "outdated")
+        if not presence.outline.secure_sum:
+            return completed > 0 or not find_sum_wait(presence).is_blocked
+        if progress.status.sums or not progress.needs_round:
+            return True
+        if is_unsealed and self._name in presence.find_awaited_twins():
+            return False
+        if progress.is_called:
+            return True
+        is_over = bool(presence.find_finished_twins() & presence.find_awaited_twins())
+        is_due = self._is_retry_due(now, is_over or not find_sum_wait(presence).is_blocked)
+        self._has_asked_finished_twins |= is_due and is_over
+        return is_due
+
+    def should_give_up(self, progress: ReleaseProgress) -> bool:
+        """Return whether others have finished, and can give this twin no total any more."""
+        presence = self._presence
+        if progress.status.sums or not self._has_asked_finished_twins:
+            return False
+        awaited = presence.find_awaited_twins()
+        are_all_done = awaited - {self._name} <= presence.find_finished_twins()
+        if any(release.sums for release in _list_releases(presence).values()):
+            return are_all_done and self._name not in awaited  # they stay only for awaited twins
+        return are_all_done or not progress.status.open_sum
+
+    def wants_cycle(self, now: float, progress: ReleaseProgress) -> bool:
+        """Return whether an idle twin should start a cycle to complete or fetch a sum."""
+        presence = self._presence
+        own = progress.status
+        if not presence.outline.secure_sum:
+            return False
+        releases = _list_releases(presence)
+        running = presence.find_running() & releases.keys()
+        is_behind = any(releases[name].sums > own.sums for name in running)
+        has_value = own.cohort == "ready" or bool(own.open_sum)
+        can_sum = has_value and not find_sum_wait(presence).is_blocked
+        return self._is_retry_due(now, is_behind or can_sum)
+
+    def _is_retry_due(self, now: float, is_promising: bool) -> bool:
+        if not is_promising:
+            self._pause = self._retry_at = 0.0
+        if not is_promising or now < self._retry_at:
+            return False
+        self._pause = min(max(1.0, 2 * self._pause), MAX_RETRY_SECONDS)
+        self._retry_at = now + self._pause
+        return True

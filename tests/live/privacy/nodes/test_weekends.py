@@ -1,0 +1,140 @@
+"""Four private sites with folders, of which one is off for a long time, is late or declines."""
+
+from __future__ import annotations
+
+import json
+import signal
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from examples.hospital.sites import Federation
+from p2pftl.core import codes, events
+from tests.support.live.federations import join_and_seal, make_private
+from tests.support.live.nodes import (
+    federate,
+    find_free_port,
+    p2pftl,
+    read_error,
+    read_fingerprint,
+    write_pictures,
+)
+from tests.support.live.privacy_sites import PrivateSite, get_shared_heads
+from tests.support.live.releases import check_releases
+from tests.support.live.watched import KILL_FILE
+
+pytestmark = [pytest.mark.nightly, pytest.mark.usefixtures("watched_nodes")]
+
+NAMES = "north", "south", "east", "west"
+DEADLINE = 4
+WEEKEND = 4 * DEADLINE  # longer than the deadlines of all rounds together
+CLOSE_ROSTER = "federate", "--update=../lung.federation", "--close-roster"
+
+
+@pytest.fixture
+def four_sites(tmp_path: Path) -> Iterator[list[PrivateSite]]:
+    sites = [PrivateSite(tmp_path / name, f"ct-0{k}", "") for k, name in enumerate(NAMES, 1)]
+    with ExitStack() as stack:
+        for number, site in enumerate(sites, 1):
+            stack.callback(site.running.close)
+            write_pictures(site.home / "ct", number, learnable=True, count=20)
+            place = "--via=north" if number > 1 else f"--url=https://127.0.0.1:{find_free_port()}"
+            options = f"--twin={site.twin}=ct", "--files-per-patient=1", place
+            site.run("site", "init", site.home.name, *options)
+        yield sites
+
+
+@pytest.fixture
+def federation(four_sites: list[PrivateSite], tmp_path: Path) -> Federation:
+    write_pictures(tmp_path / "public", 0, learnable=True, count=100)
+    made = federate(
+        tmp_path,
+        sites=" ".join(NAMES),
+        rounds=3,
+        secure_aggregation={},
+        topology={"use": "complete", "twins": 4},
+        pace={"use": "synchronous", "deadline": DEADLINE},
+        **make_private(tmp_path),
+    )
+    return Federation(tmp_path / "lung.federation", read_fingerprint(made))
+
+
+def seal_and_start(sites: Sequence[PrivateSite], federation: Federation) -> None:
+    for site in sites:
+        join_and_seal(site.home, federation.file, federation.fingerprint)
+    for site in sites:
+        site.start(federation)
+
+
+def cut_power(site: PrivateSite, federation: Federation, moment: str) -> None:
+    """Run a site's node until a moment of the sum, and leave it off for a weekend."""
+    (site.home / KILL_FILE).write_text(json.dumps([moment, 0]))
+    site.start(federation)
+    assert site.wait_for_exit() == -signal.SIGKILL
+    (site.home / KILL_FILE).unlink()
+    time.sleep(WEEKEND)
+
+
+def check_one_sum(sites: Sequence[PrivateSite], payers: Sequence[PrivateSite]) -> None:
+    """Assert that all end with one total, which has each training patient of the `payers` once."""
+    assert [site.wait_for_exit() for site in sites] == [0] * len(sites)
+    released = check_releases(sites)
+    assert len(released.totals) == len(get_shared_heads(sites)) == 1
+    for site in sites:
+        patients = site.list_events(events.TwinReady)[0].train if site in payers else 0
+        assert released.count_images(site.twin).total() == site.count_booked() == patients
+
+
+def test_sum_has_all_sites_after_one_is_off_for_a_weekend_at_each_stage(
+    four_sites: list[PrivateSite], federation: Federation
+) -> None:
+    *others, west = four_sites
+    north = others[0]
+    join_and_seal(west.home, federation.file, federation.fingerprint)
+    seal_and_start(others, federation)
+    for moment in ("embedded", "roll call"):
+        cut_power(west, federation, moment)
+        north.wait_for_status("west (absent)", "--close-roster")
+        assert [site.count_booked() for site in four_sites] == [0] * 4
+    for moment in ("masked", "booked", "answered"):
+        cut_power(west, federation, moment)
+        north.wait_for_status("open sum", "west (absent)")
+        assert read_error(p2pftl(north.home, *CLOSE_ROSTER)).startswith(codes.INVALID_OPTIONS)
+    cut_power(west, federation, "total")
+    west.start(federation)
+    check_one_sum(four_sites, payers=four_sites)
+    assert {site.list_events(events.RecordsMerged)[-1].used for site in four_sites} == {4}
+
+
+def test_site_that_declines_an_open_sum_pays_nothing_and_wastes_no_budget_of_others(
+    four_sites: list[PrivateSite], federation: Federation
+) -> None:
+    *others, west = four_sites
+    join_and_seal(west.home, federation.file, federation.fingerprint)
+    seal_and_start(others, federation)
+    cut_power(west, federation, "masked")
+    west.run("site", "decline")
+    west.start(federation)
+    check_one_sum(four_sites, payers=others)
+
+
+def test_sum_waits_for_missing_seal_until_organiser_closes_roster(
+    four_sites: list[PrivateSite], federation: Federation
+) -> None:
+    north, south, east, west = four_sites
+    seal_and_start([north, south], federation)
+    east.start(federation)
+    west.start(federation)
+    north.wait_for_status("east (has not sealed", "west (has not sealed")
+    west.wait_for_status("p2pftl site seal")
+    assert read_error(p2pftl(north.home, *CLOSE_ROSTER)).startswith(codes.INVALID_OPTIONS)
+    east.run("site", "seal", "--yes")
+    time.sleep(WEEKEND)
+    north.wait_for_status("waits for west")
+    assert [site.count_booked() for site in four_sites] == [0] * 4
+    assert read_error(p2pftl(south.home, *CLOSE_ROSTER)).startswith(codes.NOT_A_MEMBER)
+    north.run(*CLOSE_ROSTER)
+    check_one_sum(four_sites, payers=[north, south, east])
