@@ -124,7 +124,11 @@ def list_cohort_concerns(overview: SiteOverview) -> Iterator[OperatorAlert]:
 def list_identity_concerns(
     overview: SiteOverview, twins: Mapping[str, SiteTwin]
 ) -> Iterator[OperatorAlert]:
-    """Yield an alert for each twin with unused studies that have no PatientID."""
+    """Yield alerts for studies that are unused because their patient is unknown or in doubt."""
+    if overview.contradicted:
+        title = f"Studies whose label names another patient or order: {overview.contradicted:,}"
+        advice = "They count as unlabelled. Correct their lines in the table pacs.labels."
+        yield OperatorAlert("warn", title, advice)
     for name, twin in overview.twins.items():
         if twin.unidentified and not twins[name].one_study_per_patient:
             advice = (

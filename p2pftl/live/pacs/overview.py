@@ -125,6 +125,7 @@ class SiteOverview:
         unreadable: number of objects that are damaged or cannot be decoded
         unmatched_labels: labels that name no study, series or patient of this experiment
         other_studies: studies that the site keeps only for other experiments
+        contradicted: studies whose line in the label table names another patient or order
     """
 
     twins: dict[str, TwinOverview]
@@ -133,6 +134,7 @@ class SiteOverview:
     unreadable: int
     unmatched_labels: int
     other_studies: int
+    contradicted: int
 
     @property
     def studies(self) -> StudyCounts:
@@ -156,6 +158,7 @@ def read_overview(store: StudyStore, twins: Iterable[str], now: float) -> SiteOv
         sum(objects for outcome, objects in outcomes if outcome in _UNREADABLE),
         store.query(_UNMATCHED_LABELS)[0][0],
         store.query(_OTHER_STUDIES)[0][0],
+        store.query("SELECT count(DISTINCT study) FROM cohort WHERE key IN contradicted")[0][0],
     )
 
 

@@ -100,6 +100,11 @@ def _match_stored_images(
 
 def _copy_labels(store: StudyStore, earlier: str, source: DicomSource) -> list[str]:
     """Copy the labels that fit this experiment, and return a note that counts the others."""
+    store.query(
+        "INSERT OR IGNORE INTO label_details SELECT key, keyword, pseudonym, this_experiment()"
+        " FROM label_details WHERE experiment = ? AND key NOT IN (SELECT key FROM own_labels)",
+        earlier,
+    )
     unfit = 0
     for table in ("labels", "cohort_labels"):
         for key, cells, _ in store.query(f"SELECT * FROM {table} WHERE experiment = ?", earlier):

@@ -114,7 +114,24 @@ CREATE TABLE IF NOT EXISTS cohort_labels (  -- from the table of `site pull`
     study TEXT NOT NULL, cells TEXT NOT NULL, experiment TEXT NOT NULL,
     PRIMARY KEY (experiment, study)
 );
-CREATE TEMP VIEW IF NOT EXISTS labelled AS SELECT *, coalesce(  -- the cohort; label may be NULL
+CREATE TABLE IF NOT EXISTS series_details (  -- see `pseudonymize_details`
+    series TEXT NOT NULL, keyword TEXT NOT NULL, pseudonym TEXT NOT NULL,
+    PRIMARY KEY (series, keyword)
+) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS label_details (  -- the same, from the other cells of a row of `labels`
+    key TEXT NOT NULL, keyword TEXT NOT NULL, pseudonym TEXT NOT NULL, experiment TEXT NOT NULL,
+    PRIMARY KEY (experiment, key, keyword, pseudonym)
+) WITHOUT ROWID;
+CREATE TEMP VIEW IF NOT EXISTS contradicted AS  -- series whose line names somebody else
+SELECT series.key FROM series LEFT JOIN accessions USING (study)
+CROSS JOIN label_details AS line ON experiment = this_experiment()
+    AND line.key IN (series.key, study, accession, patient, substr(patient, 1, {ID_LENGTH}))
+WHERE line.pseudonym != CASE
+    WHEN keyword = 'PatientID' AND patient NOT IN unidentified THEN substr(patient, 1, {ID_LENGTH})
+    ELSE (SELECT pseudonym FROM series_details WHERE series = series.key AND keyword = line.keyword)
+END;
+CREATE TEMP VIEW IF NOT EXISTS labelled AS  -- the cohort; label may be NULL
+SELECT *, CASE WHEN key NOT IN contradicted THEN coalesce(
     (SELECT cells FROM own_labels WHERE key = series.key),
     (SELECT cells FROM own_labels WHERE key = series.study),
     (SELECT cells FROM accessions AS own JOIN own_labels ON key = own.accession
@@ -123,7 +140,7 @@ CREATE TEMP VIEW IF NOT EXISTS labelled AS SELECT *, coalesce(  -- the cohort; l
             WHERE accessions.accession = own.accession AND other.patient != series.patient)),
     {PATIENT_LABEL},
     (SELECT cells FROM cohort_labels WHERE study = series.study AND experiment = this_experiment())
-) AS label, coalesce(  -- what that label belongs to
+) END AS label, coalesce(  -- what that label belongs to
     (SELECT key FROM own_labels WHERE key = series.key),
     (SELECT accession FROM accessions WHERE study = series.study AND accession IN (
         SELECT key FROM own_labels)),

@@ -112,3 +112,28 @@ def test_label_csv_numeric_targets_are_stored_under_configured_names(tmp_path: P
             bench.store.pseudonymize_uid("1.2"): {"Age": "61.5", "LVEF": ""},
             bench.store.pseudonymize_uid("1.4"): {"Age": "0.0", "LVEF": ""},
         }
+
+
+@pytest.mark.parametrize(
+    ("key", "column", "right", "wrong"),
+    [
+        ("AccessionNumber", "PatientID", "A", "B"),
+        ("StudyInstanceUID", "AccessionNumber", "7", "8"),
+        ("SeriesInstanceUID", "PatientName", "jane doe", "john doe"),
+        ("PatientID", "PatientBirthDate", "1960-01-02", "1960-02-01"),
+    ],
+)
+def test_label_is_unused_while_its_line_names_another_patient(
+    tmp_path: Path, key: str, column: str, right: str, wrong: str
+) -> None:
+    path = tmp_path / "labels.csv"
+    details = {"AccessionNumber": "7", "PatientName": "DOE^JANE", "PatientBirthDate": "19600102"}
+    images = make_series("A", 0, 0, **details)
+    with open_bench(tmp_path / "site", labels=path) as bench:
+        bench.receive(images)
+        bench.work()
+        for value, usable in ((wrong, 0), (right, 1), (wrong, 0), ("", 1)):
+            line = f"{images[0][key].value},{value},healthy"
+            write_table(bench, path, f"{key},{column},label\n{line}\n")
+            assert len(select_series(bench.store, TWIN, by_mask=False)) == usable
+            assert read_overview(bench.store, [TWIN], 0).contradicted == 1 - usable

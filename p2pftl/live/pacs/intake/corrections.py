@@ -120,6 +120,7 @@ def _correct_study(
         if old:
             store.query("REPLACE INTO former_identities VALUES (?, ?)", study, old)
         store.query("DELETE FROM identities WHERE key = ?", key)
+        store.query("DELETE FROM series_details WHERE series = ?", key)
         store.query("UPDATE answers SET state = 'void' WHERE series = ?", key)
         store.query("UPDATE masks SET patient = ? WHERE series = ?", patient, key)
         sql = "UPDATE series SET patient = ?, arrived = ?, state = 'open' WHERE key = ?"

@@ -27,6 +27,7 @@ from p2pftl.live.pacs.intake.rejection import delete_rejected_objects, list_reje
 from p2pftl.live.pacs.intake.rules import IntakeRules, read_intake_rules
 from p2pftl.live.pacs.intake.structure_names import match_structures
 from p2pftl.live.pacs.intake.withdrawal import erase_moved_study
+from p2pftl.live.pacs.patient_details import DETAIL_KEYWORDS, pseudonymize_details
 from p2pftl.live.pacs.store import StudyStore
 from p2pftl.scanner.readers.headers import HeaderValues, SitePhantomRule
 
@@ -46,6 +47,7 @@ class PreparedEntry:
         is_pushed: whether the object was sent to the node without a request of `site pull`
         fits: whether an image meets the conditions of that experiment's `data.series`
         identity: an image's patient identity, from `hash_identity`
+        details: hashes of its single attributes, from `pseudonymize_details`
         made: a mask's creation time, from `read_creation_time`
         accession: pseudonym of an image's AccessionNumber, "" if it has none
         lacks_patient_id: whether an image's PatientID is empty or a placeholder
@@ -62,6 +64,7 @@ class PreparedEntry:
     is_pushed: bool = True
     fits: bool = True
     identity: str = ""
+    details: dict[str, str] = field(default_factory=dict)
     made: str = ""
     accession: str = ""
     lacks_patient_id: bool = False
@@ -152,6 +155,7 @@ class StudyWriter:
         first = found.slices[0]
         acquired = values.acquisition_time()
         number = first.instance_number
+        details = {keyword: found.elements.get_text(keyword) for keyword in DETAIL_KEYWORDS}
         return PreparedEntry(
             entry,
             copy=deidentify(data, patient, pseudonymize),
@@ -160,6 +164,7 @@ class StudyWriter:
             position=first.position if len(found.slices) == 1 else None,
             fits=rules.matches_image(found.slices),
             identity=corrections.hash_identity(self.store, found.elements),
+            details=pseudonymize_details(self.store, details),
             accession=first.accession and self.store.pseudonymize_accession(first.accession),
             lacks_patient_id=is_placeholder_id(found.elements.get_text("PatientID")),
         )
@@ -216,6 +221,8 @@ class StudyWriter:
             stale := corrections.apply_identity_correction(store, entry, item.identity)
         )
         series = next(iter(store.query("SELECT * FROM series WHERE key = ?", keys.series)), None)
+        for detail in item.details.items():
+            store.query("REPLACE INTO series_details VALUES (?, ?, ?)", keys.series, *detail)
         if item.lacks_patient_id:
             store.query("INSERT OR IGNORE INTO unidentified VALUES (?)", keys.patient)
         if item.accession:

@@ -12,7 +12,8 @@ from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.class_names import simplify_spelling
 from p2pftl.data.dicom.folder import DicomSource
 from p2pftl.data.manifest import Manifest, ManifestRow, find_id_column, parse_manifest
-from p2pftl.data.tables import read_table
+from p2pftl.data.tables import Table, read_table
+from p2pftl.live.pacs.patient_details import find_identity_columns, pseudonymize_details
 from p2pftl.live.pacs.patient_keys import drop_issuer
 from p2pftl.live.pacs.store import NoticeCallback, StudyStore
 
@@ -49,13 +50,16 @@ class LabelWatcher:
         if stamp == self._read or abs(now - self._since) < SETTLE_S:
             return
         try:
-            labels = self._parse(read_labels(self._path, self._source), store)
+            table = read_table(str(self._path))
+            manifest = _parse_label_table(table, self._source)
+            labels = self._parse(manifest, store)
         except DataError as problem:
             fix = f" ({problem.fix})" if problem.fix and stamp else ""
             line = f"{problem.where}: {problem.problem}{fix}; the labels stay as they were"
             self._say(line, "warn")
         else:
-            _replace_labels(store, self._drop_labels_of_other_experiments(store, labels))
+            labels = self._drop_labels_of_other_experiments(store, labels)
+            _replace_labels(store, labels, _list_details(table, manifest, store))
         self._read = stamp
 
     def _drop_labels_of_other_experiments(
@@ -80,14 +84,6 @@ class LabelWatcher:
 
     def _parse(self, manifest: Manifest, store: StudyStore) -> dict[str, str]:
         """Map the pseudonym of each labelled row to its label values as JSON."""
-
-        def pseudonymize(row: ManifestRow) -> str:
-            if manifest.id_field == "patient":
-                return store.pseudonymize_patient(row.id, row.issuer)
-            if manifest.id_field == "accession":
-                return store.pseudonymize_accession(row.id)
-            return store.pseudonymize_uid(row.id)
-
         cells = [(row, normalise_label_values(row, self._source)) for row in manifest.rows]
         if unknown := [row for row, own in cells if own is None]:
             classes = ", ".join(self._source.get_declared_classes())
@@ -96,8 +92,32 @@ class LabelWatcher:
                 f"{unknown[0].where}: the class is none of {classes}; {lines} left out", "warn"
             )
         return {
-            pseudonymize(row): json.dumps(own) for row, own in cells if own and any(own.values())
+            _pseudonymize_row(row, manifest, store): json.dumps(own)
+            for row, own in cells
+            if own and any(own.values())
         }
+
+
+def _pseudonymize_row(row: ManifestRow, manifest: Manifest, store: StudyStore) -> str:
+    if manifest.id_field == "patient":
+        return store.pseudonymize_patient(row.id, row.issuer)
+    if manifest.id_field == "accession":
+        return store.pseudonymize_accession(row.id)
+    return store.pseudonymize_uid(row.id)
+
+
+def _list_details(table: Table, manifest: Manifest, store: StudyStore) -> set[tuple[str, str, str]]:
+    """Return (label key, DICOM keyword, pseudonym) for each further cell that names a patient."""
+    keywords = find_identity_columns(table)
+    keywords.pop(find_id_column(table)[0], None)
+    lines = {f"{table.name}:{number}": cells for number, cells in table.lines}
+    details = set()
+    for row in manifest.rows:
+        key = _pseudonymize_row(row, manifest, store)
+        for column, keyword in keywords.items():
+            pseudonyms = pseudonymize_details(store, {keyword: lines[row.where][column]})
+            details |= {(key, *detail) for detail in pseudonyms.items()}
+    return details
 
 
 def normalise_label_values(row: ManifestRow, source: DicomSource) -> dict[str, str] | None:
@@ -117,8 +137,11 @@ def read_labels(path: Path, source: DicomSource) -> Manifest:
     Raises:
         DataError: as `read_manifest`; E334 for a column `split`, or if it names files or images
     """
-    table = read_table(str(path))
-    where = f"{path}:1"
+    return _parse_label_table(read_table(str(path)), source)
+
+
+def _parse_label_table(table: Table, source: DicomSource) -> Manifest:
+    where = f"{table.name}:1"
     if "split" in table.columns:
         problem = "the label table must not have a `split` column"
         fix = "delete the column; the site splits its patients using its secret key"
@@ -138,7 +161,9 @@ def read_labels(path: Path, source: DicomSource) -> Manifest:
     return parse_manifest(table, None, source.targets, allow_ids=True, at_site=True)
 
 
-def _replace_labels(store: StudyStore, labels: dict[str, str]) -> None:
+def _replace_labels(
+    store: StudyStore, labels: dict[str, str], details: set[tuple[str, str, str]]
+) -> None:
     """Write only the labels that changed, so that twins do not reload unchanged data."""
     with store.transaction():
         barred = store.query("SELECT patient FROM withdrawn UNION SELECT key FROM erased")
@@ -150,3 +175,13 @@ def _replace_labels(store: StudyStore, labels: dict[str, str]) -> None:
             store.query("DELETE FROM labels WHERE key = ? AND experiment = this_experiment()", key)
         for key, cells in labels.items() - old.items():
             store.query("REPLACE INTO labels VALUES (?, ?, this_experiment())", key, cells)
+        _replace_details(store, {detail for detail in details if detail[0] in labels})
+
+
+def _replace_details(store: StudyStore, details: set[tuple[str, str, str]]) -> None:
+    own = "label_details WHERE experiment = this_experiment()"
+    old = set(map(tuple, store.query(f"SELECT key, keyword, pseudonym FROM {own}")))
+    for detail in old - details:
+        store.query(f"DELETE FROM {own} AND (key, keyword, pseudonym) = (?, ?, ?)", *detail)
+    for detail in details - old:
+        store.query("INSERT INTO label_details VALUES (?, ?, ?, this_experiment())", *detail)

@@ -90,6 +90,7 @@ def withdraw_patient(store: StudyStore, patient: str) -> WithdrawalCounts:
         for (key,) in store.query("SELECT key FROM labels"):
             if may_be_same_patient(key, patient):
                 store.query("DELETE FROM labels WHERE key = ?", key)
+                store.query("DELETE FROM label_details WHERE key = ?", key)
     images = sum(row["images"] for row in rows)
     waiting = sum(not e.is_cut for e in queued)
     result = WithdrawalCounts(len(rows), images, masks, waiting, answers, was_withdrawn)
@@ -146,6 +147,7 @@ def _erase_series(store: StudyStore, series: Set[str], studies: Set[str]) -> Non
         "INSERT OR IGNORE INTO erased SELECT accession FROM accessions WHERE study IN erased"
     )
     store.query("DELETE FROM labels WHERE key IN erased")
+    store.query("DELETE FROM label_details WHERE key IN erased")
     for table in (
         "aliases",
         "former_identities",
@@ -160,7 +162,14 @@ def _erase_series(store: StudyStore, series: Set[str], studies: Set[str]) -> Non
 def delete_series(store: StudyStore, key: str) -> None:
     """Delete the images of a series, and remove it from the index and from every cohort."""
     delete_paths([store.originals / key, *store.studies.glob(f"*/{key}")])
-    for table in ("instances", "matches", "selections", "transfers", "interruptions"):
+    for table in (
+        "instances",
+        "matches",
+        "selections",
+        "transfers",
+        "interruptions",
+        "series_details",
+    ):
         store.query(f"DELETE FROM {table} WHERE series = ?", key)
     for table in ("series", "identities"):
         store.query(f"DELETE FROM {table} WHERE key = ?", key)

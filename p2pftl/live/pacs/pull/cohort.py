@@ -13,25 +13,17 @@ from pathlib import Path
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.core.utils.atomic_write import write_atomically
-from p2pftl.data.column_aliases import is_alias, simplify_column_name
 from p2pftl.data.dicom.folder import DicomSource
-from p2pftl.data.issuers import simplify_issuer
 from p2pftl.data.manifest import find_id_column, parse_manifest
 from p2pftl.data.tables import Table, read_table
 from p2pftl.live.pacs.intake.labels import normalise_label_values
+from p2pftl.live.pacs.patient_details import find_identity_columns, normalise_identity
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 
 UID = re.compile(r"[0-9][0-9.]{0,63}")
 _KEYWORDS = {"study": "StudyInstanceUID", "accession": "AccessionNumber"}
 # An archive treats * and ? as wildcards, and \ or a comma as a list separator.
 _SINGLE_VALUES = {"StudyInstanceUID": UID, "AccessionNumber": re.compile(r"[^*?\\,\0-\x1f]{1,64}")}
-# Further columns that say whose study a line means, by their simplified names.
-_IDENTITY_COLUMNS = {
-    "accessionnumber": "AccessionNumber",
-    "issuerofpatientid": "IssuerOfPatientID",
-    "patientname": "PatientName",
-    "patientbirthdate": "PatientBirthDate",
-}
 
 
 @dataclass(frozen=True)
@@ -58,7 +50,7 @@ class CohortTableRow:
     def agrees_with(self, study: Mapping[str, str]) -> bool:
         """Return whether a study in the archive has the identity that this row names."""
         return all(
-            _normalise_identity(keyword, value) == _normalise_identity(keyword, study[keyword])
+            normalise_identity(keyword, value) == normalise_identity(keyword, study[keyword])
             for keyword, value in self.identity
             if study[keyword] or keyword != "IssuerOfPatientID"  # archives need not return it
         )
@@ -77,7 +69,7 @@ def read_cohort(path: Path, source: DicomSource) -> list[CohortTableRow]:
         problem = "the cohort table names no studies"
         raise DataError(codes.INVALID_MANIFEST, problem, where=f"{path}:1", fix=fix)
     labels = _parse_labels(table, source)
-    keywords = _find_identity_columns(table)
+    keywords = find_identity_columns(table)
     lines: dict[str | int, CohortTableRow] = {}
     for number, cells in table.lines:
         value = cells[column]
@@ -100,29 +92,6 @@ def write_failed_rows(path: Path, problems: Mapping[CohortTableRow, str]) -> Non
     writer.writerows((line.number, line.value, problem) for line, problem in problems.items())
     with translate_disk_errors("the list of the missing studies"):
         write_atomically(path, text.getvalue(), mode=0o600)
-
-
-def _find_identity_columns(table: Table) -> dict[str, str]:
-    """Map each column that names a patient or an order to its DICOM keyword."""
-    keywords = {}
-    for column in table.columns:
-        if is_alias(column, "patient"):
-            keywords[column] = "PatientID"
-        elif keyword := _IDENTITY_COLUMNS.get(simplify_column_name(column)):
-            keywords[column] = keyword
-    return keywords
-
-
-def _normalise_identity(keyword: str, value: str) -> str:
-    """Remove differences of notation, as between "Doe, Jane" and "DOE^JANE"."""
-    match keyword:
-        case "PatientName":
-            return " ".join(sorted(re.findall(r"\w+", value.partition("=")[0].casefold())))
-        case "PatientBirthDate":
-            return value.replace("-", "")
-        case "IssuerOfPatientID":
-            return simplify_issuer(value)
-    return value
 
 
 def _parse_labels(table: Table, source: DicomSource) -> dict[str, str] | None:
