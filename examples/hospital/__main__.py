@@ -101,7 +101,12 @@ def main() -> int:
     parser = argparse.ArgumentParser("python -m examples.hospital", description=__doc__)
     parser.add_argument("--out", type=Path, help="a new folder; default: runs/hospital-TIME")
     parser.add_argument("--executor", choices=("local", "ray"), default="local")
-    parser.add_argument("--pacs", choices=("auto", "orthanc", "builtin"), default="auto")
+    parser.add_argument(
+        "--pacs",
+        choices=("builtin", "orthanc"),
+        default="builtin",
+        help="builtin stays on loopback; Orthanc opens its ports on all interfaces",
+    )
     parser.add_argument("--days", type=int, default=MIN_DAYS, help=f"{MIN_DAYS} to {MAX_DAYS}")
     options = parser.parse_args()
     out = (options.out or Path("runs", time.strftime("hospital-%Y%m%d-%H%M%S"))).absolute()

@@ -1,6 +1,6 @@
 """A PACS that stores what it is sent, and forwards the scanners' objects to a node.
 
-    with choose_pacs("auto")(folder, ["CT01"], node_address) as pacs:
+    with choose_pacs("builtin")(folder, ["CT01"], node_address) as pacs:
         scanner.send([study], pacs.address)
         pacs.list_series(study.uid)  # later also the answer
 
@@ -264,6 +264,5 @@ class OrthancPacs(Pacs):
 
 
 def choose_pacs(kind: str) -> type[Pacs]:
-    """Return the class for "orthanc", "builtin", or "auto": Orthanc if it is installed."""
-    automatic = OrthancPacs if ORTHANC else BuiltInPacs
-    return {"orthanc": OrthancPacs, "builtin": BuiltInPacs, "auto": automatic}[kind]
+    """Return the class for "orthanc" or "builtin"."""
+    return {"orthanc": OrthancPacs, "builtin": BuiltInPacs}[kind]
