@@ -78,6 +78,7 @@ nav:
           - how-to/node.md
           - how-to/pacs.md
           - how-to/pull.md
+          - how-to/experiments.md
           - how-to/monitor-scanner.md
           - how-to/match-scanner.md
       - Protect:

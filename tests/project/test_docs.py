@@ -51,6 +51,7 @@ RUN_ELSEWHERE = {
     "docs/tutorials/three-hospitals.md": "tests/project/test_docs_live.py",
     "docs/how-to/node.md": "tests/project/test_docs_live.py",
     "docs/how-to/pacs.md": "tests/project/test_docs_live.py",
+    "docs/how-to/experiments.md": "tests/live/privacy/nodes/test_life_cycle.py",
     "docs/how-to/pull.md": "tests/project/test_docs_live.py",
     "docs/how-to/lidc.md": "tests/project/test_lidc.py",
     "docs/how-to/cluster.md": "tests/hosts/test_ray_cluster.py",

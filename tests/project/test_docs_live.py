@@ -97,7 +97,11 @@ def run_federation(reader: Reader) -> str:
     fingerprint = read_fingerprint(reader.result)
     for site in SITES[1:]:
         shutil.copy(reader.folder / "north/lung.federation", reader.folder / site)
-    reader.run("north", "site check", "--accept", fingerprint)
+    for site in SITES:  # north's node is not up yet, so the check of the link may fail
+        p2pftl(reader.folder / site, *reader.find(site, "site check"), "--accept", fingerprint)
+    if "site seal" in reader.run("north", "site check"):
+        for site in SITES:
+            reader.run(site, "site seal", "--yes")
     with ExitStack() as stack:
         nodes = [reader.start_node(site, fingerprint, stack) for site in SITES]
         assert [node.wait(300) for node in nodes] == [0, 0, 0]

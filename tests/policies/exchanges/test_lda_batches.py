@@ -28,6 +28,9 @@ from p2pftl.policies.partners import NoPartners
 from p2pftl.topology.incidents import Crash, Join, Leave
 from p2pftl.topology.links import Link
 from p2pftl.topology.topologies import Ring, Star
+from p2pftl.twin import io
+from p2pftl.twin.secure_aggregation.contributor import Contributor
+from p2pftl.twin.secure_aggregation.masking import Roster
 from p2pftl.twin.secure_aggregation.wire import SILENT
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from p2pftl.twin.transport.messages import read_message_header
@@ -224,6 +227,52 @@ def test_aborted_secure_aggregation_completes_when_member_returns(tmp_path: Path
     assert outcome.of(events.RecordsMerged)[0].used == 0
     assert {event.used for event in get_last(outcome).values()} == {4}
     assert count_releases(outcome) == dict.fromkeys(run.names, 1)
+
+
+@pytest.mark.parametrize("at", [0.95, 0.1, 0.85, 1.05, 1.15])
+@pytest.mark.parametrize("twin", ["ct-04", "ct-01"])
+@pytest.mark.slow_after_first
+def test_sum_has_awaited_site_that_is_off_for_longer_than_all_rounds(
+    twin: str, at: float, tmp_path: Path
+) -> None:
+    awaited = frozenset(f"ct-0{number}" for number in range(1, 5))
+    run = make_sites("both", awaited=awaited, round_seconds=5, incidents=[Crash(twin, at, 20.0)])
+    outcome = simulate(run, tmp_path)
+    assert [event.used for event in get_last(outcome).values()] == [4] * 4
+    assert count_releases(outcome) == dict.fromkeys(run.names, 1)
+
+
+def enter_round(twin: Any, number: int) -> Contributor:
+    twin.completed = number
+    twin.handle(0.0, io.Start())
+    twin.handle(0.0, io.RoundDue())
+    twin.handle(0.0, io.TrainingEnded(twin.train()))
+    twin.exchange.contributor.volunteer_for_round()
+    return twin.exchange.contributor
+
+
+@pytest.mark.parametrize("is_removed", [False, True], ids=["roster closed", "member removed"])
+def test_noisy_value_is_never_masked_again_for_smaller_roster(is_removed: bool) -> None:
+    """The root holds back ct-04's value, and wants a second total to subtract from the first."""
+    policy = LdaHead(privacy=replace(PRIVACY, randomness="system"))
+    three = ("ct-01", "ct-02", "ct-03")
+    run = make_sites("both", own={"policy": policy}, awaited=frozenset(three), cycle=3)
+    whole = Roster(tuple((name, 0) for name in run.names))
+    twin = run("ct-02")
+    sent = enter_round(twin, 0).answer(0.0, whole)
+    assert sent is not None
+    for number in (0, 1, 100):
+        restarted = run("ct-02")
+        restarted.ledger = twin.ledger
+        restarted.settings = replace(run.settings, rounds=1000)
+        if is_removed:
+            ring = restarted.keys.ring
+            restarted.keys.ring = replace(ring, public={name: ring.public[name] for name in three})
+        contributor = enter_round(restarted, number)
+        for claimed in (0, number):
+            assert contributor.answer(0.0, Roster(tuple((name, claimed) for name in three))) is None
+        if not is_removed:
+            np.testing.assert_array_equal(contributor.answer(0.0, whole), sent)
 
 
 def test_secure_aggregation_is_not_rerun_without_departed_member(tmp_path: Path) -> None:

@@ -1,28 +1,53 @@
-"""Four sites with Orthanc run a chest experiment, a head experiment, and the first one again."""
+"""Four sites with Orthanc follow the guide: chests, then heads, then chests again."""
 
 from __future__ import annotations
 
 import re
+import shlex
+import shutil
 from collections.abc import Sequence
 from contextlib import ExitStack
 from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
+import yaml
 
 from examples.hospital.network import send_until_stored
 from examples.hospital.pacs import TITLE, OrthancPacs
 from examples.hospital.scanners import SimulatedCt, Study
-from examples.hospital.sites import SCENARIO
+from examples.hospital.sites import Federation
 from p2pftl.core import events
 from p2pftl.reporting.results.event_log import EVENTS_FILE, read_events
-from tests.support.live.privacy_sites import PrivateSite, federate_privately
+from tests.support.live.nodes import write_pictures
+from tests.support.live.privacy_sites import PrivateSite
+from tests.support.project.markdown import blocks, commands
 
 pytestmark = [pytest.mark.live, pytest.mark.usefixtures("only_loopback", "watched_nodes")]
 
 NAMES = "north", "south", "east", "west"
 PATIENTS = 50
-SETTINGS = "topology.twins=4", "secure_aggregation={}", "pace={use: synchronous, deadline: 10}"
+GUIDE = "docs/how-to/experiments.md"
+
+
+def follow_guide(site: PrivateSite, start: str, *more: str) -> str:
+    """Run the guide's first command that begins with `start`, and return its output."""
+    line = next(line for line in commands(GUIDE) if line.startswith(f"p2pftl {start}"))
+    return site.run(*shlex.split(line, comments=True)[1:], *more)
+
+
+def federate_by_guide(organiser: PrivateSite, name: str) -> Federation:
+    """Federate the guide's scenario for a body part, with a network that needs no download."""
+    (block,) = (block for block in blocks(GUIDE) if block.about == "federation")
+    scenario = yaml.safe_load(block.text) | {"name": name, "seed": 1, "live": {"new_studies": 10}}
+    scenario["model"] = {"backbone": "compact", "embedding": "all"}
+    scenario["privacy"]["public"] = str(organiser.home / "public")
+    scenario["data"] |= {"size": 32, "window": [150, 150], "test": 0.1, "validation": 0.4}
+    scenario["data"]["series"] = {"body_part": name.upper()}
+    (organiser.home / f"{name}.yaml").write_text(yaml.safe_dump(scenario))
+    printed = follow_guide(organiser, f"federate {name}.yaml")
+    (fingerprint,) = re.findall(r"^fingerprint (\S+)$", printed, re.MULTILINE)
+    return Federation(organiser.home / f"{name}.federation", fingerprint)
 
 
 def scan(site: PrivateSite, body_part: str, count: int) -> list[Study]:
@@ -37,8 +62,9 @@ def pull_cohort(site: PrivateSite, pacs: OrthancPacs, body_part: str) -> None:
     studies = scan(site, body_part, PATIENTS)
     send_until_stored([study.objects[0] for study in studies], site.address.title, pacs.address)
     lines = ["StudyInstanceUID,label", *(f"{study.uid},{study.label}" for study in studies)]
-    (site.home / "cohort.csv").write_text("\n".join(lines))
-    site.run("site", "pull", "cohort.csv", "--rate=60000", f"--experiment={body_part.lower()}")
+    table = f"{body_part.lower()}.csv"
+    (site.home / table).write_text("\n".join(lines))
+    follow_guide(site, f"site pull {table}", "--rate=60000")
 
 
 def list_sum_sizes(site: PrivateSite, experiment: str) -> list[int]:
@@ -69,7 +95,10 @@ def test_chest_then_head_then_prolonged_chest_charges_each_patient_once(tmp_path
             site.create(answers=archives[-1].address)
             site.set_archive(str(archives[-1].address))
             stack.callback(site.running.close)
-        chest = federate_privately(sites, "name=chest", "data.series.body_part=CHEST", *SETTINGS)
+        for site in sites[1:]:
+            shutil.copy(site.home / f"{site.home.name}.card", north.home)
+        write_pictures(north.home / "public", 0, learnable=True, count=100)
+        chest = federate_by_guide(north, "chest")
         for site in sites:
             site.start(chest)
 
@@ -77,7 +106,9 @@ def test_chest_then_head_then_prolonged_chest_charges_each_patient_once(tmp_path
         for site, pacs in zip(sites, archives, strict=True):
             site.wait_for_status("p2pftl site seal")
             pull_cohort(site, pacs, "CHEST")
-            north.wait("its page", lambda: "west (has not sealed" in north.page.read_text())
+            north.wait(
+                "its page", lambda: north.page.exists() and "west (" in north.page.read_text()
+            )
             assert not any(one.count_booked() for one in sites)
             site.run("site", "seal", "--yes")
         wait_for_sum(sites, "chest")
@@ -87,17 +118,13 @@ def test_chest_then_head_then_prolonged_chest_charges_each_patient_once(tmp_path
         check_only_answers(north, archives[0], "CHEST", "HEAD")
 
         # West declines the head experiment before anybody runs it.
-        privacy = f"privacy={{epsilon: 3, public: {north.home / 'public'}}}"
-        settings = "name=head", "data.series.body_part=HEAD", "data.size=32", privacy, *SETTINGS
-        options = [f"--set={setting}" for setting in settings]
-        printed = north.run("federate", SCENARIO, "--after", chest.file, *options)
-        (fingerprint,) = re.findall(r"^fingerprint (\S+)$", printed, re.MULTILINE)
+        head = federate_by_guide(north, "head")
         west.wait_for_status("site approve")
-        west.run("site", "decline", "--experiment=head")
+        follow_guide(west, "site decline")
         for site, pacs in zip(sites[:3], archives, strict=False):
             site.wait_for_status("site approve")
             pull_cohort(site, pacs, "HEAD")
-            assert "spent up to 3" in site.run("site", "approve", "--accept", fingerprint)
+            assert "spent up to 3" in site.run("site", "approve", "--accept", head.fingerprint)
             site.run("site", "seal", "--yes")
         wait_for_sum(sites[:3], "head")
         north.wait_for_status("west has declined")
@@ -105,7 +132,7 @@ def test_chest_then_head_then_prolonged_chest_charges_each_patient_once(tmp_path
             charged[index] += site.count_studies().learnt
         check_only_answers(north, archives[0], "HEAD", "CHEST")
 
-        north.run("federate", "--prolong", chest.file, "--days=180")
+        follow_guide(north, "federate --prolong")
         for site in sites:
             site.wait_for_status("site approve")
             site.run("site", "approve", "--accept", chest.fingerprint)

@@ -1,0 +1,132 @@
+"""Test that only the cohort which the operator has sealed can be released."""
+
+from __future__ import annotations
+
+import re
+import shutil
+from contextlib import closing
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from p2pftl.core import codes
+from p2pftl.data.cohort import Cohort
+from p2pftl.data.patients import make_identity
+from p2pftl.live.admission import find_run_folder
+from p2pftl.live.consortium.experiments import find_experiment
+from p2pftl.live.membership.decisions import DecisionStore, DeclinedExperiment, Seal
+from p2pftl.live.membership.site import create_site, open_site
+from p2pftl.live.pacs.site_link import SiteLink
+from p2pftl.live.pacs.store import StudyStore
+from p2pftl.live.pacs.training_data import select_series
+from p2pftl.live.privacy.budget import describe_budget
+from p2pftl.live.privacy.sealed_cohort import TwinSeal, get_allowed_digests
+from p2pftl.live.privacy.twin_ledger import PrivacyCharge, TrainingPatients, TwinLedger
+from p2pftl.live.site_plan import restore_twin
+from tests.support.live.federations import make_private
+from tests.support.live.nodes import find_free_port, p2pftl, read_error, write_pictures
+from tests.support.live.single_site import edit, init, join
+from tests.support.live.site_link import KEY, TWIN, add_series, read_keys, run_cycle, set_label
+
+LOADED = frozenset({b"first", b"second"})
+START_PULL = "INSERT INTO requests VALUES ('series', 'study', 0, this_experiment())"
+
+
+@pytest.mark.parametrize(
+    ("sealed", "is_declined", "is_released"),
+    [
+        pytest.param({TWIN: LOADED}, False, True, id="sealed"),
+        pytest.param(None, False, False, id="unsealed"),
+        pytest.param({"ct-02": LOADED}, False, False, id="other twin"),
+        pytest.param({TWIN: LOADED | {b"third"}}, False, False, id="files added since the start"),
+        pytest.param({TWIN: LOADED - {b"first"}}, False, False, id="files removed since the start"),
+        pytest.param({TWIN: LOADED}, True, False, id="declined during the round"),
+    ],
+)
+def test_ledger_releases_no_patient_without_seal_or_after_decline(
+    tmp_path: Path, sealed: dict[str, frozenset[bytes]] | None, is_declined: bool, is_released: bool
+) -> None:
+    site = create_site(tmp_path / "site", {"name": "north", "via": ["south"], "twins": {TWIN: {}}})
+    decisions = DecisionStore(site.folder, "lung")
+    seal = TwinSeal(decisions, TWIN, loaded=LOADED)
+    charge = PrivacyCharge("lung", ("a", "b"), 3, 1e-5, is_batched=True)
+    ledger = TwinLedger(site, charge, TrainingPatients(), TWIN, seal)
+    identities = tuple(make_identity([image.decode()], [image]) for image in LOADED)
+    cohort = Cohort(np.zeros((2, 1, 1), np.uint8), np.arange(2), "grey", identities=identities)
+    if sealed:
+        decisions.record_seal(Seal(digests=sealed))
+    seal.refresh()
+    seal.begin_round()
+    if is_declined:
+        decisions.record_decline(DeclinedExperiment(fingerprint=bytes(32), cards=()))
+
+    assert ledger.mask_unreleased_images(cohort).any() == is_released
+    assert ledger.charge_privacy_budget(cohort, np.ones(2, np.bool_), b"") == is_released
+
+
+def test_series_that_arrive_or_change_after_seal_stay_out(tmp_path: Path) -> None:
+    with closing(StudyStore(tmp_path, KEY)) as store, closing(StudyStore(tmp_path, KEY)) as own:
+        link = SiteLink(TWIN, own, read_keys, 1, by_mask=False, batch_patients=2)
+        add_series(store, 1, 2, 3)
+        link.restrict_to_seal(get_allowed_digests(None, TWIN))
+        assert run_cycle(link) == set()
+        digests = {TWIN: frozenset(one.digest for one in select_series(store, TWIN, by_mask=False))}
+        link.restrict_to_seal(get_allowed_digests(Seal(digests=digests), TWIN))
+        add_series(store, 4, 5)
+        set_label(store, "s3", "b")
+        assert run_cycle(link) == {"1", "2"}
+        link.restrict_to_seal(get_allowed_digests(Seal(digests=digests, is_continuous=True), TWIN))
+        assert len(run_cycle(link)) == 5
+
+
+def test_continuous_release_forms_no_batch_during_pull(tmp_path: Path) -> None:
+    with closing(StudyStore(tmp_path, KEY)) as store, closing(StudyStore(tmp_path, KEY)) as own:
+        link = SiteLink(TWIN, own, read_keys, 1, by_mask=False, batch_patients=20)
+        store.query(START_PULL)
+        add_series(store, *range(30))
+        assert run_cycle(link) == set()
+        add_series(store, *range(30, 92))
+        store.query("DELETE FROM requests")
+        assert len(run_cycle(link)) == 92
+
+
+@pytest.mark.slow
+def test_seal_is_refused_for_empty_cohort_and_during_pull(tmp_path: Path) -> None:
+    init(tmp_path)
+    write_pictures(tmp_path / "public", 0, learnable=True, count=100)
+    pacs = {"callers": ["PACS"], "listen": f"127.0.0.1:{find_free_port()}"}
+    edit(tmp_path, twins={TWIN: {"scanner": {"station": "CT01"}}}, pacs=pacs)
+    data = {"use": "dicom", "classes": ["a", "b"], "size": 16}
+    join(tmp_path, **make_private(tmp_path), data=data, live={"new_studies": 20})
+    seal = "site", "seal", "--yes", "--site=north/site"
+    assert read_error(p2pftl(tmp_path, *seal)).startswith(codes.INVALID_OPTIONS)
+    assert p2pftl(tmp_path, *seal, "--continuous").exit_code == 0
+    site = find_experiment(open_site(tmp_path / "north/site"), None).site
+    with closing(site.open_store()) as store:
+        store.query(START_PULL)
+    assert read_error(p2pftl(tmp_path, *seal, "--continuous")).startswith(codes.INVALID_OPTIONS)
+
+
+@pytest.mark.slow
+def test_seal_shows_exactly_the_patients_who_are_then_charged(tmp_path: Path) -> None:
+    north = tmp_path / "north"
+    init(tmp_path, "--files-per-patient=1", count=15)
+    write_pictures(tmp_path / "public", 0, learnable=True, count=100)
+    join(tmp_path, **make_private(tmp_path))
+    experiment = find_experiment(open_site(north / "site"), None)
+    assert read_error(p2pftl(north, "site", "seal")).startswith(codes.NO_CONSENT)
+    shown = p2pftl(north, "site", "seal", "--yes").output
+    (patients,) = re.findall(r"(\d+) patients +0.00 +2.58 +5.42 of 8", shown)
+    assert sum(map(int, re.findall(r"(?:healthy|ill) +(\d+)", shown))) == int(patients)
+
+    write_pictures(tmp_path / "later", 7, learnable=True, count=10)
+    for file in tmp_path.glob("later/*/*.png"):
+        shutil.copy(file, north / "ct" / file.parent.name / f"0-{file.name}")
+    run = find_run_folder(experiment.site, experiment.terms)
+    assert len(restore_twin(run, TWIN).catalogue.samples) == 30
+    assert p2pftl(north, "run", "../lung.federation", "--executor=local").exit_code == 0
+    assert f" {patients} patients spent up to 3" in describe_budget(experiment.site)
+
+    join(tmp_path, **make_private(tmp_path))
+    assert re.search(rf" {patients} patients +2.58 ", p2pftl(north, "site", "seal").output)
