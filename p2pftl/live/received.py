@@ -196,6 +196,11 @@ class PacsTwinFactory:
             )
 
         is_private = scenario.releases_private_statistics
+        batch_patients = 0
+        if is_private:
+            batch_patients = self.site.config.limits.batch_patients
+        elif scenario.sends_statistics_once and scenario.secure_aggregation:
+            batch_patients = 1  # a sum without noise needs no seal, but waits for a pull too
         twin.device_link = SiteLink(
             name,
             self.site.open_store(),
@@ -203,7 +208,7 @@ class PacsTwinFactory:
             1 if is_private else scenario.live.new_studies or 1,
             by_mask=scenario.data.source.has_masks,
             needs_patient_ids=needs_patient_ids(self.site, name, scenario),
-            batch_patients=self.site.config.limits.batch_patients if is_private else 0,
+            batch_patients=batch_patients,
         )
         return twin
 

@@ -351,6 +351,8 @@ class _SiteRun:
             node.client.urgent.notify()
         self._is_over = get_today() > self.admission.ends or self._may_leave(unfinished)
         advice = find_sum_wait(node.presence).format_lines(node.site.config.name)
+        if not node.started.is_set():  # this line says why a site cannot be reached
+            advice = list(filter(None, [self._explain_waiting(), *advice]))
         if waiting := "; ".join(advice) or self._explain_waiting():
             self.view.show_status(waiting)
             if waiting != self._last_waiting:

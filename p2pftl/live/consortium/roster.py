@@ -55,7 +55,7 @@ def close_roster(file: FederationFile, site: Site) -> list[str]:
     if not view.is_current:
         problem = "this site's node is not running, so it is unknown who is awaited"
         fix = f"start it with p2pftl run {file.path}"
-    elif not late:
+    elif view.sum_wait.is_idle or not late:
         problem = f"{terms.name} waits for no site's cohort"
         fix = "see p2pftl site status"
     elif view.sum_wait.is_open:

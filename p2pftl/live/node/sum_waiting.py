@@ -40,7 +40,8 @@ class SumWait(StrictModel):
         awaited: why each site holds the release up
         is_open: whether members have already masked their values, and so have paid
         missing_sites: how many more sites a secure sum needs than are left
-        is_idle: whether there has been a sum, and no site has patients for another one
+        is_idle: whether no operator needs to act, because the latest total is still spreading or
+            no site has patients for a further sum
     """
 
     awaited: dict[str, WaitReason] = Field(default_factory=dict)
@@ -106,11 +107,12 @@ def find_sum_wait(presence: PresenceTracker) -> SumWait:
     if roster:
         awaited = {site: reason for site, reason in awaited.items() if reason != "empty"}
     has_patients = any(release.cohort == "ready" for release in releases.values())
+    is_spreading = len({releases[name].sums for name in running & releases.keys()}) > 1
     return SumWait(
         awaited=awaited or dict.fromkeys(_find_broken_links(presence, cards), "link"),
         is_open=bool(roster),
         missing_sites=0 if roster else max(0, outline.secure_sum - len(cards)),
-        is_idle=has_sum and not (roster or has_patients),
+        is_idle=is_spreading or (has_sum and not (roster or has_patients)),
     )
 
 
