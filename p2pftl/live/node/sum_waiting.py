@@ -106,7 +106,9 @@ def find_sum_wait(presence: PresenceTracker) -> SumWait:
     awaited = {card.site: reason for card in cards if (reason := _explain_site(presence, card))}
     if roster:
         awaited = {site: reason for site, reason in awaited.items() if reason != "empty"}
-    has_patients = any(release.cohort == "ready" for release in releases.values())
+    # A twin knows whether it has new patients only after a roll call, and so when it idles again.
+    settled = presence.find_running(("idle",)) & releases.keys()
+    has_patients = any(releases[name].cohort == "ready" for name in settled)
     is_spreading = len({releases[name].sums for name in running & releases.keys()}) > 1
     return SumWait(
         awaited=awaited or dict.fromkeys(_find_broken_links(presence, cards), "link"),

@@ -260,6 +260,8 @@ class RunState:
         if plan and self.is_endless:
             rows = self.local_twin_statuses or self.rows.values()
             return max(1, -(-max(row.round for row in rows) // plan.rounds)) * plan.rounds
+        if plan and self.facts.live:  # an interrupted secure sum adds rounds
+            return max([plan.rounds, *(row.round for row in self.local_twin_statuses)])
         return plan.rounds if plan else 0
 
     @property

@@ -1,4 +1,4 @@
-"""Fixtures for the tests of a site's DICOM side."""
+"""Fixtures for the tests of live mode."""
 
 from __future__ import annotations
 
