@@ -5,18 +5,20 @@ from __future__ import annotations
 import re
 import shutil
 from contextlib import closing
+from datetime import timedelta
 from pathlib import Path
 
 import numpy as np
 import pytest
 
-from p2pftl.core import codes
+from p2pftl.core import codes, events
 from p2pftl.data.cohort import Cohort
 from p2pftl.data.patients import make_identity
 from p2pftl.live.admission import find_run_folder
 from p2pftl.live.consortium.experiments import find_experiment
 from p2pftl.live.membership.decisions import DecisionStore, DeclinedExperiment, Seal
 from p2pftl.live.membership.site import create_site, open_site
+from p2pftl.live.organiser import get_today
 from p2pftl.live.pacs.site_link import SiteLink
 from p2pftl.live.pacs.store import StudyStore
 from p2pftl.live.pacs.training_data import select_series
@@ -24,7 +26,7 @@ from p2pftl.live.privacy.budget import describe_budget
 from p2pftl.live.privacy.sealed_cohort import TwinSeal, get_allowed_digests
 from p2pftl.live.privacy.twin_ledger import PrivacyCharge, TrainingPatients, TwinLedger
 from p2pftl.live.site_plan import restore_twin
-from tests.support.live.federations import make_private
+from tests.support.live.federations import list_events, make_private
 from tests.support.live.nodes import find_free_port, p2pftl, read_error, write_pictures
 from tests.support.live.single_site import edit, init, join
 from tests.support.live.site_link import KEY, TWIN, add_series, read_keys, run_cycle, set_label
@@ -130,3 +132,26 @@ def test_seal_shows_exactly_the_patients_who_are_then_charged(tmp_path: Path) ->
 
     join(tmp_path, **make_private(tmp_path))
     assert re.search(rf" {patients} patients +2.58 ", p2pftl(north, "site", "seal").output)
+
+
+@pytest.mark.slow
+def test_experiment_prolonged_after_its_end_keeps_its_head_at_no_cost(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    north = tmp_path / "north"
+    init(tmp_path, "--files-per-patient=1", count=15)
+    write_pictures(tmp_path / "public", 0, learnable=True, count=100)
+    join(tmp_path, **make_private(tmp_path), rounds=1, live={"new_studies": 20})
+    experiment = find_experiment(open_site(north / "site"), None)
+    p2pftl(north, "site", "seal", "--yes")
+    monkeypatch.setattr(  # each round takes 100 days, and so outlasts the agreed time
+        "p2pftl.live.site_run.get_today",
+        lambda: get_today() + timedelta(100 * len(list_events(tmp_path, events.RoundDone))),
+    )
+    for days in (180, 270, 360):
+        assert p2pftl(north, "run", "../lung.federation", "--executor=local").exit_code == 0
+        p2pftl(north, "federate", "--prolong=../lung.federation", f"--days={days}")
+        p2pftl(north, "site", "approve", "--accept", experiment.terms.experiment_key)
+    merges = list_events(tmp_path, events.RecordsMerged)
+    assert [(merge.used, merge.head) for merge in merges] == [(1, merges[0].head)] * 3
+    assert describe_budget(experiment.site).endswith("spent up to 3")

@@ -14,6 +14,7 @@ import pytest
 from p2pftl.core import events
 from p2pftl.core.params import weighted_sum
 from p2pftl.core.utils.atomic_write import write_atomically
+from p2pftl.live.node.view import read_view
 from tests.support.live.federations import join_and_seal
 from tests.support.live.privacy_sites import (
     PrivateSite,
@@ -32,6 +33,14 @@ LONGEST_DELAY_S = 0.4  # about the rest of the sum, and the round after it
 def add_batch(sites: Sequence[PrivateSite]) -> None:
     for site in sites:
         site.add_patients(PATIENTS_PER_BATCH)
+
+
+def has_no_open_sum(sites: Sequence[PrivateSite]) -> bool:
+    """Return whether all twins idle, and none waits for the total of a value that it has masked."""
+    if any(site.find_idle_round() is None for site in sites):
+        return False
+    views = (read_view(next(site.folder.glob("hospital-*"))) for site in sites)
+    return not any(view.sum_wait.is_open for view in views)
 
 
 def kill_in_a_sum(sites: Sequence[PrivateSite], victim: PrivateSite, *order: object) -> None:
@@ -70,6 +79,7 @@ def test_node_kills_in_secure_aggregation_cause_no_double_or_unaccounted_release
     for order in chance.sample(orders, KILLS):
         kill_in_a_sum(sites, victim := chance.choice(sites), *order)
         victim.start(federation)
+        victim.wait("the sum to complete without new patients", lambda: has_no_open_sum(sites))
         wait_for_rest(sites)
         for site in sites:  # so the operator is told of all that was booked
             assert bool(site.list_events(events.PrivacySpent)) == bool(site.count_booked())

@@ -138,3 +138,15 @@ def test_sum_waits_for_missing_seal_until_organiser_closes_roster(
     assert read_error(p2pftl(south.home, *CLOSE_ROSTER)).startswith(codes.NOT_A_MEMBER)
     north.run(*CLOSE_ROSTER)
     check_one_sum(four_sites, payers=[north, south, east])
+
+
+def test_removing_member_of_open_sum_ends_it_without_second_release(
+    four_sites: list[PrivateSite], federation: Federation
+) -> None:
+    *others, west = four_sites
+    join_and_seal(west.home, federation.file, federation.fingerprint)
+    seal_and_start(others, federation)
+    cut_power(west, federation, "masked")
+    others[0].run("federate", "--update", federation.file, "--remove=west")
+    assert [site.wait_for_exit() for site in others] == [3] * 3
+    assert [len(list(site.list_seen("masked"))) for site in others] == [1] * 3
