@@ -109,6 +109,7 @@ def test_privacy_check_counts_exhausted_patients_and_fails_when_none_remain(tmp_
         identities=identities,
     )
     ledger = make_ledger_opener(site, plan, "ct-01", first)("ct-01")
+    ledger.seal = None  # only the budget is tested here
     ledger.charge_training_patients()
     assert check_budget(site, {"ct-01": plan}, second) == 0
     assert ledger.charge_privacy_budget(cohort, np.arange(len(train)) < 2, b"")
