@@ -26,6 +26,7 @@ from p2pftl.core.events.exchange import PoolingChosen as PoolingChosen
 from p2pftl.core.events.exchange import RecordsMerged as RecordsMerged
 from p2pftl.core.events.exchange import SecureSumAborted as SecureSumAborted
 from p2pftl.core.events.exchange import SecureSumCompleted as SecureSumCompleted
+from p2pftl.core.events.exchange import TotalsChecked as TotalsChecked
 from p2pftl.core.events.exchange import UpdateRefused as UpdateRefused
 from p2pftl.core.events.learning import MergeRejected as MergeRejected
 from p2pftl.core.events.learning import OwnPredictionsRecorded as OwnPredictionsRecorded

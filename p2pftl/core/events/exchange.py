@@ -118,6 +118,20 @@ class RecordsMerged(Event):
 
 
 @dataclass(frozen=True, kw_only=True)
+class TotalsChecked(Event):
+    """A twin checked the secure sums or noisy records of class statistics that it holds.
+
+    Attributes:
+        members: the twins whose statistics are in the shared head
+        refused: the reason for each total that is impossible, and is left out of the head
+    """
+
+    round: int
+    members: tuple[str, ...]
+    refused: tuple[str, ...]
+
+
+@dataclass(frozen=True, kw_only=True)
 class PeersWeighted(Event):
     """A twin weighed its peers' records for its own head. This event never leaves the site.
 

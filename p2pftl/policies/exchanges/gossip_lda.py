@@ -82,6 +82,7 @@ from p2pftl.policies.exchanges.lda_batches import (
     find_releasable_images,
     list_total_as_peer,
     record_release,
+    report_checked_totals,
 )
 from p2pftl.policies.exchanges.lda_heads import (
     HeadRule,
@@ -735,13 +736,31 @@ class PrivateRecordExchange(RecordExchange):
     def _judge(
         self, part: int, records: Mapping[str, StatisticsRecord], *, names_suspects: bool
     ) -> StatisticsCheckResult:
-        sound = [name for name, r in records.items() if np.abs(r.values).max() <= MAX_VALUE]
+        problems = {name: self._explain_impossible_record(r.values) for name, r in records.items()}
+        sound = [name for name, problem in problems.items() if not problem]
         return StatisticsCheckResult(
             weights=dict.fromkeys(sound, 1.0),
             shares={name: 1 / len(sound) for name in sound},
-            refused=dict.fromkeys(sorted(records.keys() - {*sound}), "its values are not finite"),
+            refused={name: problem for name, problem in sorted(problems.items()) if problem},
             suspects=(),
         )
+
+    def _explain_impossible_record(self, values: Vector) -> str:
+        if not np.abs(values).max() <= MAX_VALUE:
+            return "its values are not finite"
+        # Each batch in a record adds the whole noise once. A twin releases one batch per round.
+        noise = cast(PrivateLdaLearner, self.learner).privacy.plan_release()[0]
+        batches = np.clip(round(float(values[-1]) / noise**2), 1, self.twin.settings.rounds)
+        return self.learner.explain_impossible_total(values, [batches])
+
+    def _merge(self, now: float) -> None:
+        verdict = self._pool_statistics(STATISTICS)[0]
+        refused = [
+            f"the total of {name} is impossible: {problem}"
+            for name, problem in verdict.refused.items()
+        ]
+        report_checked_totals(self.twin, now, verdict.weights, refused)
+        super()._merge(now)
 
     def _adopt(self, part: int) -> SharedHead:
         verdict, total = self._pool_statistics(part)

@@ -9,6 +9,7 @@ computed from the sum of all batches.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import partial
 from typing import ClassVar, cast
 
@@ -25,7 +26,12 @@ from p2pftl.policies.exchanges.lda_heads import (
 )
 from p2pftl.policies.knowledge.lda_learner import LdaLearner
 from p2pftl.twin.secure_aggregation.contributor import SecureSumInput, Total
-from p2pftl.twin.secure_aggregation.masking import Values, fits_fixed_point
+from p2pftl.twin.secure_aggregation.masking import (
+    Roster,
+    Values,
+    fits_fixed_point,
+    list_total_noise_shares,
+)
 from p2pftl.twin.twin import Twin
 
 
@@ -39,6 +45,7 @@ class StatisticsSummand(SecureSumInput):
         self.learner = cast(LdaLearner, twin.task)
         self._head = head
         self._rows: RowMask = np.zeros(0, np.bool_)  # from `compute_value` to `record_in_ledger`
+        self._problems: dict[Roster, str] = {}  # of each checked total, "" if it is possible
 
     def get_vector_length(self, round: int) -> int:
         return count_elements(self.learner.layout.ranges(self.learner.layout.extra_names))
@@ -62,6 +69,8 @@ class StatisticsSummand(SecureSumInput):
 
     def apply_sums_to_model(self, now: float, totals: tuple[Total, ...]) -> dict[str, float]:
         twin = self.twin
+        contributors = {name for total in totals for name in total.roster.names}
+        totals = self._drop_impossible_totals(now, totals)
         members = {name for total in totals for name in total.roster.names}
         total = (
             weighted_sum([one.values for one in totals], [1.0] * len(totals)) if totals else None
@@ -73,7 +82,7 @@ class StatisticsSummand(SecureSumInput):
             events.RecordsMerged(
                 t=now, twin=twin.name, round=twin.get_round().number, head=shared.digest,
                 temperature=shared.mean_temperature, used=len(members), missing=(),
-                silent=tuple(name for name in known if name not in members), excluded={},
+                silent=tuple(name for name in known if name not in contributors), excluded={},
                 suspects=(), dropped=False, is_adapted=True,
             )
         )  # fmt: skip
@@ -81,6 +90,37 @@ class StatisticsSummand(SecureSumInput):
             list_peers = partial(list_total_as_peer, twin, is_member=twin.name in members)
             install_site_head(twin, now, self._head, shared, list_peers)
         return {name: 1 / len(members) for name in sorted(members - {twin.name})}
+
+    def _drop_impossible_totals(self, now: float, totals: tuple[Total, ...]) -> tuple[Total, ...]:
+        """Return the totals that honest members could have produced, and report the others."""
+        twin = self.twin
+        refused = []
+        for total in totals:
+            roster = total.roster
+            if roster not in self._problems:
+                shares = list_total_noise_shares(roster, twin.settings.everyone, twin.keys.ring)
+                self._problems[roster] = self.learner.explain_impossible_total(total.values, shares)
+            if problem := self._problems[roster]:
+                refused.append(f"the total of round {roster.round + 1} is impossible: {problem}")
+        accepted = tuple(total for total in totals if not self._problems[total.roster])
+        members = {name for total in accepted for name in total.roster.names}
+        report_checked_totals(twin, now, members, refused)
+        return accepted
+
+
+def report_checked_totals(
+    twin: Twin, now: float, members: Iterable[str], refused: Iterable[str]
+) -> None:
+    """Report whose statistics a twin's shared head uses, and why any totals are left out."""
+    twin.emit(
+        events.TotalsChecked(
+            t=now,
+            twin=twin.name,
+            round=twin.get_round().number,
+            members=tuple(sorted(members)),
+            refused=tuple(refused),
+        )
+    )
 
 
 def find_releasable_images(twin: Twin) -> RowMask:

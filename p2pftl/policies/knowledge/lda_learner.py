@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar, cast
@@ -343,6 +343,18 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
             noise_share: fraction of the privacy noise's variance that this twin adds, if any
         """
         return self._sum_rows(vector, round, data, rows).astype(np.float64)
+
+    def explain_impossible_total(self, total: Vector, noise_shares: Iterable[float]) -> str:
+        """Return why no patients could have produced a sum of batches, or "" if some could.
+
+        Args:
+            noise_shares: the possible sums of the members' `noise_share`
+        """
+        classes = self.record_format.classes
+        blocks = self.record_format.split_record(total)
+        if all(has_valid_scatter(block, classes) for block in blocks):
+            return ""
+        return "a count or the variance of a feature is negative"
 
     def make_validation_rules(self, max_samples: Mapping[str, int], data: CurrentData) -> Checks:
         """Build the validation rules for received statistics, given each twin's image limit."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -27,6 +27,7 @@ from p2pftl.learning.lda.site_head import (
     SiteHead,
 )
 from p2pftl.learning.lda.site_rows import SiteRows
+from p2pftl.learning.lda.total_checks import explain_impossible_total
 from p2pftl.learning.privacy.ledger import RowMask
 from p2pftl.learning.privacy.settings import Privacy
 from p2pftl.policies.knowledge.lda_learner import LdaLearner
@@ -85,6 +86,13 @@ class PrivateLdaLearner(LdaLearner):
         generator = make_generator(task.seed, "release", task.name, round) if is_seeded else None
         noise = privacy.plan_release()[0] * math.sqrt(noise_share)
         return private.make_release(clipped, noise, generator)
+
+    def explain_impossible_total(self, total: Vector, noise_shares: Iterable[float]) -> str:
+        assert self.projection is not None
+        variances = [share * self.privacy.plan_release()[0] ** 2 for share in noise_shares]
+        classes = self.record_format.classes
+        axes = self.projection.matrix.shape[1]
+        return explain_impossible_total(total.astype(np.float64), classes, axes, variances)
 
     def _sum_clipped(self, images: SiteRows, mask: RowMask) -> Floats:
         assert self.projection is not None

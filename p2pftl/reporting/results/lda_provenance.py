@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Set
 
-from p2pftl.core.events import PeersWeighted, PoolingChosen, RecordsMerged
+from p2pftl.core.events import PeersWeighted, PoolingChosen, RecordsMerged, TotalsChecked
 from p2pftl.data.bags import MEAN_POOLING
 from p2pftl.reporting.results.formatting import format_count
 from p2pftl.reporting.results.suspicion import abbreviate_names
@@ -22,6 +22,7 @@ class RecordTracker:
         peer_weights: the weights that each twin last gave to its peers
         personalised: twins that have at some point used a head other than the shared head
         pooling: each twin's latest choice between the mean over a study and key slices
+        totals: each twin's latest check of masked or noisy statistics
     """
 
     def __init__(self) -> None:
@@ -30,6 +31,7 @@ class RecordTracker:
         self.peer_weights: dict[str, PeersWeighted] = {}
         self.personalised: set[str] = set()
         self.pooling: dict[str, PoolingChosen] = {}
+        self.totals: dict[str, TotalsChecked] = {}
 
     def record_merge(self, event: RecordsMerged) -> list[str]:
         """Record that a twin merged class statistics, and return any new warnings."""
@@ -114,6 +116,9 @@ class RecordTracker:
         """
         if not self.last:
             return []
+        if refused := sorted({one for event in self.totals.values() for one in event.refused}):
+            advice = "It is left out of the head (docs/how-to/privacy.md#impossible-totals)"
+            return [f"{problem}. {advice}" for problem in refused]
         if not any(event.used for event in self.last.values()):
             if any(event.is_adapted for event in self.last.values()):
                 return ["no statistics were added up, so each twin has only its own head"]

@@ -574,6 +574,14 @@ class RunState:
         for finding in self.records.record_merge(event):
             self._add_note(event.t, "warn", finding, kind=finding)
 
+    def _on_totals_checked(self, event: events.TotalsChecked) -> None:
+        if event.twin in self.attackers:
+            return
+        for problem in event.refused:
+            if not any(problem in known.refused for known in self.records.totals.values()):
+                self._add_note(event.t, "bad", problem, kind=problem)
+        self.records.totals[event.twin] = event
+
     def _on_pooling_chosen(self, event: events.PoolingChosen) -> None:
         self.records.pooling[event.twin] = event
 
@@ -783,6 +791,7 @@ _STATE_EVENT_HANDLERS: dict[type[Event], Callable[[RunState, Any], None]] = {
     events.OwnPriorCompared: RunState._on_own_prior,
     events.PoolingChosen: RunState._on_pooling_chosen,
     events.PeersWeighted: RunState._on_peers_weighted,
+    events.TotalsChecked: RunState._on_totals_checked,
     events.RecordsMerged: RunState._on_records_merged,
     events.SecureSumCompleted: RunState._on_secure_sum,
     events.SecureSumAborted: RunState._on_secure_sum,

@@ -95,6 +95,21 @@ def compute_noise_share(roster: Roster, name: str, ring: KeyRing, colluders: int
     return 1 / (honest * siblings)
 
 
+def list_total_noise_shares(roster: Roster, everyone: Sequence[str], ring: KeyRing) -> set[float]:
+    """Return the values that the `compute_noise_share` of a sum's members can add up to.
+
+    There can be several, because members may have joined or left since the sum. The site of a twin
+    without keys is unknown.
+    """
+    most_sites = count_possible_sites(roster.names, ring)
+    fewest_colluders = count_colluders(ring.count_sites(everyone))
+    return {
+        sites / max(1, sites - colluders)
+        for sites in range(max(1, ring.count_sites(roster.names)), most_sites + 1)
+        for colluders in range(fewest_colluders, count_colluders(len(everyone)) + 1)
+    }
+
+
 def fits_fixed_point(values: Values, members: int) -> bool:
     """Return whether values are finite and small enough not to overflow the secure sum."""
     return bool(np.abs(values).max(initial=0.0) <= MAX_TOTAL / members)

@@ -25,6 +25,7 @@ from p2pftl.policies.knowledge.lda_learner import LdaLearner
 from p2pftl.policies.knowledge.lda_private import PrivateLdaLearner
 from p2pftl.policies.pace import Synchronous
 from p2pftl.policies.partners import NoPartners
+from p2pftl.reporting.results.lda_provenance import RecordTracker
 from p2pftl.topology.incidents import Crash, Join, Leave
 from p2pftl.topology.links import Link
 from p2pftl.topology.topologies import Ring, Star
@@ -308,6 +309,39 @@ def test_resumed_dp_or_secure_lda_run_matches_uninterrupted_run(kind: str, tmp_p
     run = make_sites(kind, incidents=[Crash("ct-04", 0.95, 2.0)])
     resumed = simulate_with_restarts(run, tmp_path / "resumed", 12)
     assert resumed.digest == simulate(run, tmp_path / "whole").digest
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("size", [1e2, 1e6])
+def test_garbage_of_one_member_is_left_out_of_head_and_degrades_run(
+    kind: str, size: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only the second batch of ct-04 is damaged, and its stated noise variance is correct."""
+    learner = LdaLearner if kind == "secure" else PrivateLdaLearner
+    compute = learner.compute_batch
+
+    def add_garbage(self: Any, vector: Any, round: int, *others: Any) -> Any:
+        values = compute(self, vector, round, *others)
+        if self.base.name == "ct-04" and round >= 3:
+            values[:-1] += np.random.default_rng(0).normal(0, size, len(values) - 1)
+        return values
+
+    def studies(name: str, round: int) -> Cohort:
+        return draw_site(name, 40).select(range(40 if round < 3 else 80))
+
+    first_batch = simulate(make_sites(kind, own={"studies": studies}), tmp_path / "first")
+    monkeypatch.setattr(learner, "compute_batch", add_garbage)
+    outcome = simulate(make_sites(kind, own={"studies": studies}, rounds=6), tmp_path / "both")
+
+    tracker = RecordTracker()
+    tracker.last = get_last(outcome)
+    tracker.totals = {event.twin: event for event in outcome.of(events.TotalsChecked)}
+    (reason,) = tracker.list_inconsistencies(set(), has_faults=True)
+    assert "impossible" in reason
+    if kind == "private":
+        assert tracker.totals["ct-02"].members == ("ct-01", "ct-02", "ct-03")
+    else:
+        np.testing.assert_array_equal(get_total(outcome), get_total(first_batch))
 
 
 def test_local_only_twin_rejects_requests_for_statistics(

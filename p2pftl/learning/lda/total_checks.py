@@ -1,0 +1,68 @@
+"""Detect a total of noisy class statistics that no patients could have produced.
+
+The checks read only the noisy total, so they cost no privacy budget. They use that every embedding
+in a release is a unit vector (see `private_statistics`). They stop faults, but not a member who
+sends the valid statistics of false data, such as swapped labels. This module imports no torch.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+
+import numpy as np
+
+from p2pftl.learning.lda.private_statistics import (
+    COUNT_SHARE,
+    PRODUCT_SHARE,
+    SUM_SHARE,
+    unpack_release,
+)
+from p2pftl.learning.lda.projection import Floats
+
+MAX_Z_SCORE = 6.0
+"""Tolerance in standard deviations of the noise. Under 1 in 10^7 honest totals exceeds it."""
+ROUNDING = 1e-6  # relative; a total is stored as float32
+WRONG_VARIANCE = "the variance of the noise is not the agreed one"
+
+
+def explain_impossible_total(
+    total: Floats, classes: int, axes: int, variances: Iterable[float]
+) -> str:
+    """Return why a sum of releases is impossible, or "" if honest members could have sent it.
+
+    Args:
+        variances: the noise variances that the members' releases can add up to
+    """
+    if not np.isfinite(total).all():
+        return "its values are not finite"
+    if not is_agreed_variance(total[-1], variances):
+        return WRONG_VARIANCE
+    z_scores = compute_z_scores(total, classes, axes)
+    return next((problem for problem, z in z_scores.items() if z > MAX_Z_SCORE), "")
+
+
+def is_agreed_variance(variance: float, agreed: Iterable[float]) -> bool:
+    """Return whether a total's noise variance is one of the agreed values, up to rounding."""
+    return any(math.isclose(variance, one, rel_tol=1e-3) for one in agreed)
+
+
+def compute_z_scores(total: Floats, classes: int, axes: int) -> dict[str, float]:
+    """Measure by how many standard deviations of its noise a total violates each constraint."""
+    sums, products, counts = unpack_release(total, classes, axes)
+    noise = math.sqrt(total[-1]) + ROUNDING * np.abs(counts).max()
+    sum_noise = noise / math.sqrt(SUM_SHARE)
+    product_noise = noise / math.sqrt(PRODUCT_SHARE)
+    count_noise = noise / math.sqrt(COUNT_SHARE)
+    # The outer product of a unit vector has the trace 1.
+    trace_error = abs(np.trace(products) - counts.sum())
+    trace_noise = math.sqrt(axes * product_noise**2 + classes * count_noise**2)
+    # A sum of n unit vectors is at most n long. Noise adds up to sqrt(axes) deviations on average.
+    excess = (np.linalg.norm(sums, axis=1) - counts).max() - math.sqrt(axes) * sum_noise
+    # Outer products have no negative eigenvalue. Noise subtracts up to sqrt(2 axes) deviations.
+    deficit = -np.linalg.eigvalsh(products)[0] - math.sqrt(2 * axes) * product_noise
+    return {
+        "the outer products do not match the counts": trace_error / trace_noise,
+        "a class sum is too large for its count": excess / math.hypot(sum_noise, count_noise),
+        "a feature has a negative variance": deficit / product_noise,
+    }

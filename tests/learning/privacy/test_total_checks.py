@@ -1,0 +1,54 @@
+"""Test the checks that refuse an impossible total of noisy class statistics."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from p2pftl.learning.lda.private_statistics import make_release, sum_clipped_statistics
+from p2pftl.learning.lda.projection import Floats
+from p2pftl.learning.lda.total_checks import explain_impossible_total
+
+AXES = 32
+
+
+def sum_patients(patients: int, offset: float = 0.0, *, swapped: bool = False) -> Floats:
+    """Sum patients with three images each. A large `offset` makes all embeddings equal."""
+    owners = np.arange(patients).repeat(3)
+    points = np.random.default_rng(1).normal(offset, 1, (len(owners), AXES)) + owners[:, None] % 2
+    units = points / np.linalg.norm(points, axis=1, keepdims=True)
+    return sum_clipped_statistics(units, (owners + swapped) % 2, owners, 2)
+
+
+@pytest.mark.parametrize("patients", [0, 3, 2000])
+@pytest.mark.parametrize("offset", [0.0, 1e6])
+@pytest.mark.parametrize("noise", [0.3, 20.0])
+def test_honest_totals_are_accepted(patients: int, offset: float, noise: float) -> None:
+    clipped = sum_patients(patients, offset)
+    generator = np.random.default_rng(2)
+    for _ in range(50):
+        total = make_release(clipped, noise, generator).astype(np.float32).astype(np.float64)
+        assert not explain_impossible_total(total, 2, AXES, [noise**2])
+
+
+@pytest.mark.parametrize(
+    ("index", "change", "word"),
+    [
+        (-1, -1.0, "noise"),
+        (-1, 1e12, "noise"),
+        (-2, 100.0, "counts"),
+        (0, 500.0, "class sum"),
+        (2 * AXES + 1, 200.0, "negative variance"),
+        (5, np.nan, "finite"),
+    ],
+)
+def test_each_kind_of_damage_makes_total_impossible(index: int, change: float, word: str) -> None:
+    total = make_release(sum_patients(360), 2.0, np.random.default_rng(2))
+    total[index] += change
+    assert word in explain_impossible_total(total, 2, AXES, [4.0])
+
+
+def test_swapped_labels_are_not_detected() -> None:
+    clipped = sum_patients(240) + sum_patients(120, swapped=True)
+    total = make_release(clipped, 2.0, np.random.default_rng(2))
+    assert not explain_impossible_total(total, 2, AXES, [4.0])
