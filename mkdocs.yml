@@ -83,6 +83,7 @@ nav:
           - how-to/match-scanner.md
       - Protect:
           - how-to/privacy.md
+          - how-to/publish.md
           - how-to/attacks.md
       - Program:
           - how-to/python.md

@@ -185,6 +185,10 @@ def export(
     best: Annotated[
         bool, typer.Option("--best", help="Export the best models, not the last.")
     ] = False,
+    public: Annotated[
+        bool,
+        typer.Option("--public", help="Export a private run's publishable model, with its card."),
+    ] = False,
     out: Annotated[
         Path | None, option(metavar="DIR", help="Output folder. Default: beside the models.")
     ] = None,
@@ -202,7 +206,12 @@ def export(
         raise UsageError(
             codes.INVALID_OPTIONS, "--uri is for MLflow only", fix="give --to mlflow, or no --uri"
         )
-    if to is None:
+    if public and (twin or best or to):
+        problem = "--public exports the one model that all twins share"
+        raise UsageError(codes.INVALID_OPTIONS, problem, fix="leave out --twin, --best and --to")
+    if public:
+        _export_public_model(run, format or ExportFormat.torch, out, trust)
+    elif to is None:
         _export_models(run, format or ExportFormat.torch, twin, best, out, trust)
     elif format or twin or best or out:
         problem = "--to exports curves; --format, --twin, --best and --out are for models"
@@ -214,6 +223,29 @@ def export(
         tracker = find_policy("sink", to.value)(**({"uri": uri} if uri else {}))
         print_text(f"curves exported; to see them: {export_run(run, tracker)}")
     return 0
+
+
+def _export_public_model(run: Path, format: ExportFormat, out: Path | None, trust: bool) -> None:
+    from p2pftl.experiments.inference.export import export_card, export_model
+    from p2pftl.experiments.inference.trained_model import find_public_model_file, load_model
+
+    model = load_model(find_public_model_file(run), trust)
+    written, check = export_model(model, format.value, out or model.path.parent)
+    card_file = written.with_suffix(".json")
+    export_card(model, card_file)
+    privacy = model.card["privacy"]
+    print_text(f"model {written} ({check})")
+    print_text(f"card {card_file}")
+    print_text(
+        f"privacy epsilon {privacy['epsilon']:g} and delta {privacy['delta']:g}"
+        f" per {privacy['unit']}"
+    )
+    members = [
+        twin if twin == site else f"{twin} ({site})" for twin, site in privacy["members"].items()
+    ]
+    print_text(f"members {', '.join(members)}")
+    for caveat in model.card["caveats"]:
+        print_text(f"note {caveat}")
 
 
 def _export_models(

@@ -73,9 +73,12 @@ class CardThreshold(TypedDict):
 
 @with_config(_STRICT)
 class CardPooling(TypedDict):
-    """How the outputs for the slices of a series or study are pooled into one prediction."""
+    """How the outputs for the slices of a series or study are pooled into one prediction.
 
-    unit: Unit
+    A public model has no `unit`, because each site infers the unit from its own labels.
+    """
+
+    unit: Unit | None
     share: Annotated[float, Interval(gt=0, le=1)]
     negative: Annotated[int, Interval(ge=0)] | None
     offsets: list[float]
@@ -119,6 +122,7 @@ class ModelCard(TypedDict):
     backbone: NotRequired[str | None]
     run_digest: NotRequired[str | None]
     privacy: NotRequired[dict[str, Any]]
+    evaluation: NotRequired[dict[str, Any]]
     source_omits: NotRequired[list[str] | None]
 
 

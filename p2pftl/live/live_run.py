@@ -17,7 +17,12 @@ from p2pftl.core.errors import P2pftlError
 from p2pftl.core.events import Notice, RunFinished, RunPlanned
 from p2pftl.experiments.runner.evaluation import describe_test_set, is_evaluated
 from p2pftl.experiments.runner.event_sinks import EventSink
-from p2pftl.experiments.runner.model_card import complete_cards, describe_models
+from p2pftl.experiments.runner.model_card import (
+    complete_cards,
+    describe_models,
+    describe_public_model,
+)
+from p2pftl.experiments.runner.public_model import choose_publishing_twin
 from p2pftl.experiments.runner.run_folder import MODELS_FOLDER
 from p2pftl.experiments.runner.run_pass import PassOutcome, RunProblemCollector, summarize_reasons
 from p2pftl.experiments.runner.signals import InterruptHandler
@@ -155,8 +160,18 @@ class LiveResults:
         card["caveats"] += self._caveats
         folder = self.folder.absolute() / MODELS_FOLDER
         digest = self.journal.digest
+        public_card = None
+        if choose_publishing_twin(plan, state, [name]):
+            public_card = describe_public_model(plan, state, name)
         await host.call(
-            Host.save_models, plan.scenario.files, plan, folder, card, digest, min_patients
+            Host.save_models,
+            plan.scenario.files,
+            plan,
+            folder,
+            card,
+            digest,
+            min_patients,
+            public_card,
         )
         logger.info("saved the models of %s", name)
 

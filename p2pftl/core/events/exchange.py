@@ -122,12 +122,13 @@ class TotalsChecked(Event):
     """A twin checked the secure sums or noisy records of class statistics that it holds.
 
     Attributes:
-        members: the twins whose statistics are in the shared head
+        members: the site of each twin whose statistics are in the shared head. A twin without a
+            known site stands for itself.
         refused: the reason for each total that is impossible, and is left out of the head
     """
 
     round: int
-    members: tuple[str, ...]
+    members: Mapping[str, str]
     refused: tuple[str, ...]
 
 

@@ -63,6 +63,19 @@ def export_model(model: TrainedModel, format: str, folder: Path) -> tuple[Path, 
     return file, model.describe_self_check(difference)
 
 
+def export_card(model: TrainedModel, file: Path) -> None:
+    """Write a model's card as readable JSON, or raise E510 if the file cannot be written."""
+    card = {
+        key: value
+        for key, value in model.card.items()
+        if key not in ("answers", "backbone", "digest")
+    }
+    try:
+        write_atomically(file, json.dumps(card, indent=2) + "\n")
+    except OSError as error:
+        raise make_write_error(file, error) from None
+
+
 def _convert_model(model: TrainedModel, format: str) -> tuple[bytes, float]:
     """Return the exported file's bytes, and how far its predictions deviate from the run's."""
     network = model.network

@@ -259,6 +259,8 @@ def _check_level(model: TrainedModel, by: str) -> list[str]:
     """Return a warning if predictions are grouped differently than when the model was tested."""
     if model.task.is_detector and by != "image":
         return ["the model was tested slice by slice; a whole series has more false positives"]
+    if not model.is_label_unit_known:
+        return []
     if by == "folder" and model.label_unit not in ("image", "folder"):
         return [f"the model was tested by {model.label_unit}; each folder must hold exactly one"]
     if (by == "image") == (model.label_unit == "image") or model.card["input"]["slices"]:

@@ -30,7 +30,7 @@ from p2pftl.core.plugins.policy_files import (
 from p2pftl.core.utils.logs import notices
 from p2pftl.data.bags import Pooling, Unit
 from p2pftl.experiments.inference.card_checks import check_card, check_card_for_task
-from p2pftl.experiments.runner.run_folder import MODELS_FOLDER
+from p2pftl.experiments.runner.run_folder import MODELS_FOLDER, PUBLIC_MODEL_FILE
 from p2pftl.learning.config import GIVEN_NETWORK, CustomModelSpec, Device, DeviceChoice
 from p2pftl.learning.networks.model_file import read_model_file
 from p2pftl.learning.tasks.interfaces import DataShape, TaskPolicy
@@ -134,7 +134,13 @@ class TrainedModel:
     def label_unit(self) -> Unit:
         """What one training label describes, such as an image or a whole study."""
         pooling = self.card.get("pooling")
-        return pooling["unit"] if pooling else "image"
+        return (pooling["unit"] or "image") if pooling else "image"
+
+    @property
+    def is_label_unit_known(self) -> bool:
+        """Whether `label_unit` is the one used in training. A public model does not store it."""
+        pooling = self.card.get("pooling")
+        return not pooling or pooling["unit"] is not None
 
     @property
     def pooling(self) -> Pooling | None:
@@ -313,7 +319,7 @@ def _check_probe_predictions(model: TrainedModel) -> None:
 def _find_code_folder(path: Path) -> Path:
     """Return where to look for a model's custom code: its run folder or its parent folder."""
     folder = path.absolute().parent
-    models = folder.parent if folder.name == "best" else folder
+    models = folder.parent if folder.name in ("best", PUBLIC_MODEL_FILE.parent.name) else folder
     in_run = models.name == MODELS_FOLDER and not (folder / CODE_FOLDER).is_dir()
     return models.parent if in_run and (models.parent / CODE_FOLDER).is_dir() else folder
 
@@ -357,6 +363,22 @@ def find_model_file(run: Path, twin: str, best: bool = False) -> Path:
             codes.RUN_NOT_FOUND, f"the run has no model of a twin {twin}", where=str(run), fix=fix
         )
     return files[twin]
+
+
+def find_public_model_file(run: Path) -> Path:
+    """Return the file of the model that a run made from its noisy total alone.
+
+    Raises:
+        CheckpointError: E501 if the run has no such model
+    """
+    file = run / MODELS_FOLDER / PUBLIC_MODEL_FILE
+    if not file.is_file():
+        fix = (
+            "give the folder of a run with method: gossip_lda, privacy and models: all, after its"
+            " twins have finished with a valid total"
+        )
+        raise CheckpointError(codes.RUN_NOT_FOUND, "found no public model", where=str(run), fix=fix)
+    return file
 
 
 def make_write_error(path: Path, error: OSError) -> CheckpointError:

@@ -125,6 +125,19 @@ def save_final_models(
     return distance.mean_squared_distance
 
 
+def save_whole_model(
+    plan: Plan, vector: Vector, file: Path, card: Mapping[str, object], frozen: FrozenWeights
+) -> None:
+    """Write all parameters of one model, or raise E509 if the file cannot be written."""
+    tensors = _select_tensors(plan, vector, frozenset(plan.layout.names))
+    if frozen.digest:
+        card = {**card, "backbone": frozen.digest}
+    try:
+        _save_model(plan, {**tensors, **frozen.tensors}, file, card)
+    except OSError as error:
+        raise _make_disk_error(file.parent, vector.nbytes, error) from error
+
+
 def _describe_model(
     policy: TaskPolicy,
     shape: DataShape,

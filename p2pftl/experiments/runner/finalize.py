@@ -15,6 +15,7 @@ from p2pftl.core.errors import P2pftlError
 from p2pftl.core.utils.log_file import collect_versions
 from p2pftl.core.utils.logs import notices
 from p2pftl.core.utils.progress import track_activity
+from p2pftl.experiments.runner.run_folder import MODELS_FOLDER, PUBLIC_MODEL_FILE
 from p2pftl.experiments.runner.run_pass import PassOutcome
 from p2pftl.reporting.report.headline_text import (
     format_estimate,
@@ -200,6 +201,8 @@ def _format_closing_lines(
             yield f"privacy: {NOT_PRIVATE}"
     if (records := outcome.summary.last_state.records).last:
         yield f"gossip: {records.describe()}"
+    if (folder / MODELS_FOLDER / PUBLIC_MODEL_FILE).is_file():
+        yield f"public model: p2pftl export {shlex.quote(str(folder))} --public"
     # Digest, report, status and notes.
     if not at_site:
         yield f"digest {outcome.digest}"

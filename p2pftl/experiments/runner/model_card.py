@@ -9,14 +9,16 @@ from dataclasses import asdict, replace
 from typing import Any
 
 from p2pftl import __version__
+from p2pftl.data.bags import Pooling
 from p2pftl.data.cohort import Cohort, DataSource, Sample
 from p2pftl.data.sources.domains import Domains
 from p2pftl.data.volumes.cohort import VolumeCohort
+from p2pftl.experiments.runner.run_folder import PUBLIC_MODEL_FILE
 from p2pftl.learning.config import CustomModelSpec, ModelSpec, PretrainedSpec
 from p2pftl.learning.distillation.extension import strip_extra_layout
 from p2pftl.learning.networks.model_file import CARD_FORMAT
 from p2pftl.policies.attacks.script import describe_attacks
-from p2pftl.reporting.results.privacy import describe_guarantee
+from p2pftl.reporting.results.privacy import describe_collusion_assumption, describe_guarantee
 from p2pftl.reporting.results.run_state import RunState
 from p2pftl.reporting.results.suspicion import abbreviate_names
 from p2pftl.scenario.plan import Plan
@@ -27,6 +29,12 @@ STAYS_AT_SITE = "it holds its site's own head, without noise: it must not leave 
 BEST_STAYS_AT_SITE = (
     "the file in models/best may hold its site's earlier own head: it must not leave that site"
 )
+PUBLIC_CAVEATS = (
+    "the probabilities are not calibrated, and assume that all classes are equally frequent",
+    "if the labels were of whole series or studies, predict with --by series or --by study",
+    "epsilon does not cover the data on which the backbone was trained",
+)
+SEEDED_NOISE = "the noise comes from the seed and can be removed: do not publish this model"
 
 
 def describe_models(plan: Plan) -> dict[str, dict[str, object]]:
@@ -38,26 +46,8 @@ def describe_models(plan: Plan) -> dict[str, dict[str, object]]:
         DataError: E3xx if the first training image cannot be read
     """
     scenario = plan.scenario
-    layout = strip_extra_layout(plan.layout)
-    sections = dump_sections(scenario, ("task", "model"))
-    for section in sections.values():
-        section.pop("weights", None)
-        section.pop("config_file", None)
-    shared = {
-        "format": CARD_FORMAT,
-        "version": __version__,
-        "run": scenario.name,
-        "seed": scenario.seed,
-        "synthetic": plan.catalogue.synthetic,
-        "network": scenario.network_description,
-        **sections,
-        **_describe_architecture(scenario.model),
-        "torchvision": _name_torchvision_call(plan),
-        "outputs": dict(scenario.task.describe_outputs(plan.target_scale)),
-        "head_tensors": layout.names_in_groups(layout.depth - 1),
-        "caveats": _list_caveats(plan),
-    }
-    inputs = _describe_inputs(plan)
+    shared = {**_describe_scenario(plan), "caveats": _list_caveats(plan)}
+    inputs = _describe_inputs(plan, plan.catalogue.input_facts)
     cards = {}
     for twin in plan.shards:
         classes = plan.catalogue.classes_by_twin.get(twin, plan.catalogue.classes)
@@ -96,6 +86,64 @@ def complete_cards(
     return completed
 
 
+def describe_public_model(plan: Plan, state: RunState, twin: str) -> dict[str, object]:
+    """Return the card of the model that is made from the noisy total that `twin` holds.
+
+    Every entry must follow from the scenario and the noisy totals. The card therefore has no
+    threshold, class prior, reference statistics, run digest or unit of the labels.
+    """
+    privacy = plan.scenario.privacy
+    assert privacy is not None
+    assert state.facts.privacy is not None
+    caveats = [*PUBLIC_CAVEATS, *_list_attacks(plan)]
+    if privacy.randomness == "seed":
+        caveats.append(SEEDED_NOISE)
+    unit = state.facts.privacy["unit"]
+    if plan.scenario.runs_at_live_site:  # the sites' files may name patients in different ways
+        unit = privacy.unit
+        caveats.append("where a site's data name no patients, epsilon applies to images or blocks")
+    members = state.records.totals[twin].members
+    return {
+        **_describe_scenario(plan),
+        "caveats": caveats,
+        "input": _describe_inputs(plan, {})[twin],
+        "twin": PUBLIC_MODEL_FILE.stem,
+        "classes": plan.catalogue.classes,
+        "pooling": {"unit": None, **asdict(Pooling())},
+        "privacy": {
+            "epsilon": privacy.plan_release()[1],
+            "delta": privacy.delta,
+            "unit": unit,
+            "randomness": privacy.randomness,
+            "assumption": describe_collusion_assumption(state.facts.privacy),
+            "members": members,
+        },
+    }
+
+
+def _describe_scenario(plan: Plan) -> dict[str, object]:
+    """Return the card entries on the network and the task, which all twins share."""
+    scenario = plan.scenario
+    layout = strip_extra_layout(plan.layout)
+    sections = dump_sections(scenario, ("task", "model"))
+    for section in sections.values():
+        section.pop("weights", None)
+        section.pop("config_file", None)
+    return {
+        "format": CARD_FORMAT,
+        "version": __version__,
+        "run": scenario.name,
+        "seed": scenario.seed,
+        "synthetic": plan.catalogue.synthetic,
+        "network": scenario.network_description,
+        **sections,
+        **_describe_architecture(scenario.model),
+        "torchvision": _name_torchvision_call(plan),
+        "outputs": dict(scenario.task.describe_outputs(plan.target_scale)),
+        "head_tensors": layout.names_in_groups(layout.depth - 1),
+    }
+
+
 def _describe_architecture(model: ModelSpec) -> dict[str, object]:
     """Return the configuration of a pretrained backbone, so that loading needs no hub."""
     if not isinstance(model, PretrainedSpec):
@@ -103,23 +151,25 @@ def _describe_architecture(model: ModelSpec) -> dict[str, object]:
     return {"architecture": json.loads(model.architecture)}
 
 
-def _describe_inputs(plan: Plan) -> dict[str, dict[str, object]]:
-    """Return the image preprocessing of each twin, for its model card."""
+def _describe_inputs(plan: Plan, facts: Mapping[str, object]) -> dict[str, dict[str, object]]:
+    """Return the image preprocessing of each twin, with the `facts` found in its files."""
     source = plan.scenario.data.source
     if not isinstance(source, Domains):
         sample = next(shard.train[0] for shard in plan.shards.values() if shard.train)
-        return dict.fromkeys(plan.topology.names, _describe_images(plan, source, sample))
+        return dict.fromkeys(plan.topology.names, _describe_images(plan, source, sample, facts))
     inputs = {}
     for twin, shard in plan.shards.items():
         domain_source, sample = source.find_sample_source(shard.train[0])
-        images = _describe_images(plan, domain_source, sample)
+        images = _describe_images(plan, domain_source, sample, facts)
         if domain_source.image_channels != source.image_channels:
             images["read_channels"] = domain_source.image_channels
         inputs[twin] = images | {"size": source.size, "read_size": images["size"]}
     return inputs
 
 
-def _describe_images(plan: Plan, source: DataSource, sample: Sample) -> dict[str, object]:
+def _describe_images(
+    plan: Plan, source: DataSource, sample: Sample, facts: Mapping[str, object]
+) -> dict[str, object]:
     """Describe a data source's preprocessing.
 
     One sample is read to find the unit, window and spacing.
@@ -137,7 +187,7 @@ def _describe_images(plan: Plan, source: DataSource, sample: Sample) -> dict[str
         "deep_range": None,
         **({"channels": channels} if channels > 1 else {}),
         **source.describe_preprocessing(),
-        **plan.catalogue.input_facts,
+        **facts,
         **plan.normalisation,
     }
 
@@ -173,6 +223,9 @@ def _list_caveats(plan: Plan) -> list[str]:
         STAYS_AT_SITE: scenario.releases_private_statistics,
         "the run computed in bfloat16": plan.compute.precision == "bf16",
     }
-    script = describe_attacks(scenario).get("attack_script", ())
-    attacks = [f"its run was attacked, as scripted: {attack}" for attack in script]
-    return [text for text, applies in caveats.items() if applies] + attacks
+    return [text for text, applies in caveats.items() if applies] + _list_attacks(plan)
+
+
+def _list_attacks(plan: Plan) -> list[str]:
+    script = describe_attacks(plan.scenario).get("attack_script", ())
+    return [f"its run was attacked, as scripted: {attack}" for attack in script]

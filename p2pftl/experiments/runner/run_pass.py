@@ -28,7 +28,12 @@ from p2pftl.experiments.runner.final_models import (
     save_final_models,
     store_frozen_layers,
 )
-from p2pftl.experiments.runner.model_card import complete_cards, describe_models
+from p2pftl.experiments.runner.model_card import (
+    complete_cards,
+    describe_models,
+    describe_public_model,
+)
+from p2pftl.experiments.runner.public_model import choose_publishing_twin, save_public_model
 from p2pftl.experiments.runner.round_check import ForgedRoundCheck
 from p2pftl.experiments.runner.run_folder import (
     DETECTIONS_FOLDER,
@@ -258,6 +263,7 @@ class RunPass:
                     final = complete_cards(cards, flaws.state)
                     consensus = self._save_models(scheduler, final, digest)
                     living = self._list_living(scheduler)
+                    self._save_public_model(living, flaws.state)
                     predictions = collect_predictions(self.plan, living, self.executor, flaws.state)
                     if self.plan.settings.save_predictions:
                         classes = self.plan.catalogue.classes
@@ -276,6 +282,13 @@ class RunPass:
 
     def _list_living(self, scheduler: Scheduler) -> list[str]:
         return [name for name in self.plan.topology.names if not scheduler.participants[name].lost]
+
+    def _save_public_model(self, living: Sequence[str], state: RunState) -> None:
+        assert self.frozen is not None
+        if twin := choose_publishing_twin(self.plan, state, living):
+            card = describe_public_model(self.plan, state, twin)
+            folder = self.folder / MODELS_FOLDER
+            save_public_model(self.plan, twin, self.executor, folder, card, self.frozen)
 
     def _save_models(
         self,

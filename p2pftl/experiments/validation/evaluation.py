@@ -94,7 +94,8 @@ def _describe_data(data: LabelledData) -> dict[str, object]:
 def _list_warnings(data: LabelledData, scorer: PredictionScorer) -> Iterator[str]:
     if scorer.unfamiliar:
         yield f"{scorer.unfamiliar:,} of {len(data.samples):,} images are unlike those of training"
-    if (data.prediction_unit == "image") != ((learnt := data.model.label_unit) == "image"):
+    learnt = data.model.label_unit
+    if data.model.is_label_unit_known and (data.prediction_unit == "image") != (learnt == "image"):
         unit = data.prediction_unit
         yield f"the model was trained on labels by {learnt}, but these labels are by {unit}"
 

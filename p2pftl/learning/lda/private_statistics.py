@@ -105,16 +105,45 @@ def fit_shared_head(total: Floats, classes: int, axes: int) -> LinearHead:
     less than the scatter within classes. Negative eigenvalues are set to 0, and a ridge that grows
     with the noise is added.
     """
+    sums, _, counts = unpack_release(total, classes, axes)
+    means = sums / np.maximum(counts, 1.0)[:, None]
+    values, vectors, ridge = _decompose_scatter(total, classes, axes)
+    weight = (means @ vectors / (values + ridge)) @ vectors.T
+    bias = -0.5 * (weight * means).sum(1)
+    return weight - weight.mean(0), bias - bias.mean()
+
+
+def fit_public_head(total: Floats, classes: int, projection: Projection) -> LinearHead:
+    """Fit the shared head as a linear layer on raw embeddings, without any site's own data.
+
+    The result depends only on the total and the public projection, so it has the total's privacy
+    guarantee. A site centres and scales the shared head on its patients. Here, both steps use the
+    total. The difference of two logits has a standard deviation of roughly 1.
+
+    Returns:
+        The weight [classes, width] and the bias [classes].
+    """
+    width, axes = projection.matrix.shape
+    weight, bias = fit_shared_head(total, classes, axes)
+    values, vectors, ridge = _decompose_scatter(total, classes, axes)
+    counts = np.maximum(unpack_release(total, classes, axes)[2], 1.0)
+    # Noise lengthens the mean of a rare class most, which would then hardly ever be predicted.
+    mean_variances = total[-1] / SUM_SHARE / counts**2
+    bias = bias + 0.5 * mean_variances * (1 / (values + ridge)).sum()
+    logit_variances = np.square(weight @ vectors) @ values / counts.sum()
+    spread = math.sqrt(2 * logit_variances.sum() / (classes - 1)) or 1.0
+    head = weight / spread, (bias - bias.mean()) / spread
+    return unproject_head(head, projection, np.empty((0, width)))
+
+
+def _decompose_scatter(total: Floats, classes: int, axes: int) -> tuple[Floats, Floats, float]:
+    """Return the total scatter's eigenvalues (at least 0), its eigenvectors, and the ridge."""
     sums, products, counts = unpack_release(total, classes, axes)
-    counts = np.maximum(counts, 1.0)
-    means = sums / counts[:, None]
-    images = counts.sum()
+    images = np.maximum(counts, 1.0).sum()
     values, vectors = np.linalg.eigh(products - np.outer(sums.sum(0), sums.sum(0)) / images)
     noise = math.sqrt(max(total[-1], 0.0) * axes / (2 * PRODUCT_SHARE))
     ridge = RIDGE_PER_IMAGE * images / axes + RIDGE_PER_NOISE * noise
-    weight = (means @ vectors / (np.maximum(values, 0.0) + ridge)) @ vectors.T
-    bias = -0.5 * (weight * means).sum(1)
-    return weight - weight.mean(0), bias - bias.mean()
+    return np.maximum(values, 0.0), vectors, ridge
 
 
 def unproject_head(head: LinearHead, projection: Projection, embeddings: Floats) -> LinearHead:

@@ -27,6 +27,7 @@ from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.data.cohort import Catalogue, Shard
 from p2pftl.experiments.runner.evaluation import collect_twin_predictions, estimate_at_site
 from p2pftl.experiments.runner.final_models import save_final_models, store_frozen_layers
+from p2pftl.experiments.runner.public_model import save_public_model
 from p2pftl.experiments.runner.run_folder import LOCAL_BASELINE_FOLDER, PRIVACY_FOLDER, STATE_FOLDER
 from p2pftl.learning.privacy.accounting import round_up
 from p2pftl.live.network.spool import MessageId
@@ -348,11 +349,14 @@ class Host:
         card: Mapping[str, object],
         digest: str,
         min_patients: int,
+        public_card: Mapping[str, object] | None = None,
     ) -> None:
-        """Save the twin's latest and best models to `folder`. See `run` for `files`."""
+        """Save the twin's latest, best and public models to `folder`. See `run` for `files`."""
         frozen = store_frozen_layers(plan, folder)
         cards = {self.name: card}
         save_final_models(plan, [self.name], self, folder, cards, frozen, digest, min_patients)
+        if public_card:
+            save_public_model(plan, self.name, self, folder, public_card, frozen)
 
     def predict_test_set(self, files: object, plan: Plan) -> TwinPredictions | DetectorPredictions:
         """Return the test predictions of the twin's latest model. See `run` for `files`."""

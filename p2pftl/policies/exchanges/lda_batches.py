@@ -117,7 +117,7 @@ def report_checked_totals(
             t=now,
             twin=twin.name,
             round=twin.get_round().number,
-            members=tuple(sorted(members)),
+            members={name: twin.keys.ring.get_site(name) for name in sorted(members)},
             refused=tuple(refused),
         )
     )

@@ -20,7 +20,7 @@ from p2pftl.learning.interfaces import (
 from p2pftl.learning.lda import private_statistics as private
 from p2pftl.learning.lda.private_site_head import fit_private_site_head, standardise_head
 from p2pftl.learning.lda.projection import Floats, Projection
-from p2pftl.learning.lda.ridge import LinearHead
+from p2pftl.learning.lda.ridge import LinearHead, replace_head
 from p2pftl.learning.lda.site_head import (
     ALL_PEERS,
     PeerRecord,
@@ -122,6 +122,17 @@ class PrivateLdaLearner(LdaLearner):
             head = private.unproject_head(head, self.projection, rows.embeddings)
             head = standardise_head(head, rows)
         return head if np.isfinite(head[0]).all() else None
+
+    def fit_public_head(self, total: Vector) -> LinearHead:
+        """Fit a head to a sum of releases, without reading the twin's images."""
+        assert self.projection is not None
+        classes = self.record_format.classes
+        return private.fit_public_head(total.astype(np.float64), classes, self.projection)
+
+    def build_public_vector(self, total: Vector) -> Vector:
+        """Return the parameters of the initial network with the public head of `total`."""
+        initial = np.concatenate((self.base.initial_parameters(), total))
+        return replace_head(initial, self.fit_public_head(total), self.base.layout)
 
     def subtract_own_release(
         self, vector: Vector, round: int, data: CurrentData, released: RowMask

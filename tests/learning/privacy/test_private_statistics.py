@@ -91,3 +91,20 @@ def test_linear_head_from_dp_statistics_reaches_near_optimal_accuracy(classes: i
     best = np.linalg.norm(embeddings[:, None] - 5 - centres, axis=2).argmin(1)
     accuracy = ((embeddings @ weight.T + bias).argmax(1) == labels).mean()
     assert accuracy > (best == labels).mean() - 0.02
+
+
+@pytest.mark.parametrize("sizes", [(600, 60), (60, 600), (400, 400, 60)])
+def test_public_head_predicts_rare_class_despite_noise(sizes: tuple[int, ...]) -> None:
+    generator = np.random.default_rng(0)
+    classes = len(sizes)
+    labels = np.arange(classes).repeat(sizes)
+    train, test = generator.normal(size=(2, len(labels), 128)) + 3 * np.eye(128)[labels]
+    projection = Projection(np.zeros(128), np.eye(128) / 128**0.5)
+    units = private.project_to_sphere(train, projection)
+    clipped = private.sum_clipped_statistics(units, labels, np.arange(len(labels)), classes)
+    total = private.make_release(clipped, 1.7, generator)
+
+    weight, bias = private.fit_public_head(total, classes, projection)
+    logits = test @ weight.T + bias
+    assert (np.bincount(labels, logits.argmax(1) == labels) / sizes).min() > 0.75
+    assert 0.5 < (logits[:, 1] - logits[:, 0]).std() < 1.5

@@ -339,7 +339,7 @@ def test_garbage_of_one_member_is_left_out_of_head_and_degrades_run(
     (reason,) = tracker.list_inconsistencies(set(), has_faults=True)
     assert "impossible" in reason
     if kind == "private":
-        assert tracker.totals["ct-02"].members == ("ct-01", "ct-02", "ct-03")
+        assert tuple(tracker.totals["ct-02"].members) == ("ct-01", "ct-02", "ct-03")
     else:
         np.testing.assert_array_equal(get_total(outcome), get_total(first_batch))
 

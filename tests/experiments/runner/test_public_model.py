@@ -1,0 +1,94 @@
+"""Test the model that a private run makes from its noisy total alone."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+import p2pftl
+from p2pftl.core import codes
+from p2pftl.experiments.runner.model_card import SEEDED_NOISE, STAYS_AT_SITE
+from p2pftl.learning.networks.model_file import read_model_file
+from p2pftl.policies.knowledge.lda_private import PrivateLdaLearner
+from tests.support.live import nodes
+
+PUBLIC_MODEL = "models/public/consortium.safetensors"
+
+
+def run_private(folder: Path, data_seed: int, count: int, **changes: Any) -> Path:
+    """Run three twins on `count` new images of each class, and return the run's folder."""
+    nodes.write_pictures(folder / "public", 0, learnable=True, count=100)
+    nodes.write_pictures(folder / "data", data_seed, learnable=True, count=count)
+    scenario = {
+        "name": "lung",
+        "seed": 1,
+        "rounds": 2,
+        "method": "gossip_lda",
+        "topology": {"use": "complete", "twins": 3},
+        "data": {"use": "images", "path": "data", "size": 32},
+        "privacy": {"epsilon": 3, "public": "public"},
+    }
+    file = folder / "lung.yaml"
+    file.write_text(json.dumps(scenario | changes))
+    p2pftl.run(file, out=folder / "run", report=False, executor="local")
+    return folder / "run"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("secure_aggregation", [{}, None])
+def test_public_model_file_is_identical_for_other_patients_with_same_total(
+    secure_aggregation: object, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The second run has other images in every split, but sends the releases of the first."""
+    compute = PrivateLdaLearner.compute_batch
+    releases: dict[str, Any] = {}
+
+    def replay_release(self: PrivateLdaLearner, *arguments: Any) -> Any:
+        return releases.setdefault(self.base.name, compute(self, *arguments))
+
+    monkeypatch.setattr(PrivateLdaLearner, "compute_batch", replay_release)
+    changes = {"secure_aggregation": secure_aggregation, "evaluate": {"threshold": "youden"}}
+    first = run_private(tmp_path / "first", 1, 90, **changes)
+    second = run_private(tmp_path / "second", 2, 120, **changes)
+    releases.clear()
+    other_total = run_private(tmp_path / "third", 2, 120, **changes)
+
+    assert (first / PUBLIC_MODEL).read_bytes() == (second / PUBLIC_MODEL).read_bytes()
+    assert (first / PUBLIC_MODEL).read_bytes() != (other_total / PUBLIC_MODEL).read_bytes()
+    # A site's own model would fail this test in each of these entries.
+    one, other = (
+        dict(read_model_file(run / "models/ct-01.safetensors")[0]) for run in (first, second)
+    )
+    differing = {key for key in one if one[key] != other.get(key)}
+    assert differing >= {"digest", "threshold", "familiar", "answers", "run_digest"}
+
+
+@pytest.mark.slow
+def test_exported_public_model_states_guarantee_and_predicts_new_images(tmp_path: Path) -> None:
+    run = run_private(tmp_path, 1, 200, secure_aggregation={})
+    result = nodes.p2pftl(
+        tmp_path, "export", run, "--public", "--format=safetensors", "--out=paper"
+    )
+
+    assert result.exit_code == 0, result.output
+    card = json.loads((tmp_path / "paper/consortium.json").read_text())
+    assert (card["privacy"]["epsilon"], card["privacy"]["delta"]) == (3, 1e-5)
+    assert [*card["privacy"]["members"]] == ["ct-01", "ct-02", "ct-03"]
+    assert SEEDED_NOISE in card["caveats"]
+    assert STAYS_AT_SITE not in card["caveats"]
+    nodes.write_pictures(tmp_path / "new", 5, learnable=True, count=20)
+    nodes.p2pftl(tmp_path, "predict", "paper/consortium.safetensors", "new")
+    rows = [line.split(",") for line in (tmp_path / "predictions.csv").read_text().splitlines()]
+    assert np.mean([Path(row[0]).parent.name in row[1:] for row in rows[1:]]) > 0.8
+
+
+def test_public_export_never_falls_back_to_model_of_a_site(tmp_path: Path) -> None:
+    (tmp_path / "models").mkdir()
+    (tmp_path / "models/ct-01.safetensors").touch()
+    for path in (".", "models/ct-01.safetensors"):
+        result = nodes.p2pftl(tmp_path, "export", path, "--public")
+        assert nodes.read_error(result).startswith(codes.RUN_NOT_FOUND)
