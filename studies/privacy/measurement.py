@@ -40,7 +40,7 @@ def measure(scenarios: Path, out: Path, repeats: int) -> Results:
     write_patches(data, out / "public")
     p2pftl.run(file, out=out / "exact", force=True, report=False)
     plan = restore_plan(out / "exact")
-    nodules = _embed_nodules(plan)
+    nodules = embed_nodules(plan)
     projections = {"ct": project(plan, str(out / "public")), "synthetic": project(plan, None)}
     (public := out.resolve() / "public.safetensors").write_bytes(projections["ct"].to_bytes())
     privacy = {"epsilon": EPSILON, "public": str(public)}
@@ -64,7 +64,8 @@ def measure(scenarios: Path, out: Path, repeats: int) -> Results:
     }
 
 
-def _embed_nodules(plan: Plan) -> Nodules:
+def embed_nodules(plan: Plan) -> Nodules:
+    """Embed all images of a plan with its initial network."""
     scenario = plan.scenario
     samples = plan.catalogue.samples
     network = scenario.task.build_inference_network(plan.data_shape, scenario.seed)
