@@ -228,6 +228,9 @@ def export(
 def _export_public_model(run: Path, format: ExportFormat, out: Path | None, trust: bool) -> None:
     from p2pftl.experiments.inference.export import export_card, export_model
     from p2pftl.experiments.inference.trained_model import find_public_model_file, load_model
+    from p2pftl.reporting.results.public_scores import (
+        describe_public_scores,
+    )
 
     model = load_model(find_public_model_file(run), trust)
     written, check = export_model(model, format.value, out or model.path.parent)
@@ -244,6 +247,8 @@ def _export_public_model(run: Path, format: ExportFormat, out: Path | None, trus
         twin if twin == site else f"{twin} ({site})" for twin, site in privacy["members"].items()
     ]
     print_text(f"members {', '.join(members)}")
+    if evaluation := model.card.get("evaluation"):
+        print_text(describe_public_scores(evaluation))
     for caveat in model.card["caveats"]:
         print_text(f"note {caveat}")
 

@@ -122,7 +122,7 @@ class ModelCard(TypedDict):
     backbone: NotRequired[str | None]
     run_digest: NotRequired[str | None]
     privacy: NotRequired[dict[str, Any]]
-    evaluation: NotRequired[dict[str, Any]]
+    evaluation: NotRequired[dict[str, Any] | None]
     source_omits: NotRequired[list[str] | None]
 
 

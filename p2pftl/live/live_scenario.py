@@ -21,6 +21,7 @@ from p2pftl.learning.standardisation import DISCLOSURE, find_standardised_head
 from p2pftl.live.membership.consent import LOCAL_KEYS
 from p2pftl.live.membership.descriptions import describe_data, describe_network, is_body_shared
 from p2pftl.live.membership.federation_file import ENDLESS_ROUNDS, ScenarioSummary
+from p2pftl.live.membership.outgoing import PUBLIC_TEST_DISCLOSURE
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.parsing.yaml_text import parse_yaml
 from p2pftl.scenario.participant_factory import ParticipantFactory
@@ -157,6 +158,8 @@ def _describe_disclosure(plan: Plan) -> tuple[str, ...]:
     is_plain = not (scenario.secure_aggregation or scenario.privacy)
     policies = scenario.knowledge, scenario.exchange if is_plain else None
     texts = [policy.disclosure for policy in policies if policy and policy.disclosure]
+    if scenario.releases_test_scores:
+        texts.append(PUBLIC_TEST_DISCLOSURE)
     return (*texts, DISCLOSURE) if find_standardised_head(plan.layout) else tuple(texts)
 
 

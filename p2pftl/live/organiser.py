@@ -17,6 +17,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import UsageError, suggest_name
 from p2pftl.core.plugins.policy_files import CODE_FOLDER, find_policy_files
 from p2pftl.core.plugins.registry import find_policy, list_policies
+from p2pftl.core.score_histogram import MAX_USEFUL_MARGIN, count_needed_test_patients
 from p2pftl.experiments.runner.model_card import STAYS_AT_SITE
 from p2pftl.learning.distillation.extension import strip_extra_layout
 from p2pftl.learning.networks.bundled_weights import BUNDLED_WEIGHTS
@@ -272,10 +273,18 @@ def _note_needed_patients(plan: Plan) -> list[str]:
         return []
     facts = plan.to_plan_info()["privacy"]
     when = " in each batch" if plan.scenario.live.new_studies else ""
-    return [
+    notes = [
         f"privacy: the sites together need about {count_needed_patients(facts):,} training"
         f" {facts['unit']}s{when}; with fewer, joining may be worse than training alone"
     ]
+    if plan.scenario.releases_test_scores:
+        noise = facts["release"]["total_noise"]
+        notes.append(
+            f"privacy.evaluate: for an AUROC within {MAX_USEFUL_MARGIN:g}, the sites with"
+            f" limits.share_scores need about {count_needed_test_patients(noise):,} test patients,"
+            f" or {count_needed_test_patients(noise, 0.1):,} if one class has only 10 % of them"
+        )
+    return notes
 
 
 def _remove_local_data_settings(values: dict[str, Any]) -> list[str]:

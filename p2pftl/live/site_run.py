@@ -434,6 +434,9 @@ class _SiteRun:
         period = self.node.outline.rounds_per_cycle
         if not period and name in self.node.site.config.scanners:
             period = self.plan.dataless.settings.evaluate
+        # The sum of the test scores can wait for days, and must not hold back the model.
+        if self.plan.dataless.scenario.releases_test_scores:
+            period = 1
         if not period or completed % period or completed == self._saved_rounds.get(name, 0):
             return
         try:
@@ -624,6 +627,8 @@ class _SiteRun:
         has_noise = accumulator.is_private
         least = site.config.limits.find_min_patients(has_noise=has_noise)
         factory = make_live_factory(plan, keys, outline, site=site.folder, min_patients=least)
+        settings = replace(factory.settings, shares_test_scores=site.config.limits.share_scores)
+        factory = replace(factory, settings=settings)
         if name in site.config.twins:
             fingerprint = self.admission.file.terms.fingerprint
             opener = make_ledger_opener(site, plan, name, fingerprint, self._seal_at_start)

@@ -34,6 +34,7 @@ from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.learning.distillation.extension import extend_transfer
 from p2pftl.learning.lda.projection import Projection
 from p2pftl.learning.privacy.ledger import ReleaseLedger, SimulatedLedger
+from p2pftl.learning.privacy.settings import RELEASED_TEST
 from p2pftl.learning.tasks.interfaces import DataShape, TwinSetup
 from p2pftl.policies.attacks.attacker import Attacker
 from p2pftl.policies.attacks.interfaces import list_attackers, list_triggers
@@ -240,6 +241,8 @@ class ParticipantFactory:
         )
         if not self.own_classes:
             cohorts["own_test"] = self.read_samples(name, shard.own_test)
+        if self.scenario.releases_test_scores:
+            cohorts[RELEASED_TEST] = self._read_released_test(name, cohorts)
         if self.left_out_samples:
             cohorts["left_out_test"] = self._make_once(
                 f"left-out test {test_set}",
@@ -249,6 +252,16 @@ class ParticipantFactory:
             make_test = partial(trigger.make_trigger_test, cohorts["test"])
             cohorts["backdoor_test"] = self._make_once(f"backdoor test {test_set}", make_test)
         return cohorts
+
+    def _read_released_test(self, name: str, cohorts: Mapping[str, Cohort]) -> Cohort:
+        """Return a twin's own test images, with the patients that the ledger charges."""
+        shard = self.shards[name]
+        samples = shard.test if self.source.at_site else shard.own_test
+        cohort = cohorts["test"] if self.source.at_site else self.read_samples(name, samples)
+        identities = tuple(self.identities[one] for one in samples) if self.identities else ()
+        # A simulated ledger knows patients by number, so these follow the training patients.
+        patients = len(shard.train) + number_patients(samples)
+        return replace(cohort, patients=patients, identities=identities)
 
     def _build_privacy_budget(self, name: str, task: Task) -> PrivacyBudget | None:
         """Return the DP-SGD privacy budget of a twin, or None if it does not use DP-SGD.

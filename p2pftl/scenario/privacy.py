@@ -161,7 +161,27 @@ def describe_release(federation: Federation, layout: ParameterLayout) -> StoredP
         "is_shared": scenario.secure_aggregation is not None,
         "total_noise": round(noise * math.sqrt(sites / honest), 3),
     }
+    if privacy.evaluate:
+        release["test_patients"] = _count_test_patients(federation)
     return {"privacy": _describe(privacy, federation.catalogue.group, twins) | {"release": release}}
+
+
+def _count_test_patients(federation: Federation) -> list[int]:
+    """Count the twins' own test patients in each of two classes, each under one of their labels.
+
+    Raises:
+        ScenarioError: E128 if there are not two classes
+    """
+    if (classes := len(federation.catalogue.classes)) != 2:
+        problem = f"the private AUROC needs two classes, but the data have {classes}"
+        fix = "remove privacy.evaluate. The public model can still be exported"
+        raise ScenarioError(codes.CONFLICTING_SETTINGS, problem, where="privacy.evaluate", fix=fix)
+    is_live = federation.scenario.runs_at_live_site
+    labels: dict[tuple[str, str], int] = {}
+    for name, shard in federation.shards.items():
+        samples = shard.test if is_live else shard.own_test
+        labels |= {(name, sample.patient): sample.label for sample in samples}
+    return [list(labels.values()).count(label) for label in range(classes)]
 
 
 def describe_privacy(planned: Mapping[str, TwinPrivacy], group: str) -> StoredPlanInfo:

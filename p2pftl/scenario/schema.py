@@ -378,6 +378,11 @@ class Scenario:
         return self.privacy is not None and self.sends_statistics_once
 
     @property
+    def releases_test_scores(self) -> bool:
+        """Whether twins sum a noisy histogram of the public model's scores on test patients."""
+        return self.privacy is not None and self.privacy.evaluate
+
+    @property
     def seconds_per_day(self) -> float:
         """The length of a simulated scanner day, in virtual seconds."""
         return self.device.day_s if self.device else SECONDS_PER_DAY

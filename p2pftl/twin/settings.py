@@ -68,6 +68,7 @@ class ProtocolSettings:
         awaited: the twins without which no secure sum of class statistics is made. Rounds then go
             on after the last one until there is a sum. None if no organiser decides whom to await,
             as in a simulation.
+        shares_test_scores: whether the twin's test patients take part in `privacy.evaluate`
     """
 
     run: str
@@ -100,6 +101,7 @@ class ProtocolSettings:
     skips_rounds: bool = True
     absent_rounds: Mapping[str, Sequence[tuple[float, float]]] = field(default_factory=dict)
     awaited: frozenset[str] | None = None
+    shares_test_scores: bool = True
 
     def takes_part(self, twin: str, round: int) -> bool:
         """Return whether a twin trains in `round` and contributes its model."""

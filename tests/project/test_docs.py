@@ -52,6 +52,7 @@ RUN_ELSEWHERE = {
     "docs/how-to/node.md": "tests/project/test_docs_live.py",
     "docs/how-to/pacs.md": "tests/project/test_docs_live.py",
     "docs/how-to/experiments.md": "tests/live/privacy/nodes/test_life_cycle.py",
+    "docs/how-to/publish.md": "tests/live/privacy/nodes/test_public_scores.py",
     "docs/how-to/pull.md": "tests/project/test_docs_live.py",
     "docs/how-to/lidc.md": "tests/project/test_lidc.py",
     "docs/how-to/cluster.md": "tests/hosts/test_ray_cluster.py",
@@ -413,7 +414,13 @@ def test_run_folder_docs_list_every_summary_key_and_output_file(
         f"messages.{key}" for key in document["messages"]
     }
     # these only with their section of the scenario, where they are tested
-    assert top == flat | {"source", "attackers", "privacy", "secure_aggregation"} | {
+    assert top == flat | {
+        "source",
+        "attackers",
+        "privacy",
+        "public_model",
+        "secure_aggregation",
+    } | {
         "peer_weights",
         "records",
         "own_prior",

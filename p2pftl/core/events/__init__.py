@@ -24,6 +24,7 @@ from p2pftl.core.events.exchange import MessageSent as MessageSent
 from p2pftl.core.events.exchange import PeersWeighted as PeersWeighted
 from p2pftl.core.events.exchange import PoolingChosen as PoolingChosen
 from p2pftl.core.events.exchange import RecordsMerged as RecordsMerged
+from p2pftl.core.events.exchange import ScoresSummed as ScoresSummed
 from p2pftl.core.events.exchange import SecureSumAborted as SecureSumAborted
 from p2pftl.core.events.exchange import SecureSumCompleted as SecureSumCompleted
 from p2pftl.core.events.exchange import TotalsChecked as TotalsChecked

@@ -133,6 +133,24 @@ class TotalsChecked(Event):
 
 
 @dataclass(frozen=True, kw_only=True)
+class ScoresSummed(Event):
+    """A twin holds the noisy histogram of the public model's scores on all sites' test patients.
+
+    Attributes:
+        members: the twins that agreed to count their test patients
+        histogram: noisy number of patients by class and score bin
+        noise: standard deviation of the noise in each count
+        problem: why the histogram is impossible, or ""
+    """
+
+    round: int
+    members: tuple[str, ...]
+    histogram: tuple[tuple[float, ...], ...]
+    noise: float
+    problem: str
+
+
+@dataclass(frozen=True, kw_only=True)
 class PeersWeighted(Event):
     """A twin weighed its peers' records for its own head. This event never leaves the site.
 

@@ -183,12 +183,14 @@ class PrivateReleaseInfo(TypedDict):
         has_public_images: False if the projection is made from synthetic CT
         is_shared: whether the sites share the noise under a secure sum
         total_noise: standard deviation in the sum of all twins, if each is a site
+        test_patients: number of test patients of each class. Only with `privacy.evaluate`.
     """
 
     axes: int
     has_public_images: bool
     is_shared: bool
     total_noise: float
+    test_patients: NotRequired[Sequence[int]]
 
 
 class PrivacySettings(TypedDict):

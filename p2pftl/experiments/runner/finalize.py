@@ -40,6 +40,7 @@ from p2pftl.reporting.results.evaluation.headline import (
 from p2pftl.reporting.results.evaluation.summary import summarize_test_results
 from p2pftl.reporting.results.privacy import describe_spent_privacy, list_noise_warnings
 from p2pftl.reporting.results.profiles import read_profiles
+from p2pftl.reporting.results.public_scores import describe_public_scores
 from p2pftl.reporting.results.run_state import RunState
 from p2pftl.reporting.results.secure_aggregation import NOT_PRIVATE
 from p2pftl.reporting.results.sites import assess_federation_confounding
@@ -201,8 +202,10 @@ def _format_closing_lines(
             yield f"privacy: {NOT_PRIVATE}"
     if (records := outcome.summary.last_state.records).last:
         yield f"gossip: {records.describe()}"
+    if "public_model" in document:
+        yield f"public model: {describe_public_scores(document['public_model'])}"
     if (folder / MODELS_FOLDER / PUBLIC_MODEL_FILE).is_file():
-        yield f"public model: p2pftl export {shlex.quote(str(folder))} --public"
+        yield f"for publication: p2pftl export {shlex.quote(str(folder))} --public"
     # Digest, report, status and notes.
     if not at_site:
         yield f"digest {outcome.digest}"

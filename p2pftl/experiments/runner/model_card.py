@@ -19,6 +19,7 @@ from p2pftl.learning.distillation.extension import strip_extra_layout
 from p2pftl.learning.networks.model_file import CARD_FORMAT
 from p2pftl.policies.attacks.script import describe_attacks
 from p2pftl.reporting.results.privacy import describe_collusion_assumption, describe_guarantee
+from p2pftl.reporting.results.public_scores import summarize_public_scores
 from p2pftl.reporting.results.run_state import RunState
 from p2pftl.reporting.results.suspicion import abbreviate_names
 from p2pftl.scenario.plan import Plan
@@ -118,6 +119,7 @@ def describe_public_model(plan: Plan, state: RunState, twin: str) -> dict[str, o
             "assumption": describe_collusion_assumption(state.facts.privacy),
             "members": members,
         },
+        "evaluation": summarize_public_scores(state, twin),
     }
 
 

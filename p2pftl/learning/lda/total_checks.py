@@ -42,6 +42,13 @@ def explain_impossible_total(
     return next((problem for problem, z in z_scores.items() if z > MAX_Z_SCORE), "")
 
 
+def explain_impossible_histogram(total: Floats, variances: Iterable[float]) -> str:
+    """Return why noisy counts, followed by their noise variance, are impossible, or else ""."""
+    if not is_agreed_variance(total[-1], variances):
+        return WRONG_VARIANCE
+    return "" if total.min() >= -MAX_Z_SCORE * math.sqrt(total[-1]) else "a count is negative"
+
+
 def is_agreed_variance(variance: float, agreed: Iterable[float]) -> bool:
     """Return whether a total's noise variance is one of the agreed values, up to rounding."""
     return any(math.isclose(variance, one, rel_tol=1e-3) for one in agreed)

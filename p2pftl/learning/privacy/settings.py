@@ -24,6 +24,8 @@ from p2pftl.learning.transfer import TrainingPlan
 PrivacyUnit = Literal["patient", "image"]
 UnitRows = tuple[tuple[int, ...], ...]
 """The rows of a cohort that belong to each patient, or to each image."""
+RELEASED_TEST = "released_test"
+"""Name of the cohort of a twin's own test patients, whose scores `Privacy.evaluate` releases."""
 
 
 @dataclass(frozen=True)
@@ -46,6 +48,8 @@ class Privacy(Component):
         public: for gossip_lda, a folder of 500 to 2,000 public, unlabelled images or CT slices
             similar to the patients' images, or the projection that `p2pftl federate` computed from
             them. null uses synthetic CT
+        evaluate: for gossip_lda with two classes and secure aggregation, whether to measure the
+            public model's AUROC from a noisy histogram. Test patients then spend `epsilon` too
     """
 
     epsilon: Annotated[float, Gt(0), Le(1e6)] | None = None
@@ -55,6 +59,7 @@ class Privacy(Component):
     unit: PrivacyUnit = "patient"
     randomness: Literal["seed", "system"] = "seed"
     public: str | None = None
+    evaluate: bool = False
 
     def __post_init__(self) -> None:
         """Check that `epsilon` or `noise` is set.
@@ -76,6 +81,8 @@ class Privacy(Component):
             yield from self._check_release(scenario)
         else:
             yield from self._check_training(scenario)
+        if self.evaluate:
+            yield from self._check_evaluation(scenario)
         if scenario.stop is not None:
             leak = "validation patients decide when the run ends"
             yield make_leak_conflict("stop", leak, "use stop: null")
@@ -103,6 +110,19 @@ class Privacy(Component):
     def _check_release(self, scenario: Any) -> Iterator[Conflict]:
         if self.clip != Privacy.clip:
             yield Conflict("privacy.clip", "gossip_lda clips each patient's statistics to length 1")
+
+    def _check_evaluation(self, scenario: Any) -> Iterator[Conflict]:
+        key = "privacy.evaluate"
+        if not (scenario.sends_statistics_once and scenario.secure_aggregation):
+            problem = "the test scores are added by the secure sum of gossip_lda"
+            yield Conflict(key, problem, "use method: gossip_lda with secure_aggregation: {}")
+        if self.unit != "patient":
+            yield Conflict(key, "the test scores are counted by patient", "use unit: patient")
+        if scenario.rounds < 2:
+            yield Conflict(key, "the test scores are added in a second round", "use rounds: 3")
+        if scenario.live.new_studies or scenario.arrivals is not None:
+            problem = "a test patient is released only once, so the model must not change later"
+            yield Conflict(key, problem, "remove live.new_studies and arrivals")
 
     def _check_training(self, scenario: Any) -> Iterator[Conflict]:
         if self.public is not None:

@@ -160,13 +160,17 @@ def _count_patients(samples: Sequence[Sample], label: int) -> int:
 
 
 def _tabulate_costs(experiment: SiteExperiment, cohorts: Mapping[str, Federation]) -> Table:
-    """Return one row for each group of a twin's training patients with equal privacy charges."""
+    """Return one row for each group of a twin's released patients with equal privacy charges."""
     site = experiment.site
     rows: Counter[tuple[str, ...]] = Counter()
     for name, cohort in cohorts.items():
         charge = plan_batch_cost(cohort, experiment.terms.fingerprint)
         cost = ReleaseCost(charge.epsilon, charge.delta, is_gaussian=charge.delta > 0)
-        training = TrainingPatients.from_shard(cohort.catalogue, cohort.shards[name])
+        shard = cohort.shards[name]
+        charges_test = cohort.scenario.releases_test_scores and site.config.limits.share_scores
+        if charges_test:
+            shard = replace(shard, train=shard.train + shard.test)
+        training = TrainingPatients.from_shard(cohort.catalogue, shard)
         with open_transaction(site) as ledger:
             costs = read_release_costs(ledger)
             charges = find_privacy_charges(ledger, site.secret, training.keys, training.identities)
@@ -178,7 +182,8 @@ def _tabulate_costs(experiment: SiteExperiment, cohorts: Mapping[str, Federation
         f"A release has epsilon {cost.epsilon:g} at delta {cost.delta:g}. The table counts at the"
         f" budget's delta {limits.max_delta:g}, where the same noise gives a lower epsilon."
     )
-    headings = "twin", ">training", ">each has spent", ">will pay", ">then has left"
+    payers = ">training and test" if charges_test else ">training"
+    headings = "twin", payers, ">each has spent", ">will pay", ">then has left"
     lines = [
         (name, format_count(count, "patient"), *cells)
         for (name, *cells), count in sorted(rows.items())

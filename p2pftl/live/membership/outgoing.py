@@ -68,6 +68,9 @@ MESSAGE_VALUES = {
     "masked shares of a sum": ("subtotal", "masked"),
 }
 """Descriptions of the message kinds."""
+# Do not reword PUBLIC_TEST_DISCLOSURE: it is stored in the signed terms.
+PUBLIC_TEST_DISCLOSURE = "whether this site takes part in the test of the public model"
+"""The entry of `ScenarioSummary.disclosure` in a federation with `privacy.evaluate`."""
 KEPT_AT_SITE = frozenset({"samples", "train", "busy_seconds", "model", "scores"})
 """Fields that are replaced by constants if a site may release only noisy statistics."""
 
@@ -98,8 +101,7 @@ def list_outgoing_values(
         yield "to all members: when a twin has gained or lost studies"
     if config.scanners:
         yield f"to all members, of each scanner: {'; '.join(SCANNER_VALUES)}"
-    shares = config.limits.share_scores and not is_private
-    yield f"to all members: {'; '.join(SCORE_VALUES)}" if shares else "no scores on test patients"
+    yield _describe_shared_scores(outline, config)
     if config.limits.shares_profile(has_privacy=has_privacy):
         yield (
             f"to all members, also by p2pftl site check: {'; '.join(PROFILE_VALUES)}. Counts get a"
@@ -113,6 +115,19 @@ def list_outgoing_values(
             yield f"to all members: when a scanner has limits.batch_patients ({size}) new patients"
         yield "no exact count, and not this site's model"
     yield "no image file, file name or private key"
+
+
+def _describe_shared_scores(outline: ScenarioSummary, config: SiteConfig) -> str:
+    if PUBLIC_TEST_DISCLOSURE in outline.disclosure:
+        if not config.limits.share_scores:
+            return "no scores on test patients. To take part, set limits.share_scores: true"
+        return (
+            "in a secure sum, for publication: a noisy histogram of the public model's scores by"
+            " class, for which test patients spend the same epsilon as training patients"
+        )
+    if config.limits.share_scores and not outline.has_private_statistics:
+        return f"to all members: {'; '.join(SCORE_VALUES)}"
+    return "no scores on test patients"
 
 
 def list_reconstruction_risks(outline: ScenarioSummary) -> Iterator[str]:

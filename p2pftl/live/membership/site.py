@@ -111,7 +111,8 @@ class SiteLimits:
             between two versions of them
         batch_patients: with differentially private statistics, the minimum number of new patients
             that a twin waits for before it uses received studies
-        share_scores: whether the other sites see the test scores of this site
+        share_scores: whether the other sites see the test scores of this site. With private
+            statistics, whether its test patients take part in `privacy.evaluate`
         share_profile: whether the other sites see a summary of this site's data. It is never shared
             when differential privacy applies
     """

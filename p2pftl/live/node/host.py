@@ -162,10 +162,14 @@ class Host:
         contributor = self._batch_sum.contributor
         state = contributor.state
         is_empty = status.cohort == "ready" and contributor.has_offer is False and not has_new_data
+        sums = len(state.totals)
+        if sums and not contributor.has_needed_totals:  # the wait goes on, for the test scores
+            is_empty = False
+            sums = 0
         status = ReleaseStatus(
             cohort="empty" if is_empty else status.cohort,
             open_sum=state.open.roster.names if state.open else (),
-            sums=len(state.totals),
+            sums=sums,
         )
         return ReleaseProgress(
             status, self._batch_sum.needs_another_round, self._batch_sum.is_called

@@ -84,6 +84,7 @@ from p2pftl.policies.exchanges.lda_batches import (
     record_release,
     report_checked_totals,
 )
+from p2pftl.policies.exchanges.lda_evaluation import StatisticsAndScoresSummand
 from p2pftl.policies.exchanges.lda_heads import (
     HeadRule,
     SharedHead,
@@ -194,7 +195,9 @@ class Records(ExchangePolicy):
 
     def build(self, twin: Twin, round_trip: Callable[[str], float]) -> Exchange[Any]:
         if twin.settings.secure_aggregation:
-            summand = StatisticsSummand(twin, self.head)
+            evaluates = isinstance(twin.task, PrivateLdaLearner) and twin.task.privacy.evaluate
+            build_summand = StatisticsAndScoresSummand if evaluates else StatisticsSummand
+            summand = build_summand(twin, self.head)
             return TreeSum(twin, summand, rank_twins(twin.topology.graph()))
         if isinstance(twin.task, PrivateLdaLearner):
             return PrivateRecordExchange(twin, round_trip, self)

@@ -91,17 +91,23 @@ class StatisticsSummand(SecureSumInput):
             install_site_head(twin, now, self._head, shared, list_peers)
         return {name: 1 / len(members) for name in sorted(members - {twin.name})}
 
+    def explain_impossible_total(self, total: Total) -> str:
+        """Return why honest members could not have produced a total, or "" if they could."""
+        twin = self.twin
+        roster = total.roster
+        if roster not in self._problems:
+            shares = list_total_noise_shares(roster, twin.settings.everyone, twin.keys.ring)
+            self._problems[roster] = self.learner.explain_impossible_total(total.values, shares)
+        return self._problems[roster]
+
     def _drop_impossible_totals(self, now: float, totals: tuple[Total, ...]) -> tuple[Total, ...]:
         """Return the totals that honest members could have produced, and report the others."""
         twin = self.twin
         refused = []
         for total in totals:
-            roster = total.roster
-            if roster not in self._problems:
-                shares = list_total_noise_shares(roster, twin.settings.everyone, twin.keys.ring)
-                self._problems[roster] = self.learner.explain_impossible_total(total.values, shares)
-            if problem := self._problems[roster]:
-                refused.append(f"the total of round {roster.round + 1} is impossible: {problem}")
+            if problem := self.explain_impossible_total(total):
+                number = total.roster.round + 1
+                refused.append(f"the total of round {number} is impossible: {problem}")
         accepted = tuple(total for total in totals if not self._problems[total.roster])
         members = {name for total in accepted for name in total.roster.names}
         report_checked_totals(twin, now, members, refused)
@@ -153,15 +159,17 @@ def compute_batch(twin: Twin, rows: RowMask, noise_share: float) -> Values:
     return np.asarray(twin.attack_hooks.present_model(values), np.float64)  # type: ignore[arg-type]
 
 
-def record_release(twin: Twin, now: float, rows: RowMask, state: bytes) -> bool:
-    """Record in the privacy ledger whose class statistics are shared, and report the epsilon.
+def record_release(
+    twin: Twin, now: float, rows: RowMask, state: bytes, split: str = "train"
+) -> bool:
+    """Record in the privacy ledger which images of `split` are released, and report the epsilon.
 
     Returns:
         False if the ledger refuses the release.
     """
     learner = cast(LdaLearner, twin.task)
     if not twin.ledger.charge_privacy_budget(
-        learner.base.cohort("train", twin.get_data()), rows, state
+        learner.base.cohort(split, twin.get_data()), rows, state
     ):
         return False
     # Batches have no patient in common, so their epsilons do not add up.

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from p2pftl.core.params import Vector
+from p2pftl.core.score_histogram import BINS, build_score_histogram
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.cohort import Cohort
 from p2pftl.learning.interfaces import (
@@ -29,7 +30,7 @@ from p2pftl.learning.lda.site_head import (
 from p2pftl.learning.lda.site_rows import SiteRows
 from p2pftl.learning.lda.total_checks import explain_impossible_total
 from p2pftl.learning.privacy.ledger import RowMask
-from p2pftl.learning.privacy.settings import Privacy
+from p2pftl.learning.privacy.settings import RELEASED_TEST, Privacy
 from p2pftl.policies.knowledge.lda_learner import LdaLearner
 
 
@@ -79,17 +80,44 @@ class PrivateLdaLearner(LdaLearner):
     def compute_batch(
         self, vector: Vector, round: int, data: CurrentData, rows: RowMask, noise_share: float
     ) -> Floats:
+        clipped = self._sum_clipped(self.read_images(vector, "train", round, data)[0], rows)
+        return self._add_noise(clipped, round, noise_share)
+
+    def release_test_scores(
+        self, total: Vector, round: int, data: CurrentData, rows: RowMask, noise_share: float
+    ) -> Floats:
+        """Return a noisy histogram of the public model's scores, followed by the noise variance.
+
+        Args:
+            total: the sum of all releases of class statistics
+            rows: the images of `RELEASED_TEST` to count
+        """
+        histogram = np.zeros((2, BINS))
+        if rows.any():
+            (images,) = self.read_images(
+                self.build_public_vector(total), RELEASED_TEST, round, data
+            )
+            with np.errstate(all="ignore"):  # an attacker's backbone may overflow
+                cases = images.select_rows(rows).average_bags()
+                scores = np.diff(cases.apply_head(self.fit_public_head(total)))[:, 0]
+            histogram = build_score_histogram(scores, cases.labels, cases.patients)
+        return self._add_noise(histogram.ravel(), round, noise_share)
+
+    def _add_noise(self, clipped: Floats, round: int, noise_share: float) -> Floats:
         privacy = self.privacy
         task = self.base
-        clipped = self._sum_clipped(self.read_images(vector, "train", round, data)[0], rows)
         is_seeded = privacy.randomness == "seed"
         generator = make_generator(task.seed, "release", task.name, round) if is_seeded else None
         noise = privacy.plan_release()[0] * math.sqrt(noise_share)
         return private.make_release(clipped, noise, generator)
 
+    def list_noise_variances(self, noise_shares: Iterable[float]) -> list[float]:
+        """Convert multiples of one release's noise variance to variances."""
+        return [share * self.privacy.plan_release()[0] ** 2 for share in noise_shares]
+
     def explain_impossible_total(self, total: Vector, noise_shares: Iterable[float]) -> str:
         assert self.projection is not None
-        variances = [share * self.privacy.plan_release()[0] ** 2 for share in noise_shares]
+        variances = self.list_noise_variances(noise_shares)
         classes = self.record_format.classes
         axes = self.projection.matrix.shape[1]
         return explain_impossible_total(total.astype(np.float64), classes, axes, variances)

@@ -4,7 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Set
 
-from p2pftl.core.events import PeersWeighted, PoolingChosen, RecordsMerged, TotalsChecked
+from p2pftl.core.events import (
+    PeersWeighted,
+    PoolingChosen,
+    RecordsMerged,
+    ScoresSummed,
+    TotalsChecked,
+)
 from p2pftl.data.bags import MEAN_POOLING
 from p2pftl.reporting.results.formatting import format_count
 from p2pftl.reporting.results.suspicion import abbreviate_names
@@ -23,6 +29,7 @@ class RecordTracker:
         personalised: twins that have at some point used a head other than the shared head
         pooling: each twin's latest choice between the mean over a study and key slices
         totals: each twin's latest check of masked or noisy statistics
+        scores: the noisy test scores of each twin's current public model
     """
 
     def __init__(self) -> None:
@@ -32,6 +39,7 @@ class RecordTracker:
         self.personalised: set[str] = set()
         self.pooling: dict[str, PoolingChosen] = {}
         self.totals: dict[str, TotalsChecked] = {}
+        self.scores: dict[str, ScoresSummed] = {}
 
     def record_merge(self, event: RecordsMerged) -> list[str]:
         """Record that a twin merged class statistics, and return any new warnings."""
@@ -119,6 +127,8 @@ class RecordTracker:
         if refused := sorted({one for event in self.totals.values() for one in event.refused}):
             advice = "It is left out of the head (docs/how-to/privacy.md#impossible-totals)"
             return [f"{problem}. {advice}" for problem in refused]
+        if problems := sorted({event.problem for event in self.scores.values() if event.problem}):
+            return [f"the total of the test scores is impossible: {one}" for one in problems]
         if not any(event.used for event in self.last.values()):
             if any(event.is_adapted for event in self.last.values()):
                 return ["no statistics were added up, so each twin has only its own head"]

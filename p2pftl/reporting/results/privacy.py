@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 
 from p2pftl.core import codes
 from p2pftl.core.events.facts import PrivacyInfo, PrivacySettings, TwinPrivacyInfo
+from p2pftl.core.score_histogram import MAX_USEFUL_MARGIN, count_needed_test_patients
 from p2pftl.learning.privacy.accounting import MIN_NOISE
 from p2pftl.reporting.results.formatting import format_count
 from p2pftl.reporting.results.plan_facts import PlanInfo
@@ -109,8 +110,9 @@ def _describe_planned_release(facts: PrivacyInfo) -> str:
     twin = next(iter(facts["twins"].values()), None)
     images = "public images" if release["has_public_images"] else "synthetic CT"
     epsilon = twin["epsilon"] if twin else facts["budget"]
+    released = "statistics or test score" if "test_patients" in release else "statistics"
     return "\n".join((
-        f"one release of each {facts['unit']}'s statistics: epsilon {epsilon:g}, delta"
+        f"one release of each {facts['unit']}'s {released}: epsilon {epsilon:g}, delta"
         f" {facts['delta']:g}",
         f"{release['axes']} axes from {images}; noise {release['total_noise']:.3g} in the sum",
         describe_collusion_assumption(facts),
@@ -145,12 +147,30 @@ def _list_release_warnings(facts: PrivacyInfo) -> list[str]:
     ]
 
 
+def _list_test_warnings(facts: PrivacyInfo) -> list[str]:
+    """Return a warning if the public model's AUROC will have a wide confidence interval."""
+    counts = facts["release"].get("test_patients")
+    if counts is None:
+        return []
+    total = sum(counts)
+    rare_share = max(1, min(counts)) / max(2, total)
+    needed = count_needed_test_patients(facts["release"]["total_noise"], rare_share)
+    if total >= needed:
+        return []
+    return [
+        f"{codes.DP_TOO_FEW_TEST_PATIENTS} {format_count(total, 'test ' + facts['unit'])}"
+        f" ({min(counts):,} in the smaller class) are too few for privacy.evaluate, which needs"
+        f" about {needed:,} for an AUROC within {MAX_USEFUL_MARGIN:g}; raise data.test or"
+        " privacy.epsilon (docs/how-to/publish.md)"
+    ]
+
+
 def list_noise_warnings(facts: PlanInfo) -> list[str]:
     """Return warnings if the planned differential privacy noise is too small or too large."""
     if facts.privacy is None or facts.live:  # a site knows only its own patients
         return []
     if "release" in facts.privacy:
-        too_large = _list_release_warnings(facts.privacy)
+        too_large = _list_release_warnings(facts.privacy) + _list_test_warnings(facts.privacy)
     else:
         too_large = _list_training_warnings(facts.privacy, facts.model["shared"])
     return [*_list_epsilon_warnings(facts.privacy), *too_large]

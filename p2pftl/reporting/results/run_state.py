@@ -581,6 +581,11 @@ class RunState:
             if not any(problem in known.refused for known in self.records.totals.values()):
                 self._add_note(event.t, "bad", problem, kind=problem)
         self.records.totals[event.twin] = event
+        self.records.scores.pop(event.twin, None)  # they are reported again if they still apply
+
+    def _on_scores_summed(self, event: events.ScoresSummed) -> None:
+        if event.twin not in self.attackers:
+            self.records.scores[event.twin] = event
 
     def _on_pooling_chosen(self, event: events.PoolingChosen) -> None:
         self.records.pooling[event.twin] = event
@@ -792,6 +797,7 @@ _STATE_EVENT_HANDLERS: dict[type[Event], Callable[[RunState, Any], None]] = {
     events.PoolingChosen: RunState._on_pooling_chosen,
     events.PeersWeighted: RunState._on_peers_weighted,
     events.TotalsChecked: RunState._on_totals_checked,
+    events.ScoresSummed: RunState._on_scores_summed,
     events.RecordsMerged: RunState._on_records_merged,
     events.SecureSumCompleted: RunState._on_secure_sum,
     events.SecureSumAborted: RunState._on_secure_sum,

@@ -18,6 +18,7 @@ from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.reporting.results.own_prior import summarize_site_prior_scores
 from p2pftl.reporting.results.privacy import summarize_privacy
+from p2pftl.reporting.results.public_scores import summarize_public_scores
 from p2pftl.reporting.results.run_state import ParticipantStatus, RunState
 from p2pftl.reporting.results.scanners.fleet import ScannerState
 from p2pftl.reporting.results.sites import summarize_sites
@@ -138,6 +139,8 @@ class RunSummary:
             content["own_prior"] = summarize_site_prior_scores(run_state.own_prior.values())
         if run_state.records.last:
             content["records"] = run_state.records.to_dict()
+        if public := summarize_public_scores(run_state):
+            content["public_model"] = public
         if run_state.records.peer_weights:
             content["peer_weights"] = run_state.records.summarize_peer_weights()
         if local_baseline:

@@ -59,6 +59,7 @@ class ContributorState:
         offered: the latest round in which the twin offered a value
         totals: all totals if the summand is cumulative, otherwise only the latest
         received: the round in which the twin stored its latest total
+        totals_at_answer: the number of totals that the twin held when it last masked a value
     """
 
     answered: int = -1
@@ -66,6 +67,7 @@ class ContributorState:
     open: Contribution | None = None
     totals: tuple[Total, ...] = ()
     received: int = -1
+    totals_at_answer: int = -1
 
 
 CONTRIBUTOR_TYPES = (ContributorState, Contribution, Roster, Total)
@@ -77,9 +79,15 @@ class SecureSumInput(ABC):
     Attributes:
         is_cumulative: True if values outlive their round and all totals add up, as statistics of
             batches of patients do; False if each total replaces the last, as a mean model does
+        needed_sums: the number of totals that a twin waits for, see `ProtocolSettings.awaited`
     """
 
     is_cumulative: ClassVar[bool]
+    needed_sums: ClassVar[int] = 1
+
+    def get_mask_context(self) -> bytes:
+        """Return the bytes on which the members must agree for their next masks to cancel."""
+        return b""
 
     @abstractmethod
     def get_vector_length(self, round: int) -> int:
@@ -166,11 +174,16 @@ class Contributor:
             return None
         colluders = count_colluders(count_possible_sites(twin.settings.everyone, ring))
         noise_share = compute_noise_share(roster, twin.name, ring, colluders)
+        subject = self.summand.get_mask_context()
         # Retry, because each sibling may release common patients first, so that the ledger refuses.
         for _ in self._list_siblings(roster):
             values = self.summand.compute_value(noise_share)
-            contribution = Contribution(roster, mask_values(values, roster, twin.keys, colluders))
-            state = replace(state, answered=current, open=contribution)
+            contribution = Contribution(
+                roster, mask_values(values, roster, twin.keys, colluders, subject)
+            )
+            state = replace(
+                state, answered=current, open=contribution, totals_at_answer=len(state.totals)
+            )
             if self.summand.record_in_ledger(now, self._pack(state)):
                 self.state = state
                 self.has_offer = False
@@ -192,6 +205,11 @@ class Contributor:
         state = replace(state, received=self.twin.get_round().number)
         self._replace(replace(state, open=None if is_closed else state.open, totals=totals))
         return True
+
+    @property
+    def has_needed_totals(self) -> bool:
+        """Whether the twin holds the result of every sum that it waits for."""
+        return len(self.state.totals) >= self.summand.needed_sums
 
     @property
     def has_unanswered_offer(self) -> bool:

@@ -115,11 +115,14 @@ def fits_fixed_point(values: Values, members: int) -> bool:
     return bool(np.abs(values).max(initial=0.0) <= MAX_TOTAL / members)
 
 
-def mask_values(values: Values, roster: Roster, keys: ParticipantKeys, colluders: int) -> Words:
+def mask_values(
+    values: Values, roster: Roster, keys: ParticipantKeys, colluders: int, subject: bytes = b""
+) -> Words:
     """Return a member's values [n] in fixed point, hidden by one mask for each other member.
 
     Args:
         colluders: see `count_colluders`; members who assume different numbers get no sum
+        subject: identifies what is summed. Members with different subjects get no sum either.
 
     Returns:
         n + 1 words, each uniformly distributed for whoever lacks one of the pairwise keys.
@@ -127,7 +130,7 @@ def mask_values(values: Values, roster: Roster, keys: ParticipantKeys, colluders
     words = np.zeros(len(values) + 1, np.int64)
     words[:-1] = np.rint(values * 2.0**FRACTION_BITS)
     masked = words.view(np.uint64)
-    context = b"mask" + roster.digest + colluders.to_bytes(4, "big")
+    context = b"mask" + roster.digest + colluders.to_bytes(4, "big") + subject
     for peer in roster.names:
         if peer != keys.name:
             key = keys.derive_pairwise_key(peer, context)

@@ -203,8 +203,11 @@ class TreeSum(Exchange[TreeSumState]):
         state = self.contributor.state
         if self.twin.settings.awaited is None:
             return False
-        if state.totals:  # a total enters the model only when its round is completed
+        # A total enters the model only when its round is completed.
+        if self.contributor.has_needed_totals:
             return state.received >= self.twin.completed
+        if state.totals:
+            return state.open is not None or state.totals_at_answer < len(state.totals)
         return state.open is not None or state.answered < 0
 
     @property
@@ -359,7 +362,7 @@ class TreeSum(Exchange[TreeSumState]):
         if before is None or before[0] < order:
             self.statuses[name] = order, status
             self._serve(name)
-            has_final_total = self.twin.retired and bool(self.contributor.state.totals)
+            has_final_total = self.twin.retired and self.contributor.has_needed_totals
             is_extra_round = status.round >= self.twin.settings.rounds
             is_past = status.round < self._number or (has_final_total and is_extra_round)
             if is_past and status.stage != OVER:
@@ -415,7 +418,8 @@ class TreeSum(Exchange[TreeSumState]):
             return False
         status = self.statuses[name][1]
         last = self._number
-        if status.totals:  # a twin that has a total begins no round after the planned ones
+        # A twin that has its totals begins no round after the planned ones.
+        if len(status.totals) >= self.summand.needed_sums:
             last = min(last, self.twin.settings.rounds - 1)
         return status.round > self._number or (status.round >= last and status.stage == OVER)
 

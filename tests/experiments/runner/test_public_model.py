@@ -11,6 +11,7 @@ import pytest
 
 import p2pftl
 from p2pftl.core import codes
+from p2pftl.core.errors import ScenarioError
 from p2pftl.experiments.runner.model_card import SEEDED_NOISE, STAYS_AT_SITE
 from p2pftl.learning.networks.model_file import read_model_file
 from p2pftl.policies.knowledge.lda_private import PrivateLdaLearner
@@ -92,3 +93,40 @@ def test_public_export_never_falls_back_to_model_of_a_site(tmp_path: Path) -> No
     for path in (".", "models/ct-01.safetensors"):
         result = nodes.p2pftl(tmp_path, "export", path, "--public")
         assert nodes.read_error(result).startswith(codes.RUN_NOT_FOUND)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("test_share", "warns"), [(0.1, True), (0.4, False)])
+def test_private_auroc_is_in_card_and_plan_warns_of_few_test_patients(
+    test_share: float, warns: bool, tmp_path: Path
+) -> None:
+    data = {"use": "images", "path": "data", "size": 32, "test": test_share}
+    privacy = {"epsilon": 3, "public": "public", "evaluate": True}
+    changes = {"secure_aggregation": {}, "local_baseline": True}
+    run = run_private(tmp_path, 1, 250, data=data, privacy=privacy, **changes)
+
+    plan = nodes.p2pftl(tmp_path, "plan", "lung.yaml")
+    assert (codes.DP_TOO_FEW_TEST_PATIENTS in plan.output) == warns
+    evaluation = json.loads((run / "summary.json").read_text())["public_model"]
+    assert read_model_file(run / PUBLIC_MODEL)[0]["evaluation"] == evaluation
+    deviation = 16**0.5 * evaluation["noise"]
+    assert sum(evaluation["noisy_patients"]) == pytest.approx(500 * test_share, abs=4 * deviation)
+    assert evaluation["auroc"][1] > 0.5
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"secure_aggregation": None},
+        {"method": "gossip_exact"},
+        {"rounds": 1},
+        {"live": {"new_studies": 5}},
+        {"privacy": {"epsilon": 3, "evaluate": True, "unit": "image"}},
+    ],
+)
+def test_private_auroc_is_refused_where_it_cannot_be_measured(
+    changes: dict[str, Any], tmp_path: Path
+) -> None:
+    valid = {"privacy": {"epsilon": 3, "evaluate": True}, "secure_aggregation": {}}
+    with pytest.raises(ScenarioError, match=r"privacy\.evaluate"):
+        run_private(tmp_path, 1, 5, **valid | changes)

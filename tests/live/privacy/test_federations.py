@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Any
 
@@ -99,3 +100,27 @@ def test_secure_aggregation_without_noise_is_recorded_as_non_private(
     # Without privacy these do leave, so the test of private statistics can see them.
     twins = [twin for status in traffic.statuses for twin in status.twins.values()]
     assert any(twin.train and twin.scores and twin.model and twin.busy_seconds for twin in twins)
+
+
+@pytest.mark.slow
+def test_sites_publish_same_model_and_charge_test_patients_only_with_consent(
+    tmp_path: Path,
+) -> None:
+    make_sites(tmp_path)
+    settings = tmp_path / "west/site/site.yaml"
+    settings.write_text(settings.read_text().replace("share_scores: true", "share_scores: false"))
+    changes = make_private(tmp_path) | SECURE
+    changes["privacy"]["evaluate"] = True
+    traffic = run_federation(tmp_path, **changes)
+
+    ready = {e.twin: e for e in list_events(tmp_path, events.TwinReady) if e.train}
+    for twin, budget in zip(sorted(ready), describe_budgets(tmp_path), strict=True):
+        charged = ready[twin].train + (0 if twin == "ct-03" else ready[twin].test)
+        assert budget.endswith(f" {charged} patients spent up to 3")
+    assert not any(twin.scores for status in traffic.statuses for twin in status.twins.values())
+    files = sorted(tmp_path.glob("*/site/lung-*/models/public/consortium.safetensors"))
+    assert [file.read_bytes() for file in files] == [files[0].read_bytes()] * 3
+    p2pftl(tmp_path, "export", files[0].parents[2], "--public", "--format=safetensors", "--out=.")
+    card = json.loads((tmp_path / "consortium.json").read_text())
+    assert card["privacy"]["members"] == {"ct-01": "north", "ct-02": "south", "ct-03": "west"}
+    assert card["evaluation"]["members"] == ["ct-01", "ct-02"]

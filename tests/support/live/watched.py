@@ -51,15 +51,22 @@ def watch() -> list[tuple[str, Callable[..., Any]]]:
     """Return wrappers that write down each masked value with its images, and each message."""
     images: dict[str, tuple[bytes, ...]] = {}  # of the value that was computed last
 
-    def compute(function: Any, twin: Any, rows: Any, noise_share: float) -> Any:
-        cohort = twin.task.base.cohort("train", twin.get_data())
+    def remember_images(cohort: Any, rows: Any) -> None:
         images.clear()
         for row in rows.nonzero()[0]:
             images[hash_image(cohort.pixels[row])] = cohort.identities[row].images
+
+    def compute(function: Any, twin: Any, rows: Any, noise_share: float) -> Any:
+        remember_images(twin.task.base.cohort("train", twin.get_data()), rows)
         return function(twin, rows, noise_share)
 
-    def mask(function: Any, values: Any, roster: Any, keys: Any, colluders: int) -> Any:
-        words = function(values, roster, keys, colluders)
+    def release_scores(function: Any, learner: Any, *arguments: Any) -> Any:
+        _, _, data, rows, _ = arguments
+        remember_images(learner.base.cohort("released_test", data), rows)
+        return function(learner, *arguments)
+
+    def mask(function: Any, values: Any, roster: Any, keys: Any, *others: Any) -> Any:
+        words = function(values, roster, keys, *others)
         write_down("masked", keys.name, roster, words, images)
         return words
 
@@ -69,6 +76,10 @@ def watch() -> list[tuple[str, Callable[..., Any]]]:
 
     return [
         ("p2pftl.policies.exchanges.lda_batches:compute_batch", compute),
+        (
+            "p2pftl.policies.knowledge.lda_private:PrivateLdaLearner.release_test_scores",
+            release_scores,
+        ),
         (MOMENTS["masked"], mask),
         ("p2pftl.twin.security.encryption:MessageCipher.encrypt", encrypt),
     ]

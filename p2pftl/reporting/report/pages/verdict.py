@@ -38,6 +38,7 @@ from p2pftl.reporting.results.formatting import (
     format_sentence,
 )
 from p2pftl.reporting.results.privacy import describe_privacy_scope, list_noise_warnings
+from p2pftl.reporting.results.public_scores import describe_public_scores
 from p2pftl.reporting.results.secure_aggregation import NOT_PRIVATE
 from p2pftl.reporting.results.suspicion import abbreviate_names
 
@@ -272,6 +273,8 @@ def _list_limits(run: RunRecord) -> Iterator[str]:
         yield format_sentence(NOT_PRIVATE)
     if spent := run.summary.get("privacy"):
         yield format_sentence(describe_privacy_scope(spent, bool(run.site)))
+    if public := run.summary.get("public_model"):
+        yield f"The public model, which may be published, has {describe_public_scores(public)}."
     if site := run.facts.data.get("tested_site"):
         yield f"All test patients come from {site}, which was left out of training."
     elif not run.synthetic and not run.facts.data.get("tests", {}).get("left_out"):

@@ -49,6 +49,12 @@ def four_sites(tmp_path: Path) -> Iterator[list[PrivateSite]]:
 
 @pytest.fixture
 def federation(four_sites: list[PrivateSite], tmp_path: Path) -> Federation:
+    return create_federation(tmp_path)
+
+
+def create_federation(tmp_path: Path, **privacy: object) -> Federation:
+    private = make_private(tmp_path)
+    private["privacy"] |= privacy
     write_pictures(tmp_path / "public", 0, learnable=True, count=100)
     made = federate(
         tmp_path,
@@ -57,7 +63,7 @@ def federation(four_sites: list[PrivateSite], tmp_path: Path) -> Federation:
         secure_aggregation={},
         topology={"use": "complete", "twins": 4},
         pace={"use": "synchronous", "deadline": DEADLINE},
-        **make_private(tmp_path),
+        **private,
     )
     return Federation(tmp_path / "lung.federation", read_fingerprint(made))
 
@@ -107,6 +113,33 @@ def test_sum_has_all_sites_after_one_is_off_for_a_weekend_at_each_stage(
     west.start(federation)
     check_one_sum(four_sites, payers=four_sites)
     assert {site.list_events(events.RecordsMerged)[-1].used for site in four_sites} == {4}
+
+
+def test_sum_of_test_scores_waits_for_site_that_is_off_at_each_stage(
+    four_sites: list[PrivateSite], tmp_path: Path
+) -> None:
+    federation = create_federation(tmp_path, evaluate=True)
+    for site in four_sites:
+        file = site.folder / "site.yaml"
+        file.write_text(file.read_text().replace("share_scores: false", "share_scores: true"))
+    *others, west = four_sites
+    join_and_seal(west.home, federation.file, federation.fingerprint)
+    seal_and_start(others, federation)
+    public_model = "lung-*/models/public/consortium.safetensors"
+    for moment in ("total", "masked", "booked", "total"):  # the first total is of the statistics
+        cut_power(west, federation, moment)
+        assert list(others[0].folder.glob(public_model))
+    west.start(federation)
+
+    assert [site.wait_for_exit() for site in four_sites] == [0] * 4
+    released = check_releases(four_sites)
+    assert [len(roster.names) for roster in released.totals] == [4, 4]
+    for site in four_sites:
+        ready = site.list_events(events.TwinReady)[0]
+        patients = ready.train + ready.test
+        assert released.count_images(site.twin).total() == site.count_booked() == patients
+        assert len(site.list_events(events.ScoresSummed)[-1].members) == 4
+    assert len({next(site.folder.glob(public_model)).read_bytes() for site in four_sites}) == 1
 
 
 def test_site_that_declines_an_open_sum_pays_nothing_and_wastes_no_budget_of_others(

@@ -1,0 +1,133 @@
+"""Evaluate the public model in a second secure sum, without revealing any site's scores.
+
+With `privacy.evaluate`, the twins make exactly two sums. The first adds their class statistics. A
+twin that holds its total scores its test patients with the public head, and offers a noisy
+histogram of the scores (`core.score_histogram`) for the second. Both sums have the form
+
+    [class statistics | histogram, noise variance | one consent flag for each twin],
+
+in which the parts of the other sum are 0.
+
+Invariants:
+
+- The masks of a histogram depend on the first total. They cancel neither with class statistics nor
+  with the histogram of another head, so no sum reveals a value with only a share of its noise.
+- A twin without consent or without test patients still adds its share of the noise. Its messages
+  therefore do not show whether it has patients.
+- Test patients are charged like a batch of training patients, so each patient pays only once.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from itertools import compress
+from typing import ClassVar, cast
+
+import numpy as np
+
+from p2pftl.core import events
+from p2pftl.core.score_histogram import BINS
+from p2pftl.learning.lda.total_checks import explain_impossible_histogram
+from p2pftl.learning.privacy.settings import RELEASED_TEST
+from p2pftl.policies.exchanges.lda_batches import StatisticsSummand, record_release
+from p2pftl.policies.knowledge.lda_private import PrivateLdaLearner
+from p2pftl.twin.secure_aggregation.contributor import ContributorState, Total
+from p2pftl.twin.secure_aggregation.masking import Values, list_total_noise_shares
+from p2pftl.twin.secure_aggregation.tree import TreeSum
+
+RELEASE_LENGTH = 2 * BINS + 1
+
+
+class StatisticsAndScoresSummand(StatisticsSummand):
+    """A twin's input to two secure sums: its class statistics, and then its test scores."""
+
+    needed_sums: ClassVar[int] = 2
+    learner: PrivateLdaLearner
+
+    def get_vector_length(self, round: int) -> int:
+        return super().get_vector_length(round) + self._scores_length
+
+    def has_value(self) -> bool:
+        state = self._state
+        if not state.totals:
+            return super().has_value()
+        is_due = len(state.totals) == 1 and not self._holds_scores(state.totals[0])
+        return is_due and state.totals_at_answer < 1 and self._is_awaited()
+
+    def get_mask_context(self) -> bytes:
+        return b"".join(hashlib.sha256(total.values.data).digest() for total in self._state.totals)
+
+    def compute_value(self, noise_share: float) -> Values:
+        if not self._state.totals:
+            return np.pad(super().compute_value(noise_share), (0, self._scores_length))
+        twin = self.twin
+        current = twin.get_round()
+        data = twin.get_data()
+        total = self._extract_statistics(self._state.totals[0])
+        takes_part = (
+            twin.settings.shares_test_scores
+            and self.has_value()
+            and not current.sends_nothing
+            and not self.explain_impossible_total(total)
+        )
+        cohort = self.learner.base.cohort(RELEASED_TEST, data)
+        self._rows = np.zeros(len(cohort), np.bool_)
+        if takes_part:
+            self._rows = twin.ledger.mask_unreleased_images(cohort)
+        release = self.learner.release_test_scores(
+            total.values, current.number, data, self._rows, noise_share
+        )
+        flags = [takes_part and name == twin.name for name in twin.settings.everyone]
+        return np.concatenate((np.zeros(len(total.values)), release, flags))
+
+    def record_in_ledger(self, now: float, state: bytes) -> bool:
+        split = RELEASED_TEST if self._state.totals else "train"
+        return record_release(self.twin, now, self._rows, state, split)
+
+    def apply_sums_to_model(self, now: float, totals: tuple[Total, ...]) -> dict[str, float]:
+        statistics = [
+            self._extract_statistics(one) for one in totals if not self._holds_scores(one)
+        ]
+        weights = super().apply_sums_to_model(now, tuple(statistics))
+        # Parts of a split network can each make a total. No histogram describes their joint head.
+        if len(statistics) == 1 and (scores := next(filter(self._holds_scores, totals), None)):
+            self._report_scores(now, scores)
+        return weights
+
+    def _report_scores(self, now: float, total: Total) -> None:
+        twin = self.twin
+        everyone = twin.settings.everyone
+        values = total.values[-self._scores_length :].astype(np.float64)
+        release, flags = np.split(values, [RELEASE_LENGTH])
+        shares = list_total_noise_shares(total.roster, everyone, twin.keys.ring)
+        variances = self.learner.list_noise_variances(shares)
+        twin.emit(
+            events.ScoresSummed(
+                t=now,
+                twin=twin.name,
+                round=twin.get_round().number,
+                members=tuple(compress(everyone, flags)),
+                histogram=tuple(map(tuple, release[:-1].reshape(2, BINS).round(3).tolist())),
+                noise=round(math.sqrt(abs(release[-1])), 4),
+                problem=explain_impossible_histogram(release, variances),
+            )
+        )
+
+    def _extract_statistics(self, total: Total) -> Total:
+        return Total(total.roster, total.values[: -self._scores_length])
+
+    def _holds_scores(self, total: Total) -> bool:
+        return bool(total.values.any() and not self._extract_statistics(total).values.any())
+
+    def _is_awaited(self) -> bool:
+        awaited = self.twin.settings.awaited
+        return awaited is None or self.twin.name in awaited
+
+    @property
+    def _scores_length(self) -> int:
+        return RELEASE_LENGTH + len(self.twin.settings.everyone)
+
+    @property
+    def _state(self) -> ContributorState:
+        return cast(TreeSum, self.twin.exchange).contributor.state
