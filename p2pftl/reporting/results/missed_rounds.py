@@ -72,6 +72,10 @@ class MissedRounds:
 
     def count_by_twin(self, rounds: int) -> MissedCounts:
         """Return the counts of the honest twins that missed any of the first `rounds` rounds."""
+        facts = self._facts
+        sums_statistics = facts.secure_aggregation and facts.policies.get("exchange") == "records"
+        if facts.live is not None and sums_statistics:  # this sum waits, and leaves nobody out
+            return {}
         counts = {
             twin: dict(Counter(cause for round, cause in causes.items() if round < rounds))
             for twin, causes in sorted(self._causes.items())
