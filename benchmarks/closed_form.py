@@ -1,10 +1,11 @@
 """Measure the cost of gossip_lda and of its default features, side by side in processor time.
 
-python -m benchmarks.closed_form [--parts embedding run] [--images 100000] [--twins 8] [--repeat 3]
+python -m benchmarks.closed_form [--parts embedding run rerun] [--images 100000] [--repeat 3]
 
 embedding: `model.embedding: stages` against `all`, for ResNet-18 at 224 pixels.
 run: `p2pftl run` on cached images, with its report, against a plain script with the same network.
 The script embeds the images, adds the sites' sums, solves once and scores.
+rerun: the same with pretrained weights, whose features p2pftl also keeps in its cache.
 """
 
 from __future__ import annotations
@@ -27,7 +28,11 @@ import yaml
 
 from benchmarks.nets import build
 
-PARTS = ("embedding", "run")
+PARTS = ("embedding", "run", "rerun")
+MODELS = {
+    "run": {"backbone": "compact"},
+    "rerun": {"backbone": "compact", "weights": "SYNTHETIC_CT_V1", "embedding": "last"},
+}
 SIDE = 32
 
 
@@ -52,15 +57,15 @@ def run_plain_script(archive: str, twins: int) -> float:
     return float(np.mean(((embed("test") - mean) @ weights > 0) == arrays["test_labels"]))
 
 
-def write_inputs(folder: Path, images: int, twins: int) -> Path:
+def write_inputs(folder: Path, images: int, twins: int, part: str) -> Path:
     """Write an archive of noise with a brighter class, and return a scenario for it."""
     generator = np.random.default_rng(1)
     arrays: dict[str, Any] = {}
-    for part, count in (("train", images * 4 // 5), ("test", images // 5)):
+    for split, count in (("train", images * 4 // 5), ("test", images // 5)):
         labels = (np.arange(count) % 2).astype(np.uint8)
         noise = generator.integers(0, 150, (count, SIDE, SIDE), np.uint8)
         levels = generator.normal(40 + 15 * labels, 10).clip(0, 100).astype(np.uint8)
-        arrays |= {f"{part}_images": noise + levels[:, None, None], f"{part}_labels": labels}
+        arrays |= {f"{split}_images": noise + levels[:, None, None], f"{split}_labels": labels}
     np.savez(folder / "images.npz", **arrays)
     scenario = {
         "seed": 1,
@@ -68,7 +73,7 @@ def write_inputs(folder: Path, images: int, twins: int) -> Path:
         "method": "gossip_lda",
         "topology": {"use": "regular", "k": 4, "twins": twins},
         "data": {"use": "npz", "path": "images.npz", "size": SIDE},
-        "model": "compact",
+        "model": MODELS[part],
     }
     (folder / "scenario.yaml").write_text(yaml.safe_dump(scenario))
     return folder / "scenario.yaml"
@@ -85,12 +90,12 @@ def time_python(arguments: Sequence[str], cache: Path) -> float:
     return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
 
 
-def compare_runs(images: int, twins: int, repeat: int) -> list[float]:
+def compare_runs(images: int, twins: int, repeat: int, part: str) -> list[float]:
     """Return the time of p2pftl as a multiple of the plain script's, for each turn."""
     ratios = []
     with TemporaryDirectory() as name:
         cache = Path(name, "cache")
-        scenario = write_inputs(Path(name), images, twins)
+        scenario = write_inputs(Path(name), images, twins, part)
         run = ["-m", "p2pftl", "run", str(scenario), "--executor", "local", "--quiet"]
         run += ["--force", "--out", f"{name}/out"]
         call = f"run_plain_script('{name}/images.npz', {twins})"
@@ -135,9 +140,10 @@ def main() -> None:
     given = parser.parse_args()
     if "embedding" in given.parts:
         print(f"embedding: median ratio {median(compare_embeddings(given.repeat)):.2f}")
-    if "run" in given.parts:
-        ratios = compare_runs(given.images, given.twins, given.repeat)
-        print(f"run: median ratio {median(ratios):.2f}")
+    for part in MODELS:
+        if part in given.parts:
+            ratios = compare_runs(given.images, given.twins, given.repeat, part)
+            print(f"{part}: median ratio {median(ratios):.2f}")
 
 
 if __name__ == "__main__":
