@@ -22,7 +22,7 @@ class TargetTask(NetworkTask):
     unsupported: ClassVar[Mapping[str, str]] = {
         key: reason
         for key, reason in NetworkTask.unsupported.items()
-        if key not in ("model.backbone", "model.windows", "model.crop", "model.covariates")
+        if not key.startswith("model.")
     }
 
     def find_conflicts(self, scenario: Any) -> Iterator[Conflict]:

@@ -177,7 +177,8 @@ def test_closed_form_head_averages_slices_for_labels_and_values(
     tmp_path: Path, task: str, targets: list[str], metric: str
 ) -> None:
     data = write_archive(tmp_path, "abc", everywhere=True) | {"targets": targets}
-    run = train(tmp_path / "run", data, task=task, model="compact", save_predictions=None)
+    model = {"backbone": "compact", "embedding": "stages"}
+    run = train(tmp_path / "run", data, task=task, model=model, save_predictions=None)
     assert read_summary(run)["twins"]["ct-01"]["test"][metric] > 0.8
     assert run.twin("ct-01").card["pooling"]["share"] == 1
 
