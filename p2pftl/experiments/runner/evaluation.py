@@ -140,7 +140,7 @@ def _estimate_leading_metric(
 
     if isinstance(task, WrappingLearner):
         vector = (
-            task.extract_model(vector)
+            task.extract_model(vector, data)
             if isinstance(task, LdaLearner)
             else task.split_vector(vector)[0]
         )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Callable, Collection, Mapping, Set
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from operator import call
 from pathlib import Path
@@ -34,6 +34,7 @@ from p2pftl.learning.tasks.out_of_distribution import compute_ood_reference
 from p2pftl.learning.tasks.probes import record_probe_predictions
 from p2pftl.learning.thresholds import ThresholdRule
 from p2pftl.policies.attacks.interfaces import list_attackers
+from p2pftl.policies.knowledge.lda_learner import LdaLearner
 from p2pftl.policies.knowledge.lda_settings import LdaSettings
 from p2pftl.reporting.results.formatting import format_bytes
 from p2pftl.scenario.plan import Plan
@@ -148,6 +149,8 @@ def _describe_model(
     data: CurrentData,
 ) -> dict[str, object]:
     """Return the model card entries that can be computed only in the twin's process."""
+    if isinstance(task, LdaLearner):  # the probe must use the penalty of the saved head
+        task = replace(task, policy=task.get_settings(data))
     predictions = record_probe_predictions(policy, shape, task, vector)
     reference = familiar(task, vector, data) if familiar and predictions else None
     return {"answers": predictions, "familiar": reference, **decisions(task, vector, data)}

@@ -171,7 +171,7 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
     def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:
         if self.policy.kind == "classes":
             return super().score(vector, split, data, round)
-        return self.base.score(self.extract_model(vector), split, data, round)
+        return self.base.score(self.extract_model(vector, data), split, data, round)
 
     def _measure_training_loss(self, vector: Vector, round: int, data: CurrentData) -> float:
         """Return the task's loss of the head in use on the training images."""
@@ -183,7 +183,7 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         images = self.base.cohort("train", data)
         if not len(images):
             return 0.0
-        network = self.base.make_predictor(self.extract_model(vector), round)
+        network = self.base.make_predictor(self.extract_model(vector, data), round)
         outputs = compute_case_predictions(network, images).float()
         return float(task.compute_loss(outputs, task.get_targets(images, images.case_rows)))
 
@@ -191,7 +191,7 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         self, vector: Vector, split: str, data: CurrentData, round: int
     ) -> tuple[Tensor, npt.NDArray[np.int64]]:
         """Return the logits and the true labels for a data split, using the fitted LDA head."""
-        model = self.extract_model(vector)
+        model = self.extract_model(vector, data)
         bags = self.find_bags(vector, split, data, round)
         if not bags:
             return self.base.compute_logits(model, split, data, round)
@@ -200,12 +200,12 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         return logits.new_tensor(bags.pool(logits.numpy())), images.labels[bags.first_rows]
 
     def compute_outputs(self, vector: Vector, images: Tensor) -> list[Tensor]:
-        """Return the logits for a batch of images, using the fitted LDA head."""
-        return self.base.compute_outputs(self.extract_model(vector), images)
+        """Return the logits for a batch of images, using the LDA head of the planned settings."""
+        return self.base.compute_outputs(self.extract_model(vector, CurrentData()), images)
 
-    def extract_model(self, vector: Vector) -> Vector:
+    def extract_model(self, vector: Vector, data: CurrentData) -> Vector:
         """Return the parameters of the model alone, with the head in use."""
-        return self.policy.set_head(*self.split_vector(vector), self.base.layout)
+        return self.get_settings(data).set_head(*self.split_vector(vector), self.base.layout)
 
     def train_locally(
         self,

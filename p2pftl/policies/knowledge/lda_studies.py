@@ -110,7 +110,7 @@ class StudyLdaLearner(LdaLearner):
         images = self.base.cohort("train", data)
         if not images.bags:
             return bags.pooling
-        model = self.extract_model(vector)
+        model = self.extract_model(vector, data)
 
         def add_offsets(train: Bags) -> Pooling:
             logits = self.base.compute_image_logits(model, images, round).double().numpy()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ from p2pftl.experiments.inference.prediction import predict_files
 from p2pftl.experiments.inference.scoring import score_model
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.experiments.runner.restored_plan import restore_plan
+from p2pftl.policies.knowledge.lda import LdaHead
 from tests.support.data.hospital import make_slice, save
 from tests.support.experiments.whole_studies import (
     STUDIES,
@@ -140,6 +142,24 @@ def test_study_level_labels_suffice_to_learn_single_slice_finding(
     assert (run.twin("ct-01").card["pooling"]["share"] == 1) == uses_mean
     # The mean dilutes a finding in one slice.
     assert read_summary(run)["mean"]["auroc"] >= (0.8 if uses_mean else 0.95)
+
+
+@pytest.mark.slow
+def test_twin_built_before_its_studies_arrive_uses_the_penalty_of_study_means(
+    data: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings = {"method": "gossip_exact", "transfer": "head", "knowledge": "lda", "rounds": 1}
+    planned = train(tmp_path / "planned", data, **settings)
+    extend_task = LdaHead.extend_task
+
+    def extend_task_as_at_pacs_node(policy: LdaHead, *arguments: Any) -> Any:
+        return extend_task(replace(policy, has_studies=False), *arguments)
+
+    monkeypatch.setattr(LdaHead, "extend_task", extend_task_as_at_pacs_node)
+    received = train(tmp_path / "received", data, **settings)
+    study = data["path"] / "1.dcm"
+    assert received.twin("ct-01").predict(study).equals(planned.twin("ct-01").predict(study))
+    assert read_summary(received)["mean"] == read_summary(planned)["mean"]
 
 
 def test_single_class_sites_jointly_learn_study_level_classifier(
