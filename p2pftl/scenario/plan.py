@@ -282,10 +282,24 @@ class Plan(Federation):
             return f"{text} (a guess: set evaluate.positive_class)"
         knowledge = self.scenario.knowledge
         if knowledge and knowledge.has_closed_form_head and not knowledge.compares_pooling:
-            return text
+            reason = self._explain_missing_key_slices()
+            return f"{text}, which dilutes a finding in few slices ({reason})" if reason else text
         if self.scenario.task.choose_pooling(0) != pooling and pooling.negative is None:
             return f'{text}; to detect findings on only a few slices, name one class like "normal"'
         return text
+
+    def _explain_missing_key_slices(self) -> str:
+        """Say why a closed-form head does not try the task's key slices, or "" if it has none."""
+        scenario = self.scenario
+        pooling = scenario.task.choose_pooling(0)
+        if pooling is None or pooling.share == 1:
+            return ""
+        if not scenario.task.is_classifier:
+            return "with several labels, key slices need a trained head"
+        if not scenario.sends_statistics_once:
+            return "lda tries key slices only with method: gossip_lda"
+        setting = "privacy" if scenario.privacy else "secure_aggregation"
+        return f"key slices are not tried with {setting}"
 
     def _count_test_patients(self) -> dict[str, dict[str, int]]:
         """Count the test patients of each twin's site and of each held-out site."""

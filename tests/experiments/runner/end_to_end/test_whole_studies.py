@@ -140,6 +140,9 @@ def test_study_level_labels_suffice_to_learn_single_slice_finding(
     run = train(tmp_path, data, **VARIANTS[variant])
     uses_mean = variant in ("secure_sum", "private", "trained_body")
     assert (run.twin("ct-01").card["pooling"]["share"] == 1) == uses_mean
+    planned_rule = restore_plan(run.path).to_plan_info()["data"]["pooling"]
+    assert ("dilutes" in planned_rule) == uses_mean
+    assert ("secure_aggregation" in planned_rule) == (variant == "secure_sum")
     # The mean dilutes a finding in one slice.
     assert read_summary(run)["mean"]["auroc"] >= (0.8 if uses_mean else 0.95)
 
