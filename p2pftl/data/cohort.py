@@ -335,6 +335,8 @@ def measure_target_scale(samples: Iterable[Sample]) -> tuple[float, float]:
     known = [value for value in values if value is not None]
     if not known:
         return 0.0, 1.0
+    if min(known) == max(known):  # their computed deviation may be a rounding error instead of 0
+        return known[0], 1.0
     return float(np.mean(known)), float(np.std(known)) or 1.0
 
 

@@ -163,7 +163,7 @@ def compute_errors(values: Values, predictions: Values) -> dict[str, float | Non
     if not len(values):
         return {"mae": None, "rmse": None, "r2": None}
     errors = predictions - values
-    spread = float(np.var(values))
+    spread = float(np.var(values - values[0]))  # the shift makes it exactly 0 for equal values
     squared = float(np.mean(errors**2))
     return {
         "mae": round(float(np.abs(errors).mean()), 7),

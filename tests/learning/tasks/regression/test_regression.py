@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+from typing import Any
+
 import numpy as np
 import pytest
 import torch
 
-from p2pftl.data.cohort import Cohort
+from p2pftl.data.cohort import Cohort, measure_target_scale
 from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.tasks.regression.policy import Regression, compute_errors
 
@@ -47,3 +50,9 @@ def test_regression_metrics_are_in_original_units() -> None:
 def test_undefined_regression_metrics_are_none() -> None:
     assert compute_errors(np.zeros(2), np.ones(2)) == {"mae": 1, "rmse": 1, "r2": None}
     assert compute_errors(np.ones(0), np.zeros(0)) == {"mae": None, "rmse": None, "r2": None}
+
+
+def test_equal_values_with_an_inexact_mean_have_no_r2_and_unit_scale() -> None:
+    assert compute_errors(np.full(3, 0.1), np.full(3, 0.2))["r2"] is None
+    sample: Any = SimpleNamespace(targets=(0.1,))
+    assert measure_target_scale([sample] * 3) == (0.1, 1)
