@@ -121,7 +121,8 @@ def compare_regression_to_chance(
     median = np.quantile(truth, 0.5, weights=weights, method="inverted_cdf")
     trivial = _average_by_patient(np.abs(median - truth), patients)
     measured = f"absolute error {errors.mean():.3g} against {trivial.mean():.3g} of a constant"
-    return _compare_pairs(measured, (1 - MARGIN) * trivial - errors)
+    gains = (1 - MARGIN) * trivial - errors
+    return _conclude(measured, float(gains.mean()), [_test_mean_gain(gains)], len(gains))
 
 
 def compare_masks_to_chance(
@@ -194,6 +195,27 @@ def _pick_cases(truth: Numbers, patients: Numbers) -> Numbers:
 def _average_by_patient(values: Floats, patients: Numbers) -> Floats:
     numbers = np.unique(patients, return_inverse=True)[1]
     return np.asarray(np.bincount(numbers, values) / np.bincount(numbers), np.float64)
+
+
+def _test_mean_gain(gains: Floats) -> float:
+    """Return the one-sided p value of a paired permutation test of the mean gain.
+
+    A rank test would fail a good model if most patients have one value, such as a calcium score of
+    0. The constant is exact for those patients, so the model loses a little on each of them.
+    """
+    from scipy.stats import permutation_test
+
+    if len(gains) < 2:
+        return 1.0
+    result = permutation_test(
+        (gains,),
+        np.mean,
+        permutation_type="samples",
+        alternative="greater",
+        batch=500,
+        random_state=0,
+    )
+    return float(result.pvalue)
 
 
 def _compare_pairs(measured: str, gains: Floats) -> ChanceTestResult:

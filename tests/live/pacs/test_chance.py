@@ -77,6 +77,16 @@ def test_chance_level_check_passes_at_most_5_percent_of_random_classifiers() -> 
     )
 
 
+def test_accurate_regression_beats_chance_when_most_values_are_zero() -> None:
+    rng = np.random.default_rng(0)
+    values = np.concatenate((np.zeros(45), rng.uniform(100, 400, 15)))
+    estimates = values + rng.normal(0, 5, 60)
+    patients = np.arange(60)
+    assert chance.compare_regression_to_chance(values, estimates, patients).verdict == "better"
+    shuffled = rng.permutation(estimates)
+    assert chance.compare_regression_to_chance(values, shuffled, patients).verdict == "chance"
+
+
 def test_constant_or_biased_predictions_are_rated_chance_level() -> None:
     values, patients = np.arange(12.0), np.arange(12)
     for estimates in (np.full(12, 5.5), values + 10):
