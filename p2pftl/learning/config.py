@@ -68,7 +68,8 @@ class ModelSpec:
             head. `all` concatenates the average-pooled outputs of all groups, each scaled to a root
             mean square of 1, and uses a linear head (Head2Toe, Evci et al. 2022). `stages` takes
             the mean, the standard deviation and the centre mean of up to four groups, and omits the
-            later ones. `centre` takes only their centre means
+            later ones. `centre` takes only their centre means. With ImageNet weights,
+            the default is `stages`
         windows: one CT window per input channel: lung, soft_tissue, bone, brain, liver, or [centre,
             width] in HU. If empty, every channel uses `data.window`
         crop: fraction of the image's width and height kept by a centre crop, which is then enlarged

@@ -52,6 +52,21 @@ def fit_data_to_model(scenario: Scenario, given: Mapping[str, Any]) -> Scenario:
     return scenario
 
 
+def choose_default_embedding(scenario: Scenario, given: object) -> Scenario:
+    """Give a built-in backbone with ImageNet weights the embedding of other pretrained models.
+
+    Args:
+        given: the `model` section as the user wrote it
+    """
+    model = scenario.model
+    if not isinstance(given, dict) or "embedding" in given or type(model) is not ModelSpec:
+        return scenario
+    is_possible = not (model.head or "model.embedding" in scenario.task.unsupported)
+    if model.weights in _TORCHVISION_WEIGHTS and is_possible:
+        return replace(scenario, model=replace(model, embedding="stages"))
+    return scenario
+
+
 def find_window_conflicts(scenario: Scenario) -> Iterator[Conflict]:
     """Yield conflicts between the CT windows in `model.windows` and the data source."""
     model = scenario.model

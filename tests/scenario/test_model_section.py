@@ -42,6 +42,25 @@ def test_builtin_model_accepts_three_equivalent_config_forms(write: Write) -> No
         assert load_scenario(write(model=value)).model == ModelSpec("resnet18")
 
 
+@pytest.mark.parametrize(
+    ("keys", "expected"),
+    [
+        ("weights: DEFAULT", "stages"),
+        ("weights: DEFAULT, embedding: last", "last"),
+        ("weights: DEFAULT, head: true", "last"),
+        ("weights: null", "last"),
+    ],
+)
+def test_builtin_backbone_defaults_to_stages_with_imagenet_weights(
+    write: Write, keys: str, expected: str
+) -> None:
+    file = write(model=f"{{use: resnet18, {keys}}}")
+    scenario = load_scenario(file)
+    assert scenario.model.embedding == expected
+    file.write_text(dump_scenario(scenario))
+    assert load_scenario(file).model.embedding == expected
+
+
 def test_custom_model_accepts_three_equivalent_config_forms(beside: Path, write: Write) -> None:
     found = {
         load_scenario(write(model=value)).model
