@@ -22,7 +22,12 @@ from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.learning.networks.model_file import CARD_KEY, read_model_file
 from tests.support.data.dicom_folders import lay_patient
 from tests.support.data.hospital import make_slice, save, write_studies
-from tests.support.experiments.trained_models import describe_pictures, train
+from tests.support.experiments.trained_models import (
+    SMALL_DETECTOR,
+    describe_pictures,
+    train,
+    write_coco,
+)
 
 EDGES = list(BOX_COLUMNS[2:])
 
@@ -93,6 +98,25 @@ def test_detector_trained_on_png_rejects_dicom_input(detector: p2pftl.Run, tmp_p
     save(make_slice(np.zeros((64, 64)), 1), tmp_path / "1.dcm")
     with pytest.raises(P2pftlError, match=r"E301.*DICOM"):
         predict_bright_boxes(detector, tmp_path)
+
+
+@pytest.mark.slow
+def test_detector_saved_without_objectness_key_keeps_its_scores_and_threshold(
+    detector: p2pftl.Run, tmp_path: Path
+) -> None:
+    assert load_model(detector.path / "models/ct-01.safetensors").task.objectness
+    task = SMALL_DETECTOR | {"objectness": False}
+    run = train(tmp_path / "run", write_coco(tmp_path), task=task, evaluate={"threshold": 0.7})
+    card, tensors = read_model_file(run.path / "models/ct-01.safetensors")
+    del card["task"]["objectness"]
+    save_file(tensors, file := tmp_path / "old.safetensors", {CARD_KEY: json.dumps(card)})
+    old = load_model(file)
+    assert old.self_check_difference < 1e-5
+    assert old.threshold == 0.7
+    card["task"]["objectness"] = True
+    save_file(tensors, file, {CARD_KEY: json.dumps(card)})
+    with pytest.raises(P2pftlError, match="E502"):
+        load_model(file)
 
 
 def test_load_model_rejects_detector_with_obsolete_config_keys(

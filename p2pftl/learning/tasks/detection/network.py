@@ -4,12 +4,15 @@ A region proposal network scores fixed boxes (anchors) on a feature map, and pro
 Up to three stages then classify and refine the proposals in turn. The stages count a box as
 positive from an intersection over union (IoU) of 0.5, 0.6 and 0.7. A proposal with IoU 0.55, for
 example, is positive for the first stage, and for the second only if the first has improved it. A
-detection has the box of the last stage and the mean probability of all stages.
+detection has the box of the last stage. Its score is the mean probability of all stages times the
+objectness, which is the proposal network's probability that the region shows a finding. The stages
+are trained on the best proposals only, so their probability alone is too high for poor proposals.
 
 The output has a fixed shape, so that the network can be exported.
 
-See Cai and Vasconcelos 2018, https://arxiv.org/abs/1712.00726, and for the focal loss Lin et al.
-2017, https://arxiv.org/abs/1708.02002.
+See Cai and Vasconcelos 2018, https://arxiv.org/abs/1712.00726, for the focal loss Lin et al. 2017,
+https://arxiv.org/abs/1708.02002, and for the score Zhou et al. 2021,
+https://arxiv.org/abs/2103.07461.
 """
 
 from __future__ import annotations
@@ -58,6 +61,7 @@ class CascadeRcnn(GroupedNetwork):
     Args:
         classes: number of classes, with the background
         anchors: sides, pixels; `aspect_ratios` are heights over widths
+        objectness: whether scores are multiplied by the objectness of their proposal
     """
 
     def __init__(
@@ -71,10 +75,12 @@ class CascadeRcnn(GroupedNetwork):
         stages: int,
         channels: int,
         hidden: int,
+        objectness: bool = True,
     ) -> None:
         super().__init__()
         self.body = body
         self.size = size
+        self.uses_objectness = objectness
         self.stride = min(body.levels)
         # The statistics of GroupNorm would differ between a crop and a whole image.
         self.pyramid = ops.FeaturePyramidNetwork(body.channels, channels, norm_layer=nn.BatchNorm2d)
@@ -172,7 +178,7 @@ class CascadeRcnn(GroupedNetwork):
         # In a traced model, this reshape is the only check of the image size.
         features = self.compute_features(image.reshape(1, image.shape[1], self.size, self.size))
         anchors, logits, deltas = self._score_anchors(features)
-        logits, best = logits.topk(min(CANDIDATES, len(anchors)))
+        candidate_logits, best = logits.topk(min(CANDIDATES, len(anchors)))
         boxes = self.proposals.box_coder.decode_single(deltas[best], anchors[best])
         # Ranks, because ONNX Runtime's sigmoid is too coarse to keep the order of low logits.
         ranks = torch.arange(len(best), 0, -1).to(logits)
@@ -189,6 +195,8 @@ class CascadeRcnn(GroupedNetwork):
             moved = _apply_box_deltas(stage, boxes, deltas, self.size)
             boxes = _select_best_class(moved, logits)
         scores = torch.stack(probabilities).mean(0) * (proposals[:, 4:5] > 0)
+        if self.uses_objectness:
+            scores = scores * _look_up_objectness(candidate_logits, proposals[:, 4:5])
         return self._suppress(moved, scores, NMS_IOU, MAX_DETECTIONS)
 
     def _suppress(self, boxes: Tensor, scores: Tensor, iou: float, count: int) -> Tensor:
@@ -212,6 +220,18 @@ def detect_boxes(network: Callable[[Tensor], Tensor], image: np.ndarray) -> np.n
     """Run a detector on one image [1, 1, n, n], and return the boxes [k, 6] above MIN_SCORE."""
     rows = network(torch.from_numpy(image))[0].cpu()
     return rows[(rows[:, 4] > MIN_SCORE) & rows.isfinite().all(1)].numpy()
+
+
+def _look_up_objectness(sorted_logits: Tensor, ranks: Tensor) -> Tensor:
+    """Return the objectness of the proposals with the given ranks.
+
+    Args:
+        sorted_logits: [n], in descending order
+        ranks: n for the highest logit, 1 for the lowest, and 0 for padding
+    """
+    logits = sorted_logits[len(sorted_logits) - ranks.clamp(min=1).long()]
+    # ONNX Runtime's sigmoid is inexact for low logits, but its exponential is not.
+    return (1 + torch.exp(-logits)).reciprocal()
 
 
 def _build_proposal_network(

@@ -60,6 +60,8 @@ DETECTION_METRICS = MetricSet(
 ANCHOR_QUANTILES = (0.2, 0.97)
 MIN_ANCHOR = 4  # pixels
 MIN_CROP = 64  # pixels
+CROP_PER_ANCHOR = 2.5  # side of a crop, in sides of the largest anchor
+MAX_CROP_SHARE = 0.5  # of the image's side; larger crops are replaced by the whole image
 
 
 @dataclass(frozen=True)
@@ -83,6 +85,8 @@ class Detection(NetworkTask):
             and at least 64, or the whole image if the crop would exceed half its side
         channels: channels of the feature map
         hidden: width of the hidden layers in the box heads
+        objectness: multiply the score of each box by the objectness of its region proposal (Zhou et
+            al. 2021). Model files that were saved without this key are read with false
     """
 
     stages: Annotated[int, Interval(ge=1, le=3)] = 3
@@ -92,6 +96,7 @@ class Detection(NetworkTask):
     crop: Annotated[int, Interval(ge=MIN_CROP, le=1024)] | None = None
     channels: Annotated[int, Ge(8), Le(1024)] = 48
     hidden: Annotated[int, Ge(8), Le(4096)] = 128
+    objectness: bool = True
     metrics: ClassVar[MetricSet] = DETECTION_METRICS
     data_kinds: ClassVar[tuple[DataKind, ...]] = ("boxes",)
     output_names: ClassVar[tuple[str, ...]] = ("boxes",)
@@ -146,8 +151,8 @@ class Detection(NetworkTask):
         else:
             stride = 4
         # Round the crop up to a multiple of the coarser feature map's stride.
-        crop = max(MIN_CROP, 2 * stride * math.ceil(2.5 * max(anchors) / (2 * stride)))
-        crop = min(size, self.crop or (size if crop > size / 2 else crop))
+        crop = max(MIN_CROP, 2 * stride * math.ceil(CROP_PER_ANCHOR * max(anchors) / (2 * stride)))
+        crop = min(size, self.crop or (size if crop > MAX_CROP_SHARE * size else crop))
         return replace(self, anchors=anchors, aspect_ratios=ratios, stride=stride, crop=crop)
 
     def describe_network(self) -> str:
@@ -180,7 +185,7 @@ class Detection(NetworkTask):
             body.load_weights(data.model)
         # Reseed, because libraries consume different amounts of random numbers.
         torch.default_generator.manual_seed(derive_seed(torch.initial_seed(), "detector"))
-        keys = ("anchors", "aspect_ratios", "stages", "channels", "hidden")
+        keys = ("anchors", "aspect_ratios", "stages", "channels", "hidden", "objectness")
         return CascadeRcnn(body, len(data.classes), data.size, **{k: vars(self)[k] for k in keys})
 
     def build_flat_network(

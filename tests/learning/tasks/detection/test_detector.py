@@ -106,7 +106,7 @@ def test_detector_initialises_from_classifier_or_detector_weights(tmp_path: Path
 
 @torch.no_grad()
 def test_detector_without_cascade_predicts_same_boxes_as_torchvision() -> None:
-    network = build(task=replace(TASK, stages=1)).to_module()
+    network = build(task=replace(TASK, stages=1, objectness=False)).to_module()
     network.proposals.head.cls_logits.weight.mul_(300)  # so that no scores tie
     image, sizes, (stage,) = IMAGES[:1], [(64, 64)], network.stages
     features = network.compute_features(image).contiguous()
@@ -116,6 +116,25 @@ def test_detector_without_cascade_predicts_same_boxes_as_torchvision() -> None:
     expected, (rows,) = torch.column_stack([part[0] for part in found]), network(image)
     assert len(expected) > 4
     torch.testing.assert_close(rows[rows[:, 4] > 0], expected)
+
+
+@torch.no_grad()
+def test_detection_score_is_class_probability_times_objectness_of_own_proposal() -> None:
+    network = build().to_module()
+    network.proposals.head.cls_logits.weight.mul_(300)  # so that no scores tie
+    # No layer moves a box, and each of the three classes has the probability 1/3.
+    for layer in (network.proposals.head.bbox_pred, *(s.box_predictor for s in network.stages)):
+        for parameter in layer.parameters():
+            parameter.zero_()
+    features = [network.compute_features(IMAGES[:1])]
+    (anchors,) = network.proposals.anchor_generator(ImageList(IMAGES[:1], [(64, 64)]), features)
+    (logits,), _ = network.proposals.head(features)
+    objectness = logits.permute(0, 2, 3, 1).flatten().sigmoid()
+    (rows,) = network(IMAGES[:1])
+    rows = rows[rows[:, 4] > 0]
+    own_anchors = torch.cdist(rows[:, :4], anchors.clamp(0, 64), p=1).argmin(1)
+    assert len(own_anchors.unique()) > 4
+    torch.testing.assert_close(rows[:, 4], objectness[own_anchors] / 3)
 
 
 @pytest.mark.parametrize("side", [64, 128])
