@@ -33,6 +33,7 @@ from p2pftl.data.sources.layouts.image_folder import (
 from p2pftl.data.sources.layouts.label_tables import TABLE_SUFFIXES, TableReader, list_tables
 from p2pftl.data.sources.layouts.labels import ImageLabels, ask_about_folders, read_image_labels
 from p2pftl.data.sources.table_patients import unify_sample_patients
+from p2pftl.learning.tasks.detection.policy import ANCHOR_QUANTILES, CROP_PER_ANCHOR, MAX_CROP_SHARE
 from p2pftl.scenario.starters.recognised_data import RecognisedData, count_left_out, take_sample
 
 SAMPLED_IMAGES = 8  # images that are decoded
@@ -229,6 +230,7 @@ def _describe_boxes(
     classes = sorted(frequent or sides, key=natural_sort_key)
     # Downscale only so far that 80 % of each class's boxes still span AMPLE_BOX_SIDE pixels.
     small_side = min(float(np.quantile(sides[name], 0.2)) for name in classes)
+    large_side = max(float(np.quantile(sides[name], ANCHOR_QUANTILES[1])) for name in classes)
     native = float(np.median([max(image.size or typical_size) for image in images]))
     size = np.clip(min(native, max(128, AMPLE_BOX_SIDE / small_side)), 64, 1024)
     left_out = count_left_out([*list_unannotated(folder, boxes), *faults])
@@ -250,6 +252,7 @@ def _describe_boxes(
         origins=origins,
         has_patients=has_patients,
         left_out=left_out,
+        has_large_boxes=CROP_PER_ANCHOR * large_side > MAX_CROP_SHARE,
     )
 
 

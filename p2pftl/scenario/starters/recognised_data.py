@@ -30,6 +30,7 @@ class RecognisedData:
         origins: patient, site, scanner and split of each line or file, if these are known
         left_out: counted phrases for the files that will not be read
         image_side: the longest side of the sampled pictures in pixels, or 0 if unknown
+        has_large_boxes: whether the findings are so large that a detector learns from whole images
     """
 
     use: str
@@ -43,6 +44,7 @@ class RecognisedData:
     has_patients: bool = False
     left_out: Sequence[str] = ()
     image_side: int = 0
+    has_large_boxes: bool = False
 
 
 def take_sample(items: Sequence[Item], count: int) -> Sequence[Item]:

@@ -36,6 +36,10 @@ MIN_TWINS = 2
 MAX_TWINS = 4
 MIN_PATIENTS = 6  # two for each twin, and two to test on
 MIN_CROPS = 400  # training crops per round for a typical detection twin, if the data allow
+ROUNDS = 20
+MIN_DETECTOR_ROUNDS = 8
+WHOLE_IMAGES_PER_TWIN = 3000  # training inputs of a typical twin in a run, for large findings
+TRAINING_SHARE = 0.7  # roughly the share of the images that is not held out
 SMALL_SIDE = 112  # pixels; images up to this size gain nothing from the backbone's usual 224
 _COMMENT_COLUMN = 32
 _COMMENTS = {
@@ -103,6 +107,15 @@ class StarterScenario:
     install: str = ""
     method: str = "gossip"
     left_out: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class _DetectorSchedule:
+    """The number of rounds, the epochs per round and the batch size of a detector."""
+
+    rounds: int
+    epochs: int
+    batch: int
 
 
 def write_starter(
@@ -241,7 +254,7 @@ def _render_scenario(path: Path, data: RecognisedData, table: Path, sites: SiteT
         learning = _render_classifier(data, covariates)
     return Template(_read_template("starter_data.yaml")).substitute(
         name=path.stem,
-        rounds=3 if _choose_method(data) == "gossip_lda" else 20,
+        rounds=_choose_rounds(data),
         method=_choose_method(data),
         twins=_render_twins(data, sites),
         data="\n".join(lines),
@@ -286,16 +299,32 @@ def _render_classifier(data: RecognisedData, covariates: str) -> str:
     )
 
 
-def _render_detector(data: RecognisedData) -> str:
+def _choose_rounds(data: RecognisedData) -> int:
+    if data.use in _DETECTION_SOURCES:
+        return _choose_detector_schedule(data).rounds
+    return 3 if _choose_method(data) == "gossip_lda" else ROUNDS
+
+
+def _choose_detector_schedule(data: RecognisedData) -> _DetectorSchedule:
+    """Choose the length of a detector's training from the number of images and the box sizes."""
     images = len(data.origins) or data.patients
     sizes = Counter((one.site, one.scanner) for one in data.origins)
     # The mean model advances about as far as a typical twin, not as far as all of them together.
     typical = sum(n * n for n in sizes.values()) / images if len(sizes) > 1 else images / MAX_TWINS
+    batch = 12 if images >= MIN_CROPS else 4
+    epochs = math.ceil(min(MIN_CROPS, images) / typical)
+    if not data.has_large_boxes:
+        return _DetectorSchedule(ROUNDS, epochs, batch)
+    # Whole images cost several times as much as crops, and large findings need fewer steps.
+    rounds = math.ceil(WHOLE_IMAGES_PER_TWIN / (epochs * typical * TRAINING_SHARE))
+    return _DetectorSchedule(min(max(rounds, MIN_DETECTOR_ROUNDS), ROUNDS), epochs, batch)
+
+
+def _render_detector(data: RecognisedData) -> str:
+    schedule = _choose_detector_schedule(data)
     names_sides = re.search(r"(?i)left|right", str(data.keys.get("classes")))
     return Template(_read_template("starter_detector.yaml").rstrip()).substitute(
-        batch=12 if images >= MIN_CROPS else 4,
-        epochs=math.ceil(min(MIN_CROPS, images) / typical),
-        flip=_quote(not names_sides),
+        batch=schedule.batch, epochs=schedule.epochs, flip=_quote(not names_sides)
     )
 
 
