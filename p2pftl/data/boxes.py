@@ -10,10 +10,14 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pftl.data.cohort import Cohort
+from p2pftl.data.series_boxes import SlicePlacement
 
 Boxes = npt.NDArray[np.float32]
 Kinds = npt.NDArray[np.int64]
 Mask = npt.NDArray[np.bool_]
+
+MIN_SCAN_SLICES = 10
+MIN_SCAN_COVERAGE = 0.8  # share of the positions from the first to the last slice that are present
 
 
 @dataclass(frozen=True)
@@ -28,12 +32,14 @@ class BoxCohort(Cohort):
         ignored: N arrays [m, 5] float32, or empty: edges and class of the regions that count
             neither as findings nor as background
         spacings: pixel size of each image in mm, or empty if unknown
+        placements: position of each image in its CT series or None, or empty without series
     """
 
     boxes: tuple[Boxes, ...] = ()
     kinds: tuple[Kinds, ...] = ()
     ignored: tuple[Boxes, ...] = ()
     spacings: tuple[float, ...] = ()
+    placements: tuple[SlicePlacement | None, ...] = ()
 
     def __post_init__(self) -> None:
         assert len(self.boxes) == len(self.kinds) == len(self.labels), "one list of boxes per image"
@@ -42,8 +48,27 @@ class BoxCohort(Cohort):
         """Return the boxes [m, 5] that mark the regions of an image to ignore in detection."""
         return self.ignored[row] if self.ignored else np.empty((0, 5), np.float32)
 
+    def find_whole_scans(self) -> list[list[int]]:
+        """Return the rows of each series that is a whole scan, not a selection of slices.
+
+        A whole scan has at least MIN_SCAN_SLICES slices, few gaps, and a slice without a box.
+        """
+        series: dict[bytes, dict[int, float]] = {}
+        for row, placement in enumerate(self.placements):
+            if placement:
+                series.setdefault(placement.series, {})[row] = placement.position
+        scans = []
+        for positions in series.values():
+            steps = np.diff(np.unique([*positions.values()]))
+            if len(steps) + 1 < MIN_SCAN_SLICES or self.labels[[*positions]].all():
+                continue
+            if np.median(steps) >= MIN_SCAN_COVERAGE * steps.mean():
+                scans.append([*positions])
+        return scans
+
     def select(self, rows: Sequence[int] | npt.NDArray[np.int64]) -> Self:
-        parts = {key: vars(self)[key] for key in ("boxes", "kinds", "ignored", "spacings")}
+        keys = ("boxes", "kinds", "ignored", "spacings", "placements")
+        parts = {key: vars(self)[key] for key in keys}
         chosen: dict[str, Any] = {
             key: part and tuple(part[row] for row in rows) for key, part in parts.items()
         }
@@ -59,6 +84,7 @@ def concatenate_box_annotations(cohorts: Sequence[BoxCohort]) -> BoxCohort:
     """Concatenate the labels and boxes of one or more cohorts, dropping the pixels."""
     labels = np.concatenate([one.labels for one in cohorts])
     spacings = tuple(spacing for one in cohorts for spacing in one.spacings)
+    placements = tuple(placement for one in cohorts for placement in one.placements)
     return BoxCohort(
         np.empty((len(labels), 0, 0), np.uint8),
         labels,
@@ -67,6 +93,7 @@ def concatenate_box_annotations(cohorts: Sequence[BoxCohort]) -> BoxCohort:
         kinds=tuple(kinds for one in cohorts for kinds in one.kinds),
         ignored=tuple(one.get_ignored(row) for one in cohorts for row in range(len(one))),
         spacings=spacings if len(spacings) == len(labels) else (),
+        placements=placements if len(placements) == len(labels) else (),
     )
 
 

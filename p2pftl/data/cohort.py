@@ -463,7 +463,7 @@ class DataSource(Component, ABC):
         """Return the settings that `p2pftl predict` needs to read new files in the same way.
 
         They are stored under `input` in the model card: `spacing`, `stretch`, `deep_range`,
-        `dataset_range` and `assume_hu`, each only if it applies.
+        `dataset_range`, `hu_window` and `assume_hu`, each only if it applies.
         """
         return {}
 

@@ -33,6 +33,7 @@ from p2pftl.data.faults import Fault, summarize_faults
 from p2pftl.data.files import check_regular_file, translate_os_error
 from p2pftl.data.findings import DataWarning, WarningCollector
 
+TABLE_SUFFIXES = (".csv", ".tsv")
 SIZE_CAP = 64 * 2**20  # bytes
 _DELIMITERS = ",;\t|"
 _GROUP_COLUMNS = ("site", "scanner", "study", "series")

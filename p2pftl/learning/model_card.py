@@ -41,6 +41,7 @@ class CardInput(TypedDict):
 
     unit: Literal["HU", "grey"]
     window: Annotated[tuple[float, _Length], Strict(False)] | None
+    hu_window: NotRequired[Annotated[tuple[float, _Length], Strict(False)]]
     size: _Count | None
     read_size: NotRequired[_Count | None]
     channels: NotRequired[Literal[1, 3]]
@@ -124,6 +125,16 @@ class ModelCard(TypedDict):
     privacy: NotRequired[dict[str, Any]]
     evaluation: NotRequired[dict[str, Any] | None]
     source_omits: NotRequired[list[str] | None]
+
+
+def adapt_input_to_dicom(images: CardInput) -> CardInput:
+    """Return the preprocessing of DICOM slices for a model that learnt from pictures of CT.
+
+    The preprocessing of any other model is returned unchanged.
+    """
+    if "hu_window" not in images:
+        return images
+    return images | {"unit": "HU", "window": images["hu_window"], "stretch": False}
 
 
 # The next three values are optional in general. Loading a model checks that its task has them.

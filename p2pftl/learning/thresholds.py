@@ -13,8 +13,9 @@ import numpy.typing as npt
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError, suggest_name
+from p2pftl.core.intervals import Floats
 
-RuleName = Literal["youden", "f1", "sensitivity", "fixed", "default"]
+RuleName = Literal["youden", "f1", "sensitivity", "scan_f1", "scan_sensitivity", "fixed", "default"]
 DEFAULT_THRESHOLD = 0.5
 MIN_YOUDEN_IMAGES = 20
 """Minimum images per class to use Youden's index by default. With fewer it mostly fits noise."""
@@ -31,7 +32,8 @@ class Threshold:
 
     Attributes:
         rule: "youden", "f1" for boxes, "sensitivity", "fixed" by the scenario, or "default" where
-            the validation data are too few or may not be used
+            the validation data are too few or may not be used. "scan_f1" and "scan_sensitivity"
+            count the lesions of whole scans instead of boxes.
         positives: number of positive validation images, or for boxes of annotated findings.
             `negatives` is the number of negative images.
     """
@@ -40,6 +42,32 @@ class Threshold:
     rule: RuleName
     positives: int = 0
     negatives: int = 0
+
+
+@dataclass(frozen=True)
+class DetectionCounts:
+    """A detector's hits and false positives at each threshold.
+
+    Attributes:
+        scores: in descending order, [n]
+        hits, false_positives: the counts if the boxes with at least each score are reported, [n]
+        findings: the number of annotated findings
+    """
+
+    scores: Floats
+    hits: Floats
+    false_positives: Floats
+    findings: int
+
+    @classmethod
+    def accumulate(
+        cls, scores: Floats, hit_changes: Floats, false_changes: Floats, findings: int
+    ) -> DetectionCounts:
+        """Add up the changes that each box makes to the counts. Boxes may be in any order."""
+        negated, ranks = np.unique(-scores, return_inverse=True)
+        hits = np.bincount(ranks, hit_changes).cumsum(dtype=np.float64)
+        false = np.bincount(ranks, false_changes).cumsum(dtype=np.float64)
+        return cls(-negated, hits, false, findings)
 
 
 @dataclass(frozen=True)
@@ -90,21 +118,32 @@ class ThresholdRule:
             findings: the score of each validation finding's matching detection, or 0
             false_positives: the scores of the false positives
         """
+        hits = findings[findings > 0]
+        scores = np.r_[hits, false_positives]
+        is_hit = np.r_[np.ones(len(hits)), np.zeros(len(false_positives))]
+        counts = DetectionCounts.accumulate(scores, is_hit, 1 - is_hit, len(findings))
+        return self._choose_from_counts(counts, "sensitivity" if self.sensitivity else "f1")
+
+    def choose_for_scans(self, counts: DetectionCounts) -> Threshold:
+        """Choose a detector's score threshold from the lesions and false positives of scans."""
+        return self._choose_from_counts(
+            counts, "scan_sensitivity" if self.sensitivity else "scan_f1"
+        )
+
+    def _choose_from_counts(self, counts: DetectionCounts, rule: RuleName) -> Threshold:
         if isinstance(self.threshold, float):
             return Threshold(self.threshold, "fixed")
-        hits = -np.sort(-findings[findings > 0])
-        count = len(findings)
-        if not len(hits) or (count < MIN_FINDINGS and not self.sensitivity):
+        hits = counts.hits
+        count = counts.findings
+        if not hits.any() or (count < MIN_FINDINGS and not self.sensitivity):
             return Threshold(DEFAULT_THRESHOLD, "default", count)
         if self.sensitivity:
-            lowest = hits[: math.ceil(self.sensitivity * count - 1e-9)][-1]
+            best = np.argmax(np.minimum(hits, math.ceil(self.sensitivity * count - 1e-9)))
         else:
-            true = np.arange(1, len(hits) + 1)
-            false = len(false_positives) - np.searchsorted(np.sort(false_positives), hits)
-            lowest = hits[np.argmax(true / (count + true + false))]
-        scores = np.r_[0.0, hits, false_positives]
-        value = float(lowest + scores[scores < lowest].max()) / 2
-        return Threshold(value, "sensitivity" if self.sensitivity else "f1", count)
+            best = np.argmax(hits / (count + hits + counts.false_positives))
+        scores = np.r_[counts.scores, 0.0]
+        value = float(scores[best] + scores[best + 1]) / 2
+        return Threshold(value, rule, count)
 
 
 def find_positive_class(classes: Sequence[str], named: str | None) -> tuple[int, bool]:

@@ -1,37 +1,53 @@
-"""Match Pascal VOC files to slices: `UID.xml`, or `UID_FRAME.xml` for one frame of many."""
+"""Match boxes to slices, from a table or from Pascal VOC files.
+
+A Pascal VOC file is named `UID.xml`, or `UID_FRAME.xml` for one frame of many.
+"""
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Container, Mapping
 from dataclasses import replace
+from pathlib import Path
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.annotations import AnnotatedImage, read_voc_file
 from p2pftl.data.archives import list_files_and_zip_members
+from p2pftl.data.dicom.box_table import BoxKey, read_box_table
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.files import (
     describe_file_by_position,
 )
-
-BoxKey = tuple[str, int | None]
-"""SOPInstanceUID, and the frame number (from 1) if the file name includes one."""
+from p2pftl.data.tables import TABLE_SUFFIXES
 
 
-def list_box_keys(header: SliceHeader) -> list[BoxKey]:
-    """Return the (UID, frame) keys under which a slice's Pascal VOC file may be found."""
-    keys: list[BoxKey] = [(header.instance, header.frame + 1)]
-    if header.frames == 1:
-        keys.append((header.instance, None))
-    return keys
+def list_box_keys(header: SliceHeader, file: str | Path) -> list[BoxKey]:
+    """Return the keys under which the boxes of a slice may be found."""
+    frames = [1, None] if header.frames == 1 else [header.frame + 1]
+    return [(name, frame) for name in (header.instance, os.path.realpath(file)) for frame in frames]
 
 
 def get_slice_annotation(
-    annotations: Mapping[BoxKey, AnnotatedImage], header: SliceHeader
+    annotations: Mapping[BoxKey, AnnotatedImage], header: SliceHeader, file: str | Path
 ) -> AnnotatedImage | None:
-    """Return a slice's entry in the result of `find_boxed_slices`, if it has one."""
-    return next(filter(None, map(annotations.get, list_box_keys(header))), None)
+    """Return a slice's entry in the result of `read_slice_annotations`, if it has one."""
+    if not annotations:
+        return None
+    return next(filter(None, map(annotations.get, list_box_keys(header, file))), None)
+
+
+def is_box_table(boxes: str) -> bool:
+    """Return whether the setting `data.boxes` names a table rather than a folder."""
+    return boxes.lower().endswith(TABLE_SUFFIXES)
+
+
+def read_slice_annotations(
+    boxes: str, root: str, wanted: Container[BoxKey] | None = None
+) -> dict[BoxKey, AnnotatedImage]:
+    """Read the boxes of the slices in `root`. See `read_box_table` and `find_boxed_slices`."""
+    return read_box_table(boxes, root) if is_box_table(boxes) else find_boxed_slices(boxes, wanted)
 
 
 def find_boxed_slices(

@@ -25,7 +25,7 @@ from p2pftl.data.cohort import Catalogue, Group, Sample, SiteSource, Window
 from p2pftl.data.dicom.decoders import HeaderDecoder
 from p2pftl.data.dicom.folder import DicomSource
 from p2pftl.data.dicom.slice_header import SliceHeader
-from p2pftl.data.dicom.voc_files import find_boxed_slices, get_slice_annotation, list_box_keys
+from p2pftl.data.dicom.voc_files import get_slice_annotation, list_box_keys, read_slice_annotations
 from p2pftl.data.findings import (
     SkipReason,
     WarningCollector,
@@ -34,6 +34,7 @@ from p2pftl.data.findings import (
 )
 from p2pftl.data.manifest import ManifestRow
 from p2pftl.data.patients import hash_samples
+from p2pftl.data.series_boxes import SlicePlacement
 from p2pftl.data.slice_geometry import SliceOrientation, place_in_square
 from p2pftl.data.sources.conflicts import (
     drop_conflicting_copies,
@@ -113,14 +114,16 @@ class _BoxSource(SiteSource):
 
 @dataclass(frozen=True)
 class DicomBoxes(_BoxSource, DicomSource):
-    """CT slices in DICOM files with lesion boxes in Pascal VOC files.
+    """CT slices in DICOM files with lesion boxes in a table or in Pascal VOC files.
 
-    A slice without a Pascal VOC file has no lesion.
+    A slice without a box has no lesion.
 
     Attributes:
         path: folder of the DICOM files
-        boxes: folder of the Pascal VOC files. Each is named after the slice's SOPInstanceUID, or
-            `UID_FRAME` for a frame of an enhanced image, with frames counted from 1.
+        boxes: CSV table `file,left,top,right,bottom[,frame][,ignore]` in pixels, where a column
+            SOPInstanceUID can replace `file`. Alternatively a folder of Pascal VOC files. Each is
+            named after the slice's SOPInstanceUID, or `UID_FRAME` for a frame of an enhanced image,
+            with frames counted from 1.
         size: side length in pixels to which the images are resampled
         block: number of neighbouring slice positions that the split keeps together. null keeps each
             patient together (see `dicom`).
@@ -148,7 +151,7 @@ class DicomBoxes(_BoxSource, DicomSource):
             DataError: E301..E327, E333
         """
         catalogue = self._slices.list_samples(scanners, seed)
-        boxes = self._read_boxes(self._read_headers(catalogue.samples))
+        boxes = self._read_boxes(catalogue.samples, self._read_headers(catalogue.samples))
         warnings = count_reasons((why for own in boxes for why in own.doubts), len(boxes), "slices")
         catalogue = replace(catalogue, notes=(*catalogue.notes, *map(str, warnings)))
         contents = [
@@ -164,10 +167,11 @@ class DicomBoxes(_BoxSource, DicomSource):
         """
         cohort = self._slices.read(samples)
         headers = self._read_headers(samples)
-        boxes = self._read_boxes(headers)
+        boxes = self._read_boxes(samples, headers)
         spacings = tuple(max(header.extent) / self.size for header in headers)
         spacings = spacings if all(header.spacing for header in headers) else ()
         kinds = tuple(np.ones(len(own.found), np.int64) for own in boxes)
+        placements = tuple(SlicePlacement.from_header(header, self.size) for header in headers)
         described = vars(cohort) | {"labels": label_images(kinds)}
         return BoxCohort(
             **described,
@@ -175,6 +179,7 @@ class DicomBoxes(_BoxSource, DicomSource):
             kinds=kinds,
             ignored=tuple(own.ignored for own in boxes),
             spacings=spacings,
+            placements=() if self.block else placements,  # blocks cut the scans into pieces
         )
 
     def _read_headers(self, samples: Sequence[Sample]) -> list[SliceHeader]:
@@ -186,13 +191,16 @@ class DicomBoxes(_BoxSource, DicomSource):
         frames = {file: entry.facts for file, entry in zip(files, decoded, strict=True)}
         return [frames[sample.file][sample.index] for sample in samples]
 
-    def _read_boxes(self, headers: Sequence[SliceHeader]) -> list[_SliceBoxes]:
+    def _read_boxes(
+        self, samples: Sequence[Sample], headers: Sequence[SliceHeader]
+    ) -> list[_SliceBoxes]:
         """Return the boxes of each slice, in pixels of the resampled slice."""
-        wanted = {key for header in headers for key in list_box_keys(header)}
-        annotations = find_boxed_slices(self.boxes, wanted)
+        slices = [(header, sample.file) for header, sample in zip(headers, samples, strict=True)]
+        wanted = {key for header, file in slices for key in list_box_keys(header, file)}
+        annotations = read_slice_annotations(self.boxes, self.path, wanted)
         return [
-            _place_slice_boxes(get_slice_annotation(annotations, header), header, self.size)
-            for header in headers
+            _place_slice_boxes(get_slice_annotation(annotations, header, file), header, self.size)
+            for header, file in slices
         ]
 
     @property
@@ -221,6 +229,8 @@ class CocoBoxes(_BoxSource):
         exif: whether the boxes were drawn on the `upright` or the `stored` image, for images with
             an EXIF orientation tag. `auto` infers this from the width and height in the COCO file,
             and rejects an image if they are inconclusive.
+        hu_window: for pictures of CT slices, the window (centre, width) in HU that they show from
+            black to white. The trained model then also reads DICOM series.
         window, broken, colour: see `images`
     """
 
@@ -232,6 +242,7 @@ class CocoBoxes(_BoxSource):
     window: Window | None = None
     broken: Literal["refuse", "skip"] = "refuse"
     colour: bool | None = None
+    hu_window: Window | None = None
     is_grey: ClassVar[bool] = True
 
     @property
@@ -251,6 +262,10 @@ class CocoBoxes(_BoxSource):
         Raises:
             DataError: E301, E307, E308, E330, E333, E335
         """
+        if self.hu_window and self.reads_colour:
+            problem = "a CT window is declared, but the images are read in colour"
+            fix = "set data.colour: false, or remove data.hu_window"
+            raise DataError(codes.UNREADABLE_IMAGE, problem, where="data.hu_window", fix=fix)
         notes = WarningCollector(self.broken, self.open_cache().save_fault_list)
         annotations = self._read_annotations(notes)
         classes = self.classes or annotations.categories
@@ -329,7 +344,8 @@ class CocoBoxes(_BoxSource):
         )
 
     def describe_preprocessing(self) -> dict[str, object]:
-        return {"deep_range": self._image_source.value_range_16bit}
+        window = {"hu_window": self.hu_window} if self.hu_window else {}
+        return {"deep_range": self._image_source.value_range_16bit, **window}
 
     def _read_annotations(self, notes: WarningCollector) -> BoxAnnotations:
         """Read the boxes, and check that they have the declared classes."""
@@ -494,7 +510,7 @@ def _list_box_doubts(
 
 
 def _place_slice_boxes(image: AnnotatedImage | None, header: SliceHeader, size: int) -> _SliceBoxes:
-    """Reorient and scale the boxes of a Pascal VOC file to match their resampled slice."""
+    """Reorient and scale annotated boxes to match their resampled slice."""
     if image is None:
         return _SliceBoxes(np.empty((0, 4), np.float32), np.empty((0, 5), np.float32))
     actual_size = (header.columns, header.rows)

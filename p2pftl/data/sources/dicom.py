@@ -20,6 +20,7 @@ from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.annotations import AnnotatedImage
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.cohort import Catalogue, Cohort, Sample, Window
+from p2pftl.data.dicom.box_table import BoxKey
 from p2pftl.data.dicom.decoders import SliceDecoder, measure_pixel_mm
 from p2pftl.data.dicom.folder import COPY, DicomSource, FolderReader, ListedSlice, group_by_series
 from p2pftl.data.dicom.kernels import UNKNOWN_KERNEL
@@ -31,10 +32,10 @@ from p2pftl.data.dicom.patient_ids import (
 )
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.dicom.voc_files import (
-    BoxKey,
-    find_boxed_slices,
     get_slice_annotation,
+    is_box_table,
     list_box_keys,
+    read_slice_annotations,
 )
 from p2pftl.data.findings import (
     CachedDataError,
@@ -97,7 +98,7 @@ class Dicom(DicomSource):
             multilabel`, any number for `task: regression`. An empty cell is an unknown value.
         boxes: folder with one Pascal VOC file per image with a lesion. Each is named after the
             SOPInstanceUID, or `UID_FRAME` for a frame of an enhanced image, with frames counted
-            from 1.
+            from 1. Alternatively a table of boxes, see `dicom_boxes`.
         block: number of neighbouring slice positions that the split keeps together, for scanners
             with a single patient. Neighbouring slices are similar, so scores become optimistic.
             null keeps each patient together.
@@ -150,9 +151,11 @@ class Dicom(DicomSource):
         slices.sort(key=_IDS)  # so that file names do not decide which duplicate is kept
         if manifest and manifest.id_field:
             slices = reader.match_ids(slices, manifest, independent=self.independent_patients)
+        boxed = read_slice_annotations(self.boxes or "", self.path) if label == "boxes" else {}
+        if is_box_table(self.boxes or "") and not manifest:
+            _check_boxes_have_slices(boxed, slices, notes)
         slices = reader.check_pixels(reader.choose_series(slices), self.size)
         # Assign labels and patients, and drop duplicates.
-        boxed = find_boxed_slices(self.boxes or "") if label == "boxes" else {}
         slices = _drop_slices_with_faulty_boxes(slices, boxed, notes)
         entries = dict(self._list_items(label, slices, manifest, boxed, notes))
         if label == "manifest":
@@ -250,7 +253,9 @@ class Dicom(DicomSource):
             if name or self.targets:
                 labelled.append((entry, name))
                 continue
-            other = "name its boxes UID_FRAME.xml" if label == "boxes" else "use a manifest"
+            other = "use a manifest"
+            if label == "boxes":
+                other = "name its boxes UID_FRAME.xml, or fill the column frame of their table"
             problem = f"the label source {label} gives no label for the slice"
             fix = f"{other}, or set broken: skip"
             error = DataError(codes.INVALID_LABEL, problem, where=entry.file.where, fix=fix)
@@ -268,10 +273,7 @@ class Dicom(DicomSource):
         if label == "manifest":
             return [entry.row.label if entry.row else "" for entry in slices]
         if label == "boxes":
-            names = [LESION_CLASSES[any(key in boxed for key in list_box_keys(h))] for h in headers]
-            # For a multi-frame file, an annotation without a frame number is ambiguous.
-            unclear = [h.frames > 1 and (h.instance, None) in boxed for h in headers]
-            return ["" if doubt else name for name, doubt in zip(names, unclear, strict=True)]
+            return [_label_by_boxes(entry, boxed) for entry in slices]
         if label == "manufacturer":
             return [header.vendor for header in headers]
         if label == "kernel":
@@ -359,6 +361,33 @@ def _find_patients(
     return keys
 
 
+def _label_by_boxes(entry: ListedSlice, boxed: _Annotations) -> str:
+    """Return the class of a slice, or "" if a box of its multi-frame file names no frame."""
+    keys = list_box_keys(entry.header, entry.file.path)
+    if entry.header.frames > 1 and any((name, None) in boxed for name, _ in keys):
+        return ""
+    return LESION_CLASSES[any(key in boxed for key in keys)]
+
+
+def _collect_box_keys(slices: Sequence[ListedSlice]) -> set[BoxKey]:
+    return {key for entry in slices for key in list_box_keys(entry.header, entry.file.path)}
+
+
+def _check_boxes_have_slices(
+    boxed: _Annotations, slices: Sequence[ListedSlice], notes: WarningCollector
+) -> None:
+    """Record a fault for each box without a slice, whose lesion would be learnt as background."""
+    if notes.broken == "skip":  # `_warn_about_unused_boxes` counts them
+        return
+    present = _collect_box_keys(slices)
+    for key, annotation in boxed.items():
+        if key not in present:
+            problem = "no CT slice matches this line of the table of boxes"
+            fix = "check the file (relative to data.path), UID and frame, or set broken: skip"
+            error = DataError(codes.INVALID_MANIFEST, problem, where=annotation.where, fix=fix)
+            notes.record_fault("lines", error)
+
+
 def _drop_slices_with_faulty_boxes(
     slices: Sequence[ListedSlice], boxed: _Annotations, notes: WarningCollector
 ) -> list[ListedSlice]:
@@ -366,7 +395,7 @@ def _drop_slices_with_faulty_boxes(
     kept = []
     for entry in slices:
         header = entry.header
-        if annotation := get_slice_annotation(boxed, header):
+        if annotation := get_slice_annotation(boxed, header, entry.file.path):
             try:
                 annotation.compute_pixel_edges(*annotation.size or (header.columns, header.rows))
             except DataError as error:
@@ -419,7 +448,7 @@ def _warn_about_unused_boxes(
 
     If the UIDs were changed after annotation, the annotated slices would count as free of lesions.
     """
-    unused = len(boxed.keys() - {key for s in slices for key in list_box_keys(s.header)})
+    unused = len(boxed.keys() - _collect_box_keys(slices))
     problem = "with boxes have no slice that is used"
     notes.add_counted_warning(codes.INVALID_LABEL, problem, unused, len(boxed), "annotations")
 

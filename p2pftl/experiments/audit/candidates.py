@@ -101,7 +101,8 @@ class CandidatePatients:
         plan = task.training_plan(round)
         patients = [rows for rows, chosen in zip(self.patients, inside, strict=True) if chosen]
         rows = np.concatenate(patients)
-        whole = task.make_objective(
+        make_objective = task.make_objective if self.mechanism else task.make_oversampling_objective
+        whole = make_objective(
             task.cohorts["train"], training_config, (task.seed, task.name, round)
         )
         part = _ObjectiveSubset(whole, rows)

@@ -31,7 +31,7 @@ from p2pftl.data.files import describe_file_by_position
 from p2pftl.data.findings import SkipReason, WarningCollector, count_reasons
 from p2pftl.data.slice_geometry import place_in_square
 from p2pftl.data.sources.domains import convert_to_8_bit
-from p2pftl.data.sources.image_file import PictureDecoder
+from p2pftl.data.sources.image_file import FORMATS, PictureDecoder
 from p2pftl.data.sources.images import MIN_GREY_LEVELS, select_images
 from p2pftl.data.sources.labelled_volumes import BoxDecoder
 from p2pftl.data.volumes.cases import is_other_channel
@@ -69,6 +69,7 @@ from p2pftl.experiments.inference.series import (
 from p2pftl.experiments.inference.trained_model import TrainedModel
 from p2pftl.learning.model_card import (
     CardInput,
+    adapt_input_to_dicom,
     get_image_size,
     get_series_choice,
     get_spacing,
@@ -229,8 +230,10 @@ def predict_files(
     """
     import torch
 
-    by = choose_grouping_level(model, by)
     images = model.card["input"]
+    if "hu_window" in images and any(map(_has_dicom_files, paths)):
+        images = adapt_input_to_dicom(images)
+    by = choose_grouping_level(model, images, by)
     result = Predictions()
     size = images.get("read_size") or images["size"]
     result.notes += [*model.list_notes(), *check_dataset_range(model), *_check_level(model, by)]
@@ -255,10 +258,19 @@ def predict_files(
     return result
 
 
+def _has_dicom_files(path: Path) -> bool:
+    files = list_files_and_zip_members(path) if is_folder(path) else [path]
+    others = [file for file in files if file.suffix.lower() not in FORMATS]
+    return len(FolderReader().find_non_dicom_files(others)) < len(others)
+
+
 def _check_level(model: TrainedModel, by: str) -> list[str]:
     """Return a warning if predictions are grouped differently than when the model was tested."""
     if model.task.is_detector and by != "image":
-        return ["the model was tested slice by slice; a whole series has more false positives"]
+        threshold = model.card.get("threshold")
+        if threshold and threshold["rule"] in ("scan_f1", "scan_sensitivity"):
+            return []
+        return ["the threshold was not tuned on whole scans, which may have many false positives"]
     if not model.is_label_unit_known:
         return []
     if by == "folder" and model.label_unit not in ("image", "folder"):
@@ -499,7 +511,10 @@ def _read_image_files(path: Path, images: CardInput, notes: list[str]) -> _Batch
             cohort = Cohort(pixels[None], np.zeros(1, np.int64), "grey", is_colour=is_colour)
             yield [_Origin({"file": str(file)}, restore)], cohort
     if is_empty:
-        fix = "this model was trained on ordinary images: give it PNG or JPEG, not DICOM or NIfTI"
+        fix = (
+            "this model was trained on ordinary images: give it PNG or JPEG, not DICOM or NIfTI."
+            " A detector reads DICOM if it was trained with data.hu_window"
+        )
         raise own.make_no_usable_data_error("image", str(path), fix)
     notes += own.format_warnings()
 

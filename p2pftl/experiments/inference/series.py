@@ -13,6 +13,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.data.bags import Bags, Rows, encode_keys_as_integers, group_rows
 from p2pftl.experiments.inference.trained_model import TrainedModel
+from p2pftl.learning.model_card import CardInput
 
 UNFAMILIAR = "unlike training"
 KEY_SLICES = "key slices"
@@ -27,13 +28,13 @@ LEVEL_COLUMNS = {
 Row = dict[str, Any]
 
 
-def choose_grouping_level(model: TrainedModel, by: str | None) -> str:
+def choose_grouping_level(model: TrainedModel, images: CardInput, by: str | None) -> str:
     """Choose whether to report predictions per image or per group, such as a series.
 
     Raises:
         UsageError: E613 if the level is unknown or the model's predictions cannot be grouped by it
     """
-    is_plain_image = model.card["input"]["unit"] != "HU"
+    is_plain_image = images["unit"] != "HU"
     if model.task.is_detector and not is_plain_image and by in (None, "series"):
         return "series"  # a row is then a finding
     if by is None:

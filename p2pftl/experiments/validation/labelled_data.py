@@ -26,7 +26,7 @@ from p2pftl.data.cohort import (
 )
 from p2pftl.data.columns import Columns
 from p2pftl.data.dicom.folder import DicomSource
-from p2pftl.data.sources.boxes import CocoBoxes
+from p2pftl.data.sources.boxes import CocoBoxes, DicomBoxes
 from p2pftl.data.sources.images import Images
 from p2pftl.data.sources.npz import Npz
 from p2pftl.data.sources.volumes import Volumes
@@ -37,6 +37,8 @@ from p2pftl.experiments.runner.restored_plan import restore_plan
 from p2pftl.experiments.runner.run_folder import SCENARIO_FILE
 from p2pftl.experiments.validation.recognised_source import recognise_source
 from p2pftl.learning.model_card import (
+    CardInput,
+    adapt_input_to_dicom,
     get_series_choice,
     is_read_in_colour,
 )
@@ -65,7 +67,7 @@ class LabelledData:
     selection: str = ""
 
     def __post_init__(self) -> None:
-        images = self.model.card["input"]
+        images = _get_preprocessing(self.model, self.source)
         catalogue = self.catalogue
         own = self.model.data.classes
         theirs = catalogue.classes
@@ -78,9 +80,14 @@ class LabelledData:
             )
         if found != wanted:
             problem = f"the images have {found} values, and the model takes {wanted} values"
-            raise _refuse(problem, "give files of the kind that the model was trained on")
+            fix = "give files of the kind that the model was trained on"
+            if self.model.task.is_detector and wanted == "grey":
+                fix += ", or train with data.hu_window if the pictures show CT"
+            raise _refuse(problem, fix)
         if self.model.is_classifier:
             fits = bool((self.labels >= 0).all())
+        elif isinstance(self.source, DicomBoxes):  # its boxes have one class, which has no name
+            fits = len(own) == len(theirs)
         else:
             first = int(self.source.has_boxes)  # each source has its own name for the background
             fits = _simplify(theirs[first:]) == _simplify(own[first:])
@@ -128,7 +135,7 @@ class LabelledData:
 
     def read(self, samples: Sequence[Sample]) -> Any:
         """Read samples into a cohort with the model's window and pooling settings."""
-        images = self.model.card["input"]
+        images = _get_preprocessing(self.model, self.source)
         cohort: Any = self.source.read(samples)
         if images["window"]:
             cohort = replace(cohort, window=tuple(images["window"]))
@@ -188,9 +195,14 @@ def _prepare_federation(model: TrainedModel, scenario: Scenario, columns: Column
     return federation.prepare_data()
 
 
+def _get_preprocessing(model: TrainedModel, source: DataSource) -> CardInput:
+    images = model.card["input"]
+    return adapt_input_to_dicom(images) if isinstance(source, DicomSource) else images
+
+
 def _apply_preprocessing(model: TrainedModel, source: Any) -> DataSource:
     """Return the data source with the preprocessing settings from the model card."""
-    images = model.card["input"]
+    images = _get_preprocessing(model, source)
     keys = {key: images.get(key) for key in ("window", "spacing", "slices", "stretch")}
     size = images.get("read_size") or images["size"]
     keys["size"] = size

@@ -10,7 +10,8 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.core.plugins.registry import find_policy
 from p2pftl.data.cohort import DataSource
-from p2pftl.data.sources.layouts.label_tables import TABLE_SUFFIXES
+from p2pftl.data.dicom.box_table import BOX_TABLE_COLUMNS
+from p2pftl.data.tables import TABLE_SUFFIXES
 from p2pftl.experiments.inference.trained_model import TrainedModel
 from p2pftl.reporting.results.table import Table
 from p2pftl.scenario.starters.pictures import LayoutHints
@@ -81,11 +82,13 @@ def _find_boxes(path: Path, *, is_dicom: bool) -> DataSource:
         folder = path.absolute().parent
         root = folder.parent if folder.name.lower() == "annotations" else folder
         return _make_source("coco_boxes", {"path": root, "annotations": path.absolute()})
+    if path.suffix.lower() in TABLE_SUFFIXES:
+        return _make_source("dicom_boxes", {"path": path.absolute().parent, "boxes": path})
     found = recognise_data(path, LayoutHints(task="detection"))
     if found.use in ("coco_boxes", "dicom_boxes"):
         return _make_source(found.use, {"path": found.path, "boxes": found.keys.get("boxes")})
     wanted = (
-        "DICOM files with Pascal VOC files"
+        f"DICOM files with a table {BOX_TABLE_COLUMNS} or Pascal VOC files"
         if is_dicom
         else "images with COCO, Pascal VOC or YOLO files"
     )

@@ -82,7 +82,8 @@ class Learner:
         assert not teachers
         training_config = self.training_config.at_round(round)
         key = (self.seed, self.name, round)
-        objective = self.make_objective(self.cohort("train", data), training_config, key)
+        cohort = self.cohort("train", data)
+        objective = self.make_oversampling_objective(cohort, training_config, key)
         plan = self.training_plan(round)
         result = train_network(
             self.model,
@@ -139,6 +140,15 @@ class Learner:
     def use_model(self) -> AbstractContextManager[None]:
         """Return a context manager that configures the process's shared network for this twin."""
         return nullcontext()
+
+    def make_oversampling_objective(
+        self, cohort: Any, training_config: TrainingConfig, key: TrainingKey
+    ) -> Objective:
+        """Return the objective for training without DP-SGD, by default that of `make_objective`.
+
+        This objective may replace an image of a batch by another image of the same patient.
+        """
+        return self.make_objective(cohort, training_config, key)
 
     @abstractmethod
     def make_objective(

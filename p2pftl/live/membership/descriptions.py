@@ -119,7 +119,7 @@ def _describe_labels(source: DataSource, names: str) -> str:
             patterns = _format_value([*source.structures.values()])
             return f"your masks whose names match {patterns}, which it calls {names}"
         case DicomBoxes():
-            return "all boxes in your Pascal VOC files"
+            return "all boxes in your table of boxes or Pascal VOC files"
         case CocoBoxes():
             return f"your boxes of the categories {_join(source.classes)}"
     return f"whatever the code of this data source reads, which it calls {names}"

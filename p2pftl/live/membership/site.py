@@ -61,7 +61,7 @@ class SiteTwin:
     Attributes:
         path: folder or file that contains the twin's images
         manifest: table that lists the images and their labels
-        boxes: folder with Pascal VOC files
+        boxes: table of boxes, or folder with Pascal VOC files
         annotations: COCO file, or folder of COCO, Pascal VOC or YOLO files
         scanner: the scanner whose studies the twin receives by DICOM instead of reading files, see
             `pacs`. If `path` and `boxes` are also set, the twin trains on those files and uses

@@ -106,12 +106,14 @@ def list_classifier_rates(classifier: SummaryDict) -> Iterator[str]:
 
 def describe_detections(detector: SummaryDict) -> str:
     """Describe a detector's hits and false positives at its decision threshold."""
-    scores = detector["all"]
+    scores = detector.get("by_scan") or detector["all"]
+    unit = "scan" if "by_scan" in detector else "image"
+    tested = format_count(scores[f"{unit}s"], f"test {unit}")
     hits = round(scores["found"][0] * scores["findings"]) if scores["found"] else 0
     return (
-        f"in {format_count(scores['images'], 'test image')}, {hits:,} of"
+        f"in {tested}, {hits:,} of"
         f" {format_count(scores['findings'], 'finding')} were detected, with"
-        f" {scores['false_positives'][0]:.2f} false positives per image"
+        f" {scores['false_positives'][0]:.2f} false positives per {unit}"
     )
 
 

@@ -30,9 +30,10 @@ from p2pftl.data.sources.layouts.image_folder import (
     list_image_folder,
     normalise_path,
 )
-from p2pftl.data.sources.layouts.label_tables import TABLE_SUFFIXES, TableReader, list_tables
+from p2pftl.data.sources.layouts.label_tables import TableReader, list_tables
 from p2pftl.data.sources.layouts.labels import ImageLabels, ask_about_folders, read_image_labels
 from p2pftl.data.sources.table_patients import unify_sample_patients
+from p2pftl.data.tables import TABLE_SUFFIXES
 from p2pftl.learning.tasks.detection.policy import ANCHOR_QUANTILES, CROP_PER_ANCHOR, MAX_CROP_SHARE
 from p2pftl.scenario.starters.recognised_data import RecognisedData, count_left_out, take_sample
 

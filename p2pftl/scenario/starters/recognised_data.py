@@ -31,6 +31,7 @@ class RecognisedData:
         left_out: counted phrases for the files that will not be read
         image_side: the longest side of the sampled pictures in pixels, or 0 if unknown
         has_large_boxes: whether the findings are so large that a detector learns from whole images
+        boxed_slices: the number of DICOM slices with a box
     """
 
     use: str
@@ -45,6 +46,7 @@ class RecognisedData:
     left_out: Sequence[str] = ()
     image_side: int = 0
     has_large_boxes: bool = False
+    boxed_slices: int = 0
 
 
 def take_sample(items: Sequence[Item], count: int) -> Sequence[Item]:

@@ -20,6 +20,7 @@ from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.archives import list_files_and_zip_members
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.cohort import Sample
+from p2pftl.data.dicom.box_table import BOX_TABLE_COLUMNS, has_box_columns, read_box_table
 from p2pftl.data.dicom.folder import FolderReader, ListedSlice
 from p2pftl.data.dicom.patient_ids import identify_patients
 from p2pftl.data.dicom.voc_files import find_boxed_slices
@@ -111,8 +112,14 @@ def recognise_data(folder: Path, hints: LayoutHints) -> RecognisedData:
         raise DataError(codes.DATA_NOT_FOUND, problem, where=str(folder), fix=fix)
     # Look for labels: a label table, boxes, masks, and finally class folders.
     may_use_table = hints.table or not (hints.labels or hints.folders or hints.task == "detection")
+    box_tables = []
+    if headers and hints.task != "classification":
+        box_tables = [table for table in tables if has_box_columns(read_columns(table))]
+        tables = [table for table in tables if table not in box_tables]
     if may_use_table and (labelled := _find_label_table(data, root, tables, images, headers)):
         return labelled
+    if box_tables and (hints.table or not (hints.labels or hints.folders)):
+        return _describe_box_table(data, root, box_tables)
     annotations = (
         list_files_and_zip_members(hints.labels) if hints.labels and not hints.table else files
     )
@@ -120,7 +127,10 @@ def recognise_data(folder: Path, hints: LayoutHints) -> RecognisedData:
         return boxed
     if hints.labels:
         problem = f"found no labels for the {found}"
-        fix = "give a table with the columns file,label, or a folder of Pascal VOC files"
+        fix = (
+            f"give a table with the columns file,label or {BOX_TABLE_COLUMNS}, or a folder of"
+            " Pascal VOC files"
+        )
         raise DataError(codes.INVALID_LABEL, problem, where=str(hints.labels), fix=fix)
     if images is niftis and (pairs := _pair_masks(base, niftis)):
         return _describe_masks(base, "paired by their names", pairs=pairs)
@@ -330,6 +340,25 @@ def _find_class_folders(
     )
 
 
+def _describe_box_table(data: RecognisedData, root: Path, tables: Sequence[Path]) -> RecognisedData:
+    """Return a `dicom_boxes` source for the only table of boxes.
+
+    Raises:
+        DataError: E335 if there are several tables; the errors of `read_box_table`
+    """
+    table, *others = tables
+    if others:
+        problem = f"the folder has {len(tables)} tables of boxes: which one is to be used?"
+        fix = "name the table by `p2pftl new --labels TABLE` or `p2pftl evaluate MODEL TABLE`"
+        raise DataError(codes.AMBIGUOUS_LAYOUT, problem, where=str(root), fix=fix)
+    is_above_slices = table.is_relative_to(root) and data.path.is_relative_to(table.parent)
+    base = table.parent if is_above_slices else root
+    count = len(read_box_table(str(table), str(base)))
+    found = f"{data.found} with a table of boxes for {format_count(count, 'slice')}"
+    keys = {"boxes": table}
+    return replace(data, use="dicom_boxes", found=found, path=base, keys=keys, boxed_slices=count)
+
+
 def _find_voc_files(
     data: RecognisedData, root: Path, files: Sequence[Path]
 ) -> RecognisedData | None:
@@ -349,7 +378,7 @@ def _find_voc_files(
     if not (count := len(find_boxed_slices(str(boxes)))):
         return None
     found = f"{data.found} with boxes in {format_count(count, 'Pascal VOC file')}"
-    return replace(data, use="dicom_boxes", found=found, keys={"boxes": boxes})
+    return replace(data, use="dicom_boxes", found=found, keys={"boxes": boxes}, boxed_slices=count)
 
 
 # ------------------------------------------------------------------------------------------- masks

@@ -111,10 +111,13 @@ class StarterScenario:
 
 @dataclass(frozen=True)
 class _DetectorSchedule:
-    """The number of rounds, the epochs per round and the batch size of a detector."""
+    """The number of rounds, the length of a round and the batch size of a detector.
+
+    `round_length` is an entry of the section `training`, such as "epochs: 2".
+    """
 
     rounds: int
-    epochs: int
+    round_length: str
     batch: int
 
 
@@ -307,24 +310,29 @@ def _choose_rounds(data: RecognisedData) -> int:
 
 def _choose_detector_schedule(data: RecognisedData) -> _DetectorSchedule:
     """Choose the length of a detector's training from the number of images and the box sizes."""
-    images = len(data.origins) or data.patients
+    # In whole scans, training draws about one empty slice for each slice with a box.
+    images = 2 * data.boxed_slices or len(data.origins) or data.patients
     sizes = Counter((one.site, one.scanner) for one in data.origins)
     # The mean model advances about as far as a typical twin, not as far as all of them together.
     typical = sum(n * n for n in sizes.values()) / images if len(sizes) > 1 else images / MAX_TWINS
     batch = 12 if images >= MIN_CROPS else 4
     epochs = math.ceil(min(MIN_CROPS, images) / typical)
-    if not data.has_large_boxes:
-        return _DetectorSchedule(ROUNDS, epochs, batch)
-    # Whole images cost several times as much as crops, and large findings need fewer steps.
-    rounds = math.ceil(WHOLE_IMAGES_PER_TWIN / (epochs * typical * TRAINING_SHARE))
-    return _DetectorSchedule(min(max(rounds, MIN_DETECTOR_ROUNDS), ROUNDS), epochs, batch)
+    inputs_per_round = epochs * typical * TRAINING_SHARE
+    if data.boxed_slices:  # an epoch would also count all empty slices
+        return _DetectorSchedule(ROUNDS, f"steps: {math.ceil(inputs_per_round / batch)}", batch)
+    rounds = ROUNDS
+    if data.has_large_boxes:
+        # Whole images cost several times as much as crops, and large findings need fewer steps.
+        needed = math.ceil(WHOLE_IMAGES_PER_TWIN / inputs_per_round)
+        rounds = min(max(needed, MIN_DETECTOR_ROUNDS), ROUNDS)
+    return _DetectorSchedule(rounds, f"epochs: {epochs}", batch)
 
 
 def _render_detector(data: RecognisedData) -> str:
     schedule = _choose_detector_schedule(data)
     names_sides = re.search(r"(?i)left|right", str(data.keys.get("classes")))
     return Template(_read_template("starter_detector.yaml").rstrip()).substitute(
-        batch=schedule.batch, epochs=schedule.epochs, flip=_quote(not names_sides)
+        batch=schedule.batch, round_length=schedule.round_length, flip=_quote(not names_sides)
     )
 
 

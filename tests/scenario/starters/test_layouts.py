@@ -305,6 +305,16 @@ def test_detection_starter_does_not_test_on_copy_of_training_image():
     assert sum(sample.split == "test" for sample in build_starter().catalogue.samples) == 7
 
 
+@pytest.mark.parametrize(
+    ("images", "box_side", "rounds"), [(36, 0.6, 20), (400, 0.6, 11), (400, 0.1, 20)]
+)
+def test_detection_starter_is_shorter_for_many_images_with_large_boxes(images, box_side, rounds):
+    for number in range(images):
+        write_file(DATA / f"{number}.png", PICTURES[0].content)
+        write_file(DATA / f"{number}.txt", f"0 .5 .5 {box_side} {box_side}")
+    assert load_scenario(write_starter("mine", data=DATA).path, SMALL).rounds == rounds
+
+
 def test_yolo_polygon_becomes_its_bounding_box():
     write_images(DATA, PICTURES[:1], "a.png")
     write_file(DATA / "a.txt", "0 .25 .5 .5 .25 .75 .5")

@@ -58,3 +58,15 @@ def write_annotated(folder: Path, patients: int) -> dict[str, str]:
                 text = f"<annotation><object><bndbox>{box}</bndbox></object></annotation>"
                 (folder / "boxes" / f"{data.SOPInstanceUID}.xml").write_text(text)
     return {"path": str(folder / "ct"), "boxes": str(folder / "boxes")}
+
+
+def write_box_table(folder: Path, scans: Sequence[Sequence[Dataset]]) -> Path:
+    """Save the scans in `folder`, and return a table with a box around each bright spot."""
+    lines = ["file,left,top,right,bottom"]
+    for number, series in enumerate(scans):
+        for data, file in zip(series, save_series(series, folder / f"scan{number}"), strict=True):
+            for y, x in find_bounding_slices(data.pixel_array + data.RescaleIntercept > -300, 1):
+                lines.append(f"{file.relative_to(folder)},{x.start},{y.start},{x.stop},{y.stop}")
+    table = folder / "boxes.csv"
+    table.write_text("\n".join(lines) + "\n")
+    return table

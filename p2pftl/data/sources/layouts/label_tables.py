@@ -23,9 +23,8 @@ from p2pftl.data.manifest import (
     resolve_cell_path,
 )
 from p2pftl.data.sources.layouts.image_folder import ImageFolder
-from p2pftl.data.tables import Table, read_table
+from p2pftl.data.tables import TABLE_SUFFIXES, Table, read_table
 
-TABLE_SUFFIXES = (".csv", ".tsv")
 MAX_TABLES = 20
 SAMPLED_LINES = 200
 _STANDARD_NAMES = ("labels", "manifest")

@@ -15,6 +15,7 @@ from torch import Tensor
 from p2pftl.core.metrics import compute_metrics
 from p2pftl.core.params import Vector
 from p2pftl.core.utils.progress import track_items
+from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.boxes import BoxCohort
 from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.interfaces import Batch, CurrentData
@@ -26,8 +27,9 @@ from p2pftl.learning.tasks.box_metrics import (
 from p2pftl.learning.tasks.detection.network import CascadeRcnn, detect_boxes
 from p2pftl.learning.tasks.network_learner import NetworkLearner
 from p2pftl.learning.tasks.network_objective import NetworkObjective
+from p2pftl.learning.tasks.scan_metrics import match_scans
 from p2pftl.learning.thresholds import Threshold, ThresholdRule
-from p2pftl.learning.training_loop import TrainingKey
+from p2pftl.learning.training_loop import RowIndices, TrainingKey
 
 KnownBoxes = UserDict[bytes, np.ndarray]
 """The detections of one model, by the hash of the image."""
@@ -40,6 +42,34 @@ class DetectionObjective(NetworkObjective):
         assert isinstance(self.network.module, CascadeRcnn)
         images = self.network.prepare_input(batch.inputs)
         return self.network.module.compute_losses(images, batch.targets)
+
+
+class BalancedScanObjective(DetectionObjective):
+    """A detection objective in which half of the slices drawn from a whole scan show a lesion.
+
+    Nearly all slices of a scan are empty, so most batches would otherwise have no lesion. An empty
+    slice is only ever replaced by a slice of the same scan.
+    """
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        # For each empty slice: the probability of replacing it, and the slices to choose from.
+        self._replacements: dict[int, tuple[float, list[int]]] = {}
+        for rows in self.cohort.find_whole_scans():
+            boxed = [row for row in rows if self.cohort.labels[row]]
+            empty = [row for row in rows if not self.cohort.labels[row]]
+            if 0 < len(boxed) < len(empty):
+                probability = (1 - len(boxed) / len(empty)) / 2
+                self._replacements |= dict.fromkeys(empty, (probability, boxed))
+
+    def make_batch(self, rows: RowIndices, step: int) -> Batch:
+        seed, twin, round = self.key
+        generator = make_generator(seed, "balance", twin, round, step)
+        drawn = []
+        for row in rows.tolist():
+            probability, boxed = self._replacements.get(row, (0.0, []))
+            drawn.append(generator.choice(boxed) if generator.random() < probability else row)
+        return super().make_batch(np.array(drawn), step)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -58,6 +88,11 @@ class DetectionLearner(NetworkLearner):
         self, cohort: BoxCohort, training_config: TrainingConfig, key: TrainingKey
     ) -> DetectionObjective:
         return DetectionObjective(self.cache, self.policy, cohort, training_config, key)
+
+    def make_oversampling_objective(
+        self, cohort: BoxCohort, training_config: TrainingConfig, key: TrainingKey
+    ) -> DetectionObjective:
+        return BalancedScanObjective(self.cache, self.policy, cohort, training_config, key)
 
     def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:
         cohort = self.cohort(split, data)
@@ -81,7 +116,15 @@ class DetectionLearner(NetworkLearner):
         return [known[key] for key in keys]
 
     def choose_threshold(self, rule: ThresholdRule, vector: Vector, data: CurrentData) -> Threshold:
-        """Choose the score threshold for reporting a box, using the validation patients."""
+        """Choose the score threshold for reporting a box, using the validation patients.
+
+        The threshold is chosen on whole scans if they have enough lesions, else on single images.
+        """
         cohort = self.cohort("validation", data)
-        matches = match_detections(self.detect(vector, cohort), cohort)
+        detections = self.detect(vector, cohort)
+        if scans := match_scans(detections, cohort):
+            threshold = rule.choose_for_scans(scans.counts)
+            if threshold.rule != "default":
+                return threshold
+        matches = match_detections(detections, cohort)
         return rule.choose_for_boxes(matches.finding_scores, matches.false_positive_scores)

@@ -101,21 +101,23 @@ class CalibrationChart:
 
 @dataclass(frozen=True)
 class FrocChart:
-    """Free-response ROC (FROC) chart of sensitivity against false positives per image.
+    """Free-response ROC (FROC) chart of sensitivity against false positives.
 
     Attributes:
         curve, local: points of this model and of the local-only baseline. Each has the false
             positives, the sensitivity and the two confidence limits (None if unknown).
         point: (false positives, sensitivity) at the threshold
+        unit: whether false positives are counted per "image" or per "scan"
     """
 
     curve: Sequence[Sequence[Any]]
     local: Sequence[Sequence[Any]]
     point: tuple[float, float]
+    unit: str
     size = (COLUMN_WIDTH, 60.0)
 
     def list_rows(self) -> Iterator[Sequence[object]]:
-        yield "series", "false positives per image", "sensitivity", "low", "high"
+        yield "series", f"false positives per {self.unit}", "sensitivity", "low", "high"
         yield from (("this model", *point) for point in self.curve)
         yield from ((LOCAL_BASELINE, *point) for point in self.local)
         yield "at the threshold", *self.point, None, None
@@ -133,16 +135,23 @@ class FrocChart:
             axes.plot(*self.point, "o", label="at the threshold", **style)
         axes.set_xscale("log", base=2)
         axes.xaxis.set_major_formatter(lambda x, _: f"{x:g}" if x >= 1 else f"1/{1 / x:g}")
-        axes.set(xlabel="false positives per image", ylabel="sensitivity", ylim=(-0.035, 1.035))
+        axes.set(
+            xlabel=f"false positives per {self.unit}", ylabel="sensitivity", ylim=(-0.035, 1.035)
+        )
         axes.grid()
 
 
 def list_detector_charts(detector: Mapping[str, Any]) -> Charts:
     """Yield the FROC chart for the `evaluation.detector` entry of a run summary."""
-    if detector["froc"]:
+    baseline = detector.get("local_baseline", {})
+    if (scans := detector.get("by_scan")) and scans["froc"]:
+        point = scans["false_positives"][0], scans["found"][0]
+        local = baseline.get("by_scan", {}).get("froc", ())
+        yield "froc", "FROC curve", FrocChart(scans["froc"], local, point, "scan")
+    elif detector["froc"]:
         point = detector["all"]["false_positives"][0], detector["all"]["found"][0]
-        local = detector.get("local_baseline", {}).get("froc", ())
-        yield "froc", "FROC curve", FrocChart(detector["froc"], local, point)
+        local = baseline.get("froc", ())
+        yield "froc", "FROC curve", FrocChart(detector["froc"], local, point, "image")
 
 
 def list_classifier_charts(classifier: Mapping[str, Any]) -> Charts:

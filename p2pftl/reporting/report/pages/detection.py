@@ -7,12 +7,18 @@ from typing import Any
 
 from p2pftl.core.metrics import Metric
 from p2pftl.learning.tasks.box_metrics import FROC_RATES
+from p2pftl.learning.tasks.scan_metrics import LUNA16_RATES
 from p2pftl.reporting.report.pages.performance import make_cell
 from p2pftl.reporting.results.table import Table
 
 FOUND = Metric("found", "sensitivity")
 SENSITIVITY = Metric("sensitivity", "sensitivity at 1 FP")
 FALSE_POSITIVES = Metric("false_positives", "FP per image", is_share=False)
+SCAN_METRICS = (
+    FOUND,
+    Metric("false_positives", "FP per scan", is_share=False),
+    Metric("mean_sensitivity", "LUNA16 mean sensitivity"),
+)
 PRECISIONS = Metric("map_30", "mAP@0.3"), Metric("map_50", "mAP@0.5"), Metric("map_75", "mAP@0.75")
 
 Detector = Mapping[str, Any]
@@ -29,6 +35,31 @@ def tabulate_scores(detector: Detector) -> Table:
         ["", *(f">{metric.title}" for metric in metrics)],
         [[name, *(make_cell(own[m.key], m) for m in metrics)] for name, own in rows],
     )
+
+
+def tabulate_scans(detector: Detector) -> Iterator[Table]:
+    """Yield tables of the scores on whole scans, and of the sensitivity at LUNA16's rates."""
+    entries = {"all test scans": detector["by_scan"]}
+    if local := detector.get("local_baseline", {}).get("by_scan"):
+        entries["local training"] = local
+    yield Table(
+        ["", *(f">{metric.title}" for metric in SCAN_METRICS)],
+        [
+            [name, *(make_cell(own[m.key], m) for m in SCAN_METRICS)]
+            for name, own in entries.items()
+        ],
+    )
+    if detector["by_scan"]["froc"]:
+        rows = [
+            [name, *(make_cell(point, FOUND) for point in select_luna16_points(own).values())]
+            for name, own in entries.items()
+        ]
+        yield Table(["sensitivity at FP per scan", *(f">{rate:g}" for rate in LUNA16_RATES)], rows)
+
+
+def select_luna16_points(by_scan: Mapping[str, Any]) -> dict[float, Any]:
+    """Return the sensitivity and its limits at each of LUNA16's rates, or {} without lesions."""
+    return {rate: point for rate, *point in by_scan["froc"] if rate in LUNA16_RATES}
 
 
 def tabulate_froc(detector: Detector) -> Table:
@@ -77,8 +108,10 @@ def tabulate_subgroups(detector: Detector, group: str) -> Iterator[Table]:
 def tabulate_thresholds(detector: Detector) -> Table:
     """Tabulate each twin's detection threshold and the rule that chose it."""
     rules = {
-        "f1": "the best F1",
-        "sensitivity": "the target sensitivity",
+        "f1": "the best F1 on single images",
+        "sensitivity": "the target sensitivity on single images",
+        "scan_f1": "the best F1 on whole scans",
+        "scan_sensitivity": "the target sensitivity on whole scans",
         "fixed": "fixed before the run",
         "default": "the default, because there are too few findings or hits",
     }

@@ -12,7 +12,7 @@ from p2pftl.reporting.report.figures.catalog import list_test_figures
 from p2pftl.reporting.report.headline_text import (
     format_estimate,
 )
-from p2pftl.reporting.report.narrative import list_classifier_rates
+from p2pftl.reporting.report.narrative import describe_detections, list_classifier_rates
 from p2pftl.reporting.report.page import render_page
 from p2pftl.reporting.report.pages import detection, performance, verdict
 from p2pftl.reporting.results.evaluation.headline import (
@@ -61,8 +61,19 @@ def describe_evaluation(document: SummaryDict) -> Iterator[str]:
     else:
         for name, value, detail in _list_key_figures(run):
             yield f"{name} {value} ({detail})" if detail else f"{name} {value}"
+    if run.detector and "by_scan" in run.detector:
+        yield from _describe_scans(run.detector)
     yield from (f"note {note}" for note in (*document["data_notes"], *_list_limits(run)))
     yield from (f"warning {warning}" for warning in document["warnings"])
+
+
+def _describe_scans(detector: SummaryDict) -> Iterator[str]:
+    yield describe_detections(detector)
+    scans = detector["by_scan"]
+    for rate, point in detection.select_luna16_points(scans).items():
+        yield f"sensitivity at {rate:g} FP per scan {format_estimate(point, detection.FOUND)}"
+    if others := detector["all"]["images"] - scans["images"]:
+        yield f"note the scores per scan leave out {format_count(others, 'image')} of partial scans"
 
 
 def _make_record(document: SummaryDict) -> RunRecord:

@@ -25,7 +25,7 @@ from p2pftl.reporting.report.narrative import (
     describe_run_status,
     describe_site_scores,
 )
-from p2pftl.reporting.report.pages.detection import FALSE_POSITIVES
+from p2pftl.reporting.report.pages.detection import FALSE_POSITIVES, SCAN_METRICS
 from p2pftl.reporting.report.pages.protocol import Audit
 from p2pftl.reporting.results.evaluation.headline import (
     FEW_TEST_PATIENTS,
@@ -143,8 +143,11 @@ def _describe_classifier(run: RunRecord) -> str:
 
 def assess_detector(run: RunRecord) -> tuple[str, list[KeyFigure]]:
     """Return a sentence and key figures on a detector's hits and false positives."""
+    sentence = format_sentence(describe_detections(run.detector))
+    if scans := run.detector.get("by_scan"):
+        return sentence, [make_key_figure(one.title, scans[one.key], one) for one in SCAN_METRICS]
     scores = run.detector["all"]
-    return format_sentence(describe_detections(run.detector)), [
+    return sentence, [
         make_key_figure("sensitivity", scores["found"], SHARE),
         make_key_figure("FP per image", scores["false_positives"], FALSE_POSITIVES),
         make_key_figure("sensitivity at 1 FP", scores["sensitivity"], SHARE),
@@ -249,7 +252,7 @@ def _list_limits(run: RunRecord) -> Iterator[str]:
             "The run without transfer has the same rounds and frozen layers. With other settings,"
             " it may catch up."
         )
-    if run.detector:
+    if run.detector and "by_scan" not in run.detector:
         yield "False positives are per image, so a whole scan has many times more."
     state = run.state
     honest = run.state.honest_twin_statuses

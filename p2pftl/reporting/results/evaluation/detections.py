@@ -17,6 +17,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
+from typing import TypeVar
 
 import numpy as np
 
@@ -37,6 +38,7 @@ from p2pftl.learning.tasks.box_metrics import (
     Detections,
     match_detections,
 )
+from p2pftl.learning.tasks.scan_metrics import LUNA16_RATES, ScanMatches, match_scans
 from p2pftl.learning.thresholds import Threshold
 from p2pftl.reporting.results.evaluation.predictions import (
     Estimates,
@@ -47,6 +49,9 @@ from p2pftl.reporting.results.evaluation.predictions import (
 CURVE_RATES = tuple(2 ** (step / 4) for step in range(-16, 13))  # they include FROC_RATES
 SIZE_LIMITS = (0, 6, 8, 15, 30, 60, 120, math.inf)  # in mm, the first are those of Lung-RADS
 _SLOPE_FACTOR = 1.5  # the FROC slope is measured from rate / factor to rate * factor
+
+_OperatingPoint = tuple[Estimate | None, Estimate | None]
+"""The sensitivity and the rate of false positives at one threshold."""
 
 
 @dataclass(frozen=True)
@@ -121,27 +126,13 @@ class ScoredDetections:
         }
 
     def estimate_sensitivity(self, rate: float, counted: Bools | None = None) -> Estimate | None:
-        """Estimate the sensitivity at `rate` false positives per image.
+        """Estimate the sensitivity at `rate` false positives per image."""
 
-        The score threshold for that rate is estimated from the same patients. The delta method
-        accounts for this by adding the uncertainty of the rate times the slope of the curve.
-        """
-        rates = rate / _SLOPE_FACTOR, rate, rate * _SLOPE_FACTOR
-        limits = [
-            np.full(len(self.patients), self.matched_boxes.find_threshold(one)) for one in rates
-        ]
-        below, hits, above = (self._estimate_hits(limit, counted) for limit in limits)
-        false = self._estimate_false_positives(limits[1])
-        if not (below and hits and hits.sizes and above and false):
-            return None
-        slope = (above.value - below.value) / (rates[2] - rates[0])
-        influence = hits.influence - slope * false.influence
+        def estimate_at_rate(rate: float) -> _OperatingPoint:
+            limits = np.full(len(self.patients), self.matched_boxes.find_threshold(rate))
+            return self._estimate_hits(limits, counted), self._estimate_false_positives(limits)
 
-        # If the correction raises the variance, lower the minimum effective sample size to match.
-        before = float(hits.influence @ hits.influence)
-        after = float(influence @ influence)
-        min_size = hits.sizes[0] * (before / after if 1e-20 < before < after else 1)
-        return replace(hits, influence=influence, sizes=(min_size, hits.sizes[1]))
+        return _estimate_froc_point(estimate_at_rate, rate)
 
     def estimate_precision(self, iou: float) -> Estimate | None:
         """Return pycocotools' mean average precision, with a variance by the delta method."""
@@ -197,7 +188,71 @@ class ScoredDetections:
         return np.bincount(rows, minlength=len(self.patients)).astype(np.float64)
 
 
+@dataclass(frozen=True)
+class ScoredScans:
+    """The findings of one model in S whole scans, with methods to score them.
+
+    Attributes:
+        patients: zero-based patient index of each scan, [S]
+        thresholds: the score above which a box of each scan is reported, [S]
+    """
+
+    matches: ScanMatches
+    patients: Integers
+    thresholds: Floats
+
+    @classmethod
+    def from_images(cls, images: ScoredDetections) -> ScoredScans | None:
+        """Join the images into scans, or return None if they include no whole scan."""
+        if not (matches := match_scans(images.detections, images.truth)):
+            return None
+        firsts = [rows[0] for rows in matches.rows]
+        return cls(matches, images.patients[firsts], images.thresholds[firsts])
+
+    def score(self) -> Estimates:
+        """Estimate LUNA16's mean sensitivity, and the rates at the threshold."""
+        found, false = self._estimate_operating_point(self.thresholds)
+        mean = _average_estimates([self.estimate_sensitivity(rate) for rate in LUNA16_RATES])
+        return {"mean_sensitivity": mean, "found": found, "false_positives": false}
+
+    def estimate_sensitivity(self, rate: float) -> Estimate | None:
+        """Estimate the sensitivity at `rate` false positives per scan."""
+        return _estimate_froc_point(
+            lambda one: self._estimate_operating_point(self.matches.find_threshold(one)), rate
+        )
+
+    def _estimate_operating_point(self, thresholds: Floats | float) -> _OperatingPoint:
+        hits, false = self.matches.count_by_scan(thresholds)
+        return (
+            estimate_proportion(hits, self.matches.lesions, self.patients),
+            estimate_mean(false, self.patients, np.ones(len(false), np.bool_)),
+        )
+
+
+def _estimate_froc_point(
+    estimate_at_rate: Callable[[float], _OperatingPoint], rate: float
+) -> Estimate | None:
+    """Estimate the sensitivity at a rate of false positives.
+
+    The score threshold for that rate is estimated from the same patients. The delta method
+    accounts for this by adding the uncertainty of the rate times the slope of the curve.
+    """
+    rates = rate / _SLOPE_FACTOR, rate, rate * _SLOPE_FACTOR
+    (below, _), (hits, false), (above, _) = map(estimate_at_rate, rates)
+    if not (below and hits and hits.sizes and above and false):
+        return None
+    slope = (above.value - below.value) / (rates[2] - rates[0])
+    influence = hits.influence - slope * false.influence
+
+    # If the correction raises the variance, lower the minimum effective sample size to match.
+    before = float(hits.influence @ hits.influence)
+    after = float(influence @ influence)
+    min_size = hits.sizes[0] * (before / after if 1e-20 < before < after else 1)
+    return replace(hits, influence=influence, sizes=(min_size, hits.sizes[1]))
+
+
 Models = Sequence[ScoredDetections]
+_Scored = TypeVar("_Scored", bound=ScoredDetections | ScoredScans)
 
 
 def summarize_detections(
@@ -224,12 +279,33 @@ def summarize_detections(
         "sizes": _describe_findings(models, by_size),
         "classes": _describe_findings(models, {name: kinds == k for k, name in enumerate(classes)}),
         "subgroups": {kind: _describe_subgroups(models, own) for kind, own in subgroups.items()},
+        **_describe_scans(models),
     }
 
 
 def summarize_baseline_detections(models: Models) -> dict[str, object]:
     """Return the overall scores and the FROC curve of a baseline's detectors."""
-    return {"all": _describe_images(models), "froc": _trace_froc(models, CURVE_RATES)}
+    return {
+        "all": _describe_images(models),
+        "froc": _trace_froc(models, CURVE_RATES),
+        **_describe_scans(models),
+    }
+
+
+def _describe_scans(models: Models) -> dict[str, object]:
+    """Return the entry `by_scan`, or {} if the images include no whole scan."""
+    scored = [one for one in map(ScoredScans.from_images, models) if one]
+    if not scored:
+        return {}
+    matches = scored[0].matches
+    by_scan = {
+        "scans": len(matches.rows),
+        "images": sum(map(len, matches.rows)),
+        "findings": int(matches.lesions.sum()),
+        **list_intervals(_average(scored, ScoredScans.score)),
+        "froc": _trace_froc(scored, CURVE_RATES),
+    }
+    return {"by_scan": by_scan}
 
 
 def _describe_subgroups(models: Models, names: Sequence[str]) -> dict[str, object]:
@@ -257,8 +333,8 @@ def _describe_findings(models: Models, groups: Mapping[str, Bools]) -> list[dict
     return [describe(name, counted) for name, counted in groups.items() if counted.any()]
 
 
-def _trace_froc(models: Models, rates: Sequence[float]) -> list[list[float | None]]:
-    """Return FROC points as [false positives per image, sensitivity, lower, upper limit].
+def _trace_froc(models: Sequence[_Scored], rates: Sequence[float]) -> list[list[float | None]]:
+    """Return FROC points as [false positive rate, sensitivity, lower, upper limit].
 
     The list is empty if there are no findings.
     """
@@ -266,18 +342,20 @@ def _trace_froc(models: Models, rates: Sequence[float]) -> list[list[float | Non
     return [[float(rate), *point.interval] for rate, point in points.items() if point]
 
 
-def _average(models: Models, score: Callable[[ScoredDetections], Estimates]) -> Estimates:
+def _average(models: Sequence[_Scored], score: Callable[[_Scored], Estimates]) -> Estimates:
     """Average each score over the models, without increasing the effective sample size."""
     scores = [*map(score, models)]
-    means = dict(scores[0])
-    for key in means:
-        if parts := [part for own in scores if (part := own[key])]:
-            means[key] = replace(
-                min(parts, key=lambda part: part.sizes or ()),
-                value=float(np.mean([part.value for part in parts])),
-                influence=np.mean([part.influence for part in parts], axis=0),
-            )
-    return means
+    return {key: _average_estimates([own[key] for own in scores]) for key in scores[0]}
+
+
+def _average_estimates(estimates: Sequence[Estimate | None]) -> Estimate | None:
+    if not (parts := [part for part in estimates if part]):
+        return None
+    return replace(
+        min(parts, key=lambda part: part.sizes or ()),
+        value=float(np.mean([part.value for part in parts])),
+        influence=np.mean([part.influence for part in parts], axis=0),
+    )
 
 
 def _name_sizes(low: float, high: float, unit: str) -> str:

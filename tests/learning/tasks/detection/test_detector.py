@@ -190,7 +190,7 @@ def test_detector_learns_two_classes_of_synthetic_squares() -> None:
 
 @torch.no_grad()
 def test_detector_scores_stay_distinct_when_all_hidden_units_are_negative() -> None:
-    network = build(task=replace(TASK, stages=1)).to_module()
+    network = build(task=replace(TASK, stages=1, objectness=False)).to_module()
     for layer in network.stages[0].box_head.modules():
         if isinstance(layer, torch.nn.Linear):
             layer.bias.sub_(10)
