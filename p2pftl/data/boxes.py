@@ -16,6 +16,11 @@ Boxes = npt.NDArray[np.float32]
 Kinds = npt.NDArray[np.int64]
 Mask = npt.NDArray[np.bool_]
 
+# The sizes of the boxes decide whether a detector learns from crops or from whole images.
+ANCHOR_QUANTILES = (0.2, 0.97)
+CROP_PER_ANCHOR = 2.5  # side of a crop, in sides of the largest anchor
+MAX_CROP_SHARE = 0.5  # of the image's side; larger crops are replaced by the whole image
+
 MIN_SCAN_SLICES = 10
 MIN_SCAN_COVERAGE = 0.8  # share of the positions from the first to the last slice that are present
 

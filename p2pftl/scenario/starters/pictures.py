@@ -16,6 +16,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.annotations import AnnotatedImage, BoxAnnotations
+from p2pftl.data.boxes import ANCHOR_QUANTILES, CROP_PER_ANCHOR, MAX_CROP_SHARE
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.class_names import simplify_spelling
 from p2pftl.data.cohort import Sample
@@ -34,7 +35,6 @@ from p2pftl.data.sources.layouts.label_tables import TableReader, list_tables
 from p2pftl.data.sources.layouts.labels import ImageLabels, ask_about_folders, read_image_labels
 from p2pftl.data.sources.table_patients import unify_sample_patients
 from p2pftl.data.tables import TABLE_SUFFIXES
-from p2pftl.learning.tasks.detection.policy import ANCHOR_QUANTILES, CROP_PER_ANCHOR, MAX_CROP_SHARE
 from p2pftl.scenario.starters.recognised_data import RecognisedData, count_left_out, take_sample
 
 SAMPLED_IMAGES = 8  # images that are decoded

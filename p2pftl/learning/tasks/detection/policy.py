@@ -20,7 +20,7 @@ from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.core.params import ParameterLayout
 from p2pftl.core.plugins.requirements import Conflict
 from p2pftl.core.utils.rng import derive_seed
-from p2pftl.data.boxes import BoxCohort
+from p2pftl.data.boxes import ANCHOR_QUANTILES, CROP_PER_ANCHOR, MAX_CROP_SHARE, BoxCohort
 from p2pftl.data.cohort import Cohort
 from p2pftl.learning.config import ComputeSettings, TrainingConfig
 from p2pftl.learning.tasks.box_metrics import HIT_IOU, compute_detection_metrics
@@ -57,11 +57,8 @@ DETECTION_METRICS = MetricSet(
         Metric("map", "mAP@0.5:0.95", description="mean over IoU 0.5 to 0.95"),
     ),
 )
-ANCHOR_QUANTILES = (0.2, 0.97)
 MIN_ANCHOR = 4  # pixels
 MIN_CROP = 64  # pixels
-CROP_PER_ANCHOR = 2.5  # side of a crop, in sides of the largest anchor
-MAX_CROP_SHARE = 0.5  # of the image's side; larger crops are replaced by the whole image
 
 
 @dataclass(frozen=True)
