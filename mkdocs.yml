@@ -99,6 +99,7 @@ nav:
   - Results:
       - results/index.md
       - results/quickstart.md
+      - results/starter.md
       - results/scanner-twins.md
       - results/detection.md
       - results/universal.md
