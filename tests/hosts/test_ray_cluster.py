@@ -164,9 +164,9 @@ def test_run_folder_that_a_machine_lacks_is_refused_with_its_address(
 def test_weights_that_a_machine_lacks_are_refused_with_its_address(
     cluster: Cluster, workers: int
 ) -> None:
-    folder = cluster.shared / f"only-head/.weights-{workers}"
-    save_timm_model(folder)
-    options = f"--workers {workers} --set 'model={{use: {folder}}}'"
+    folder = f"only-head/.weights-{workers}"
+    save_timm_model(cluster.shared / folder)
+    options = f"--workers {workers} --set 'model={{use: /shared/{folder}}}'"
     ran = cluster.run("head", f"/shared/runs/weights-{workers}", options)
     assert ran.code == 2, ran.out
     (line,) = re.findall(r"^E127 .*", ran.out, re.MULTILINE)

@@ -172,6 +172,8 @@ class RayExecutor:
             self.notice(f"starting {format_count(len(worker_groups), 'actor')}")
         self._worker_arguments = ray.put(build_participant), ray.put(store)
         numbers = self._assign_actors(worker_groups)
+        if self._run == 1 and len(self.cluster.machines()) > 1:
+            check_machines(self._actors, store.folder, self._make_trial(build_participant, store))
         handles = {number: self._actors[number].actor for number in numbers}
         moves = ray.put(RoutingUpdate(0, handles, dict(self._actor_numbers)))
 
@@ -206,8 +208,6 @@ class RayExecutor:
                 starting[begin(group)] = group
             if self._run == 1:  # later starts find the actors running, and take a moment
                 self.notice(f"{len(steps)} of {len(worker_groups)} actors are ready")
-        if self._run == 1 and len(self.cluster.machines()) > 1:
-            check_machines(self._actors, store.folder, self._make_trial(build_participant, store))
         first_steps = [step for group in worker_groups for step in steps[group[0]]]
         self._unfinished = {step.name for step in first_steps if not step.done} - {CLOUD}
         return first_steps

@@ -53,7 +53,8 @@ def check_machines(
         P2pftlError: E623 for the run folder, E301 for images, E127 for weights, each with the
             machine's address; E610 if a machine does not answer
     """
-    hosts = {record.placement.machine: number for number, record in actors.actors.items()}
+    responsive = sorted(actors.find_responsive_actors(actors.actors))
+    hosts = {actors.get_actor_location(number).ray_machine: number for number in responsive}
     with translate_disk_errors("the run folder"):
         make_private_folder(state_folder)
     with tempfile.NamedTemporaryFile(dir=state_folder.absolute(), prefix=".shared-") as marker:
