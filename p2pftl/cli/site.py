@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from p2pftl.cli import prompts
 from p2pftl.cli.options import argument, option
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError, suggest_name
@@ -233,7 +234,7 @@ def status(
     """Show the last known status of every site in the federation."""
     from p2pftl.live.admission import find_run_folder
     from p2pftl.live.membership.decisions import read_end_date
-    from p2pftl.live.membership.proposals import PROPOSED, ProposalStore
+    from p2pftl.live.membership.proposals import ProposalStore
     from p2pftl.live.membership.records import format_fingerprint
     from p2pftl.live.node.view import read_view
     from p2pftl.live.privacy.budget import describe_budget
@@ -251,10 +252,9 @@ def status(
         for table in tabulate_profiles_for_terminal(view.profiles):
             print_table(table)
     # Mention a pending proposal, unless the node's status above has already done so.
-    if ProposalStore(site.folder, terms).is_pending() and not (
-        view.is_current and PROPOSED in view.waiting
-    ):
-        print_text(PROPOSED)
+    proposal = ProposalStore(site.folder, terms).describe_pending()
+    if proposal and not (view.is_current and proposal in view.waiting):
+        print_text(proposal)
     if site.config.twins:
         print_text(f"privacy budget: {describe_budget(site)}")
     if site.config.pacs:
@@ -416,6 +416,7 @@ def federate(
         bool,
         typer.Option("--close-roster", help="With --update: sum without the awaited sites."),
     ] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Close the roster without a prompt.")] = False,
     prolong: Annotated[
         Path | None,
         option("--prolong", metavar="FILE", help="Propose to run it until --days from today."),
@@ -449,7 +450,7 @@ def federate(
     if prolong:
         _prolong(site, prolong, days)
     elif update and close_roster:
-        _close_roster(site, update)
+        _close_roster(site, update, asks=prompts.has_terminal() and not yes)
     elif update:
         _update_members(site, update, add or (), remove or ())
     if not creates:
@@ -522,13 +523,19 @@ def _update_members(site: "Site", path: Path, add: Sequence[Path], remove: Seque
         print_text("this site's node distributes the new member list")
 
 
-def _close_roster(site: "Site", path: Path) -> None:
-    from p2pftl.live.consortium.roster import close_roster
+def _close_roster(site: "Site", path: Path, *, asks: bool) -> None:
+    from p2pftl.live.consortium.roster import close_roster, preview_roster_closing
     from p2pftl.live.membership.consent import find_current_federation_file
     from p2pftl.live.membership.federation_file import read_federation
+    from p2pftl.live.node.sum_waiting import format_awaited_sites
 
     file = find_current_federation_file(site, read_federation(path))
-    late = close_roster(file, site)
+    late = preview_roster_closing(file, site)
+    print_text(f"closing the roster leaves out {format_awaited_sites(late)}")
+    if asks:
+        action = f"let the sums of {file.terms.name} go on without {', '.join(late)}"
+        prompts.require_confirmation(action, "the roster was not closed")
+    close_roster(file, site, late)
     print_text(f"{file.terms.name} no longer waits for {', '.join(late)}")
     print_text("this site's node tells the others")
 
@@ -582,7 +589,7 @@ def _ask_for_consent(rows: Sequence[tuple[str, str]], accept: str | None, subjec
     proposal's fingerprint ties the approval to the terms that were shown.
     """
     _print_rows(rows, stderr=True)
-    if accept is not None or not (sys.stdin and sys.stdin.isatty()):
+    if accept is not None or not prompts.has_terminal():
         return accept or ""
     print_text(f"To agree, type the fingerprint of {subject}:", sys.stderr)
     with status_line.suspend():

@@ -37,7 +37,6 @@ from p2pftl.live.live_run import LiveResults, ParticipantHosts, open_hosts
 from p2pftl.live.live_scenario import make_live_factory
 from p2pftl.live.membership.decisions import DecisionStore, Seal, read_end_date
 from p2pftl.live.membership.federation_file import Terms
-from p2pftl.live.membership.proposals import PROPOSED
 from p2pftl.live.membership.records import format_fingerprint
 from p2pftl.live.membership.site import Site
 from p2pftl.live.node.append_log import SENT_STATUSES, AppendLog
@@ -367,7 +366,8 @@ class _SiteRun:
         self.is_replaced |= _has_left(self.admission.site, self.admission.file.terms)
         if (number := self.admission.proposals.read_proposal_number()) > self._told_proposal:
             self._told_proposal = number
-            self.node.record(events.Notice(t=self.node.clock(), text=PROPOSED))
+            if text := self.admission.proposals.describe_pending():
+                self.node.record(events.Notice(t=self.node.clock(), text=text))
 
     def _report_connection(self) -> None:
         """Record a notice when this site loses or regains contact with the other sites."""

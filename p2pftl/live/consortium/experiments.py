@@ -17,6 +17,7 @@ from p2pftl.data.sources.volumes import Volumes
 from p2pftl.live.admission import find_run_folder
 from p2pftl.live.data_locations import list_data_locations
 from p2pftl.live.membership.consent import list_consents
+from p2pftl.live.membership.decisions import DecisionStore
 from p2pftl.live.membership.federation_file import (
     FEDERATION_SUFFIX,
     FederationFile,
@@ -54,6 +55,10 @@ class SiteExperiment:
     ) -> SiteExperiment:
         """Return the experiment with these terms at a site."""
         return cls(replace(site, experiment=terms.experiment_key), terms, proposal)
+
+    @property
+    def is_declined(self) -> bool:
+        return DecisionStore(self.site.folder, self.terms.experiment_key).is_declined
 
     def load_source(self) -> DataSource:
         """Load the settings that select and label studies. No code of a proposal runs.
@@ -96,7 +101,7 @@ def list_joined_experiments(site: Site) -> list[SiteExperiment]:
 def find_experiment(site: Site, name: str | None) -> SiteExperiment:
     """Return the experiment with this name or run folder name (NAME-ID).
 
-    Without a name, this is the experiment that was joined last, unless a proposal is pending.
+    Without a name, this is the experiment that was joined last, unless another one is proposed.
 
     Raises:
         UsageError: E643 if the site has joined none, E613 unless exactly one experiment fits
@@ -106,10 +111,11 @@ def find_experiment(site: Site, name: str | None) -> SiteExperiment:
         problem = f"{site.config.name} has not joined a federation"
         raise UsageError(codes.NO_CONSENT, problem, fix="p2pftl run NAME.federation joins one")
     proposals = ProposalStore(site.folder, joined[-1].terms)
+    pending = None
     if proposals.is_pending():
-        _, pending = proposals.extract_federation_file()
-        read_federation(pending)  # to report any fault, which the loop below skips
-    elif name is None:
+        _, path = proposals.extract_federation_file()
+        pending = read_federation(path).terms
+    if name is None and pending in (None, joined[-1].terms):
         return joined[-1]
     # A replaced proposal is listed too, so that the cohort that was pulled for it can be reused.
     known = {one.terms.experiment_key: one for one in joined}
@@ -122,13 +128,21 @@ def find_experiment(site: Site, name: str | None) -> SiteExperiment:
     if len(found) == 1:
         return found[0]
     problem = f"this site knows {format_count(len(found), 'experiment')} called {name}"
-    if name is None:
-        problem = "a further experiment is proposed, so --experiment must say which one is meant"
-    choices = [
-        one.terms.folder_name + (" (proposed)" if one.proposal else "")
-        for one in found or known.values()
-    ]
+    if name is None and pending:
+        is_new = known[pending.experiment_key].proposal is not None
+        kind = "a further experiment" if is_new else f"a prolongation of {pending.name}"
+        problem = f"{kind} is proposed, so --experiment must say which experiment is meant"
+    choices = [_format_choice(one, pending) for one in found or known.values()]
     raise UsageError(codes.INVALID_OPTIONS, problem, fix=f"choose from {', '.join(choices)}")
+
+
+def _format_choice(experiment: SiteExperiment, pending: Terms | None) -> str:
+    name = experiment.terms.folder_name
+    if experiment.is_declined:
+        return f"{name} (declined)"
+    if experiment.proposal is None:
+        return name
+    return f"{name} (proposed)" if experiment.terms == pending else f"{name} (replaced)"
 
 
 def select_experiment(site: Site, name: str | None = None) -> Site:

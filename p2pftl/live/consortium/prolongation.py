@@ -15,9 +15,9 @@ from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.live.admission import find_run_folder
 from p2pftl.live.membership.cards import Prolongation
-from p2pftl.live.membership.consent import ConsentStore, find_current_federation_file
+from p2pftl.live.membership.consent import ConsentStore, find_current_federation_file, list_consents
 from p2pftl.live.membership.decisions import read_end_date
-from p2pftl.live.membership.federation_file import FederationFile, Terms
+from p2pftl.live.membership.federation_file import FederationFile, Terms, read_federation
 from p2pftl.live.membership.proposals import ProposalStore
 from p2pftl.live.membership.site import SITE_FILE, Site
 from p2pftl.live.organiser import find_organiser_key, get_today, sign_member_list
@@ -37,6 +37,7 @@ def propose_prolongation(file: FederationFile, site: Site, days: int) -> date:
     members = file.list_members()
     ConsentStore(site, terms).reload_members(members)  # the file may be an old copy
     present = find_current_federation_file(site, file)
+    _check_is_new_date(site, terms, present.terms, ends)
     current = present.list_members()
     ConsentStore(site, present.terms).reload_members(current)
     # Sites that were removed or got new keys in a later experiment must not return as they were.
@@ -47,8 +48,48 @@ def propose_prolongation(file: FederationFile, site: Site, days: int) -> date:
     sign_member_list(file, site, members, cards=cards, prolongation=prolongation)
     ConsentStore(site, terms).reload_members(members)
     keys = site.read_signing_keys().values()
-    proposals.publish(prolongation.number, file.path.read_bytes(), keys)
+    proposals.publish(prolongation.number, file.path.read_bytes(), keys, is_prolongation=True)
     return ends
+
+
+def find_pending_prolongation(site: Site, terms: Terms) -> Prolongation | None:
+    """Return the prolongation of an experiment that awaits the operator's decision, if any.
+
+    Raises:
+        P2pftlError: E641 if the stored proposal is damaged
+    """
+    proposals = _open_proposals(site, terms)
+    if not proposals.is_pending():
+        return None
+    number, path = proposals.extract_federation_file()
+    file = read_federation(path)
+    prolongation = file.list_members().listed.prolongation
+    if file.terms == terms and prolongation and prolongation.number == number:
+        return prolongation
+    return None
+
+
+def refuse_prolongation(site: Site, terms: Terms, prolongation: Prolongation) -> None:
+    """Stop offering a prolongation to the operator. The experiment keeps its agreed end date."""
+    _open_proposals(site, terms).mark_declined(prolongation.number)
+
+
+def _open_proposals(site: Site, terms: Terms) -> ProposalStore:
+    consents = list_consents(site)  # empty for an organiser who has not joined yet
+    return ProposalStore(site.folder, consents[-1].terms if consents else terms)
+
+
+def _check_is_new_date(site: Site, terms: Terms, present: Terms, ends: date) -> None:
+    """Raise E613 if a proposal would ask the sites the same question again."""
+    pending = find_pending_prolongation(site, terms)
+    if pending and pending.ends == ends:
+        problem = f"the prolongation of {terms.name} until {ends} is already proposed"
+        raise UsageError(codes.INVALID_OPTIONS, problem, fix="each site runs p2pftl site approve")
+    # An experiment that another one has replaced can be resumed with its old end date.
+    if terms == present and ends == read_end_date(site.folder, terms):
+        problem = f"{terms.name} already lasts until {ends}"
+        fix = "raise --days, which counts from today"
+        raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
 
 
 def _check_can_prolong(site: Site, terms: Terms, ends: date) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Collection
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
@@ -14,6 +15,7 @@ from p2pftl.live.membership.federation_file import FederationFile, read_federati
 from p2pftl.live.membership.proposals import ProposalStore
 from p2pftl.live.membership.site import Site
 from p2pftl.live.network.decline_notices import send_decline_notices
+from p2pftl.live.node.sum_waiting import WaitReason
 from p2pftl.live.node.view import read_view
 from p2pftl.live.organiser import find_organiser_key, sign_member_list
 
@@ -37,8 +39,23 @@ def decline_experiment(experiment: SiteExperiment) -> list[str]:
     return asyncio.run(send_decline_notices(site, declined))
 
 
-def close_roster(file: FederationFile, site: Site) -> list[str]:
-    """Let the sums go on without the sites that they wait for now, and return those sites.
+def close_roster(file: FederationFile, site: Site, late: Collection[str]) -> None:
+    """Let the sums go on without the sites `late`, which `preview_roster_closing` has listed.
+
+    Raises:
+        UsageError: E613 if other sites are awaited by now, or any error of the preview
+    """
+    if preview_roster_closing(file, site).keys() != set(late):
+        problem = "the awaited sites have changed in the meantime, so the roster was not closed"
+        raise UsageError(codes.INVALID_OPTIONS, problem, fix="run the command again")
+    consent = ConsentStore(site, file.terms)
+    members = consent.load_members()
+    sign_member_list(file, site, members, excused=tuple(sorted({*members.listed.excused, *late})))
+    consent.reload_members(members)
+
+
+def preview_roster_closing(file: FederationFile, site: Site) -> dict[str, WaitReason]:
+    """Return the sites that closing the roster would leave out, and why each is awaited.
 
     Raises:
         UsageError: E642 if the site is not the organiser, E501 if its node has never run, E613 if
@@ -65,7 +82,5 @@ def close_roster(file: FederationFile, site: Site) -> list[str]:
         problem = f"without {', '.join(late)}, only {len(left)} of the {needed} sites needed remain"
         fix = "wait for more sites to seal their cohorts"
     else:
-        sign_member_list(file, site, members, excused=tuple(sorted(excused)))
-        ConsentStore(site, terms).reload_members(members)
-        return late
+        return {name: view.sum_wait.awaited[name] for name in late}
     raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)

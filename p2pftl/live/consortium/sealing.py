@@ -17,7 +17,7 @@ from p2pftl.data.cohort import Sample
 from p2pftl.live.admission import find_run_folder
 from p2pftl.live.consortium.experiments import SiteExperiment
 from p2pftl.live.data_locations import check_data_locations
-from p2pftl.live.membership.decisions import DecisionStore, Seal
+from p2pftl.live.membership.decisions import Seal
 from p2pftl.live.membership.site import Site
 from p2pftl.live.pacs.training_data import has_unfinished_pull, select_series
 from p2pftl.live.privacy.budget import plan_batch_cost
@@ -87,7 +87,7 @@ def preview_seal(experiment: SiteExperiment, *, is_continuous: bool) -> SealPrev
 
 def _check_can_seal(experiment: SiteExperiment, *, is_continuous: bool) -> None:
     name = experiment.terms.name
-    if experiment.proposal:
+    if experiment.proposal and not experiment.is_declined:
         problem = f"{name} is only proposed"
         raise UsageError(codes.NO_CONSENT, problem, fix="run p2pftl site approve first")
     for problem, fix in _list_obstacles(experiment):
@@ -103,7 +103,7 @@ def _list_obstacles(experiment: SiteExperiment) -> Iterator[tuple[str, str]]:
     terms = experiment.terms
     if not (terms.outline.has_private_statistics and site.config.twins):
         yield f"{terms.name} releases no private statistics of this site", "it needs no seal"
-    if DecisionStore(site.folder, site.experiment).is_declined:
+    if experiment.is_declined:
         yield f"this site has declined {terms.name}", "ask the organiser for a new experiment"
     if is_federation_over(site, terms):
         yield f"{terms.name} is over", "ask the organiser to prolong it, or for a new experiment"

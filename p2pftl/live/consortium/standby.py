@@ -14,7 +14,6 @@ from p2pftl.experiments.runner.finalize import RunOutcome, log_outcome
 from p2pftl.experiments.runner.signals import InterruptHandler, block_signals
 from p2pftl.live.admission import AdmittedSite
 from p2pftl.live.membership.cards import format_new_card_notice
-from p2pftl.live.membership.proposals import PROPOSED
 from p2pftl.live.node.driver import RunClock
 from p2pftl.live.node.network_view import build_network_view
 from p2pftl.live.node.node import Node
@@ -91,8 +90,8 @@ def _explain_waiting(admission: AdmittedSite, problem: str) -> str:
     parts = []
     if problem:
         parts.append(f"{admission.file.terms.name} does not run: {problem}")
-    is_pending = admission.proposals.is_pending()
-    return "; ".join([*parts, PROPOSED if is_pending else "standing by for the next experiment"])
+    proposal = admission.proposals.describe_pending()
+    return "; ".join([*parts, proposal or "standing by for the next experiment"])
 
 
 def _save_state(admission: AdmittedSite, node: Node, waiting: str) -> None:

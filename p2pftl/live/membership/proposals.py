@@ -26,15 +26,19 @@ from p2pftl.simulation.checkpoint_store import translate_disk_errors
 PROPOSALS_FOLDER = "proposals"
 MAX_FILE_BYTES = 1 << 31
 MAX_HEAD_BYTES = 1 << 16
-PROPOSED = "a further experiment is proposed; to see it: p2pftl site approve"
 
 
 class Proposal(StrictModel):
-    """Number, size and hash of a proposed federation file; a higher number replaces a lower one."""
+    """Number, size and hash of a proposed federation file; a higher number replaces a lower one.
+
+    Attributes:
+        is_prolongation: lets a node announce the kind of proposal without opening the file
+    """
 
     number: Count
     size: Annotated[int, Field(gt=0, le=MAX_FILE_BYTES)]
     sha256: Key
+    is_prolongation: bool = False
 
 
 class ProposalHeader(StrictModel):
@@ -57,15 +61,15 @@ class ProposalStore:
     def __init__(self, site: Path, terms: Terms) -> None:
         self.terms = terms
         self.file = site / PROPOSALS_FOLDER / format_fingerprint(terms.consortium_fingerprint)
+        self._site_folder = site
         self._senders: set[str] = set()
         self._decisions = DecisionStore(site, terms.experiment_key)
         self._declined_file = self.file.with_suffix(".declined")
 
     def read_proposal_number(self) -> int:
         """Return the number of the stored proposal, or 0 if there is no valid proposal."""
-        with suppress(OSError, ValueError), self.file.open("rb") as file:
-            return self._open(file.readline(MAX_HEAD_BYTES)).number
-        return 0
+        proposal = self._read_proposal()
+        return proposal.number if proposal else 0
 
     def read_decided_number(self) -> int:
         """Return the number of the latest proposal that the operator has approved or declined."""
@@ -83,12 +87,26 @@ class ProposalStore:
         """Return whether the stored proposal awaits the operator's decision."""
         return self.read_proposal_number() > self.read_decided_number()
 
+    def describe_pending(self) -> str:
+        """Return a line that announces the pending proposal, or "" if there is none."""
+        proposal = self._read_proposal()
+        if not (proposal and self.is_pending()):
+            return ""
+        kind = "a prolongation" if proposal.is_prolongation else "a further experiment"
+        return f"{kind} is proposed; to see it: p2pftl site approve"
+
+    def has_declined(self, experiment_key: str) -> bool:
+        """Return whether the site has declined the experiment with this key."""
+        return DecisionStore(self._site_folder, experiment_key).is_declined
+
     def mark_declined(self, number: int) -> None:
         """Stop offering the proposal with this number to the operator. It is still passed on."""
         with translate_disk_errors("the proposal"):
             write_atomically(self._declined_file, str(number), durable=True)
 
-    def publish(self, number: int, content: bytes, keys: Iterable[bytes]) -> None:
+    def publish(
+        self, number: int, content: bytes, keys: Iterable[bytes], *, is_prolongation: bool = False
+    ) -> None:
         """Sign a federation file and store it as a proposal for the node to distribute.
 
         Raises:
@@ -99,7 +117,9 @@ class ProposalStore:
             fix = "send the file to the sites yourself"
             raise UsageError(codes.NOT_FOR_LIVE_MODE, problem, fix=fix)
         digest = hashlib.sha256(content).digest()
-        proposal = Proposal(number=number, size=len(content), sha256=digest)
+        proposal = Proposal(
+            number=number, size=len(content), sha256=digest, is_prolongation=is_prolongation
+        )
         head = ProposalHeader(
             signed=tuple(Signed.sign(proposal, k, self.terms.consortium_fingerprint) for k in keys)
         )
@@ -176,6 +196,11 @@ class ProposalStore:
             file.flush()
             os.fsync(file.fileno())
         return proposal
+
+    def _read_proposal(self) -> Proposal | None:
+        with suppress(OSError, ValueError), self.file.open("rb") as file:
+            return self._open(file.readline(MAX_HEAD_BYTES))
+        return None
 
     def _check_newer(self, proposal: Proposal) -> None:
         if proposal.number <= self.read_proposal_number():

@@ -107,6 +107,7 @@ class PeerClient:
                 transport_state.identity,
                 transport_state.members.fingerprint,
                 self._proxy,
+                transport_state.proposals,
             )
             self._remotes[site] = remote
             self._connections[site] = cards[site], self._tasks.create_task(self._serve(remote))

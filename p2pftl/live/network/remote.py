@@ -17,6 +17,7 @@ import aiohttp
 from p2pftl.core.utils.connections import shut_down_socket
 from p2pftl.live.membership.cards import SiteCard
 from p2pftl.live.membership.certificates import make_tls_context
+from p2pftl.live.membership.proposals import ProposalStore
 from p2pftl.live.membership.records import RELEASE, format_fingerprint
 from p2pftl.live.network.listener import MAX_CONNECTIONS_PER_SITE
 from p2pftl.live.network.status import MAX_SWAP_BYTES
@@ -56,11 +57,18 @@ class SiteHttpClient:
     Args:
         identity: file with this site's TLS key and certificate
         proxy: HTTP proxy, which sees only the TLS connection
+        proposals: tells whether this site has declined the experiment that the other site runs
     """
 
     def __init__(
-        self, card: SiteCard, identity: Path, fingerprint: bytes, proxy: str | None
+        self,
+        card: SiteCard,
+        identity: Path,
+        fingerprint: bytes,
+        proxy: str | None,
+        proposals: ProposalStore | None = None,
     ) -> None:
+        self._proposals = proposals
         self.card = card
         self._fingerprint = fingerprint
         self._has_proxy = bool(proxy)
@@ -143,6 +151,11 @@ class SiteHttpClient:
             fix = "install the same version"
             return f"the remote site runs p2pftl {match[1]}, and this site {RELEASE}; {fix}"
         other, own = map(format_fingerprint, (bytes.fromhex(match[2]), self._fingerprint))
+        if self._proposals and self._proposals.has_declined(other):
+            return (
+                "the remote site has gone on to an experiment that this site has declined;"
+                " contact resumes when both run the same experiment again"
+            )
         fix = "use the same file, or approve the same proposal"
         return f"the remote site runs the federation {other}, and this site {own}; {fix}"
 

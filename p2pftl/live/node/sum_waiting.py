@@ -7,7 +7,7 @@ operator. A false status can therefore delay a sum, but cannot change who is in 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Literal
 
@@ -31,6 +31,11 @@ REASON_TEXTS: dict[WaitReason, str] = {
     "empty": "has no new patients to release",
     "link": "absent, and the topology needs it to pass messages on",
 }
+
+
+def format_awaited_sites(awaited: Mapping[str, WaitReason]) -> str:
+    """List sites with the reason why each is awaited, such as "west (absent)"."""
+    return ", ".join(f"{site} ({REASON_TEXTS[reason]})" for site, reason in awaited.items())
 
 
 class SumWait(StrictModel):
@@ -65,7 +70,7 @@ class SumWait(StrictModel):
         elif others.get(own) == "outdated":
             del others[own]
             yield "The sealed files are not those that the node has read", "Restart the node.", ""
-        names = ", ".join(f"{site} ({REASON_TEXTS[reason]})" for site, reason in others.items())
+        names = format_awaited_sites(others)
         if self.missing_sites:
             advice = "The organiser can add a site with:"
             command = "p2pftl federate --update FILE --add CARD"

@@ -88,7 +88,7 @@ def test_declined_proposal_cannot_be_approved_but_the_next_one_can(joined: Path)
 
 
 def test_site_that_declined_model_exchange_starts_no_twin(joined: Path) -> None:
-    assert p2pftl(joined / "south", "site", "decline").exit_code == 0
+    assert p2pftl(joined / "south", "site", "decline", "--yes").exit_code == 0
     options = "--executor=local", "--time-limit=20s"
     assert p2pftl(joined / "south", "run", "../lung.federation", *options).exit_code == 0
     assert not list(joined.glob("south/site/lung-*/outbox"))

@@ -149,7 +149,7 @@ def test_site_that_declines_an_open_sum_pays_nothing_and_wastes_no_budget_of_oth
     join_and_seal(west.home, federation.file, federation.fingerprint)
     seal_and_start(others, federation)
     cut_power(west, federation, "masked")
-    west.run("site", "decline")
+    west.run("site", "decline", "--yes")
     west.start(federation)
     check_one_sum(four_sites, payers=others)
 
