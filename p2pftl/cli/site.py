@@ -690,6 +690,7 @@ def _print_network(view: "NetworkView", own: str, rounds: int) -> None:
     _print_rows(rows, has_header=True)
     notes += map(format_new_card_notice, view.pending)
     notes += view.describe_unawaited_sites()
+    notes.append(view.describe_completed_sums())
     if view.is_current:
         notes += view.sum_wait.format_lines(own)
         notes += [view.waiting, *(f"{title} {url}" for title, url in view.links.items())]

@@ -498,6 +498,8 @@ class _SiteRun:
             return f"waiting for {', '.join(map(self._explain_twin, awaited))}"
         states = {driver.state for name, driver in node.drivers.items() if name != CLOUD}
         if states == {"idle"} and node.outline.rounds_per_cycle:
+            if find_sum_wait(node.presence).missing_sites:  # new patients would not help
+                return ""
             return f"idle until a twin has {node.outline.describe_cycle_trigger()}"
         if (
             self._saved_models

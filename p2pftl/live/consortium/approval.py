@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, suppress
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
-from p2pftl.live.admission import AdmittedSite, AskConsent, validate_and_ask_consent
+from p2pftl.live.admission import (
+    AdmittedSite,
+    AskConsent,
+    find_run_folder,
+    validate_and_ask_consent,
+)
 from p2pftl.live.consortium.experiments import SiteExperiment
 from p2pftl.live.consortium.prolongation import check_label_file
 from p2pftl.live.data_locations import check_data_locations
@@ -18,11 +25,14 @@ from p2pftl.live.membership.consent import (
 )
 from p2pftl.live.membership.federation_file import (
     FederationFile,
+    Terms,
     read_federation,
 )
 from p2pftl.live.membership.proposals import ProposalStore
 from p2pftl.live.membership.records import format_fingerprint
 from p2pftl.live.membership.site import Site
+from p2pftl.live.node.view import NetworkView, read_view
+from p2pftl.live.pacs.overview import read_overview
 from p2pftl.live.privacy.budget import describe_budget
 from p2pftl.live.site_plan import extract_terms
 from p2pftl.live.site_run import is_federation_over
@@ -67,9 +77,7 @@ def approve_proposal(site: Site, present: ConsentStore, ask: AskConsent) -> Admi
         fingerprint = format_fingerprint(file.terms.fingerprint)
         rows = [("proposal", f"by {organiser.site}, fingerprint {fingerprint}; {path}")]
         if file.terms != present.terms:
-            is_over = is_federation_over(site, present.terms)
-            ending = "which is over" if is_over else "which ENDS here, unfinished"
-            rows.append(("follows", f"{present.terms.name}, {ending}"))
+            rows += _describe_ending(site, present.terms)
         typed = ask([*rows, *changes, *_describe_patients(site, file)])
         fix = "to approve, type the fingerprint shown above, or give --accept FINGERPRINT"
         check_fingerprint(typed, fingerprint, "the proposal", fix)
@@ -91,6 +99,38 @@ def approve_proposal(site: Site, present: ConsentStore, ask: AskConsent) -> Admi
         extract_terms(file, site, admission.folder)
     present.record_next_experiment(path)
     return admission
+
+
+def _describe_ending(site: Site, terms: Terms) -> Iterator[tuple[str, str]]:
+    """Yield the rows that say what leaving the present experiment means."""
+    name = terms.name
+    if is_federation_over(site, terms):
+        yield "follows", f"{name}, which is over"
+    elif terms.outline.rounds_per_cycle:  # it has no last round to finish
+        yield "follows", f"{name}, which ENDS here; a prolongation can resume it"
+    else:
+        yield "follows", f"{name}, which ENDS here, unfinished"
+    with suppress(UsageError):  # a node that has never run has no view, and is in no sum
+        view = read_view(find_run_folder(site, terms))
+        if sums := view.describe_completed_sums():
+            yield "", sums
+        if _is_in_open_sum(site, view):
+            effect = "members have paid for it, and get no total unless this site returns"
+            yield "WARNING", f"an open sum of {name} still needs this site: {effect}"
+    if site.config.pacs and site.config.pacs.answers:
+        with closing(SiteExperiment.from_terms(site, terms).site.open_store()) as store:
+            waiting = read_overview(store, site.config.scanners, time.time()).answers.awaited
+        if waiting:
+            yield "WARNING", f"series that wait for {name}, and will stay unanswered: {waiting:,}"
+
+
+def _is_in_open_sum(site: Site, view: NetworkView) -> bool:
+    twins = [twin for member in view.sites.values() for twin in member.twins.values()]
+    releases = [twin.release for twin in twins if twin.release]
+    # The last status of an absent twin may name a sum that has completed since.
+    latest = max((release.sums for release in releases), default=0)
+    roster = {name for release in releases if release.sums == latest for name in release.open_sum}
+    return not roster.isdisjoint(site.config.twins)
 
 
 def _describe_patients(site: Site, file: FederationFile) -> Iterator[tuple[str, str]]:

@@ -17,7 +17,7 @@ from p2pftl.live.membership.cards import format_new_card_notice
 from p2pftl.live.node.driver import RunClock
 from p2pftl.live.node.network_view import build_network_view
 from p2pftl.live.node.node import Node
-from p2pftl.live.node.view import VIEW_FILE
+from p2pftl.live.node.view import VIEW_FILE, read_view
 from p2pftl.live.organiser import get_today
 from p2pftl.live.site_run import SAVE_SECONDS
 from p2pftl.reporting.report.terminal.console_log import RunDisplay
@@ -99,4 +99,7 @@ def _save_state(admission: AdmittedSite, node: Node, waiting: str) -> None:
     with suppress(OSError):  # if the disk is full, the next call tries again
         node.save_statuses()
         view = build_network_view(node, waiting, {})
+        with suppress(P2pftlError):  # no twin runs now, so only the last view knows the sums
+            sums = read_view(admission.folder).completed_sums
+            view = view.model_copy(update={"completed_sums": sums})
         write_atomically(admission.folder / VIEW_FILE, view.model_dump_json())

@@ -37,6 +37,7 @@ from p2pftl.live.node.sum_waiting import ReleaseProgress, SumScheduler
 from p2pftl.live.pacs.store import Tone
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 from p2pftl.twin import io
+from p2pftl.twin.secure_aggregation.masking import Roster
 from p2pftl.twin.transport.messages import DISHONEST_CODES
 
 T = TypeVar("T")
@@ -104,6 +105,7 @@ class ParticipantDriver:
 
     Attributes:
         wake: signal to notify when statuses or members have changed
+        completed_sums: see `HostOutputs`
     """
 
     def __init__(self, name: str, hosted: HostedParticipant, node: DriverContext) -> None:
@@ -122,6 +124,7 @@ class ParticipantDriver:
         self._sum_scheduler = SumScheduler(name, node.presence)
         self._release: ReleaseStatus | None = None
         self.state: TwinState = "starting"
+        self.completed_sums: tuple[Roster, ...] = ()
         self.wake = AsyncNotifier()
         self._incarnation = self._completed = self._failures = self._trainings = 0
         self._busy_seconds = self._now = 0.0
@@ -352,8 +355,19 @@ class ParticipantDriver:
         self._release_messages(event, step)
         for one in step.events:
             self._record(_name_relay(one, event))
+        if len(step.completed_sums) > len(self.completed_sums):
+            self.completed_sums = step.completed_sums
+            self._record_unreported_sums(step.completed)
         self._update_state(event, step)
         return step
+
+    def _record_unreported_sums(self, round: int) -> None:
+        """Record the sums whose events were lost in a crash just after storing the total."""
+        sizes = Counter(len(roster.members) for roster in self.completed_sums)
+        for size in (sizes - self.accumulator.sum_sizes).elements():
+            self._record(
+                events.SecureSumCompleted(t=self._now, twin=self.name, round=round, members=size)
+            )
 
     def _end_pause(self) -> None:
         """Skip the `live.round_seconds` pause, so that a late twin can catch up."""

@@ -46,6 +46,7 @@ from p2pftl.simulation.worker import ModelQuery, convert_error, query_twin_model
 from p2pftl.twin import io
 from p2pftl.twin.cloud import Cloud
 from p2pftl.twin.messaging import make_message_number
+from p2pftl.twin.secure_aggregation.masking import Roster
 from p2pftl.twin.secure_aggregation.tree import TreeSum
 from p2pftl.twin.security.keys import KeyRing
 from p2pftl.twin.settings import ProtocolSettings
@@ -76,6 +77,7 @@ class HostOutputs:
     Attributes:
         sent: messages that are in the outbox now
         held: sender and number of the received messages that are not merged yet
+        completed_sums: the rosters of all totals of class statistics that the twin holds
         is_behind: whether, in lockstep, another twin has begun a round that this one has not
     """
 
@@ -86,6 +88,7 @@ class HostOutputs:
     held: frozenset[tuple[str, int]] = frozenset()
     completed: int = 0
     is_behind: bool = False
+    completed_sums: tuple[Roster, ...] = ()
 
 
 class Host:
@@ -304,6 +307,9 @@ class Host:
         if isinstance(peer, Twin) and peer.settings.pace.lockstep and not peer.current_round:
             step.is_behind = peer.endpoint.signer.proofs.highest_claimed_round >= peer.completed
         step.completed = peer.completed
+        if self._batch_sum:
+            totals = self._batch_sum.contributor.state.totals
+            step.completed_sums = tuple(total.roster for total in totals)
         self._step = step
         return self.flush()
 

@@ -19,6 +19,10 @@ def build_network_view(
     """Return a node's current view of all members. See `NetworkView` for the arguments."""
     names = {node.site.config.name: None, **node.members.cards}
     process = psutil.Process()
+    completed_sums = _list_completed_sums(node)
+    sum_wait = SumWait() if node.board.leaving else find_sum_wait(node.presence)
+    if completed_sums:  # the statuses count no sum while that of the test scores is still due
+        sum_wait = sum_wait.model_copy(update={"follows_sum": True})
     return NetworkView(
         taken_at=datetime.now(UTC),
         process=(process.pid, process.create_time()),
@@ -27,9 +31,19 @@ def build_network_view(
         pending=tuple(node.members.pending),
         links=links,
         profiles={**node.board.list_profiles(), **(own_profiles or {})},
-        sum_wait=SumWait() if node.board.leaving else find_sum_wait(node.presence),
+        sum_wait=sum_wait,
+        completed_sums=completed_sums,
         declined=tuple(sorted(node.board.declines)),
         excused=node.members.listed.excused,
+    )
+
+
+def _list_completed_sums(node: Node) -> tuple[tuple[str, ...], ...]:
+    """Return the sites in each completed sum. The twin of a removed site stands for itself."""
+    rosters = max((driver.completed_sums for driver in node.drivers.values()), key=len, default=())
+    sites = {twin: card.site for card in node.members.listed.cards for twin in card.seats}
+    return tuple(
+        tuple(dict.fromkeys(sites.get(twin, twin) for twin in roster.names)) for roster in rosters
     )
 
 

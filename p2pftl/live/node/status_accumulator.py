@@ -21,12 +21,14 @@ class StatusAccumulator:
         scored_keys: metrics to share. Empty if the site does not share its scores.
         is_private: whether to withhold all values computed from patient data without noise: counts,
             scores, computation times and model hashes
+        sum_sizes: how many recorded secure sums had each number of members. It is not shared.
     """
 
     def __init__(self, scored_keys: tuple[str, ...] = (), *, is_private: bool = False) -> None:
         self.scored_keys = scored_keys
         self.is_private = is_private
         self.fields: dict[str, Any] = {"round": 0, "bytes_sent": 0, "scores": ()}
+        self.sum_sizes: Counter[int] = Counter()
         self._test_images = 0
         self._head = ""  # shared instead of the model hash, which may depend on unreleased data
         self._heard: Counter[str] = Counter()
@@ -53,6 +55,8 @@ class StatusAccumulator:
             case events.PrivacySpent():
                 fields["steps"] = event.steps
                 fields["epsilon"] = min(float(event.epsilon), 1e15)  # the maximum of `Amount`
+            case events.SecureSumCompleted():
+                self.sum_sizes[event.members] += 1
             case events.RecordsMerged():
                 self._head = event.head
             case events.TwinDone():

@@ -21,10 +21,13 @@ from p2pftl.live.node.presence import RUNNING, PresenceTracker
 MAX_RETRY_SECONDS = 900.0
 CLOSE_ROSTER = "p2pftl federate --update FILE --close-roster"
 
-WaitReason = Literal["unconfirmed", "absent", "busy", "unsealed", "outdated", "empty", "link"]
+WaitReason = Literal[
+    "unconfirmed", "absent", "sealed", "busy", "unsealed", "outdated", "empty", "link"
+]
 REASON_TEXTS: dict[WaitReason, str] = {
     "unconfirmed": "its card is not confirmed here",
     "absent": "absent",
+    "sealed": "absent, but has sealed its cohort",
     "busy": "preparing its data",
     "unsealed": "has not sealed its cohort",
     "outdated": "must restart its node",
@@ -47,12 +50,16 @@ class SumWait(StrictModel):
         missing_sites: how many more sites a secure sum needs than are left
         is_idle: whether no operator needs to act, because the latest total is still spreading or
             no site has patients for a further sum
+        follows_sum: whether an earlier sum is complete
+        is_cut_off: whether no other site is online, so that their statuses may be outdated
     """
 
     awaited: dict[str, WaitReason] = Field(default_factory=dict)
     is_open: bool = False
     missing_sites: int = 0
     is_idle: bool = False
+    follows_sum: bool = False
+    is_cut_off: bool = False
 
     @property
     def is_blocked(self) -> bool:
@@ -71,6 +78,7 @@ class SumWait(StrictModel):
             del others[own]
             yield "The sealed files are not those that the node has read", "Restart the node.", ""
         names = format_awaited_sites(others)
+        subject = "The next sum" if self.follows_sum else "The sum"
         if self.missing_sites:
             advice = "The organiser can add a site with:"
             command = "p2pftl federate --update FILE --add CARD"
@@ -81,12 +89,24 @@ class SumWait(StrictModel):
                 " date, the organiser can run:"
             )
             yield f"The open sum waits for {names}", advice, "p2pftl federate --prolong FILE"
+        elif others and self.is_cut_off:
+            advice = (
+                "This site hears no other member, and cannot tell whether any has already paid."
+                " Keep the node running: the sum goes on when contact is back."
+            )
+            yield f"{subject} waits for {names}", advice, ""
+        elif others and self.follows_sum:
+            advice = (
+                "Waiting costs no budget, and the models stay in use. If these sites will add no"
+                " more patients, the organiser can go on without them:"
+            )
+            yield f"{subject} waits for {names}", advice, CLOSE_ROSTER
         elif others:
             advice = (
                 "Waiting costs no budget. A site can leave with p2pftl site decline, or the"
                 " organiser can go on without it:"
             )
-            yield f"The sum waits for {names}", advice, CLOSE_ROSTER
+            yield f"{subject} waits for {names}", advice, CLOSE_ROSTER
 
     def format_lines(self, own: str) -> list[str]:
         """Return `list_advice` as lines for a terminal."""
@@ -112,15 +132,29 @@ def find_sum_wait(presence: PresenceTracker) -> SumWait:
     if roster:
         awaited = {site: reason for site, reason in awaited.items() if reason != "empty"}
     # A twin knows whether it has new patients only after a roll call, and so when it idles again.
-    settled = presence.find_running(("idle",)) & releases.keys()
-    has_patients = any(releases[name].cohort == "ready" for name in settled)
+    # An absent site can keep the twin from getting that far.
+    settled = running if "absent" in awaited.values() else presence.find_running(("idle", "alone"))
+    has_patients = any(releases[name].cohort == "ready" for name in settled & releases.keys())
     is_spreading = len({releases[name].sums for name in running & releases.keys()}) > 1
+    if outline.has_private_statistics and not roster:
+        for card in cards:
+            if awaited.get(card.site) == "absent" and _was_ready(releases, card):
+                awaited[card.site] = "sealed"
+    missing_sites = 0 if roster else max(0, outline.secure_sum - len(cards))
+    is_idle = is_spreading or (has_sum and not (roster or has_patients))
+    board = presence.board
     return SumWait(
         awaited=awaited or dict.fromkeys(_find_broken_links(presence, cards), "link"),
         is_open=bool(roster),
-        missing_sites=0 if roster else max(0, outline.secure_sum - len(cards)),
-        is_idle=is_spreading or (has_sum and not (roster or has_patients)),
+        missing_sites=missing_sites,
+        is_idle=is_idle and not missing_sites,
+        follows_sum=has_sum,
+        is_cut_off=not any(map(board.is_online, board.members.cards.keys() - {board.site})),
     )
+
+
+def _was_ready(releases: Mapping[str, ReleaseStatus], card: SiteCard) -> bool:
+    return all(name in releases and releases[name].cohort == "ready" for name in card.seats)
 
 
 def _list_releases(presence: PresenceTracker) -> dict[str, ReleaseStatus]:

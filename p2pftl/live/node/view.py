@@ -63,6 +63,7 @@ class NetworkView(StrictModel):
         profiles: data profile of each twin. Only the profiles of local twins are exact.
         declined: sites that have declined the federation
         excused: sites without which the organiser has closed the roster
+        completed_sums: the sites in each secure sum of statistics that this site has received
     """
 
     taken_at: datetime
@@ -75,6 +76,16 @@ class NetworkView(StrictModel):
     sum_wait: SumWait = SumWait()
     declined: tuple[str, ...] = ()
     excused: tuple[str, ...] = ()
+    completed_sums: tuple[tuple[str, ...], ...] = ()
+
+    def describe_completed_sums(self) -> str:
+        """Say how many sums are complete and who is in the latest, or return "" for none."""
+        if not self.completed_sums:
+            return ""
+        sites = ", ".join(self.completed_sums[-1])
+        if len(self.completed_sums) == 1:
+            return f"the first sum is complete, with {sites}"
+        return f"{len(self.completed_sums)} sums are complete, the latest with {sites}"
 
     def describe_unawaited_sites(self) -> list[str]:
         """Return a line for each site that the others no longer wait for."""

@@ -103,7 +103,7 @@ def test_sum_has_all_sites_after_one_is_off_for_a_weekend_at_each_stage(
     seal_and_start(others, federation)
     for moment in ("embedded", "roll call"):
         cut_power(west, federation, moment)
-        north.wait_for_status("west (absent)", "--close-roster")
+        north.wait_for_status("west (absent", "--close-roster")
         assert [site.count_booked() for site in four_sites] == [0] * 4
     for moment in ("masked", "booked", "answered"):
         cut_power(west, federation, moment)
@@ -112,6 +112,7 @@ def test_sum_has_all_sites_after_one_is_off_for_a_weekend_at_each_stage(
     cut_power(west, federation, "total")
     west.start(federation)
     check_one_sum(four_sites, payers=four_sites)
+    assert [len(site.list_events(events.SecureSumCompleted)) for site in four_sites] == [1] * 4
     assert {site.list_events(events.RecordsMerged)[-1].used for site in four_sites} == {4}
 
 
