@@ -53,7 +53,7 @@ class SitePacs(ExitStack):
         assert settings is not None
         self.view: NetworkView | None = None
         self._site = site
-        self._name = admission.file.terms.name
+        self._admission = admission
         self._run_with_torch = run_with_torch
         self._pending_notices: deque[tuple[str, Tone]] = deque()
         self._log: deque[tuple[float, str, str]] = deque(maxlen=SHOWN_LINES)
@@ -128,12 +128,14 @@ class SitePacs(ExitStack):
             self._error.append(error)
 
     def _refresh_page(self) -> None:
-        with closing(SitePage(self._site, self._name)) as page:
+        with closing(SitePage(self._site, self._admission.file.terms.name)) as page:
             is_last = False
             while not is_last:
                 is_last = self._stop.wait(PAGE_SECONDS)
                 if self.view:
-                    page.rewrite_if_due(self.view, [*self._log], self._intake.twins.logs, is_last)
+                    scanners = self._intake.twins.logs
+                    ends = self._admission.ends
+                    page.rewrite_if_due(self.view, [*self._log], scanners, ends, is_last)
 
     def _evaluate_queued_models(self) -> None:
         """Evaluate queued models for promotion until the node stops.

@@ -6,15 +6,17 @@ import shlex
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
+from datetime import date
 from pathlib import Path
 
-from p2pftl.core.errors import CheckpointError
+from p2pftl.core.errors import CheckpointError, P2pftlError
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.live import site_content as content
 from p2pftl.live.membership.site import Site
 from p2pftl.live.node.view import NetworkView
 from p2pftl.live.pacs.overview import SiteOverview, read_overview
+from p2pftl.live.privacy.budget import describe_budget
 from p2pftl.live.site_content import LogLine, OperatorAlert
 from p2pftl.reporting.report.figures.figure import Figure
 from p2pftl.reporting.report.page import render_page
@@ -62,6 +64,7 @@ class SitePage:
         view: NetworkView,
         log: Sequence[LogLine],
         scanners: Mapping[str, DeviceLog],
+        ends: date,
         is_last: bool = False,
     ) -> None:
         """Rewrite the status page if an update is due.
@@ -71,6 +74,7 @@ class SitePage:
         Args:
             log: the newest lines of the node's log
             scanners: the scanner log of each twin
+            ends: the last day of the federation at this site
             is_last: whether the node is stopping. The page is then written immediately and shows
                 the node as stopped.
         """
@@ -82,11 +86,11 @@ class SitePage:
             start = self._clock()
             # Timestamps change constantly, so they do not count as a change of content.
             timeless = view.model_dump(exclude={"taken_at": True, "sites": {"__all__": {"age"}}})
-            state = self._store.version, timeless, [*log], self._scanner_pages.summary
+            state = self._store.version, timeless, [*log], self._scanner_pages.summary, ends
             if state == self._shown and start < self._renew_at and not is_last:
                 return
             try:
-                write_atomically(self.path, self._render(view, log, is_last), mode=0o600)
+                write_atomically(self.path, self._render(view, log, ends, is_last), mode=0o600)
                 self._shown = state
                 self._renew_at = start + MAX_PAUSE_S
             finally:
@@ -94,7 +98,7 @@ class SitePage:
                 pause = (self._clock() - start) / MAX_WRITING_SHARE
                 self._pause_until = start + min(MAX_PAUSE_S, max(MIN_PAUSE_S, pause))
 
-    def _render(self, view: NetworkView, log: Sequence[LogLine], is_last: bool) -> str:
+    def _render(self, view: NetworkView, log: Sequence[LogLine], ends: date, is_last: bool) -> str:
         config = self._site.config
         now = time.time()
         overview = read_overview(self._store, config.scanners, now)
@@ -116,6 +120,9 @@ class SitePage:
             policy=watch.content_security_policy,
             site=config,
             federation=self._federation,
+            ends=ends,
+            sums=view.describe_completed_sums(),
+            budget=self._describe_budget(),
             concerns=concerns,
             waiting="" if is_last else view.waiting,
             unawaited=view.describe_unawaited_sites(),
@@ -130,6 +137,12 @@ class SitePage:
             answers=content.build_pacs_result_table(overview.answers),
             log=content.build_log_table(log),
         )
+
+    def _describe_budget(self) -> str:
+        try:
+            return describe_budget(self._site, verify=False)
+        except P2pftlError as error:  # the rest of the page must stay current
+            return f"unknown ({error})"
 
     def _list_concerns(
         self, overview: SiteOverview, view: NetworkView, now: float, is_last: bool

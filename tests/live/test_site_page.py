@@ -10,7 +10,7 @@ import time
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime
 from pathlib import Path
 from typing import Any
 
@@ -98,7 +98,8 @@ class SiteWithPage:
         """Return the page that an update writes `after` seconds later, "" if it writes none."""
         self.now += after
         self.page.path.unlink(missing_ok=True)
-        self.page.rewrite_if_due(view or make_view(), **{"log": [], "scanners": {}, **more})
+        more = {"log": [], "scanners": {}, "ends": date(2031, 3, 30), **more}
+        self.page.rewrite_if_due(view or make_view(), **more)
         return self.page.path.read_text() if self.page.path.exists() else ""
 
 
@@ -286,3 +287,11 @@ def test_site_status_summarises_study_and_prediction_counts(
 def test_site_dashboard_does_not_import_torch() -> None:
     code = "import sys, p2pftl.live.site_page; sys.exit('torch' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)
+
+
+def test_page_shows_completed_sum_budget_and_latest_end_date(site_with_page: SiteWithPage) -> None:
+    view = make_view().model_copy(update={"completed_sums": (("north", "east", "west"),)})
+    page = site_with_page.show(view)
+    for part in ("first sum is complete", "north, east, west", "epsilon 8", "2031-03-30"):
+        assert part in page
+    assert "2032-01-01" in site_with_page.show(view, ends=date(2032, 1, 1))

@@ -70,7 +70,7 @@ def test_patients_shared_by_two_twins_are_charged_once_in_secure_aggregation(
     assert not list_events(tmp_path, events.SecureSumAborted)
     assert len(list_events(tmp_path, events.SecureSumCompleted)) == 4
     assert len({event.head for event in list_last_merges(tmp_path)}) == 1
-    assert describe_budgets(tmp_path)[0].endswith("spent up to 3")
+    assert "spent up to 3 at" in describe_budgets(tmp_path)[0]
     # An export does not hide what the model holds.
     (run,) = tmp_path.glob("south/site/lung-*")
     assert STAYS_AT_SITE in p2pftl(tmp_path, "export", run, "--format=safetensors").output
@@ -116,7 +116,7 @@ def test_sites_publish_same_model_and_charge_test_patients_only_with_consent(
     ready = {e.twin: e for e in list_events(tmp_path, events.TwinReady) if e.train}
     for twin, budget in zip(sorted(ready), describe_budgets(tmp_path), strict=True):
         charged = ready[twin].train + (0 if twin == "ct-03" else ready[twin].test)
-        assert budget.endswith(f" {charged} patients spent up to 3")
+        assert f" {charged} patients spent up to 3 at" in budget
     assert not any(twin.scores for status in traffic.statuses for twin in status.twins.values())
     files = sorted(tmp_path.glob("*/site/lung-*/models/public/consortium.safetensors"))
     assert [file.read_bytes() for file in files] == [files[0].read_bytes()] * 3

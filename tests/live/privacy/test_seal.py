@@ -128,7 +128,9 @@ def test_seal_shows_exactly_the_patients_who_are_then_charged(tmp_path: Path) ->
     run = find_run_folder(experiment.site, experiment.terms)
     assert len(restore_twin(run, TWIN).catalogue.samples) == 30
     assert p2pftl(north, "run", "../lung.federation", "--executor=local").exit_code == 0
-    assert f" {patients} patients spent up to 3" in describe_budget(experiment.site)
+    assert f" {patients} patients spent up to 3 at delta 1e-05 (2.58 " in describe_budget(
+        experiment.site
+    )
 
     join(tmp_path, **make_private(tmp_path))
     assert re.search(rf" {patients} patients +2.58 ", p2pftl(north, "site", "seal").output)
@@ -154,4 +156,4 @@ def test_experiment_prolonged_after_its_end_keeps_its_head_at_no_cost(
         p2pftl(north, "site", "approve", "--accept", experiment.terms.experiment_key)
     merges = list_events(tmp_path, events.RecordsMerged)
     assert [(merge.used, merge.head) for merge in merges] == [(1, merges[0].head)] * 3
-    assert describe_budget(experiment.site).endswith("spent up to 3")
+    assert "spent up to 3 at" in describe_budget(experiment.site)
