@@ -52,7 +52,8 @@ def pull(
     from p2pftl.live.pacs.intake.service import check_writable
     from p2pftl.live.pacs.pull.cohort import read_cohort
     from p2pftl.live.pacs.pull.feeder import InboxFeeder
-    from p2pftl.live.pacs.pull.puller import StudyPuller
+    from p2pftl.live.pacs.pull.puller import PROBLEMS, StudyPuller
+    from p2pftl.live.pacs.pull_problems import record_pull_problems
 
     if not rate > 0:
         raise UsageError(codes.INVALID_OPTIONS, "--rate must be above 0", fix="for example 30")
@@ -74,6 +75,7 @@ def pull(
         report.unlink(missing_ok=True)
         puller = StudyPuller(settings, source, store, feeder, twin, rate, _print_unless_info)
         problems = puller.pull(lines, lambda done: activity.update(done, len(lines)))
+        record_pull_problems(store, cohort.name, (PROBLEMS[key] for key in problems.values()))
     here = f"{len(lines) - len(problems)} of {format_count(len(lines), 'line')} of the cohort"
     print_text(f"{here} complete; studies fetched in this run: {puller.fetched}")
     for line in target.describe_cohort():

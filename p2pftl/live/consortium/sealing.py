@@ -19,6 +19,7 @@ from p2pftl.live.consortium.experiments import SiteExperiment
 from p2pftl.live.data_locations import check_data_locations
 from p2pftl.live.membership.decisions import Seal
 from p2pftl.live.membership.site import Site
+from p2pftl.live.pacs.pull_problems import describe_pull_problems
 from p2pftl.live.pacs.training_data import has_unfinished_pull, select_series
 from p2pftl.live.privacy.budget import plan_batch_cost
 from p2pftl.live.privacy.composition import (
@@ -75,6 +76,9 @@ def preview_seal(experiment: SiteExperiment, *, is_continuous: bool) -> SealPrev
             cohorts[name] = load_twin_data(values, path, site, name, keep=False, obeys_seal=False)
             digests[name] = frozenset(hash_samples(site, cohorts[name].catalogue))
     notes = [f"{name}: {note}" for name, one in cohorts.items() for note in one.catalogue.notes]
+    if site.config.pacs:
+        with closing(site.open_store()) as store:
+            notes += describe_pull_problems(store)
     if not (is_continuous or any(one.shards[name].train for name, one in cohorts.items())):
         problem = "; ".join([f"{experiment.terms.name} has no training patients here", *notes])
         fix = "fill the cohort with p2pftl site pull or site reuse, or run p2pftl site decline"

@@ -158,6 +158,9 @@ CREATE TABLE IF NOT EXISTS pulls (   -- series that `site pull` has asked for; t
     progress TEXT NOT NULL           -- fetching, fetched or failed
 );
 CREATE INDEX IF NOT EXISTS pulls_by_study ON pulls (study);
+CREATE TABLE IF NOT EXISTS pull_problems (  -- counts from the last `site pull` of each table
+    file TEXT NOT NULL, problem TEXT NOT NULL, lines INTEGER NOT NULL, experiment TEXT NOT NULL
+);
 CREATE TEMP VIEW IF NOT EXISTS pulled AS  -- series whose end is known without a quiet time
 SELECT series FROM pulls UNION ALL SELECT series FROM requests WHERE is_fetched;
 CREATE TABLE IF NOT EXISTS masks (

@@ -19,6 +19,7 @@ from p2pftl.live.consortium.experiments import find_experiment
 from p2pftl.live.membership.decisions import DecisionStore, DeclinedExperiment, Seal
 from p2pftl.live.membership.site import create_site, open_site
 from p2pftl.live.organiser import get_today
+from p2pftl.live.pacs.pull_problems import record_pull_problems
 from p2pftl.live.pacs.site_link import SiteLink
 from p2pftl.live.pacs.store import StudyStore
 from p2pftl.live.pacs.training_data import select_series
@@ -106,6 +107,8 @@ def test_seal_is_refused_for_empty_cohort_and_during_pull(tmp_path: Path) -> Non
     assert p2pftl(tmp_path, *seal, "--continuous").exit_code == 0
     site = find_experiment(open_site(tmp_path / "north/site"), None).site
     with closing(site.open_store()) as store:
+        record_pull_problems(store, "chest.csv", ["not found"] * 2)
+        assert "2 lines: not found" in p2pftl(tmp_path, *seal, "--continuous").output
         store.query(START_PULL)
     assert read_error(p2pftl(tmp_path, *seal, "--continuous")).startswith(codes.INVALID_OPTIONS)
 
