@@ -44,6 +44,10 @@ class ReleaseLedger(ABC):
     to resend.
     """
 
+    def allows_release(self) -> bool:
+        """Return whether the site's operator lets the twin release any patient now."""
+        return True
+
     def is_cohort_current(self) -> bool:
         """Return whether the twin has loaded the cohort that its operator wants to release."""
         return True

@@ -178,11 +178,14 @@ class TwinLedger(ReleaseLedger):
 
     # ------------------------------------------------------------------ private batches
 
+    def allows_release(self) -> bool:
+        return self.seal is None or self.seal.allows_release()
+
     def is_cohort_current(self) -> bool:
         return self.seal is None or self.seal.is_current()
 
     def mask_unreleased_images(self, cohort: Cohort) -> RowMask:
-        if self.seal and not self.seal.allows_release():
+        if not self.allows_release():
             self._waiting = 0
             return np.zeros(len(cohort), np.bool_)
         training = TrainingPatients.from_cohort(cohort)
@@ -202,7 +205,7 @@ class TwinLedger(ReleaseLedger):
     def charge_privacy_budget(self, cohort: Cohort, rows: RowMask, state: bytes) -> bool:
         training = TrainingPatients.from_cohort(cohort)
         chosen = {training.keys[int(row)] for row in np.flatnonzero(rows)}
-        if chosen and self.seal and not self.seal.allows_release():
+        if chosen and not self.allows_release():
             return False
         with open_transaction(self._site) as ledger:
             # Check again under the lock: another twin may have charged these patients meanwhile.

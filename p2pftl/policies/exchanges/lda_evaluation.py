@@ -68,6 +68,7 @@ class StatisticsAndScoresSummand(StatisticsSummand):
         takes_part = (
             twin.settings.shares_test_scores
             and self.has_value()
+            and twin.ledger.allows_release()
             and not current.sends_nothing
             and not self.explain_impossible_total(total)
         )

@@ -10,8 +10,11 @@ import pytest
 
 from p2pftl.core import codes, events
 from p2pftl.experiments.runner.model_card import STAYS_AT_SITE
+from p2pftl.live.consortium.experiments import find_experiment
+from p2pftl.live.membership.decisions import DecisionStore, DeclinedExperiment
 from p2pftl.live.membership.site import open_site
 from p2pftl.live.privacy.budget import describe_budget
+from p2pftl.twin.secure_aggregation.contributor import Contributor
 from tests.support.live.federations import (
     LDA,
     SITES,
@@ -124,3 +127,36 @@ def test_sites_publish_same_model_and_charge_test_patients_only_with_consent(
     card = json.loads((tmp_path / "consortium.json").read_text())
     assert card["privacy"]["members"] == {"ct-01": "north", "ct-02": "south", "ct-03": "west"}
     assert card["evaluation"]["members"] == ["ct-01", "ct-02"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("moment", ["store_sum_result", "volunteer_for_round"])
+def test_site_that_declines_between_the_two_sums_releases_no_test_patient(
+    moment: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """West declines on receiving the first total, or after the roll call of the second sum."""
+    names = *SITES, "east"
+    make_sites(tmp_path, names=names)
+    step = getattr(Contributor, moment)
+
+    def decline_after_step(self: Contributor, *arguments: Any) -> Any:
+        result = step(self, *arguments)
+        if self.twin.name == "ct-03" and self.state.totals:
+            west = find_experiment(open_site(tmp_path / "west/site"), None)
+            declined = DeclinedExperiment(fingerprint=west.terms.fingerprint, cards=())
+            DecisionStore(west.site.folder, west.site.experiment).record_decline(declined)
+        return result
+
+    monkeypatch.setattr(Contributor, moment, decline_after_step)
+    changes = make_private(tmp_path) | SECURE
+    changes["privacy"]["evaluate"] = True
+    run_federation(tmp_path, names, **changes, topology={"use": "complete", "twins": 4})
+
+    ready = {e.twin: e for e in list_events(tmp_path, events.TwinReady) if e.train}
+    north, _, west = describe_budgets(tmp_path)
+    assert f" {ready['ct-01'].train + ready['ct-01'].test} patients" in north
+    assert f" {ready['ct-03'].train} patients" in west
+    assert {event.used for event in list_last_merges(tmp_path)} == {4}
+    assert "2 sums are complete" in p2pftl(tmp_path / "north", "site", "status").output
+    scores = list_events(tmp_path, events.ScoresSummed)
+    assert {(one.members, one.problem) for one in scores} == {(("ct-01", "ct-02", "ct-04"), "")}

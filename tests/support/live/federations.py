@@ -66,10 +66,12 @@ def watch_traffic() -> Iterator[Traffic]:
         yield traffic
 
 
-def make_sites(sites_folder: Path, *options: str, north: Sequence[str] = ()) -> None:
-    """Make three sites with 30 patients each, and public pictures; `north` has more options."""
+def make_sites(
+    sites_folder: Path, *options: str, north: Sequence[str] = (), names: Sequence[str] = SITES
+) -> None:
+    """Make sites with 30 patients each, and public pictures; `north` has more options."""
     write_pictures(sites_folder / "public", 0, learnable=True, count=100)
-    for number, name in enumerate(SITES, 1):
+    for number, name in enumerate(names, 1):
         write_pictures(sites_folder / name / "ct", number, learnable=True, count=15)
         own = [f"--url=https://127.0.0.1:{find_free_port()}", *(north if number == 1 else ())]
         own += f"--twin=ct-0{number}=ct", "--files-per-patient=1", "--share-scores"
@@ -90,14 +92,14 @@ def join_and_seal(home: Path, file: Path, fingerprint: str, *options: str) -> No
         assert result.exit_code == 0, result.output
 
 
-def run_federation(sites_folder: Path, **changes: Any) -> Traffic:
+def run_federation(sites_folder: Path, names: Sequence[str] = SITES, **changes: Any) -> Traffic:
     """Make a federation, and run each site's node to its end, in a thread of its own."""
-    made = federate(sites_folder, **changes)
+    made = federate(sites_folder, sites=" ".join(names), **changes)
     assert ("training patients" in made.output) == ("privacy" in changes)  # how many are needed
     fingerprint = read_fingerprint(made)
     shutil.rmtree(sites_folder / "public")  # so the sites have only the file
 
-    for name in SITES:
+    for name in names:
         join_and_seal(sites_folder / name, sites_folder / "lung.federation", fingerprint)
 
     def run_node(name: str) -> None:
@@ -108,8 +110,8 @@ def run_federation(sites_folder: Path, **changes: Any) -> Traffic:
         outcome = run_site(admission, "local", view=choose_display(quiet=True))
         assert not outcome.degraded, outcome.lines
 
-    with watch_traffic() as traffic, ThreadPoolExecutor(len(SITES)) as pool:
-        [*pool.map(run_node, SITES)]
+    with watch_traffic() as traffic, ThreadPoolExecutor(len(names)) as pool:
+        [*pool.map(run_node, names)]
     return traffic
 
 
