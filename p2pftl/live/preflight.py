@@ -210,7 +210,11 @@ async def _swap_profiles(
     site = admission.site
     version = admission.members.listed.version
     remote = SiteHttpClient(
-        card, site.identity_file, admission.members.fingerprint, site.config.proxy
+        card,
+        site.identity_file,
+        admission.members.fingerprint,
+        site.config.proxy,
+        admission.proposals,
     )
 
     async def send(swap: Swap) -> Swap:
@@ -295,7 +299,11 @@ async def _measure_rate(admission: AdmittedSite, card: SiteCard) -> float:
     """Measure the upload rate to another site, in bytes per second."""
     site = admission.site
     remote = SiteHttpClient(
-        card, site.identity_file, admission.members.fingerprint, site.config.proxy
+        card,
+        site.identity_file,
+        admission.members.fingerprint,
+        site.config.proxy,
+        admission.proposals,
     )
     try:
         await remote.send_request(

@@ -105,10 +105,10 @@ def _list_obstacles(experiment: SiteExperiment) -> Iterator[tuple[str, str]]:
     """Yield (problem, fix) for each reason why an approved experiment cannot be sealed."""
     site = experiment.site
     terms = experiment.terms
-    if not (terms.outline.has_private_statistics and site.config.twins):
-        yield f"{terms.name} releases no private statistics of this site", "it needs no seal"
     if experiment.is_declined:
         yield f"this site has declined {terms.name}", "ask the organiser for a new experiment"
+    if not (terms.outline.has_private_statistics and site.config.twins):
+        yield f"{terms.name} releases no private statistics of this site", "it needs no seal"
     if is_federation_over(site, terms):
         yield f"{terms.name} is over", "ask the organiser to prolong it, or for a new experiment"
     if site.config.pacs:

@@ -2,23 +2,35 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
-from datetime import date, timedelta
+from contextlib import closing
+from datetime import UTC, date, datetime, timedelta
 from pathlib import Path
+from typing import Any
 
+import psutil
 import pytest
 from typer.testing import Result
 
+from p2pftl.cli import prompts
 from p2pftl.core import codes
+from p2pftl.live.admission import find_run_folder
+from p2pftl.live.consortium.experiments import select_experiment
 from p2pftl.live.membership.consent import find_current_federation_file
-from p2pftl.live.membership.decisions import read_end_date
+from p2pftl.live.membership.decisions import DecisionStore, DeclinedExperiment, read_end_date
 from p2pftl.live.membership.federation_file import read_federation
-from p2pftl.live.membership.records import Signed
-from p2pftl.live.network.status import DeclineNotice, Swap
+from p2pftl.live.membership.records import Signed, format_fingerprint
+from p2pftl.live.network.remote import RequestFailed, SiteHttpClient
+from p2pftl.live.network.status import DeclineNotice, ReleaseStatus, Swap, TwinStatus
+from p2pftl.live.node.sum_waiting import SumWait
+from p2pftl.live.node.view import VIEW_FILE, NetworkView, SiteView
 from p2pftl.live.organiser import get_today
 from tests.support.live.consent_steps import agree, make
 from tests.support.live.nodes import FINGERPRINT, Sites, p2pftl, read_error, read_fingerprint
 from tests.support.live.proposals import answer, get_present, get_site, get_store, propose
+from tests.support.live.single_site import edit
+from tests.support.live.site_link import add_series
 
 
 @pytest.fixture
@@ -26,6 +38,23 @@ def joined(sites_folder: Path) -> Path:
     make(sites_folder)
     assert agree(sites_folder).exit_code == agree(sites_folder, "north").exit_code == 0
     return sites_folder
+
+
+@pytest.fixture
+def terminal(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(prompts, "has_terminal", lambda: True)
+
+
+def write_view(folder: Path, site: str, **fields: Any) -> None:
+    """Save a network view as if this process were the site's running node."""
+    process = psutil.Process()
+    fields = {"waiting": "", "sites": {}, "pending": (), "links": {}} | fields
+    view = NetworkView(
+        taken_at=datetime.now(UTC), process=(process.pid, process.create_time()), **fields
+    )
+    run = find_run_folder(get_site(folder, site), get_present(folder, site).terms)
+    run.mkdir(exist_ok=True)
+    (run / VIEW_FILE).write_text(view.model_dump_json())
 
 
 def prolong(folder: Path, days: int, name: str = "lung", site: str = "north") -> Result:
@@ -111,3 +140,121 @@ def test_member_cannot_decline_for_another_site_or_close_roster(tmp_path: Path) 
     assert not is_accepted("south", FINGERPRINT)
     assert not is_accepted("west", bytes(32))  # replayed from another experiment
     assert is_accepted("west", FINGERPRINT)
+
+
+def test_decline_in_script_needs_yes_or_experiment_name(joined: Path) -> None:
+    result = p2pftl(joined / "south", "site", "decline", typed="yes")
+    assert read_error(result).startswith(codes.NO_CONSENT)
+    assert not get_present(joined, "south").decisions.is_declined
+
+
+@pytest.mark.usefixtures("terminal")
+def test_decline_on_terminal_asks_even_for_named_experiment(joined: Path) -> None:
+    for typed in ("no", "yes"):
+        result = p2pftl(joined / "south", "site", "decline", "--experiment=lung", typed=typed)
+        assert "experiment lung" in result.stderr
+        assert get_present(joined, "south").decisions.is_declined == (typed == "yes")
+
+
+@pytest.mark.parametrize("option", ["--experiment=lung", "--yes"])
+def test_decline_refuses_only_pending_prolongation(joined: Path, option: str) -> None:
+    south = joined / "south"
+    agreed = read_end_at_south(joined)
+    prolong(joined, 180)
+    deliver_proposal(joined)
+    write_view(joined, "south")
+    assert "a prolongation" in p2pftl(south, "site", "status").output
+    assert "only the prolongation" in p2pftl(south, "site", "decline", option).output
+    assert not get_present(joined, "south").decisions.is_declined
+    assert read_end_at_south(joined) == agreed
+    assert read_error(answer(joined)).startswith(codes.NO_PROPOSAL)
+    approve_everywhere(joined, read_fingerprint(prolong(joined, 181)))
+
+
+def test_proposed_or_approved_end_date_is_not_proposed_again(joined: Path) -> None:
+    fingerprint = read_fingerprint(prolong(joined, 180))
+    assert read_error(prolong(joined, 180)).startswith(codes.INVALID_OPTIONS)
+    approve_everywhere(joined, fingerprint)
+    assert read_error(prolong(joined, 180)).startswith(codes.INVALID_OPTIONS)
+    assert not get_store(joined, "north").is_pending()
+
+
+def test_declined_proposal_is_no_longer_called_proposed(joined: Path) -> None:
+    propose(joined)
+    deliver_proposal(joined)
+    p2pftl(joined / "south", "site", "decline", "--experiment=next")
+    for name in ("next", "unknown"):
+        error = read_error(p2pftl(joined / "south", "site", "seal", "--experiment", name))
+        assert "declined" in error
+        assert "proposed" not in error
+
+
+def test_site_is_not_told_to_approve_experiment_that_it_declined(joined: Path) -> None:
+    sites = Sites.create(joined / "nodes", ["a", "b"])
+
+    async def read_refusal() -> str:
+        identity = sites.by_name["b"].identity_file
+        proposals = get_store(joined, "south")
+        async with sites.serve("a"):
+            remote = SiteHttpClient(sites.get_card("a"), identity, b"x" * 32, None, proposals)
+            with pytest.raises(RequestFailed) as failure:
+                await remote.send_request("POST", "/status", 10, 1000)
+            await remote.close()
+        return str(failure.value)
+
+    assert "approve" in asyncio.run(read_refusal())
+    decisions = DecisionStore(joined / "south/site", format_fingerprint(FINGERPRINT))
+    decisions.record_decline(DeclinedExperiment(fingerprint=FINGERPRINT, cards=()))
+    assert "declined" in asyncio.run(read_refusal())
+
+
+@pytest.mark.usefixtures("terminal")
+def test_roster_closes_only_without_the_confirmed_sites(
+    joined: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def try_closing(typed: str) -> tuple[str, ...]:
+        write_view(joined, "north", sum_wait=SumWait(awaited={"west": "sealed"}))
+        command = "federate", "--update=../lung.federation", "--close-roster"
+        assert (
+            "west (absent, but has sealed" in p2pftl(joined / "north", *command, typed=typed).output
+        )
+        return get_present(joined, "north").load_members().listed.excused
+
+    def change_awaited_site(*_: str) -> None:
+        write_view(joined, "north", sum_wait=SumWait(awaited={"south": "absent"}))
+
+    assert try_closing("no") == ()
+    with monkeypatch.context() as patch:
+        patch.setattr(prompts, "require_confirmation", change_awaited_site)
+        assert try_closing("yes") == ()
+    assert try_closing("yes") == ("west",)
+
+
+def test_approval_warns_only_if_open_sum_needs_this_site(sites_folder: Path) -> None:
+    make(sites_folder, live={"new_studies": 20})
+    agree(sites_folder, "north")
+    propose(sites_folder)
+    for roster in (("ct-01", "ct-02"), ("ct-02", "ct-03")):
+        twin = TwinStatus(release=ReleaseStatus(cohort="empty", open_sum=roster, sums=1))
+        south = SiteView(present=True, age=1.0, problem="", twins={"ct-02": twin})
+        write_view(sites_folder, "north", sites={"south": south}, completed_sums=(("south",),))
+        shown = answer(sites_folder, site="north").output
+        assert "first sum is complete" in shown
+        assert "unfinished" not in shown
+        assert ("open sum" in shown) == ("ct-01" in roster)
+
+
+def test_approval_counts_series_that_will_stay_unanswered(sites_folder: Path) -> None:
+    pacs = {"callers": ["PACS"], "answers": {"to": "PACS@127.0.0.1:104"}}
+    edit(sites_folder, twins={"ct-01": {"scanner": {"station": "CT01"}}}, pacs=pacs)
+    p2pftl(sites_folder / "north", "site", "card")
+    changes = {
+        "data": {"use": "dicom", "classes": ["a", "b"], "size": 16},
+        "live": {"new_studies": 20},
+    }
+    make(sites_folder, **changes)
+    agree(sites_folder, "north")
+    propose(sites_folder, **changes)
+    with closing(select_experiment(get_site(sites_folder, "north")).open_store()) as store:
+        add_series(store, 1, 2)
+    assert "unanswered: 2" in answer(sites_folder, site="north").output

@@ -19,7 +19,7 @@ from p2pftl.live.consortium.experiments import find_experiment
 from p2pftl.live.membership.decisions import DecisionStore, DeclinedExperiment, Seal
 from p2pftl.live.membership.site import create_site, open_site
 from p2pftl.live.organiser import get_today
-from p2pftl.live.pacs.pull_problems import record_pull_problems
+from p2pftl.live.pacs.pull_problems import describe_pull_problems, record_pull_problems
 from p2pftl.live.pacs.site_link import SiteLink
 from p2pftl.live.pacs.store import StudyStore
 from p2pftl.live.pacs.training_data import select_series
@@ -160,3 +160,12 @@ def test_experiment_prolonged_after_its_end_keeps_its_head_at_no_cost(
     merges = list_events(tmp_path, events.RecordsMerged)
     assert [(merge.used, merge.head) for merge in merges] == [(1, merges[0].head)] * 3
     assert "spent up to 3 at" in describe_budget(experiment.site)
+
+
+def test_repeated_pull_replaces_only_the_problems_of_its_own_table(tmp_path: Path) -> None:
+    with closing(StudyStore(tmp_path, KEY)) as store:
+        record_pull_problems(store, "first.csv", ["not found"])
+        record_pull_problems(store, "second.csv", ["not found"])
+        record_pull_problems(store, "first.csv", [])
+        (line,) = describe_pull_problems(store)
+    assert "second.csv" in line

@@ -230,10 +230,10 @@ def write_pictures(
             Image.fromarray(pixels).save(folder / name / f"{number}.png")
 
 
-def p2pftl(folder: Path, *arguments: object) -> Result:
-    """Run the command line in `folder`, in this process."""
+def p2pftl(folder: Path, *arguments: object, typed: str | None = None) -> Result:
+    """Run the command line in `folder`, in this process, with `typed` as its input."""
     with chdir(folder):
-        return CliRunner().invoke(app, [*map(str, arguments)])
+        return CliRunner().invoke(app, [*map(str, arguments)], input=typed)
 
 
 def init_sites(folder: Path, *options: str) -> None:

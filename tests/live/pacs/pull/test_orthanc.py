@@ -73,6 +73,7 @@ def test_killed_pacs_pull_resumes_without_losing_or_duplicating_studies(
     missing = site.home / "cohort.missing.csv"
     listed = [line.split(",")[:2] for line in missing.read_text().splitlines()[1:]]
     assert listed == [["102", "00471999"], ["103", "00471*"]]
+    assert site.query("SELECT file, lines FROM pull_problems") == [("cohort.csv", 1)] * 2
     assert missing.stat().st_mode & 0o077 == 0
     series = site.query("SELECT state, images FROM labelled WHERE label IS NOT NULL")
     assert series == [("complete", SLICES)] * STUDIES

@@ -112,6 +112,7 @@ def test_chest_then_head_then_prolonged_chest_charges_each_patient_once(tmp_path
             assert not any(one.count_booked() for one in sites)
             site.run("site", "seal", "--yes")
         wait_for_sum(sites, "chest")
+        west.wait_for_status("first sum is complete, with north, south, east, west")
         charged = [site.count_studies().learnt for site in sites]
         assert [site.count_used() for site in sites] == [PATIENTS] * 4
         assert [site.count_booked() for site in sites] == charged
@@ -128,6 +129,7 @@ def test_chest_then_head_then_prolonged_chest_charges_each_patient_once(tmp_path
             site.run("site", "seal", "--yes")
         wait_for_sum(sites[:3], "head")
         north.wait_for_status("west has declined")
+        west.wait_for_status("an experiment that this site has declined")
         for index, site in enumerate(sites[:3]):
             charged[index] += site.count_studies().learnt
         check_only_answers(north, archives[0], "HEAD", "CHEST")
