@@ -9,14 +9,14 @@ from contextlib import closing, suppress
 from datetime import date
 from pathlib import Path
 
-from p2pftl.core.errors import CheckpointError, P2pftlError
+from p2pftl.core.errors import CheckpointError
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.live import site_content as content
 from p2pftl.live.membership.site import Site
 from p2pftl.live.node.view import NetworkView
 from p2pftl.live.pacs.overview import SiteOverview, read_overview
-from p2pftl.live.privacy.budget import describe_budget
+from p2pftl.live.privacy.budget import describe_budget_limit
 from p2pftl.live.site_content import LogLine, OperatorAlert
 from p2pftl.reporting.report.figures.figure import Figure
 from p2pftl.reporting.report.page import render_page
@@ -122,7 +122,7 @@ class SitePage:
             federation=self._federation,
             ends=ends,
             sums=view.describe_completed_sums(),
-            budget=self._describe_budget(),
+            budget=describe_budget_limit(self._site),
             concerns=concerns,
             waiting="" if is_last else view.waiting,
             unawaited=view.describe_unawaited_sites(),
@@ -137,12 +137,6 @@ class SitePage:
             answers=content.build_pacs_result_table(overview.answers),
             log=content.build_log_table(log),
         )
-
-    def _describe_budget(self) -> str:
-        try:
-            return describe_budget(self._site, verify=False)
-        except P2pftlError as error:  # the rest of the page must stay current
-            return f"unknown ({error})"
 
     def _list_concerns(
         self, overview: SiteOverview, view: NetworkView, now: float, is_last: bool

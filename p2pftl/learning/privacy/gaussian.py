@@ -9,7 +9,8 @@ The low bits of floating-point noise can reveal the value beneath it. Values are
 to a grid, and secret noise comes from a discrete Gaussian on that grid (Canonne et al. 2020,
 https://arxiv.org/abs/2004.00010).
 
-SciPy solves for the noise, and OpenDP draws it. Both are imported only when they are needed.
+Opacus calibrates the noise, and OpenDP draws it. Both take seconds to import, so they are imported
+when they are needed.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from functools import lru_cache
 import numpy as np
 import numpy.typing as npt
 
-from p2pftl.learning.privacy.accounting import MAX_NOISE, MIN_NOISE
+from p2pftl.learning.privacy.accounting import MAX_NOISE, MIN_NOISE, import_opacus
 
 GRID = 2.0**-24
 """Values and noise are multiples of this, so that no floating-point artefact shows a value."""
@@ -109,11 +110,4 @@ def add_noise(
 
 
 def _compute_delta(epsilon: float, noise: float) -> float:
-    """Return the delta of one release (Balle and Wang 2018, theorem 8).
-
-    This equals Opacus's `delta_eps_mu`, which would load PyTorch into `site status` and the node.
-    """
-    from scipy.special import ndtr
-
-    mu = NOISE_MARGIN / noise
-    return float(ndtr(-epsilon / mu + mu / 2) - np.exp(epsilon) * ndtr(-epsilon / mu - mu / 2))
+    return float(import_opacus("gdp").delta_eps_mu(eps=epsilon, mu=NOISE_MARGIN / noise))

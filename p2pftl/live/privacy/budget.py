@@ -107,22 +107,18 @@ def check_budget(site: Site, plans: Mapping[str, Plan], fingerprint: bytes) -> i
     return sum(exhausted for _, exhausted in counts)
 
 
-def describe_budget(site: Site, *, verify: bool = True) -> str:
+def describe_budget(site: Site) -> str:
     """Return a one-line summary of the site's privacy budget and the amount spent.
-
-    Args:
-        verify: see `open_transaction`
 
     Raises:
         P2pftlError: any error of `open_transaction`
     """
     spent: list[list[ReleaseCost]] = []
     if has_ledger(site):
-        with open_transaction(site, verify=verify) as ledger:
+        with open_transaction(site, verify=True) as ledger:
             spent = list(read_patient_costs(ledger).values())
-    budget = site.config.limits.epsilon_budget
     private = [costs for costs in spent if all(math.isfinite(cost.epsilon) for cost in costs)]
-    parts = [f"epsilon {budget:g} for each patient" if math.isfinite(budget) else "no limit"]
+    parts = [describe_budget_limit(site)]
     if private:
         highest = _describe_highest_total(private, site.config.limits.max_delta)
         parts.append(f"{format_count(len(private), 'patient')} spent up to {highest}")
@@ -131,15 +127,21 @@ def describe_budget(site: Site, *, verify: bool = True) -> str:
     return "; ".join(parts if parts[1:] else [*parts, "nothing spent"])
 
 
+def describe_budget_limit(site: Site) -> str:
+    """Describe the site's budget alone. Composing the amount spent would import PyTorch."""
+    budget = site.config.limits.epsilon_budget
+    return f"epsilon {budget:g} for each patient" if math.isfinite(budget) else "no limit"
+
+
 def _describe_highest_total(patients: Sequence[Sequence[ReleaseCost]], max_delta: float) -> str:
-    """Describe the highest total epsilon of any patient, also as the budget counts it."""
-    if not any(cost.is_gaussian for costs in patients for cost in costs):
-        highest = max(math.fsum(cost.epsilon for cost in costs) for costs in patients)
-        return f"{highest:g}"
+    """Describe the highest total epsilon of any patient, with its delta."""
     delta = max(map(find_reporting_delta, patients))
+    if all(sum(cost.is_gaussian for cost in costs) < 2 for costs in patients):
+        highest = max(math.fsum(cost.epsilon for cost in costs) for costs in patients)
+        return f"{highest:g} at delta {delta:g}"
     highest = max(compose_epsilon(costs, delta) for costs in patients)
     counted = max(compose_epsilon(costs, max_delta) for costs in patients)
-    return f"{highest:.3g} at delta {delta:g} ({counted:.2f} at the budget's delta {max_delta:g})"
+    return f"{highest:.2f} at delta {delta:g} ({counted:.2f} at the budget's delta {max_delta:g})"
 
 
 def _check_named_patients(site: Site, twin: str, plan: Plan) -> None:

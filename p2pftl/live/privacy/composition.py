@@ -63,7 +63,7 @@ def compose_epsilon(costs: Sequence[ReleaseCost], delta: float) -> float:
 def fits_budget(costs: Sequence[ReleaseCost], epsilon: float, delta: float) -> bool:
     """Return whether releases are (epsilon, delta)-differentially private together."""
     limit = epsilon * ROUNDING
-    # The plain sum is tried first, because it needs no root finding.
+    # The plain sum is tried first, because Opacus takes seconds to import.
     return _add_epsilons(costs, delta) <= limit or compose_epsilon(costs, delta) <= limit
 
 

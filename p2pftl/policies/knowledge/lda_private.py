@@ -67,7 +67,7 @@ class PrivateLdaLearner(LdaLearner):
         teachers: Sequence[Teacher] = (),
     ) -> LocalTrainingResult:
         """Cache the embeddings and report the loss. The head changes only in a merge."""
-        self.privacy.plan_release()  # import SciPy now, not while peers wait for a reply
+        self.privacy.plan_release()  # import Opacus now, not while peers wait for a reply
         loss = float(self.score(vector, "train", data, round)["loss"])
         return LocalTrainingResult(vector, loss, 0, 0, 0.0)
 

@@ -12,10 +12,8 @@ from sklearn.metrics import roc_auc_score
 
 from p2pftl.learning.lda import private_statistics as private
 from p2pftl.learning.lda.projection import Projection, fit_projection
-from p2pftl.learning.privacy.accounting import import_opacus
 from p2pftl.learning.privacy.gaussian import (
     GRID,
-    NOISE_MARGIN,
     add_noise,
     calibrate_noise,
     compute_release_epsilon,
@@ -110,12 +108,3 @@ def test_public_head_predicts_rare_class_despite_noise(sizes: tuple[int, ...]) -
     logits = test @ weight.T + bias
     assert (np.bincount(labels, logits.argmax(1) == labels) / sizes).min() > 0.75
     assert 0.5 < (logits[:, 1] - logits[:, 0]).std() < 1.5
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("noise", [0.5, 1.4, 30.0])
-@pytest.mark.parametrize("delta", [1e-4, 1e-9])
-def test_epsilon_of_gaussian_release_agrees_with_opacus(noise: float, delta: float) -> None:
-    epsilon = compute_release_epsilon(noise, delta)
-    reference = import_opacus("gdp").delta_eps_mu(eps=epsilon, mu=NOISE_MARGIN / noise)
-    assert reference == pytest.approx(delta, rel=1e-8, abs=0)

@@ -131,9 +131,7 @@ def test_seal_shows_exactly_the_patients_who_are_then_charged(tmp_path: Path) ->
     run = find_run_folder(experiment.site, experiment.terms)
     assert len(restore_twin(run, TWIN).catalogue.samples) == 30
     assert p2pftl(north, "run", "../lung.federation", "--executor=local").exit_code == 0
-    assert f" {patients} patients spent up to 3 at delta 1e-05 (2.58 " in describe_budget(
-        experiment.site
-    )
+    assert f" {patients} patients spent up to 3 at delta 1e-05" in describe_budget(experiment.site)
 
     join(tmp_path, **make_private(tmp_path))
     assert re.search(rf" {patients} patients +2.58 ", p2pftl(north, "site", "seal").output)
