@@ -39,6 +39,7 @@ from p2pftl.learning.lda.record_format import RecordFormat, TargetKind
 Array = npt.NDArray[np.float64]
 
 ROUNDING = 3e-7  # rounding error of float32 statistics, as a fraction of their trace
+FIXED_POINT_ROUNDING = 1e-6  # bound on the absolute rounding error of each value of a secure sum
 LENGTH_RATIO = 16  # maximum factor between a site's mean squared embedding and the median
 VALUE_RATIO = 100  # the same for the mean square of standardised regression targets
 CAP_RATIO = 2  # maximum weight of a site, as a multiple of the median image count
@@ -178,16 +179,21 @@ def inspect_statistics(statistics: Vector, classes: int) -> tuple[str, float]:
     return "", float(squares.mean() / counts.sum())
 
 
-def has_valid_scatter(statistics: Vector, classes: int) -> bool:
-    """Return whether a difference of statistics has no negative counts or variances."""
+def has_valid_scatter(statistics: Vector, classes: int, value_error: float = 0.0) -> bool:
+    """Return whether a sum or difference of statistics has no negative counts or variances.
+
+    Args:
+        value_error: absolute error that each value may have, besides that of float32
+    """
     moments = unpack_statistics(statistics, classes)
-    return bool((moments[2] >= 0).all()) and _is_semidefinite(moments)
+    return bool((moments[2] >= 0).all()) and _is_semidefinite(moments, value_error)
 
 
-def _is_semidefinite(moments: Moments) -> bool:
+def _is_semidefinite(moments: Moments, value_error: float = 0.0) -> bool:
     """Return whether the scatter within classes is positive semidefinite, up to rounding."""
     scatter = compute_scatter(moments)[1]
-    scatter[np.diag_indices(len(scatter))] += ROUNDING * abs(np.trace(moments[1])) + 1e-30
+    tolerance = ROUNDING * abs(np.trace(moments[1])) + len(scatter) * value_error
+    scatter[np.diag_indices(len(scatter))] += tolerance + 1e-30
     try:
         np.linalg.cholesky(scatter)
     except np.linalg.LinAlgError:

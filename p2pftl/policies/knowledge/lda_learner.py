@@ -38,7 +38,7 @@ from p2pftl.learning.lda.site_head import (
     fit_site_head,
 )
 from p2pftl.learning.lda.site_rows import UNKNOWN, SiteRows, compute_held_out_logits
-from p2pftl.learning.lda.statistics_checks import Checks, has_valid_scatter
+from p2pftl.learning.lda.statistics_checks import FIXED_POINT_ROUNDING, Checks, has_valid_scatter
 from p2pftl.learning.privacy.ledger import ReleaseLedger, RowMask, SimulatedLedger
 from p2pftl.learning.tasks.extended import ExtendedLearner
 from p2pftl.policies.knowledge.lda_settings import LdaSettings
@@ -352,7 +352,7 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         """
         classes = self.record_format.classes
         blocks = self.record_format.split_record(total)
-        if all(has_valid_scatter(block, classes) for block in blocks):
+        if all(has_valid_scatter(block, classes, FIXED_POINT_ROUNDING) for block in blocks):
             return ""
         return "a count or the variance of a feature is negative"
 
