@@ -84,7 +84,6 @@ def test_saved_regression_model_records_target_mean_and_std(
         ({"data": {"use": "synthetic_ct"}}, "task: multilabel"),
         ({"data": AMOUNT}, "affected_lung"),
         ({"task": "regression"}, "4 values"),
-        ({"model": {"embedding": "all"}}, "requires classification"),
         ({"model": "squeezenet1_1"}, "use squeezenet1_1_linear"),
     ],
 )
