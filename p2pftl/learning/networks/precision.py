@@ -9,12 +9,16 @@ import torch
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
-from p2pftl.learning.config import Backbone, ComputeSettings, Device, DeviceChoice, Precision
+from p2pftl.learning.config import ComputeSettings, Device, DeviceChoice, Precision
 
-FASTER_IN_BF16: dict[str, tuple[Backbone, ...]] = {
-    "amx": ("compact", "squeezenet1_1", "squeezenet1_1_linear", "resnet18"),
-    "avx512_bf16": ("compact", "squeezenet1_1", "squeezenet1_1_linear", "resnet18"),
-}
+_DENSE_BACKBONES = (
+    "compact",
+    "squeezenet1_1",
+    "squeezenet1_1_linear",
+    "resnet18",
+    "timm/resnet18.a1_in1k",
+)
+FASTER_IN_BF16 = {"amx": _DENSE_BACKBONES, "avx512_bf16": _DENSE_BACKBONES}
 """CPU instructions -> backbones that train and score faster in bfloat16 than in fp32.
 
 Measured by benchmarks/precision.py, channels-last, one thread, batch 32, 64x64: avx512_bf16 on an

@@ -19,6 +19,7 @@ from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.boxes import BoxCohort
 from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.interfaces import Batch, CurrentData
+from p2pftl.learning.networks.precision import autocast_compute
 from p2pftl.learning.tasks.box_metrics import (
     Detections,
     compute_detection_metrics,
@@ -39,9 +40,13 @@ class DetectionObjective(NetworkObjective):
     """The training objective for object detection, where the network computes its own losses."""
 
     def compute_outputs(self, batch: Batch) -> Tensor:
-        assert isinstance(self.network.module, CascadeRcnn)
+        detector = self.network.module
+        assert isinstance(detector, CascadeRcnn)
         images = self.network.prepare_input(batch.inputs)
-        return self.network.module.compute_losses(images, batch.targets)
+        with autocast_compute(self.network.compute):
+            features = detector.compute_features(images)
+        # The heads use float32, because bfloat16 would round box coordinates to whole pixels.
+        return detector.compute_losses(features.float(), batch.targets, images.shape[-1])
 
 
 class BalancedScanObjective(DetectionObjective):

@@ -102,13 +102,14 @@ class CascadeRcnn(GroupedNetwork):
             raise ValueError(f"the detector takes images [B, 1, {self.size}, {self.size}]")
         return torch.stack([self._detect(image) for image in torch.split(values, 1)])
 
-    def compute_losses(self, images: Tensor, targets: Sequence[Target]) -> Tensor:
+    def compute_losses(self, features: Tensor, targets: Sequence[Target], side: int) -> Tensor:
         """Return the detector's losses: one for region proposals and one per cascade stage.
 
-        It draws from torch's random state.
+        The training regions are sampled with torch's random state.
+
+        Args:
+            features: the result of `compute_features` for images of `side` x `side` pixels
         """
-        features = self.compute_features(images)
-        side = images.shape[-1]
         boxes, loss = self._train_proposals(features, targets, side)
         features = features.contiguous()
         losses = [loss]

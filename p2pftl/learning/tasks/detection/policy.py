@@ -99,7 +99,6 @@ class Detection(NetworkTask):
     output_names: ClassVar[tuple[str, ...]] = ("boxes",)
     initial_settings: ClassVar[tuple[str, ...] | None] = ("channels", "hidden")
     answer_kind: ClassVar[AnswerKind | None] = "boxes"
-    supports_bf16: ClassVar[bool] = False
     repeats_inputs: ClassVar[bool] = False
     max_gradient_norm: ClassVar[float] = 5.0
     unsupported: ClassVar[Mapping[str, str]] = {

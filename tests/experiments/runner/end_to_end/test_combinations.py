@@ -24,6 +24,8 @@ from p2pftl.learning.tasks.classification.policy import Classification
 
 @dataclass(frozen=True)
 class Custom(Classification):
+    supports_bf16 = False
+
     def build_task(self, setup):
         return self.build_learner(setup)
 """
@@ -81,7 +83,7 @@ def test_bf16_training_is_close_to_fp32(tmp_path: Path, task: str) -> None:
     [
         (CASES["regression"] | {"knowledge": "mutual"}, "logits"),
         (CASES["detection"] | {"knowledge": "lda"}, "one prediction"),
-        (CASES["detection"] | {"compute": {"precision": "bf16"}}, "bfloat16"),
+        ({"task": "custom:Custom", "compute": {"precision": "bf16"}}, "bfloat16"),
         ({"task": "custom:Custom", "method": "scaffold"}, "build_task"),
     ],
 )

@@ -95,7 +95,6 @@ def test_gossip_detection_run_is_deterministic_and_reports_detection_metrics(
         ("data={use: synthetic_ct}", "task: detection"),
         ("arrivals={}", "no boxes"),
         ("feature_cache={memory: 5}", "no features to reuse"),
-        ("compute={precision: bf16}", "bfloat16"),
         ("privacy={epsilon: 8}", "anchors"),
         ("evaluate={threshold: youden}", "true negatives"),
         ("knowledge={use: mutual}", "class logits"),

@@ -76,7 +76,8 @@ def test_detector_backbone_has_no_unused_parameters(model: ModelSpec) -> None:
     assert [level.shape[-1] for level in network.module.body(IMAGES)] == [16, 8]
     network.set_trainable(network.layout.names)
     batch = sample_crops(squares(2), np.arange(2), 64, False, np.random.default_rng(0))
-    loss = network.module.compute_losses(batch.inputs, batch.targets).sum()
+    features = network.module.compute_features(batch.inputs)
+    loss = network.module.compute_losses(features, batch.targets, 64).sum()
     gradients = torch.autograd.grad(loss, [*network.parameters.values()])  # raises for unused ones
     assert all(gradient.isfinite().all() for gradient in gradients)
 
@@ -164,7 +165,8 @@ def test_detection_loss_does_not_treat_ignored_region_as_background() -> None:
 
     def compute_loss(cohort: BoxCohort) -> float:
         batch = sample_crops(cohort, np.arange(2), 64, False, np.random.default_rng(0))
-        return float(network.compute_losses(batch.inputs, batch.targets).sum())
+        features = network.compute_features(batch.inputs)
+        return float(network.compute_losses(features, batch.targets, 64).sum())
 
     everything = np.array([[-64, -64, 128, 128, 1]], np.float32)
     assert (
@@ -197,3 +199,23 @@ def test_detector_scores_stay_distinct_when_all_hidden_units_are_negative() -> N
     (rows,) = network(IMAGES[:1])
     scores = rows[rows[:, 5] == 1, 4]
     assert len(scores.unique()) == len(scores) > 2
+
+
+def test_detector_in_bfloat16_trains_with_nearly_the_same_loss_and_detects_in_float32() -> None:
+    images = squares(2)
+    training = TrainingConfig(batch=2, steps=1)
+    shape = DataShape(CLASSES, 64)
+    losses = []
+    detections = []
+    for compute in (CPU_FP32, replace(CPU_FP32, precision="bf16")):
+        setup = TwinSetup(
+            "a", shape, {"train": images}, training, Full(), 1, compute, 0, None, lambda _, f: f()
+        )
+        learner = TASK.build_task(setup)
+        start = learner.initial_parameters()
+        detections.append(np.concatenate(learner.detect(start, images)))
+        losses.append(learner.train_locally(start, 0, CurrentData(), None).loss)
+    assert losses[1] != losses[0]
+    assert losses[1] == pytest.approx(losses[0], rel=0.1)
+    assert len(detections[0])
+    np.testing.assert_array_equal(*detections)
