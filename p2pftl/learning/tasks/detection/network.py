@@ -6,7 +6,7 @@ positive from an intersection over union (IoU) of 0.5, 0.6 and 0.7. A proposal w
 example, is positive for the first stage, and for the second only if the first has improved it. A
 detection has the box of the last stage. Its score is the mean probability of all stages times the
 objectness, which is the proposal network's probability that the region shows a finding. The stages
-are trained on the best proposals only, so their probability alone is too high for poor proposals.
+are trained on proposals only, so their probability is conditional on a region being proposed.
 
 The output has a fixed shape, so that the network can be exported.
 
@@ -46,6 +46,9 @@ BOX_LOSS_WEIGHT = 0.5
 NMS_IOU = 0.2  # findings of one class seldom overlap
 CANDIDATES = 200  # proposals per whole image before non-maximum suppression
 PROPOSALS = 64  # and after it
+CROP_CANDIDATES = 32
+CROP_PROPOSALS = 12
+SAMPLED_PROPOSALS = 32  # at most this many per image train a stage
 
 Target = Mapping[str, Tensor]
 """The findings of an image: `boxes` [k, 4] and `labels` [k], and `ignored` regions [m, 4]."""
@@ -152,7 +155,10 @@ class CascadeRcnn(GroupedNetwork):
         All anchors count, by the focal loss (Lin et al. 2017): torchvision's random sample of them
         seldom holds the few that look like a finding.
         """
-        network = self.proposals.train()
+        # The mode only selects the number of proposals. A whole image gets as many as in testing,
+        # so that the stages learn to reject poor ones. A crop is smaller, and needs fewer.
+        is_crop = side < self.size
+        network = self.proposals.train(is_crop)
         count = len(features)
         anchors, logits, deltas = self._score_anchors(features)
         kinds, matched = network.assign_targets_to_anchors([anchors] * count, targets)
@@ -247,8 +253,8 @@ def _build_proposal_network(
         bg_iou_thresh=0.25,
         batch_size_per_image=0,  # nothing is sampled
         positive_fraction=0,
-        pre_nms_top_n={"training": 32, "testing": CANDIDATES},
-        post_nms_top_n={"training": 12, "testing": PROPOSALS},
+        pre_nms_top_n={"training": CROP_CANDIDATES, "testing": CANDIDATES},
+        post_nms_top_n={"training": CROP_PROPOSALS, "testing": PROPOSALS},
         nms_thresh=0.7,
     )
 
@@ -260,7 +266,7 @@ def _build_stage(number: int, stride: int, channels: int, hidden: int, classes: 
         FastRCNNPredictor(hidden, classes),
         fg_iou_thresh=STAGE_IOUS[number],
         bg_iou_thresh=STAGE_IOUS[number],
-        batch_size_per_image=16,
+        batch_size_per_image=SAMPLED_PROPOSALS,
         positive_fraction=0.5,
         bbox_reg_weights=tuple((number + 1.0) * weight for weight in (10, 10, 5, 5)),
         score_thresh=0.0,

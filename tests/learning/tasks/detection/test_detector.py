@@ -219,3 +219,15 @@ def test_detector_in_bfloat16_trains_with_nearly_the_same_loss_and_detects_in_fl
     assert losses[1] == pytest.approx(losses[0], rel=0.1)
     assert len(detections[0])
     np.testing.assert_array_equal(*detections)
+
+
+@pytest.mark.parametrize(("image_size", "regions"), [(64, 32), (256, 12)])
+def test_region_heads_train_on_more_proposals_of_a_whole_image_than_of_a_crop(
+    image_size: int, regions: int
+) -> None:
+    network = TASK.build_inference_network(DataShape(CLASSES, image_size), 0).module
+    counts = []
+    network.stages[0].box_head.register_forward_hook(lambda *call: counts.append(len(call[2])))
+    batch = sample_crops(squares(4), np.array([3]), 64, False, np.random.default_rng(0))
+    network.compute_losses(network.compute_features(batch.inputs), batch.targets, 64)
+    assert counts == [regions]
