@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import hashlib
 import weakref
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -21,7 +21,7 @@ import torch
 from torch import Tensor
 
 from p2pftl.core.params import Ranges, Vector, gather_ranges
-from p2pftl.core.utils.progress import track_activity
+from p2pftl.core.utils.progress import track_activity, track_items
 from p2pftl.data.cohort import Cohort
 from p2pftl.learning.augmentation import ShiftsAndFlips
 from p2pftl.learning.config import FeatureCache
@@ -32,6 +32,7 @@ from p2pftl.learning.networks.trial import draw_noise
 
 Rows = npt.NDArray[np.int64]
 
+TINY_IMAGE = 32  # pixels; the overhead of each call to a layer outweighs its arithmetic
 SMALL_IMAGE = 128  # pixels; larger images use a core well in small batches
 FILE_ROWS = 128  # maximum number of images per cache file
 _MEGABYTE = 1_000_000
@@ -131,7 +132,8 @@ class CachedFeatures:
                 noise = draw_noise(torch.empty(1, *shape))
                 probe = self.network.forward_until(noise, layers.depth).float().cpu()
             self._probes.setdefault((layers.depth, shape), probe[0])
-            facts = f"{shape} {self.network.compute} {torch.__version__} {self._code}".encode()
+            batch = (_choose_batch(self.network, noise), *shape)
+            facts = f"{batch} {self.network.compute} {torch.__version__} {self._code}".encode()
             parts = (self.network.constants_digest, layers.values, probe.numpy().tobytes(), facts)
             name = hashlib.sha256(b"".join(parts)).hexdigest()[:32]
             self._disks[shape] = DiskStore(self._folder / name)
@@ -216,17 +218,27 @@ class FrozenLayers:
         )
         return attach_covariates(features, covariates)
 
-    def prefetch(self, view: AugmentedView) -> None:
-        """Cache the features of all images in `view` in advance, if they fit in memory."""
+    def iterate_features(self, view: AugmentedView, batches: Iterable[Rows]) -> Iterator[Tensor]:
+        """Yield the features of each batch of rows, with one cache lookup for each image."""
+        prefetched = self.prefetch(view)
+        for rows in track_items("evaluating batches", list(batches)):
+            if prefetched:
+                features = self._stack([prefetched[row] for row in rows.tolist()])
+                yield attach_covariates(features, view.cohort.get_covariates(rows))
+            else:
+                yield self.read_features(view, rows)
+
+    def prefetch(self, view: AugmentedView) -> list[Tensor]:
+        """Cache and return the features of all images in `view`, or [] if they do not fit."""
         if not (self.depth and self.cache.is_enabled and len(view.cohort)):
-            return
+            return []
         shape = view.cohort.input_shape
         self.cache.open_disk_cache(self, shape)
         size = self.cache.compute_example_features(self.depth, shape).nbytes + ENTRY_BYTES
-        if size * len(view.cohort) <= self.cache.memory.budget:
-            self._fetch(
-                self.cache.list_keys(view), shape, lambda rows: view.read_images(np.array(rows))
-            )
+        if size * len(view.cohort) > self.cache.memory.budget:
+            return []
+        keys = self.cache.list_keys(view)
+        return self._fetch(keys, shape, lambda rows: view.read_images(np.array(rows)))
 
     def _fetch(
         self, keys: Sequence[bytes], shape: tuple[int, ...], read: Callable[[list[int]], Tensor]
@@ -237,15 +249,12 @@ class FrozenLayers:
         """
         cache = self.cache
         prefix = (self.depth, self.values, shape)
-        stored = ((key, cache.memory.get((prefix, key))) for key in keys)
-        found = {key: features for key, features in stored if features is not None}
-        missing = {key: row for row, key in enumerate(keys) if key not in found}
-        if missing:
-            new = self._load_or_compute(missing, shape, read)
-            for key, features in new.items():
-                cache.memory.put((prefix, key), features)
-            found |= new
-        return [found[key] for key in keys]
+        stored = [cache.memory.get((prefix, key)) for key in keys]
+        missing = {keys[row]: row for row, features in enumerate(stored) if features is None}
+        new = self._load_or_compute(missing, shape, read) if missing else {}
+        for key, features in new.items():
+            cache.memory.put((prefix, key), features)
+        return [new[keys[row]] if one is None else one for row, one in enumerate(stored)]
 
     def _load_or_compute(
         self, rows: dict[bytes, int], shape: tuple[int, ...], read: Callable[[list[int]], Tensor]
@@ -292,6 +301,8 @@ def _choose_batch(network: FlatModule, inputs: Tensor) -> int:
         return 1
     side = getattr(network.module, "image_size", None)
     side = side if isinstance(side, int) else inputs.shape[-1]
+    if side <= TINY_IMAGE:
+        return 32
     return 16 if side <= SMALL_IMAGE or network.device.type != "cpu" else 4
 
 

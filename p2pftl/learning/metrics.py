@@ -13,7 +13,6 @@ from torch import Tensor
 from p2pftl.core.intervals import compute_auroc, compute_log_odds
 from p2pftl.core.metrics import ImageMetric, compute_metrics
 from p2pftl.core.params import Vector
-from p2pftl.core.utils.progress import track_items
 from p2pftl.data.cohort import Cohort
 from p2pftl.learning.feature_cache import AugmentedView, CachedFeatures, FrozenLayers
 
@@ -84,12 +83,10 @@ def iterate_outputs(
         batches: the rows of each batch; by default all, in order
     """
     network = layers.cache.network
-    view = AugmentedView(cohort)
     rows = np.arange(len(cohort))
-    layers.prefetch(view)
     batches = batches or (rows[part] for part in cohort.split_for_inference())
-    for batch in track_items("evaluating batches", list(batches)):
-        yield network.forward_from(layers.read_features(view, batch), layers.depth).cpu()
+    for features in layers.iterate_features(AugmentedView(cohort), batches):
+        yield network.forward_from(features, layers.depth).cpu()
 
 
 def pool_outputs(outputs: Tensor, cohort: Cohort) -> Tensor:
