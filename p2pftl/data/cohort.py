@@ -6,6 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
+from itertools import compress
 from typing import Annotated, Any, ClassVar, Literal, Self
 
 import numpy as np
@@ -156,6 +157,15 @@ class Catalogue:
     def label_unit(self) -> Unit:
         """The level at which labels are given: image, series, study, patient or folder."""
         return next((sample.place.unit for sample in self.samples if sample.place), "image")
+
+    def select_samples(self, is_kept: Sequence[bool]) -> Self:
+        """Return a catalogue of the marked samples, with their identities and copy groups."""
+        return replace(
+            self,
+            samples=tuple(compress(self.samples, is_kept)),
+            identities=tuple(compress(self.identities, is_kept)),
+            copy_groups=tuple(compress(self.copy_groups, is_kept)),
+        )
 
     def map_identities(self) -> dict[Sample, SampleIdentity]:
         """Map each sample to the hashes that identify it, if the catalogue has such hashes."""

@@ -8,10 +8,13 @@ from typing import Any
 import numpy as np
 from PIL import Image
 
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cohort import Catalogue, number_patients
+from p2pftl.data.holdout.folds import Fold
 from p2pftl.data.holdout.shards import split_into_shards
 from p2pftl.data.holdout.site import split_site, split_site_independently
 from p2pftl.data.near_copies import LEAF_SIZE, compute_signature, find_near_copies
+from p2pftl.data.sources.domains import Domain, Domains
 from p2pftl.data.sources.images import Images
 from p2pftl.data.sources.npz import Npz
 from p2pftl.data.split import Iid
@@ -111,6 +114,28 @@ def test_npz_test_images_with_a_near_copy_in_training_are_counted(tmp_path: Path
     )
     (note,) = Npz(str(path)).list_samples({}, 0).notes
     assert note.startswith("E305 3 of 10 test images ")
+
+
+def test_near_copies_in_given_parts_share_a_fold_in_each_domain(tmp_path: Path) -> None:
+    labels = np.arange(20) % 3
+    path = tmp_path / "a.npz"
+    parts: Any = {"train_images": ORIGINALS, "test_images": DOUBLED[20:]}
+    np.savez(path, **parts, train_labels=labels, test_labels=labels)
+    list_images(tmp_path, ORIGINALS)
+    plain = Domain(Images(manifest=str(next(tmp_path.glob("*.csv")))))
+    copied = Domain(Npz(str(path), classes=("a", "b", "c")), keep_classes=("c", "b"))
+    source = Domains({"plain": plain, "copied": copied})
+    twins = [*source.domains]
+    catalogue = source.list_samples(dict.fromkeys(twins, AcquisitionSettings()), 0)
+    tested = []
+    for number in (1, 2):
+        shards = source.make_shards(catalogue, twins, 0.2, 0.2, 0, Fold(2, number))
+        assert len(shards["plain"].test) == 10
+        shard = shards["copied"]
+        for part in (shard.train, shard.validation, shard.test):
+            assert 2 * len({sample.index for sample in part}) == len(part) > 0
+        tested += {sample.index for sample in shard.test}
+    assert sorted(tested) == np.flatnonzero(labels).tolist()
 
 
 def test_lossy_dicom_copy_links_patients_but_an_empty_slice_does_not(tmp_path: Path) -> None:

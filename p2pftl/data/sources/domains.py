@@ -192,6 +192,11 @@ class Domains(DataSource):
             ),
             classes_by_twin={twin: catalogue.classes for twin, catalogue in catalogues.items()},
             checksum="".join(catalogue.checksum for catalogue in catalogues.values()),
+            copy_groups=tuple(
+                f"{domain_names[twin]}{_DOMAIN_SEPARATOR}{key}"
+                for twin, catalogue in catalogues.items()
+                for key in catalogue.copy_groups or [one.patient for one in catalogue.samples]
+            ),
         )
 
     def make_shards(
@@ -210,8 +215,8 @@ class Domains(DataSource):
         """
         shards: dict[str, Shard] = {}
         for twin, name in self.assign_domains(twins).items():
-            samples = tuple(sample for sample in catalogue.samples if domain_of(sample) == name)
-            domain = replace(catalogue, samples=samples, classes=catalogue.classes_by_twin[twin])
+            own = catalogue.select_samples([domain_of(one) == name for one in catalogue.samples])
+            domain = replace(own, classes=catalogue.classes_by_twin[twin])
             shards |= split_into_shards(
                 domain, (twin,), Iid(), test, validation, _derive_domain_seed(seed, name), fold=fold
             )
@@ -358,11 +363,9 @@ def _select_domain_samples(name: str, domain: Domain, full: Catalogue, seed: int
         )
     # Keep the selected classes and renumber them, then restrict the patients.
     new_labels = {full.classes.index(class_name): i for i, class_name in enumerate(classes)}
-    samples = [
-        replace(sample, label=new_labels[sample.label])
-        for sample in full.samples
-        if sample.label in new_labels
-    ]
+    selected = full.select_samples([sample.label in new_labels for sample in full.samples])
+    samples = [replace(sample, label=new_labels[sample.label]) for sample in selected.samples]
+    selected = replace(selected, samples=tuple(samples), classes=tuple(classes))
     if domain.share != (0.0, 1.0):
         samples = list(_select_patient_share(samples, *domain.share))
         if len({sample.label for sample in samples}) < len(classes):
@@ -378,7 +381,8 @@ def _select_domain_samples(name: str, domain: Domain, full: Catalogue, seed: int
             )
     if domain.max_patients is not None:
         samples = list(_limit_patients(samples, domain.max_patients, seed))
-    return replace(full, samples=tuple(samples), classes=tuple(classes))
+    patients = {sample.patient for sample in samples}
+    return selected.select_samples([sample.patient in patients for sample in selected.samples])
 
 
 def _select_patient_share(samples: Sequence[Sample], start: float, stop: float) -> Iterator[Sample]:

@@ -6,7 +6,6 @@ import hmac
 from collections import Counter, defaultdict
 from collections.abc import Hashable, Sequence
 from dataclasses import replace
-from itertools import compress
 from pathlib import Path
 
 from p2pftl.core import codes
@@ -132,13 +131,7 @@ def drop_unidentified_studies(catalogue: Catalogue, twin: str) -> Catalogue:
         raise UsageError(codes.SITE_LIMIT, problem, where=SITE_FILE, fix=fix)
     count = format_count(is_kept.count(False), "image")
     note = DataWarning(codes.PATIENT_IDENTITY, f"{count} without a PatientID left out; {fix}")
-    return replace(
-        catalogue,
-        samples=tuple(compress(catalogue.samples, is_kept)),
-        identities=tuple(compress(catalogue.identities, is_kept)),
-        copy_groups=tuple(compress(catalogue.copy_groups, is_kept)),
-        notes=(*catalogue.notes, str(note)),
-    )
+    return replace(catalogue.select_samples(is_kept), notes=(*catalogue.notes, str(note)))
 
 
 def group_files(catalogue: Catalogue, files_per_patient: int, *, merge: bool = True) -> Catalogue:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from itertools import compress
 from typing import Literal
 
 from p2pftl.core import codes
@@ -110,13 +109,7 @@ def keep_sealed_samples(
         raise UsageError(codes.INVALID_SITE, problem, fix=fix)
     count = format_count(is_kept.count(False), "image")
     note = f"{count} left out, added or changed after the seal; p2pftl site seal includes them"
-    catalogue = replace(
-        catalogue,
-        samples=tuple(compress(catalogue.samples, is_kept)),
-        identities=tuple(compress(catalogue.identities, is_kept)),
-        copy_groups=tuple(compress(catalogue.copy_groups, is_kept)),
-        notes=(*catalogue.notes, note),
-    )
+    catalogue = replace(catalogue.select_samples(is_kept), notes=(*catalogue.notes, note))
     kept = set(catalogue.samples)
 
     def select_kept(samples: Sequence[Sample]) -> tuple[Sample, ...]:
