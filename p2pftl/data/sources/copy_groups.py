@@ -46,7 +46,7 @@ def group_near_copies(
     `Catalogue.copy_groups`, and the patient keys stay unchanged.
 
     Args:
-        signatures: result of `compute_signature` for each sample
+        signatures: result of `compute_signature` or `compute_volume_signature` for each sample
     """
     samples = catalogue.samples
     pairs, correlations = _search_with_cache(_Search(signatures, number_patients(samples)), source)
@@ -72,11 +72,12 @@ def group_near_copies(
                 crossing = NearCopies(pairs[~same_part], correlations[~same_part])
                 linked = _merge_patients(catalogue.samples, crossing)
                 catalogue = replace(catalogue, copy_groups=tuple(linked))
+    unit = "volumes" if source.has_masks or source.volume_slices else "images"
     warnings = [
-        DataWarning(codes.DUPLICATE_IMAGE, problem, count, len(samples), "images")
+        DataWarning(codes.DUPLICATE_IMAGE, problem, count, len(samples), unit)
         for problem, count in counts.items()
     ]
-    warnings += _count_leaks_between_parts(samples, pairs[~same_part])
+    warnings += _count_leaks_between_parts(samples, pairs[~same_part], unit)
     notes = (str(warning) for warning in warnings if warning.count)
     return replace(catalogue, notes=(*catalogue.notes, *notes))
 
@@ -176,7 +177,9 @@ def _limit_group_size(patients: int) -> int:
     return max(1, min(patients // 2, 4), min(patients // 5, 50), patients // 20)
 
 
-def _count_leaks_between_parts(samples: Sequence[Sample], pairs: Rows) -> list[DataWarning]:
+def _count_leaks_between_parts(
+    samples: Sequence[Sample], pairs: Rows, unit: str
+) -> list[DataWarning]:
     """Count the held-out images whose near copy the data put into another part."""
     leaked: dict[str, set[int]] = {"test": set(), "val": set()}
     for pair in pairs.tolist():
@@ -186,6 +189,6 @@ def _count_leaks_between_parts(samples: Sequence[Sample], pairs: Rows) -> list[D
     sizes = Counter(sample.split for sample in samples)
     problem = "have near copies in another part of the data's own split, so scores are optimistic"
     return [
-        DataWarning(codes.DUPLICATE_IMAGE, problem, len(own), sizes[part], f"{part} images")
+        DataWarning(codes.DUPLICATE_IMAGE, problem, len(own), sizes[part], f"{part} {unit}")
         for part, own in leaked.items()
     ]

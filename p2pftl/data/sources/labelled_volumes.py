@@ -164,7 +164,7 @@ class LabelledVolumes(VolumeSource):
             classes,
             finder,
             are_named,
-            self.independent_patients,
+            self,
         )
 
     def read(self, samples: Sequence[Sample]) -> Cohort:
@@ -199,6 +199,7 @@ class LabelledVolumes(VolumeSource):
             class_name=row.label,
             make_sample=partial(VolumeSample, files=files, checksum=facts.checksum),
             slice_mm=float(np.median(facts.geometry.thicknesses)),
+            signature=facts.signature,
         )
 
     def _make_decoder(self) -> BoxDecoder:

@@ -37,6 +37,7 @@ class ListedItem:
         scanner: scanner name to use if `row` has none
         series: (study, series). For an ordinary image file, both are the file's folder.
         lacks_patient_id: see `SampleIdentity`
+        signature: for a volume, the result of `compute_volume_signature`
     """
 
     file: Path
@@ -55,6 +56,7 @@ class ListedItem:
     place: BagMembership | None = None
     slice_mm: float = 0.0
     lacks_patient_id: bool = False
+    signature: bytes = b""
 
 
 def unify_labels(

@@ -37,6 +37,7 @@ from p2pftl.data.near_copies import SIGNATURE_BYTES, compute_signature
 from p2pftl.data.patients import hash_pixels, hash_samples
 from p2pftl.data.sources.copy_groups import group_near_copies
 from p2pftl.data.sources.listing import explain_missing_patients
+from p2pftl.data.volumes.signature import compute_volume_signature
 
 ARCHIVE_PARTS = ("train", "val", "test")
 MEMBER_CAP = 16 * 2**30  # bytes of one array; rows are streamed, never held together
@@ -140,8 +141,6 @@ class Npz(SiteSource):
             checksum=hash_samples(tuple(hashes), hashes.values()),
             identities=tuple(SampleIdentity((), (own,)) for own in hashes.values() if self.at_site),
         )
-        if self.slices:
-            return catalogue
         decoded = self.open_cache().load(self._decoder, parts)
         by_part = {
             part.name: one.arrays["signatures"] for part, one in zip(parts, decoded, strict=True)
@@ -227,7 +226,7 @@ def _is_colour_archive(parts: Sequence[_PartFacts]) -> bool:
 class _PartDecoder(Decoder[_Part, _PartFacts]):
     """Decompress one split of an archive, row by row, to uint8 "images" [N, *shape].
 
-    The array "signatures" holds the result of `compute_signature` for each 2D image.
+    The array "signatures" holds the signature of each image or volume, for finding near copies.
 
     The archive is untrusted: headers are checked before memory is allocated, and pickles are never
     loaded.
@@ -293,15 +292,18 @@ class _PartDecoder(Decoder[_Part, _PartFacts]):
             colourings = []
             for row in range(shape[0]):
                 image = np.frombuffer(stream.read(math.prod(stored)), np.uint8).reshape(stored)
-                if not self.slices:
-                    grey = image.mean(axis=2) if image.ndim == 3 else image
-                    signatures[row] = np.frombuffer(compute_signature(grey), np.uint8)
+                signatures[row] = np.frombuffer(self._compute_signature(image), np.uint8)
                 hashes[row] = np.frombuffer(hash_pixels(image), np.uint8)
                 images[row] = [*map(self._resize, image)] if self.slices else self._resize(image)
                 if row in examined:
                     colourings.append(classify_colouring(Image.fromarray(image)))
         facts = _PartFacts(labels, hashes, np.array(colourings, np.uint8))
         return DecodedItem(facts, {"images": images, "signatures": signatures})
+
+    def _compute_signature(self, image: npt.NDArray[np.uint8]) -> bytes:
+        if self.slices:
+            return compute_volume_signature(image)
+        return compute_signature(image.mean(axis=2) if image.ndim == 3 else image)
 
     def _resize(self, image: npt.NDArray[np.uint8]) -> npt.NDArray[np.uint8]:
         """Resize an image [H, W] or [H, W, 3] to [size, size], or to [3, size, size] in colour."""

@@ -23,6 +23,7 @@ from p2pftl.data.sources.conflicts import (
     drop_conflicting_copies,
     keep_one_part_per_patient,
 )
+from p2pftl.data.sources.copy_groups import group_near_copies
 from p2pftl.data.sources.listing import (
     UNMERGED_COPY,
     ListedItem,
@@ -83,20 +84,20 @@ def build_volume_catalogue(
     classes: tuple[str, ...],
     finder: VolumeFinder,
     are_named: bool,
-    independent: bool,
+    source: VolumeSource,
     sites: Sequence[str] = (),
 ) -> Catalogue:
     """Build the catalogue of a volume data source.
 
-    Volumes that share a DICOM patient count as one patient. So do volumes that share images, unless
-    `independent` is set.
+    Volumes that share a DICOM patient count as one patient. So do volumes that share images or are
+    near copies, unless `source.independent_patients` is set. See `group_near_copies`.
 
     Args:
         volumes: the files of each item, as `finder` has found them
         are_named: whether a table names the patients, in which case PatientID is ignored
-        independent: see `SiteSource.independent_patients`
         sites: see `unify_patient_ids`
     """
+    independent = source.independent_patients
     headers = {k: finder.get_slices(own)[0].header for k, own in enumerate(volumes) if own.slices}
     for k, header in headers.items():
         items[k].scanner = header.scanner
@@ -126,4 +127,5 @@ def build_volume_catalogue(
     finder.notes.findings += count_reasons([*guesses, *copies], len(items), "volumes")
     finder.notes.totals["volumes"] = finder.volume_count
     items = keep_one_part_per_patient(usable, finder.notes, "volumes")
-    return build_catalogue(items, classes, "HU", finder.format_notes(), scale=finder.scale)
+    catalogue = build_catalogue(items, classes, "HU", finder.format_notes(), scale=finder.scale)
+    return group_near_copies(catalogue, [item.signature for item in items], source)

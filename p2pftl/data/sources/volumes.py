@@ -154,7 +154,7 @@ class Volumes(VolumeSource):
             tuple(patterns),
             finder,
             are_named,
-            self.independent_patients,
+            self,
             [own.case.site for own in cases],
         )
         facts = {"nested": nested or None, "channel": listing.channel}
@@ -217,6 +217,7 @@ class Volumes(VolumeSource):
                 make_sample, contoured=own.contoured, present=own.present_structures
             ),
             slice_mm=float(np.median(own.facts.volume.geometry.thicknesses)),
+            signature=own.facts.volume.signature,
         )
 
     def _list_cases(self, notes: WarningCollector) -> CaseList:

@@ -22,6 +22,7 @@ from p2pftl.data.volumes.geometry import Affine, Array, Geometry
 from p2pftl.data.volumes.grid import allocate_array
 from p2pftl.data.volumes.nifti import read_nifti
 from p2pftl.data.volumes.scales import guess_intensity_scale
+from p2pftl.data.volumes.signature import compute_volume_signature
 
 MAX_NORMALISED = 32  # z-scores and most masks stay within this of 0, and no CT does
 # Plausible range of a volume's longest side.
@@ -86,6 +87,7 @@ class VolumeMetadata:
     Attributes:
         scale: the guessed intensity scale, one of `scales.SCALES`
         fingerprints: hashes for detecting duplicates, one per DICOM slice or NIfTI file
+        signature: see `compute_volume_signature`, for detecting near copies
         reasons: warnings about the whole volume
         slice_reasons: warnings about DICOM slices, with one entry per affected slice
     """
@@ -93,6 +95,7 @@ class VolumeMetadata:
     geometry: Geometry
     scale: str
     fingerprints: tuple[bytes, ...] = field(repr=False)
+    signature: bytes = field(repr=False)
     reasons: tuple[SkipReason, ...]
     slice_reasons: tuple[SkipReason, ...]
 
@@ -136,6 +139,7 @@ def read_volume(files: VolumeFiles) -> tuple[Array, VolumeMetadata]:
         geometry,
         guess_intensity_scale(hu),
         tuple(fingerprints),
+        compute_volume_signature(hu, geometry.affine),
         tuple(reasons),
         tuple(slice_reasons),
     )

@@ -15,7 +15,13 @@ from p2pftl.core.errors import DataError, ScenarioError
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
-from tests.support.data.ct_volume import SECRET, write_nifti, write_rtstruct, write_series
+from tests.support.data.ct_volume import (
+    SECRET,
+    make_volume,
+    write_nifti,
+    write_rtstruct,
+    write_series,
+)
 from tests.support.data.example_volume import HU, MASK, SPACING
 from tests.support.runs import run_locally, write_scenario
 
@@ -42,14 +48,14 @@ def test_dicom_and_reoriented_nifti_give_same_cropped_volume(tmp_path: Path) -> 
 def test_volumes_in_one_folder_share_label_and_patient(tmp_path: Path) -> None:
     write_series(tmp_path / "a/2025", HU)
     for number, name in enumerate(("a/2026/ct.nii", "a/2026/liver.nii", "b/ct.nii")):
-        write_nifti(tmp_path / name, HU + number)
+        write_nifti(tmp_path / name, make_volume(number)[0])
     samples = make_source(tmp_path, "file,label\na,ill\nb,well").list_samples({}, 0).samples
     assert [(s.label, s.patient) for s in samples] == [(0, "p0001"), (0, "p0001"), (1, "p0002")]
 
 
 def test_duplicate_nifti_files_count_as_one_patient(tmp_path: Path) -> None:
-    for name, offset in zip("abc", (0, 1, 0), strict=True):
-        write_nifti(tmp_path / f"{name}.nii", HU + offset)
+    for name, seed in zip("abc", (0, 1, 0), strict=True):
+        write_nifti(tmp_path / f"{name}.nii", make_volume(seed)[0])
     source = make_source(tmp_path, "file,label\na.nii,ill\nb.nii,well\nc.nii,ill")
     assert [s.patient for s in source.list_samples({}, 0).samples] == ["p0001", "p0002", "p0001"]
 
@@ -132,7 +138,7 @@ def test_scenario_rejects_zero_width_intensity_window(
 def test_labelled_volumes_source_rejects_or_skips_single_slice_series(tmp_path: Path) -> None:
     write_series(tmp_path / SECRET / "scan", HU)
     write_series(tmp_path / SECRET / "scout", HU[:1], "scout")
-    write_nifti(tmp_path / "b.nii", HU)
+    write_nifti(tmp_path / "b.nii", make_volume(1)[0])
     table = f"file,label\n{SECRET},ill\nb.nii,well"
     with pytest.raises(DataError, match=r"E341.*labels.csv:2.*broken: skip") as refusal:
         make_source(tmp_path, table).list_samples({}, 0)

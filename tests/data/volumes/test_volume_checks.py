@@ -35,8 +35,9 @@ NOT_HU = {
 def list_volumes(folder: Path, volumes: list[np.ndarray], **keys: Any) -> Any:
     for number, voxels in enumerate(volumes):
         write_nifti(folder / f"{number}.nii", voxels)
-    lines = [f"{number}.nii,{number % 2}" for number in range(len(volumes))]
-    (folder / "labels.csv").write_text("\n".join(["file,label", *lines]))
+    # The volumes are near copies, which gives no note if they are of one patient.
+    lines = [f"{number}.nii,{number % 2},p" for number in range(len(volumes))]
+    (folder / "labels.csv").write_text("\n".join(["file,label,patient", *lines]))
     source = LabelledVolumes(str(folder / "labels.csv"), slices=8, size=16, **keys)
     return source.list_samples({}, 0)
 

@@ -25,8 +25,10 @@ def make_volume(seed: int = 0) -> tuple[Array, Array]:
     mask = np.zeros(SHAPE, np.int16)
     mask[2:5, 3:12, 2:9] = 1
     mask[3:5, 5:8, 4:7] = 2
-    noise = np.random.default_rng(seed).integers(-20, 20, SHAPE)
-    return (np.choose(mask, (-100, 60, 130)) + noise).astype(np.int16), mask
+    # Each seed has its own texture in all slices. With noise alone, the volumes are near copies.
+    generator = np.random.default_rng(seed)
+    texture = generator.integers(-18, 18, SHAPE[1:]) + generator.integers(-2, 3, SHAPE)
+    return (np.choose(mask, (-100, 60, 130)) + texture).astype(np.int16), mask
 
 
 def write_nifti(path: Path, array: Array, axes: str = "LPS") -> None:
