@@ -47,16 +47,22 @@ Points = npt.NDArray[np.float64]
 """[k, 3]: fractional slice, row and column index of each point."""
 
 
-def list_structure_names(path: Path) -> list[str]:
-    """Return the names of the regions of an RTSTRUCT, or of the segments of a SEG file."""
-    with suppress(DataError):
-        header = read_elements(path, "", *_NAME_TAGS)
-        return [
-            own.get_text(name)
-            for tag, name in _NAME_TAGS.items()
-            for own in header.get_sequence_items(tag)
-        ]
-    return []
+def list_structure_names(path: Path, where: str) -> list[str]:
+    """Return the names of the regions of an RTSTRUCT, or of the segments of a SEG file.
+
+    Raises:
+        DataError: E3xx if the file is unreadable, E343 if it names no structure
+    """
+    header = read_elements(path, where, *_NAME_TAGS)
+    names = [
+        own.get_text(name)
+        for tag, name in _NAME_TAGS.items()
+        for own in header.get_sequence_items(tag)
+    ]
+    if not names:
+        problem = "the RTSTRUCT or SEG file names no structure, so it seems to be damaged"
+        raise DataError(codes.MISSING_MASK, problem, where=where, fix="export the masks again")
+    return names
 
 
 def read_contours(

@@ -198,11 +198,12 @@ def _count_patients(slices: Sequence[ListedSlice]) -> int:
     return len(set(identify_patients([entry.header for entry in slices], [""] * len(slices))[0]))
 
 
-def _holds_offset_values(volume: Path) -> bool:
-    """Return whether a NIfTI volume seems to hold HU + 1024."""
+def _holds_offset_values(volumes: Sequence[Path]) -> bool:
+    """Return whether the first readable NIfTI volume seems to hold HU + 1024."""
     require_volume_readers()
-    with suppress(DataError):
-        return guess_intensity_scale(read_nifti(volume, "")[0]) == SHIFTED
+    for volume in take_sample(volumes, SAMPLED_CASES):
+        with suppress(DataError):
+            return guess_intensity_scale(read_nifti(volume, "")[0]) == SHIFTED
     return False
 
 
@@ -277,19 +278,17 @@ def _find_label_table(
             patients = named or (data.patients if headers else len(rows))
             data = replace(data, has_patients=bool(named) or len(rows) < covered, origins=origins)
             data = replace(data, found=found, path=base, patients=patients, keys=keys)
-            return _skip_faulty_lines(data, notes)
+            return _count_faulty_lines(data, notes)
     return None
 
 
-def _skip_faulty_lines(data: RecognisedData, notes: WarningCollector) -> RecognisedData:
-    """Add `broken: skip` and the counts to a description, if its table has faulty lines."""
-    if left_out := count_left_out(notes.reasons["lines"], "table line"):
-        return replace(data, keys={**data.keys, "broken": "skip"}, left_out=left_out)
-    return data
+def _count_faulty_lines(data: RecognisedData, notes: WarningCollector) -> RecognisedData:
+    """Add the counts of its table's faulty lines to a description."""
+    return replace(data, left_out=count_left_out(notes.reasons["lines"], "table line"))
 
 
 def _choose_volume_window(use: str, images: Sequence[Path]) -> dict[str, object]:
-    is_offset = use == "labelled_volumes" and _holds_offset_values(images[0])
+    is_offset = use == "labelled_volumes" and _holds_offset_values(images)
     return {"window": [750, 1500]} if is_offset else {}
 
 
@@ -388,18 +387,24 @@ def _has_masks_by_patient(base: Path) -> bool:
     """Return whether a folder seems to hold one subfolder per patient, with volume and masks."""
     with suppress(DataError):
         cases = list_cases(str(base), None).cases
-        for case in cases[:2]:
-            kinds = VolumeFinder().identify_files(case.image, case.where)
-            series = {kind.series for kind in kinds.values() if kind.name == "CT"}
-            volumes = [p for p, k in kinds.items() if k.name == NIFTI and _is_volume_name(p)]
-            if not (len(volumes) == 1 or series) or not _select_masks(case):
-                return False
-        return len(cases) > 1
+        return sum(map(_has_volume_and_masks, cases[:3])) >= 2  # one case may be damaged
     return False
+
+
+def _has_volume_and_masks(case: Case) -> bool:
+    kinds = VolumeFinder().identify_files(case.image, case.where)
+    has_series = any(kind.name == "CT" for kind in kinds.values())
+    volumes = [p for p, k in kinds.items() if k.name == NIFTI and _is_volume_name(p)]
+    return (len(volumes) == 1 or has_series) and bool(_select_masks(case))
 
 
 def _is_volume_name(file: Path) -> bool:
     return bool(IMAGE_NAME.fullmatch(get_stem(file)))
+
+
+def _list_volume_files(image: Path) -> list[Path]:
+    """Return a case's image file, or the NIfTI volumes in its folder."""
+    return [*filter(_is_volume_name, image.glob("*.nii*"))] if image.is_dir() else [image]
 
 
 def _select_masks(case: Case) -> dict[Path, str]:
@@ -438,10 +443,11 @@ def _describe_masks(
         listing = list_cases(str(base), str(table) if table else None, notes=notes)
         cases = list(listing.cases)
         labels = listing.labels
+    sampled = take_sample(cases, SAMPLED_CASES)
     if labels:
         names = list(labels)
     else:
-        contoured = [_list_structures(case) for case in take_sample(cases, SAMPLED_CASES)]
+        contoured = _list_structures_of_readable_cases(sampled)
         counts = Counter(name for own in contoured for name in own)
         # Skip names that occur in only one case, because they could be a patient's name.
         names = sorted(name for name, n in counts.items() if n > 1 or name.isdigit())
@@ -450,9 +456,8 @@ def _describe_masks(
         keys["structures"] = structures
         if len(names) == 1 or not all(own & set(names) for own in contoured):
             keys["complete"] = list(structures)
-    first = cases[0].image
-    volumes = filter(_is_volume_name, first.glob("*.nii*")) if first.is_dir() else [first]
-    if any(map(_holds_offset_values, volumes)):
+    volumes = [file for case in sampled for file in _list_volume_files(case.image)]
+    if volumes and _holds_offset_values(volumes):
         keys["window"] = [1064, 400]
     found = (
         f"{format_count(len(cases), 'volume')} with masks of"
@@ -461,7 +466,7 @@ def _describe_masks(
     origins = unify_sample_patients(_list_origins(cases))
     patients = len({one.patient for one in origins})
     data = RecognisedData("volumes", found, base, patients, keys, pairs, origins=origins)
-    return _skip_faulty_lines(data, notes)
+    return _count_faulty_lines(data, notes)
 
 
 def _list_origins(cases: Iterable[Case]) -> list[Sample]:
@@ -476,7 +481,7 @@ def _describe_totalsegmentator(root: Path) -> RecognisedData:
         f"{format_count(len(listing.cases), 'volume')} with masks of"
         f" {format_count(len(listing.structures), 'structure')}, in TotalSegmentator's layout"
     )
-    data = _skip_faulty_lines(RecognisedData("volumes", found, root, len(listing.cases)), notes)
+    data = _count_faulty_lines(RecognisedData("volumes", found, root, len(listing.cases)), notes)
     sites = {case.site for case in listing.cases} - {*listing.find_small_sites(), UNKNOWN_SITE}
     if len(sites) < 2:
         return data
@@ -488,13 +493,29 @@ def _make_pattern(name: str) -> str:
     return name if name.isdigit() else f"(?i){re.escape(name)}"
 
 
-def _list_structures(case: Case) -> set[str]:
+def _list_structures_of_readable_cases(cases: Sequence[Case]) -> list[set[str]]:
+    """Return the structure names of each case, except those with missing or damaged masks.
+
+    Raises:
+        DataError: the faults of the masks, if no case is readable
+    """
+    notes = WarningCollector("refuse")
+    contoured = []
+    for case in cases:
+        with notes.skip_on_error("cases"):
+            if masks := _select_masks(case):
+                contoured.append(_list_structures(case, masks))
+    if not contoured:
+        notes.raise_faults()
+    return contoured
+
+
+def _list_structures(case: Case, masks: Mapping[Path, str]) -> set[str]:
     """Return the structure names in a case's masks, or the label numbers if unnamed."""
     names: set[str] = set()
-    masks = _select_masks(case)
     for file, kind in masks.items():
         if kind != NIFTI:
-            names.update(name.lower() for name in list_structure_names(file))
+            names.update(name.lower() for name in list_structure_names(file, case.where))
         elif file == case.mask or len(masks) == 1:
             names.update(str(n) for n in read_nifti_mask(file, case.where)[2] if n > 0)
         else:

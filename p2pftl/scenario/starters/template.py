@@ -212,9 +212,7 @@ def _render_scenario(path: Path, data: RecognisedData, table: Path, sites: SiteT
     if data.table or data.columns:
         keys["manifest"] = table
     keys |= {**data.keys, **_SIZES.get(data.use, {})}
-    if data.use in ("images", "coco_boxes"):
-        keys["broken"] = "skip"
-    keys |= {"split": sites.describe_split(), "test": 0.2}
+    keys |= {"broken": "skip", "split": sites.describe_split(), "test": 0.2}
     if data.use != "volumes":
         keys["validation"] = 0.1
     if sites.left_out:

@@ -107,6 +107,51 @@ def test_starter_scenario_labels_images_by_class_folder(patterns, count, patient
     assert (catalogue.classes, count_patients(catalogue), planned) == (CLASSES, patients, twins)
 
 
+def cut_short(file):
+    file.write_bytes(file.read_bytes()[:-200])
+
+
+def test_dicom_starter_skips_and_counts_damaged_slice():
+    write_dicom("{0}/{0}{1}")
+    cut_short(DATA / "clear/clear0/00.dcm")
+    _, catalogue, _ = plan_starter()
+    assert len(catalogue.samples) == 15
+    assert any(" 1 of 16 " in note for note in catalogue.notes)
+
+
+@pytest.mark.parametrize(
+    ("image", "mask", "damaged", "window"),
+    [
+        ("{1}/{0}.nii", "", "clear/0.nii", (750, 1500)),
+        ("images/{}.nii", "masks/{}.nii", "images/0.nii", (1064, 400)),
+        ("images/{}.nii", "masks/{}.nii", "masks/0.nii", (1064, 400)),
+        ("{}/ct.nii", "{}/mask.nii", "0/ct.nii", (1064, 400)),
+        ("{}/ct.nii", "{}/mask.nii", "0/mask.nii", (1064, 400)),
+    ],
+)
+@pytest.mark.slow_after_first
+def test_volume_starter_skips_damaged_first_case_and_keeps_settings(image, mask, damaged, window):
+    write_volumes(image, mask, offset=1024)
+    cut_short(DATA / damaged)
+    source, catalogue, _ = plan_starter()
+    assert (count_patients(catalogue), source.window) == (7, window)
+    assert not getattr(source, "complete", ())
+
+
+@pytest.mark.parametrize("kept_bytes", [0, 900])
+@pytest.mark.slow
+def test_starter_skips_damaged_rtstruct_without_declaring_structures_complete(kept_bytes):
+    for number in range(8):
+        hu, mask = make_volume(number)
+        series = write_series(DATA / f"{number}", hu, f"patient {number}")
+        write_rtstruct(DATA / f"{number}/rs.dcm", series, mask, ["liver", "tumour"])
+    damaged = DATA / "0/rs.dcm"
+    damaged.write_bytes(damaged.read_bytes()[:kept_bytes])
+    source, catalogue, _ = plan_starter()
+    assert (count_patients(catalogue), catalogue.classes) == (7, ("liver", "tumour"))
+    assert not source.complete
+
+
 def test_starter_scenario_supports_zipped_16_bit_images():
     write_pictures("{}/{}.png", kind=np.uint16, top=1000)
     source, catalogue, _ = plan_starter(Path(shutil.make_archive("all", "zip", DATA)))
