@@ -489,6 +489,7 @@ class SiteSource(DataSource):
         independent_patients: whether the samples of each patient must be chosen without regard
             to other patients, as differential privacy requires. Patients who share an image are
             then not merged.
+        refuses_undeclared_classes: whether an undeclared class is an error even with `broken: skip`
         cache_folder: cache folder, "" for the default from `get_cache_folder`, or None to disable
             caching
         columns: the covariate and subgroup columns to read from the manifest
@@ -497,6 +498,9 @@ class SiteSource(DataSource):
 
     at_site: bool = field(default=False, kw_only=True, repr=False, metadata={"key": False})
     independent_patients: bool = field(
+        default=False, kw_only=True, repr=False, metadata={"key": False}
+    )
+    refuses_undeclared_classes: bool = field(
         default=False, kw_only=True, repr=False, metadata={"key": False}
     )
     cache_folder: str | None = field(

@@ -12,6 +12,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError, suggest_name
 from p2pftl.data.bags import group_rows
 from p2pftl.data.cohort import SiteSource
+from p2pftl.data.faults import Fault, summarize_faults
 from p2pftl.data.findings import SkipReason, Unit, WarningCollector
 from p2pftl.data.sources.listing import ListedItem
 
@@ -25,16 +26,24 @@ _DOUBTFUL_LABEL = SkipReason(
 def drop_undeclared_classes(
     items: Sequence[ListedItem], source: SiteSource, notes: WarningCollector, unit: Unit
 ) -> list[ListedItem]:
-    """Record E333 for each item whose class the scenario does not declare; return the others."""
+    """Record E333 for each item whose class the scenario does not declare; return the others.
+
+    Raises:
+        DataError: E333 for such items, if `source.refuses_undeclared_classes` is set
+    """
     classes = source.get_declared_classes()
     if source.targets or not classes:
         return [*items]
+    faults = []
     for item in items:
         if item.class_name not in classes:
             problem = "the label is not one of the declared classes"
             fix = suggest_name(item.class_name, classes)
             error = DataError(codes.INVALID_LABEL, problem, where=item.where, fix=fix)
             notes.record_fault(unit, error, file=item.file)
+            faults.append(Fault(error))
+    if faults and source.refuses_undeclared_classes:
+        raise summarize_faults(faults)
     return [item for item in items if item.class_name in classes]
 
 

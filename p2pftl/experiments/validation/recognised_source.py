@@ -106,6 +106,8 @@ def _take_only(candidates: list[Path], folder: Path) -> Path | None:
 
 def _make_source(use: str, keys: Mapping[str, object]) -> DataSource:
     """Create a data source by name, ignoring the settings that it does not accept."""
+    # Skip faulty files as a starter scenario does. Skipping a whole class would bias the scores.
+    keys = {**keys, "broken": "skip", "refuses_undeclared_classes": True}
     kind = find_policy("data", use)
     known = {field.name: keys[field.name] for field in fields(kind) if field.name in keys}
     known |= {key: str(value) for key, value in known.items() if isinstance(value, Path)}

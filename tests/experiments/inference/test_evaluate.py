@@ -71,6 +71,19 @@ def test_evaluate_reproduces_classifier_metrics_for_every_data_input_form(
         assert_same_classifier(evaluate(run, path, tmp_path), run)
 
 
+def test_evaluate_leaves_out_and_counts_damaged_files_but_refuses_unknown_class(
+    run: p2pftl.Run, pictures: Path, tmp_path: Path
+) -> None:
+    folder = copy_test_files(pictures, tmp_path / "new", clear="clear", lesion="lesion")
+    for name in ("clear", "lesion"):
+        (folder / name / "damaged.png").write_bytes(b"damaged")
+    assert "note E330 2 of " in invoke(run, folder, tmp_path).output
+    assert_same_classifier(evaluate(run, folder, tmp_path), run)
+    (folder / "lesion").rename(folder / "tumour")
+    result = invoke(run, folder, tmp_path, "--force")
+    assert (result.exit_code, "E333" in result.output) == (2, True)
+
+
 def test_evaluate_on_single_class_data_reports_sensitivity_but_no_auroc(
     run: p2pftl.Run, pictures: Path, tmp_path: Path
 ) -> None:
