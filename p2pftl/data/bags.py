@@ -62,17 +62,29 @@ class Pooling:
         negative: class of a bag without a finding. Images are ranked by the odds against this
             class. If None, each output is pooled separately over the images where it is highest.
         offsets: value subtracted from each pooled output, or empty for no offsets
+        averaged: with several labels, the outputs that are averaged over the whole bag instead
     """
 
     share: float = 1.0
     negative: int | None = None
     offsets: tuple[float, ...] = ()
+    averaged: tuple[int, ...] = ()
+
+    def apply_choices(self, uses_key_slices: Sequence[bool]) -> Pooling:
+        """Return the pooling after a choice for each label, or one choice for all classes."""
+        if not any(uses_key_slices):
+            return Pooling()
+        averaged = tuple(k for k, is_used in enumerate(uses_key_slices) if not is_used)
+        return replace(self, averaged=averaged)
 
     def describe(self, classes: Sequence[str]) -> str:
         """Describe in words which images of a bag determine its prediction."""
         if self.share == 1:
             return MEAN_POOLING
         slices = f"its key slices: the {100 * self.share:g} % of a series that"
+        if self.averaged:
+            names = ", ".join(classes[k] for k in self.averaged)
+            return f"{slices} show a label most, but for {names} by {MEAN_POOLING}"
         if self.negative is None:
             return f"{slices} show a label most"
         return f"{slices} are least like {classes[self.negative]}"
@@ -166,6 +178,8 @@ class Bags:
             for bag, rows in enumerate(self.find_top_scoring_rows(own)):
                 with np.errstate(invalid="ignore"):
                     pooled[bag, columns] = outputs[rows, columns].mean(0)
+        if averaged := list(self.pooling.averaged):
+            pooled[:, averaged] = self.average(outputs[:, averaged])
         pooled -= self.pooling.offsets or 0.0
         return pooled
 

@@ -83,6 +83,7 @@ class CardPooling(TypedDict):
     share: Annotated[float, Interval(gt=0, le=1)]
     negative: Annotated[int, Interval(ge=0)] | None
     offsets: list[float]
+    averaged: NotRequired[list[Annotated[int, Interval(ge=0)]]]
 
 
 @with_config(_STRICT)

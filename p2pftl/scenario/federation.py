@@ -418,7 +418,7 @@ class Federation:
         if not (knowledge and knowledge.compares_pooling) or self.catalogue.label_unit == "image":
             return False
         pooling = self.scenario.choose_pooling(self.catalogue.classes)
-        return pooling is not None and pooling.negative is not None
+        return pooling is not None and pooling.share < 1
 
     def list_cases(self, samples: Sequence[Sample]) -> Sequence[Sample]:
         """Return the samples to score, keeping one of each group of images labelled together."""

@@ -294,8 +294,6 @@ class Plan(Federation):
         pooling = scenario.task.choose_pooling(0)
         if pooling is None or pooling.share == 1:
             return ""
-        if not scenario.task.is_classifier:
-            return "with several labels, key slices need a trained head"
         if not scenario.sends_statistics_once:
             return "lda tries key slices only with method: gossip_lda"
         setting = "privacy" if scenario.privacy else "secure_aggregation"

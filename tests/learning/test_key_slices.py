@@ -138,7 +138,7 @@ def test_key_slices_of_released_patients_stay_fixed_in_later_releases(
 ) -> None:
     task: Any = build_candidates(draw_studies(range(20)), min_patients)[1]
     before = compute_record(task)
-    after = compute_record(replace(task, selector=(np.eye(2, SIDE**2), np.zeros(2))))
+    after = compute_record(replace(task, selectors={0: (np.eye(2, SIDE**2), np.zeros(2))}))
     assert get_class_counts(before, 2).tolist() == [10 * SLICES, 10]
     assert (before != after).any() == is_exposed
 

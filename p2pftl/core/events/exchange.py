@@ -173,11 +173,13 @@ class PoolingChosen(Event):
     Attributes:
         losses: the federation's held-out log losses of the mean and of key slices. Empty if they
             could not be compared.
+        label: with several labels, the one for which the choice was made
     """
 
     round: int
     uses_key_slices: bool
     losses: tuple[float, ...]
+    label: str = ""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -49,6 +49,7 @@ def check_card_for_task(card: ModelCard, task: TaskPolicy, where: str) -> None:
     if (pooling := card.get("pooling")) and (
         (pooling["negative"] or 0) >= len(card["classes"])
         or len(pooling["offsets"]) not in (0, len(card["classes"]))
+        or not {*pooling.get("averaged", ())} < {*range(len(card["classes"]))}
     ):
         raise make_card_error("pooling", where)
     if task.describe_outputs((0.0, 1.0)).keys() - card["outputs"].keys():

@@ -126,10 +126,12 @@ def _find_key_rows(bags: Bags, outputs: Any, pooled: Any) -> Rows:
     """Return the indices of the slices with the highest scores in their group.
 
     With several labels, these are the key slices of the top label and of every other probable one.
+    Labels that are scored by the mean have no key slices.
     """
     scores = bags.pooling.rank_images(outputs)
     ranked = np.argsort(-pooled, kind="stable")
-    columns = ranked[: max(1, (pooled > 0).sum())] if scores.shape[1] > 1 else [0]
+    ranked = ranked[~np.isin(ranked, bags.pooling.averaged)]
+    columns = ranked[: max(1, (pooled[ranked] > 0).sum())] if scores.shape[1] > 1 else [0]
     found = (row for column in columns for row in bags.find_top_scoring_rows(scores[:, column])[0])
     return np.array([*dict.fromkeys(found)], np.int64)
 

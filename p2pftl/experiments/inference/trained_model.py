@@ -146,7 +146,8 @@ class TrainedModel:
     def pooling(self) -> Pooling | None:
         """The rule that pools per-image outputs over a series or study, or None."""
         if stored := self.card.get("pooling"):
-            return Pooling(stored["share"], stored["negative"], tuple(stored["offsets"]))
+            averaged = tuple(stored.get("averaged", ()))
+            return Pooling(stored["share"], stored["negative"], tuple(stored["offsets"]), averaged)
         return self.task.choose_pooling(find_negative_class(self.data.classes, None, guess=False))
 
     @property

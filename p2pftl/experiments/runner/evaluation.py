@@ -138,12 +138,12 @@ def _estimate_leading_metric(
     from p2pftl.learning.metrics import pool_outputs
     from p2pftl.learning.tasks.image_network import compute_image_predictions
 
-    if isinstance(task, WrappingLearner):
-        vector = (
-            task.extract_model(vector, data)
-            if isinstance(task, LdaLearner)
-            else task.split_vector(vector)[0]
-        )
+    if isinstance(task, LdaLearner):
+        data = task.apply_chosen_pooling(vector, split, data, round)
+        vector = task.extract_model(vector, data)
+        task = task.base
+    elif isinstance(task, WrappingLearner):
+        vector = task.split_vector(vector)[0]
         task = task.base
     policy = task.policy
     cohort = task.cohort(split, data)

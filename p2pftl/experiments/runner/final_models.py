@@ -17,7 +17,6 @@ from p2pftl.core.errors import CheckpointError, describe_os_error
 from p2pftl.core.params import Ranges, Vector, gather_ranges
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.core.utils.progress import track_activity
-from p2pftl.data.bags import Pooling
 from p2pftl.experiments.runner.evaluation import describe_pooling, describe_threshold
 from p2pftl.learning.distillation.extension import has_extra_parameters, strip_extra_layout
 from p2pftl.learning.interfaces import CurrentData, Task
@@ -115,7 +114,7 @@ def save_final_models(
         for (place, model), own in zip(models.items(), entries, strict=False):
             saved = _select_tensors(plan, model, saved_names)
             card = {**cards[twin], "run_digest": run_digest, "answers": None}
-            card |= _describe_mean_pooling(plan, model) | own
+            card |= _describe_chosen_pooling(plan, model) | own
             if frozen.digest:
                 card["backbone"] = frozen.digest
             try:
@@ -164,16 +163,15 @@ def _describe_decisions(
     return pooling | describe_threshold(rule, round, task, vector, data)
 
 
-def _describe_mean_pooling(plan: Plan, vector: Vector) -> dict[str, object]:
-    """Return a card's pooling entry if the mean has won over the planned key slices, else {}."""
+def _describe_chosen_pooling(plan: Plan, vector: Vector) -> dict[str, object]:
+    """Return a card's entry for the pooling that a closed-form head has chosen, else {}."""
     policy = plan.settings.knowledge
-    if (
-        isinstance(policy, LdaSettings)
-        and policy.has_studies
-        and not policy.uses_key_slices(vector)
-    ):
-        return {"pooling": {"unit": plan.label_unit, **asdict(Pooling())}}
-    return {}
+    planned = plan.scenario.choose_pooling(plan.catalogue.classes)
+    if not (planned and isinstance(policy, LdaSettings) and policy.has_studies):
+        return {}
+    blocks = policy.get_record_format(strip_extra_layout(plan.layout)).blocks
+    pooling = planned.apply_choices(policy.read_pooling_choices(vector, blocks))
+    return {"pooling": {"unit": plan.label_unit, **asdict(pooling)}}
 
 
 def _find_compared_ranges(plan: Plan) -> Ranges:

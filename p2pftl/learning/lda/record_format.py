@@ -55,6 +55,12 @@ class RecordFormat:
         """Return views of the blocks of a record."""
         return np.split(record, self.blocks)
 
+    def combine_records(
+        self, means: Vector, key_slices: Vector, uses_key_slices: Sequence[bool]
+    ) -> Vector:
+        """Return a record that takes each block from the record of its chosen pooling rule."""
+        return np.where(np.repeat(uses_key_slices, len(means) // self.blocks), key_slices, means)
+
     def count_images(self, record: Vector) -> float:
         """Return the number of images in the largest block of a record."""
         blocks = self.split_record(record)

@@ -19,6 +19,8 @@ therefore counts as a class, and each set of known labels needs m patients in a 
 If labels belong to studies, a twin sends sums of study means and sums of key slices. A patient's
 division into studies and first key slices therefore stay fixed. Studies of one slice cancel when
 the two sums are subtracted, so the patients with longer studies must meet the minimums alone.
+A study has one set of key slices for all its labels. If two labels selected the same slices in all
+studies but one, the difference of their sums would show that study.
 """
 
 from __future__ import annotations
@@ -72,7 +74,8 @@ class CandidateImage(NamedTuple):
         # of value times embedding is the embedding of one patient.
         combination = "".join(str(int(value)) if value in (0, 1) else "x" for value in self.targets)
         known = "".join("n" if math.isnan(value) else "y" for value in self.targets)
-        return combination, _KNOWN_PREFIX + known
+        names = combination, _KNOWN_PREFIX + known
+        return names if self.bag is None else (*names, *(name + _SLICES_SUFFIX for name in names))
 
 
 @dataclass(frozen=True)

@@ -56,7 +56,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, cast
@@ -78,6 +78,7 @@ from p2pftl.learning.transfer import Head
 from p2pftl.policies.aggregators import WeightedMean
 from p2pftl.policies.exchanges.lda_batches import (
     StatisticsSummand,
+    apply_attacks,
     compute_batch,
     find_releasable_images,
     list_total_as_peer,
@@ -91,7 +92,7 @@ from p2pftl.policies.exchanges.lda_heads import (
     install_shared_head,
     install_site_head,
 )
-from p2pftl.policies.exchanges.lda_key_slices import SliceSelector
+from p2pftl.policies.exchanges.lda_key_slices import SliceSelector, report_pooling_choices
 from p2pftl.policies.exchanges.record_store import Key, RecordStore, Stamp, StatisticsRecord
 from p2pftl.policies.exchanges.tree_parts import rank_twins
 from p2pftl.policies.knowledge.lda import LdaHead
@@ -296,7 +297,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
     def _set_selector(self, selector: SliceSelector) -> None:
         self._selector = selector
         if isinstance(self.learner, StudyLdaLearner):
-            self._key_slice_learner = self.learner.make_key_slice_learner(selector.head)
+            self._key_slice_learner = self.learner.make_key_slice_learner(selector.heads)
 
     @property
     def _candidates(self) -> dict[int, LdaLearner]:
@@ -455,7 +456,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
         current = self.twin.get_round()
         self.store.drop_former_members()
         # The ledger may fix the first key slices, so wait for a shared head if possible.
-        can_select = self._selector.head or self._is_last_round() or not current.degree
+        can_select = self._selector.heads or self._is_last_round() or not current.degree
         for part, learner in self._candidates.items():
             if current.withheld:  # an earlier version stays valid
                 if (twin.name, part) not in self.store.records or twin.get_data().retracts:
@@ -466,17 +467,9 @@ class RecordExchange(Exchange[RecordExchangeState]):
                 own = learner.compute_frozen_statistics(
                     twin.vector, current.number, twin.get_data()
                 )
-                own = self._apply_attacks(own)
+                own = apply_attacks(twin, own)
                 is_silent = current.receives_only or not own.any()
                 self._publish(now, part, EMPTY_VECTOR if is_silent else own)
-
-    def _apply_attacks(self, record: Vector) -> Vector:
-        """Return the record as a scripted attacker forges it, or unchanged for an honest twin."""
-        hooks = self.twin.attack_hooks
-        if not self.learner.policy.compares_pooling:
-            return hooks.present_model(record)
-        # An attack expects all shared values, which end with the choice of pooling.
-        return hooks.present_model(np.pad(record, (0, 1)))[:-1]
 
     def _publish_calibration(self, now: float) -> bool:
         """Publish the twin's losses for temperature scaling if outdated; return True if so."""
@@ -624,31 +617,67 @@ class RecordExchange(Exchange[RecordExchangeState]):
             if name in accepted and len(record.values)
         }
 
-    def _choose_pooling(self) -> PoolingChoice | None:
-        """Compare study means with key slices, or return None if there is only one candidate."""
+    def _choose_pooling(self) -> list[PoolingChoice]:
+        """Compare study means with key slices in each block, if both are candidates."""
         if KEY_STATISTICS not in self._candidates:
-            return None
+            return []
         mean, key_slices = map(self._collect_losses, self._candidates)
         names = [name for name in mean if name in key_slices]
-        choice = compare_pooling_rules(
-            [mean[n][0] for n in names], [key_slices[n][0] for n in names]
-        )
-        if names and not choice.losses:  # twins that withhold new studies measure no losses
-            return PoolingChoice(self.learner.policy.uses_key_slices(self.twin.vector))
-        return choice
+        blocks = self.learner.record_format.blocks
+        earlier = self.learner.policy.read_pooling_choices(self.twin.vector, blocks)
+        choices = []
+        for k in range(blocks):
+            choice = compare_pooling_rules(
+                [mean[n][k] for n in names], [key_slices[n][k] for n in names]
+            )
+            if names and not choice.losses:  # twins that withhold new studies measure no losses
+                choice = PoolingChoice(earlier[k])
+            choices.append(choice)
+        return choices
 
     def _advance_selector(self) -> None:
         totals = (self._pool_statistics(part)[1] for part in self._candidates)
         if (selector := self._selector.advance(self.twin, *totals)) is not self._selector:
             self._set_selector(selector)
 
-    def _adopt(self, part: int) -> SharedHead:
-        """Install the shared head, calibrated on the held-out losses of all twins."""
-        total = self._pool_statistics(part)[1]
-        losses = self._collect_losses(part).values()
-        blocks = range(self.learner.record_format.blocks)
-        temperatures = [choose_temperature([site[k] for site in losses]) for k in blocks]
-        return install_shared_head(self.twin, self._candidates[part], total, temperatures)
+    def _adopt(self, parts: Sequence[int]) -> SharedHead:
+        """Install the shared head, calibrated on the held-out losses of all twins.
+
+        Args:
+            parts: for each block, the kind of statistics record that was chosen
+        """
+        temperatures = [
+            choose_temperature([site[k] for site in self._collect_losses(part).values()])
+            for k, part in enumerate(parts)
+        ]
+        learner = self.learner
+        total = self._pool_statistics(STATISTICS)[1]
+        if KEY_STATISTICS in parts:
+            learner = self._key_slice_learner.apply_choices(
+                [part == KEY_STATISTICS for part in parts]
+            )
+            key_slices = self._pool_statistics(KEY_STATISTICS)[1]
+            total = learner.record_format.combine_records(
+                total, key_slices, learner.fits_key_slices
+            )
+        return install_shared_head(self.twin, learner, total, temperatures)
+
+    def _combine_peers(self, parts: Sequence[int]) -> dict[str, PeerRecord]:
+        """Return the other twins' records, with each block from the record that `parts` names."""
+        if len(set(parts)) == 1:
+            return self._list_peers(parts[0])
+        candidates = [*map(self._list_peers, self._parts)]
+        uses_key_slices = [part == KEY_STATISTICS for part in parts]
+        missing = PeerRecord(np.zeros(self._size, np.float32))
+        peers = {}
+        for name in sorted({name for records in candidates for name in records}):
+            pair = (records.get(name, missing) for records in candidates)
+            means, key_slices = (np.float32(one.cap) * one.statistics for one in pair)
+            combined = self.learner.record_format.combine_records(
+                means, key_slices, uses_key_slices
+            )
+            peers[name] = PeerRecord(combined)
+        return peers
 
     def _list_peers(self, part: int) -> dict[str, PeerRecord]:
         """Return the accepted records of the other twins."""
@@ -663,10 +692,12 @@ class RecordExchange(Exchange[RecordExchangeState]):
         """Install the head of the pooled statistics, report the merge and finish the round."""
         twin = self.twin
         current = self.twin.get_round()
-        choice = self._choose_pooling()
-        part = KEY_STATISTICS if choice and choice.uses_key_slices else STATISTICS
+        choices = self._choose_pooling()
+        parts = [KEY_STATISTICS if choice.uses_key_slices else STATISTICS for choice in choices]
+        parts = parts or [STATISTICS] * self.learner.record_format.blocks
+        part = STATISTICS if STATISTICS in parts else KEY_STATISTICS  # whose checks are reported
         verdict = self._pool_statistics(part)[0]
-        shared = self._adopt(part)
+        shared = self._adopt(parts)
         conflicts = dict.fromkeys(self.store.select_by_type(self.store.conflict), EQUIVOCATION)
         records = self.store.select_by_type(part)
         shares = {name: share for name, share in verdict.shares.items() if name != twin.name}
@@ -693,17 +724,9 @@ class RecordExchange(Exchange[RecordExchangeState]):
             )
         )
         if verdict.weights:
-            install_site_head(twin, now, self._head, shared, partial(self._list_peers, part))
-        if choice:
-            twin.emit(
-                events.PoolingChosen(
-                    t=now,
-                    twin=twin.name,
-                    round=current.number,
-                    uses_key_slices=choice.uses_key_slices,
-                    losses=tuple(round(loss, 3) for loss in choice.losses),
-                )
-            )
+            install_site_head(twin, now, self._head, shared, partial(self._combine_peers, parts))
+        if choices:
+            report_pooling_choices(twin, now, choices)
             self._advance_selector()
         self.is_waiting = False
         twin.finish_round(now, len(shares))
@@ -765,6 +788,6 @@ class PrivateRecordExchange(RecordExchange):
         report_checked_totals(self.twin, now, verdict.weights, refused)
         super()._merge(now)
 
-    def _adopt(self, part: int) -> SharedHead:
-        verdict, total = self._pool_statistics(part)
+    def _adopt(self, parts: Sequence[int]) -> SharedHead:
+        verdict, total = self._pool_statistics(STATISTICS)
         return install_shared_head(self.twin, self.learner, total if verdict.weights else None)

@@ -11,9 +11,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import partial
-from typing import ClassVar, cast
+from typing import Any, ClassVar, cast
 
 import numpy as np
+import numpy.typing as npt
 
 from p2pftl.core import events
 from p2pftl.core.params import Vector, count_elements, weighted_sum
@@ -156,7 +157,17 @@ def compute_batch(twin: Twin, rows: RowMask, noise_share: float) -> Values:
     learner = cast(LdaLearner, twin.task)
     number = twin.get_round().number
     values = learner.compute_batch(twin.vector, number, twin.get_data(), rows, noise_share)
-    return np.asarray(twin.attack_hooks.present_model(values), np.float64)  # type: ignore[arg-type]
+    return np.asarray(apply_attacks(twin, values), np.float64)
+
+
+def apply_attacks(twin: Twin, record: npt.NDArray[Any]) -> Vector:
+    """Return the record as a scripted attacker forges it, or unchanged for an honest twin."""
+    learner = cast(LdaLearner, twin.task)
+    if not learner.policy.compares_pooling:
+        return twin.attack_hooks.present_model(record)
+    # An attack expects all shared values, which end with the choices of pooling.
+    shared = np.pad(record, (0, learner.record_format.blocks))
+    return twin.attack_hooks.present_model(shared)[: len(record)]
 
 
 def record_release(

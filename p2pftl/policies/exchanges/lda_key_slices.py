@@ -9,12 +9,15 @@ weights must stay at the site.
 from __future__ import annotations
 
 import zlib
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, field
 from typing import cast
 
+from p2pftl.core import events
 from p2pftl.core.params import Vector
 from p2pftl.learning.lda.class_statistics import get_class_counts
 from p2pftl.learning.lda.key_slices import PASSES, estimate_slice_statistics
+from p2pftl.learning.lda.pooling_choice import PoolingChoice
 from p2pftl.learning.lda.ridge import LinearHead, Ridge
 from p2pftl.policies.knowledge.lda_learner import LdaLearner
 from p2pftl.twin.twin import Twin
@@ -22,15 +25,15 @@ from p2pftl.twin.twin import Twin
 
 @dataclass(frozen=True)
 class SliceSelector:
-    """The head that selects key slices, which is part of a twin's checkpoint.
+    """The heads that select key slices, which are part of a twin's checkpoint.
 
     Attributes:
-        head: None until the shared statistics have at least two classes
+        heads: the head of each block whose shared statistics have at least two classes
         passes: number of heads that were used since the federation's studies last changed
         studies: checksum of the summed statistics of study means
     """
 
-    head: LinearHead | None = None
+    heads: dict[int, LinearHead] = field(default_factory=dict)
     passes: int = 0
     studies: int = 0
 
@@ -39,20 +42,50 @@ class SliceSelector:
         learner = cast(LdaLearner, twin.task)
         studies = zlib.crc32(means.data)
         passes = self.passes if studies == self.studies else 0
-        classes = learner.record_format.classes
-        is_present = get_class_counts(means, classes) > 0
-        if passes >= PASSES or is_present.sum() < 2:
+        if passes >= PASSES:
             return self
-        total = key_slices
-        if not get_class_counts(key_slices, classes)[is_present].all():
-            total = _add_variation_within_studies(twin, means)
-        head = Ridge(total, classes, learner.get_settings(twin.get_data()).penalty).fit_head()
-        return SliceSelector(head, passes + 1, studies)
+        split_record = learner.record_format.split_record
+        blocks = enumerate(zip(split_record(means), split_record(key_slices), strict=True))
+        heads = {k: head for k, totals in blocks if (head := _fit_selector(twin, k, *totals))}
+        return SliceSelector(heads, passes + 1, studies) if heads else self
 
 
-def _add_variation_within_studies(twin: Twin, means: Vector) -> Vector:
+def report_pooling_choices(twin: Twin, now: float, choices: Sequence[PoolingChoice]) -> None:
+    """Report the pooling rule that a twin has chosen for each block of its record."""
     learner = cast(LdaLearner, twin.task)
-    (rows,) = learner.read_images(twin.vector, "train", twin.get_round().number, twin.get_data())
+    data = twin.get_data()
+    names = (learner.base.cohort("train", data) or learner.base.cohort("test", data)).target_names
+    if len(choices) > 1 and not names:  # the twin has no studies left
+        return
+    for k, choice in enumerate(choices):
+        twin.emit(
+            events.PoolingChosen(
+                t=now,
+                twin=twin.name,
+                round=twin.get_round().number,
+                uses_key_slices=choice.uses_key_slices,
+                losses=tuple(round(loss, 3) for loss in choice.losses),
+                label=names[k] if len(choices) > 1 else "",
+            )
+        )
+
+
+def _fit_selector(twin: Twin, block: int, means: Vector, key_slices: Vector) -> LinearHead | None:
+    learner = cast(LdaLearner, twin.task)
+    classes = learner.record_format.classes
+    is_present = get_class_counts(means, classes) > 0
+    if is_present.sum() < 2:
+        return None
+    total = key_slices
+    if not get_class_counts(key_slices, classes)[is_present].all():
+        total = _add_variation_within_studies(twin, block, means)
+    return Ridge(total, classes, learner.get_settings(twin.get_data()).penalty).fit_head()
+
+
+def _add_variation_within_studies(twin: Twin, block: int, means: Vector) -> Vector:
+    learner = cast(LdaLearner, twin.task)
+    number = twin.get_round().number
+    rows = learner.read_images(twin.vector, "train", number, twin.get_data())[block]
     rows = rows.select_rows(rows.mask_usable_rows())
     if not rows.bags:
         return means

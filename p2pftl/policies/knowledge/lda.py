@@ -147,13 +147,16 @@ class LdaHead(LdaSettings):
     def adapt_to_scenario(self, scenario: Any) -> LdaHead:
         # The organiser of a live federation has no data, so this cannot depend on the labels.
         pooling = scenario.task.choose_pooling(0)
-        has_key_slices = pooling is not None and pooling.negative is not None
+        kind = _get_target_kind(scenario.task) or "classes"
+        has_key_slices = pooling is not None and (
+            pooling.share < 1 if kind == "labels" else pooling.negative is not None
+        )
         is_plain = not (scenario.privacy or scenario.secure_aggregation)
         return replace(
             self,
             compares_pooling=scenario.sends_statistics_once and is_plain and has_key_slices,
             privacy=scenario.privacy if scenario.sends_statistics_once else None,
-            kind=_get_target_kind(scenario.task) or "classes",
+            kind=kind,
             covariates=scenario.model.covariate_width,
             stores_head=scenario.sends_statistics_once,
         )
@@ -177,7 +180,7 @@ class LdaHead(LdaSettings):
         shapes *= blocks
         if self.compares_pooling:
             names += (f"{self.prefix}uses_key_slices",)
-            shapes += ((1,),)
+            shapes += ((blocks,),)
         groups = (layout.depth - 1,) * len(names)
         return ParameterLayout(
             names, shapes, tuple("sum" for _ in names), groups, layout.channels_last

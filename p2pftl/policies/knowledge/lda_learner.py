@@ -6,7 +6,7 @@ import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, ClassVar, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -69,7 +69,11 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
     exact_rounds: int = field(default=0, kw_only=True)
     ledger: ReleaseLedger = field(default_factory=SimulatedLedger, kw_only=True)
     _known: dict[str, tuple[Cohort, object, Any]] = field(default_factory=dict, init=False)
-    fits_key_slices: ClassVar[bool] = False
+
+    @property
+    def fits_key_slices(self) -> tuple[bool, ...]:
+        """Whether each block is fitted to key slices, and not to the means of studies."""
+        return (False,) * self.record_format.blocks
 
     @property
     def record_format(self) -> RecordFormat:
@@ -88,11 +92,13 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
 
     def split_vector(self, vector: Vector) -> tuple[Vector, Vector]:
         """Return the model's parameters and the statistics, without the choice of pooling."""
-        return super().split_vector(vector[:-1] if self.policy.compares_pooling else vector)
+        if self.policy.compares_pooling:
+            vector = vector[: -self.record_format.blocks]
+        return super().split_vector(vector)
 
     def replace_statistics(self, vector: Vector, total: Vector) -> Vector:
         """Return `vector` with the summed statistics `total`, and this learner's pooling."""
-        choice = [self.fits_key_slices] if self.policy.compares_pooling else []
+        choice = self.fits_key_slices if self.policy.compares_pooling else ()
         return np.concatenate((self.split_vector(vector)[0], total, choice), dtype=np.float32)
 
     # ------------------------------------------------------------------ the site's rows
@@ -109,7 +115,10 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         """
         blocks = self.read_images(vector, split, round, data)
         selected = blocks if mask is None else (images.select_rows(mask) for images in blocks)
-        return [images if self.fits_key_slices else images.average_bags() for images in selected]
+        return [
+            images if keeps_slices else images.average_bags()
+            for images, keeps_slices in zip(selected, self.fits_key_slices, strict=True)
+        ]
 
     def read_images(
         self, vector: Vector, split: str, round: int, data: CurrentData
@@ -124,8 +133,11 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
             targets = self.base.policy.get_targets(images, np.arange(len(images)))
             values = targets.double().numpy().reshape(-1, 1)
         classes = self.record_format.classes
+        bags = images.bags
+        if bags and self.policy.kind == "labels":  # in each block, class 0 lacks the label
+            bags = replace(bags, pooling=replace(bags.pooling, negative=0))
         return [
-            SiteRows(embeddings, labels, images.get_patients(), images.bags, classes, values)
+            SiteRows(embeddings, labels, images.get_patients(), bags, classes, values)
             for labels in self.record_format.list_block_labels(images)
         ]
 
@@ -168,9 +180,19 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
     def _find_pooling(self, bags: Bags, vector: Vector, data: CurrentData, round: int) -> Pooling:
         return Pooling()
 
+    def apply_chosen_pooling(
+        self, vector: Vector, split: str, data: CurrentData, round: int
+    ) -> CurrentData:
+        """Return `data` with the bags of `find_bags` in one split, for the task to score."""
+        if not (bags := self.find_bags(vector, split, data, round)):
+            return data
+        cohort = replace(self.base.cohort(split, data), bags=bags)
+        return replace(data, cohorts={**data.cohorts, split: cohort})
+
     def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:
         if self.policy.kind == "classes":
             return super().score(vector, split, data, round)
+        data = self.apply_chosen_pooling(vector, split, data, round)
         return self.base.score(self.extract_model(vector, data), split, data, round)
 
     def _measure_training_loss(self, vector: Vector, round: int, data: CurrentData) -> float:
@@ -180,7 +202,7 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         from p2pftl.learning.tasks.image_network import compute_case_predictions  # imports torch
 
         task = self.base.policy
-        images = self.base.cohort("train", data)
+        images = self.base.cohort("train", self.apply_chosen_pooling(vector, "train", data, round))
         if not len(images):
             return 0.0
         network = self.base.make_predictor(self.extract_model(vector, data), round)
@@ -462,7 +484,7 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         (images,) = self.read_images(vector, split, round, data)
         logits = {}
         for name, learner, head in ((SHARED, shared, shared_head), (OWN, local, local_head)):
-            rows = images if learner.fits_key_slices else images.average_bags()
+            rows = images if any(learner.fits_key_slices) else images.average_bags()
             logits[name] = rows.pool_cases(rows.apply_head(head))
         return logits
 

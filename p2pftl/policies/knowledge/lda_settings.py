@@ -47,7 +47,8 @@ class LdaSettings(ParameterExtension):
             a sum. Not a scenario key.
         has_studies: whether a label belongs to several images. Not a scenario key.
         compares_pooling: whether key slices may compete with the mean over a study. The parameter
-            vector then ends with 1 if they have won, and otherwise with 0. Not a scenario key.
+            vector then ends with one value for each block of the record, which is 1 if they have
+            won and otherwise 0. Not a scenario key.
     """
 
     shrink: Annotated[float, Interval(gt=0, le=1)] | None = None
@@ -73,9 +74,9 @@ class LdaSettings(ParameterExtension):
         """The ridge penalty for the merged statistics that a twin holds, which may be a mean."""
         return replace(self.penalty, factor=self.penalty.factor / self.averaged_twins)
 
-    def uses_key_slices(self, vector: Vector) -> bool:
-        """Return whether the head in a twin's parameter vector was fitted to key slices."""
-        return self.compares_pooling and bool(vector[-1])
+    def read_pooling_choices(self, vector: Vector, blocks: int = 1) -> tuple[bool, ...]:
+        """Return whether each block's head in a parameter vector was fitted to key slices."""
+        return tuple(self.compares_pooling and bool(value) for value in vector[-blocks:])
 
     def get_record_format(self, layout: ParameterLayout) -> RecordFormat:
         """Return the format of the statistics for a model with this layout."""

@@ -2,24 +2,25 @@
 
 `StudyLdaLearner` is the twin's learner and fits the first candidate, the mean over each study.
 `KeySliceLearner` fits the second. The exchange compares them on held-out patients, and the last
-value of the twin's parameter vector stores the choice together with the head.
+values of the twin's parameter vector store the choice together with the head. With several labels,
+each label is a block of the record and has its own choice.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import ClassVar
+
+import numpy as np
 
 from p2pftl.core.params import Vector
-from p2pftl.data.bags import Bags, Pooling
+from p2pftl.data.bags import Bags, Floats, Pooling
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.lda.key_slices import (
     NEGATIVE_STUDY_WEIGHT,
     measure_logit_offsets,
     select_key_slices,
-    with_offsets,
 )
 from p2pftl.learning.lda.pooling_choice import compare_pooling_rules
 from p2pftl.learning.lda.ridge import LinearHead
@@ -35,49 +36,86 @@ class KeySliceLearner(LdaLearner):
     """Learner of the key slices of positive studies against all slices of negative studies.
 
     Attributes:
-        selector: the head that selects the key slices, or None to fit one to the twin's studies
+        selectors: by block, the head that selects the key slices. For other blocks, one is fitted
+            to the twin's studies.
+        averaged: the blocks for which the mean has won, and which are therefore fitted to means
     """
 
-    selector: LinearHead | None = field(default=None, kw_only=True)
-    fits_key_slices: ClassVar[bool] = True
+    selectors: Mapping[int, LinearHead] = field(default_factory=dict, kw_only=True)
+    averaged: tuple[int, ...] = field(default=(), kw_only=True)
 
-    def _mask_key_slices(self, rows: SiteRows, data: CurrentData) -> RowMask:
-        if self.selector is None or not rows.bags:
-            return rows.mask_local_rows(self.get_settings(data).penalty)
-        is_key = select_key_slices(rows.apply_head(self.selector), rows.labels, rows.bags)
-        return is_key & rows.mask_usable_rows()
+    @property
+    def fits_key_slices(self) -> tuple[bool, ...]:
+        return tuple(k not in self.averaged for k in range(self.record_format.blocks))
+
+    def apply_choices(self, uses_key_slices: Sequence[bool]) -> KeySliceLearner:
+        """Return the learner that fits only the chosen blocks to key slices."""
+        averaged = tuple(k for k, is_used in enumerate(uses_key_slices) if not is_used)
+        return replace(self, averaged=averaged) if averaged else self
+
+    def _mask_key_slices(self, blocks: Sequence[SiteRows], data: CurrentData) -> list[RowMask]:
+        masks = []
+        for k, rows in enumerate(blocks):
+            if rows.bags and (selector := self.selectors.get(k)):
+                is_key = select_key_slices(rows.apply_head(selector), rows.labels, rows.bags)
+                masks.append(is_key & rows.mask_usable_rows())
+            else:
+                masks.append(rows.mask_local_rows(self.get_settings(data).penalty))
+        return masks
 
     def read_local_data(self, vector: Vector, round: int, data: CurrentData) -> list[LocalData]:
-        (train,) = self.read_rows(vector, "train", round, data)
-        (validation,) = self.read_rows(vector, "validation", round, data)
+        train = self.read_rows(vector, "train", round, data)
+        validation = self.read_rows(vector, "validation", round, data)
         select = partial(self._mask_key_slices, train, data)
-        is_key = self._get_or_compute(
+        masks = self._get_or_compute(
             "local key slices", self.base.cohort("train", data), [], select
         )
-        train = train.weigh_key_slices(is_key)
-        return [LocalData(train, validation, is_key, train.compute_statistics(is_key))]
+        blocks = []
+        for k, is_key in enumerate(masks):
+            rows = train[k].weigh_key_slices(is_key)
+            blocks.append(LocalData(rows, validation[k], is_key, rows.compute_statistics(is_key)))
+        return blocks
 
     def _read_sent_rows(
         self, vector: Vector, round: int, data: CurrentData, is_sent: RowMask
     ) -> list[tuple[SiteRows, RowMask]]:
-        (rows,) = self.read_rows(vector, "train", round, data, is_sent)
+        blocks = self.read_rows(vector, "train", round, data, is_sent)
+        release = partial(self._release_key_slices, blocks, data, is_sent)
+        masks = self._get_or_compute(
+            "key slices", self.base.cohort("train", data), [is_sent], release
+        )
+        return [
+            (rows.weigh_key_slices(is_key), is_key)
+            for rows, is_key in zip(blocks, masks, strict=True)
+        ]
+
+    def _release_key_slices(
+        self, blocks: Sequence[SiteRows], data: CurrentData, is_sent: RowMask
+    ) -> list[RowMask]:
+        """Select each block's key slices among the sent images, as far as the ledger allows."""
         images = self.base.cohort("train", data)
+        masks = self._mask_key_slices(blocks, data)
+        if not (images.bags and is_sent.any()):
+            return masks
+        has_labels = self.policy.kind == "labels"
+        proposed = is_sent.copy()
+        proposed[is_sent] = _unite_key_slices(blocks, masks) if has_labels else masks[0]
+        # With `min_patients`, the ledger replaces the proposal by a patient's first selection.
+        marked = replace(images, bags=replace(images.bags, is_key=proposed))
+        min_patients = self.policy.min_patients
+        is_key = self.ledger.select_for_exact_release(marked, is_sent, min_patients)[is_sent]
+        if not has_labels:
+            return [is_key]
+        if min_patients == 1:
+            return masks
+        return [
+            np.where(rows.labels == 1, is_key, mask) if rows.bags else mask
+            for rows, mask in zip(blocks, masks, strict=True)
+        ]
 
-        def release_key_slices() -> RowMask:
-            if not images.bags:
-                return is_sent
-            proposed = is_sent.copy()
-            proposed[is_sent] = self._mask_key_slices(rows, data)
-            # With `min_patients`, the ledger replaces the proposal by a patient's first selection.
-            marked = replace(images, bags=replace(images.bags, is_key=proposed))
-            return self.mask_shareable_images(marked)
-
-        is_key = self._get_or_compute("key slices", images, [is_sent], release_key_slices)[is_sent]
-        return [(rows.weigh_key_slices(is_key), is_key)]
-
-    def compute_own_statistics(self, vector: Vector, round: int, data: CurrentData) -> Vector:
-        ((rows, is_key),) = self._read_sent_rows(vector, round, data, self._mask_sent_images(data))
-        return rows.compute_statistics(is_key)
+    def _sum_rows(self, vector: Vector, round: int, data: CurrentData, mask: RowMask) -> Vector:
+        blocks = self._read_sent_rows(vector, round, data, mask)
+        return np.concatenate([rows.compute_statistics(is_key) for rows, is_key in blocks])
 
     def make_validation_rules(self, max_samples: Mapping[str, int], data: CurrentData) -> Checks:
         limits = {name: NEGATIVE_STUDY_WEIGHT * count for name, count in max_samples.items()}
@@ -89,11 +127,13 @@ class StudyLdaLearner(LdaLearner):
     """Learner that fits study means, and scores studies by the rule that its vector stores."""
 
     def can_use_key_slices(self, data: CurrentData) -> bool:
-        """Return whether the current labels belong to studies and have a negative class."""
+        """Return whether the current labels belong to studies that can have key slices."""
         bags = self.base.cohort("train", data).bags or self.base.cohort("test", data).bags
-        return bags is not None and bags.pooling.negative is not None
+        return bags is not None and bags.pooling.share < 1
 
-    def make_key_slice_learner(self, selector: LinearHead | None = None) -> KeySliceLearner:
+    def make_key_slice_learner(
+        self, selectors: Mapping[int, LinearHead] | None = None
+    ) -> KeySliceLearner:
         """Return the learner of the second candidate, for the same twin."""
         return KeySliceLearner(
             self.base,
@@ -101,22 +141,31 @@ class StudyLdaLearner(LdaLearner):
             self.layout,
             is_normalised=self.is_normalised,
             ledger=self.ledger,
-            selector=selector,
+            selectors=selectors or {},
         )
 
     def _find_pooling(self, bags: Bags, vector: Vector, data: CurrentData, round: int) -> Pooling:
-        if not self.policy.uses_key_slices(vector):
-            return super()._find_pooling(bags, vector, data, round)
+        choices = self.policy.read_pooling_choices(vector, self.record_format.blocks)
+        pooling = bags.pooling.apply_choices(choices)
         images = self.base.cohort("train", data)
-        if not images.bags:
-            return bags.pooling
+        if not (any(choices) and images.bags):
+            return pooling
         model = self.extract_model(vector, data)
 
-        def add_offsets(train: Bags) -> Pooling:
-            logits = self.base.compute_image_logits(model, images, round).double().numpy()
-            return with_offsets(train, measure_logit_offsets(logits, images.labels, train)).pooling
+        def measure_offsets(train: Bags) -> tuple[float, ...]:
+            if self.policy.kind == "classes":
+                logits = self.base.compute_image_logits(model, images, round).double().numpy()
+                return measure_logit_offsets(logits, images.labels, train)
+            *_, weight, bias = self.base.layout.unflatten(model).values()
+            blocks = self.read_images(vector, "train", round, data)
+            outputs = blocks[0].apply_head((weight.astype(float), bias.astype(float)))
+            return tuple(
+                _measure_label_offset(rows, outputs[:, k]) if choices[k] else 0.0
+                for k, rows in enumerate(blocks)
+            )
 
-        return self._get_or_compute("offsets", images, [model], partial(add_offsets, images.bags))
+        measure = partial(measure_offsets, images.bags)
+        return replace(pooling, offsets=self._get_or_compute("offsets", images, [model], measure))
 
     def _choose_compared_learners(
         self, vector: Vector, round: int, data: CurrentData
@@ -124,8 +173,26 @@ class StudyLdaLearner(LdaLearner):
         if not self.can_use_key_slices(data):
             return self, self
         key_slices = self.make_key_slice_learner()
-        shared = key_slices if self.policy.uses_key_slices(vector) else self
+        shared = key_slices if any(self.policy.read_pooling_choices(vector)) else self
         # Alone, the site would choose the rule on its own patients.
         losses = [[one.measure_local_losses(vector, round, data)] for one in (self, key_slices)]
         local = key_slices if compare_pooling_rules(*losses).uses_key_slices else self
         return shared, local
+
+
+def _unite_key_slices(blocks: Sequence[SiteRows], masks: Sequence[RowMask]) -> RowMask:
+    """Return a mask of the key slices of any label of a study. A study without any stays whole."""
+    bags = next(rows.bags for rows in blocks if rows.bags)
+    is_key = np.zeros(len(bags.keys), np.bool_)
+    for rows, mask in zip(blocks, masks, strict=True):
+        if rows.bags:
+            is_key |= mask & (rows.labels == 1)
+    return is_key | ~np.isin(bags.keys, bags.keys[is_key])
+
+
+def _measure_label_offset(rows: SiteRows, logits: Floats) -> float:
+    """Return `measure_logit_offsets` for one label, given its logits [slices]."""
+    assert rows.bags is not None
+    both_classes = np.column_stack((np.zeros(len(logits)), logits))
+    offsets = measure_logit_offsets(both_classes, rows.labels, rows.bags)
+    return offsets[1] if offsets else 0.0

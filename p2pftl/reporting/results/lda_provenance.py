@@ -27,7 +27,7 @@ class RecordTracker:
             from. A number is appended whenever it changes.
         peer_weights: the weights that each twin last gave to its peers
         personalised: twins that have at some point used a head other than the shared head
-        pooling: each twin's latest choice between the mean over a study and key slices
+        pooling: by label, each twin's latest choice between the mean over a study and key slices
         totals: each twin's latest check of masked or noisy statistics
         scores: the noisy test scores of each twin's current public model
     """
@@ -37,7 +37,7 @@ class RecordTracker:
         self.site_counts: dict[str, list[int]] = {}
         self.peer_weights: dict[str, PeersWeighted] = {}
         self.personalised: set[str] = set()
-        self.pooling: dict[str, PoolingChosen] = {}
+        self.pooling: dict[str, dict[str, PoolingChosen]] = {}
         self.totals: dict[str, TotalsChecked] = {}
         self.scores: dict[str, ScoresSummed] = {}
 
@@ -83,20 +83,11 @@ class RecordTracker:
         """
         if not self.pooling:
             return planned
-        averaging = {name for name, event in self.pooling.items() if not event.uses_key_slices}
-        if 0 < len(averaging) < len(self.pooling):
-            return f"{MEAN_POOLING} at {abbreviate_names(averaging)}, and elsewhere by {planned}"
-        rule = MEAN_POOLING if averaging else planned
-        losses = {event.losses for event in self.pooling.values()}
-        if not any(losses):
-            return f"{rule} (too few studies were shared to compare the mean with key slices)"
-        if len(losses) > 1:
-            return f"{rule} (chosen by cross-validation)"
-        mean, key_slices = losses.pop()
-        return (
-            f"{rule} (chosen by cross-validation, with a log loss of {mean:.2f} for the mean and"
-            f" {key_slices:.2f} for key slices)"
-        )
+        rules = {label: _describe_choices(own, planned) for label, own in self.pooling.items()}
+        if "" in rules:
+            return rules[""]
+        parts = (f"For {label}, by {rule}" for label, rule in rules.items())
+        return ". ".join(["a separate rule for each label", *parts])
 
     def describe_missing_statistics(self) -> str:
         """Describe which twins are missing class statistics, or return "" if none are."""
@@ -165,3 +156,21 @@ def _describe(event: RecordsMerged) -> Iterator[str]:
             f"{origin} is a suspect: the other sites predict each other better without its record,"
             f" by chance, wrong labels, an unlike scanner or an attack; {outcome}"
         )
+
+
+def _describe_choices(choices: dict[str, PoolingChosen], planned: str) -> str:
+    """Describe the pooling rule that the twins chose for one label, or for all classes."""
+    averaging = {name for name, event in choices.items() if not event.uses_key_slices}
+    if 0 < len(averaging) < len(choices):
+        return f"{MEAN_POOLING} at {abbreviate_names(averaging)}, and elsewhere by {planned}"
+    rule = MEAN_POOLING if averaging else planned
+    losses = {event.losses for event in choices.values()}
+    if not any(losses):
+        return f"{rule} (too few studies were shared to compare the mean with key slices)"
+    if len(losses) > 1:
+        return f"{rule} (chosen by cross-validation)"
+    mean, key_slices = losses.pop()
+    return (
+        f"{rule} (chosen by cross-validation, with a log loss of {mean:.2f} for the mean and"
+        f" {key_slices:.2f} for key slices)"
+    )

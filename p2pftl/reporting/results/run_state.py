@@ -588,7 +588,7 @@ class RunState:
             self.records.scores[event.twin] = event
 
     def _on_pooling_chosen(self, event: events.PoolingChosen) -> None:
-        self.records.pooling[event.twin] = event
+        self.records.pooling.setdefault(event.label, {})[event.twin] = event
 
     def _on_peers_weighted(self, event: events.PeersWeighted) -> None:
         if event.twin not in self.attackers:

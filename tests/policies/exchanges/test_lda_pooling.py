@@ -51,7 +51,7 @@ def test_all_sites_choose_key_slices_only_for_a_sparse_finding(
 ) -> None:
     run = make_study_sites(draw_studies(is_sparse=is_sparse), **SETTINGS[setting])
     outcome = simulate(run, tmp_path)
-    assert [*map(STUDY_POLICY.uses_key_slices, outcome.vectors.values())] == [is_sparse] * 4
+    assert [*map(STUDY_POLICY.read_pooling_choices, outcome.vectors.values())] == [(is_sparse,)] * 4
     assert get_last(outcome)["ct-01"].used == 4
     test = draw_studies(is_sparse=is_sparse, seed=1)
     assert min(measure_twin_auroc(vector, test) for vector in outcome.vectors.values()) > 95

@@ -58,5 +58,5 @@ def measure_auroc(weights: Any, studies: Sequence[Study], *, uses_key_slices: bo
 def measure_twin_auroc(vector: Any, studies: Sequence[Study]) -> float:
     """Return the AUROC in percent of a twin's head, under the rule that the twin has chosen."""
     negative, positive = vector[: 2 * studies[0].slices.shape[1]].reshape(2, -1)
-    uses_key_slices = STUDY_POLICY.uses_key_slices(vector)
+    (uses_key_slices,) = STUDY_POLICY.read_pooling_choices(vector)
     return measure_auroc(positive - negative, studies, uses_key_slices=uses_key_slices)
