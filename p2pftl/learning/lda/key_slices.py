@@ -60,6 +60,17 @@ def select_key_slices(logits: Floats, labels: Rows, bags: Bags) -> RowMask:
     return selected
 
 
+def select_unusual_slices(embeddings: Floats, bags: Bags) -> RowMask:
+    """Return a mask of the slices farthest from their bag's mean, for a site without negative bags.
+
+    If such a site kept all slices, its key slices would cancel against its means in a secure sum,
+    and leave the sum of fewer sites.
+    """
+    distances = np.linalg.norm(embeddings - bags.average(embeddings)[bags.bag_indices], axis=1)
+    rows = np.concatenate(bags.find_top_scoring_rows(distances))
+    return np.isin(np.arange(len(embeddings)), rows)
+
+
 def fit_key_slice_head(
     embeddings: Floats,
     labels: Rows,
@@ -79,7 +90,8 @@ def fit_key_slice_head(
         weights = compute_slice_weights(is_negative, labels, bags)
         fixed = compute_class_statistics(embeddings, labels, classes, is_negative, weights)
         means = compute_class_statistics(bags.average(embeddings), labels[bags.first_rows], classes)
-        head = Ridge(means, classes, penalty).fit_head() or head
+        start = estimate_slice_statistics(means, embeddings, labels, bags, classes)
+        head = Ridge(start, classes, penalty).fit_head() or head
         for _ in range(PASSES - 1):
             is_key = select_key_slices(embeddings @ head[0].T + head[1], labels, bags)
             is_key &= ~is_negative

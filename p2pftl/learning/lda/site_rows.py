@@ -18,6 +18,7 @@ from p2pftl.learning.lda.key_slices import (
     fit_key_slice_head,
     measure_logit_offsets,
     select_key_slices,
+    select_unusual_slices,
     with_offsets,
 )
 from p2pftl.learning.lda.projection import Floats
@@ -114,11 +115,15 @@ class SiteRows:
     def mask_local_rows(self, penalty: Penalty) -> RowMask:
         """Return a mask of the rows that the site fits on its own: usable rows and key slices."""
         mask = self.mask_usable_rows()
-        if self.bags and (usable := self.select_rows(mask)).bags:
+        if not (self.bags and (usable := self.select_rows(mask)).bags):
+            return mask
+        if (usable.labels == usable.bags.pooling.negative).any():
             head = fit_key_slice_head(
                 usable.embeddings, usable.labels, usable.bags, self.classes, penalty
             )
             mask[mask] = select_key_slices(usable.apply_head(head), usable.labels, usable.bags)
+        else:
+            mask[mask] = select_unusual_slices(usable.embeddings, usable.bags)
         return mask
 
     def mask_scored_rows(self, among: RowMask | bool = True) -> RowMask:
