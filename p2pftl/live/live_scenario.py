@@ -130,11 +130,14 @@ def outline_plan(plan: Plan) -> ScenarioSummary:
     if scenario.cloud and not scenario.uses_gossip:
         deadline = scenario.cloud.build_settings().deadline
     secure = scenario.secure_aggregation
+    values = max(count_elements(plan.layout.ranges(tensors)) for tensors in shared)
+    if secure and settings.knowledge:
+        values = settings.knowledge.count_masked_values(values, plan.layout)
     sends = scenario.algorithm.sends if scenario.algorithm else {}
     return ScenarioSummary(
         rounds=scenario.rounds,
         receivers={name: tuple(sorted(others)) for name, others in receivers.items()},
-        shared=max(count_elements(plan.layout.ranges(tensors)) for tensors in shared),
+        shared=values,
         deadline=float(deadline),
         start_with=scenario.live.start_with,
         task=get_policy_name(scenario.task),

@@ -79,12 +79,21 @@ def predict_cost(federation: Federation, layout: ParameterLayout) -> PredictedCo
     }
 
 
+def count_sent_values(federation: Federation, layout: ParameterLayout, round: int) -> int:
+    """Count the values in a twin's message: the shared parameters, or its input to a secure sum."""
+    shared = count_shared_parameters(federation, layout, round)
+    settings = federation.settings
+    if settings.secure_aggregation and settings.knowledge:
+        return settings.knowledge.count_masked_values(shared, layout)
+    return shared
+
+
 def _predict_exchange_cost(
     federation: Federation, layout: ParameterLayout, exchange: ExchangePolicy, header_size: int
 ) -> PredictedCost:
     """Estimate the traffic and duration of a run that uses an `exchange` policy."""
     rounds = federation.scenario.rounds
-    values = np.zeros(count_shared_parameters(federation, layout, rounds - 1), np.float32)
+    values = np.zeros(count_sent_values(federation, layout, rounds - 1), np.float32)
     payload = federation.settings.codec.encode(values).nbytes
     graph = federation.topology.union_graph()
     exchanges = rounds - federation.scenario.fine_tune

@@ -22,7 +22,7 @@ from p2pftl.policies.pace import DEFAULT_DEADLINE
 from p2pftl.scenario.cost import (
     MAX_INSPECTED_ROUNDS,
     SAMPLED_ROUNDS,
-    count_shared_parameters,
+    count_sent_values,
     measure_message,
     predict_training_time,
 )
@@ -223,8 +223,7 @@ class DeadlinePlanner:
     def _message_bytes(self) -> int:
         federation = self.federation
         shared = max(
-            count_shared_parameters(federation, self.layout, round)
-            for round in self._distinct_rounds
+            count_sent_values(federation, self.layout, round) for round in self._distinct_rounds
         )
         _, header = measure_message(federation, self.layout, "update")
         size = header + federation.settings.codec.encode(np.zeros(shared, np.float32)).nbytes

@@ -296,8 +296,7 @@ class Plan(Federation):
             return ""
         if not scenario.sends_statistics_once:
             return "lda tries key slices only with method: gossip_lda"
-        setting = "privacy" if scenario.privacy else "secure_aggregation"
-        return f"key slices are not tried with {setting}"
+        return "key slices are not tried with privacy"
 
     def _count_test_patients(self) -> dict[str, dict[str, int]]:
         """Count the test patients of each twin's site and of each held-out site."""

@@ -158,4 +158,7 @@ class ProtocolSettings:
 
     def message_constraints(self, me: str, layout: ParameterLayout) -> MessageConstraints:
         """Return the constraints that messages received by participant `me` must meet."""
-        return MessageConstraints(self.run, me, self.peers, self.codecs, layout)
+        masked = 0
+        if self.secure_aggregation and self.knowledge:
+            masked = self.knowledge.count_masked_values(layout.size, layout)
+        return MessageConstraints(self.run, me, self.peers, self.codecs, layout, masked)

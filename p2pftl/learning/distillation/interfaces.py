@@ -113,6 +113,10 @@ class DistillationPolicy(Component, ABC):
         """Return this policy for data whose labels belong to several images (default: as is)."""
         return self
 
+    def count_masked_values(self, shared: int, layout: ParameterLayout) -> int:
+        """Return the length of a secure sum for `shared` parameters (default: that number)."""
+        return shared
+
     def with_senders(self, count: int) -> DistillationPolicy:
         """Return this policy for a run that merges updates of `count` twins (default: as is)."""
         return self

@@ -22,7 +22,12 @@ import numpy as np
 
 from p2pftl.core.params import Vector
 from p2pftl.data.cohort import Cohort
-from p2pftl.learning.lda.class_statistics import REGRESSION, get_class_counts, get_statistics_shapes
+from p2pftl.learning.lda.class_statistics import (
+    INVERSE_TEMPERATURES,
+    REGRESSION,
+    get_class_counts,
+    get_statistics_shapes,
+)
 from p2pftl.learning.lda.ridge import LinearHead, Penalty, Ridge
 from p2pftl.learning.lda.site_rows import UNKNOWN, Labels
 
@@ -46,6 +51,11 @@ class RecordFormat:
     def classes(self) -> int:
         """The number of classes in each block."""
         return {"classes": self.outputs, "labels": 2, "values": REGRESSION}[self.kind]
+
+    @property
+    def loss_shape(self) -> tuple[int, int, int]:
+        """The shape of the results of `sum_log_losses` for all blocks."""
+        return self.blocks, self.classes, 1 + len(INVERSE_TEMPERATURES)
 
     def get_block_shapes(self, width: int) -> tuple[tuple[int, ...], ...]:
         """Return the shapes of the tensors of one block, for embeddings of this width."""

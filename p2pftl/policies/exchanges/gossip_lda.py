@@ -44,7 +44,7 @@ them (`p2pftl.learning.lda.pooling_choice`).
 
 With differential privacy, the statistics record is the sum of the twin's noisy releases, and the
 calibration record contains no losses. With secure aggregation there are no records at all: see
-`lda_batches.py`.
+`lda_batches.py` and `lda_study_sum.py`.
 
 References:
 
@@ -68,7 +68,6 @@ from p2pftl.core.errors import MessageError
 from p2pftl.core.params import Vector, weighted_sum
 from p2pftl.core.plugins.requirements import Conflict, Requires
 from p2pftl.learning.lda.class_statistics import (
-    INVERSE_TEMPERATURES,
     choose_temperature,
 )
 from p2pftl.learning.lda.pooling_choice import PoolingChoice, compare_pooling_rules
@@ -93,6 +92,7 @@ from p2pftl.policies.exchanges.lda_heads import (
     install_site_head,
 )
 from p2pftl.policies.exchanges.lda_key_slices import SliceSelector, report_pooling_choices
+from p2pftl.policies.exchanges.lda_study_sum import StudyStatisticsSummand
 from p2pftl.policies.exchanges.record_store import Key, RecordStore, Stamp, StatisticsRecord
 from p2pftl.policies.exchanges.tree_parts import rank_twins
 from p2pftl.policies.knowledge.lda import LdaHead
@@ -198,6 +198,8 @@ class Records(ExchangePolicy):
         if twin.settings.secure_aggregation:
             evaluates = isinstance(twin.task, PrivateLdaLearner) and twin.task.privacy.evaluate
             build_summand = StatisticsAndScoresSummand if evaluates else StatisticsSummand
+            if isinstance(twin.task, StudyLdaLearner) and twin.task.policy.sums_key_slices:
+                build_summand = StudyStatisticsSummand
             summand = build_summand(twin, self.head)
             return TreeSum(twin, summand, rank_twins(twin.topology.graph()))
         if isinstance(twin.task, PrivateLdaLearner):
@@ -275,12 +277,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
         compares_pooling = self.learner.policy.compares_pooling
         self._parts = (STATISTICS, KEY_STATISTICS) if compares_pooling else (STATISTICS,)
         self._set_selector(SliceSelector())
-        self._loss_shape = (
-            len(self._parts),
-            record_format.blocks,
-            record_format.classes,
-            1 + len(INVERSE_TEMPERATURES),
-        )
+        self._loss_shape = (len(self._parts), *record_format.loss_shape)
         self._size = len(self.learner.split_vector(np.empty(layout.size, np.float32))[1])
         sizes = [self._size for _ in self._parts]
         sizes.insert(CALIBRATION, BASIS_VALUES + math.prod(self._loss_shape))
@@ -754,7 +751,9 @@ class PrivateRecordExchange(RecordExchange):
 
     def _list_peers(self, part: int) -> dict[str, PeerRecord]:
         verdict = self._pool_statistics(part)[0]
-        return list_total_as_peer(self.twin, is_member=self.twin.name in verdict.weights)
+        return list_total_as_peer(
+            self.twin, self.learner, is_member=self.twin.name in verdict.weights
+        )
 
     def _measure_losses(self, part: int) -> None:
         return None

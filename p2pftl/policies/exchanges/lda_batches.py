@@ -9,7 +9,7 @@ computed from the sum of all batches.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Any, ClassVar, cast
 
@@ -22,6 +22,7 @@ from p2pftl.learning.lda.site_head import ALL_PEERS, PeerRecord
 from p2pftl.learning.privacy.ledger import RowMask
 from p2pftl.policies.exchanges.lda_heads import (
     HeadRule,
+    SharedHead,
     install_shared_head,
     install_site_head,
 )
@@ -49,18 +50,23 @@ class StatisticsSummand(SecureSumInput):
         self._problems: dict[Roster, str] = {}  # of each checked total, "" if it is possible
 
     def get_vector_length(self, round: int) -> int:
-        return count_elements(self.learner.layout.ranges(self.learner.layout.extra_names))
+        layout = self.learner.layout
+        shared = count_elements(layout.ranges(layout.extra_names))
+        return self.learner.policy.count_masked_values(shared, layout)
 
     def has_value(self) -> bool:
         return bool(find_releasable_images(self.twin).any())
 
     def compute_value(self, noise_share: float) -> Values:
         self._rows = find_releasable_images(self.twin)
-        values = compute_batch(self.twin, self._rows, noise_share)
+        values = self._compute_batch(noise_share)
         # Private statistics always fit the fixed-point range. Exact statistics that exceed it come
         # from a network that overflows, so they are replaced by zeros.
         twins = len(self.twin.settings.everyone)
         return values if fits_fixed_point(values, twins) else np.zeros_like(values)
+
+    def _compute_batch(self, noise_share: float) -> Values:
+        return compute_batch(self.twin, self._rows, noise_share)
 
     def record_in_ledger(self, now: float, state: bytes) -> bool:
         return record_release(self.twin, now, self._rows, state)
@@ -73,10 +79,7 @@ class StatisticsSummand(SecureSumInput):
         contributors = {name for total in totals for name in total.roster.names}
         totals = self._drop_impossible_totals(now, totals)
         members = {name for total in totals for name in total.roster.names}
-        total = (
-            weighted_sum([one.values for one in totals], [1.0] * len(totals)) if totals else None
-        )
-        shared = install_shared_head(twin, self.learner, total)
+        shared = self._install_shared_head(now, totals)
         expected = sorted(twin.settings.awaited or twin.settings.everyone)
         known = filter(twin.keys.has_public_keys, expected)
         twin.emit(
@@ -87,10 +90,21 @@ class StatisticsSummand(SecureSumInput):
                 suspects=(), dropped=False, is_adapted=True,
             )
         )  # fmt: skip
-        if total is not None:
-            list_peers = partial(list_total_as_peer, twin, is_member=twin.name in members)
+        if totals:
+            list_peers = partial(self._list_peers, shared, totals)
             install_site_head(twin, now, self._head, shared, list_peers)
         return {name: 1 / len(members) for name in sorted(members - {twin.name})}
+
+    def _install_shared_head(self, now: float, totals: Sequence[Total]) -> SharedHead:
+        return install_shared_head(self.twin, self.learner, add_totals(totals) if totals else None)
+
+    def _list_peers(self, shared: SharedHead, totals: Sequence[Total]) -> dict[str, PeerRecord]:
+        is_member = any(self.twin.name in total.roster.names for total in totals)
+        return list_total_as_peer(self.twin, shared.learner, is_member=is_member)
+
+    def _list_records(self, total: Total) -> Sequence[Vector]:
+        """Return the records of class statistics in a total."""
+        return [total.values]
 
     def explain_impossible_total(self, total: Total) -> str:
         """Return why honest members could not have produced a total, or "" if they could."""
@@ -98,7 +112,11 @@ class StatisticsSummand(SecureSumInput):
         roster = total.roster
         if roster not in self._problems:
             shares = list_total_noise_shares(roster, twin.settings.everyone, twin.keys.ring)
-            self._problems[roster] = self.learner.explain_impossible_total(total.values, shares)
+            problems = (
+                self.learner.explain_impossible_total(record, shares)
+                for record in self._list_records(total)
+            )
+            self._problems[roster] = next(filter(None, problems), "")
         return self._problems[roster]
 
     def _drop_impossible_totals(self, now: float, totals: tuple[Total, ...]) -> tuple[Total, ...]:
@@ -113,6 +131,11 @@ class StatisticsSummand(SecureSumInput):
         members = {name for total in accepted for name in total.roster.names}
         report_checked_totals(twin, now, members, refused)
         return accepted
+
+
+def add_totals(totals: Sequence[Total]) -> Vector:
+    """Add up the totals of one or more batches."""
+    return weighted_sum([one.values for one in totals], [1.0] * len(totals))
 
 
 def report_checked_totals(
@@ -139,13 +162,14 @@ def find_releasable_images(twin: Twin) -> RowMask:
     return learner.select_images_to_release(cohort, twin.ledger.mask_unreleased_images(cohort))
 
 
-def list_total_as_peer(twin: Twin, *, is_member: bool) -> dict[str, PeerRecord]:
+def list_total_as_peer(
+    twin: Twin, learner: LdaLearner, *, is_member: bool
+) -> dict[str, PeerRecord]:
     """Return the sum of the other twins' releases as a twin's only peer.
 
     Args:
         is_member: whether the twin's own releases are part of the sum that it holds
     """
-    learner = cast(LdaLearner, twin.task)
     data = twin.get_data()
     released = twin.ledger.mask_released_images(learner.base.cohort("train", data)) & is_member
     number = twin.get_round().number

@@ -309,18 +309,25 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         return self._get_or_compute("statistics", images, [], compute)
 
     def measure_losses(
-        self, vector: Vector, round: int, data: CurrentData, total: Vector, weight: float
+        self,
+        vector: Vector,
+        round: int,
+        data: CurrentData,
+        total: Vector,
+        weight: float,
+        batch: RowMask | None = None,
     ) -> Vector:
         """Return the shared head's leave-one-patient-out log losses on the shared patients.
 
         Args:
             total: statistics of all twins
             weight: factor on the twin's own statistics in `total`
+            batch: the training images to score, if `total` does not hold all shareable ones
 
         Returns:
             The result of `sum_log_losses` for each block. All are 0 in regression.
         """
-        is_sent = self._mask_sent_images(data)
+        is_sent = self._mask_sent_images(data) if batch is None else batch
 
         def measure_blocks() -> Vector:
             blocks = self.record_format.split_record(total)

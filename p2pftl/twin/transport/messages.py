@@ -168,6 +168,7 @@ class MessageConstraints:
     Attributes:
         me: name of the receiver
         peers: names of the participants that may send to it; `me` may be among them
+        masked_values: upper bound on the length of a secure sum, if it can exceed the layout's size
     """
 
     run: str
@@ -175,6 +176,7 @@ class MessageConstraints:
     peers: frozenset[str]
     codecs: Mapping[str, Codec]
     layout: ParameterLayout
+    masked_values: int = 0
 
 
 def pack_message_header(header: MessageHeader, payload: npt.NDArray[np.uint8]) -> bytes:
@@ -219,8 +221,9 @@ def read_message_header(
             header, E413 tensors do not fit the model, E414 wrong codec, E417 impossible sample
             count, E420 sender differs from signer
     """
+    values = max(expectation.layout.size, expectation.masked_values)
     # The last term leaves room for per-peer data, such as an inventory of records.
-    payload_cap = 8 * expectation.layout.size + MAX_HEADER_BYTES + 128 * len(expectation.peers)
+    payload_cap = 8 * values + MAX_HEADER_BYTES + 128 * len(expectation.peers)
     header = _parse_message(head, payload, payload_cap)
     if signer is not None and header.sender != signer:
         # Quote only known names: untrusted header text must not reach logs or terminals.

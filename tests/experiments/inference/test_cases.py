@@ -159,7 +159,9 @@ def test_series_prediction_pools_top_slices_and_takes_majority_ood_flag(run: p2p
     assert found[2][KEY_SLICES] == rows[3:]
 
 
-@pytest.mark.parametrize("change", [{"share": 0.0}, {"negative": 2}, {"offsets": [1.0]}], ids=str)
+@pytest.mark.parametrize(
+    "change", [{"share": 0.0}, {"negative": 2}, {"offsets": [1.0]}, {"averaged": [2]}], ids=str
+)
 def test_model_card_with_invalid_pooling_settings_is_rejected(
     run: p2pftl.Run, change: dict[str, Any]
 ) -> None:

@@ -40,7 +40,7 @@ def test_peer_weights_change_no_statistics_losses_or_traffic(
         "rounds": 8,
         "cycle": 1,
         "studies": studies,
-        "policy": replace(STUDY_POLICY, compares_pooling=not secure_aggregation),
+        "policy": STUDY_POLICY,
         "secure_aggregation": secure_aggregation,
     }
     weighted, shared = (

@@ -40,6 +40,7 @@ SETTINGS: dict[str, dict[str, Any]] = {
     "crash": {"incidents": [Crash("ct-03", 3.0, 1.0)], "rounds": 5, "round_seconds": 2.0},
     "planned_without_data": {"policy": replace(STUDY_POLICY, has_studies=False)},
     "min_patients": {"policy": replace(STUDY_POLICY, min_patients=10)},
+    "secure_sum": {"secure_aggregation": SecureAggregation(), "rounds": 1},
 }
 
 
@@ -58,8 +59,11 @@ def test_all_sites_choose_key_slices_only_for_a_sparse_finding(
 
 
 @pytest.mark.slow
-def test_resumed_run_selects_the_same_key_slices_and_rule(tmp_path: Path) -> None:
-    run = make_study_sites(draw_studies(is_sparse=True))
+@pytest.mark.parametrize("secure_aggregation", [None, SecureAggregation()])
+def test_resumed_run_selects_the_same_key_slices_and_rule(
+    tmp_path: Path, secure_aggregation: Any
+) -> None:
+    run = make_study_sites(draw_studies(is_sparse=True), secure_aggregation=secure_aggregation)
     resumed = simulate_with_restarts(run, tmp_path / "a", 40)
     assert resumed.digest == simulate(run, tmp_path / "b").digest
 

@@ -26,9 +26,12 @@ from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.pretrained.hub import pin_model
 from p2pftl.learning.tasks.network_learner import NO_CACHE
 from p2pftl.policies.exchanges.gossip_lda import Records
+from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from tests.support.hub import require_hub_model
 from tests.support.policies.study_sites import (
     Study,
+    fit_reference_key_slices,
+    fit_reference_mean,
     make_study_sites,
     measure_auroc,
     measure_twin_auroc,
@@ -114,37 +117,20 @@ def draw_covid_studies(data: Path, generator: np.random.Generator) -> Iterator[S
             yield Study(slices, number % 2)
 
 
-def fit_reference_mean(studies: list[Study]) -> Any:
-    means = np.stack([study.slices.mean(0) for study in studies])
-    labels = np.array([study.label for study in studies])
-    scale = np.sqrt(0.3 * means.shape[1] * (means.var(0) + 1e-3 * means.var(0).mean()))
-    rows = (means - means.mean(0)) / scale
-    return np.linalg.solve(rows @ rows.T + np.eye(len(rows)), labels - labels.mean()) @ rows / scale
-
-
-def fit_reference_key_slices(studies: list[Study]) -> Any:
-    """Fit LDA with a shrinkage of 0.3 to all slices, and then four times to the key slices."""
-    negative = np.vstack([study.slices for study in studies if not study.label])
-    negative_scatter = len(negative) * np.cov(negative.T, bias=True)
-    positive = [study.slices for study in studies if study.label]
-    keys = np.vstack(positive)
-    for _ in range(5):
-        scatter = negative_scatter + len(keys) * np.cov(keys.T, bias=True)
-        scatter += np.diag(0.3 / 0.7 * (scatter.diagonal() + 1e-4 * scatter.diagonal().mean()))
-        weights = np.linalg.solve(scatter, keys.mean(0) - negative.mean(0))
-        ranked = [slices[np.argsort(slices @ weights)] for slices in positive]
-        keys = np.vstack([slices[-max(1, round(0.05 * len(slices))) :] for slices in ranked])
-    return weights
-
-
 @pytest.mark.slow
 @pytest.mark.nightly
 @pytest.mark.parametrize(
     ("draw_studies", "count"),
     [(draw_nodule_studies, 300), (draw_covid_studies, 80), (draw_contrast_studies, 80)],
 )
-def test_federated_pooling_choice_is_within_two_points_of_the_better_rule(
-    real_data: Path, tmp_path: Path, draw_studies: Any, count: int
+@pytest.mark.parametrize(("secure_aggregation", "margin"), [(None, 2), (SecureAggregation(), 4.5)])
+def test_federated_pooling_choice_is_close_to_the_better_rule(
+    real_data: Path,
+    tmp_path: Path,
+    draw_studies: Any,
+    count: int,
+    secure_aggregation: Any,
+    margin: float,
 ) -> None:
     require_hub_model(BACKBONE)
     scores = []
@@ -152,11 +138,12 @@ def test_federated_pooling_choice_is_within_two_points_of_the_better_rule(
         studies = [*draw_studies(real_data, np.random.default_rng(seed))]
         train = studies[:count]
         test = studies[count:]
-        outcome = simulate(make_study_sites(train, exchange=Records()), tmp_path / str(seed))
+        sites = make_study_sites(train, exchange=Records(), secure_aggregation=secure_aggregation)
+        outcome = simulate(sites, tmp_path / str(seed))
         mean = measure_auroc(fit_reference_mean(train), test, uses_key_slices=False)
         key_slices = measure_auroc(fit_reference_key_slices(train), test, uses_key_slices=True)
         chosen = np.mean([measure_twin_auroc(vector, test) for vector in outcome.vectors.values()])
         scores.append([mean, key_slices, chosen])
     mean, key_slices, chosen = np.mean(scores, 0)
     print(f"AUROC: mean {mean:.1f}, key slices {key_slices:.1f}, federated choice {chosen:.1f}")
-    assert chosen >= max(mean, key_slices) - 2
+    assert chosen >= max(mean, key_slices) - margin

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
@@ -15,7 +15,7 @@ from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.cohort import Cohort
 from p2pftl.learning.config import ModelSpec, TrainingConfig
 from p2pftl.learning.distillation.extension import extend_layout
-from p2pftl.learning.interfaces import CurrentData, RoundWorkload
+from p2pftl.learning.interfaces import CurrentData, LocalTrainingResult, RoundWorkload
 from p2pftl.learning.lda.class_statistics import compute_class_statistics
 from p2pftl.learning.lda.ridge import fit_linear_discriminant
 from p2pftl.learning.transfer import Head, TrainingPlan
@@ -86,6 +86,16 @@ class Embedded:
         return {"loss": 0.0} if split == "train" else {}
 
 
+class UnscoredStudyLearner(StudyLdaLearner):
+    """Skips the metrics of several labels, which need a network."""
+
+    def train_locally(self, vector: Vector, *_: Any, **__: Any) -> LocalTrainingResult:
+        return LocalTrainingResult(vector, 0.0, 0, 0, 0.0, {})
+
+    def score(self, *_: Any, **__: Any) -> Mapping[str, Any]:
+        return {}
+
+
 @dataclass(frozen=True)
 class Sites(Toy):
     """Twins with the LDA head; `studies` and `forge` replace the data and the records of some."""
@@ -101,6 +111,8 @@ class Sites(Toy):
         )
         layout = extend_layout(self.head_layout, ModelSpec(), self.policy)
         learner = StudyLdaLearner if self.policy.compares_pooling else LdaLearner
+        if self.policy.kind == "labels":
+            learner = UnscoredStudyLearner
         task = learner(inner, self.policy, layout, is_normalised=True)
         exchange, attack_hooks = self.settings.exchange, AttackHooks()
         assert exchange is not None
@@ -109,7 +121,7 @@ class Sites(Toy):
         return Twin(
             name,
             task,
-            self.settings,
+            replace(self.settings, knowledge=self.policy),
             self.simulated_network.topology,
             self.keys.get_keys(name),
             exchange=partial(

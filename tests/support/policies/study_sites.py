@@ -16,10 +16,10 @@ from tests.support.policies.lda_sites import LAYOUT, STUDY_POLICY, Sites, make_s
 
 
 class Study(NamedTuple):
-    """The embeddings [slices, width] and the class of one patient's study."""
+    """The embeddings [slices, width] and the class, or two labels, of one patient's study."""
 
     slices: Any
-    label: int
+    label: Any
 
 
 def join_studies(studies: Sequence[Study]) -> Cohort:
@@ -27,6 +27,10 @@ def join_studies(studies: Sequence[Study]) -> Cohort:
     labels = np.array([study.label for study in studies])[patients]
     bags = Bags("study", patients, patients, Pooling(KEY_SHARE, negative=0))
     embeddings: Any = np.vstack([study.slices for study in studies], dtype=np.float64)
+    if labels.ndim > 1:
+        bags = replace(bags, pooling=Pooling(KEY_SHARE))
+        cohort = Cohort(embeddings, 0 * patients, "grey", patients=patients, bags=bags)
+        return replace(cohort, targets=labels.astype(float), target_names=("a", "b"))
     return Cohort(embeddings, labels, "grey", patients=patients, bags=bags)
 
 
@@ -60,3 +64,26 @@ def measure_twin_auroc(vector: Any, studies: Sequence[Study]) -> float:
     negative, positive = vector[: 2 * studies[0].slices.shape[1]].reshape(2, -1)
     (uses_key_slices,) = STUDY_POLICY.read_pooling_choices(vector)
     return measure_auroc(positive - negative, studies, uses_key_slices=uses_key_slices)
+
+
+def fit_reference_mean(studies: list[Study]) -> Any:
+    means = np.stack([study.slices.mean(0) for study in studies])
+    labels = np.array([study.label for study in studies])
+    scale = np.sqrt(0.3 * means.shape[1] * (means.var(0) + 1e-3 * means.var(0).mean()))
+    rows = (means - means.mean(0)) / scale
+    return np.linalg.solve(rows @ rows.T + np.eye(len(rows)), labels - labels.mean()) @ rows / scale
+
+
+def fit_reference_key_slices(studies: list[Study]) -> Any:
+    """Fit LDA with a shrinkage of 0.3 to all slices, and then four times to the key slices."""
+    negative = np.vstack([study.slices for study in studies if not study.label])
+    negative_scatter = len(negative) * np.cov(negative.T, bias=True)
+    positive = [study.slices for study in studies if study.label]
+    keys = np.vstack(positive)
+    for _ in range(5):
+        scatter = negative_scatter + len(keys) * np.cov(keys.T, bias=True)
+        scatter += np.diag(0.3 / 0.7 * (scatter.diagonal() + 1e-4 * scatter.diagonal().mean()))
+        weights = np.linalg.solve(scatter, keys.mean(0) - negative.mean(0))
+        ranked = [slices[np.argsort(slices @ weights)] for slices in positive]
+        keys = np.vstack([slices[-max(1, round(0.05 * len(slices))) :] for slices in ranked])
+    return weights

@@ -138,11 +138,11 @@ def test_study_level_labels_suffice_to_learn_single_slice_finding(
     data: dict[str, Any], tmp_path: Path, variant: str
 ) -> None:
     run = train(tmp_path, data, **VARIANTS[variant])
-    uses_mean = variant in ("secure_sum", "private", "trained_body")
+    uses_mean = variant in ("private", "trained_body")
     assert (run.twin("ct-01").card["pooling"]["share"] == 1) == uses_mean
     planned_rule = restore_plan(run.path).to_plan_info()["data"]["pooling"]
     assert ("dilutes" in planned_rule) == uses_mean
-    assert ("secure_aggregation" in planned_rule) == (variant == "secure_sum")
+    assert ("privacy" in planned_rule) == (variant == "private")
     # The mean dilutes a finding in one slice.
     assert read_summary(run)["mean"]["auroc"] >= (0.8 if uses_mean else 0.95)
 
@@ -194,16 +194,44 @@ def test_study_level_classifier_learns_multiclass_and_whole_series_labels(
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("task", "targets", "metric"),
-    [("multilabel", ["has_finding", "has_cyst"], "auroc"), ("regression", ["slices"], "r2")],
+    [
+        ({"use": "multilabel", "key_slices": 1}, ["has_finding", "has_cyst"], "auroc"),
+        ("regression", ["slices"], "r2"),
+    ],
 )
 def test_closed_form_head_averages_slices_for_labels_and_values(
-    tmp_path: Path, task: str, targets: list[str], metric: str
+    tmp_path: Path, task: Any, targets: list[str], metric: str
 ) -> None:
     data = write_archive(tmp_path, "abc", everywhere=True) | {"targets": targets}
     model = {"backbone": "compact", "embedding": "stages"}
     run = train(tmp_path / "run", data, task=task, model=model, save_predictions=None)
     assert read_summary(run)["twins"]["ct-01"]["test"][metric] > 0.8
     assert run.twin("ct-01").card["pooling"]["share"] == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("settings", [{}, SECURE], ids=["plain", "secure_sum"])
+def test_model_file_and_report_keep_the_pooling_rule_of_each_label(
+    tmp_path: Path, settings: dict[str, Any]
+) -> None:
+    data = write_archive(tmp_path, "ab") | {"targets": ["has_finding", "is_long"]}
+    lines = ["StudyInstanceUID,has_finding,is_long"]
+    for study in range(2 * STUDIES):
+        has_finding, is_long = divmod(study % 4, 2)
+        shown = dict.fromkeys(range(12 if is_long else 3), "cyst")
+        write_study(tmp_path / "ct", study, 20, shown | ({17: "finding"} if has_finding else {}))
+        lines.append(f"1.2.{study},{has_finding},{is_long}")
+    data["manifest"].write_text("\n".join(lines))
+    run = train(tmp_path / "run", data, task="multilabel", save_predictions=None, **settings)
+    assert read_summary(run)["twins"]["ct-01"]["test"]["f1"] == 1
+    assert run.twin("ct-01").card["pooling"]["averaged"] == [1]
+    table = run.twin("ct-01").predict([tmp_path / f"ct/{study}.dcm" for study in range(4)])
+    assert table["p(has_finding)"].round().tolist() == [0, 0, 1, 1]
+    assert table["p(is_long)"].round().tolist() == [0, 1, 0, 1]
+    assert re.findall(r"frame (\d+)", table["key slices"][3]) == ["18"]
+    report = (run.path / "report.html").read_text()
+    assert "has_finding, by its key slices" in report
+    assert "is_long, by the mean" in report
 
 
 @pytest.mark.slow

@@ -86,3 +86,17 @@ def test_pacs_site_reports_value_in_its_unit_after_secure_sum(sites: list[Privat
     answers = collect_answers(sites, task, "data.targets=[dose]", "secure_aggregation={}")
     errors = [abs(values["dose"] - DOSES[label]) for label, values in answers]
     assert sum(errors) / len(errors) < 20  # a constant answer is off by 40
+
+
+def test_pacs_sites_compare_pooling_rules_of_each_label_after_secure_sum(
+    sites: list[PrivateSite],
+) -> None:
+    settings = "task=multilabel", "data.targets=[contrast, native]", "secure_aggregation={}"
+    answers = collect_answers(sites, *settings)
+    assert sum((values["p(native)"] > 0.5) == (label == "native") for label, values in answers) >= 8
+    latest = [event for site in sites for event in site.list_events(events.PoolingChosen)[-2:]]
+    choices = sorted({(one.label, one.uses_key_slices, one.losses) for one in latest})
+    assert [(label, len(losses)) for label, _, losses in choices] == [
+        ("contrast", 2),
+        ("native", 2),
+    ]
