@@ -263,8 +263,15 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         state: dict[str, Any] = {"statistics": zlib.crc32(own.data)}
         has_changed = state["statistics"] != earlier.get("statistics")
         if not self.policy.stores_head and (has_changed or round < self.exact_rounds):
-            vector = np.concatenate((self.split_vector(vector)[0], own))
+            learner = self.choose_local_learner(vector, round, data)
+            vector = learner.replace_statistics(
+                vector, learner.compute_frozen_statistics(vector, round, data)
+            )
         return LocalTrainingResult(vector, loss, 0, 0, 0.0, state)
+
+    def choose_local_learner(self, vector: Vector, round: int, data: CurrentData) -> LdaLearner:
+        """Return the learner of the pooling rules that the twin's own patients favour."""
+        return self
 
     # ------------------------------------------------------------------ values that are sent
 
@@ -341,12 +348,12 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         return self._get_or_compute("losses", images, [total, is_sent], measure_blocks)
 
     def measure_local_losses(self, vector: Vector, round: int, data: CurrentData) -> Vector:
-        """Return a classifier's `measure_losses` for the local head, which are never sent."""
-        (local,) = self.read_local_data(vector, round, data)
-        losses = self._measure_block_losses(
-            local.train, local.is_fitted, local.statistics, 1.0, data
-        )
-        return losses.astype(np.float32)
+        """Return `measure_losses` for the local head, which are never sent."""
+        losses = [
+            self._measure_block_losses(local.train, local.is_fitted, local.statistics, 1.0, data)
+            for local in self.read_local_data(vector, round, data)
+        ]
+        return np.array(losses, np.float32)
 
     def _measure_block_losses(
         self, rows: SiteRows, is_fitted: RowMask, total: Vector, weight: float, data: CurrentData

@@ -174,10 +174,18 @@ class StudyLdaLearner(LdaLearner):
             return self, self
         key_slices = self.make_key_slice_learner()
         shared = key_slices if any(self.policy.read_pooling_choices(vector)) else self
-        # Alone, the site would choose the rule on its own patients.
-        losses = [[one.measure_local_losses(vector, round, data)] for one in (self, key_slices)]
-        local = key_slices if compare_pooling_rules(*losses).uses_key_slices else self
-        return shared, local
+        return shared, self.choose_local_learner(vector, round, data)
+
+    def choose_local_learner(self, vector: Vector, round: int, data: CurrentData) -> LdaLearner:
+        if not self.can_use_key_slices(data):
+            return self
+        key_slices = self.make_key_slice_learner()
+        losses = [one.measure_local_losses(vector, round, data) for one in (self, key_slices)]
+        choices = [
+            compare_pooling_rules([mean], [key]).uses_key_slices
+            for mean, key in zip(*losses, strict=True)
+        ]
+        return key_slices.apply_choices(choices) if any(choices) else self
 
 
 def _unite_key_slices(blocks: Sequence[SiteRows], masks: Sequence[RowMask]) -> RowMask:

@@ -98,6 +98,18 @@ def test_choice_for_each_label_is_within_two_points_of_the_better_rule(
         assert_near_better_rule(scores, train, test)
 
 
+def test_local_baseline_chooses_a_rule_for_each_label() -> None:
+    policy = replace(STUDY_POLICY, kind="labels", stores_head=False)
+    task: Any = make_study_sites(draw_studies(["sparse", "diffuse"]), policy=policy)("ct-01").task
+    data = CurrentData()
+    task.workload(0, data)
+    vector = task.initial_parameters()
+    learner = task.choose_local_learner(vector, 0, data)
+    vector = learner.replace_statistics(vector, learner.compute_own_statistics(vector, 0, data))
+    assert policy.read_pooling_choices(vector, 2) == (True, False)
+    assert get_head(task.extract_model(vector, data), task.base.layout).argmax(1).tolist() == [0, 1]
+
+
 @pytest.fixture
 def totals(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     """Collect every unmasked total, with the full precision that the root sees."""
