@@ -87,7 +87,10 @@ def check_intensity_scale(
         )
     if (scale, expected) in ((HU, HU), (HU, NO_AIR), (NO_AIR, NO_AIR)):
         return []
-    if scale == expected == SHIFTED and _is_shifted(window):
+    # A window from air at 0 to beyond water at 1024 suits shifted values too.
+    centre, width = window
+    spans_shifted_tissue = width / 2 <= centre and centre + width / 2 > 1024
+    if scale == expected == SHIFTED and (_is_shifted(window) or spans_shifted_tissue):
         return []
     if scale != expected and not by_window:
         return [

@@ -78,6 +78,7 @@ def test_volume_with_outlier_intensity_scale_triggers_warning(tmp_path: Path, od
 def test_volumes_with_hu_offset_1024_warn_unless_window_is_shifted(tmp_path: Path) -> None:
     volumes = [CT + 1024, CT + 1025]
     assert list_volumes(tmp_path, volumes).notes[0].startswith("E325 2 of 2 volumes")
+    assert not list_volumes(tmp_path, volumes, window=(750, 1500)).notes  # the starter's window
     catalogue = list_volumes(tmp_path, volumes, window=(1064, 400))
     assert (catalogue.notes, catalogue.input_facts["scale"]) == ((), "HU + 1024")
     with pytest.raises(DataError, match=r"E320 .*labels\.csv:2"):
