@@ -141,8 +141,12 @@ def _find_classes(source: DataSource, catalogue: Catalogue, samples: Sequence[Sa
 
 def _count(patients: Iterable[Sequence[str]]) -> dict[str, int]:
     """Count the patients in each of the most common categories, such as classes or kernels."""
-    names = (sorted({name[:MAX_NAME_LENGTH] for name in own if name}) for own in patients)
-    return dict(sorted(Counter(name for own in names for name in own).most_common(MAX_NAMES)))
+    counts = Counter[str]()
+    # Most patients have the same few combinations of names.
+    for names, count in Counter(map(tuple, patients)).items():
+        for name in sorted({name[:MAX_NAME_LENGTH] for name in names if name}):
+            counts[name] += count
+    return dict(sorted(counts.most_common(MAX_NAMES)))
 
 
 def _sample_evenly(items: Sequence[Item], count: int) -> list[Item]:
