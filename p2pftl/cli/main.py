@@ -5,7 +5,6 @@ input, 3 done but degraded, 130 interrupted, 1 any other error. Slow imports are
 commands that need them.
 """
 
-import gc
 import logging
 import os
 import re
@@ -451,8 +450,6 @@ def main() -> None:
     if code in (129, 130, 143):
         # a second Ctrl-C must not change the exit code
         signal.signal(signal.SIGINT, signal.SIG_IGN)
-    # Python would otherwise search all objects for garbage while it exits, which can take seconds.
-    gc.freeze()
     sys.exit(code)
 
 

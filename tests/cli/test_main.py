@@ -307,6 +307,19 @@ def test_help_imports_no_slow_library() -> None:
 
 
 @pytest.mark.slow
+def test_cli_exits_silently_after_loading_torchvision() -> None:
+    """Triton, which torchvision imports, lists leaked objects if the exit skips their cleanup."""
+    code = (
+        "from p2pftl.cli.main import app, main;"
+        " app.command('load')(lambda: not __import__('torchvision')); main()"
+    )
+    found = subprocess.run(
+        [sys.executable, "-c", code, "load"], capture_output=True, text=True, env=QUIET, check=False
+    )
+    assert (found.returncode, found.stderr) == (0, "")
+
+
+@pytest.mark.slow
 def test_cli_prints_no_traceback_on_broken_pipe() -> None:
     """`p2pftl schema | head -1`: the rest does not fit into the pipe."""
     with subprocess.Popen(
