@@ -39,7 +39,8 @@ from p2pftl.scenario.starters.recognised_data import RecognisedData, count_left_
 
 SAMPLED_IMAGES = 8  # images that are decoded
 MIN_BOX_PATIENTS = 5  # a category with fewer patients cannot be both learnt and tested
-AMPLE_BOX_SIDE = 24  # pixels that the smaller boxes should still span after downscaling
+AMPLE_BOX_SIDE = 16  # pixels that the smaller boxes should still span after downscaling
+MIN_DETECTOR_SIZE = 96  # pixels; images are not downscaled further, even for large boxes
 
 
 @dataclass(frozen=True)
@@ -233,7 +234,7 @@ def _describe_boxes(
     small_side = min(float(np.quantile(sides[name], 0.2)) for name in classes)
     large_side = max(float(np.quantile(sides[name], ANCHOR_QUANTILES[1])) for name in classes)
     native = float(np.median([max(image.size or typical_size) for image in images]))
-    size = np.clip(min(native, max(128, AMPLE_BOX_SIDE / small_side)), 64, 1024)
+    size = np.clip(min(native, max(MIN_DETECTOR_SIZE, AMPLE_BOX_SIDE / small_side)), 64, 1024)
     left_out = count_left_out([*list_unannotated(folder, boxes), *faults])
     if rare := len(sides) - len(classes):
         left_out.append(

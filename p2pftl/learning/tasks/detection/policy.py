@@ -59,6 +59,7 @@ DETECTION_METRICS = MetricSet(
 )
 MIN_ANCHOR = 4  # pixels
 MIN_CROP = 64  # pixels
+MIN_MAP_SIDE = 8  # anchor positions along each side of an image
 
 
 @dataclass(frozen=True)
@@ -77,7 +78,7 @@ class Detection(NetworkTask):
             boxes, or are 1 if `anchors` is set
         stride: distance between anchors in pixels. The backbone is truncated after the feature map
             of twice this stride. null chooses 4, 8 or 16, if possible at most half the median
-            anchor and at most the smallest anchor
+            anchor, the smallest anchor and an eighth of `data.size`
         crop: side length of the training crops in pixels. null uses 2.5 times the largest anchor
             and at least 64, or the whole image if the crop would exceed half its side
         channels: channels of the feature map
@@ -136,7 +137,7 @@ class Detection(NetworkTask):
         if not anchors:
             anchors, ratios = _fit_anchors(read_examples())
         ratios = self.aspect_ratios or ratios
-        widest_stride = min(float(np.median(anchors)) / 2, *anchors)
+        widest_stride = min(float(np.median(anchors)) / 2, *anchors, size / MIN_MAP_SIDE)
         stride: Literal[4, 8, 16, 32]
         if self.stride:
             stride = self.stride

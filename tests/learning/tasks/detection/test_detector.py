@@ -57,6 +57,13 @@ def test_detector_derives_anchors_stride_and_crop_from_box_sizes(
     assert task.fit_to_data(256, pytest.fail) == task
 
 
+@pytest.mark.parametrize(("size", "stride"), [(128, 16), (96, 8), (64, 8)])
+def test_detector_of_large_boxes_keeps_eight_anchor_positions_per_side(
+    size: int, stride: int
+) -> None:
+    assert Detection(anchors=(48, 60)).fit_to_data(size, pytest.fail).stride == stride
+
+
 def test_detection_rejects_dataset_without_boxes() -> None:
     with pytest.raises(P2pftlError, match="E304"):
         Detection().fit_to_data(64, lambda: squares(4).select([3]))
