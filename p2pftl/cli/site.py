@@ -424,12 +424,7 @@ def federate(
     folder: SiteFolder = DEFAULT_FOLDER,
 ) -> int:
     """As the organiser, write the federation file that all sites run."""
-    from p2pftl.live.membership.cards import read_card
-    from p2pftl.live.membership.consent import find_current_federation_file
-    from p2pftl.live.membership.federation_file import FEDERATION_SUFFIX, read_federation
-    from p2pftl.live.membership.records import format_fingerprint
     from p2pftl.live.membership.site import open_site
-    from p2pftl.live.organiser import create_federation, load_without_data, propose_experiment
 
     # The command has four forms: create a federation, propose a follow-up, update, or prolong.
     creates = bool(files or out or settings or after)
@@ -453,24 +448,37 @@ def federate(
         _close_roster(site, update, asks=prompts.has_terminal() and not yes)
     elif update:
         _update_members(site, update, add or (), remove or ())
-    if not creates:
-        return 0
-    assert files is not None
+    else:
+        assert files is not None
+        _write_federation(site, files, settings or (), days, out=out, after=after, force=force)
+    return 0
+
+
+def _write_federation(
+    site: "Site",
+    files: Sequence[Path],
+    settings: Sequence[str],
+    days: int,
+    *,
+    out: Path | None,
+    after: Path | None,
+    force: bool,
+) -> None:
+    """Write a new federation file, or a proposal to the members of the federation `after`.
+
+    Args:
+        files: the scenario, followed by the site cards of a new federation
+    """
+    from p2pftl.live.membership.cards import read_card
+    from p2pftl.live.membership.consent import find_current_federation_file
+    from p2pftl.live.membership.federation_file import FEDERATION_SUFFIX, read_federation
+    from p2pftl.live.membership.records import format_fingerprint
+    from p2pftl.live.organiser import create_federation, load_without_data, propose_experiment
+
     path, *cards = files
-    scenario = load_without_data(path, settings or ())
+    scenario = load_without_data(path, settings)
     out = out or Path(f"{scenario.name}{FEDERATION_SUFFIX}")
-    if not is_federation_file(out):
-        problem = f"the output file name must end with {FEDERATION_SUFFIX}"
-        raise UsageError(codes.INVALID_OPTIONS, problem, where=str(out), fix="change --out")
-    if after and out.resolve() == after.resolve():
-        fix = "give the scenario another name, or choose another file with --out"
-        problem = "the output file would overwrite the current federation file"
-        raise UsageError(codes.OUTPUT_EXISTS, problem, where=str(out), fix=fix)
-    if os.path.lexists(out) and not force:
-        fix = "--force makes a new federation; --update changes its members"
-        raise UsageError(
-            codes.OUTPUT_EXISTS, "the output file already exists", where=str(out), fix=fix
-        )
+    _check_federation_output(out, after, force)
     if after:
         present = find_current_federation_file(site, read_federation(after))
         file, notes = propose_experiment(scenario, path, present, site, out, days)
@@ -492,7 +500,24 @@ def federate(
         print_text(
             f"next: send each site the file and tell it the fingerprint; then p2pftl run {out}"
         )
-    return 0
+
+
+def _check_federation_output(out: Path, after: Path | None, force: bool) -> None:
+    """Raise a `UsageError` if a new federation file must not be written to `out`."""
+    from p2pftl.live.membership.federation_file import FEDERATION_SUFFIX
+
+    if not is_federation_file(out):
+        problem = f"the output file name must end with {FEDERATION_SUFFIX}"
+        raise UsageError(codes.INVALID_OPTIONS, problem, where=str(out), fix="change --out")
+    if after and out.resolve() == after.resolve():
+        fix = "give the scenario another name, or choose another file with --out"
+        problem = "the output file would overwrite the current federation file"
+        raise UsageError(codes.OUTPUT_EXISTS, problem, where=str(out), fix=fix)
+    if os.path.lexists(out) and not force:
+        fix = "--force makes a new federation; --update changes its members"
+        raise UsageError(
+            codes.OUTPUT_EXISTS, "the output file already exists", where=str(out), fix=fix
+        )
 
 
 def _update_members(site: "Site", path: Path, add: Sequence[Path], remove: Sequence[str]) -> None:
