@@ -71,6 +71,8 @@ def measure_phantom_slice(
     from p2pftl.scanner.qa.water_phantom import predict_phantom_noise
 
     found = analyse_phantom_image(hu, pixel_mm)
+    if image.projection:
+        found |= {"kind": OTHER, "reason": "an intensity projection, which biases the CT numbers"}
     model = _read_phantom_protocol(image, found["diameter_mm"]) if found["whole"] else None
     names = ("kvp", "kernel", "kernel_group", "slice_mm")
     kvp, kernel, group, slice_mm = (image.get(f"config.{name}") for name in names)

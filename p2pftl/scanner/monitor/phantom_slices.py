@@ -19,6 +19,8 @@ OTHER = "other"
 UNKNOWN_INSERTS = "inserts of a module that is not measured"
 UNIFORM_MODULE_HU = 30.0  # the other modules of CatPhan and ACR phantom are further from water
 SAME_MATERIAL_HU = 5.0
+END_PLATE_HU = 12.0  # the effect of acrylic in a tenth of a slice
+MAX_SCAN_SECONDS = 600.0
 # Uniformity module -> the module with inserts, and the range of distances from its centre in mm.
 # The four ACR modules are 40 mm long. The distance in a CatPhan depends on the model.
 _MODULE_DISTANCES = {
@@ -50,6 +52,8 @@ def assign_slices(
         kept = images
         if phantom in _MODULE_DISTANCES:
             kept = _select_one_material(phantom, _select_by_distance(phantom, kept, stack))
+        elif phantom == WATER:
+            kept = _drop_end_plates(kept)
         kept = _drop_border_slices(kept, stack)
         assigned += [(phantom, image) for image in kept]
         left_out += ["in or next to a neighbouring module"] * (len(images) - len(kept))
@@ -105,13 +109,19 @@ def _get_outer_hu(image: MeasuredSlice) -> float:
 def _select_by_distance(
     module: str, images: list[MeasuredSlice], stack: Sequence[MeasuredSlice]
 ) -> list[MeasuredSlice]:
-    """Keep the slices at the module's known distance from the inserts, if there are any."""
+    """Keep the slices at the module's known distance from the inserts, if those were scanned."""
     landmark, nearest, furthest = _MODULE_DISTANCES[module]
     positions = [other.get("z") for other in stack if other["kind"] == landmark]
-    if not positions or any(other.get("z") is None for other in stack):
+    if not positions or not _has_positions(stack):
         return images
     origin = statistics.median(z for z in positions if z is not None)
-    return [image for image in images if nearest <= abs(image["z"] - origin) <= furthest] or images
+    return [image for image in images if nearest <= abs(image["z"] - origin) <= furthest]
+
+
+def _has_positions(stack: Sequence[MeasuredSlice]) -> bool:
+    """Return whether all slices have a position, and not all the same one."""
+    positions = {image.get("z") for image in stack}
+    return None not in positions and len(positions) > 1
 
 
 def _select_one_material(module: str, images: list[MeasuredSlice]) -> list[MeasuredSlice]:
@@ -121,6 +131,8 @@ def _select_one_material(module: str, images: list[MeasuredSlice]) -> list[Measu
         if not groups or _get_outer_hu(image) - _get_outer_hu(groups[-1][-1]) > SAME_MATERIAL_HU:
             groups.append([])
         groups[-1].append(image)
+    if not groups:
+        return []
     if module == UNIFORM_MODULES[ACR]:
         return max(groups, key=len)
     # CTP486 is the least dense module. A single lighter slice can be a gap between two modules.
@@ -131,10 +143,30 @@ def _drop_border_slices(
     images: list[MeasuredSlice], stack: Sequence[MeasuredSlice]
 ) -> list[MeasuredSlice]:
     """Drop the slices that touch another module (partial volume), unless no others remain."""
-    if any(other.get("z") is None for other in stack):
+    if not images or not _has_positions(stack):
         return images
     foreign = {other["z"] for other in stack} - {image["z"] for image in images}
     *_, slice_mm = images[0]["protocol"]
     margin_mm = 1.5 * (slice_mm or 1.0)
     inner = [image for image in images if all(abs(image["z"] - z) > margin_mm for z in foreign)]
     return inner or images
+
+
+def _drop_end_plates(images: list[MeasuredSlice]) -> list[MeasuredSlice]:
+    """Drop the outermost slices of a water phantom if they lie partly in a denser end plate."""
+    times = [image["t"] for image in images if image["t"] is not None]
+    is_one_scan = max(times, default=0) - min(times, default=0) <= MAX_SCAN_SECONDS
+    if not (is_one_scan and _has_positions(images)):
+        return images
+    ordered = sorted(images, key=lambda image: image["z"])
+    levels = [image["values"]["mean"] for image in ordered]
+
+    def is_in_plate(end: float, neighbour: float) -> bool:
+        # The neighbour must be water, so that dropping a slice cannot hide a low CT number.
+        return abs(neighbour) <= SAME_MATERIAL_HU and end > neighbour + END_PLATE_HU
+
+    if is_in_plate(levels[0], levels[1]):
+        ordered = ordered[1:]
+    if is_in_plate(levels[-1], levels[-2]):
+        ordered = ordered[:-1]
+    return ordered

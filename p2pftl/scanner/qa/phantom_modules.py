@@ -20,6 +20,7 @@ CATPHAN_MODULE_MM = 75.0
 INSERT_HU = 40.0  # minimum contrast of an insert
 INSERT_MM2 = 20.0  # minimum area of an insert
 WALL_HU = 30.0  # smallest contrast between a wall and the water
+MIN_WALL_MM = 5.0  # a thinner bright rim can be the overshoot of a sharp kernel
 
 
 @dataclass(frozen=True)
@@ -71,10 +72,12 @@ def inspect_interior(view: PhantomView) -> PhantomInterior:
     foreign = ndimage.binary_opening(
         residual > max(INSERT_HU, 5 * noise), np.ones((_count_pixels(view, 3),) * 2)
     )
-    has_housing = _has_housing(view, at, profile)
-    outer_mm = 0.7 * (CATPHAN_MODULE_MM if has_housing else clear)
     rim_hu = np.median(np.interp(np.linspace(inner, radius - 3, 9), at, profile))
     is_rim_denser = rim_hu > np.interp(0.72 * radius, at, profile)
+    # A CatPhan has no further wall around its casing. Inside a vessel, such a step is an artefact.
+    is_vessel = is_rim_denser and CATPHAN_MODULE_MM + 10 < inner <= radius - MIN_WALL_MM
+    has_housing = not is_vessel and _has_housing(view, at, profile)
+    outer_mm = 0.7 * (CATPHAN_MODULE_MM if has_housing else clear)
     return PhantomInterior(
         core_hu=core,
         outer_hu=float(np.median(np.interp(outer_mm + np.arange(-5, 6), at, profile))),
@@ -212,7 +215,9 @@ def _has_water_shell(at: Pixels, profile: Pixels, radius: float, core_hu: float)
     shell = np.interp(radius - np.arange(4, 9), at, profile)
     step = np.median(body) - np.median(shell)
     unevenness = max(abs(np.median(body) - core_hu), np.ptp(shell))
-    return bool(abs(np.median(shell)) < 15 and step > max(5.0, 2 * unevenness))
+    # At low voltages the shell is denser than water. Only a clear step then identifies the module.
+    max_shell_hu = 30 if step > 45 else 15
+    return bool(abs(np.median(shell)) < max_shell_hu and step > max(5.0, 2 * unevenness))
 
 
 def _has_housing(view: PhantomView, at: Pixels, profile: Pixels) -> bool:

@@ -42,6 +42,7 @@ from p2pftl.scanner.readers.protocol_names import clean_body_region, clean_proto
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_PROJECTION_TYPES = re.compile(r"\b(MIP|MIN ?IP|MAXIMUM|MINIMUM)\b")  # words in ImageType
 _DATED_EVENTS = ("Acquisition", "Content", "Series", "Study")
 _FIX = "export the file again, or leave it out"
 
@@ -163,6 +164,7 @@ class AcquisitionParameters:
         z: position along the slice normal, mm
         phantom: whether the image shows a phantom, according to its header or the site's rule
         original: whether the image is an original rather than a reformat of other images
+        projection: whether the image is a maximum or minimum intensity projection
         helical: whether the image is from a spiral scan, None if unknown
         values: state path -> value in the header, None if missing
         derived: state path -> value computed from others, None if that is not possible
@@ -190,6 +192,7 @@ class AcquisitionParameters:
     region: str = ""
     odd_values: tuple[str, ...] = ()
     day: float | None = None
+    projection: bool = False
 
     def estimate_time(self, arrived: float) -> float:
         """Return the time of acquisition, or an estimate if the header has none, POSIX seconds.
@@ -307,6 +310,7 @@ def _parse_acquisition(
         region=clean_body_region(text.text("BodyPartExamined")),
         odd_values=tuple(text.odd_values),
         day=text.acquisition_day(),
+        projection=bool(_PROJECTION_TYPES.search(text.text("ImageType").upper())),
     )
 
 

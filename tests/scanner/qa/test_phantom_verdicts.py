@@ -38,6 +38,7 @@ def check_series(folder: Path, slices: Sequence[Drawing], **header: Any) -> dict
     [
         (0, 90, 90, 250),  # ACR module 2
         (0, 90, 55, 250),  # at a low voltage
+        (22, 90, 112, 250),  # its shell at a low voltage
         (0, 90, 20, 250),  # partly in module 3
         (0, 94, 82, 250),
         (0, 80, 90, 250),
@@ -108,6 +109,42 @@ def test_acr_uniformity_excludes_plain_slices_of_other_modules(tmp_path: Path) -
     slices = [plain, Drawing().acr(), plain, *[module_2] * 4, *[cupped] * 4, *[plain] * 5]
     check = check_series(tmp_path, slices)["ACR module 3"]
     assert (check.image_count, check.status) == (3, "warn")
+
+
+@pytest.mark.parametrize(("disc_mm", "disc_hu"), [(75, 12), (73, 6)])
+def test_disc_artefact_in_water_vessel_fails_instead_of_passing_as_catphan(
+    tmp_path: Path, disc_mm: int, disc_hu: int
+) -> None:
+    checks = check_series(tmp_path, [Drawing().water().disc(disc_mm, disc_hu + 2)])
+    assert {name: check.status for name, check in checks.items()} == {"water 21 cm": "fail"}
+
+
+@pytest.mark.parametrize("kind", ["MIP", "CT_SOM5 MIP", "MIN IP"])
+def test_intensity_projection_of_water_is_not_judged(tmp_path: Path, kind: str) -> None:
+    with pytest.raises(DataError, match="E338"):
+        check_series(tmp_path, [Drawing(96).water()], ImageType=["DERIVED", "SECONDARY", kind])
+
+
+def test_acr_uniformity_at_80_kv_is_not_judged_as_water(tmp_path: Path) -> None:
+    slices = [Drawing().disc(100, 22).disc(90, 112), Drawing().disc(100, 22)]
+    checks = check_series(tmp_path, slices, KVP=80)
+    assert {name: check.status for name, check in checks.items()} == {"ACR module 3": "pass"}
+
+
+def test_plain_slice_beside_acr_inserts_is_not_judged_as_uniformity_module(tmp_path: Path) -> None:
+    assert [*check_series(tmp_path, [Drawing().acr(), Drawing().disc(100, 0)])] == ["ACR module 1"]
+
+
+@pytest.mark.parametrize(
+    ("levels", "slices", "status"),
+    [((40, 0, 25), 1, "pass"), ((0, 40), 1, "pass"), ((0, -20), 2, "fail"), ((30, 12), 2, "fail")],
+)
+def test_water_excludes_end_plates_but_no_miscalibrated_slices(
+    tmp_path: Path, levels: tuple[int, ...], slices: int, status: str
+) -> None:
+    drawings = [Drawing(96).water().disc(100, hu) for hu in levels]
+    check = check_series(tmp_path, drawings)["water 21 cm"]
+    assert (check.image_count, check.status) == (slices, status)
 
 
 @pytest.mark.parametrize("date", ["", "20240305"])
