@@ -45,6 +45,7 @@ MTF_STEPS = 3
 DOSE_STEPS = 20
 SIMULATED_IMAGES = 8
 TOLERANCE = 0.1
+MAX_NYQUIST_SHARE = 0.85  # an MTF50 above this share of the Nyquist frequency is underestimated
 COMPARED_VALUES = ("mean", "sd", "mtf50", "nps_f")
 # The ranges that a scenario allows for the fields of `AcquisitionSettings`.
 _RANGES = {
@@ -103,6 +104,12 @@ def fit_scanner(places: Sequence[Path], kernel_name: str = "fitted") -> ScannerF
     simulated = _measure_simulated_scans(settings)
     if abs(simulated["nps_f"] / measured["nps_f"] - 1) > TOLERANCE:
         notes.append("The simulated noise has a different texture (NPS), which is not fitted.")
+    nyquist = 0.5 / max(image["pixel_mm"] for image in scan.slices)
+    if measured["mtf50"] > MAX_NYQUIST_SHARE * nyquist:
+        notes.append(
+            "The pixels are too coarse for this kernel, so the MTF and the dose are too low."
+            " Reconstruct a smaller field of view."
+        )
     header = scan.headers[0]
     if header.get("config.recon") in ("iterative", "deep learning"):
         notes.append("The reconstruction is not linear, so the fit holds only at this dose.")
@@ -114,7 +121,7 @@ def _measure_slice_for_fit(
     hu: npt.ArrayLike, pixel_mm: float, header: AcquisitionParameters
 ) -> dict[str, Any]:
     mtf = _measure_mtf(find_phantom(hu, pixel_mm))
-    return measure_phantom_slice(hu, pixel_mm, header) | {"mtf": mtf}
+    return measure_phantom_slice(hu, pixel_mm, header) | {"mtf": mtf, "pixel_mm": pixel_mm}
 
 
 def _measure_mtf(view: PhantomView) -> Pixels:

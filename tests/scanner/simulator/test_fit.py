@@ -53,7 +53,9 @@ def test_fit_recovers_known_settings_and_predicts_half_dose(
     for number, hu in enumerate(images, 1):
         data = create_ct_slice(hu, stated, study, number, 5.0 * number, protocol.pixel_mm)
         data.save_as(tmp_path / f"{number}.dcm", enforce_file_format=True)
-    fitted = fit_scanner([tmp_path]).settings
+    fit = fit_scanner([tmp_path])
+    assert not any("coarse" in note for note in fit.notes)
+    fitted = fit.settings
     for name in ("vendor", "kvp", "mas", "slice_mm", "pitch", "phantom_mm"):
         assert getattr(fitted, name) == getattr(true, name)
     assert fitted.dose == pytest.approx(true.dose, rel=0.1)
@@ -61,6 +63,17 @@ def test_fit_recovers_known_settings_and_predicts_half_dose(
     assert compute_mtf50(fitted.curve) == pytest.approx(compute_mtf50(true.curve), rel=0.05)
     expected = measure_noise_at_half_dose(true, seed=2)
     assert measure_noise_at_half_dose(fitted, seed=3) == pytest.approx(expected, rel=0.1)
+
+
+@pytest.mark.slow
+def test_fit_notes_pixels_that_are_too_coarse_for_kernel(tmp_path: Path) -> None:
+    true = AcquisitionSettings("GE", "bone", mas=300, slice_mm=5)
+    protocol = replace(PhantomProtocol.from_scanner(true), size=320, fov_mm=256)
+    (hu,) = scan_water_phantom(protocol, np.random.default_rng(1))
+    study = DicomStudy("QA", ("fit",), "O", 0, "phantom")
+    data = create_ct_slice(hu, true, study, 1, 0.0, protocol.pixel_mm)
+    data.save_as(tmp_path / "1.dcm", enforce_file_format=True)
+    assert any("coarse" in note for note in fit_scanner([tmp_path]).notes)
 
 
 @pytest.mark.slow
