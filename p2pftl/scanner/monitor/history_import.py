@@ -8,6 +8,7 @@ records how each old failure was resolved.
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
@@ -29,6 +30,8 @@ from p2pftl.scanner.readers.headers import NO_SITE_RULE, SitePhantomRule
 from p2pftl.scanner.readers.qa_table import DatedReading, QaTable, TableSubject, read_qa_table
 from p2pftl.scanner.state.log import DeviceLog
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY
+
+MIN_SCANS_FOR_MEDIAN = 3
 
 
 @dataclass(frozen=True)
@@ -228,18 +231,33 @@ def _replay_scans(
         resets: times of the services after which a new baseline starts. A scan with the same time
             counts as earlier, because its result may have been the reason for the service.
     """
-    events: list[tuple[float, DatedReading | None]] = [(scan.t, scan) for scan in scans]
-    events += [(t, None) for t in resets]
+    starts = sorted(resets)
+    periods: list[list[DatedReading]] = [[] for _ in range(len(starts) + 1)]
+    for scan in sorted(scans, key=lambda scan: scan.t):
+        periods[bisect_left(starts, scan.t)].append(scan)
+    replayed = [_replay_period(period, policy) for period in periods]
+    _, last_baseline = replayed[-1]
+    return [pair for judged, _ in replayed for pair in judged], last_baseline
+
+
+def _replay_period(
+    scans: Sequence[DatedReading], policy: QaPolicy
+) -> tuple[list[tuple[DatedReading, QaVerdict]], PhantomBaseline]:
+    """Check the sorted scans between two resets. Return their verdicts and their baseline."""
+    # Until a scan has passed, compare the noise with that of a typical early scan. Otherwise a
+    # typing error in the first row would become the baseline, and all later rows would fail.
+    early = sorted((scan.reading for scan in scans[: policy.charts.days]), key=lambda one: one.sd)
+    typical = PhantomBaseline()
+    if len(early) >= MIN_SCANS_FOR_MEDIAN:
+        typical = typical.add_reading(early[len(early) // 2])
     baseline = PhantomBaseline()
     judged = []
-    for _, scan in sorted(events, key=lambda event: event[0]):
-        if scan is None:
-            baseline = PhantomBaseline()
-            continue
+    for scan in scans:
         reading = scan.reading
         if math.isnan(reading.unif):  # a value that was not recorded does not fail
             reading = replace(reading, unif=0.0)
-        violations = verdicts.find_limit_violations(reading, baseline, policy.limits)
+        reference = baseline if baseline.n else typical
+        violations = verdicts.find_limit_violations(reading, reference, policy.limits)
         if not violations and baseline.n < policy.charts.days:
             baseline = baseline.add_reading(reading)
         verdict = QaVerdict("fail" if violations else "pass", violations, ControlCharts(), baseline)

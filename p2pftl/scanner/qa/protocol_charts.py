@@ -72,9 +72,8 @@ def record_phantom_scan(
     last = chart.get("qa.last.t", -math.inf)
     if t is None or t < last:
         return None
-    if t == last and (
-        chart.get("qa.status") == "fail" or not find_failure(log, scan, policy, names)
-    ):
+    status = chart.get("qa.status")  # None if the chart has only imported values
+    if t == last and status and (status == "fail" or not find_failure(log, scan, policy, names)):
         return None
     # Evaluate the scan. Only water phantoms have a diameter and count as the daily QA scan.
     rules = find_rules(policy, names, protocol)

@@ -176,7 +176,10 @@ class _Row:
         """Return POSIX seconds. As in DICOM headers, a time without an offset counts as UTC."""
         text = f"{self.get_text('date')} {self.get_text('time')}".strip()
         text = re.sub(r"^(\d\d?)\.(\d\d?)\.(\d{4})", r"\3-\2-\1", text)
+        text = re.sub(r"^(\d{4})/(\d\d?)/", r"\1-\2-", text)
         text = re.sub(r"(?<=[- ])(\d)\b", r"0\1", text)  # 2024-3-5 7:30
+        if re.search(r"[ T]\d\d[.,]", text):  # Python would read 7.30 as 7:00 and 0.3 seconds
+            raise self._make_error("the time has an unknown format", "write it like 07:30")
         with suppress(ValueError):
             moment = datetime.fromisoformat(text)
             t = moment.replace(tzinfo=moment.tzinfo or UTC).timestamp()
@@ -184,7 +187,7 @@ class _Row:
                 raise self._make_error("the date is in the future or before 1970", "correct it")
             return t
         fix = "write 2024-03-05, 2024-03-05 07:30 or 5.3.2024 (3/5/2024 is ambiguous)"
-        raise self._make_error("the date is missing or has an unknown format", fix)
+        raise self._make_error("the date is missing, or it or the time has an unknown format", fix)
 
     def read_measurements(self) -> PhantomReading:
         for column in ("water_hu", "noise_hu"):

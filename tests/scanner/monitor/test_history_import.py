@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from p2pftl.core.errors import DataError, UsageError
+from p2pftl.scanner.monitor.external_phantoms import read_latest_water_scan
 from p2pftl.scanner.monitor.history_import import HistoryImport, import_history
 from p2pftl.scanner.monitor.ingest import DicomIngest
 from p2pftl.scanner.state.device_state import DeviceState
@@ -59,6 +61,20 @@ def test_baseline_excludes_old_tube_and_failures_without_quarantine(tmp_path: Pa
     assert (state.quarantine, len(state.maintenance)) == ((), 1)
 
 
+def test_typing_error_in_first_row_does_not_become_baseline(tmp_path: Path) -> None:
+    (result,) = import_text(tmp_path, TABLE + "2024/01/09,0,60,\n").protocols.values()
+    assert [verdict.status for verdict in result.verdicts] == ["fail", "pass", "pass", "pass"]
+    assert read_baselines(tmp_path) == [(3, 0.3, 6)]
+
+
+def test_own_scan_at_time_of_last_imported_row_activates_twin(tmp_path: Path) -> None:
+    files = phantom(tmp_path / "in", 0, size=256)
+    header = read_latest_water_scan(files).headers[0]
+    assert header.t is not None
+    import_text(tmp_path, f"{TABLE}{datetime.fromtimestamp(header.t, UTC).isoformat()},0,6,\n")
+    assert scan_phantom(tmp_path, 0).lifecycle == "active"
+
+
 def test_second_import_adds_only_new_rows_and_updates_baseline(tmp_path: Path) -> None:
     import_text(tmp_path, TABLE)
     longer = TABLE + "2024-01-11,,,detector\n"
@@ -106,6 +122,8 @@ def test_spreadsheet_export_is_split_by_scanner_and_protocol(tmp_path: Path) -> 
     [
         ("1/2/2024,0,6,", "date"),
         ("45300,0,6,", "date"),
+        ("2024-01-01 7.30,0,6,", "time"),
+        ("2024-01-01 0.3125,0,6,", "time"),
         ("2099-01-01,0,6,", "future"),
         ("2024-01-01,0,0,", "noise_hu"),
         ("2024-01-01,0,,", "noise_hu"),
