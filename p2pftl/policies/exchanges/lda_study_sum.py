@@ -11,7 +11,7 @@ value, a dropout is in all parts or in none, and twins with the same totals make
 In return, a twin must select and score its first batch alone. Later batches also use the earlier
 totals.
 
-A batch without studies of several slices would cancel between the two statistics, and leave the sum
+A class without studies of several slices would cancel between the two statistics, and leave the sum
 of fewer sites. Its twin *vetoes* key slices: it sends large random numbers after the statistics of
 means, which hide those parts of the total. Otherwise the last value is 0.
 """
@@ -29,6 +29,7 @@ from p2pftl.core.params import Vector
 from p2pftl.learning.lda.class_statistics import get_class_counts
 from p2pftl.learning.lda.pooling_choice import PoolingChoice, compare_pooling_rules
 from p2pftl.learning.lda.site_head import ALL_PEERS, PeerRecord
+from p2pftl.learning.lda.site_rows import UNKNOWN
 from p2pftl.policies.exchanges.lda_batches import StatisticsSummand, add_totals, apply_attacks
 from p2pftl.policies.exchanges.lda_heads import HeadRule, SharedHead, install_shared_head
 from p2pftl.policies.exchanges.lda_key_slices import SliceSelector, report_pooling_choices
@@ -97,11 +98,17 @@ class StudyStatisticsSummand(StatisticsSummand):
         return np.concatenate((*sent, completed.ravel(), [0.0]))
 
     def _has_studies_with_key_slices(self) -> bool:
+        """Return whether every class in the batch has a study of several slices."""
         data = self.twin.get_data()
-        bags = self.learner.base.cohort("train", data).bags
-        if not (bags and self.learner.can_use_key_slices(data)):
+        cohort = self.learner.base.cohort("train", data)
+        if not (cohort.bags and self.learner.can_use_key_slices(data)):
             return False
-        return bool(len(np.unique(bags.keys[self._rows])) < self._rows.sum())
+        for labels in self.learner.record_format.list_block_labels(cohort):
+            for label in np.setdiff1d(labels[self._rows], [UNKNOWN]):
+                studies = cohort.bags.keys[self._rows & (labels == label)]
+                if len(np.unique(studies)) == len(studies):
+                    return False
+        return True
 
     def _extend_losses_to_batch(self, losses: Values, means: Values) -> Values:
         """Scale both rules' losses to all studies of the batch. Unscored classes count as guesses.

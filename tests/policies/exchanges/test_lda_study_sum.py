@@ -155,11 +155,15 @@ def test_dropout_neither_shows_in_a_difference_nor_splits_the_choice(
     assert len(latest) >= 3
 
 
+@pytest.mark.parametrize("single_classes", [(0, 1), (1,)])
 def test_sites_with_single_images_do_not_expose_the_only_site_with_studies(
-    tmp_path: Path, totals: list[Any]
+    single_classes: tuple[int, ...], tmp_path: Path, totals: list[Any]
 ) -> None:
     studies = draw_studies(["sparse"], 80)
-    studies[20:] = [Study(slices[:1], label) for slices, label in studies[20:]]
+    studies[20:] = [
+        Study(slices[:1] if label in single_classes else slices, label)
+        for slices, label in studies[20:]
+    ]
     outcome = simulate(make_study_sites(studies, **SECURE), tmp_path)
     (total,) = totals
     means, key_slices = read_class_sums(total)
