@@ -16,6 +16,7 @@ from p2pftl.core.errors import DataError, P2pftlError, UsageError
 from p2pftl.core.utils.progress import track_items
 from p2pftl.reporting.report.terminal.progress_bar import show_progress
 from studies.lidc.output import BOXES, CROPS, LICENCE, Output
+from studies.lidc.scans import PATIENTS, build_scans
 from studies.lidc.series import Series, choose_series, list_series
 
 
@@ -52,8 +53,9 @@ def _fetch(missing: Sequence[Series], output: Output) -> None:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m studies.lidc", description=__doc__)
-    add = parser.add_argument
-    add("out", type=Path, help="the folder of the studies' data, $P2PFTL_DATA")
+    parser.add_argument("out", type=Path, help="the folder of the studies' data, $P2PFTL_DATA")
+    add = parser.add_mutually_exclusive_group().add_argument
+    add("--scans", action="store_true", help="build lidc_series/, with four whole scans, instead")
     add("--patients", type=int, metavar="N", help="only N, from the scanners in turn; default: all")
     given = parser.parse_args(arguments)
     if given.patients is not None and given.patients < 1:
@@ -62,7 +64,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
         parser.error("idc-index and pylidc are needed: pip install -c constraints.txt -e '.[lidc]'")
     print(LICENCE, flush=True)
     try:
-        build(choose_series(list_series(), given.patients), given.out)
+        chosen = choose_series(list_series(), given.patients)
+        if given.scans:
+            build_scans([series for series in chosen if series.patient in PATIENTS], given.out)
+        else:
+            build(chosen, given.out)
     except P2pftlError as error:
         print(error, file=sys.stderr)
         return 2

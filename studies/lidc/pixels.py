@@ -42,7 +42,7 @@ def extract_images(series: Series, folder: Path) -> dict[str, Array]:
     Raises:
         DataError: if a file cannot be read, or the series does not fit its annotations
     """
-    files = _SliceFiles(folder, series.patient)
+    files = SliceFiles(folder, series.patient)
     return {
         "crops": np.array([_crop(files, nodule) for nodule in series.crops]),
         "slices": np.array([_shrink(files.read_hu(z)) for z in series.slices]),
@@ -51,7 +51,7 @@ def extract_images(series: Series, folder: Path) -> dict[str, Array]:
     }
 
 
-class _SliceFiles:
+class SliceFiles:
     """The files of a series by z. They are not stacked, so gaps and repeats do no harm."""
 
     def __init__(self, folder: Path, where: str) -> None:
@@ -66,7 +66,7 @@ class _SliceFiles:
 
     def read_hu(self, z: float) -> Array:
         """Read a slice [512, 512] in the stored order, to which the outlines refer."""
-        with open_slices(self._find(z), self._where) as (headers, data):
+        with open_slices(self.find_file(z), self._where) as (headers, data):
             hu, _ = read_hounsfield(headers[0], data, self._where)
         if hu.shape != (STORED_SIDE, STORED_SIDE):
             problem = f"a slice does not have {STORED_SIDE} x {STORED_SIDE} pixels"
@@ -75,10 +75,10 @@ class _SliceFiles:
 
     def read_tags(self, z: float) -> list[str]:
         """Read the texts of `TAGS`, "" for one that is missing."""
-        elements = read_elements(self._find(z), self._where, *TAGS.values())
+        elements = read_elements(self.find_file(z), self._where, *TAGS.values())
         return [elements.get_text(keyword) for keyword in TAGS.values()]
 
-    def _find(self, z: float) -> Path:
+    def find_file(self, z: float) -> Path:
         """Return the file at z; of several, that with the lowest InstanceNumber, as pylidc does."""
         found = [(number, path) for number, at, path in self._files if abs(at - z) < _SAME_MM]
         if not found:
@@ -86,7 +86,7 @@ class _SliceFiles:
         return min(found)[1]
 
 
-def _crop(files: _SliceFiles, nodule: Nodule) -> Array:
+def _crop(files: SliceFiles, nodule: Nodule) -> Array:
     z = nodule.largest_z
     column, row = nodule.find_box(z).reshape(2, 2).mean(axis=0).astype(int)
     padded = np.pad(files.read_hu(z), CROP_SIDE // 2, constant_values=PADDING_HU)

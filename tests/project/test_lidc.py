@@ -11,6 +11,7 @@ from pathlib import Path
 
 import numpy as np
 import pandas as pd
+import pydicom
 import pytest
 from PIL import Image
 from pycocotools.mask import iou
@@ -20,7 +21,7 @@ from p2pftl.core.errors import DataError, UsageError
 from p2pftl.data.sources.boxes import CocoBoxes
 from p2pftl.data.sources.images import Images
 from studies.lidc import __main__ as command
-from studies.lidc import output, tables
+from studies.lidc import output, scans, tables
 from studies.lidc.annotations import open_database
 from studies.lidc.pixels import extract_images
 from studies.lidc.series import choose_series, list_series
@@ -130,6 +131,21 @@ def test_lidc_duplicate_slice_position_uses_lowest_instance_number(tmp_path, num
     tags = {"ImagePositionPatient": [0, 0, -10], "InstanceNumber": number}
     save(make_slice(draw_slice(0, (512, 512)), 2, **tags), tmp_path / "0.dcm")
     assert extract_images(THREE[0], tmp_path)["crops"][0, 32, 32] == centre
+
+
+def test_lidc_scans_list_each_box_on_the_slice_that_shows_it(tmp_path, monkeypatch):
+    monkeypatch.setattr(scans, "download_series", write_series)
+    series = make_series(1, *[outline(128, 320)] * 3, outline(400, 100, z=40))
+    scans.build_scans([series], tmp_path)
+    folder = tmp_path / "lidc_series"
+    boxes = pd.read_csv(folder / "nodules.csv")
+    assert dict(zip(boxes.nodule, boxes.readers, strict=True)) == {1: 3, 2: 1}
+    for box in boxes.itertuples():
+        image = pydicom.dcmread(folder / box.file)
+        hu = pydicom.pixels.apply_modality_lut(image.pixel_array, image)
+        assert hu[int(box.top + box.bottom) // 2, int(box.left + box.right) // 2] == NODULE_HU
+    with pytest.raises(UsageError, match="E601"):
+        scans.build_scans([series], tmp_path)
 
 
 def test_lidc_annotation_grouping_separates_adjacent_nodules():
