@@ -93,7 +93,7 @@ def measure_peer(
     ours: list[measure.Measured] = []
     shared: list[measure.Measured] = []
     for turn in range(repeat):
-        floors.append(measure.floor(work, archive, "fp32"))
+        floors.append(measure.floor(work, archive, "fp32-cl"))
         runs.append(seen())
         ours.append(measure.p2pftl(scenario(work, archive), folder))
         shared.append(measure.p2pftl(scenario(work, archive), folder, *LAYOUTS["packed in 2"]))

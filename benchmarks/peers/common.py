@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from benchmarks.floor import read
+from benchmarks.nets import Normalised, build
 from benchmarks.workload import Workload
 
 Study = tuple[Tensor, Tensor]
@@ -32,6 +33,13 @@ def read_arguments() -> tuple[Workload, Path]:
     options.add_argument("--rounds", type=int, required=True)
     chosen = options.parse_args()
     return Workload(chosen.model, chosen.twins, chosen.rounds), chosen.archive
+
+
+def build_channels_last(model: str) -> Normalised:
+    """Build a network with channels-last weights, the memory format that p2pftl uses."""
+    net = build(model)
+    net.to(memory_format=torch.channels_last)
+    return net
 
 
 @cache

@@ -17,8 +17,8 @@ from flwr.serverapp.strategy import FedAvg
 from flwr.simulation import run_simulation
 
 from benchmarks import floor
-from benchmarks.nets import Normalised, build
-from benchmarks.peers.common import Study, now, read_arguments, studies, tell
+from benchmarks.nets import Normalised
+from benchmarks.peers.common import Study, build_channels_last, now, read_arguments, studies, tell
 from benchmarks.workload import LR, Workload
 
 
@@ -40,7 +40,7 @@ def client_app(archive: Path, work: Workload) -> ClientApp:
 
     def received(message: Message, context: Context) -> tuple[Normalised, Study, Study]:
         shards, test = studies(archive, work)
-        net = build(work.model)
+        net = build_channels_last(work.model)
         net.load_state_dict(message.content["arrays"].to_torch_state_dict())
         return net, shards[int(context.node_config["partition-id"])], test
 
@@ -49,7 +49,7 @@ def client_app(archive: Path, work: Workload) -> ClientApp:
         net, (images, labels), _ = received(message, context)
         sgd = torch.optim.SGD(net.parameters(), lr=LR)
         floor.train(
-            net, sgd, images, labels, np.random.permutation(work.images), work.batch, "fp32"
+            net, sgd, images, labels, np.random.permutation(work.images), work.batch, "fp32-cl"
         )
         content = {
             "arrays": ArrayRecord(net.state_dict()),
@@ -61,7 +61,7 @@ def client_app(archive: Path, work: Workload) -> ClientApp:
     def evaluate(message: Message, context: Context) -> Message:
         net, _, (images, labels) = received(message, context)
         metrics = {
-            "accuracy": floor.score(net, images, labels, "fp32"),
+            "accuracy": floor.score(net, images, labels, "fp32-cl"),
             "num-examples": work.images,
         }
         return Message(content=RecordDict({"metrics": MetricRecord(metrics)}), reply_to=message)
@@ -82,7 +82,7 @@ def main() -> None:
         walls.append(now())
         strategy.start(
             grid=grid,
-            initial_arrays=ArrayRecord(build(work.model).state_dict()),
+            initial_arrays=ArrayRecord(build_channels_last(work.model).state_dict()),
             num_rounds=work.rounds,
         )
 

@@ -10,8 +10,7 @@ from fluke.evaluation import ClassificationEval
 from fluke.utils import FederationObserver
 from torch import Tensor
 
-from benchmarks.nets import build
-from benchmarks.peers.common import now, read_arguments, studies, tell
+from benchmarks.peers.common import build_channels_last, now, read_arguments, studies, tell
 from benchmarks.workload import CLASSES, LR, SCORED_TOGETHER
 
 
@@ -52,7 +51,7 @@ def main() -> None:
         "scheduler": None,
     }
     training_config = DDict(
-        client=DDict(**client), server=DDict(weighted=True), model=build(work.model)
+        client=DDict(**client), server=DDict(weighted=True), model=build_channels_last(work.model)
     )
     algorithm = FedAVG(work.twins, DataSplitter(data), training_config)
     rounds = Rounds()

@@ -21,8 +21,7 @@ from p2pfl.utils.utils import set_standalone_settings, wait_convergence
 from torch import Tensor
 from torch.nn.functional import cross_entropy
 
-from benchmarks.nets import build
-from benchmarks.peers.common import Study, now, read_arguments, studies, tell
+from benchmarks.peers.common import Study, build_channels_last, now, read_arguments, studies, tell
 from benchmarks.workload import LR
 
 Batch = dict[str, Tensor]
@@ -34,7 +33,7 @@ class Lesson(lightning.LightningModule):
     def __init__(self, model: str) -> None:
         super().__init__()
         torch.set_num_threads(1)
-        self.net = build(model)
+        self.net = build_channels_last(model)
 
     def training_step(self, batch: Batch, index: int) -> Tensor:
         return cross_entropy(self.net(batch["image"]), batch["label"])
