@@ -8,12 +8,15 @@ Without --page the tables are printed.
 from __future__ import annotations
 
 import argparse
+import math
 import re
+import statistics
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from benchmarks.results import ROOT, Row, figures, load, middle, quartiles
+from p2pftl.core.intervals import compute_confidence_interval
 
 PAGE = ROOT / "docs" / "performance.md"
 NOTHING = "*not measured yet*"
@@ -155,7 +158,8 @@ def start_table(rows: Sequence[Row]) -> str:
 def peers_table(rows: Sequence[Row]) -> str:
     """Peers installed from the registry, on the same machine.
 
-    How many times as long they take as the bare loop and as p2pftl.
+    How many times as long they take as the bare loop and as p2pftl. The ratios have a 95 %
+    interval over the turns. The seconds of a round have their quartiles.
     """
     head = [
         "peer",
@@ -179,9 +183,9 @@ def peers_table(rows: Sequence[Row]) -> str:
             row["model"],
             row["twins"],
             _spread(row, "round_s"),
-            _one(row, "x_floor", 2),
-            _spread(row, "p2pftl_faster"),
-            _spread(row, "packed_faster"),
+            _format_ratio(row, "x_floor"),
+            _format_ratio(row, "p2pftl_faster"),
+            _format_ratio(row, "packed_faster"),
             _one(row, "first_round_s", 1),
             _one(row, "p2pftl_first_round_s", 1),
             _one(row, "memory_gb", 1),
@@ -280,6 +284,22 @@ def _spread(row: Row, key: str) -> str:
     return (
         f"{middle(values):.2f} ({low:.2f} to {high:.2f})" if len(values) > 1 else f"{values[0]:.2f}"
     )
+
+
+def _format_ratio(row: Row, key: str) -> str:
+    """Format the geometric mean of one ratio per turn, with its 95 % t interval.
+
+    The interval is computed on logarithms, so that the inverse ratio has the inverse limits.
+    """
+    ratios = figures(row).get(key)
+    if not ratios:
+        return ""
+    mean = statistics.geometric_mean(ratios)
+    interval = compute_confidence_interval([math.log(ratio) for ratio in ratios])
+    if interval is None:
+        return f"{mean:.2f}"
+    low, high = interval
+    return f"{mean:.2f} ({math.exp(low):.2f} to {math.exp(high):.2f})"
 
 
 def _one(row: Row, key: str, digits: int) -> str:

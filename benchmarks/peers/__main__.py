@@ -1,11 +1,12 @@
-"""Run peers on the common workload, one after the other, each in a throw-away environment.
+"""Compare other frameworks with the bare loop and p2pftl on the common workload.
 
-python -m benchmarks.peers flower fluke p2pfl [--points M1:8 M2:8] [--rounds 4] [--repeat 3]
-[--folder DIR] [--out FILE.json]
+python -m benchmarks.peers flower fluke p2pfl [--points M1:8 M2:8] [--rounds 4]
+[--repeat 7] [--environments DIR] [--out FILE.json]
 
-Each is installed by pip from the registry together with a torch of its own: 2 to 6 GB and some
-minutes. The environment is removed before the next one is made. The bare loop and p2pftl take turns
-with each.
+Each peer gets its own environment with the torch version of constraints.txt. That takes 2 to 6 GB
+and some minutes. The environments are temporary unless --environments names a folder for them.
+
+One turn runs the bare loop, every peer and p2pftl once. Ratios compare runs of the same turn.
 """
 
 from __future__ import annotations
@@ -13,11 +14,10 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import shutil
 import subprocess
 import sys
 import tempfile
-from functools import partial
+from collections.abc import Mapping
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -30,7 +30,7 @@ from benchmarks.watch import Watched, watch
 from benchmarks.workload import MODELS, Workload, scenario, write_noise
 
 PACKAGES = {
-    "flower": ("flwr[simulation]", "torch", "torchvision"),
+    "flower": ("flwr[simulation]",),
     "fluke": ("fluke-fl",),
     "p2pfl": ("p2pfl[torch,dp]", "pyarrow<20", "huggingface_hub<1"),
 }
@@ -39,88 +39,95 @@ datasets need old companions.
 """
 
 
-def install(name: str, folder: Path) -> Path:
-    """Make an environment that holds the peer and nothing of ours; return its python.
+def read_torch_pins() -> list[str]:
+    """Return the lines of constraints.txt that fix the versions of torch and torchvision."""
+    lines = (ROOT / "constraints.txt").read_text().splitlines()
+    return [line for line in lines if line.startswith(("torch==", "torchvision=="))]
+
+
+def prepare_environment(name: str, folder: Path) -> Path:
+    """Create or reuse the environment `folder/env-<name>`, and return its Python.
+
+    An environment that already has the peer and the pinned torch needs no network.
 
     Raises:
         CalledProcessError
     """
-    home = folder / f"env-{name}"
-    subprocess.run([sys.executable, "-m", "venv", "--clear", str(home)], check=True)
+    home = folder.resolve() / f"env-{name}"
     python = home / "bin" / "python"
-    subprocess.run(
-        [
-            str(python),
-            "-m",
-            "pip",
-            "install",
-            "-qq",
-            "--disable-pip-version-check",
-            *PACKAGES[name],
-        ],
-        check=True,
-    )
+    if not python.exists():
+        subprocess.run([sys.executable, "-m", "venv", str(home)], check=True)
+    install = [str(python), "-m", "pip", "install", "-qq", "--disable-pip-version-check"]
+    subprocess.run([*install, *PACKAGES[name], *read_torch_pins()], check=True)
     return python
 
 
-def measure_peer(
-    name: str, python: Path, work: Workload, folder: Path, repeat: int, *, memory: bool
-) -> dict[str, Any]:
-    """Run the bare loop, the peer and p2pftl in turns.
+def run_peer(
+    name: str, python: Path, work: Workload, archive: Path, *, memory: bool = False
+) -> Watched:
+    """Run a peer's script once."""
+    # Some peers write logs into the current folder or the home folder.
+    home = archive.parent / f"home-{name}"
+    home.mkdir(exist_ok=True)
+    sizes = ["--model", work.model, "--twins", str(work.twins), "--rounds", str(work.rounds)]
+    return watch(
+        [str(python), "-m", f"benchmarks.peers.{name}", "--archive", str(archive), *sizes],
+        folder=home,
+        memory=memory,
+        every=measure.SIZED if memory else measure.TIMED,
+        PYTHONPATH=str(ROOT),
+        HOME=str(home),
+        PATH=f"{python.parent}{os.pathsep}{os.environ['PATH']}",
+    )
 
-    Return the peer's row, with those of the others' figures that belong beside it.
+
+def measure_peers(
+    pythons: Mapping[str, Path], work: Workload, folder: Path, repeat: int, *, memory: bool
+) -> list[dict[str, Any]]:
+    """Run the bare loop, the peers and p2pftl in `repeat` turns, and return a row for each peer.
+
+    Args:
+        pythons: the Python of each peer's environment, by the peer's name
     """
     archive = folder / "noise.npz"
-    home = folder / "home"
     write_noise(archive, work)
-    home.mkdir(exist_ok=True)
-    sizes = [
-        "--archive",
-        str(archive),
-        "--model",
-        work.model,
-        "--twins",
-        str(work.twins),
-        "--rounds",
-        str(work.rounds),
-    ]
-    command = [str(python), "-m", f"benchmarks.peers.{name}", *sizes]
-    path = f"{python.parent}{os.pathsep}{os.environ['PATH']}"
-    # some write logs where they stand
-    seen = partial(watch, command, folder=home, PYTHONPATH=str(ROOT), HOME=str(home), PATH=path)
-    runs: list[Watched] = []
+    peer_runs: dict[str, list[Watched]] = {name: [] for name in pythons}
     floors: list[measure.Measured] = []
     ours: list[measure.Measured] = []
-    shared: list[measure.Measured] = []
+    packed: list[measure.Measured] = []
     for turn in range(repeat):
         floors.append(measure.floor(work, archive, "fp32-cl"))
-        runs.append(seen())
+        for name, python in pythons.items():
+            peer_runs[name].append(run_peer(name, python, work, archive))
         ours.append(measure.p2pftl(scenario(work, archive), folder))
-        shared.append(measure.p2pftl(scenario(work, archive), folder, *LAYOUTS["packed in 2"]))
-        took = [middle(one) for one in (_rounds(runs[-1]), floors[-1].round_s, ours[-1].round_s)]
-        about = f"{work.model} N={work.twins} {turn + 1}/{repeat}"
-        print(
-            f"{about}  {name}: {took[0]:.2f} s a round, the bare loop {took[1]:.2f}, p2pftl"
-            f" {took[2]:.2f}",
-            flush=True,
-        )
-    told = _told(runs[0])
-    row: dict[str, Any] = {
-        "peer": name,
-        "version": told["version"],
-        "how": told["how"],
-        "model": work.model,
-        "twins": work.twins,
-        "round_s": [value for run in runs for value in _rounds(run)],
-        "x_floor": _divide_rounds(runs, floors),
-        "p2pftl_faster": _divide_rounds(runs, ours),
-        "packed_faster": _divide_rounds(runs, shared),
-        "first_round_s": [_told(run)["walls"][1] - run.started for run in runs],
-        "p2pftl_first_round_s": [own.first_round_s for own in ours],
-    }
-    if memory:
-        row["memory_gb"] = seen(memory=True, every=1.0).memory / measure.GIGABYTE
-    return row
+        packed.append(measure.p2pftl(scenario(work, archive), folder, *LAYOUTS["packed in 2"]))
+        seconds = {name: _rounds(runs[-1]) for name, runs in peer_runs.items()}
+        seconds["bare loop"] = floors[-1].round_s
+        seconds["p2pftl"] = ours[-1].round_s
+        seconds["packed in 2"] = packed[-1].round_s
+        medians = ", ".join(f"{name} {middle(values):.2f}" for name, values in seconds.items())
+        print(f"{work.model} N={work.twins} {turn + 1}/{repeat}  s a round: {medians}", flush=True)
+    rows = []
+    for name, runs in peer_runs.items():
+        told = _told(runs[0])
+        row: dict[str, Any] = {
+            "peer": name,
+            "version": told["version"],
+            "how": told["how"],
+            "model": work.model,
+            "twins": work.twins,
+            "round_s": [value for run in runs for value in _rounds(run)],
+            "x_floor": _divide_rounds(runs, floors),
+            "p2pftl_faster": _divide_rounds(runs, ours),
+            "packed_faster": _divide_rounds(runs, packed),
+            "first_round_s": [_told(run)["walls"][1] - run.started for run in runs],
+            "p2pftl_first_round_s": [own.first_round_s for own in ours],
+        }
+        if memory:
+            sampled = run_peer(name, pythons[name], work, archive, memory=True)
+            row["memory_gb"] = sampled.memory / measure.GIGABYTE
+        rows.append(row)
+    return rows
 
 
 def _divide_rounds(runs: list[Watched], others: list[measure.Measured]) -> list[float]:
@@ -155,7 +162,7 @@ def point(text: str) -> tuple[str, int]:
 def main() -> None:
     """Measure the peers that were named and, if asked, write JSON."""
     options = argparse.ArgumentParser(
-        description="Peers on the common workload, each in a throw-away environment."
+        description="Peers on the common workload, each in its own environment."
     )
     options.add_argument("peers", nargs="+", choices=PACKAGES)
     options.add_argument(
@@ -167,32 +174,28 @@ def main() -> None:
         help=f"models: {', '.join(MODELS)}",
     )
     options.add_argument("--rounds", type=int, default=4)
-    options.add_argument("--repeat", type=int, default=3)
+    options.add_argument("--repeat", type=int, default=7, help="number of turns")
     options.add_argument(
         "--no-memory", action="store_true", help="leave out the extra runs that sample memory"
     )
     options.add_argument(
-        "--folder",
+        "--environments",
         type=Path,
-        help="where environments are made (the system's folder for temporary files)",
+        metavar="DIR",
+        help="keep each peer's environment in DIR/env-PEER, and reuse it if it exists",
     )
     options.add_argument("--out", type=Path)
     chosen = options.parse_args()
     rows: list[dict[str, Any]] = []
     works = [Workload(model, twins, chosen.rounds) for model, twins in chosen.points]
-    with tempfile.TemporaryDirectory(dir=chosen.folder) as name:
+    with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
-        for peer in chosen.peers:
-            python = install(peer, folder)
-            for work in works:
-                rows.append(
-                    measure_peer(
-                        peer, python, work, folder, chosen.repeat, memory=not chosen.no_memory
-                    )
-                )
-                if chosen.out:
-                    save(chosen.out, "peers", rows)
-            shutil.rmtree(python.parents[1])
+        environments = chosen.environments or folder
+        pythons = {peer: prepare_environment(peer, environments) for peer in chosen.peers}
+        for work in works:
+            rows += measure_peers(pythons, work, folder, chosen.repeat, memory=not chosen.no_memory)
+            if chosen.out:
+                save(chosen.out, "peers", rows)
     print(peers_table([{"bench": "peers", **row} for row in rows]))
 
 

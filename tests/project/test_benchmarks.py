@@ -90,6 +90,15 @@ def test_benchmark_table_shows_date_of_its_own_measurement() -> None:
     assert "elsewhere" in filled
 
 
+@pytest.mark.parametrize("key", ["x_floor", "p2pftl_faster", "packed_faster"])
+def test_peer_ratios_have_an_interval_over_turns(key: str) -> None:
+    row = {"bench": "peers", "peer": "a", "version": "1", "how": "", "model": "M1", "twins": 8}
+    # The binary logarithms have mean 1 and deviation 1: the limits are 2^(1 +- 2.447 / sqrt(7)).
+    ratios = [1.0, 1.0, 1.0, 2.0, 4.0, 4.0, 4.0]
+    assert table.peers_table([row | {key: ratios}]).endswith("| 2.00 (1.05 to 3.80) |")
+    assert table.peers_table([row | {key: [2.0]}]).endswith("| 2.00 |")
+
+
 def test_performance_page_contains_only_known_benchmark_tables() -> None:
     page = (ROOT / "docs" / "performance.md").read_text()
     places = {line.split()[2] for line in page.splitlines() if line.startswith("<!-- bench: ")}
