@@ -1,6 +1,6 @@
 """Compare other frameworks with the bare loop and p2pftl on the common workload.
 
-python -m benchmarks.peers flower fluke p2pfl [--points M1:8 M2:8] [--rounds 4]
+python -m benchmarks.peers flower nvflare fluke p2pfl [--points M1:8 M2:8] [--rounds 4]
 [--repeat 7] [--environments DIR] [--out FILE.json]
 
 Each peer gets its own environment with the torch version of constraints.txt. That takes 2 to 6 GB
@@ -31,6 +31,7 @@ from benchmarks.workload import MODELS, Workload, scenario, write_noise
 
 PACKAGES = {
     "flower": ("flwr[simulation]",),
+    "nvflare": ("nvflare",),
     "fluke": ("fluke-fl",),
     "p2pfl": ("p2pfl[torch,dp]", "pyarrow<20", "huggingface_hub<1"),
 }
@@ -143,8 +144,13 @@ def _told(run: Watched) -> dict[str, Any]:
 
 
 def _rounds(run: Watched) -> list[float]:
-    """Seconds of every round after the first."""
-    return [b - a for a, b in pairwise(_told(run)["walls"])][1:]
+    """Return the seconds of the rounds between the first and the last, as for p2pftl.
+
+    Without a global barrier the last round is shorter, because no twin trains ahead during it.
+    A run of two rounds gives its second round.
+    """
+    seconds = [b - a for a, b in pairwise(_told(run)["walls"])]
+    return seconds[1:-1] or seconds[1:]
 
 
 def point(text: str) -> tuple[str, int]:

@@ -12,7 +12,9 @@ from collections.abc import Sequence
 from functools import cache
 from importlib.metadata import version
 from pathlib import Path
+from typing import TypedDict
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -22,6 +24,28 @@ from benchmarks.workload import Workload
 
 Study = tuple[Tensor, Tensor]
 """Images [n, 1, H, W] in [0, 1] and labels [n]."""
+
+
+class RoundRecord(TypedDict):
+    """One round of one twin.
+
+    Attributes:
+        started, ended: seconds of the monotonic clock
+        trained, averaged: one value of each shared tensor, before and after averaging
+    """
+
+    started: float
+    ended: float
+    trained: list[float]
+    averaged: list[float]
+
+
+def check_ring_averages(ring: Sequence[RoundRecord]) -> None:
+    """Raise RuntimeError unless each twin took the mean of itself and both neighbours."""
+    for twin, record in enumerate(ring):
+        sources = [ring[(twin + step) % len(ring)]["trained"] for step in (-1, 0, 1)]
+        if not np.allclose(record["averaged"], np.mean(sources, axis=0), atol=1e-6):
+            raise RuntimeError(f"twin {twin} did not average with both neighbours")
 
 
 def read_arguments() -> tuple[Workload, Path]:

@@ -22,6 +22,7 @@ from typer.testing import CliRunner
 import benchmarks
 from benchmarks import floor, precision, pretrained, scale, segmentation, table
 from benchmarks.nets import build, shared_state
+from benchmarks.peers.common import RoundRecord, check_ring_averages
 from benchmarks.results import environment
 from benchmarks.watch import watch
 from benchmarks.workload import LR, MODELS, Workload, scenario, write_noise
@@ -99,6 +100,17 @@ def test_peer_ratios_have_an_interval_over_turns(key: str) -> None:
     assert table.peers_table([row | {key: [2.0]}]).endswith("| 2.00 |")
 
 
+def test_ring_check_refuses_a_twin_that_did_not_average() -> None:
+    ring = [
+        RoundRecord(started=0, ended=1, trained=[trained], averaged=[averaged])
+        for trained, averaged in [(0, 4), (3, 3), (6, 6), (9, 5)]
+    ]
+    check_ring_averages(ring)
+    ring[3]["averaged"] = ring[3]["trained"]
+    with pytest.raises(RuntimeError, match="twin 3 did not average"):
+        check_ring_averages(ring)
+
+
 def test_performance_page_contains_only_known_benchmark_tables() -> None:
     page = (ROOT / "docs" / "performance.md").read_text()
     places = {line.split()[2] for line in page.splitlines() if line.startswith("<!-- bench: ")}
@@ -109,7 +121,7 @@ def test_performance_page_contains_only_known_benchmark_tables() -> None:
 @pytest.mark.nightly
 @pytest.mark.ray
 def test_documented_benchmark_commands_fill_all_performance_tables(tmp_path: Path) -> None:
-    """This installs Flower from the registry, in a temporary environment of some GB."""
+    """This installs Flower and NVFlare from the registry, in environments of some GB."""
     options = {
         "benchmarks.rounds": "--twins 4 --rounds 3 --repeat 1",
         "benchmarks.peers": "--points M1:4 --rounds 3 --repeat 1",
@@ -126,7 +138,7 @@ def test_documented_benchmark_commands_fill_all_performance_tables(tmp_path: Pat
         command = [sys.executable, "-m", module, *arguments, *options[module].split()]
         subprocess.run(command, cwd=tmp_path, env=environ, check=True)
     assert table.NOTHING not in page.read_text()
-    for row in ("| p2pftl, packed in 2 | M1 | 4 |", "| flower |", "| frozen | 4 |"):
+    for row in ("| p2pftl, packed in 2 | M1 | 4 |", "| flower |", "| nvflare |", "| frozen | 4 |"):
         assert row in page.read_text()
 
 
