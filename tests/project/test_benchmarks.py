@@ -125,6 +125,7 @@ def test_documented_benchmark_commands_fill_all_performance_tables(tmp_path: Pat
     options = {
         "benchmarks.rounds": "--twins 4 --rounds 3 --repeat 1",
         "benchmarks.peers": "--points M1:4 --rounds 3 --repeat 1",
+        "benchmarks.cold_start": "--repeat 1",
         "benchmarks.scale": "--twins 4 --rounds 3",
         "benchmarks.table": "page.md",
     }
@@ -133,7 +134,7 @@ def test_documented_benchmark_commands_fill_all_performance_tables(tmp_path: Pat
     page.write_text("\n".join(markers))
     (block,) = blocks("docs/performance.md")
     environ = os.environ | {"PYTHONPATH": str(ROOT)}
-    for line in block.text.splitlines():
+    for line in block.text.replace("REVISION", shlex.quote(str(ROOT))).splitlines():
         module, *arguments = shlex.split(line.removeprefix("python -m "))
         command = [sys.executable, "-m", module, *arguments, *options[module].split()]
         subprocess.run(command, cwd=tmp_path, env=environ, check=True)
