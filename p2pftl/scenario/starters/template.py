@@ -35,7 +35,10 @@ PATIENTS_PER_TWIN = 8
 MIN_TWINS = 2
 MAX_TWINS = 4
 MIN_PATIENTS = 6  # two for each twin, and two to test on
-MIN_CROPS = 400  # training crops per round for a typical detection twin, if the data allow
+# Training inputs per round for a typical detection twin, if the data allow.
+MIN_CROPS = 800
+MIN_WHOLE_IMAGES = 400
+FULL_BATCH_IMAGES = 400  # a detector with fewer images gets smaller batches
 ROUNDS = 20
 MIN_DETECTOR_ROUNDS = 8
 WHOLE_IMAGES_PER_TWIN = 3000  # training inputs of a typical twin in a run, for large findings
@@ -313,8 +316,9 @@ def _choose_detector_schedule(data: RecognisedData) -> _DetectorSchedule:
     sizes = Counter((one.site, one.scanner) for one in data.origins)
     # The mean model advances about as far as a typical twin, not as far as all of them together.
     typical = sum(n * n for n in sizes.values()) / images if len(sizes) > 1 else images / MAX_TWINS
-    batch = 12 if images >= MIN_CROPS else 4
-    epochs = math.ceil(min(MIN_CROPS, images) / typical)
+    batch = 12 if images >= FULL_BATCH_IMAGES else 4
+    wanted_inputs = MIN_WHOLE_IMAGES if data.has_large_boxes else MIN_CROPS
+    epochs = math.ceil(min(wanted_inputs, images) / typical)
     inputs_per_round = epochs * typical * TRAINING_SHARE
     if data.boxed_slices:  # an epoch would also count all empty slices
         return _DetectorSchedule(ROUNDS, f"steps: {math.ceil(inputs_per_round / batch)}", batch)
