@@ -57,6 +57,7 @@ nav:
           - how-to/data.md
           - how-to/folders.md
           - how-to/lidc.md
+          - how-to/radiographs.md
           - how-to/whole-studies.md
           - how-to/columns.md
           - how-to/pretrained.md
@@ -101,6 +102,7 @@ nav:
       - results/quickstart.md
       - results/starter.md
       - results/scanner-twins.md
+      - results/radiographs.md
       - results/detection.md
       - results/universal.md
       - results/two-stage.md

@@ -11,9 +11,15 @@ from typing import Any
 
 import numpy as np
 
+import p2pftl
 from p2pftl.core.utils.terminal_text import print_text
 from p2pftl.errors import UsageError, codes
 from p2pftl.experiments.comparison.analysis.run_results import RunResult, collect_run_result
+from p2pftl.experiments.comparison.analysis.statistics import (
+    SeedEstimate,
+    correct_p_values,
+    decide_verdict,
+)
 from p2pftl.experiments.comparison.compare import (
     COMPARISON_FILE,
     TUNING_CSV,
@@ -25,6 +31,8 @@ from p2pftl.experiments.comparison.output.progress_view import ComparisonProgres
 from p2pftl.experiments.comparison.output.result_files import SUMMARY_CSV
 from p2pftl.reporting.results.finished_run import load_run
 from studies.study import HOME, Experiment, Variants, get_folder
+
+FINISHED = ("done", "degraded")
 
 
 def copy_scenarios(name: str, data: Path, out: Path) -> Path:
@@ -64,6 +72,7 @@ def compare_variants(
         bounds=experiment.bounds,
         twins=experiment.twins,
         folds=experiment.folds,
+        variants=experiment.variants,
         out=out,
         in_process=in_process,
     )
@@ -72,6 +81,14 @@ def compare_variants(
     print_text("\n".join(outcome.lines))
     if outcome.interrupted:
         raise KeyboardInterrupt
+
+
+def run_variant(scenario: Path, variant: str, seed: int, out: Path) -> None:
+    """Run one variant of a scenario, unless the folder `out` holds a finished run."""
+    if (out / "summary.json").exists() and p2pftl.open(out).summary["status"] in FINISHED:
+        return
+    print(f"{scenario.stem}: {variant}, seed {seed}", flush=True)
+    p2pftl.run(scenario, variant=variant, out=out, seed=seed, quiet=True, force=True, report=False)
 
 
 def summarize_experiment(experiment: Experiment, out: Path) -> Variants:
@@ -104,6 +121,33 @@ def summarize_experiment(experiment: Experiment, out: Path) -> Variants:
             ]
             variants[name] |= _summarize_learning(runs, experiment.metrics[0], experiment.target)
     return variants
+
+
+def compare_estimates(
+    estimates: Mapping[str, SeedEstimate], baseline: str
+) -> dict[str, dict[str, Any]]:
+    """Return each variant's `mean`, and for all but the baseline a `difference` and a `verdict`.
+
+    Means and paired differences are [value, low, high]. Verdicts follow Holm's correction.
+    """
+    results: dict[str, dict[str, Any]] = {
+        name: {"mean": list_interval(estimate)} for name, estimate in estimates.items()
+    }
+    differences = {
+        name: estimate - estimates[baseline]
+        for name, estimate in estimates.items()
+        if name != baseline
+    }
+    p_values = correct_p_values([difference.p_value for difference in differences.values()])
+    for (name, difference), p_value in zip(differences.items(), p_values, strict=True):
+        results[name]["difference"] = list_interval(difference)
+        results[name]["verdict"] = decide_verdict(difference, p_value).claim
+    return results
+
+
+def list_interval(estimate: SeedEstimate) -> list[float]:
+    """Return the mean and the limits of its 95 % confidence interval."""
+    return [estimate.mean, *(estimate.interval or [estimate.mean] * 2)]
 
 
 def _read_estimate(line: Mapping[str, str]) -> dict[str, Any]:

@@ -34,6 +34,7 @@ class Experiment:
             confusion matrices are kept too
         twins: those whose scores count, separated by commas; None for all
         folds: as `compare --folds`
+        variants: those to run, separated by commas; None for all
     """
 
     file: str
@@ -44,6 +45,7 @@ class Experiment:
     bounds: bool = False
     twins: str | None = None
     folds: str | None = None
+    variants: str | None = None
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,6 @@ from typing import Any
 import numpy as np
 from PIL import Image
 
-import p2pftl
 from p2pftl.core.intervals import Estimate, average_models, average_sites, estimate_mean_auroc
 from p2pftl.core.params import Vector, weighted_sum
 from p2pftl.data.cohort import Cohort
@@ -24,6 +23,7 @@ from p2pftl.learning.networks.model_file import read_model_file
 from p2pftl.policies.knowledge.regmean import RegMeanLearner
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
+from studies.measure import run_variant
 from studies.study import Results
 from studies.tables import Row, write_table
 from studies.universal.tasks import TASKS, divide_patients, write_images
@@ -79,7 +79,7 @@ def measure(scenarios: Path, out: Path, repeats: int) -> Results:
         domains = write_split(out / "data", folder, split)
         shutil.copy(scenarios / SCENARIO, folder)
         for variant in VARIANTS:
-            run_variant(folder, variant, split)
+            run_variant(folder / SCENARIO, variant, split, folder / variant)
         members = build_members(folder, split)
         for encoder, models in list_encoders(folder, members).items():
             for name, domain in domains.items():
@@ -115,15 +115,6 @@ def write_split(data: Path, folder: Path, seed: int) -> dict[str, Domain]:
 def _read_cohort(folder: Path, rows: list[Row]) -> Cohort:
     pixels = np.stack([np.asarray(Image.open(folder / row["file"])) for row in rows])
     return Cohort(pixels, np.unique([row["label"] for row in rows], return_inverse=True)[1], "grey")
-
-
-def run_variant(folder: Path, variant: str, seed: int) -> None:
-    """Run a variant, unless it has been run to its end."""
-    out = folder / variant
-    if not ((out / "summary.json").exists() and p2pftl.open(out).summary["status"] == "done"):
-        print(f"universal: split {seed}, {variant}", flush=True)
-        options: dict[str, Any] = {"quiet": True, "force": True, "report": False}
-        p2pftl.run(folder / SCENARIO, variant=variant, out=out, seed=seed, **options)
 
 
 def build_members(folder: Path, seed: int) -> dict[str, Any]:

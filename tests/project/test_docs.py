@@ -55,6 +55,7 @@ RUN_ELSEWHERE = {
     "docs/how-to/publish.md": "tests/live/privacy/nodes/test_public_scores.py",
     "docs/how-to/pull.md": "tests/project/test_docs_live.py",
     "docs/how-to/lidc.md": "tests/project/test_lidc.py",
+    "docs/how-to/radiographs.md": "tests/project/test_detection_studies.py",
     "docs/how-to/cluster.md": "tests/hosts/test_ray_cluster.py",
 }
 SMALL = (
