@@ -7,12 +7,12 @@ from pathlib import Path
 from p2pftl.reporting.report.figures.figure import Chart
 from p2pftl.reporting.report.figures.rows import ScoreChart
 from p2pftl.reporting.results.table import Table
-from studies.layout import format_difference, format_interval, format_mean
+from studies.layout import format_difference, format_interval, tabulate_scores
 from studies.study import Results, Study, Variants
 
 METHODS = {
     "gossip": "gossip transfer",
-    **{f"epsilon-{epsilon}": f"private, ε={epsilon}" for epsilon in (8, 3, 1)},
+    "private": "private, ε=3",
     "local": "local",
     "fedavg": "FedAvg, same backbone",
     "clustered": "clustered FL, same backbone",
@@ -24,7 +24,7 @@ METHODS = {
 AUROCS = {"site_auroc": "AUROC within sites", "auroc": "AUROC on all patients"}
 SCORES = {"accuracy": "accuracy", "precision": "precision", "recall": "recall", "f1": "F1"}
 README_METHODS = ("gossip", "local", "fedavg", "pooled")
-COMMUNICATING = ("gossip", "epsilon-3", "fedavg", "clustered", "scratch")
+COMMUNICATING = ("gossip", "private", "fedavg", "clustered", "scratch")
 
 
 def measure(scenarios: Path, out: Path, repeats: int) -> Results:
@@ -46,20 +46,19 @@ def tabulate_aurocs(methods: Variants, *metrics: str) -> Table:
     return Table(["method", *(x for m in metrics for x in (AUROCS[m], "difference"))], rows)
 
 
-def tabulate_decisions(methods: Variants, positive: str) -> Table:
-    """Tabulate the scores of the predicted classes, and the four cells of the confusion matrix."""
+def tabulate_tuning(results: Results) -> Table:
     rows = []
-    for name in (name for name in METHODS if name in methods):
-        confusion = methods[name]["confusion"]
-        step = 1 if next(iter(confusion)) == positive else -1
-        cells = [count for row in [*confusion.values()][::step] for count in row[::step]]
-        rows.append([METHODS[name], *(format_mean(methods[name][key]) for key in SCORES), *cells])
-    return Table(["method", *(f">{x}" for x in (*SCORES.values(), "TP", "FN", "FP", "TN"))], rows)
+    for key, methods in results.items():
+        for name, own in methods.items():
+            if "tried" in own:
+                tried = [f"{value:g} ({100 * auroc:.1f})" for value, auroc in own["tried"]]
+                rows.append([key, METHODS[name], ", ".join(tried), f"{own['best']:g}"])
+    return Table(["data", "method", "values (AUROC)", ">chosen"], rows)
 
 
 def tabulate_convergence(results: Results) -> Table:
     rows = [
-        [key, METHODS[name], rounds, f"{seconds:.1f}", f"{sent / 1e6:.1f}"]
+        [key, METHODS[name], round(rounds), f"{seconds:.1f}", f"{sent / 1e6:.1f}"]
         for key, methods in results.items()
         for name in COMMUNICATING
         for rounds, seconds, sent in [methods[name]["converged"]]
@@ -71,11 +70,12 @@ def build_tables(results: Results) -> dict[str, Table]:
     nodules = results["nodules"]
     slices = results["slices"]
     return {
-        "nodules": tabulate_aurocs(nodules, "site_auroc"),
+        "nodules": tabulate_scores(
+            nodules, METHODS, {"site_auroc": AUROCS["site_auroc"], **SCORES}
+        ),
         "readme": tabulate_aurocs({name: nodules[name] for name in README_METHODS}, "site_auroc"),
-        "nodule-decisions": tabulate_decisions(nodules, "malignant"),
         "slices": tabulate_aurocs(slices, *AUROCS),
-        "slice-decisions": tabulate_decisions(slices, "COVID"),
+        "tuning": tabulate_tuning(results),
         "convergence": tabulate_convergence(results),
     }
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from p2pftl.core.intervals import average_models
 from p2pftl.experiments.comparison.analysis.folds import join_folds
 from p2pftl.experiments.comparison.analysis.predictions import SITE_AUROC, RunPredictions
 from p2pftl.experiments.comparison.analysis.run_results import (
@@ -16,11 +17,7 @@ from p2pftl.experiments.comparison.analysis.run_results import (
     RunResult,
     collect_run_result,
 )
-from p2pftl.experiments.comparison.analysis.statistics import (
-    SeedEstimate,
-    correct_p_values,
-    decide_verdict,
-)
+from p2pftl.experiments.comparison.analysis.statistics import SeedEstimate
 from p2pftl.experiments.runner.evaluation import describe_test_set
 from p2pftl.experiments.runner.restored_plan import restore_plan
 from p2pftl.reporting.results.finished_run import load_run
@@ -28,72 +25,119 @@ from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.pretraining import pin_pretrained_model
 from studies import public_images
-from studies.measure import compare_variants
+from studies.grid import LEARNING_RATES, SHRINKAGES, Grid
+from studies.measure import compare_estimates, compare_variants, list_interval
 from studies.study import Experiment, Results, Variants
 
 FOLDS = 5
+DEALINGS = {"nodules": 3, "slices": 1}
 BASELINE = "gossip"
 WITH_DIAMETER = "with-diameter"
 CLASS_METRICS = ("accuracy", "precision", "recall", "f1")
 CONVERGED_WITHIN = 0.01  # of the final AUROC
+GRIDS = {
+    "local": Grid("knowledge.shrink", SHRINKAGES, 0.9),
+    "fedavg": Grid("training.lr", LEARNING_RATES, 0.01),
+    "scratch": Grid("training.lr", LEARNING_RATES, 0.003),
+}
 
 
 @dataclass(frozen=True)
 class CrossValidation:
-    """The runs of a scenario's variants in the comparison folder `out`."""
+    """The runs of one variant of the scenario `file`, in a subfolder of `out`.
+
+    Attributes:
+        settings: keys of the variant to override, each as KEY=VALUE
+    """
 
     file: Path
     out: Path
     folds: int
+    variant: str
+    settings: tuple[str, ...] = ()
 
-    def run(self) -> dict[str, RunResult]:
-        """Run what is missing, and return the joined folds of each variant."""
-        experiment = Experiment(self.file.name, [], BASELINE, ["seeds=[1]"], folds=str(self.folds))
-        compare_variants(experiment, self.file.parent, self.out, in_process=False)
-        return {
-            name: join_folds(
-                [collect_run_result(name, 1, load_run(f)) for f in self.list_runs(name)]
-            )
-            for name in load_scenario(self.file).variants
-        }
+    @property
+    def folder(self) -> Path:
+        return self.out / "-".join((self.variant, *self.settings))
 
-    def list_runs(self, variant: str) -> list[Path]:
-        return [self.out / variant / f"seed-1-fold-{k + 1}" for k in range(self.folds)]
+    def run(self, dealings: int) -> list[RunResult]:
+        """Run what is missing, and return the joined folds of each dealing."""
+        seeds = [*range(1, dealings + 1)]
+        settings = [
+            f"seeds={seeds}",
+            *(f"variants.{self.variant}.{text}" for text in self.settings),
+        ]
+        experiment = Experiment(
+            self.file.name, [], self.variant, settings, folds=str(self.folds), variants=self.variant
+        )
+        compare_variants(experiment, self.file.parent, self.folder)
+        return [self._read_dealing(seed) for seed in seeds]
+
+    def tune(self, grid: Grid) -> dict[float, float]:
+        """Return the first dealing's AUROC within sites for each value that the search tries."""
+
+        def score(value: float) -> float:
+            (result,) = replace(self, settings=(f"{grid.key}={value}",)).run(1)
+            return _estimate([_get_predictions(result)], SITE_AUROC).mean
+
+        return grid.search(score)
+
+    def list_runs(self, seed: int) -> list[Path]:
+        return [self.folder / self.variant / f"seed-{seed}-fold-{k + 1}" for k in range(self.folds)]
+
+    def _read_dealing(self, seed: int) -> RunResult:
+        runs = map(load_run, self.list_runs(seed))
+        return join_folds([collect_run_result(self.variant, seed, run) for run in runs])
 
 
 def measure(scenarios: Path, out: Path, repeats: int) -> Results:
-    """Return the results on nodules and slices; with few `repeats` there are fewer folds."""
-    data = out / "data"
+    """Return the results on nodules and slices. Few `repeats` reduce the folds and dealings."""
     results = {}
-    public_images.check_data(data, "sars_cov2_ct", "luna_boxes")
-    public_images.write_patches(data, out / "public")
-    for name, public in {"nodules": out / "public", "slices": data / "luna_boxes"}.items():
+    for name, dealings in DEALINGS.items():
         file = scenarios / f"{name}.yaml"
         projection = out / f"{name}.safetensors"
         if not projection.exists():  # once, instead of in every private run
             plan = compile_plan(pin_pretrained_model(load_scenario(file)))
-            projection.write_bytes(public_images.project(plan, str(public)).to_bytes())
-        results[name] = _compare(CrossValidation(file, out / name, min(FOLDS, repeats + 1)))
+            projection.write_bytes(public_images.project(plan, None).to_bytes())
+        folds = min(FOLDS, repeats + 1)
+        results[name] = _compare_methods(file, out / name, folds, min(dealings, repeats))
     return results
 
 
-def _compare(validation: CrossValidation) -> Variants:
-    runs = validation.run()
-    methods = dict[str, dict[str, Any]]()
-    aurocs = {name: run.values[SITE_AUROC] or 0.0 for name, run in runs.items()}
+def _compare_methods(file: Path, out: Path, folds: int, dealings: int) -> Variants:
+    methods = {
+        name: CrossValidation(file, out, folds, name) for name in load_scenario(file).variants
+    }
+    details: dict[str, dict[str, Any]] = {name: {} for name in methods}
+
+    # Tune the baselines. Clustered FL is FedAvg until it splits, so it gets the same rate.
+    for name, grid in GRIDS.items():
+        scores = methods[name].tune(grid)
+        best = max(scores, key=scores.__getitem__)
+        details[name] = {"tried": sorted(scores.items()), "best": best}
+        methods[name] = replace(methods[name], settings=(f"{grid.key}={best}",))
+    methods["clustered"] = replace(methods["clustered"], settings=methods["fedavg"].settings)
+
+    # Run all dealings, and compare the predictions.
     predictions = {}
-    for method in dict.fromkeys(name.split("_")[0] for name in runs):
-        tried = {name: auroc for name, auroc in aurocs.items() if name.split("_")[0] == method}
-        best = runs[max(tried, key=tried.__getitem__)]
-        assert best.predictions is not None
-        predictions[method] = best.predictions
-        point = find_convergence(best.evaluations["auroc"])
-        methods[method] = {"tried": tried, "converged": [point.round, point.t, point.bytes]}
-    if WITH_DIAMETER in runs:
-        folders = validation.list_runs(WITH_DIAMETER)
-        predictions["diameter"] = _predict_by_diameter(predictions[WITH_DIAMETER], folders)
-    scores = compare_predictions(predictions, runs[BASELINE].classes)
-    return {name: methods.get(name, {}) | own for name, own in scores.items()}
+    for name, validation in methods.items():
+        results = validation.run(dealings)
+        predictions[name] = [_get_predictions(result) for result in results]
+        points = [find_convergence(result.evaluations["auroc"]) for result in results]
+        costs = [(point.round, point.t, point.bytes) for point in points]
+        details[name]["converged"] = np.median(costs, 0).tolist()
+    if WITH_DIAMETER in methods:
+        predictions["diameter"] = [
+            _predict_by_diameter(like, methods[WITH_DIAMETER].list_runs(seed))
+            for seed, like in enumerate(predictions[WITH_DIAMETER], 1)
+        ]
+    compared = compare_predictions(predictions)
+    return {name: details.get(name, {}) | own for name, own in compared.items()}
+
+
+def _get_predictions(result: RunResult) -> RunPredictions:
+    assert result.predictions is not None
+    return result.predictions
 
 
 def find_convergence(curve: Sequence[RoundScore]) -> RoundScore:
@@ -117,48 +161,38 @@ def _replace_logits(like: RunPredictions, logits: np.ndarray) -> RunPredictions:
 
 
 def compare_predictions(
-    methods: Mapping[str, RunPredictions], classes: Sequence[str]
+    methods: Mapping[str, Sequence[RunPredictions]],
 ) -> dict[str, dict[str, Any]]:
-    """Return each method's scores, and for both AUROCs its paired difference to `BASELINE`."""
-    scores = {name: _score_at_sites(own, classes) for name, own in methods.items()}
+    """Return each method's scores, and for both AUROCs its paired difference to `BASELINE`.
+
+    Args:
+        methods: the predictions of each method in each dealing of the folds
+    """
+    scores = {name: _score_at_sites(own) for name, own in methods.items()}
     for metric in (SITE_AUROC, "auroc"):
         estimates = {name: _estimate(own, metric) for name, own in methods.items()}
-        for name, estimate in estimates.items():
-            scores[name][metric] = {"mean": _list_interval(estimate)}
-        baseline = estimates.pop(BASELINE)
-        differences = {name: estimate - baseline for name, estimate in estimates.items()}
-        p_values = correct_p_values([one.p_value for one in differences.values()])
-        for (name, difference), p in zip(differences.items(), p_values, strict=True):
-            verdict = decide_verdict(difference, p).claim
-            scores[name][metric] |= {"difference": _list_interval(difference), "verdict": verdict}
+        for name, entry in compare_estimates(estimates, BASELINE).items():
+            scores[name][metric] = {"seeds": estimates[name].values.tolist(), **entry}
     return scores
 
 
-def _score_at_sites(twins: RunPredictions, classes: Sequence[str]) -> dict[str, Any]:
-    """Score each image with the model of its own site."""
-    used = _replace_logits(twins, twins.logits[twins.serves.argmax(0), np.arange(len(twins.sites))])
-    by_site = {
-        site: used.estimate_metric(SITE_AUROC, site) for site in np.unique(used.sites).tolist()
-    }
-    return {
-        **{metric: {"mean": _list_interval(_estimate(used, metric))} for metric in CLASS_METRICS},
-        "confusion": {
-            name: np.bincount(used.classes[0, used.labels == k], minlength=len(classes)).tolist()
-            for k, name in enumerate(classes)
-        },
-        "sites": {
-            site: [one.value, len({*used.patients[used.sites == site]})]
-            for site, one in by_site.items()
-            if one
-        },
-    }
+def _score_at_sites(dealings: Sequence[RunPredictions]) -> dict[str, Any]:
+    """Score each image with the model of its own site, and average over the dealings."""
+    used = [
+        _replace_logits(twins, twins.logits[twins.serves.argmax(0), np.arange(len(twins.sites))])
+        for twins in dealings
+    ]
+    first = used[0]
+    sites = {}
+    for site in np.unique(first.sites).tolist():
+        if auroc := average_models([dealing.estimate_metric(SITE_AUROC, site) for dealing in used]):
+            sites[site] = [auroc.value, len({*first.patients[first.sites == site]})]
+    means = {metric: {"mean": list_interval(_estimate(used, metric))} for metric in CLASS_METRICS}
+    return {**means, "sites": sites}
 
 
-def _estimate(predictions: RunPredictions, metric: str) -> SeedEstimate:
-    one = predictions.estimate_metric(metric)
-    assert one is not None
-    return SeedEstimate(np.array([one.value]), by_patient=(one,), limits=(0, 1), has_folds=True)
-
-
-def _list_interval(estimate: SeedEstimate) -> list[float]:
-    return [estimate.mean, *(estimate.interval or [estimate.mean] * 2)]
+def _estimate(dealings: Sequence[RunPredictions], metric: str) -> SeedEstimate:
+    estimates = tuple(filter(None, (dealing.estimate_metric(metric) for dealing in dealings)))
+    assert len(estimates) == len(dealings)
+    values = np.array([estimate.value for estimate in estimates])
+    return SeedEstimate(values, by_patient=estimates, limits=(0, 1), has_folds=True)

@@ -19,12 +19,12 @@ from p2pftl.experiments.comparison.analysis.predictions import RunPredictions
 from p2pftl.experiments.comparison.analysis.run_results import RoundScore
 from studies import pages
 from studies.__main__ import main
+from studies.grid import Grid
 from studies.layout import format_difference
 from studies.measure import copy_scenarios, run_experiment, summarize_experiment
 from studies.privacy.folds import estimate_site_auroc
 from studies.privacy.heads import Nodules
-from studies.scanner_twins import tabulate_decisions
-from studies.scanner_twins.measurement import compare_predictions, find_convergence
+from studies.scanner_twins.measurement import GRIDS, compare_predictions, find_convergence
 from studies.study import HOME, NAMES, Experiment, Results, get_folder, load_study, read_results
 from tests.support.hub import require_hub_model
 from tests.support.live.nodes import SCENARIO, write_pictures
@@ -168,10 +168,27 @@ def test_scanner_experiment_scores_each_image_with_model_of_its_site() -> None:
         np.arange(6), labels, sites, 0 * labels, np.eye(2)[classes], classes, classes,
         np.array([sites == "a", sites == "b"]),
     )  # fmt: skip
-    found = compare_predictions({"gossip": twins}, ["benign", "malignant"])
-    assert found["gossip"]["sites"] == {"a": [0.75, 3], "b": [1.0, 3]}
-    (row,) = tabulate_decisions(found, "malignant").rows
-    assert list(row[1:]) == ["83.3", "87.5", "83.3", "82.9", 3, 0, 1, 2]
+    found = compare_predictions({"gossip": [twins]})["gossip"]
+    assert found["sites"] == {"a": [0.75, 3], "b": [1.0, 3]}
+    scores = [found[metric]["mean"][0] for metric in ("accuracy", "precision", "recall")]
+    assert scores == pytest.approx([5 / 6, 7 / 8, 5 / 6])
+
+
+@pytest.mark.parametrize(
+    ("optimum", "tried"), [(4, [3, 4, 5]), (6, [3, 4, 5, 6, 7]), (0, [1, 2, 3, 4])]
+)
+def test_grid_grows_until_best_value_has_no_untried_neighbour(
+    optimum: int, tried: list[int]
+) -> None:
+    scores = Grid("key", range(1, 10), 4).search(lambda value: -abs(value - optimum))
+    assert sorted(scores) == tried
+
+
+def test_best_setting_of_each_scanner_baseline_is_inside_its_grid() -> None:
+    for methods in read_results("scanner-twins").values():
+        for name in GRIDS:
+            tried = dict(methods[name]["tried"])
+            assert min(tried) < methods[name]["best"] < max(tried)
 
 
 def test_convergence_round_is_first_round_after_last_score_drop() -> None:
@@ -187,15 +204,18 @@ def read_site_aurocs(study: str, experiment: str) -> dict[str, float]:
 def test_scanner_experiment_results_support_documented_conclusions() -> None:
     nodules, slices = (read_site_aurocs("scanner-twins", key) for key in ("nodules", "slices"))
     assert nodules["gossip"] >= max(0.88, nodules["local"] + 0.015, nodules["pooled"] - 0.01)
-    assert read_results("scanner-twins")["nodules"]["local"]["site_auroc"]["verdict"] == "worse"
+    local = read_results("scanner-twins")["nodules"]["local"]["site_auroc"]
+    assert len(local["seeds"]) == 3
+    assert local["difference"][2] < 0
+    assert local["verdict"] == "undecided"  # after correction, as the README says
     assert slices["gossip"] >= max(slices["local"] + 0.04, slices["scratch"] + 0.06)
     assert slices["fedavg"] >= slices["gossip"] - 0.03
 
 
 def test_new_site_experiment_results_support_documented_conclusions() -> None:
-    results, members = read_results("joining"), read_site_aurocs("scanner-twins", "nodules")
+    results = read_results("joining")
     unlike, left_out = (read_site_aurocs("joining", key) for key in ("unlike", "left-out"))
-    assert left_out["shared"] >= members["gossip"] - 0.02
+    assert left_out["shared"] >= left_out["local-0.9"] + 0.07
     assert unlike["chosen"] >= max(unlike["shared"], unlike["local-0.9"]) - 0.01
     assert [case["warns"] for case in results["confounded"].values()] == [False] + [True] * 5
 
