@@ -3,7 +3,7 @@
 import logging
 from importlib import import_module
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 # `open` is public too, but a star import of it would shadow the built-in.
 __all__ = ["Comparison", "Model", "Run", "compare", "load_model", "run"]
 
