@@ -1,5 +1,5 @@
-# Four hospitals look for nodules with a Cascade R-CNN, and a scanner behind each of them is watched. Synthetic data; about two
-# minutes on 2 quiet cores, and one more the first time, when the patients are drawn. See docs/how-to/detect.md.
+# Four hospitals look for nodules with a Cascade R-CNN, and a scanner behind each of them is watched.
+# The data are synthetic. See docs/how-to/detect.md.
 name: detection
 seed: 1
 rounds: 8

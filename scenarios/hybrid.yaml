@@ -8,7 +8,6 @@ links: {latency: 0.1, bandwidth: 2.0e6, jitter: 0.02, loss: 0.01}
 
 data: {use: synthetic_ct, task: ggo, patients: 96, slices: 3, size: 128, split: {use: dirichlet, alpha: 2.0}, test: 0.2}
 model: {backbone: compact}
-# Adam: with SGD (lr 0.1 or 0.03) the twins stay near guessing for many rounds with some seeds
 training: {optimizer: adam, lr: 0.005, decay: 0.85, batch: 8, steps: 12, shift: 8, flip: true, seconds_per_sample: 0.02}
 
 method: hybrid               # gossip plus a FedAvg server; try --method gossip, fedavg or local

@@ -12,7 +12,6 @@ links: {latency: 0.05, bandwidth: 1.0e7, jitter: 0.05}
 
 data: {use: synthetic_ct, task: ggo, patients: 240, slices: 3, size: 128, split: {use: dirichlet, alpha: 5.0}}
 model: {backbone: compact}
-# Adam: with SGD (lr 0.1) the twins guess for five rounds, and later fall back to it now and then
 training: {optimizer: adam, lr: 0.005, decay: 0.85, batch: 8, steps: 12, shift: 8, flip: true, seconds_per_sample: 0.2}
 
 method: hybrid

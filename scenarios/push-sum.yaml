@@ -8,7 +8,6 @@ topology: {use: one_peer_exponential, twins: 16}
 links: {latency: 0.1, bandwidth: 1.0e7, loss: 0.02}
 
 data: {use: synthetic_ct, task: consolidation, patients: 240, slices: 3, split: {use: quantity, skew: 0.5}}
-# Adam: with SGD (lr 0.1) a quarter of the twins still guess at the end
 training: {optimizer: adam, lr: 0.005, decay: 0.85, batch: 8, steps: 8, shift: 8, flip: true, seconds_per_sample: 0.02}
 
 aggregator: push_sum

@@ -236,9 +236,8 @@ def _conv_norm_relu(inputs: int, outputs: int, dimensions: int, kernel: int = 3)
 def _build_compact(classes: int, dimensions: int = 2, channels: int = 1) -> StagedNetwork:
     """Build the `compact` CNN (about 89,000 parameters) for small images.
 
-    It uses BatchNorm, not GroupNorm: on synthetic CT slices (ground glass or not, 8 twins,
-    Dirichlet 0.3, 60 steps each) BatchNorm reached AUROC 0.97, GroupNorm and no normalisation 0.65.
-    A finding here is a shift in brightness, which normalising each image by itself removes.
+    It uses BatchNorm, not GroupNorm. A finding in CT is often a shift in brightness, which
+    normalising each image by itself removes.
     """
     module = nn.Sequential()
     module.add_module("stem", _conv_norm_relu(channels, 16, dimensions, 5))

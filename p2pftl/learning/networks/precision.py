@@ -22,7 +22,7 @@ FASTER_IN_BF16 = {"amx": _DENSE_BACKBONES, "avx512_bf16": _DENSE_BACKBONES}
 """CPU instructions -> backbones that train and score faster in bfloat16 than in fp32.
 
 Measured by benchmarks/precision.py, channels-last, one thread, batch 32, 64x64: avx512_bf16 on an
-AMD EPYC (docs/performance.md); amx outside this package. mobilenet_v3_small is 2.4 times
+AMD EPYC; amx outside this package. mobilenet_v3_small is 2.4 times
 slower to train, because its depthwise convolutions have no good kernels. GPUs and CPUs with neither
 were not measured: there `auto` is fp32.
 """

@@ -75,7 +75,7 @@ _PATIENTS_NOTE = (
 _SEGMENTATION = """\
 method: gossip_exact    # the mean of FedAvg, without a server; also gossip, fedavg, local, pooled
 task: {use: segmentation, dimensions: 3, balance: 0.5}    # a 3-D U-Net; dimensions: 2 for slices
-training:    # drift_correction: 0.5 helps under label skew, but cost 1 point of Dice on OpenKBP
+training:    # drift_correction: 0.5 can help under label skew, and can cost accuracy otherwise
   {optimizer: adam, lr: 0.01, decay: 0.93, batch: 2, steps: 10, reset_optimizer: false,
    drift_correction: 0}
 evaluate: {every: 10}   # rounds between tests, which take long on volumes"""
