@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 LEARNING_RATES = (0.0001, 0.0003, 0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0)
 SHRINKAGES = (0.01, 0.1, 0.3, 0.6, 0.9, 0.97, 0.99, 0.999)
@@ -27,3 +28,8 @@ class Grid:
             if not untried:
                 return scores
             scores[untried[0]] = score(untried[0])
+
+
+def summarize_search(scores: dict[float, float]) -> dict[str, Any]:
+    """Return the `tried` values with their scores, and the `best` value, for a results file."""
+    return {"tried": sorted(scores.items()), "best": max(scores, key=scores.__getitem__)}

@@ -25,7 +25,7 @@ from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.pretraining import pin_pretrained_model
 from studies import public_images
-from studies.grid import LEARNING_RATES, SHRINKAGES, Grid
+from studies.grid import LEARNING_RATES, SHRINKAGES, Grid, summarize_search
 from studies.measure import compare_estimates, compare_variants, list_interval
 from studies.study import Experiment, Results, Variants
 
@@ -112,9 +112,8 @@ def _compare_methods(file: Path, out: Path, folds: int, dealings: int) -> Varian
 
     # Tune the baselines. Clustered FL is FedAvg until it splits, so it gets the same rate.
     for name, grid in GRIDS.items():
-        scores = methods[name].tune(grid)
-        best = max(scores, key=scores.__getitem__)
-        details[name] = {"tried": sorted(scores.items()), "best": best}
+        details[name] = summarize_search(methods[name].tune(grid))
+        best = details[name]["best"]
         methods[name] = replace(methods[name], settings=(f"{grid.key}={best}",))
     methods["clustered"] = replace(methods["clustered"], settings=methods["fedavg"].settings)
 
