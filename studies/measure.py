@@ -83,12 +83,14 @@ def compare_variants(
         raise KeyboardInterrupt
 
 
-def run_variant(scenario: Path, variant: str, seed: int, out: Path) -> None:
-    """Run one variant of a scenario, unless the folder `out` holds a finished run."""
+def run_variant(scenario: Path, variant: str, seed: int, out: Path, **keys: Any) -> None:
+    """Run one variant with these `keys` changed, unless the folder `out` holds a finished run."""
     if (out / "summary.json").exists() and p2pftl.open(out).summary["status"] in FINISHED:
         return
     print(f"{scenario.stem}: {variant}, seed {seed}", flush=True)
-    p2pftl.run(scenario, variant=variant, out=out, seed=seed, quiet=True, force=True, report=False)
+    options: dict[str, Any] = {"out": out, "quiet": True, "force": True, "report": False}
+    settings = {f"variants.{variant}.{key}": value for key, value in keys.items()}
+    p2pftl.run(scenario, variant=variant, seed=seed, **options, **settings)
 
 
 def summarize_experiment(experiment: Experiment, out: Path) -> Variants:
