@@ -2,14 +2,23 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from pathlib import Path
+from statistics import fmean
 from typing import Any
 
+import p2pftl
 from p2pftl.experiments.comparison.output.charts import VariantCurves
 from p2pftl.reporting.report.figures.figure import Chart
 from p2pftl.reporting.results.table import Table
+from studies.grid import LEARNING_RATES, Grid, summarize_search
 from studies.layout import format_interval, to_percent
+from studies.measure import run_experiment, run_variant
 from studies.study import Experiment, Results, Study
 
+EXPERIMENT = Experiment("real.yaml", ["accuracy"], "fedavg")
+GRID = Grid("training.lr", LEARNING_RATES, 0.3)
+TUNING_SEEDS = 3
 SERVERLESS = ("gossip-lda", "gossip-exact")
 METHODS = {
     "gossip-lda": "gossip, LDA",
@@ -18,9 +27,26 @@ METHODS = {
     "fedavg": "FedAvg",
 }
 FAULTS = {
-    "absent": ("% of twins absent", (25, 50)),
+    "absent": ("% of twins absent", (50,)),
     "outage": ("% of rounds without server", (50, 100)),
 }
+
+
+def measure(scenarios: Path, out: Path, repeats: int) -> Results:
+    """Tune the learning rate of the trained heads, and run every variant with `repeats` seeds."""
+    seeds = [*range(1, repeats + 1)]
+
+    def score(rate: float) -> float:
+        accuracies = []
+        for seed in seeds[:TUNING_SEEDS]:
+            folder = out / f"rate-{rate}" / f"seed-{seed}"
+            run_variant(scenarios / EXPERIMENT.file, "fedavg", seed, folder, **{GRID.key: rate})
+            accuracies.append(p2pftl.open(folder).summary["mean"]["accuracy"])
+        return fmean(accuracies)
+
+    search = summarize_search(GRID.search(score))
+    tuned = replace(EXPERIMENT, settings=[f"seeds={seeds}", f"{GRID.key}={search['best']}"])
+    return {"real": run_experiment(tuned, scenarios, out / "real"), "tuning": {"fedavg": search}}
 
 
 def get_accuracy(results: Results, method: str, fault: str, size: int) -> Any:
@@ -53,4 +79,4 @@ def build_panels(results: Results) -> list[Chart]:
     return panels
 
 
-STUDY = Study({"real": Experiment("real.yaml", ["accuracy"], "fedavg")}, build_tables, build_panels)
+STUDY = Study({}, build_tables, build_panels, measure)
