@@ -15,8 +15,7 @@ data:
   size: 64
   split: scanner
 
-# The central 32 pixels, enlarged to 64, and no layer4. Both were chosen on these images.
-model: {use: timm/resnet18.a1_in1k, size: 64, crop: 0.5, embedding: all, levels: 4}
+model: {use: timm/resnet18.a1_in1k, size: 112}
 method: gossip_lda
 evaluate: {positive_class: malignant}
 local_baseline: true

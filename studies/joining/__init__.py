@@ -15,9 +15,8 @@ EXPERIMENTS = {
 }
 METHODS = {
     "shared": "shared LDA",
-    "chosen": "each site's choice",
-    "local-0.9": "local LDA, shrink 0.9",
-    "local-0.3": "local LDA, shrink 0.3",
+    "chosen": "each site's peer weights",
+    **{f"local-{shrink}": f"local LDA, shrink {shrink}" for shrink in (0.6, 0.9, 0.97)},
 }
 CONFOUNDED = {
     "nodules-100": "nodules as they are",

@@ -6,6 +6,6 @@ topology:
   names: [GE-LightSpeed16, GE-LightSpeedPlus, GE-LightSpeedPro16, GE-LightSpeedQXi, GE-LightSpeedUltra,
           GE-LightSpeedVCT, Philips, Siemens, Toshiba]
 data: {use: images, manifest: ../data/lidc_nodules/manifest.csv, size: 64, split: scanner, validation: 0.1}
-model: {use: timm/resnet18.a1_in1k, size: 64, crop: 0.5, embedding: all, levels: 4}
+model: {use: timm/resnet18.a1_in1k, size: 112}
 method: gossip_lda
 exchange: {head: shared}   # the question is what one common model learns
