@@ -2,7 +2,7 @@
 rounds: 3
 topology: {use: ring, twins: 3}
 data: {use: images, size: 32, split: site, test: 0.05, validation: 0.01}
-model: {use: timm/resnet18.a1_in1k, size: 64, embedding: all, levels: 4}
+model: {use: timm/resnet18.a1_in1k, size: 64}
 method: fedavg
 transfer: {use: last_blocks, blocks: 2}
 training: {optimizer: adam, lr: 0.001, batch: 32, loss: balanced}

@@ -8,10 +8,11 @@ models: none
 previews: false
 checkpoint: {every: 100, seconds: null}
 
+# The study tunes knowledge.shrink and training.lr on the runs without a stage 1.
 variants:
-  lda: {method: gossip_lda, knowledge: {use: lda, shrink: 0.9}, exchange: {head: shared}}
+  lda: {method: gossip_lda, knowledge: {use: lda}, exchange: {head: shared}}
   fedavg:
     method: fedavg
     rounds: 30
-    training: {optimizer: adam, lr: 0.005, batch: 32, reset_optimizer: false, loss: balanced, augment: "turns.py:turn"}
+    training: {optimizer: adam, batch: 32, reset_optimizer: false, loss: balanced, augment: "turns.py:turn"}
     evaluate: {every: 30}

@@ -6,6 +6,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from statistics import fmean
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -15,6 +16,7 @@ import p2pftl
 from p2pftl.core.intervals import Estimate, compute_confidence_interval, estimate_mean_auroc
 from p2pftl.experiments.runner.run_folder import SOURCE_FOLDER
 from p2pftl.reporting.results.finished_run import load_run
+from studies.grid import LEARNING_RATES, SHRINKAGES, Grid, summarize_search
 from studies.study import Results, Variants
 from studies.tables import write_table
 from studies.two_stage.cohorts import COLUMNS, FOLDS, Cohorts, cut_nodules, cut_patches
@@ -22,6 +24,10 @@ from studies.two_stage.cohorts import COLUMNS, FOLDS, Cohorts, cut_nodules, cut_
 VALIDATION_PATIENTS = 2  # each site holds one out, on whom nothing is chosen here
 NO_TASK = "none"
 TASKS = {"nodule": "nodule or not", "size": "large or small"}
+GRIDS = {
+    "lda": Grid("knowledge.shrink", SHRINKAGES, 0.9),
+    "fedavg": Grid("training.lr", LEARNING_RATES, 0.003),
+}
 
 
 class Arm(NamedTuple):
@@ -88,33 +94,47 @@ class Runs:
 
     def compare_tasks(self, arm: Arm, folds: int, draws: int) -> Variants:
         """Return the AUROC after each first task, and its paired difference to that without."""
+        search = summarize_search(self.tune(arm, folds))
         aurocs = {
-            task: [[self.score(arm, task, k, draw) for draw in range(draws)] for k in range(folds)]
+            task: [
+                [self.score(arm, task, fold, draw, search["best"]) for draw in range(draws)]
+                for fold in range(folds)
+            ]
             for task in (NO_TASK, *TASKS)
         }
         results = {task: {"mean": estimate_interval(own)} for task, own in aurocs.items()}
+        results[NO_TASK] |= search
         for task in TASKS:
             gains = (np.array(aurocs[task]) - np.array(aurocs[NO_TASK])).tolist()
             results[task]["difference"] = estimate_interval(gains)
             results[task]["gains"] = [one.value for fold in gains for one in fold]
         return results
 
-    def score(self, arm: Arm, task: str, fold: int, draw: int) -> Estimate:
-        """Return the AUROC of one stage 2, which is run unless it has been."""
-        folder = self._locate(arm, task, fold, draw)
+    def tune(self, arm: Arm, folds: int) -> dict[float, float]:
+        """Return the first draw's AUROC without a stage 1, for each value that the search tries."""
+
+        def score(value: float) -> float:
+            return fmean(self.score(arm, NO_TASK, fold, 0, value).value for fold in range(folds))
+
+        return GRIDS[arm.method].search(score)
+
+    def score(self, arm: Arm, task: str, fold: int, draw: int, value: float) -> Estimate:
+        """Return the AUROC of one stage 2 with this `value` of its grid. Finished runs are kept."""
+        folder = self.out / arm.name / f"{task}-{fold}-{draw}-{value}"
         if not (folder / "finished").exists():
             table = self.images / "stage-2.csv"
             patients = arm.patients + VALIDATION_PATIENTS
             write_table(table, COLUMNS, self.cohorts.draw_second_stage(fold, patients, draw))
             settings: dict[str, Any] = {"data.manifest": table, "seed": fold, "out": folder}
+            settings[f"variants.{arm.method}.{GRIDS[arm.method].key}"] = value
             if task != NO_TASK:
-                settings["source"] = self._prepare_source(arm.start, task, fold, folder)
+                settings["source"] = self._prepare_source(arm.start, task, fold)
             file = self.scenarios / f"{arm.start}-2.yaml"
             p2pftl.run(file, variant=arm.method, quiet=True, force=True, report=False, **settings)
             (folder / "finished").touch()
         return _read_auroc(folder)
 
-    def _prepare_source(self, start: str, task: str, fold: int, target: Path) -> dict[str, Path]:
+    def _prepare_source(self, start: str, task: str, fold: int) -> dict[str, Path]:
         """Write table and scenario of a stage 1, and return the section `source` for a run."""
         table = self.images / f"{task}-{fold}.csv"
         write_table(table, COLUMNS, self.cohorts.list_first_stage(fold, task))
@@ -123,11 +143,10 @@ class Runs:
         file = self.scenarios / f"{start}-{task}-{fold}.yaml"
         file.write_text(yaml.safe_dump(scenario), "utf-8")
         # The first run that needs this stage 1 runs it for all.
-        first = self._locate(next(arm for arm in ARMS if arm.start == start), task, fold, 0)
-        return {"scenario": file} | ({} if target == first else {"folder": first / SOURCE_FOLDER})
-
-    def _locate(self, arm: Arm, task: str, fold: int, draw: int) -> Path:
-        return self.out / arm.name / f"{task}-{fold}-{draw}"
+        for run in self.out.glob(f"{start}-*/{task}-{fold}-*"):
+            if (run / "finished").exists() and (run / SOURCE_FOLDER).is_dir():
+                return {"scenario": file, "folder": run / SOURCE_FOLDER}
+        return {"scenario": file}
 
 
 def _read_auroc(folder: Path) -> Estimate:
