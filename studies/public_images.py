@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import numpy as np
-from PIL import Image, ImageOps
+from PIL import Image
 
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.errors import DataError, codes
@@ -18,18 +18,17 @@ NODULES = "lidc_nodules"
 TUMOURS = "volumes/msd_lung_patches"
 SLICES = "iqothnccd_ct"
 SIZE = 64
-PATCH = 32
 ZOOMS = (1, 0.85, 0.7, 0.55)
 LUNG_PATCHES = 960  # with the tumours, as many images as a projection uses
 AIR, LEAST_AIR = 110, 0.4  # a grey level, and the share of a patch that must be darker
 
 
-def check_data(data: Path, *others: str) -> None:
+def check_data(data: Path) -> None:
     """Raise a DataError if a data set is missing."""
-    for folder in (data / name for name in (NODULES, TUMOURS, SLICES, *others)):
+    for folder in (data / name for name in (NODULES, TUMOURS, SLICES)):
         if not folder.is_dir():
             fix = "get the data that docs/results/index.md lists"
-            raise DataError(codes.DATA_NOT_FOUND, "is no folder", where=str(folder), fix=fix)
+            raise DataError(codes.DATA_NOT_FOUND, "no such folder", where=str(folder), fix=fix)
 
 
 def write_patches(data: Path, folder: Path) -> None:
@@ -51,7 +50,7 @@ def _cut_tumours(data: Path) -> Iterator[Image.Image]:
     with np.load(data / TUMOURS / "patches.npz") as arrays:
         for patch in (*arrays["val_images"], *arrays["test_images"]):
             for turns, share in enumerate(ZOOMS):
-                yield _frame(Image.fromarray(np.rot90(patch, turns)), share)
+                yield _zoom(Image.fromarray(np.rot90(patch, turns)), share)
 
 
 def _cut_lungs(data: Path) -> Iterator[Image.Image]:
@@ -62,17 +61,16 @@ def _cut_lungs(data: Path) -> Iterator[Image.Image]:
         with Image.open(file) as picture:
             slices.append(np.asarray(picture.convert("L").resize((512, 512))))
     while count < LUNG_PATCHES:
-        index, top, left = generator.integers((0, 130, 90), (len(slices), 350, 390))
-        patch = slices[index][top : top + PATCH, left : left + PATCH]
+        index, top, left = generator.integers((0, 114, 74), (len(slices), 334, 374))
+        patch = slices[index][top : top + SIZE, left : left + SIZE]
         if (patch < AIR).mean() > LEAST_AIR:
             count += 1
-            yield _frame(Image.fromarray(patch), 1)
+            yield Image.fromarray(patch)
 
 
-def _frame(picture: Image.Image, share: float) -> Image.Image:
-    """Return the central `share` of a square picture, in the margin that `model.crop` removes."""
+def _zoom(picture: Image.Image, share: float) -> Image.Image:
+    """Return the central `share` of a square picture, at the size of a nodule crop."""
     low = picture.width * (1 - share) / 2
     high = picture.width * (1 + share) / 2
     box = low, low, high, high
-    patch = picture.convert("L").resize((PATCH, PATCH), Image.Resampling.BILINEAR, box)
-    return ImageOps.expand(patch, (SIZE - PATCH) // 2)
+    return picture.convert("L").resize((SIZE, SIZE), Image.Resampling.BILINEAR, box)

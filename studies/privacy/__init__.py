@@ -30,10 +30,6 @@ ATTACKS = {
     ("private audit", "patient_added"): "a later sum, epsilon 3",
     ("private audit", "knows_all_others"): "the sum, epsilon 3, all other patients known",
 }
-CHANGES = {
-    "secure sum": "secure sum against plain sum, no noise",
-    "run": "shared head of a run against this study's code",
-}
 
 
 def measure(scenarios: Path, out: Path, repeats: int) -> Results:
@@ -53,16 +49,10 @@ def build_tables(results: Results) -> dict[str, Table]:
     attacks = [
         [title, *_format_attack(results[key][name])] for (key, name), title in ATTACKS.items()
     ]
-    changes = [
-        [title, f"{change['largest']:.1g}", f"{change['spread']:.2g}", str(change["classes"])]
-        for name, title in CHANGES.items()
-        for change in [results["changes"][name]]
-    ]
     columns = [column for title in SITES.values() for column in (title, "minus alone")]
     return {
         "heads": Table(["head", *columns], heads),
         "attacks": Table(["the attacker sees", "AUROC", ">members", ">others"], attacks),
-        "changes": Table(["", ">largest change", ">spread of logits", ">classes changed"], changes),
     }
 
 

@@ -24,7 +24,7 @@ from p2pftl.twin.secure_aggregation import masking
 from p2pftl.twin.security.keys import KeyStore
 
 CLASSES = 2
-LOCAL_SHRINKS = (None, 0.3, 0.6, 0.9, 0.97)
+LOCAL_SHRINKS = (None, 0.3, 0.6, 0.9, 0.97, 0.99)
 
 
 @dataclass(frozen=True)

@@ -8,6 +8,6 @@ topology:
   names: [GE-LightSpeed16, GE-LightSpeedPlus, GE-LightSpeedPro16, GE-LightSpeedQXi, GE-LightSpeedUltra,
           GE-LightSpeedVCT, Philips, Siemens, Toshiba]
 data: {use: images, manifest: ../data/lidc_nodules/manifest.csv, size: 64, split: scanner}
-model: {use: timm/resnet18.a1_in1k, size: 64, crop: 0.5, embedding: all, levels: 4}   # 512 features
+model: {use: timm/resnet18.a1_in1k, size: 112, embedding: centre}   # 512 features
 method: gossip_lda
 previews: false
