@@ -16,4 +16,4 @@ variants:
   epsilon-8: {privacy: {epsilon: 8}}
   epsilon-1: {privacy: {epsilon: 1}}
 
-tune: {trials: 3, values: {training.lr: [0.003, 0.01, 0.03]}}
+tune: {trials: 5, values: {training.lr: [0.003, 0.01, 0.03, 0.1, 0.3]}}
