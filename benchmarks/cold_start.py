@@ -1,9 +1,10 @@
 """Compare how soon this checkout and another revision start, each with an empty cache.
 
-Both take turns at two runs: their own quickstart with its report, and eight actors up to the end of
-the first round. Use idle cores.
+Both take turns at each case. `quickstart` is their own quickstart with its report. `first-round`
+(eight actors) and `1000-twins` (the series `frozen` of `benchmarks.scale`) are timed up to the end
+of the first round. Use idle cores.
 
-python -m benchmarks.cold_start REVISION_OR_FOLDER [--repeat 3] [--out FILE.json]
+python -m benchmarks.cold_start REVISION_OR_FOLDER [--cases CASE ...] [--repeat 3] [--out FILE.json]
 """
 
 from __future__ import annotations
@@ -18,12 +19,14 @@ import yaml
 
 from benchmarks.guard import ROOT, install_checkout
 from benchmarks.results import middle, save
+from benchmarks.scale import describe_frozen_series
 from benchmarks.watch import watch
 from benchmarks.workload import Workload, scenario, write_noise
 from p2pftl.core.events import RoundDone
 from p2pftl.reporting.results.event_log import EVENTS_FILE, read_events
 
-CASES = ("first-round", "quickstart")
+DEFAULT_CASES = ("first-round", "quickstart")
+CASES = (*DEFAULT_CASES, "1000-twins")
 
 
 def time_cold_run(case: str, checkout: Path, packages: Path) -> dict[str, float]:
@@ -31,7 +34,7 @@ def time_cold_run(case: str, checkout: Path, packages: Path) -> dict[str, float]
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         out = folder / "run"
-        arguments = [str(_write_eight_actors(folder)), "--no-report"]
+        arguments = [str(_write_scenario(case, folder)), "--no-report"]
         if case == "quickstart":
             file = checkout / "scenarios" / "quickstart.yaml"
             arguments = [str(file) if file.exists() else "quickstart"]
@@ -39,7 +42,7 @@ def time_cold_run(case: str, checkout: Path, packages: Path) -> dict[str, float]
         command = [sys.executable, "-m", "p2pftl", "run", *arguments, "--out", str(out)]
         seen = watch(command, folder=folder, awaited=out / EVENTS_FILE, **variables)
         end = seen.ended
-        if case == "first-round":
+        if case != "quickstart":
             end = seen.appeared + max(
                 wall
                 for wall, event in read_events(out / EVENTS_FILE)
@@ -48,11 +51,15 @@ def time_cold_run(case: str, checkout: Path, packages: Path) -> dict[str, float]
     return {"wall": end - seen.started, "cpu": seen.cpu(seen.started, end)}
 
 
-def _write_eight_actors(folder: Path) -> Path:
+def _write_scenario(case: str, folder: Path) -> Path:
     work = Workload("M1", twins=8, rounds=2)
+    keys: dict[str, Any] = {"twins_per_actor": 1}
+    if case == "1000-twins":
+        work = Workload("M1", twins=1000, rounds=2, images=32)
+        keys = {**describe_frozen_series(work.twins), "twins_per_actor": "auto"}
     write_noise(folder / "noise.npz", work)
     file = folder / "bench.yaml"
-    file.write_text(yaml.safe_dump(scenario(work, folder / "noise.npz", twins_per_actor=1)))
+    file.write_text(yaml.safe_dump(scenario(work, folder / "noise.npz", **keys)))
     return file
 
 
@@ -60,7 +67,7 @@ def main() -> None:
     """Print the ratios of the median times and, if asked, write all times as JSON."""
     options = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     options.add_argument("base", help="git revision, or folder of another checkout")
-    options.add_argument("--cases", nargs="+", choices=CASES, default=CASES)
+    options.add_argument("--cases", nargs="+", choices=CASES, default=DEFAULT_CASES)
     options.add_argument("--repeat", type=int, default=3)
     options.add_argument("--out", type=Path)
     chosen = options.parse_args()

@@ -44,7 +44,9 @@ def measure_point(series: str, twins: int, rounds: int, folder: Path) -> dict[st
     work = Workload("M1", twins, rounds, images=32 if series == "frozen" else 256)
     archive = folder / "noise.npz"
     write_noise(archive, work)
-    described = scenario(work, archive, **(_frozen(twins) if series == "frozen" else {}))
+    described = scenario(
+        work, archive, **(describe_frozen_series(twins) if series == "frozen" else {})
+    )
     found = measure.p2pftl(
         described, folder, "--set", "twins_per_actor=auto", memory=True, cores=cores()
     )
@@ -64,8 +66,8 @@ def measure_point(series: str, twins: int, rounds: int, folder: Path) -> dict[st
     }
 
 
-def _frozen(twins: int) -> dict[str, Any]:
-    """Epidemic gossip: every twin sends to two others, drawn anew each round."""
+def describe_frozen_series(twins: int) -> dict[str, Any]:
+    """Return the scenario keys of `frozen`: each round, a twin sends to two random others."""
     return {**FROZEN, "topology": {"use": "epidemic", "s": min(2, twins - 1), "twins": twins}}
 
 
