@@ -23,7 +23,7 @@ from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.learning.config import ComputeSettings, ModelSpec, TrainingConfig
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.tasks.interfaces import DataShape, TwinSetup
-from p2pftl.learning.tasks.segmentation.loss import compute_partial_loss
+from p2pftl.learning.tasks.segmentation.loss import compute_partial_label_loss
 from p2pftl.learning.tasks.segmentation.network import VolumeUNet
 from p2pftl.learning.tasks.segmentation.patches import sample_patches
 from p2pftl.learning.tasks.segmentation.policy import DEFAULT_WIDTHS, LEVELS, Segmentation
@@ -89,7 +89,7 @@ def build_loop(volumes: VolumeCohort, steps: int) -> Callable[[int], None]:
             rows = generator.choice(len(volumes), BATCH, replace=False)
             batch = sample_patches(volumes, rows, PATCH, 1, 0.75, False, generator)
             optimizer.zero_grad()
-            compute_partial_loss(network(batch.inputs), batch.targets).backward()  # type: ignore[no-untyped-call]
+            compute_partial_label_loss(network(batch.inputs), batch.targets).backward()  # type: ignore[no-untyped-call]
             optimizer.step()
 
     return run_round

@@ -24,7 +24,7 @@ from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.scanner.qa.protocol import PhantomProtocol
 from p2pftl.scanner.qa.water_phantom import scan_water_phantom
 from p2pftl.scanner.synthetic.acquisition import simulate_acquisition
-from p2pftl.scanner.synthetic.anatomy.build import draw_patient_build
+from p2pftl.scanner.synthetic.anatomy.build import sample_body_measurements
 from p2pftl.scanner.synthetic.anatomy.patient import SyntheticPatient
 from p2pftl.scanner.synthetic.dicom_write import DicomStudy, create_ct_slice
 from p2pftl.scanner.synthetic.hardware_condition import NO_FAULTS, HardwareCondition
@@ -75,7 +75,9 @@ class SimulatedCt:
         label, thickness = CLASSES[number % len(CLASSES)], self.settings.slice_mm
         seeds = (derive_seed(0, self.station, number, attempt) for attempt in count())
         seed = next(
-            s for s in seeds if CLASSES[draw_patient_build(s).contrast_enhancement > 0] == label
+            s
+            for s in seeds
+            if CLASSES[sample_body_measurements(s).contrast_enhancement > 0] == label
         )
         patient = SyntheticPatient(seed, size=self.size)
         heart = round(HEART_LEVEL * patient.build.lung_mm)

@@ -55,7 +55,7 @@ def _print_findings(found: dict[str, Any]) -> None:
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
         print_text("  " + "  ".join(map(str.ljust, row, widths)).rstrip())
-    for term, line in wording.explain_table(found).items():
+    for term, line in wording.explain_audit_table(found).items():
         print_text(f"{term}: {line}")
     for note in found["notes"]:
         print_text(f"note {note}")

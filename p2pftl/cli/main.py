@@ -344,9 +344,9 @@ def new(
     force: Annotated[bool, typer.Option("--force", help="Overwrite NAME.yaml.")] = False,
 ) -> int:
     """Write a starter scenario, for synthetic CT or for a folder of your images."""
-    from p2pftl.scenario.starters.template import write_starter
+    from p2pftl.scenario.starters.template import write_starter_scenario
 
-    starter = write_starter(name, data=data, labels=labels, folders=folders, force=force)
+    starter = write_starter_scenario(name, data=data, labels=labels, folders=folders, force=force)
     path = starter.path
     if starter.found:
         print_text(f"found {starter.found}")
@@ -385,10 +385,11 @@ def report(
 
     if images:
         from p2pftl.experiments.inference.cases import write_example_predictions
-        from p2pftl.live.site_plan import restore_twin
+        from p2pftl.live.site_plan import reload_twin_data
 
         print_text(
-            f"page {write_example_predictions(folder, restore_twin)} (it shows patients' images)"
+            f"page {write_example_predictions(folder, reload_twin_data)}"
+            " (it shows patients' images)"
         )
     print_text(f"report {write_run_report(folder, scanner or ())}")
     return 0

@@ -29,7 +29,10 @@ def run_node(
     With `stays`, the node waits for the next experiment after the current one ends.
     """
     environment = dict(os.environ)  # before Ray or a scenario's code adds to it
-    from p2pftl.live.consortium.standby import relay_until_next_experiment, should_stand_by
+    from p2pftl.live.consortium.standby import (
+        relay_until_next_experiment,
+        should_wait_for_next_experiment,
+    )
     from p2pftl.live.site_run import run_site
     from p2pftl.reporting.report.terminal.live import choose_display
 
@@ -44,7 +47,7 @@ def run_node(
         view = choose_display(quiet)
         outcome = run_site(admission, executor, view=view, time_limit=time_limit, stays=stays)
     except P2pftlError as error:
-        if not (stays and should_stand_by(admission, error)):
+        if not (stays and should_wait_for_next_experiment(admission, error)):
             raise
         problem = str(error)
         print_text(problem, sys.stderr)

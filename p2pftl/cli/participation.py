@@ -21,13 +21,13 @@ def seal(
 ) -> int:
     """Show the cohort and its privacy cost, and freeze it for a private release."""
     from p2pftl.live.consortium.experiments import find_experiment
-    from p2pftl.live.consortium.sealing import preview_seal
+    from p2pftl.live.consortium.sealing import preview_cohort_to_seal
     from p2pftl.live.membership.decisions import DecisionStore
     from p2pftl.live.membership.site import open_site
 
     target = find_experiment(open_site(folder), experiment)
     name = target.terms.name
-    preview = preview_seal(target, is_continuous=continuous)
+    preview = preview_cohort_to_seal(target, is_continuous=continuous)
     print_table(preview.classes)
     print_text("")
     print_table(preview.costs)
@@ -36,7 +36,7 @@ def seal(
     if not yes:
         action = f"release these patients for {name}"
         prompts.require_confirmation(action, "the cohort was not sealed")
-    DecisionStore(target.site.folder, target.site.experiment).record_seal(preview.seal)
+    DecisionStore(target.site.folder, target.site.experiment).record_cohort_seal(preview.seal)
     later = "follow in batches, at the same cost" if continuous else "stay out until the next seal"
     print_text(f"sealed the cohort of {name}; later patients {later}")
     print_text("while the node runs, p2pftl site status shows who is awaited")
@@ -54,7 +54,10 @@ def decline(
     If a prolongation of the experiment is proposed, only the prolongation is refused.
     """
     from p2pftl.live.consortium.experiments import find_experiment
-    from p2pftl.live.consortium.prolongation import find_pending_prolongation, refuse_prolongation
+    from p2pftl.live.consortium.prolongation import (
+        find_pending_end_date_proposal,
+        refuse_later_end_date,
+    )
     from p2pftl.live.consortium.roster import decline_experiment
     from p2pftl.live.membership.decisions import read_end_date
     from p2pftl.live.membership.site import open_site
@@ -62,11 +65,11 @@ def decline(
     target = find_experiment(open_site(folder), experiment)
     name = target.terms.name
     is_confirmed = yes or (experiment is not None and not prompts.has_terminal())
-    if not target.proposal and (later := find_pending_prolongation(target.site, target.terms)):
+    if not target.proposal and (later := find_pending_end_date_proposal(target.site, target.terms)):
         subject = f"the prolongation of {name} until {later.ends}"
         if not is_confirmed:
             prompts.require_confirmation(f"refuse only {subject}", f"{subject} was not refused")
-        refuse_prolongation(target.site, target.terms, later)
+        refuse_later_end_date(target.site, target.terms, later)
         ends = read_end_date(target.site.folder, target.terms)
         print_text(f"refused only {subject}; this site keeps the end date {ends}")
         print_text(f"this site is still a member of {name}, and the others still count on it")

@@ -473,10 +473,14 @@ def _write_federation(
     from p2pftl.live.membership.consent import find_current_federation_file
     from p2pftl.live.membership.federation_file import FEDERATION_SUFFIX, read_federation
     from p2pftl.live.membership.records import format_fingerprint
-    from p2pftl.live.organiser import create_federation, load_without_data, propose_experiment
+    from p2pftl.live.organiser import (
+        create_federation,
+        load_scenario_without_data,
+        propose_experiment,
+    )
 
     path, *cards = files
-    scenario = load_without_data(path, settings)
+    scenario = load_scenario_without_data(path, settings)
     out = out or Path(f"{scenario.name}{FEDERATION_SUFFIX}")
     _check_federation_output(out, after, force)
     if after:
@@ -566,11 +570,11 @@ def _close_roster(site: "Site", path: Path, *, asks: bool) -> None:
 
 
 def _prolong(site: "Site", path: Path, days: int) -> None:
-    from p2pftl.live.consortium.prolongation import propose_prolongation
+    from p2pftl.live.consortium.prolongation import propose_later_end_date
     from p2pftl.live.membership.federation_file import read_federation
 
     file = read_federation(path)
-    ends = propose_prolongation(file, site, days)
+    ends = propose_later_end_date(file, site, days)
     print_text(f"proposed to prolong {file.terms.name} until {ends}")
     print_text(f"fingerprint {file.terms.experiment_key}")
     print_text(APPROVE_NEXT)
@@ -579,7 +583,7 @@ def _prolong(site: "Site", path: Path, days: int) -> None:
 def _needs_seal(admission: "AdmittedSite") -> bool:
     is_private = admission.file.terms.outline.has_private_statistics
     has_twins = bool(admission.site.config.twins)
-    return is_private and has_twins and admission.consent.decisions.read_seal() is None
+    return is_private and has_twins and admission.consent.decisions.read_cohort_seal() is None
 
 
 def is_federation_file(file: Path) -> bool:
@@ -714,7 +718,7 @@ def _print_network(view: "NetworkView", own: str, rounds: int) -> None:
             notes.append(f"{name}: {site.problem}")
     _print_rows(rows, has_header=True)
     notes += map(format_new_card_notice, view.pending)
-    notes += view.describe_unawaited_sites()
+    notes += view.describe_sites_no_longer_awaited()
     notes.append(view.describe_completed_sums())
     if view.is_current:
         notes += view.sum_wait.format_lines(own)

@@ -71,7 +71,7 @@ class Estimate:
         patients = max(
             int(np.count_nonzero(one.influence)) or one.patients for one in (self, other)
         )
-        (first, second) = stack_influences((self, other))
+        (first, second) = stack_patient_influences((self, other))
         added = 0.0
         # The mean over several equal models differs from one of them by rounding.
         is_same = np.allclose([self.value, *first], [other.value, *second], rtol=0, atol=1e-12)
@@ -120,7 +120,7 @@ class Estimate:
         return value, *_compute_wilson_limits(self.value, size)
 
 
-def stack_influences(estimates: Sequence[Estimate]) -> Floats:
+def stack_patient_influences(estimates: Sequence[Estimate]) -> Floats:
     """Return a zero-padded matrix [estimates, patients] of each patient's effect on an estimate."""
     stacked = np.zeros((len(estimates), max(len(one.influence) for one in estimates)))
     for row, one in zip(stacked, estimates, strict=True):
@@ -263,7 +263,7 @@ def average_estimates(
     shares = np.array(weights or [1.0] * len(estimates))[[part is not None for part in estimates]]
     value = fmean([part.value for part in parts], shares.tolist())
     shares = shares / shares.sum()
-    influence = shares @ stack_influences(parts)
+    influence = shares @ stack_patient_influences(parts)
     patients = max(int(np.count_nonzero(influence)), *(part.patients for part in parts))
     sizes = None
     if all(part.sizes for part in parts):

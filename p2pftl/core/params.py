@@ -149,7 +149,7 @@ def gather_ranges(vector: Vector, ranges: Ranges) -> Vector:
 
     It is `vector` itself if the ranges cover it, else a copy.
     """
-    if covers_vector(ranges, len(vector)):
+    if ranges_cover_whole_vector(ranges, len(vector)):
         return vector
     if not ranges:
         return np.empty(0, np.float32)
@@ -161,7 +161,7 @@ def scatter_ranges(vector: Vector, ranges: Ranges, part: Vector) -> Vector:
 
     It is `part` itself if the ranges cover the vector, else a copy.
     """
-    if covers_vector(ranges, len(vector)):
+    if ranges_cover_whole_vector(ranges, len(vector)):
         return part
     result = vector.copy()
     offset = 0
@@ -171,7 +171,7 @@ def scatter_ranges(vector: Vector, ranges: Ranges, part: Vector) -> Vector:
     return result
 
 
-def covers_vector(ranges: Ranges, size: int) -> bool:
+def ranges_cover_whole_vector(ranges: Ranges, size: int) -> bool:
     """Return whether `ranges` cover a vector of `size` elements."""
     return ranges == ((0, size),)
 

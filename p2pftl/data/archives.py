@@ -133,7 +133,7 @@ def open_file(path: Path, where: str, cap: int) -> BinaryIO:
     raise problem  # outside `except`, so that no file name is chained to it
 
 
-def read_file_stamp(path: Path) -> tuple[int, ...]:
+def read_file_change_signature(path: Path) -> tuple[int, ...]:
     """Return the inode, size and timestamps of a file, for detecting changes.
 
     For a zip member they are those of the zip file. The tuple is empty if the file is not
@@ -158,7 +158,7 @@ def _read_member(zipped: zipfile.ZipFile, member: zipfile.ZipInfo, where: str) -
 
 def _open_archive(archive: Path, where: str) -> _Directory:
     with suppress(Exception):
-        return _read_directory(archive, read_file_stamp(archive), os.getpid())
+        return _read_directory(archive, read_file_change_signature(archive), os.getpid())
     problem = "the zip file is damaged or cannot be read"
     raise DataError(codes.UNREADABLE_IMAGE, problem, where=where, fix=_FIX)
 

@@ -120,7 +120,7 @@ def find_bounding_slices(mask: Mask, min_size: float) -> tuple[tuple[slice, ...]
     )
 
 
-def project_boxes(
+def convert_slices_to_boxes(
     bounds: Sequence[tuple[slice, ...]], scale: tuple[float, float] = (1.0, 1.0)
 ) -> Boxes:
     """Convert bounding slices to boxes [k, 4].

@@ -15,7 +15,7 @@ from p2pftl.data.cells import (
     normalize_category,
 )
 from p2pftl.data.files import natural_sort_key
-from p2pftl.data.findings import DataWarning, SkipReason, count_reasons
+from p2pftl.data.findings import DataWarning, SkipReason, summarize_skip_reasons
 
 MIN_LIKENESS = 0.8  # difflib similarity of two words; "tumor" and "tumour" score 0.91
 MAX_COMPARED_CLASSES = 200
@@ -49,7 +49,10 @@ def unify_spellings(
         for old, new in zip(names, unified, strict=True)
         if old != new
     ]
-    return unified, (*count_reasons(reasons, len(names), unit), *_find_near_names(unified, sites))
+    return unified, (
+        *summarize_skip_reasons(reasons, len(names), unit),
+        *_find_near_names(unified, sites),
+    )
 
 
 def simplify_spelling(name: str) -> str:
@@ -63,7 +66,7 @@ def simplify_spelling(name: str) -> str:
     )
 
 
-def number_classes(
+def encode_class_labels(
     names: Sequence[str],
     order: Sequence[str] | None,
     root: str,
@@ -91,7 +94,7 @@ def number_classes(
     return classes, [number[name] for name in names]
 
 
-def check_missing_names(missing: Sequence[str], unused: Sequence[str], where: str) -> None:
+def check_for_renamed_classes(missing: Sequence[str], unused: Sequence[str], where: str) -> None:
     """Reject a site's labels if a declared class seems to appear under another name.
 
     Raises:

@@ -33,7 +33,7 @@ MADE_GREY = SkipReason(
 LACKS_COLOUR = SkipReason(codes.IMAGE_CONVERTED, "are grey, but the network takes colour images")
 
 
-class Colouring(IntEnum):
+class ColourCoverage(IntEnum):
     """How much of an image is coloured.
 
     Attributes:
@@ -47,7 +47,7 @@ class Colouring(IntEnum):
     FULL = 2
 
 
-def classify_colouring(image: Image.Image) -> Colouring:
+def classify_colour_coverage(image: Image.Image) -> ColourCoverage:
     """Return how much of an RGB image is coloured, ignoring a black or white background."""
     # Averaging blocks removes chroma noise. Channels come first, as numpy is slow along a short
     # last axis.
@@ -57,11 +57,11 @@ def classify_colouring(image: Image.Image) -> Colouring:
     chroma = highest - lowest
     coloured = np.count_nonzero(chroma > _FAINT_CHROMA)
     if not coloured:
-        return Colouring.NONE
+        return ColourCoverage.NONE
     foreground = np.count_nonzero((highest > _FAINT_CHROMA) & (lowest < 255 - _FAINT_CHROMA))
     if coloured >= MIN_COLOUR_AREA * foreground:
-        return Colouring.FULL
-    return Colouring.MARKS if chroma.max() > _CLEAR_CHROMA else Colouring.NONE
+        return ColourCoverage.FULL
+    return ColourCoverage.MARKS if chroma.max() > _CLEAR_CHROMA else ColourCoverage.NONE
 
 
 def get_pixel_shape(size: int, *, is_colour: bool) -> tuple[int, ...]:

@@ -32,7 +32,7 @@ class Fault:
     other_file: Path | None = field(default=None, repr=False)
 
 
-def generalize_problem(problem: str) -> str:
+def strip_file_specific_details(problem: str) -> str:
     """Strip file-specific details from a problem, so that equal problems can be counted."""
     return re.sub(r"(: \d|; allowed).*", "", problem)
 
@@ -55,8 +55,10 @@ def summarize_faults(faults: Sequence[Fault], list_file: Path | None = None) -> 
         list_file: the saved result of `format_fault_list`, for the faults of a data source
     """
     first = faults[0].error
-    kinds = Counter((one.error.code, generalize_problem(one.error.problem)) for one in faults)
-    same = kinds.pop((first.code, generalize_problem(first.problem)))
+    kinds = Counter(
+        (one.error.code, strip_file_specific_details(one.error.problem)) for one in faults
+    )
+    same = kinds.pop((first.code, strip_file_specific_details(first.problem)))
     problem = first.problem
     if same > 1:
         problem += f" (the first of {same} such faults)"

@@ -11,7 +11,12 @@ from typing import Literal, TypeVar, get_args
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
-from p2pftl.data.faults import Fault, format_fault_list, generalize_problem, summarize_faults
+from p2pftl.data.faults import (
+    Fault,
+    format_fault_list,
+    strip_file_specific_details,
+    summarize_faults,
+)
 
 Unit = Literal["lines", "files", "slices", "images", "volumes", "cases"]
 _Result = TypeVar("_Result")
@@ -89,7 +94,9 @@ def raise_if_error(result: _Result | DataError) -> _Result:
     return result
 
 
-def count_reasons(reasons: Iterable[SkipReason], total: int, unit: str) -> tuple[DataWarning, ...]:
+def summarize_skip_reasons(
+    reasons: Iterable[SkipReason], total: int, unit: str
+) -> tuple[DataWarning, ...]:
     """Count equal reasons, and return one warning per distinct reason.
 
     `reasons` has one entry per affected item.
@@ -106,7 +113,8 @@ class WarningCollector:
     one error can report all faults.
 
     Attributes:
-        broken: "skip" turns the faults into warnings. With "refuse", `raise_faults` raises them.
+        broken: "skip" turns the faults into warnings. With "refuse", `raise_collected_errors`
+            raises them.
         save_fault_list: see `DecodeCache.save_fault_list`. By default no list is saved.
         totals: total number of items of each unit
     """
@@ -135,7 +143,7 @@ class WarningCollector:
         """
         if self.broken == "refuse" and not isinstance(error, NotASliceError):
             self.faults.append(Fault(error, file, other_file))
-        problem = generalize_problem(error.problem.removeprefix(_SET_ASIDE))
+        problem = strip_file_specific_details(error.problem.removeprefix(_SET_ASIDE))
         self.reasons[unit] += [SkipReason(error.code, f"left out: {problem}")] * count
 
     @contextmanager
@@ -148,7 +156,7 @@ class WarningCollector:
         except DataError as error:
             self.record_fault(unit, error, count, file=file)
 
-    def raise_faults(self) -> None:
+    def raise_collected_errors(self) -> None:
         """Raise one DataError for all faults so far, unless the setting is `broken: skip`.
 
         Call this before a check that could fail only because faulty data were left out.
@@ -170,16 +178,16 @@ class WarningCollector:
 
     def make_no_usable_data_error(self, thing: str, where: str, fix: str = "") -> DataError:
         """Build the error for a data set without usable items, listing the main reasons."""
-        self.raise_faults()
+        self.raise_collected_errors()
         counts = Counter(why for reasons in self.reasons.values() for why in reasons)
         text = "; ".join(f"{n} {why.text}" for why, n in counts.most_common(8))
         return DataError(codes.DATA_NOT_FOUND, f"no usable {thing}: {text}", where=where, fix=fix)
 
     def format_warnings(self, others: Iterable[DataWarning] = ()) -> tuple[str, ...]:
         """Return all collected warnings, and the additional warnings `others`, as text."""
-        self.raise_faults()
+        self.raise_collected_errors()
         counted = [
-            count_reasons(reasons, self.totals[unit], unit)
+            summarize_skip_reasons(reasons, self.totals[unit], unit)
             for unit, reasons in self.reasons.items()
         ]
         return tuple(str(warning) for part in (*counted, others, self.findings) for warning in part)

@@ -168,7 +168,7 @@ def parse_manifest(
     issuers = plain.get("issuerofpatientid", "") if id_field == "patient" else ""
     # Parse each line, and leave out the faulty ones.
     collector = notes or WarningCollector("refuse")
-    table.record_lines(collector)
+    table.record_line_count_and_errors(collector)
     files = _find_files_of_ragged_lines(table, folder) if key == "file" else set()
     for number, cells in table.lines:
         where = f"{manifest}:{number}"
@@ -195,7 +195,7 @@ def parse_manifest(
         rows.append(replace(row, bag=cells.get(bag_column, "")) if bag_column else row)
     rows = _drop_incomplete_rows(_drop_repeated_rows(rows, collector), collector)
     if notes is None:
-        collector.raise_faults()
+        collector.raise_collected_errors()
     if table.lines and not rows:
         raise collector.make_no_usable_data_error("line", manifest)
     # A single site may leave some target columns empty, but not all of them.
@@ -235,10 +235,10 @@ def _drop_unused_aliases(table: Table, required: Sequence[str], *, is_dicom: boo
     """Remove the standard columns that were recognised by an alias, but do not apply."""
     for standard in ("file", "label"):
         if standard not in required:
-            table = table.drop_alias(standard)
+            table = table.drop_aliased_column(standard)
     # A copy of PatientID must not override the headers, which also tell institutions apart.
     if is_dicom and "patientid" in map(simplify_column_name, table.columns):
-        table = table.drop_alias("patient")
+        table = table.drop_aliased_column("patient")
     return table
 
 

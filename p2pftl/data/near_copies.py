@@ -92,7 +92,7 @@ def find_near_copies(signatures: Sequence[bytes], patients: Rows) -> NearCopies:
 def _make_fourier_bases(height: int, width: int) -> tuple[npt.NDArray[np.complex64], Floats]:
     """Return the matrices that transform the columns and rows of an image with faded borders."""
 
-    def make_waves(pixels: int, lowest: int) -> npt.NDArray[np.complex64]:
+    def make_fourier_basis(pixels: int, lowest: int) -> npt.NDArray[np.complex64]:
         places = (np.arange(pixels) + 0.5) / pixels
         window = np.sin(np.pi / 2 * np.minimum(np.minimum(places, 1 - places) / _TAPER, 1)) ** 2
         cycles = np.arange(lowest, _MAX_CYCLES + 1)
@@ -100,7 +100,9 @@ def _make_fourier_bases(height: int, width: int) -> tuple[npt.NDArray[np.complex
         waves[2 * np.abs(cycles) >= pixels] = 0  # a tiny image lacks these frequencies
         return np.asarray(waves, np.complex64)
 
-    return make_waves(height, -_MAX_CYCLES), make_waves(width, 0).T.copy().view(np.float32)
+    return make_fourier_basis(height, -_MAX_CYCLES), make_fourier_basis(width, 0).T.copy().view(
+        np.float32
+    )
 
 
 def _normalize_rows(vectors: npt.NDArray[Any]) -> Floats:

@@ -35,7 +35,7 @@ def hash_samples(samples: Sequence[Sample], contents: Iterable[object]) -> str:
     return checksum.hexdigest()[:32]
 
 
-def make_identity(
+def make_sample_identity(
     names: Iterable[str], fingerprints: Iterable[bytes], lacks_patient_id: bool = False
 ) -> SampleIdentity:
     """Build a sample's identity from its non-empty patient names and image fingerprints."""
@@ -60,7 +60,7 @@ def has_distinctive_pixels(hu: npt.NDArray[np.float32]) -> bool:
     return any(np.count_nonzero(count) >= MIN_DISTINCT_VALUES for count in counts)
 
 
-def merge_keys(keys: Sequence[str], links: Iterable[Hashable]) -> list[str]:
+def merge_linked_patient_keys(keys: Sequence[str], links: Iterable[Hashable]) -> list[str]:
     """Give one common key to linked items, such as two patients who share an image.
 
     Each item has a key, such as its patient, and a link, such as an image hash. Empty links are

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from p2pftl.data.slice_geometry import place_in_square
+from p2pftl.data.slice_geometry import compute_letterbox_placement
 
 if TYPE_CHECKING:
     from p2pftl.data.dicom.slice_header import SliceHeader
@@ -55,7 +55,7 @@ class SlicePlacement:
         origin = header.corner - steps.sum(0) / 2  # DICOM gives the centre of the first pixel
         if size:
             # Find three corners of the resampled image in the stored image.
-            top, left, rows, columns = place_in_square(header.extent, size)
+            top, left, rows, columns = compute_letterbox_placement(header.extent, size)
             shares = (np.array([(0, 0), (size, 0), (0, size)]) - (left, top)) / (columns, rows)
             stored = header.reorientation.restore_boxes(np.tile(shares, 2).astype(np.float32))
             corners = origin + (stored[:, :2] * (header.columns, header.rows)) @ steps
@@ -114,7 +114,7 @@ class SeriesBoxes(NamedTuple):
             ranks=np.unique([one.position for one in placements], return_inverse=True)[1][slices],
         )
 
-    def find_links(self) -> _Integers:
+    def link_boxes_across_slices(self) -> _Integers:
         """Return the pairs of boxes [k, 2] that show the same finding in different slices.
 
         In the slice plane, the centres must be within the larger radius. Along the slice axis, the
@@ -146,7 +146,7 @@ class SeriesBoxes(NamedTuple):
         from scipy.cluster.hierarchy import DisjointSet
 
         groups = DisjointSet(range(len(self.centres)))
-        for first, second in self.find_links().tolist():
+        for first, second in self.link_boxes_across_slices().tolist():
             groups.merge(first, second)
         return [sorted(group) for group in groups.subsets()]
 

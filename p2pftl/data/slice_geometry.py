@@ -83,7 +83,9 @@ class SliceOrientation:
         return boxes[:, [1, 0, 3, 2]] if self.transpose else boxes
 
 
-def place_in_square(extent: tuple[float, float], size: int) -> tuple[int, int, int, int]:
+def compute_letterbox_placement(
+    extent: tuple[float, float], size: int
+) -> tuple[int, int, int, int]:
     """Return (top, left, rows, columns) of an image centred in a square without stretching.
 
     Args:
@@ -100,7 +102,7 @@ def fit_into_square(image: Image, extent: tuple[float, float], size: int, fill: 
         image: [rows, columns]
         extent: height and width of the image, in any unit
     """
-    top, left, rows, columns = place_in_square(extent, size)
+    top, left, rows, columns = compute_letterbox_placement(extent, size)
     square = np.full((size, size), fill, np.float32)
     square[top : top + rows, left : left + columns] = resize_image(image, rows, columns)
     return square

@@ -393,7 +393,7 @@ def majority_label(samples: Sequence[Sample]) -> int:
     return min(count, key=lambda label: (-count[label], label))
 
 
-def find_origin(samples: Sequence[Sample]) -> str:
+def find_majority_site_or_scanner(samples: Sequence[Sample]) -> str:
     """Return the site or scanner of most of a patient's samples, or "" if it is unknown."""
     if len(samples) == 1:
         return samples[0].site or samples[0].scanner

@@ -71,7 +71,7 @@ class Table:
     aliases: Mapping[str, Sequence[str]]
     ragged_lines: tuple[tuple[DataError, Sequence[str]], ...] = ()
 
-    def record_lines(self, notes: WarningCollector) -> None:
+    def record_line_count_and_errors(self, notes: WarningCollector) -> None:
         """Add the number of lines to `notes`, and a fault for each ragged line."""
         notes.totals["lines"] += len(self.lines) + len(self.ragged_lines)
         for error, _ in self.ragged_lines:
@@ -111,7 +111,7 @@ class Table:
             warnings.append(kind(codes.INVALID_MANIFEST, text))
         return warnings
 
-    def drop_alias(self, standard: str) -> Table:
+    def drop_aliased_column(self, standard: str) -> Table:
         """Return the table without a standard column, if that was copied from another column."""
         if standard not in self.aliases:
             return self
@@ -128,7 +128,7 @@ def read_table(name: str, *, allow_ragged: bool = False) -> Table:
 
     Args:
         allow_ragged: whether a few lines with too few or too many cells are set aside instead of
-            refused. Report them with `Table.record_lines`.
+            refused. Report them with `Table.record_line_count_and_errors`.
 
     Raises:
         DataError: E301, E307, E308 or E334

@@ -148,7 +148,7 @@ class CachedFeatures:
         layout = self.network.layout
         last = self._frozen.get(depth)
         ranges = last[0] if last else layout.ranges(layout.names_in_groups(0, depth - 1))
-        values = gather_ranges(self.network.view_vector(), ranges)
+        values = gather_ranges(self.network.get_parameter_vector_view(), ranges)
         if last is None or not np.array_equal(last[1].view(np.int32), values.view(np.int32)):
             last = self._frozen[depth] = ranges, values, hashlib.sha256(values.data).digest()
         return last[2]

@@ -141,7 +141,7 @@ class Task(Protocol):
 
 
 @runtime_checkable
-class LastRoundTask(Protocol):
+class LastRoundAwareTask(Protocol):
     """A task that needs to know the last round, which early stopping can bring forward."""
 
     def with_last_round(self, round: int) -> Task:

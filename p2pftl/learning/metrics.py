@@ -148,7 +148,7 @@ def score_logits(
     return score
 
 
-def flatten_score(score: ClassificationScores) -> dict[str, object]:
+def flatten_metrics(score: ClassificationScores) -> dict[str, object]:
     """Merge an evaluation's built-in and additional metrics into one flat dictionary."""
     flat: dict[str, object] = {key: value for key, value in score.items() if key != "extra"}
     return flat | score.get("extra", {})

@@ -23,7 +23,7 @@ _STRICT = ConfigDict(strict=True, allow_inf_nan=False)
 
 
 @with_config(ConfigDict(strict=True, allow_inf_nan=False, extra="forbid"))
-class SeriesRules(TypedDict):
+class SeriesSelectionRules(TypedDict):
     """The rules that selected the DICOM series for training."""
 
     kernel: str | list[str] | None
@@ -36,7 +36,7 @@ class SeriesRules(TypedDict):
 
 
 @with_config(_STRICT)
-class CardInput(TypedDict):
+class InputPreprocessingInfo(TypedDict):
     """How images are preprocessed for the network. Sizes are in pixels, and spacing is in mm."""
 
     unit: Literal["HU", "grey"]
@@ -51,7 +51,7 @@ class CardInput(TypedDict):
     stretch: bool
     scale: NotRequired[Literal["HU", "HU without air", "HU + 1024", "other"]]
     assume_hu: NotRequired[bool]
-    series: NotRequired[SeriesRules | None]
+    series: NotRequired[SeriesSelectionRules | None]
     kernels: NotRequired[dict[str, BuiltInKernel]]
     channel: NotRequired[Annotated[int, Interval(ge=0, le=9999)] | None]
     nested: NotRequired[dict[str, list[str]]]
@@ -62,7 +62,7 @@ class CardInput(TypedDict):
 
 
 @with_config(_STRICT)
-class CardThreshold(TypedDict):
+class DecisionThresholdInfo(TypedDict):
     """The probability above which the class `positive` is predicted, and the rule that chose it."""
 
     value: Annotated[float, Interval(ge=0, le=1)]
@@ -73,7 +73,7 @@ class CardThreshold(TypedDict):
 
 
 @with_config(_STRICT)
-class CardPooling(TypedDict):
+class SlicePoolingInfo(TypedDict):
     """How the outputs for the slices of a series or study are pooled into one prediction.
 
     A public model has no `unit`, because each site infers the unit from its own labels.
@@ -87,7 +87,7 @@ class CardPooling(TypedDict):
 
 
 @with_config(_STRICT)
-class FeatureReference(TypedDict):
+class TrainingFeatureStatistics(TypedDict):
     """Statistics of the training features, used to flag out-of-distribution inputs."""
 
     mean: list[float]
@@ -110,12 +110,12 @@ class ModelCard(TypedDict):
     task: dict[str, Any]
     model: dict[str, Any]
     architecture: NotRequired[dict[str, Any] | None]
-    input: CardInput
+    input: InputPreprocessingInfo
     outputs: dict[str, float]
     caveats: list[str]
-    threshold: NotRequired[CardThreshold | None]
-    pooling: NotRequired[CardPooling | None]
-    familiar: NotRequired[FeatureReference | None]
+    threshold: NotRequired[DecisionThresholdInfo | None]
+    pooling: NotRequired[SlicePoolingInfo | None]
+    familiar: NotRequired[TrainingFeatureStatistics | None]
     answers: NotRequired[list[list[float]] | None]
     own_prior: NotRequired[list[float]]
     network: NotRequired[str]
@@ -128,7 +128,7 @@ class ModelCard(TypedDict):
     source_omits: NotRequired[list[str] | None]
 
 
-def adapt_input_to_dicom(images: CardInput) -> CardInput:
+def adapt_input_to_dicom(images: InputPreprocessingInfo) -> InputPreprocessingInfo:
     """Return the preprocessing of DICOM slices for a model that learnt from pictures of CT.
 
     The preprocessing of any other model is returned unchanged.
@@ -141,32 +141,32 @@ def adapt_input_to_dicom(images: CardInput) -> CardInput:
 # The next three values are optional in general. Loading a model checks that its task has them.
 
 
-def get_image_size(images: CardInput) -> int:
+def get_image_size(images: InputPreprocessingInfo) -> int:
     """Return the side length of the network's input, in pixels."""
     assert images["size"] is not None
     return images["size"]
 
 
-def is_read_in_colour(images: CardInput) -> bool:
+def is_read_in_colour(images: InputPreprocessingInfo) -> bool:
     """Return whether the training files were decoded as RGB."""
     return images.get("read_channels", images.get("channels", 1)) > 1
 
 
-def get_window(images: CardInput) -> tuple[float, float]:
+def get_window(images: InputPreprocessingInfo) -> tuple[float, float]:
     """Return the CT window as (centre, width), in HU."""
     assert images["window"] is not None
     centre, width = images["window"]
     return centre, width
 
 
-def get_spacing(images: CardInput) -> tuple[float, float, float]:
+def get_spacing(images: InputPreprocessingInfo) -> tuple[float, float, float]:
     """Return the voxel spacing between slices, rows and columns, in mm."""
     assert images["spacing"] is not None
     slices, rows, columns = images["spacing"]
     return slices, rows, columns
 
 
-def get_series_choice(images: CardInput) -> SeriesChoice:
+def get_series_choice(images: InputPreprocessingInfo) -> SeriesChoice:
     """Return the rules that selected the training series. Without rules, every series is used."""
     rules: dict[str, Any] = dict(images.get("series") or {})
     return SeriesChoice(**rules)

@@ -168,7 +168,7 @@ def train_network(
         state = optimizer_state
     torch_seed = derive_seed(seed, objective.random_purpose, twin, round)
     try:
-        with use_own_random_state(network.device, torch_seed):
+        with use_isolated_random_state(network.device, torch_seed):
             state = training.run_phase(plan.phase, start, state)
     finally:  # the next model may be scored with this network, without dropout
         network.set_trainable(())
@@ -194,7 +194,7 @@ def count_frozen_groups(layout: ParameterLayout, trained: Iterable[str]) -> int:
 
 
 @contextmanager
-def use_own_random_state(device: torch.device, seed: int) -> Iterator[None]:
+def use_isolated_random_state(device: torch.device, seed: int) -> Iterator[None]:
     """Seed torch's generator for `device` within the context, and restore its state afterwards."""
     generator = (
         torch.default_generator

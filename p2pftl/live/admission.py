@@ -17,7 +17,7 @@ from p2pftl.live.membership.consent import (
     check_fingerprint,
     check_terms,
     describe_terms,
-    list_covered_cards,
+    list_implicitly_confirmed_cards,
 )
 from p2pftl.live.membership.decisions import read_end_date
 from p2pftl.live.membership.federation_file import (
@@ -97,7 +97,7 @@ def validate_and_ask_consent(
 
     Args:
         known_cards: fingerprints of the site cards confirmed so far. Given only for a proposed
-            experiment, see `list_covered_cards`.
+            experiment, see `list_implicitly_confirmed_cards`.
 
     Raises:
         P2pftlError: E641 if the file was altered, E642 if the site is not a member, E643 if consent
@@ -122,13 +122,13 @@ def validate_and_ask_consent(
             problem = f"the federation ended on {ends} (this machine's date is {get_today()})"
             fix = "correct the clock, or ask the organiser to prolong the federation"
             raise UsageError(codes.FEDERATION_ENDED, problem, where=str(path), fix=fix)
-        covered = list_covered_cards(file.terms, members, site, known_cards)
+        covered = list_implicitly_confirmed_cards(file.terms, members, site, known_cards)
         shown = describe_terms(file, members, site, covered)
         if source:
             shown += describe_source(site, source, members.listed.cards)
         check_fingerprint(ask(shown), format_fingerprint(file.terms.fingerprint), path.name)
         if prolongation:
-            consent.decisions.record_prolongation(prolongation)
+            consent.decisions.record_extended_end_date(prolongation)
         consent.record_consent(file, shown, covered)
     elif site.config.name in members.pending:
         # The pending card is this site's, and `_check_own_card` has verified it.

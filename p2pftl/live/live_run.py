@@ -18,13 +18,17 @@ from p2pftl.core.events import Notice, RunFinished, RunPlanned
 from p2pftl.experiments.runner.evaluation import describe_test_set, is_evaluated
 from p2pftl.experiments.runner.event_sinks import EventSink
 from p2pftl.experiments.runner.model_card import (
-    complete_cards,
+    add_privacy_and_caveats_to_cards,
     describe_models,
     describe_public_model,
 )
-from p2pftl.experiments.runner.public_model import choose_publishing_twin
+from p2pftl.experiments.runner.public_model import choose_twin_for_public_model
 from p2pftl.experiments.runner.run_folder import MODELS_FOLDER
-from p2pftl.experiments.runner.run_pass import PassOutcome, RunProblemCollector, summarize_reasons
+from p2pftl.experiments.runner.run_pass import (
+    ExecutionOutcome,
+    RunProblemCollector,
+    summarize_reasons,
+)
 from p2pftl.experiments.runner.signals import InterruptHandler
 from p2pftl.learning.tasks.network_task import NetworkTask
 from p2pftl.live.membership.source_model import (
@@ -39,7 +43,7 @@ from p2pftl.reporting.report.terminal.event_logger import EventLogger
 from p2pftl.reporting.results.evaluation.prediction_set import RunPredictionSet
 from p2pftl.reporting.results.summary import RunSummary
 from p2pftl.scenario.plan import Plan
-from p2pftl.simulation.interfaces import RunWithTorch
+from p2pftl.simulation.interfaces import TorchProcessRunner
 from p2pftl.simulation.ray.environment import import_ray_for_loopback
 from p2pftl.topology.graph import CLOUD
 
@@ -60,7 +64,7 @@ class ParticipantHosts:
     by_name: dict[str, HostHandle]
     dashboard: str = ""
 
-    def make_torch_runner(self, files: object, name: str = "") -> RunWithTorch:
+    def make_torch_runner(self, files: object, name: str = "") -> TorchProcessRunner:
         """Return a callable that runs functions in a twin's process, where PyTorch is loaded.
 
         The callable may be used from any thread that is not running an event loop. Calls run one at
@@ -155,13 +159,13 @@ class LiveResults:
             self._predictions.add_twin_predictions(name, predictions)
         if plan.scenario.models == "none":
             return
-        card = complete_cards(describe_models(plan), state)[name]
+        card = add_privacy_and_caveats_to_cards(describe_models(plan), state)[name]
         card[OMITTED_KEY] = list_omitted_tensors(plan)
         card["caveats"] += self._caveats
         folder = self.folder.absolute() / MODELS_FOLDER
         digest = self.journal.digest
         public_card = None
-        if choose_publishing_twin(plan, state, [name]):
+        if choose_twin_for_public_model(plan, state, [name]):
             public_card = describe_public_model(plan, state, name)
         await host.call(
             Host.save_models,
@@ -223,7 +227,7 @@ class LiveResults:
 
     def determine_outcome(
         self, is_complete: bool, reasons: Sequence[str] = (), error: Exception | None = None
-    ) -> PassOutcome:
+    ) -> ExecutionOutcome:
         """Return the run's outcome so far: done, degraded, interrupted or failed.
 
         Args:
@@ -234,7 +238,7 @@ class LiveResults:
         status = "degraded" if reasons else "done"
         if error or not is_complete:
             status = "failed" if error else "interrupted"
-        return PassOutcome(
+        return ExecutionOutcome(
             self.summary,
             self.journal.digest,
             status,
@@ -242,11 +246,11 @@ class LiveResults:
             notes=[*self.journal.failed_sinks, *self._caveats],
             error=error,
             answers=self._predictions
-            if is_complete or self.summary.last_state.is_endless
+            if is_complete or self.summary.last_state.runs_indefinitely
             else None,
         )
 
-    def close(self, outcome: PassOutcome) -> None:
+    def close(self, outcome: ExecutionOutcome) -> None:
         """Record the `RunFinished` event and store the final event digest in `outcome`."""
         self.journal(RunFinished(t=self.summary.last_state.now, status=outcome.status))
         outcome.digest = self.journal.digest

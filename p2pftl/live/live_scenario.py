@@ -19,7 +19,7 @@ from p2pftl.core.utils.cache_folder import SITE_CACHE
 from p2pftl.learning.config import PretrainedSpec
 from p2pftl.learning.standardisation import DISCLOSURE, find_standardised_head
 from p2pftl.live.membership.consent import LOCAL_KEYS
-from p2pftl.live.membership.descriptions import describe_data, describe_network, is_body_shared
+from p2pftl.live.membership.descriptions import describe_data, describe_network, is_backbone_shared
 from p2pftl.live.membership.federation_file import ENDLESS_ROUNDS, ScenarioSummary
 from p2pftl.live.membership.outgoing import PUBLIC_TEST_DISCLOSURE
 from p2pftl.scenario.load import load_scenario
@@ -101,7 +101,7 @@ def load_scenario_from_dict(values: Mapping[str, object], path: Path) -> Scenari
     return pin_pretrained_model(scenario)
 
 
-def outline_plan(plan: Plan) -> ScenarioSummary:
+def make_scenario_summary(plan: Plan) -> ScenarioSummary:
     """Summarise a plan for the federation terms, which sites read before loading the scenario."""
     scenario = plan.scenario
     settings = plan.settings
@@ -143,7 +143,7 @@ def outline_plan(plan: Plan) -> ScenarioSummary:
         task=get_policy_name(scenario.task),
         data=describe_data(plan),
         network=describe_network(plan),
-        shares_body=any(is_body_shared(plan, tensors) for tensors in shared),
+        shares_body=any(is_backbone_shared(plan, tensors) for tensors in shared),
         messages=tuple(sorted(settings.codecs)),
         has_private_statistics=scenario.releases_private_statistics,
         knowledge=get_policy_name(scenario.knowledge) if scenario.knowledge else "",
@@ -166,7 +166,7 @@ def _describe_disclosure(plan: Plan) -> tuple[str, ...]:
     return (*texts, DISCLOSURE) if find_standardised_head(plan.layout) else tuple(texts)
 
 
-def make_live_factory(
+def make_live_participant_factory(
     plan: Plan,
     keys: KeyStore,
     outline: ScenarioSummary,

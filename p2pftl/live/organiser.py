@@ -22,14 +22,14 @@ from p2pftl.experiments.runner.model_card import STAYS_AT_SITE
 from p2pftl.learning.distillation.extension import strip_extra_layout
 from p2pftl.learning.networks.bundled_weights import BUNDLED_WEIGHTS
 from p2pftl.learning.networks.model_file import read_card, read_model_file
-from p2pftl.live.live_scenario import make_live_settings, outline_plan
+from p2pftl.live.live_scenario import make_live_settings, make_scenario_summary
 from p2pftl.live.membership.cards import MemberList, Members, SiteCard, check_cards
 from p2pftl.live.membership.consent import ConsentStore, find_paths
 from p2pftl.live.membership.federation_file import (
     SCENARIO_ENTRY,
     SOURCE_WEIGHTS,
-    ExperimentPosition,
     FederationFile,
+    FollowUpExperimentInfo,
     ScenarioSummary,
     SourceModel,
     Terms,
@@ -51,7 +51,7 @@ from p2pftl.reporting.results.privacy import count_needed_patients
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.parsing.overrides import apply_overrides
 from p2pftl.scenario.parsing.yaml_text import read_document
-from p2pftl.scenario.plan import Plan, add_network
+from p2pftl.scenario.plan import Plan, build_plan_from_federation
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_yaml
 from p2pftl.scenario.source_task import SourceTask, find_source_conflicts
@@ -60,7 +60,7 @@ from p2pftl.topology.graph import CLOUD
 PROJECTION_ENTRY = "files/public-projection.safetensors"
 
 
-def load_without_data(path: Path, overrides: Sequence[str]) -> Scenario:
+def load_scenario_without_data(path: Path, overrides: Sequence[str]) -> Scenario:
     """Load a scenario like `load_scenario`, but allow the data paths to be missing."""
     document = apply_overrides(read_document(path), overrides)
     data = document.value.get("data")
@@ -78,7 +78,7 @@ def create_federation(
     site: Site,
     out: Path,
     days: int,
-    sequel: ExperimentPosition | None = None,
+    sequel: FollowUpExperimentInfo | None = None,
 ) -> tuple[FederationFile, list[str]]:
     """Write a federation file. No data are read.
 
@@ -97,8 +97,8 @@ def create_federation(
     values, notes = make_live_settings(scenario)
     notes += source_notes + _remove_local_data_settings(values)
     # Plan the run as a site would, but without data. Each site checks the outline later.
-    plan = add_network(build_site_federation(load_site_scenario(values, path)))
-    outline = outline_plan(plan)
+    plan = build_plan_from_federation(build_site_federation(load_site_scenario(values, path)))
+    outline = make_scenario_summary(plan)
     check_cards(cards, outline.receivers)
     _check_enough_sites(cards, outline)
     notes += _note_needed_patients(plan)
@@ -152,7 +152,7 @@ def propose_experiment(
         raise UsageError(codes.NOT_A_MEMBER, problem, fix=fix)
     store = ProposalStore(site.folder, terms)
     number = store.choose_next_number()
-    sequel = ExperimentPosition(consortium=terms.consortium_fingerprint, number=number)
+    sequel = FollowUpExperimentInfo(consortium=terms.consortium_fingerprint, number=number)
     file, notes = create_federation(scenario, path, members.listed.cards, site, out, days, sequel)
     store.publish(number, out.read_bytes(), site.read_signing_keys().values())
     return file, notes
@@ -238,7 +238,9 @@ def _resolve_source(
     if task.head:
         problem = "live mode transfers only the backbone, because a head may be private to one site"
         raise UsageError(codes.PRIVACY_LEAK, problem, where="source.head", fix="remove source.head")
-    first = replace(load_without_data(Path(task.scenario), ()), source=None)  # it has run already
+    first = replace(
+        load_scenario_without_data(Path(task.scenario), ()), source=None
+    )  # it has run already
     for key, problem, fix in find_source_conflicts(first, scenario):
         raise UsageError(codes.CONFLICTING_SETTINGS, problem, where=".".join(key), fix=fix)
     source, weights = choose_source_model(site, first.name)

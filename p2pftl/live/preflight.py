@@ -18,7 +18,7 @@ from p2pftl.core.errors import CheckpointError, P2pftlError
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.live.admission import AdmittedSite
 from p2pftl.live.data_locations import check_data_locations
-from p2pftl.live.live_scenario import make_live_factory
+from p2pftl.live.live_scenario import make_live_participant_factory
 from p2pftl.live.membership.cards import SiteCard
 from p2pftl.live.membership.records import RELEASE
 from p2pftl.live.network.remote import RequestFailed, SiteHttpClient
@@ -149,7 +149,7 @@ def _check_twin(admission: AdmittedSite, name: str, plan: Plan) -> Iterator[Chec
     keys = KeyFolder(admission.members.make_key_ring(), folder=admission.site.keys_folder)
     outline = admission.file.terms.outline
     folder = admission.site.folder
-    twin = make_live_factory(plan, keys, outline, site=folder)(name)
+    twin = make_live_participant_factory(plan, keys, outline, site=folder)(name)
     assert isinstance(twin, Twin)
     twin.handle(0.0, protocol_io.RoundDue())
     began = time.monotonic()

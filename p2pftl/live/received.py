@@ -14,18 +14,18 @@ from p2pftl.data.cohort import Catalogue, Shard
 from p2pftl.data.holdout.site import get_declared_classes
 from p2pftl.live.membership.decisions import DecisionStore
 from p2pftl.live.membership.site import SITE_FILE, Site
-from p2pftl.live.pacs.patient_keys import drop_issuer
-from p2pftl.live.pacs.site_link import SiteLink, StudySnapshot
+from p2pftl.live.pacs.patient_keys import remove_issuer_suffix
+from p2pftl.live.pacs.site_link import LiveScannerLink, StudySnapshot
 from p2pftl.live.pacs.training_data import (
     LabelledSeries,
     check_source,
     find_series_with_bad_labels,
     list_series,
-    locate_source,
+    make_source_for_stored_studies,
     select_series,
 )
 from p2pftl.live.privacy.patients import needs_patient_ids
-from p2pftl.live.privacy.sealed_cohort import get_allowed_digests
+from p2pftl.live.privacy.sealed_cohort import get_sealed_data_hashes
 from p2pftl.live.privacy.twin_ledger import TrainingPatients, TwinLedger
 from p2pftl.live.site_split import split_patients
 from p2pftl.scenario.participant_factory import ParticipantFactory
@@ -48,7 +48,7 @@ def use_received_studies(scenario: Scenario, site: Site, name: str) -> Scenario:
         raise UsageError(codes.INVALID_SITE, problem, where=SITE_FILE, fix=fix)
     check_models_for_pacs_results(scenario, site)
     with closing(site.open_store()) as store:
-        source = locate_source(scenario.data.source, store, name)
+        source = make_source_for_stored_studies(scenario.data.source, store, name)
     return replace(scenario, data=replace(scenario.data, source=source))
 
 
@@ -90,8 +90,8 @@ def list_received_studies(
                 by_mask=source.has_masks,
                 needs_patient_ids=needs_patient_ids(site, name, scenario),
             )
-        seal = DecisionStore(site.folder, site.experiment).read_seal()
-        if sealed := get_allowed_digests(seal, name):
+        seal = DecisionStore(site.folder, site.experiment).read_cohort_seal()
+        if sealed := get_sealed_data_hashes(seal, name):
             series = [one for one in series if one.digest in sealed]
     empty = Catalogue((), get_declared_classes(source), synthetic=False, unit="HU")
     if not series:
@@ -144,7 +144,7 @@ def _limit_series(
     totals: Counter[str] = Counter()
     kept = []
     for one in series:
-        scope = drop_issuer(one.patient) if is_private else ""
+        scope = remove_issuer_suffix(one.patient) if is_private else ""
         is_newest = scope not in totals
         totals[scope] += 1 if source.has_masks or source.volume_slices else one.images
         if is_newest or totals[scope] <= max_samples:
@@ -201,7 +201,7 @@ class PacsTwinFactory:
             batch_patients = self.site.config.limits.batch_patients
         elif scenario.sends_statistics_once and scenario.secure_aggregation:
             batch_patients = 1  # a sum without noise needs no seal, but waits for a pull too
-        twin.device_link = SiteLink(
+        twin.device_link = LiveScannerLink(
             name,
             self.site.open_store(),
             read,

@@ -20,14 +20,14 @@ from p2pftl.experiments.runner.run_folder import (
     SINKS_FOLDER,
     RunFolder,
 )
-from p2pftl.experiments.runner.run_pass import PassOutcome, create_planned_event
+from p2pftl.experiments.runner.run_pass import ExecutionOutcome, make_run_planned_event
 from p2pftl.experiments.runner.signals import InterruptHandler, block_signals
 from p2pftl.live.live_run import LiveResults, ParticipantHosts, open_hosts
 from p2pftl.live.live_scenario import (
     load_scenario_from_dict,
-    make_live_factory,
+    make_live_participant_factory,
     make_live_settings,
-    outline_plan,
+    make_scenario_summary,
 )
 from p2pftl.live.membership.cards import MemberList, Members
 from p2pftl.live.membership.records import Signed
@@ -38,7 +38,7 @@ from p2pftl.live.node.node import Node, find_first_error
 from p2pftl.reporting.report.terminal.console_log import RunDisplay
 from p2pftl.reporting.results.profiles import write_profiles
 from p2pftl.scenario.federation import build_federation, check_colour_is_declared, profile_twins
-from p2pftl.scenario.plan import Plan, add_network
+from p2pftl.scenario.plan import Plan, build_plan_from_federation
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_scenario
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
@@ -88,7 +88,7 @@ def run_live_rehearsal(
                 raise
             # The temporary sites, including their private keys, are deleted after the run.
             stack.callback(shutil.rmtree, folder.path / NODES_FOLDER, ignore_errors=True)
-            planned = create_planned_event(plan)
+            planned = make_run_planned_event(plan)
             # The warnings predict virtual times, which a live run does not follow.
             planned = replace(planned, facts={**planned.facts, "live": {}, "deadline_warnings": []})
             sinks = [OpenedSink(sink, folder.path / SINKS_FOLDER) for sink in scenario.sinks]
@@ -143,12 +143,14 @@ def _prepare(
     hosts = stack.enter_context(open_hosts(federation.names, executor, view, interrupts))
     with interrupts.allow_interrupts():
         view.show_status("importing torch")
-        return add_network(federation, hosts.make_torch_runner(scenario.files)), hosts
+        return build_plan_from_federation(
+            federation, hosts.make_torch_runner(scenario.files)
+        ), hosts
 
 
 async def _run_plan(
     plan: Plan, hosts: ParticipantHosts, results: LiveResults, must_stop: Callable[[], bool]
-) -> PassOutcome:
+) -> ExecutionOutcome:
     """Run all nodes in one event loop until every twin's models are saved."""
     nodes = _build_nodes(plan, hosts, results)
     saved: set[str] = set()
@@ -180,14 +182,16 @@ async def _run_plan(
 def _build_nodes(plan: Plan, hosts: ParticipantHosts, results: LiveResults) -> list[Node]:
     folder = results.folder.absolute()
     clock = RunClock()
-    outline = outline_plan(plan).model_copy(update={"new_studies": None})  # no studies arrive
+    outline = make_scenario_summary(plan).model_copy(
+        update={"new_studies": None}
+    )  # no studies arrive
     sites, signed, fingerprint = create_loopback_sites(folder / NODES_FOLDER, plan.names)
     cards = MemberList.model_validate_json(signed.content).cards
     nodes = []
     for name, site in sites.items():
         members = Members(fingerprint, cards[0].key, signed, [card.fingerprint for card in cards])
         keys = KeyFolder(members.make_key_ring(), folder=site.keys_folder)
-        factory = make_live_factory(plan, keys, outline, folder / PREVIEWS_FOLDER)
+        factory = make_live_participant_factory(plan, keys, outline, folder / PREVIEWS_FOLDER)
         hosted = {name: HostedParticipant(hosts.by_name[name], factory)}
         nodes.append(Node(site, outline, members, site.folder, hosted, clock, results.journal))
     return nodes

@@ -11,7 +11,7 @@ from p2pftl.live.admission import AdmittedSite
 from p2pftl.live.membership.site import Site
 from p2pftl.live.privacy.ledger_file import (
     STATE_VARIABLE,
-    get_state_home,
+    get_xdg_state_home,
     make_ledger_backup_folder,
 )
 
@@ -87,7 +87,7 @@ def _format_state(site: Site) -> str:
     If the current user owns the site, the service uses the same copy as that user's commands.
     """
     if site.folder.stat().st_uid == os.geteuid():
-        home = get_state_home()
+        home = get_xdg_state_home()
         access = f"ReadWritePaths={_quote(make_ledger_backup_folder(site))}"
     else:  # the owner may have no home
         name = f"p2pftl-{site.config.name}"

@@ -60,7 +60,7 @@ class OperatorAlert(NamedTuple):
     command: str = ""
 
 
-def list_scanner_concerns(
+def list_scanner_alerts(
     overview: SiteOverview, folder: str, only_answering: Collection[str]
 ) -> Iterator[OperatorAlert]:
     """Yield an alert for each scanner that needs attention.
@@ -98,7 +98,7 @@ def list_scanner_concerns(
             yield OperatorAlert("warn", f"No phantom of {name} has been judged", advice)
 
 
-def list_pacs_result_concerns(answers: PacsResultCounts, now: float) -> Iterator[OperatorAlert]:
+def list_pacs_result_alerts(answers: PacsResultCounts, now: float) -> Iterator[OperatorAlert]:
     """Yield alerts for PACS results that are overdue or were lost in the last 24 hours.
 
     `now` is a POSIX time in seconds.
@@ -113,7 +113,7 @@ def list_pacs_result_concerns(answers: PacsResultCounts, now: float) -> Iterator
             yield OperatorAlert("warn", title, advice)
 
 
-def list_cohort_concerns(overview: SiteOverview) -> Iterator[OperatorAlert]:
+def list_unused_study_alerts(overview: SiteOverview) -> Iterator[OperatorAlert]:
     """Yield alerts for stored studies that this experiment does not learn from."""
     if overview.other_studies and not overview.studies.received:
         advice = "Send or pull its studies, or give it the cohort of an earlier experiment:"
@@ -121,7 +121,7 @@ def list_cohort_concerns(overview: SiteOverview) -> Iterator[OperatorAlert]:
         yield OperatorAlert("warn", title, advice, "p2pftl site reuse EARLIER")
 
 
-def list_identity_concerns(
+def list_patient_identity_alerts(
     overview: SiteOverview, twins: Mapping[str, SiteTwin]
 ) -> Iterator[OperatorAlert]:
     """Yield alerts for studies that are unused because their patient is unknown or in doubt."""
@@ -139,7 +139,7 @@ def list_identity_concerns(
             yield OperatorAlert("warn", title, advice)
 
 
-def list_model_concerns(overview: SiteOverview) -> Iterator[OperatorAlert]:
+def list_model_alerts(overview: SiteOverview) -> Iterator[OperatorAlert]:
     """Yield an alert for each twin that has no model eligible to produce PACS results."""
     for name, twin in overview.twins.items():
         if twin.obstacle and not twin.serving:
@@ -148,7 +148,7 @@ def list_model_concerns(overview: SiteOverview) -> Iterator[OperatorAlert]:
             )
 
 
-def list_network_concerns(view: NetworkView, own: str) -> Iterator[OperatorAlert]:
+def list_network_alerts(view: NetworkView, own: str) -> Iterator[OperatorAlert]:
     """Yield alerts for problems that keep the site `own` from exchanging with other sites."""
     for title, advice, command in view.sum_wait.list_advice(own):
         yield OperatorAlert("warn", title, advice, command)

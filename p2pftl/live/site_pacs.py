@@ -19,7 +19,7 @@ from p2pftl.live.pacs.models import submit_candidate_model
 from p2pftl.live.pacs.store import Tone
 from p2pftl.live.site_page import SitePage
 from p2pftl.scenario.plan import Plan
-from p2pftl.simulation.interfaces import RunWithTorch
+from p2pftl.simulation.interfaces import TorchProcessRunner
 
 ANSWER_HOST = "model server"  # no twin can have a space in its name
 SHOWN_LINES = 30
@@ -45,7 +45,7 @@ class SitePacs(ExitStack):
         self,
         admission: AdmittedSite,
         dataless: Plan,
-        run_with_torch: RunWithTorch,
+        run_with_torch: TorchProcessRunner,
     ) -> None:
         super().__init__()
         site = admission.site
@@ -97,7 +97,7 @@ class SitePacs(ExitStack):
         if isinstance(event, events.Notice):
             self._log.append((time.time(), event.text, event.tone))
 
-    def take_notices(self, t: float) -> Iterator[events.Notice]:
+    def pop_queued_notices(self, t: float) -> Iterator[events.Notice]:
         """Yield the background threads' queued notices, then re-raise any thread's error."""
         while self._pending_notices:
             text, tone = self._pending_notices.popleft()

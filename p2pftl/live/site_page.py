@@ -125,7 +125,7 @@ class SitePage:
             budget=describe_budget_limit(self._site),
             concerns=concerns,
             waiting="" if is_last else view.waiting,
-            unawaited=view.describe_unawaited_sites(),
+            unawaited=view.describe_sites_no_longer_awaited(),
             overview=overview,
             studies=overview.studies,
             scanners=content.build_scanner_table(overview, links),
@@ -147,12 +147,12 @@ class SitePage:
         twins = self._site.config.twins
         logs = shlex.quote(str(self._store.scanners))
         only_answering = [name for name, twin in twins.items() if not twin.learns_from_scanner]
-        yield from content.list_scanner_concerns(overview, logs, only_answering)
-        yield from content.list_pacs_result_concerns(overview.answers, now)
-        yield from content.list_cohort_concerns(overview)
-        yield from content.list_identity_concerns(overview, twins)
-        yield from content.list_model_concerns(overview)
-        yield from content.list_network_concerns(view, self._site.config.name)
+        yield from content.list_scanner_alerts(overview, logs, only_answering)
+        yield from content.list_pacs_result_alerts(overview.answers, now)
+        yield from content.list_unused_study_alerts(overview)
+        yield from content.list_patient_identity_alerts(overview, twins)
+        yield from content.list_model_alerts(overview)
+        yield from content.list_network_alerts(view, self._site.config.name)
         if problem := self._scanner_pages.summary[1]:
             yield OperatorAlert("warn", "The scanners' pages are not current", problem)
 
@@ -210,7 +210,7 @@ def format_overview(site: Site) -> list[str]:
         if twin.obstacle and not twin.serving:
             lines.append(f"{name}: no model answers; the newest {twin.obstacle}")
     lines += (f"{count:,} {outcome}" for outcome, count in overview.outcomes.items())
-    for alert in content.list_identity_concerns(overview, site.config.twins):
+    for alert in content.list_patient_identity_alerts(overview, site.config.twins):
         lines.append(f"{alert.title}. {alert.advice}")
     if overview.other_studies:
         lines.append(f"studies of other experiments, not used: {overview.other_studies:,}")

@@ -21,7 +21,7 @@ from p2pftl.live.live_scenario import (
     SIMULATED_KEYS,
     force_safe_settings,
     load_scenario_from_dict,
-    outline_plan,
+    make_scenario_summary,
 )
 from p2pftl.live.membership.consent import list_consents
 from p2pftl.live.membership.descriptions import describe_data
@@ -30,7 +30,7 @@ from p2pftl.live.membership.site import SITE_FILE, Site, SiteTwin, open_site
 from p2pftl.live.membership.source_model import read_source_weights
 from p2pftl.live.privacy.patients import (
     drop_unidentified_studies,
-    group_files,
+    group_files_into_patients,
     needs_patient_ids,
     scope_file_names_to_twin,
 )
@@ -43,10 +43,10 @@ from p2pftl.live.received import (
 from p2pftl.live.site_split import split_patients
 from p2pftl.scenario.federation import Federation, check_colour_is_declared, drop_unused_settings
 from p2pftl.scenario.parsing.yaml_text import parse_yaml
-from p2pftl.scenario.plan import Plan, add_network
+from p2pftl.scenario.plan import Plan, build_plan_from_federation
 from p2pftl.scenario.schema import Scenario
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
-from p2pftl.simulation.interfaces import RunWithTorch
+from p2pftl.simulation.interfaces import TorchProcessRunner
 from p2pftl.topology.simulated_network import SimulatedNetwork
 
 DATA_KEYS = ("path", "manifest", "boxes", "annotations")
@@ -205,15 +205,15 @@ def read_site_data(file: FederationFile, site: Site, folder: Path) -> dict[str, 
 def plan_site(
     file: FederationFile,
     federations: Mapping[str, Federation],
-    run_with_torch: RunWithTorch,
+    run_with_torch: TorchProcessRunner,
 ) -> SitePlan:
     """Build a site's run plans, and check that they match the agreed federation terms.
 
     Raises:
         P2pftlError: E641 if the scenario differs from the outline shown to the operator
     """
-    dataless = add_network(federations[""], run_with_torch)
-    if outline_plan(dataless) != file.terms.outline:
+    dataless = build_plan_from_federation(federations[""], run_with_torch)
+    if make_scenario_summary(dataless) != file.terms.outline:
         problem = "the scenario's network, partners or timing differ from the federation terms"
         fix = "check that all sites have the organiser's versions of torch and of the networks"
         raise UsageError(codes.INVALID_FEDERATION, problem, where=str(file.path), fix=fix)
@@ -238,7 +238,7 @@ def locate_data(twin: SiteTwin, data: Mapping[str, object]) -> dict[str, str]:
     return files
 
 
-def restore_twin(run: Path, name: str) -> Federation:
+def reload_twin_data(run: Path, name: str) -> Federation:
     """Reload a twin's data for an existing run folder, without modifying the site's files.
 
     Raises:
@@ -256,7 +256,7 @@ def restore_twin(run: Path, name: str) -> Federation:
     return load_twin_data(values, path, site, name, keep=False)
 
 
-def restore_source(run: Path) -> DataSource:
+def reload_data_source(run: Path) -> DataSource:
     """Load the data source settings, without data, from the terms stored in a run folder.
 
     Raises:
@@ -306,7 +306,9 @@ def load_twin_data(
     check_colour_is_declared(scenario, catalogue)
     names_patients = catalogue.group == "patient"
     if twin.files_per_patient and catalogue.group == "image":
-        catalogue = group_files(catalogue, twin.files_per_patient, merge=scenario.privacy is None)
+        catalogue = group_files_into_patients(
+            catalogue, twin.files_per_patient, merge=scenario.privacy is None
+        )
     scenario.task.check_data(catalogue)
     shard = split_patients(site, scenario, catalogue, keep=keep)
     if not names_patients:

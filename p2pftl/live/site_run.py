@@ -29,12 +29,12 @@ from p2pftl.experiments.runner.finalize import (
     write_results,
 )
 from p2pftl.experiments.runner.run_folder import MODELS_FOLDER, SINKS_FOLDER
-from p2pftl.experiments.runner.run_pass import PassOutcome, create_planned_event
+from p2pftl.experiments.runner.run_pass import ExecutionOutcome, make_run_planned_event
 from p2pftl.experiments.runner.signals import InterruptHandler, block_signals
 from p2pftl.live.admission import AdmittedSite, find_run_folder
 from p2pftl.live.data_locations import check_data_locations, record_data_locations
 from p2pftl.live.live_run import LiveResults, ParticipantHosts, open_hosts
-from p2pftl.live.live_scenario import make_live_factory
+from p2pftl.live.live_scenario import make_live_participant_factory
 from p2pftl.live.membership.decisions import DecisionStore, Seal, read_end_date
 from p2pftl.live.membership.federation_file import Terms
 from p2pftl.live.membership.records import format_fingerprint
@@ -46,7 +46,7 @@ from p2pftl.live.node.network_view import build_network_view
 from p2pftl.live.node.node import TICK_SECONDS, Node
 from p2pftl.live.node.remote_events import RemoteEventFeed, explain_absence
 from p2pftl.live.node.status_accumulator import StatusAccumulator
-from p2pftl.live.node.sum_waiting import find_sum_wait
+from p2pftl.live.node.sum_waiting import get_secure_sum_wait_status
 from p2pftl.live.node.view import VIEW_FILE, NetworkView, serve_metrics
 from p2pftl.live.organiser import get_today
 from p2pftl.live.preflight import check_disk
@@ -113,7 +113,7 @@ def run_site(
         with ExitStack() as stack:
             with block_signals():
                 stack.enter_context(view)
-            seal = admission.consent.decisions.read_seal()
+            seal = admission.consent.decisions.read_cohort_seal()
             try:
                 plan, hosts = _prepare(admission, executor, view, interrupts, stack)
             except KeyboardInterrupt:
@@ -267,9 +267,9 @@ class _SiteRun:
         self._last_waiting = ""
         self._stays = stays
         self.is_replaced = False
-        self._told_proposal = admission.proposals.read_decided_number()
+        self._told_proposal = admission.proposals.read_last_decided_proposal_number()
 
-    def run(self, interrupts: InterruptHandler) -> PassOutcome:
+    def run(self, interrupts: InterruptHandler) -> ExecutionOutcome:
         """Run the node until no member needs it, the federation ends or a stop is requested."""
         self._interrupts = interrupts
 
@@ -290,7 +290,7 @@ class _SiteRun:
         self.results.close(outcome)
         return outcome
 
-    def finish(self, outcome: PassOutcome) -> RunOutcome:
+    def finish(self, outcome: ExecutionOutcome) -> RunOutcome:
         """Write the report, and return how the run ended."""
         ended = RunOutcome(self.folder)
         wall = self.results.journal.wall_seconds
@@ -339,7 +339,7 @@ class _SiteRun:
             return
         self._report_connection()
         if self.pacs:
-            for notice in self.pacs.take_notices(node.clock()):
+            for notice in self.pacs.pop_queued_notices(node.clock()):
                 self._record(notice)
         await self._save_results()
         # There is no await below, so the report and the decision to stop see the same statuses.
@@ -349,7 +349,7 @@ class _SiteRun:
             node.board.leaving = True
             node.client.urgent.notify()
         self._is_over = get_today() > self.admission.ends or self._may_leave(unfinished)
-        advice = find_sum_wait(node.presence).format_lines(node.site.config.name)
+        advice = get_secure_sum_wait_status(node.presence).format_lines(node.site.config.name)
         if not node.started.is_set():  # this line says why a site cannot be reached
             advice = list(filter(None, [self._explain_waiting(), *advice]))
         if waiting := "; ".join(advice) or self._explain_waiting():
@@ -498,7 +498,9 @@ class _SiteRun:
             return f"waiting for {', '.join(map(self._explain_twin, awaited))}"
         states = {driver.state for name, driver in node.drivers.items() if name != CLOUD}
         if states == {"idle"} and node.outline.rounds_per_cycle:
-            if find_sum_wait(node.presence).missing_sites:  # new patients would not help
+            if get_secure_sum_wait_status(
+                node.presence
+            ).missing_sites:  # new patients would not help
                 return ""
             return f"idle until a twin has {node.outline.describe_cycle_trigger()}"
         if (
@@ -541,7 +543,7 @@ class _SiteRun:
                 write_profiles(self.folder, self.network.profiles)
                 self._saved_profiles = self.network.profiles
 
-    def _compute_outcome(self, error: Exception | None) -> PassOutcome:
+    def _compute_outcome(self, error: Exception | None) -> ExecutionOutcome:
         reasons = list(self._list_low_participation())
         unfinished = self.node.presence.list_unfinished_twins()
         if (
@@ -595,7 +597,7 @@ class _SiteRun:
         terms = self.admission.file.terms
         config = self.admission.site.config
         if self.plan:
-            planned = create_planned_event(self.plan.combined_plan)
+            planned = make_run_planned_event(self.plan.combined_plan)
         else:
             twins: dict[str, object] = {
                 name: {} for name in terms.outline.receivers if name != CLOUD
@@ -628,7 +630,9 @@ class _SiteRun:
         outline = self.admission.file.terms.outline
         has_noise = accumulator.is_private
         least = site.config.limits.find_min_patients(has_noise=has_noise)
-        factory = make_live_factory(plan, keys, outline, site=site.folder, min_patients=least)
+        factory = make_live_participant_factory(
+            plan, keys, outline, site=site.folder, min_patients=least
+        )
         settings = replace(factory.settings, shares_test_scores=site.config.limits.share_scores)
         factory = replace(factory, settings=settings)
         if name in site.config.twins:

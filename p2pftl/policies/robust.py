@@ -184,7 +184,7 @@ class GeometricMedian(RobustAggregator):
         return point, shares
 
 
-def count_tolerated(rule: object, neighbours: int) -> int:
+def count_attackers_tolerated_by(rule: object, neighbours: int) -> int:
     """Return how many attacking neighbours an aggregator tolerates, or 0 if it is not robust."""
     return rule.count_tolerated_attackers(neighbours) if isinstance(rule, RobustAggregator) else 0
 

@@ -79,7 +79,7 @@ class Scaffold(LocalAlgorithm):
 
     def after_training(self, context: AlgorithmContext) -> None:
         # Infer the mean corrected gradient from the distance moved, then remove the correction.
-        length = sum_step_lengths(context.training, context.steps)
+        length = sum_effective_learning_rates(context.training, context.steps)
         own = context.state["control"]
         for name, parameter in context.parameters.items():
             gradient = (context.start_weights[name] - parameter) / length
@@ -87,7 +87,7 @@ class Scaffold(LocalAlgorithm):
         context.outgoing["control"] = own
 
 
-def sum_step_lengths(training_config: TrainingConfig, steps: int) -> float:
+def sum_effective_learning_rates(training_config: TrainingConfig, steps: int) -> float:
     """Return the sum of the effective learning rates over `steps` steps of SGD with momentum."""
     beta: float = training_config.optimizer_arguments["momentum"]
     return training_config.lr * sum((1 - beta**step) / (1 - beta) for step in range(1, steps + 1))

@@ -32,7 +32,7 @@ def predict_cost(federation: Federation, layout: ParameterLayout) -> PredictedCo
     exchanges = rounds - federation.scenario.fine_tune
     lockstep = federation.settings.pace.lockstep
     secure = federation.settings.secure_aggregation
-    message_size, header_size = measure_message(federation, layout, "update")
+    message_size, header_size = measure_message_size(federation, layout, "update")
     messages_per_round = _count_messages_per_round(federation)
     if federation.scenario.exchange and messages_per_round:
         return _predict_exchange_cost(federation, layout, federation.scenario.exchange, header_size)
@@ -52,7 +52,7 @@ def predict_cost(federation: Federation, layout: ParameterLayout) -> PredictedCo
     # Add the uploads to the cloud and the cloud's replies.
     if cloud:
         uploads = exchanges // cloud.every
-        upload_size, _ = measure_message(federation, layout, "upload")
+        upload_size, _ = measure_message_size(federation, layout, "upload")
         round_trip = 2 * max(
             _predict_transit(federation, name, CLOUD, upload_size)
             for name in federation.topology.names
@@ -159,7 +159,9 @@ def _predict_transit(federation: Federation, a: str, b: str, size: int) -> float
     )
 
 
-def measure_message(federation: Federation, layout: ParameterLayout, kind: str) -> tuple[int, int]:
+def measure_message_size(
+    federation: Federation, layout: ParameterLayout, kind: str
+) -> tuple[int, int]:
     """Return the total size and the header size of a last-round message, in bytes."""
     settings = federation.settings
     training_plan = federation.transfer.plan(federation.scenario.rounds - 1, layout)

@@ -23,7 +23,7 @@ from p2pftl.scenario.cost import (
     MAX_INSPECTED_ROUNDS,
     SAMPLED_ROUNDS,
     count_sent_values,
-    measure_message,
+    measure_message_size,
     predict_training_time,
 )
 from p2pftl.scenario.federation import Federation
@@ -225,7 +225,7 @@ class DeadlinePlanner:
         shared = max(
             count_sent_values(federation, self.layout, round) for round in self._distinct_rounds
         )
-        _, header = measure_message(federation, self.layout, "update")
+        _, header = measure_message_size(federation, self.layout, "update")
         size = header + federation.settings.codec.encode(np.zeros(shared, np.float32)).nbytes
         # Masked values have 64 bits.
         return 2 * size if self.federation.scenario.secure_aggregation else size

@@ -40,8 +40,8 @@ from p2pftl.scanner.simulator.section import check_devices
 from p2pftl.scenario.pretraining import measure_backbone_bytes, pin_pretrained_model
 from p2pftl.scenario.process_packing import (
     ProcessAssignment,
+    assign_participants_to_processes,
     order_by_neighbours,
-    pack_participants,
 )
 from p2pftl.scenario.schema import Scenario
 from p2pftl.topology.device_incidents import convert_to_seconds
@@ -323,7 +323,9 @@ class Federation:
         }
         scenario = self.scenario
         size = measure_backbone_bytes(scenario.model)
-        return pack_participants(speeds, separate, scenario.twins_per_actor, cores, size)
+        return assign_participants_to_processes(
+            speeds, separate, scenario.twins_per_actor, cores, size
+        )
 
     def prepare_data(self, progress: ProgressCallback = lambda *_: None) -> Self:
         """Create the files that the data source needs.

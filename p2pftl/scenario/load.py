@@ -50,7 +50,7 @@ from p2pftl.scenario.parsing.validation import (
     refers_to_file_or_folder,
 )
 from p2pftl.scenario.parsing.yaml_text import Document, KeyPath, read_document
-from p2pftl.scenario.pretraining import choose_default_embedding, fit_data_to_model
+from p2pftl.scenario.pretraining import adapt_data_settings_to_model, choose_default_embedding
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_method
 from p2pftl.scenario.source_task import find_source_conflicts, prepare_source_scenario
@@ -300,7 +300,7 @@ def _create_scenario(document: Document, folder: Path) -> tuple[Scenario, Confli
     except ValidationError as error:
         raise explain_validation_error(error, document) from None
     data = document.value["data"]
-    scenario = fit_data_to_model(scenario, data if isinstance(data, dict) else {})
+    scenario = adapt_data_settings_to_model(scenario, data if isinstance(data, dict) else {})
     scenario = choose_default_embedding(scenario, document.value.get("model"))
     return scenario, next(find_conflicts(scenario, document.value), None)
 

@@ -285,13 +285,13 @@ class ParticipantFactory:
         return PrivacyBudget(task, planned.mechanism, planned.steps_per_crash)
 
     def _build_exchange(self, twin: Twin) -> Exchange[Any]:
-        def bound_round_trip(peer: str) -> float:
-            return self.round_trip or self.simulated_network.bound_round_trip(twin.name, peer)
+        def round_trip_upper_bound(peer: str) -> float:
+            return self.round_trip or self.simulated_network.round_trip_upper_bound(twin.name, peer)
 
         if self.settings.secure_aggregation and self.settings.cloud:
             return CloudSecureSum(twin)
         if self.scenario.exchange:
-            return self.scenario.exchange.build(twin, bound_round_trip)
+            return self.scenario.exchange.build(twin, round_trip_upper_bound)
         return PlainExchange(twin)
 
     def _build_attack_hooks(self, twin: Twin, train: Cohort) -> AttackHooks:

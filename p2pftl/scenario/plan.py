@@ -32,7 +32,7 @@ from p2pftl.learning.lda.projection import Projection
 from p2pftl.learning.tasks.model_info import NetworkInfo, inspect_network
 from p2pftl.policies.attacks.script import describe_attacks
 from p2pftl.policies.partners import NoPartners
-from p2pftl.scanner.simulator.section import describe_devices, list_invisible_faults
+from p2pftl.scanner.simulator.section import describe_devices, list_faults_without_image_effect
 from p2pftl.scenario.cost import SAMPLED_ROUNDS, count_shared_parameters, predict_cost
 from p2pftl.scenario.deadlines import DeadlinePlanner
 from p2pftl.scenario.federation import Federation, build_federation, drop_unused_settings
@@ -41,8 +41,8 @@ from p2pftl.scenario.pretraining import describe_pretraining
 from p2pftl.scenario.privacy import (
     TwinPrivacy,
     check_privacy_unit,
+    describe_noisy_statistics_guarantee,
     describe_privacy,
-    describe_release,
     plan_privacy,
 )
 from p2pftl.scenario.public_images import (
@@ -214,7 +214,7 @@ class Plan(Federation):
             **describe_robustness(scenario, self.topology, labels if has_common_classes else None),
             **secure,
             **describe_privacy(self.privacy, self.catalogue.group),
-            **describe_release(self, self.layout),
+            **describe_noisy_statistics_guarantee(self, self.layout),
         }
 
     # ------------------------------------------------------------------ parts of the facts
@@ -435,7 +435,9 @@ class Plan(Federation):
         ]
 
     def _note_invisible_faults(self) -> list[str]:
-        return list_invisible_faults(self.scenario, self.simulated_network, self.catalogue)
+        return list_faults_without_image_effect(
+            self.scenario, self.simulated_network, self.catalogue
+        )
 
     def _list_edges(self) -> list[tuple[str, str, dict[str, float]]]:
         return [(a, b, self._describe_link(a, b)) for a, b in sorted(self.topology.graph(0).edges)]
@@ -453,11 +455,11 @@ def compile_plan(scenario: Scenario) -> Plan:
         TopologyError: the topology cannot be built
         DataError: the data cannot be used
     """
-    return add_network(build_federation(scenario))
+    return build_plan_from_federation(build_federation(scenario))
 
 
 @track_activity("building the network")
-def add_network(
+def build_plan_from_federation(
     federation: Federation,
     run_with_torch: Callable[[Callable[[], Any]], Any] = call,
     *,

@@ -35,7 +35,7 @@ _TORCHVISION_WEIGHTS = (
 )
 
 
-def fit_data_to_model(scenario: Scenario, given: Mapping[str, Any]) -> Scenario:
+def adapt_data_settings_to_model(scenario: Scenario, given: Mapping[str, Any]) -> Scenario:
     """Return the scenario with its default image size and CT window adapted to the model.
 
     Args:
@@ -145,7 +145,7 @@ def pin_pretrained_model(scenario: Scenario) -> Scenario:
     return scenario
 
 
-def remove_transfer(scenario: Scenario) -> Scenario:
+def make_no_transfer_scenario(scenario: Scenario) -> Scenario:
     """Return the scenario of the baseline without transfer.
 
     Args:

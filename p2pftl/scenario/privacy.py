@@ -86,7 +86,7 @@ def plan_privacy(
         per_crash = scenario.checkpoint.every * max(by_round)
         steps = sum(by_round) + per_crash * len(simulated_network.crashes(name))
         mechanism = _choose_mechanism(scenario.privacy, name, shard, scenario.training.batch, steps)
-        if not mechanism.allows_steps(by_round[0]):
+        if not mechanism.steps_fit_budget(by_round[0]):
             first = mechanism.compute_epsilon(by_round[0])
             problem = (
                 f"{name} would spend epsilon {first:.3g} in its first round, which exceeds the"
@@ -133,7 +133,9 @@ def _check_delta(privacy: Privacy, name: str, units: int) -> None:
         )
 
 
-def describe_release(federation: Federation, layout: ParameterLayout) -> StoredPlanInfo:
+def describe_noisy_statistics_guarantee(
+    federation: Federation, layout: ParameterLayout
+) -> StoredPlanInfo:
     """Summarise the privacy guarantee of the noisy class statistics, if the run sends any.
 
     Raises:

@@ -39,7 +39,7 @@ class ProcessAssignment:
     reason: str
 
 
-def pack_participants(
+def assign_participants_to_processes(
     speeds: Mapping[str, float],
     isolated: Sequence[str],
     twins_per_process: int | Literal["auto"],

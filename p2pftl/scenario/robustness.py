@@ -14,7 +14,7 @@ from p2pftl.core.plugins.requirements import Conflict
 from p2pftl.core.utils.terminal_text import format_count, join_names
 from p2pftl.policies.attacks.interfaces import list_attackers
 from p2pftl.policies.partners import NoPartners
-from p2pftl.policies.robust import RobustAggregator, count_tolerated
+from p2pftl.policies.robust import RobustAggregator, count_attackers_tolerated_by
 from p2pftl.scenario.schema import Scenario
 from p2pftl.topology.graph import CLOUD, Topology
 from p2pftl.twin.client_sampling import count_sampled_twins
@@ -145,7 +145,7 @@ def _warn_of_attackers(scenario: Scenario, rounds: Sequence[Senders]) -> Iterato
     for senders in rounds:
         for name in senders.keys() - all_attackers:
             count = max((len(senders[name] & group) for group in groups), default=0)
-            if count > count_tolerated(rule, len(senders[name])):
+            if count > count_attackers_tolerated_by(rule, len(senders[name])):
                 worst[name] = max(worst.get(name, (0, 0)), (count, len(senders[name])))
     for count, neighbours in sorted(set(worst.values()), reverse=True):
         names = join_names(sorted(name for name in worst if worst[name] == (count, neighbours)))
@@ -191,7 +191,7 @@ def _warn_of_cloud(scenario: Scenario, twins: int) -> Iterator[str]:
         return
     gossip_rule, rule = _get_rules(scenario)
     attackers = max(map(len, _list_colluding(scenario)), default=0)
-    if attackers > count_tolerated(rule, twins - 1) or (gossip_rule and not rule):
+    if attackers > count_attackers_tolerated_by(rule, twins - 1) or (gossip_rule and not rule):
         claim = _describe_rule(rule or scenario.cloud.coordinator, twins, cloud=True)
         fix = f"there are {attackers}" if rule else "use cloud: robust"
         yield f"the cloud's reply replaces every model, and {claim}: {fix}"

@@ -216,9 +216,9 @@ class CheckpointHistory:
             for folder in (checkpoint.folder, self.folder):
                 sync_folder(folder)
         valid = [folder for folder in self._list_folders() if (folder / CONTENTS_FILE).exists()]
-        self.keep_only([*valid[-2:], *keep])
+        self.delete_other_checkpoints([*valid[-2:], *keep])
 
-    def keep_only(self, folders: Collection[Path]) -> None:
+    def delete_other_checkpoints(self, folders: Collection[Path]) -> None:
         """Delete all checkpoints except those in `folders`."""
         for folder in self._list_folders():
             if folder not in folders:

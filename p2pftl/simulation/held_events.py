@@ -44,11 +44,11 @@ class OrderedEventBuffer:
         _, _, count, _, event = heapq.heappop(self._heap)
         return count, event
 
-    def list_unscripted(self) -> list[tuple[int, Event]]:
+    def list_non_incident_events(self) -> list[tuple[int, Event]]:
         """Return the buffered events as sorted (sequence number, event), except scripted ones."""
         return [(count, event) for _, _, count, _, event in sorted(self._heap) if count != SCRIPTED]
 
-    def update_time_limit(self, earliest: float) -> float:
+    def update_lookahead_limit(self, earliest: float) -> float:
         """Return how far the simulation may run ahead before too many events are buffered.
 
         The limit is infinite unless the buffer is over capacity. It is then the median time of the
@@ -69,7 +69,7 @@ class OrderedEventBuffer:
         return self._time_limit
 
 
-def incident_events(timeline: Sequence[IncidentInfo]) -> list[Event]:
+def build_incident_events(timeline: Sequence[IncidentInfo]) -> list[Event]:
     """Return the start and end events for the incidents on a simulated network's timeline."""
     events: list[Event] = []
     for entry in timeline:

@@ -69,7 +69,7 @@ class ModelSource(Protocol):
         ...
 
 
-class RunWithTorch(Protocol):
+class TorchProcessRunner(Protocol):
     """A callable that runs a function in a process with PyTorch loaded."""
 
     def __call__(self, function: Callable[[], T], /) -> T: ...

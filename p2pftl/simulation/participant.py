@@ -106,7 +106,9 @@ class SimulatedParticipant:
                 self._feed(t, _open_envelope(content))
             elif self.twin and self.twin.retired:
                 continue
-            elif (up_again := self.simulated_network.next_up_time(self.peer.name, t)) == math.inf:
+            elif (
+                up_again := self.simulated_network.next_recovery_time(self.peer.name, t)
+            ) == math.inf:
                 self._feed(t, io.Stop())  # the outage is permanent
             elif up_again is not None:
                 self.event_queue.push(up_again, kind, content)  # postpone until the outage ends

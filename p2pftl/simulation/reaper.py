@@ -1,6 +1,6 @@
 """Clean up the processes and files of a run that was killed.
 
-`start_reaper` starts a small cleanup process, the reaper, that waits for the main process to die.
+`start_cleanup_process` starts a small process, the reaper, that waits for the main process to die.
 All descendants of the main process inherit a marker in an environment variable, by which the reaper
 finds them even after their parent is gone.
 """
@@ -28,7 +28,7 @@ POLL_INTERVAL = 0.5  # seconds between checks that the main process is alive
 KILL_TIMEOUT = 8.0  # seconds after which the reaper gives up on processes that do not end
 
 
-class Reaper:
+class CleanupProcess:
     """A handle to the helper process that cleans up if the current process is killed."""
 
     def __init__(self) -> None:
@@ -82,10 +82,10 @@ class Reaper:
             self._process.stdin.flush()
 
 
-_reapers: list[Reaper] = []
+_reapers: list[CleanupProcess] = []
 
 
-def start_reaper() -> Reaper:
+def start_cleanup_process() -> CleanupProcess:
     """Return the cleanup process, starting it if it is not running.
 
     It kills only processes that are started after it.
@@ -93,7 +93,7 @@ def start_reaper() -> Reaper:
     if _reapers and not _reapers[-1].is_running:
         _reapers.pop().stop_without_cleanup()  # closes its pipe
     if not _reapers:
-        _reapers.append(Reaper())
+        _reapers.append(CleanupProcess())
     return _reapers[-1]
 
 

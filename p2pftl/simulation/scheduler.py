@@ -219,7 +219,7 @@ class Scheduler:
         }
         return SchedulerState(
             participants=participants,
-            held=self._held.list_unscripted(),
+            held=self._held.list_non_incident_events(),
             released_until=self._find_release_time(),
             degraded=self.degraded,
             finished_at=self.finished_at,
@@ -291,7 +291,7 @@ class Scheduler:
             self._process_changes()
             self._candidates.update(dict.fromkeys(self._safe_times.pop_unblocked()))
         # Wake the participants that were waiting for the event buffer to shrink.
-        time_limit = self._held.update_time_limit(self._earliest_events.peek()[0])
+        time_limit = self._held.update_lookahead_limit(self._earliest_events.peek()[0])
         while self._beyond_limit.peek()[0] <= time_limit and self._beyond_limit.peek()[1]:
             name = self._beyond_limit.peek()[1]
             self._candidates[name] = None

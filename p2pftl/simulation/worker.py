@@ -217,7 +217,7 @@ class Worker:
         return member.twin
 
     @property
-    def next_started_training(self) -> str:
+    def next_participant_to_finish_training(self) -> str:
         """The participant whose pending training ends first in virtual time, or ""."""
         return min(
             self._started_trainings,

@@ -319,11 +319,11 @@ def build_static_topology(
         links=dict(links),
         groups=dict(groups),
         columns=columns,
-        notes=note_single_twin(order),
+        notes=warn_if_single_twin(order),
     )
 
 
-def note_single_twin(names: Sequence[str]) -> tuple[str, ...]:
+def warn_if_single_twin(names: Sequence[str]) -> tuple[str, ...]:
     """Return a warning if there is only one twin."""
     if len(names) != 1:
         return ()

@@ -24,7 +24,7 @@ from p2pftl.topology.graph import (
     check_connected,
     check_graph_size,
     check_names,
-    note_single_twin,
+    warn_if_single_twin,
 )
 from p2pftl.topology.links import MAX_DELAY, LinkOverride
 
@@ -73,7 +73,7 @@ def read_graphml(path: str, *, disconnected: bool = False) -> Topology:
         check_connected(graph, where=path, fix="add links, or set disconnected: true")
     order = tuple(names[key] for key in scan.node_lines)
     directed = isinstance(graph, nx.DiGraph)
-    notes = (*scan.notes, *_note_unused_attributes(drawn), *note_single_twin(order))
+    notes = (*scan.notes, *_note_unused_attributes(drawn), *warn_if_single_twin(order))
     return Topology(
         "file",
         tuple(sorted(order)),

@@ -102,7 +102,7 @@ class SimulatedNetwork:
         """Return the shortest possible delay from `src` to `dst`: seconds, at least MIN_LATENCY."""
         return max(self.link(src, dst).latency, MIN_LATENCY)
 
-    def bound_round_trip(self, a: str, b: str) -> float:
+    def round_trip_upper_bound(self, a: str, b: str) -> float:
         """Return an upper bound on a small message's round-trip time (s), ignoring faults."""
         links = (self.link(a, b), self.link(b, a))
         delays = (one.latency + one.jitter + SMALL_MESSAGE_BYTES / one.bandwidth for one in links)
@@ -187,7 +187,7 @@ class SimulatedNetwork:
             yield sent_at
             interval = max(interval, min(2 * interval, longest))
 
-    def next_up_time(self, name: str, t: float) -> float | None:
+    def next_recovery_time(self, name: str, t: float) -> float | None:
         """Return when participant `name` is back up (inf if never), or None if up at `t`."""
         windows = self._downtimes.get(name)
         if windows is None:
@@ -253,7 +253,7 @@ class SimulatedNetwork:
     def _find_round_failure(self, src: str, dst: str, round: int) -> str:
         """Return why an incident blocks the messages of `round`, or "" if none does."""
         number = round + 1
-        if dst == CLOUD and self._by_round.next_up_time(CLOUD, number):
+        if dst == CLOUD and self._by_round.next_recovery_time(CLOUD, number):
             return "receiver down"
         return self._by_round._find_link_failure(src, dst, number, number)
 

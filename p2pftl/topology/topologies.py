@@ -42,8 +42,8 @@ from p2pftl.topology.graph import (
     build_graph,
     build_static_topology,
     check_graph_size,
-    note_single_twin,
     resolve_twin_names,
+    warn_if_single_twin,
 )
 from p2pftl.topology.links import LinkOverride
 
@@ -314,7 +314,7 @@ class OnePeerExponential(_Sized):
             names,
             directed=True,
             period=tau,
-            notes=note_single_twin(names),
+            notes=warn_if_single_twin(names),
         )
 
 
@@ -344,7 +344,7 @@ class Epidemic(TopologyPolicy):
             partial(_draw_epidemic_graph, order, self.s, seed),
             order,
             period=0,
-            notes=note_single_twin(order),
+            notes=warn_if_single_twin(order),
         )
 
 

@@ -51,7 +51,7 @@ class AlgorithmRunner:
         round: int,
         data: CurrentData,
     ) -> LocalTrainingResult | None:
-        """Call `train` with the algorithms' hooks. The state changes only in `accept_training`."""
+        """Call `train` with the algorithms' hooks. Only `adopt_training_state` changes state."""
         if not self._algorithms:
             return train(data)
         session = self._open_session(round, data)
@@ -60,7 +60,7 @@ class AlgorithmRunner:
             return None
         return session.finish_training(result, self._twin.settings.sampled_share)
 
-    def accept_training(self, result: LocalTrainingResult, t: float) -> None:
+    def adopt_training_state(self, result: LocalTrainingResult, t: float) -> None:
         """Adopt the state of a local training that ended at time `t`."""
         if result.algorithm_state:
             times = (*self.state.training_times[-1:], t)

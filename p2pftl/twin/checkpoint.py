@@ -18,9 +18,9 @@ from p2pftl.core.params import (
     ParameterLayout,
     Ranges,
     Vector,
-    covers_vector,
     gather_ranges,
     merge_ranges,
+    ranges_cover_whole_vector,
     scatter_ranges,
 )
 from p2pftl.core.utils.state_codec import join_byte_chunks, pack_state, unpack_state
@@ -171,7 +171,7 @@ class TwinState:
         Raises:
             CheckpointError: E502 if the state contains only a part of them
         """
-        if not covers_vector(self.ranges, self.size):
+        if not ranges_cover_whole_vector(self.ranges, self.size):
             raise CheckpointError(
                 codes.DAMAGED_STATE,
                 "this saved state contains only the parameters that differ from the initial "

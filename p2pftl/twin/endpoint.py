@@ -100,7 +100,7 @@ class Endpoint:
             check_header_plausible(update, self.settings, self.topology, self.signer.proofs)
             update = _convert_times(update, received.sent_at)
             if header.kind in ROUND_KINDS:
-                mailbox.check_first_of_round(update)
+                mailbox.reject_duplicate_update(update)
             check(update)
         except MessageError as error:
             return MessageRefused(

@@ -37,7 +37,9 @@ from p2pftl.twin.settings import ProtocolSettings
 from p2pftl.twin.transport.mailbox import ReceivedUpdate
 
 
-def align_update(update: ReceivedUpdate, shared_ranges: Ranges, vector: Vector) -> Vector:
+def align_update_to_shared_parameters(
+    update: ReceivedUpdate, shared_ranges: Ranges, vector: Vector
+) -> Vector:
     """Pad or trim a received update so that it covers exactly the receiver's shared parameters.
 
     Elements that the update does not contain keep the receiver's values.

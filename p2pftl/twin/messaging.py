@@ -163,7 +163,7 @@ def find_round_partners(
     return partners, partners, False
 
 
-def draft_message_header(
+def make_round_header_template(
     kind: str,
     t: float,
     current: RoundState,
@@ -253,7 +253,7 @@ def check_arrived_in_time(
         raise MessageError(codes.LATE_MESSAGE, "the message's round is already over")
 
 
-def find_settled_peers(waiting: Iterable[ReceivedUpdate], number: int) -> set[str]:
+def find_peers_not_to_wait_for(waiting: Iterable[ReceivedUpdate], number: int) -> set[str]:
     """Return the peers that need not be waited for in round `number`.
 
     These are the peers whose message of this round arrived, and those that are in a later round and

@@ -10,7 +10,7 @@ from p2pftl.core.params import Vector, gather_ranges
 from p2pftl.topology.graph import CLOUD
 from p2pftl.twin.interfaces import WeightedUpdate
 from p2pftl.twin.merging import (
-    align_update,
+    align_update_to_shared_parameters,
     build_merged_event,
     filter_anomalous_updates,
     find_merge_round,
@@ -121,4 +121,4 @@ class PlainExchange(Exchange[None]):
         return [update for update, reason in zip(updates, reasons, strict=True) if not reason]
 
     def _align_update(self, update: ReceivedUpdate) -> Vector:
-        return align_update(update, self.twin.shared_ranges, self.twin.vector)
+        return align_update_to_shared_parameters(update, self.twin.shared_ranges, self.twin.vector)

@@ -53,7 +53,7 @@ class PrivacyBudget:
         """
         task = self.task
         steps = count_steps(task.samples, task.training_config, task.training_plan(round))
-        self._unpaid = steps if self.mechanism.allows_steps(self.steps + steps) else 0
+        self._unpaid = steps if self.mechanism.steps_fit_budget(self.steps + steps) else 0
         if not self._unpaid:
             return None
         return task.train_privately(

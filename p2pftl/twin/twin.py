@@ -30,7 +30,7 @@ from p2pftl.core.metrics import count_scored_images
 from p2pftl.core.params import Ranges, Vector, gather_ranges
 from p2pftl.learning.interfaces import (
     CurrentData,
-    LastRoundTask,
+    LastRoundAwareTask,
     LocalTrainingResult,
     OptimizerState,
     PostprocessingTask,
@@ -59,12 +59,12 @@ from p2pftl.twin.messaging import (
     StartedTraining,
     check_arrived_in_time,
     collect_teachers,
-    draft_message_header,
     find_missed_round,
+    find_peers_not_to_wait_for,
     find_round_partners,
-    find_settled_peers,
     is_ready_to_merge,
     make_message_number,
+    make_round_header_template,
 )
 from p2pftl.twin.privacy_budget import PrivacyBudget
 from p2pftl.twin.security.keys import ParticipantKeys
@@ -258,7 +258,7 @@ class Twin:
     def end_after(self, rounds: int) -> None:
         """Set the total number of rounds, which must exceed the number already completed."""
         self.settings = replace(self.settings, rounds=rounds)
-        if isinstance(self.task, LastRoundTask):
+        if isinstance(self.task, LastRoundAwareTask):
             self.task = self.task.with_last_round(rounds - 1)
 
     # ------------------------------------------------------------------ a round
@@ -310,7 +310,7 @@ class Twin:
 
     def _send_round(self, t: float, ended: io.TrainingEnded) -> None:
         """Apply the result of local training, and send the model to this round's partners."""
-        if (later := self.attack_hooks.hold_until(t)) is not None:
+        if (later := self.attack_hooks.get_delayed_send_time(t)) is not None:
             self.emit(io.SetTimer(later, ended))
             return
         current = self.get_round()
@@ -321,7 +321,7 @@ class Twin:
         current.sent_at = t
         current.closes = self.settings.pace.closing_time(t, all_received=not (receivers or senders))
         if receivers:
-            vector = self.attack_hooks.present_model(self.shared_model.vector)
+            vector = self.attack_hooks.forge_outgoing_model(self.shared_model.vector)
             self.exchange.share(t, receivers, vector)
         if not self._unconfirmed:  # no partners, or an exchange with messages of its own only
             self._finish_sharing(t)
@@ -364,7 +364,7 @@ class Twin:
         current = self.get_round()
         payload = NO_PAYLOAD
         if self.exchange.prepare_upload() and not current.receives_only:
-            vector = self.attack_hooks.present_model(self.shared_model.vector)
+            vector = self.attack_hooks.forge_outgoing_model(self.shared_model.vector)
             payload = self.settings.codecs["upload"].encode(vector)
         header = self.build_header("upload", t, payload, 1.0)
         closes = max(header.closes, header.sent_at)  # the partners' receipts may have come after it
@@ -405,7 +405,7 @@ class Twin:
         self.set_vector(result.vector)
         self.optimizer_state = result.optimizer_state
         self.get_round().has_trained = result.steps > 0
-        self.algorithms.accept_training(result, t)
+        self.algorithms.adopt_training_state(result, t)
         self.emit(
             events.TrainingFinished(
                 t=t,
@@ -477,8 +477,10 @@ class Twin:
             return
         current = self.get_round()
         passed = math.nextafter(t, -math.inf) if message_arrived else t
-        gossip_done = passed >= current.closes or current.expected_senders <= find_settled_peers(
-            self.mailbox.waiting, current.number
+        gossip_done = (
+            passed >= current.closes
+            or current.expected_senders
+            <= find_peers_not_to_wait_for(self.mailbox.waiting, current.number)
         )
         cloud_done = passed >= current.cloud_deadline or current.cloud_reply is not None
         if gossip_done and cloud_done:
@@ -625,7 +627,7 @@ class Twin:
         """Build a message header for this round, leaving receiver and sequence number unset."""
         current = self.get_round()
         layout = self.task.layout.digest
-        draft = draft_message_header(
+        draft = make_round_header_template(
             kind, t, current, self.settings, layout, self.shared_ranges, payload, mass
         )
         return replace(draft, sender=self.name, incarnation=self.incarnation)
@@ -646,7 +648,7 @@ class Twin:
         about = RoundState(number, 0, False, closes=t)
         layout = self.task.layout
         ranges = self.shared_ranges or ((0, layout.size),)
-        draft = draft_message_header(
+        draft = make_round_header_template(
             kind, t, about, self.settings, layout.digest, ranges, payload, 1.0
         )
         header = replace(draft, sender=self.name, incarnation=self.incarnation)

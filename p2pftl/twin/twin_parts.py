@@ -129,11 +129,11 @@ class AttackHooks:
         """Return the data to train on."""
         return data
 
-    def hold_until(self, now: float) -> float | None:
+    def get_delayed_send_time(self, now: float) -> float | None:
         """Return the time until which to delay this round's messages, or None to send them now."""
         return None
 
-    def present_model(self, vector: Vector) -> Vector:
+    def forge_outgoing_model(self, vector: Vector) -> Vector:
         """Return the parameters to send in place of the true shared parameters `vector` [P]."""
         return vector
 

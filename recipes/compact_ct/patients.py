@@ -16,9 +16,9 @@ class ReservedPatients(SyntheticCT):
     data sources use, whatever the seed of a scenario is.
     """
 
-    def build_case(
+    def build_render_spec(
         self, sample: Sample, scanner: AcquisitionSettings, seed: int
     ) -> SyntheticSeries:
         """Return the series of the reserved patient of `sample`, scanned by `scanner`."""
-        case = super().build_case(sample, scanner, seed)
+        case = super().build_render_spec(sample, scanner, seed)
         return replace(case, seed=case.seed + 2**PATIENT_SEED_BITS)

@@ -24,7 +24,7 @@ from p2pftl.learning.tasks.detection.policy import Detection
 from p2pftl.learning.tasks.encoder.policy import MaskedImages, UniversalEncoder
 from p2pftl.reporting.report.pages.run_report import write_run_report
 from p2pftl.reporting.report.terminal.live import LiveDisplay
-from p2pftl.reporting.results.evaluation.headline import read_headline
+from p2pftl.reporting.results.evaluation.headline import read_headline_score
 from p2pftl.reporting.results.event_log import EventRecorder, compute_event_digest
 from p2pftl.reporting.results.summary import RunSummary
 from p2pftl.scenario.load import load_scenario
@@ -78,7 +78,7 @@ def test_run_summary_and_report_use_metrics_of_custom_task(tmp_path: Path) -> No
     assert document["metric"] == "hd95"
     assert distances[document["worst"]] == max(distances.values())
     assert document["mean"].keys() == {"hd95", "dice", "volume_error", "kappa"}
-    assert read_headline(document).gains["local"].difference[0] < 0
+    assert read_headline_score(document).gains["local"].difference[0] < 0
     for folder, exchange in ((tmp_path, True), (tmp_path / "local_baseline", False)):
         with EventRecorder(folder / "events.msgpack") as sink:
             for event in segmented(exchange=exchange):

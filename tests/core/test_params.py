@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 from p2pftl.core.params import (
     ParameterLayout,
     count_elements,
-    covers_vector,
     gather_ranges,
     merge_ranges,
+    ranges_cover_whole_vector,
     scatter_ranges,
     weighted_sum,
 )
@@ -86,7 +86,7 @@ def test_parameter_scatter_and_gather_round_trip_without_mutating_input(
         == vector.tobytes()
         == before
     )
-    if not covers_vector(ranges, layout.size):
+    if not ranges_cover_whole_vector(ranges, layout.size):
         taken = gather_ranges(vector, ranges)
         taken += 1
         assert vector.tobytes() == before

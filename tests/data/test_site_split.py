@@ -17,7 +17,7 @@ from p2pftl.core.errors import DataError
 from p2pftl.data.cohort import Catalogue, DataSource, Sample, Shard
 from p2pftl.data.holdout.shards import split_into_shards
 from p2pftl.data.holdout.site import list_site_samples, split_site
-from p2pftl.data.patients import make_identity, merge_keys, pseudonymize_keys
+from p2pftl.data.patients import make_sample_identity, merge_linked_patient_keys, pseudonymize_keys
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.images import Images
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
@@ -34,14 +34,14 @@ def make_catalogue(images: Iterable[tuple[object, object]], block: int = 0) -> C
     """List (patient, content) as a reader does; the content is the name of the file."""
     names, contents = zip(*((str(a), str(b)) for a, b in images), strict=True)
     keys = [str(k // block) if block else name for k, name in enumerate(names)]
-    patients = pseudonymize_keys(merge_keys(keys, contents))
+    patients = pseudonymize_keys(merge_linked_patient_keys(keys, contents))
     return Catalogue(
         tuple(Sample(contents[k], k, k % 2, patient) for k, patient in enumerate(patients)),
         CLASSES,
         False,
         "grey",
         identities=tuple(
-            make_identity([] if block else [name], [content.encode()])
+            make_sample_identity([] if block else [name], [content.encode()])
             for name, content in zip(names, contents, strict=True)
         ),
     )

@@ -10,7 +10,7 @@ from PIL import Image
 
 from p2pftl.data.cohort import Catalogue, number_patients
 from p2pftl.data.manifest import read_manifest
-from p2pftl.data.patients import make_identity
+from p2pftl.data.patients import make_sample_identity
 from p2pftl.data.sources.images import Images
 from tests.support.data.image_folders import catch_image_error, table
 
@@ -81,7 +81,7 @@ def test_private_site_keeps_patient_ids_as_written(tmp_path: Path) -> None:
     catalogue = list_images(tmp_path, "label,patient,site", lines, independent_patients=True)
     assert number_patients(catalogue.samples).tolist() == [0, 1, 2, 1]
     names = tuple(identity.patient[0] for identity in catalogue.identities)
-    assert names == make_identity(["007", "8", "7.0", "8"], ()).patient
+    assert names == make_sample_identity(["007", "8", "7.0", "8"], ()).patient
     catch_image_error(
         lambda: list_images(tmp_path, "label,subject,site", lines, independent_patients=True),
         "E306",

@@ -81,7 +81,7 @@ def _find_missing_ends(outcome: Outcome, scenario: FaultScenario) -> Iterator[st
             if not (scenario.deaths and end.reason):
                 yield f"{name} is lost without a reason"
             continue
-        has_left = scenario.toy.simulated_network.next_up_time(name, end.t) == math.inf
+        has_left = scenario.toy.simulated_network.next_recovery_time(name, end.t) == math.inf
         if isinstance(end, events.TwinDone) and end.rounds < rounds and not has_left:
             yield f"{name} ends after {end.rounds} of {rounds} rounds"
 

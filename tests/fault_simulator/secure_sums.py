@@ -13,7 +13,7 @@ import numpy as np
 from p2pftl.core import events
 from p2pftl.core.params import Vector
 from p2pftl.policies.exchanges.tree import SpanningTree
-from p2pftl.policies.exchanges.tree_parts import rank_twins
+from p2pftl.policies.exchanges.tree_parts import rank_root_candidates
 from p2pftl.twin import io
 from p2pftl.twin.secure_aggregation.cloud import CloudSecureSum
 from p2pftl.twin.secure_aggregation.contributor import Contributor, SecureSumInput, Total
@@ -80,7 +80,7 @@ class BatchSums(SpanningTree):
     """The secure sum of `CountingSummand`."""
 
     def build(self, twin: Twin, round_trip: Callable[[str], float]) -> TreeSum:
-        return TreeSum(twin, CountingSummand(twin), rank_twins(twin.topology.graph()))
+        return TreeSum(twin, CountingSummand(twin), rank_root_candidates(twin.topology.graph()))
 
 
 @dataclass

@@ -17,7 +17,7 @@ from p2pftl.core.utils.rng import make_generator
 from p2pftl.experiments.runner.early_stopping import EarlyStopping
 from p2pftl.learning.privacy.ledger import LedgerContent
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointStore
-from p2pftl.simulation.held_events import MAX_HELD_EVENTS, incident_events
+from p2pftl.simulation.held_events import MAX_HELD_EVENTS, build_incident_events
 from p2pftl.simulation.scheduler import Scheduler
 from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.twin.io import Peer
@@ -144,7 +144,7 @@ class Simulation:
             toy.simulated_network,
             self._swarm,
             first_steps,
-            incident_events(toy.simulated_network.timeline()),
+            build_incident_events(toy.simulated_network.timeline()),
             max_held=self._max_held_events,
             pause_every=toy.settings.evaluate / 2 if self.scenario.stop else math.inf,
             saved=checkpoint.scheduler if checkpoint else None,

@@ -219,7 +219,7 @@ class SimulatedProcesses:
         for process in dict.fromkeys(self._homes.values()):
             if process.orders:
                 actions.append(lambda process=process: self._carry_out(process))  # type: ignore[misc]
-            elif process.worker.next_started_training:
+            elif process.worker.next_participant_to_finish_training:
                 actions.append(lambda process=process: _fit_early(process))  # type: ignore[misc]
             if process.steps:
                 actions.append(lambda process=process: self._report(process))  # type: ignore[misc]
@@ -307,4 +307,4 @@ class SimulatedProcesses:
 
 def _fit_early(process: Process) -> None:
     """Compute started training while the process has nothing else to do."""
-    process.worker.train_locally(process.worker.next_started_training)
+    process.worker.train_locally(process.worker.next_participant_to_finish_training)

@@ -22,7 +22,7 @@ from p2pftl.policies.pace import Synchronous
 from p2pftl.policies.server.fedavg import FedAvg
 from p2pftl.policies.server.optimizers import FedAdam, FedAvgM
 from p2pftl.simulation.event_queue import MessageInTransit
-from p2pftl.simulation.held_events import incident_events
+from p2pftl.simulation.held_events import build_incident_events
 from p2pftl.simulation.local import LocalExecutor
 from p2pftl.simulation.participant import SimulatedParticipant
 from p2pftl.simulation.scheduler import Scheduler
@@ -175,7 +175,10 @@ def fuzz_seed(seed: int, mode: Mode) -> Counter[str]:
         warnings.simplefilter("error")
         first = swarm.start_participants(toy, [toy.names], MemoryStore(Path()))
         scheduler = Scheduler(
-            toy.simulated_network, swarm, first, incident_events(toy.simulated_network.timeline())
+            toy.simulated_network,
+            swarm,
+            first,
+            build_incident_events(toy.simulated_network.timeline()),
         )
         outcome = make_outcome(list(scheduler), scheduler)
     for name, member in swarm.worker.members.items():
@@ -225,6 +228,6 @@ def _find_harm(told: list[events.Event], run: FuzzedRun) -> Iterator[str]:
             reached = max(reached, event.round)
     for name in set(settings.everyone) - {run.attacker}:
         end = ends.get(name)
-        has_left = end and run.toy.simulated_network.next_up_time(name, end.t) == math.inf
+        has_left = end and run.toy.simulated_network.next_recovery_time(name, end.t) == math.inf
         if end is None or (end.rounds < settings.rounds and not has_left):
             yield f"{name} does not end its rounds"

@@ -13,15 +13,15 @@ from p2pftl.core.params import Vector
 from p2pftl.learning.lda.class_statistics import REGRESSION, compute_class_statistics
 from p2pftl.learning.lda.peer_weights import PeerScores, compute_peer_weights
 from p2pftl.learning.lda.private_site_head import fit_private_site_head
-from p2pftl.learning.lda.record_format import RecordFormat
+from p2pftl.learning.lda.record_format import StatisticsFormat
 from p2pftl.learning.lda.ridge import Penalty, Ridge
-from p2pftl.learning.lda.site_head import LocalData, PeerRecord, SiteHead, fit_site_head
+from p2pftl.learning.lda.site_head import LocalData, PeerStatistics, SiteHead, fit_site_head
 from p2pftl.learning.lda.site_rows import UNKNOWN, SiteRows, compute_held_out_scores
 from p2pftl.learning.lda.statistics_checks import (
     Checks,
     StatisticsCheckResult,
     find_suspects,
-    validate_and_find_suspects,
+    validate_and_detect_poisoning,
 )
 
 WIDTH = 12
@@ -53,7 +53,7 @@ def make_local_data(rows: SiteRows) -> LocalData:
 
 def weigh_peers(own: SiteRows, **peers: SiteRows) -> SiteHead:
     shared = Ridge(sum(map(sum_rows, [own, *peers.values()])), own.classes, Penalty())
-    records = {name: PeerRecord(sum_rows(rows)) for name, rows in peers.items()}
+    records = {name: PeerStatistics(sum_rows(rows)) for name, rows in peers.items()}
     return fit_site_head(make_local_data(own), shared, records)
 
 
@@ -149,7 +149,7 @@ def test_site_with_one_class_or_two_patients_keeps_the_shared_head(
 def test_total_that_includes_the_site_is_judged_on_validation_patients() -> None:
     own = draw_rows(2)
     total = sum_rows(own) + sum_rows(reverse_targets(draw_rows(2, 1, 1000)))
-    peers = {"all": PeerRecord(total, includes_site=True)}
+    peers = {"all": PeerStatistics(total, includes_site=True)}
     result = fit_site_head(make_local_data(own), Ridge(total, 2, Penalty()), peers)
     assert (result.weights, result.patients) == ({"all": 0}, 30)
     np.testing.assert_allclose(result.head[0], Ridge(sum_rows(own), 2, Penalty()).fit_head()[0])
@@ -171,7 +171,7 @@ def test_labels_that_are_constant_or_never_known_get_constant_logits() -> None:
     record = np.concatenate(
         [sum_rows(replace(rows, labels=np.full(200, k))) for k in (0, 1, UNKNOWN)]
     )
-    record_format = RecordFormat("labels", 3)
+    record_format = StatisticsFormat("labels", 3)
     weight, bias = record_format.join_heads(record_format.fit_heads(record, Penalty()))
     assert not weight.any()
     assert bias.tolist() == [-7, 7, 0]
@@ -179,7 +179,7 @@ def test_labels_that_are_constant_or_never_known_get_constant_logits() -> None:
 
 def check_records(records: dict[str, Vector], checks: Checks) -> StatisticsCheckResult:
     hashes = {name: hashlib.sha256(record).digest() for name, record in records.items()}
-    return validate_and_find_suspects(records, hashes, checks, "name")
+    return validate_and_detect_poisoning(records, hashes, checks, "name")
 
 
 def test_checks_refuse_impossible_and_name_reversed_regression_records() -> None:

@@ -21,7 +21,7 @@ from p2pftl.learning.standardisation import (
     compute_scaling,
     find_standardised_head,
 )
-from p2pftl.live.live_scenario import make_live_factory, outline_plan
+from p2pftl.live.live_scenario import make_live_participant_factory, make_scenario_summary
 from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.reporting.results.validation import diagnose_convergence
 from p2pftl.scenario.load import load_scenario
@@ -47,7 +47,9 @@ def file(tmp_path_factory):
 
 def build_tasks(plan, min_patients=1):
     keys = KeyStore.generate(plan.names)
-    factory = make_live_factory(plan, keys, outline_plan(plan), min_patients=min_patients)
+    factory = make_live_participant_factory(
+        plan, keys, make_scenario_summary(plan), min_patients=min_patients
+    )
     return [factory.build_task(name, factory.read_cohorts(name)) for name in plan.shards]
 
 
@@ -98,7 +100,7 @@ def test_averaged_feature_statistics_match_pooled_data_despite_untrained_twin(fi
 
 def test_feature_statistics_do_not_leak_single_patient_when_peer_resets_them(file):
     plan = compile_plan(load_scenario(file))
-    assert DISCLOSURE in outline_plan(plan).disclosure
+    assert DISCLOSURE in make_scenario_summary(plan).disclosure
     task = build_tasks(plan, min_patients=10)[0]
 
     def ask(patients):

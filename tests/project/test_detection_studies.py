@@ -14,7 +14,7 @@ from PIL import Image
 from p2pftl.data.boxes import BoxCohort, label_images
 from p2pftl.data.sources.boxes import CocoBoxes
 from p2pftl.reporting.results.evaluation.detections import ScoredDetections
-from p2pftl.scenario.starters.template import write_starter
+from p2pftl.scenario.starters.template import write_starter_scenario
 from studies import covid_xray
 from studies.detectors import compare_detectors
 from studies.study import HOME, read_results
@@ -129,7 +129,7 @@ def test_detection_study_has_settings_of_unedited_starter(
     scenario: str, boxes: str, real_data: Path, tmp_path: Path
 ) -> None:
     labels = real_data / boxes
-    written = write_starter(str(tmp_path / "starter"), data=labels.parent, labels=labels)
+    written = write_starter_scenario(str(tmp_path / "starter"), data=labels.parent, labels=labels)
     starter = yaml.safe_load(written.path.read_text())
     study = yaml.safe_load((HOME / scenario).read_text())
     for key in ("rounds", "topology", "task", "model", "method", "training", "compute"):

@@ -24,7 +24,7 @@ from p2pftl.core import codes
 from p2pftl.experiments.runner.model_card import STAYS_AT_SITE
 from p2pftl.live.consortium.experiments import select_experiment
 from p2pftl.live.membership.site import open_site
-from p2pftl.live.pacs.model_files import locate_model, require_card
+from p2pftl.live.pacs.model_files import locate_model, read_required_model_card
 from tests.support.hub import require_hub_model
 from tests.support.live.archives import FakeArchive, serve_dimse
 from tests.support.live.nodes import find_free_port, p2pftl, read_fingerprint, write_pictures
@@ -196,7 +196,7 @@ def test_pacs_setup_guide_runs_end_to_end(tmp_path: Path) -> None:
         wait_until(lambda: len(pacs.list_series(studies[-1].uid)) == 3, "an answer")
     hashes = [line.split()[1] for line in reader.run("north", "site models").splitlines()[1:]]
     newest = locate_model(next(north.glob("site/pacs/models/*")), "ct-01", hashes[-1])
-    assert require_card(newest)["familiar"]  # or no report would flag unusual input
+    assert read_required_model_card(newest)["familiar"]  # or no report would flag unusual input
     for hash in hashes[:2]:
         assert p2pftl(north, *reader.find("north", "site pin")[:-1], hash).exit_code == 0
     assert hashes[0] in reader.run("north", "site rollback")

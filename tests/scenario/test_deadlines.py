@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 
 from p2pftl.cli.main import app
 from p2pftl.core import events
-from p2pftl.live.live_scenario import make_live_factory, outline_plan
+from p2pftl.live.live_scenario import make_live_participant_factory, make_scenario_summary
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.twin.security.keys import KeyStore
@@ -104,8 +104,8 @@ def test_live_run_keeps_wall_clock_deadlines(tmp_path: Path) -> None:
     plan = compile_plan(
         load_scenario(write_textbook_scenario(tmp_path, method="hybrid", **STRAGGLER))
     )
-    outline = outline_plan(plan)
-    live = make_live_factory(plan, KeyStore.generate(plan.names), outline).settings
+    outline = make_scenario_summary(plan)
+    live = make_live_participant_factory(plan, KeyStore.generate(plan.names), outline).settings
     assert plan.settings.pace.closing_time(0.0, all_received=False) > 1000
     assert live.pace.closing_time(0.0, all_received=False) == outline.deadline == 60
     assert live.cloud == CloudSettings(every=1, wait=60.0, deadline=30.0)

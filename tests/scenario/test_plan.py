@@ -33,8 +33,8 @@ from p2pftl.scanner.synthetic.sources.thorax import SyntheticCT
 from p2pftl.scenario.federation import Federation, build_federation
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.participant_factory import describe_twin
-from p2pftl.scenario.plan import Plan, add_network, compile_plan
-from p2pftl.scenario.process_packing import order_by_neighbours, pack_participants
+from p2pftl.scenario.plan import Plan, build_plan_from_federation, compile_plan
+from p2pftl.scenario.process_packing import assign_participants_to_processes, order_by_neighbours
 from p2pftl.scenario.schema import Scenario
 from p2pftl.topology.device_incidents import HuDrift
 from p2pftl.topology.graph import CLOUD, Topology
@@ -346,7 +346,7 @@ def test_process_packing_assigns_all_twins_and_isolates_cloud_and_crashing_twins
 @given(twins=st.integers(3, 60), actors=st.integers(1, 6))
 def test_process_packing_colocates_ring_neighbours(twins: int, actors: int) -> None:
     topology = Ring(twins=twins).build(1)
-    crews = pack_participants(
+    crews = assign_participants_to_processes(
         dict.fromkeys(order_by_neighbours(topology), 1.0), [], -(-twins // actors), 2
     ).workers
     for crew in crews:
@@ -358,7 +358,7 @@ def test_process_packing_colocates_ring_neighbours(twins: int, actors: int) -> N
 
 @given(st.lists(st.floats(0.1, 10), min_size=2, max_size=40), st.integers(2, 5))
 def test_process_packing_balances_twin_count_and_speed(speeds: list[float], each: int) -> None:
-    crews = pack_participants(
+    crews = assign_participants_to_processes(
         {f"ct-{place}": speed for place, speed in enumerate(speeds)}, [], each, 2
     ).workers
     sizes = [len(crew) for crew in crews]
@@ -680,17 +680,18 @@ def test_plan_builds_without_importing_torch_given_precomputed_model_info(tmp_pa
         answers.append(function())
         return answers[-1]
 
-    plan = add_network(build_federation(load_scenario(file)), run_with_torch)
+    plan = build_plan_from_federation(build_federation(load_scenario(file)), run_with_torch)
     (tmp_path / "answers").write_bytes(pickle.dumps((answers, plan.to_plan_info())))
     code = f"""
 import pickle, sys
 from pathlib import Path
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
-from p2pftl.scenario.plan import add_network
+from p2pftl.scenario.plan import build_plan_from_federation
 answers, facts = pickle.loads(Path({str(tmp_path / "answers")!r}).read_bytes())
 federation = build_federation(load_scenario(Path({str(file)!r})))
-assert add_network(federation, lambda function: answers.pop(0)).to_plan_info() == facts
+rebuilt = build_plan_from_federation(federation, lambda function: answers.pop(0))
+assert rebuilt.to_plan_info() == facts
 assert facts["twins"]["ct-01"]["device"], "quickstart has devices"
 sys.exit("torch" in sys.modules)
 """

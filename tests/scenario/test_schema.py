@@ -17,7 +17,7 @@ from p2pftl.scenario.parsing import validation
 from p2pftl.scenario.parsing.yaml_text import parse_yaml
 from p2pftl.scenario.schema import build_json_schema
 from p2pftl.scenario.serialize import dump_scenario
-from p2pftl.scenario.starters.template import write_starter
+from p2pftl.scenario.starters.template import write_starter_scenario
 from tests.support.scenario.rich_scenario import RICH
 from tests.support.scenario.scenario_text import Write, text
 
@@ -94,7 +94,7 @@ def test_json_schema_lists_every_registered_policy() -> None:
 def test_starter_scenario_loads_and_matches_json_schema(
     tmp_path: Path, editor: jsonschema.protocols.Validator
 ) -> None:
-    path = write_starter(str(tmp_path / "mine")).path
+    path = write_starter_scenario(str(tmp_path / "mine")).path
     scenario = load_scenario(path)
     assert (path.name, scenario.name) == ("mine.yaml", "mine")
     editor.validate(parse_yaml(path.read_text(), "mine").value)
@@ -102,7 +102,7 @@ def test_starter_scenario_loads_and_matches_json_schema(
 
 
 def test_starter_scenario_stays_valid_with_examples_uncommented(tmp_path: Path) -> None:
-    path = write_starter(str(tmp_path / "mine.yaml")).path
+    path = write_starter_scenario(str(tmp_path / "mine.yaml")).path
     lines = path.read_text().splitlines()
     path.write_text("\n".join([*lines[:3], *(line.removeprefix("# ") for line in lines[3:])]))
     scenario = load_scenario(path)
@@ -114,9 +114,9 @@ def test_write_starter_overwrites_existing_file_only_with_force(tmp_path: Path) 
     target = tmp_path / "mine.yaml"
     target.write_text("precious")
     with pytest.raises(UsageError, match=r"E601 .*exists already"):
-        write_starter(str(target))
+        write_starter_scenario(str(target))
     assert target.read_text() == "precious"
-    assert load_scenario(write_starter(str(target), force=True).path).name == "mine"
+    assert load_scenario(write_starter_scenario(str(target), force=True).path).name == "mine"
 
 
 def test_every_json_schema_key_has_description() -> None:
@@ -136,7 +136,7 @@ def test_every_json_schema_key_has_description() -> None:
 @pytest.mark.parametrize("name", ["", "..", "a b", "x" * 70, ".hidden", "nowhere/mine"])
 def test_write_starter_rejects_invalid_name_or_missing_folder(tmp_path: Path, name: str) -> None:
     with pytest.raises(UsageError, match="E6"):
-        write_starter(f"{tmp_path}/{name}")
+        write_starter_scenario(f"{tmp_path}/{name}")
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ import pytest
 import yaml
 from PIL import Image
 
-from p2pftl.scenario.starters.template import write_starter
+from p2pftl.scenario.starters.template import write_starter_scenario
 
 
 @pytest.mark.parametrize(("side", "size"), [(64, 112), (112, 112), (113, None)])
@@ -22,5 +22,5 @@ def test_starter_sets_model_size_only_for_small_pictures(
         folder = tmp_path / "data" / ("ill", "normal")[number % 2]
         folder.mkdir(parents=True, exist_ok=True)
         Image.fromarray(pixels).save(folder / f"{number}.png")
-    starter = write_starter(str(tmp_path / "lungs"), data=tmp_path / "data")
+    starter = write_starter_scenario(str(tmp_path / "lungs"), data=tmp_path / "data")
     assert yaml.safe_load(starter.path.read_text())["model"].get("size") == size

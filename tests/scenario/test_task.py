@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pftl.experiments.runner.run_pass import create_planned_event
+from p2pftl.experiments.runner.run_pass import make_run_planned_event
 from p2pftl.learning.tasks.segmentation.policy import Segmentation
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
@@ -23,7 +23,7 @@ def test_segmentation_task_plans_unet_with_dice_metric(write: Write) -> None:
     plan = compile_plan(scenario)
     model = plan.to_plan_info()["model"]
     assert model["backbone"] == "U-Net in 2 dimensions"
-    goal = create_planned_event(plan).goal
+    goal = make_run_planned_event(plan).goal
     assert goal == "to segment structures (lungs, lesions, heart, liver, spleen)"
     assert model["parameters"] == plan.layout.size
 

@@ -21,12 +21,12 @@ QUICK = 2.5  # seconds, where nothing but a few small processes is to be ended
 DRIVER = """
 import os, signal, subprocess, sys, time
 from pathlib import Path
-from p2pftl.simulation.reaper import start_reaper
+from p2pftl.simulation.reaper import start_cleanup_process
 
 place, end = Path(sys.argv[1]), sys.argv[2]
 sleep = [sys.executable, "-S", "-c", "import time; time.sleep(60)"]
-reaper = start_reaper()
-assert start_reaper() is reaper
+reaper = start_cleanup_process()
+assert start_cleanup_process() is reaper
 (place / "folder" / "full").mkdir(parents=True)
 reaper.register_folder_cleanup(place / "folder")
 with reaper.register_cleanup_module("json.tool", str(place / "in"), str(place / "forgotten")):

@@ -21,7 +21,7 @@ from p2pftl.policies.pace import Asynchronous, Synchronous
 from p2pftl.policies.partners import NoPartners, RandomNeighbours
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.event_queue import StepResult
-from p2pftl.simulation.held_events import incident_events
+from p2pftl.simulation.held_events import build_incident_events
 from p2pftl.simulation.interfaces import (
     ExecutorReport,
     MessageDelivered,
@@ -225,7 +225,7 @@ def test_interrupted_run_emits_prefix_of_full_event_stream(
         run.simulated_network,
         executor,
         executor.start_participants(run, [run.names], CheckpointStore(tmp_path)),
-        incident_events(run.simulated_network.timeline()),
+        build_incident_events(run.simulated_network.timeline()),
     )
     with pytest.raises(KeyboardInterrupt):
         told.extend(scheduler)  # keeps what was told before the interruption
@@ -253,7 +253,7 @@ def test_scheduler_emits_incident_start_and_end_only_within_run(tmp_path: Path) 
 
 def test_incident_timeline_converts_to_start_and_end_events() -> None:
     run = toy(incidents=[Outage("ct-02", 1.0, 2.0), Crash("ct-03", 4.0)])
-    told = incident_events(run.simulated_network.timeline())
+    told = build_incident_events(run.simulated_network.timeline())
     assert [(type(event).__name__, event.t) for event in told] == [
         ("IncidentBegan", 1.0),
         ("IncidentEnded", 2.0),
@@ -444,7 +444,7 @@ def test_scheduler_backpressure_bounds_event_buffer_without_changing_events(
                 run.simulated_network,
                 executor,
                 first,
-                incident_events(run.simulated_network.timeline()),
+                build_incident_events(run.simulated_network.timeline()),
                 max_held=held,
             ),
             0,

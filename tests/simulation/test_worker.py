@@ -34,10 +34,10 @@ def test_worker_gives_same_result_for_eager_and_deferred_training(
         steps = [*crew.start_participants(["ct-01"])]
         while not steps[-1].done:
             steps.append(crew.advance("ct-01", 1e9))
-            assert crew.next_started_training == ("" if steps[-1].done else "ct-01")
-            if early and crew.next_started_training:
-                crew.train_locally(crew.next_started_training)
-                assert not crew.next_started_training
+            assert crew.next_participant_to_finish_training == ("" if steps[-1].done else "ct-01")
+            if early and crew.next_participant_to_finish_training:
+                crew.train_locally(crew.next_participant_to_finish_training)
+                assert not crew.next_participant_to_finish_training
         ends = [type(step.events[-1]) for step in steps]
         assert ends == [TwinReady, TrainingStarted, TrainingStarted, TrainingStarted, TwinDone]
         told.append(

@@ -69,14 +69,14 @@ def _check_messages(outcome: Outcome, run: Toy) -> None:
         assert not simulated_network._find_link_failure(event.sender, event.twin, left, event.t), (
             "nothing crosses a cut"
         )
-        assert simulated_network.next_up_time(event.twin, event.t) is None, (
+        assert simulated_network.next_recovery_time(event.twin, event.t) is None, (
             "who is away hears nothing"
         )
         sent[event.sender, event.twin, event.round] -= 1
     assert min(sent.values(), default=0) >= 0, "a message is received once"
     for event in outcome.events:
         if isinstance(event, events.TrainingStarted | events.MessageSent | events.Merged):
-            assert simulated_network.next_up_time(event.twin, event.t) is None, (
+            assert simulated_network.next_recovery_time(event.twin, event.t) is None, (
                 "who is away does nothing"
             )
 

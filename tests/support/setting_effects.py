@@ -9,7 +9,7 @@ from pathlib import Path
 from p2pftl.core import events
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.schema import Scenario
-from p2pftl.simulation.held_events import incident_events
+from p2pftl.simulation.held_events import build_incident_events
 from p2pftl.simulation.local import LocalExecutor
 from p2pftl.simulation.scheduler import Scheduler
 from tests.support.toys import QuickStore
@@ -25,7 +25,7 @@ def record_run(scenario: Scenario, folder: Path) -> list[events.Event]:
     executor = LocalExecutor()
     factory = plan.make_participant_factory(None)
     first = executor.start_participants(factory, [plan.names], QuickStore(folder))
-    return list(Scheduler(plan.simulated_network, executor, first, incident_events([])))
+    return list(Scheduler(plan.simulated_network, executor, first, build_incident_events([])))
 
 
 def is_noted(key: str, notes: list[str]) -> bool:

@@ -37,7 +37,7 @@ from p2pftl.policies.server.fedavg import FedAvg
 from p2pftl.reporting.results.event_log import EventDigest
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.event_queue import MessageInTransit
-from p2pftl.simulation.held_events import incident_events
+from p2pftl.simulation.held_events import build_incident_events
 from p2pftl.simulation.interfaces import Executor, MessageDelivered
 from p2pftl.simulation.local import LocalExecutor
 from p2pftl.simulation.participant import SimulatedParticipant
@@ -318,7 +318,7 @@ class Toy:
         return self.speeds.get(name, 1.0)
 
     def build_exchange(self, twin: Twin) -> Exchange[Any]:
-        round_trip = partial(self.simulated_network.bound_round_trip, twin.name)
+        round_trip = partial(self.simulated_network.round_trip_upper_bound, twin.name)
         if self.settings.exchange:
             assert isinstance(self.settings.exchange, ExchangePolicy)
             return self.settings.exchange.build(twin, round_trip)
@@ -490,7 +490,7 @@ def conduct(
     store = QuickStore(folder) if isinstance(swarm, LocalExecutor) else CheckpointStore(folder)
     first = swarm.start_participants(run, crews or [run.names], store)
     scheduler = Scheduler(
-        run.simulated_network, swarm, first, incident_events(run.simulated_network.timeline())
+        run.simulated_network, swarm, first, build_incident_events(run.simulated_network.timeline())
     )
     events = []
     for event in scheduler:

@@ -242,16 +242,16 @@ def test_twin_downtime_spans_overlapping_outages_and_crashes() -> None:
         Leave(B, 50),
         Outage(C, 40),
     )
-    assert [w.next_up_time(A, t) for t in (9.9, 10.0, 19.0, 25.0, 30.0)] == [
+    assert [w.next_recovery_time(A, t) for t in (9.9, 10.0, 19.0, 25.0, 30.0)] == [
         None,
         30.0,
         30.0,
         30.0,
         None,
     ]
-    assert [w.next_up_time(B, t) for t in (0.0, 4.9, 5.0, 50.0)] == [5.0, 5.0, None, math.inf]
-    assert (w.next_up_time(C, 39.9), w.next_up_time(C, 41)) == (None, math.inf)
-    assert w.next_up_time(D, 41) is None
+    assert [w.next_recovery_time(B, t) for t in (0.0, 4.9, 5.0, 50.0)] == [5.0, 5.0, None, math.inf]
+    assert (w.next_recovery_time(C, 39.9), w.next_recovery_time(C, 41)) == (None, math.inf)
+    assert w.next_recovery_time(D, 41) is None
 
 
 @calm
@@ -274,7 +274,7 @@ def test_twin_recovery_time_matches_naive_interval_scan(
         for start, stop in windows:
             if start <= end < stop:
                 end, moved = stop, True
-    assert w.next_up_time(A, t) == (None if end == t else end)
+    assert w.next_recovery_time(A, t) == (None if end == t else end)
 
 
 def test_overlapping_scanner_slowdowns_multiply() -> None:
@@ -323,7 +323,7 @@ def test_simulated_network_pickles_without_its_caches() -> None:
     again: SimulatedNetwork = pickle.loads(pickle.dumps(w))
     assert len(pickle.dumps(w)) == fresh
     assert send(again, 1.0) == 7.0
-    assert again.next_up_time(A, 11) == 20
+    assert again.next_recovery_time(A, 11) == 20
 
 
 def test_simulated_network_applies_custom_incident_subclass() -> None:
@@ -344,7 +344,7 @@ def test_simulated_network_applies_custom_incident_subclass() -> None:
 
     w = simulated_network(Holiday())
     assert send(w, 10.0) == "holiday"
-    assert w.next_up_time(B, 12) == 20
+    assert w.next_recovery_time(B, 12) == 20
 
 
 def test_simulated_network_tracks_separate_outages_for_1000_twins() -> None:
@@ -352,6 +352,6 @@ def test_simulated_network_tracks_separate_outages_for_1000_twins() -> None:
     w = SimulatedNetwork(
         ring, PLAIN, tuple(Outage(name, 10 + i, 20 + i) for i, name in enumerate(ring.names))
     )
-    assert [w.next_up_time(name, 500.0) for name in ring.names] == [
+    assert [w.next_recovery_time(name, 500.0) for name in ring.names] == [
         20.0 + i if 480 < i <= 490 else None for i in range(1000)
     ]

@@ -7,7 +7,7 @@ from typing import Annotated
 
 from p2pftl.cli.options import option
 from p2pftl.cli.pacs.models import open_pacs_site
-from p2pftl.cli.pacs.withdraw import ask_for_id
+from p2pftl.cli.pacs.withdraw import prompt_for_identifier
 from p2pftl.cli.site import DEFAULT_FOLDER, ExperimentName, SiteFolder
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
@@ -30,7 +30,7 @@ def study(
         problem = "this site is not configured to send PACS results"
         fix = "set pacs.answers.to in site.yaml"
         raise UsageError(codes.INVALID_SITE, problem, where=str(folder), fix=fix)
-    if not (name := ask_for_id("AccessionNumber or StudyInstanceUID").strip()):
+    if not (name := prompt_for_identifier("AccessionNumber or StudyInstanceUID").strip()):
         problem = "no study was named"
         fix = "type its accession number or UID, or pipe it in"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)

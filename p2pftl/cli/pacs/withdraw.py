@@ -66,7 +66,7 @@ def withdraw(
         problem = "this site is not configured to receive studies"
         fix = "delete the patient's files from the twins' data folders"
         raise UsageError(codes.INVALID_SITE, problem, where=str(folder), fix=fix)
-    patient = (ask_for_id("PatientID") if patient is None else patient).strip()
+    patient = (prompt_for_identifier("PatientID") if patient is None else patient).strip()
     if is_placeholder_id(patient):
         problem = "the PatientID is empty or a placeholder"
         fix = "give it as the PACS shows it"
@@ -79,11 +79,11 @@ def withdraw(
 def _find_patient(store: StudyStore, patient_id: str, issuer: str, in_advance: bool) -> str:
     """Resolve a PatientID and issuer to one pseudonymous key, or raise `UsageError`."""
     from p2pftl.live.pacs.intake.withdrawal import find_patient_keys
-    from p2pftl.live.pacs.patient_keys import drop_issuer, may_be_same_patient
+    from p2pftl.live.pacs.patient_keys import may_be_same_patient, remove_issuer_suffix
 
     named = store.pseudonymize_patient(patient_id, issuer)
     found = {key for key in find_patient_keys(store, patient_id) if may_be_same_patient(key, named)}
-    with_issuer = found - {drop_issuer(named)}
+    with_issuer = found - {remove_issuer_suffix(named)}
     if len(with_issuer) > 1:
         problem = f"{len(with_issuer)} patients have this PatientID, and nothing was changed"
         fix = "name the IssuerOfPatientID with --issuer, as the PACS shows it"
@@ -96,7 +96,7 @@ def _find_patient(store: StudyStore, patient_id: str, issuer: str, in_advance: b
     raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
 
 
-def ask_for_id(name: str) -> str:
+def prompt_for_identifier(name: str) -> str:
     """Prompt for an identifier on stdin, which keeps it out of the shell history."""
     if sys.stdin.isatty():
         print_text(f"type the {name}:", sys.stderr)

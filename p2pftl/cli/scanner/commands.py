@@ -374,7 +374,7 @@ def watch(
             on_update=monitor.update_alarms_and_pages,
         )
     print_unused_limits(policy, out)
-    return PHANTOM_FAILED if monitor.has_quarantine else 0
+    return PHANTOM_FAILED if monitor.has_quarantined_scanner else 0
 
 
 @app.command()
@@ -480,15 +480,19 @@ def fit(
 
     Exits with code 1 if the simulated noise or MTF50 is more than 10 % off.
     """
-    from p2pftl.cli.scanner.fit_output import format_fit, name_fitted_kernel, save_fit
+    from p2pftl.cli.scanner.fit_output import (
+        format_scanner_fit,
+        name_fitted_kernel,
+        save_scanner_fit,
+    )
     from p2pftl.scanner.simulator.fit import fit_scanner
     from p2pftl.topology.graph import check_names
 
     check_names([scanner], where="--scanner")
     result = fit_scanner(places, name_fitted_kernel(scanner))
-    text = format_fit(result, scanner)
+    text = format_scanner_fit(result, scanner)
     if out:
-        save_fit(text, out)
+        save_scanner_fit(text, out)
     print_text(text.rstrip())
     return 0 if result.matches else PHANTOM_FAILED
 

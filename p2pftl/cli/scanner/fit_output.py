@@ -27,7 +27,7 @@ def name_fitted_kernel(twin: str) -> str:
     return f"fit-{zlib.crc32(twin.encode()):08x}"
 
 
-def format_fit(fit: ScannerFit, twin: str) -> str:
+def format_scanner_fit(fit: ScannerFit, twin: str) -> str:
     """Return the `twins` and `kernels` sections as YAML, with the fit's quality in comments."""
     comments = [
         f"Fitted to {format_count(fit.image_count, 'image')} of {fit.title}",
@@ -54,8 +54,8 @@ def format_fit(fit: ScannerFit, twin: str) -> str:
     return text + yaml.safe_dump({"kernels": kernels}, default_flow_style=None)
 
 
-def save_fit(text: str, path: Path) -> None:
-    """Write the result of `format_fit` to a new file.
+def save_scanner_fit(text: str, path: Path) -> None:
+    """Write the result of `format_scanner_fit` to a new file.
 
     Raises:
         UsageError: E601 if the file exists, E510 if it cannot be written

@@ -70,7 +70,7 @@ class ScannerMonitor:
         self._dispatcher.__exit__()
 
     @property
-    def has_quarantine(self) -> bool:
+    def has_quarantined_scanner(self) -> bool:
         """Whether a scanner was in quarantine at the last update."""
         return any(alarm.in_quarantine for alarm in self._dispatcher.alarms)
 
@@ -108,7 +108,7 @@ def load_scanner_records(
     from p2pftl.core.events import RunPlanned
     from p2pftl.reporting.results import event_log
     from p2pftl.reporting.results.plan_facts import PlanInfo
-    from p2pftl.reporting.results.scanners.record import ScannerRecord, note_overdue_phantom
+    from p2pftl.reporting.results.scanners.record import ScannerRecord, flag_overdue_phantom_scan
     from p2pftl.scanner.state.text_view import load_twin_log
 
     events = event_log.read_events(run / event_log.EVENTS_FILE) if run else ()
@@ -117,6 +117,6 @@ def load_scanner_records(
     scanners = []
     for name in names:
         log = load_twin_log(place, name)
-        note_overdue_phantom(log, now)
+        flag_overdue_phantom_scan(log, now)
         scanners.append(ScannerRecord.from_log(name, log, now, days, facts.get_twin(name)))
     return scanners

@@ -246,7 +246,7 @@ def load_policy_class(reference: str, folder: Path, base: type) -> type:
 
 
 @contextmanager
-def provide_policy_file(file: PolicyFile) -> Iterator[None]:
+def use_in_memory_policy_file(file: PolicyFile) -> Iterator[None]:
     """Temporarily make an in-memory policy file take priority over files on disk."""
     token = _provided_files.set((file, *_provided_files.get()))
     try:

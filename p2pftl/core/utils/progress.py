@@ -128,7 +128,7 @@ def list_progress() -> list[Progress]:
     return own + [progress for source in _sources.copy() for progress in source()]
 
 
-def select_progress(activities: Sequence[Progress]) -> list[Progress]:
+def select_activities_to_show(activities: Sequence[Progress]) -> list[Progress]:
     """Choose at most two activities to show: the outermost counted one, and the innermost one."""
     lasting = [one for one in activities if one.seconds >= MIN_ACTIVITY_SECONDS]
     counted = [one for one in lasting[:-1] if one.done < one.total]

@@ -75,7 +75,7 @@ class StatusLine:
                 self._writers -= 1
                 self._last_output_at = time.monotonic()
 
-    def measure_silence(self) -> float:
+    def seconds_since_last_output(self) -> float:
         """Return the seconds since the last output other than the status line."""
         return 0.0 if self._writers else time.monotonic() - self._last_output_at
 

@@ -36,7 +36,7 @@ from p2pftl.core.utils.cache_folder import (
 )
 from p2pftl.core.utils.progress import track_items
 from p2pftl.core.utils.state_codec import pack_state, unpack_state
-from p2pftl.data.archives import read_file_stamp
+from p2pftl.data.archives import read_file_change_signature
 from p2pftl.data.cache import entry_file
 from p2pftl.data.cache.entry_file import Array
 from p2pftl.data.cache.workers import map_in_processes
@@ -376,7 +376,7 @@ def _is_orphan(path: str) -> bool:
 
 
 def _stamp_files(files: Sequence[Path]) -> str:
-    return _hash_text(_hash_code(), repr([read_file_stamp(file) for file in files]))
+    return _hash_text(_hash_code(), repr([read_file_change_signature(file) for file in files]))
 
 
 def _hash_text(*texts: str) -> str:

@@ -22,7 +22,7 @@ from p2pftl.data.cells import (
 )
 from p2pftl.data.cohort import SiteSource
 from p2pftl.data.dicom.decoders import HeaderDecoder, SignatureDecoder, SliceDecoder, SliceMetadata
-from p2pftl.data.dicom.kernels import KernelGroup, find_added_kernel
+from p2pftl.data.dicom.kernels import KernelGroup, find_user_defined_kernel
 from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.faults import Fault, summarize_faults
@@ -66,8 +66,9 @@ class ListedSlice:
 class FolderReader:
     """A step-by-step reader of a DICOM folder that records why files and slices are skipped.
 
-    The reasons are collected in `notes`. If `broken` is "refuse", call `notes.raise_faults` after
-    the last step. See `DicomSource` for the settings. By default nothing is cached.
+    The reasons are collected in `notes`. If `broken` is "refuse", call
+    `notes.raise_collected_errors` after the last step. See `DicomSource` for the settings. By
+    default nothing is cached.
     """
 
     broken: str = "refuse"
@@ -120,7 +121,7 @@ class FolderReader:
                     error = _make_no_file_error(row.where, "remove the line, or set broken: skip")
                     self.notes.record_fault("lines", error, file=path)
         if not files:
-            self.notes.raise_faults()
+            self.notes.raise_collected_errors()
             fix = "files must end in .dcm or have DICM at byte 128; unpack archives other than zip"
             raise _make_no_file_error(root, fix)
         self.notes.totals["files"] = len(files) + len(self.notes.reasons["files"])
@@ -146,7 +147,7 @@ class FolderReader:
         self.notes.totals["slices"] += len(slices)
         return slices
 
-    def match_ids(
+    def match_slices_to_manifest(
         self, slices: Sequence[ListedSlice], manifest: Manifest, *, independent: bool = False
     ) -> list[ListedSlice]:
         """Match slices to manifest rows by DICOM id, and return the slices that have a row.
@@ -270,7 +271,7 @@ class FolderReader:
         return self.cache.decode_and_index(HeaderDecoder(), files)
 
     def _name_kernel(self, header: SliceHeader) -> SliceHeader:
-        added = find_added_kernel(header.kernel_text, self.kernels)
+        added = find_user_defined_kernel(header.kernel_text, self.kernels)
         return replace(header, kernel=added[0], kernel_group=added[1]) if added else header
 
     def _check_patient_hu(self, headers: Sequence[SliceHeader], where: str) -> None:

@@ -79,7 +79,7 @@ def parse_kernel(vendor: Vendor, text: str) -> tuple[str, KernelGroup]:
     return (UNKNOWN_KERNEL if group == "unknown" else name), group
 
 
-def find_added_kernel(
+def find_user_defined_kernel(
     text: str, added: Mapping[str, KernelGroup]
 ) -> tuple[str, KernelGroup] | None:
     """Return the (name, group) of the user-defined kernel named in a header, or None.

@@ -18,7 +18,7 @@ from p2pftl.core import codes
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.findings import SkipReason
 from p2pftl.data.issuers import simplify_issuer
-from p2pftl.data.patients import merge_keys
+from p2pftl.data.patients import merge_linked_patient_keys
 
 MANY_STUDIES = 20  # per PatientID; more than the follow-up of one patient usually produces
 # Placeholders that de-identification writes for every patient. An id with further digits or letters
@@ -112,7 +112,7 @@ def _assign_studies_to_patients(
     if not all(origins):
         origins = [""] * len(origins)
     # The same id and birth date at two institutions mean one person who visited both.
-    origins = merge_keys(origins, [header.birth_date for header in studies.values()])
+    origins = merge_linked_patient_keys(origins, [header.birth_date for header in studies.values()])
     if len(set(origins)) > 1:
         return {s: f"1{patient}\0{o}" for s, o in zip(studies, origins, strict=True)}, SHARED_ID
     return dict.fromkeys(studies, f"1{patient}"), _MANY if len(studies) >= MANY_STUDIES else None

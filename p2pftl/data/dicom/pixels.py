@@ -156,7 +156,7 @@ def _decode_compressed(header: SliceHeader, data: BinaryIO, where: str) -> Store
         stream = get_frame(data, header.frame, number_of_frames=header.frames)
     # Check the size first, because the decoder allocates memory for the size that the stream
     # declares. An RLE stream declares no size.
-    claimed = None if header.transfer_syntax == _RLE else read_stream_size(stream)
+    claimed = None if header.transfer_syntax == _RLE else read_compressed_image_size(stream)
     shape = header.rows, header.columns
     if claimed not in (None, shape):
         problem = "the image size of the compressed pixels differs from the size in the header"
@@ -184,7 +184,7 @@ def _decode_compressed(header: SliceHeader, data: BinaryIO, where: str) -> Store
     return pixels
 
 
-def read_stream_size(stream: bytes) -> tuple[int, int] | None:
+def read_compressed_image_size(stream: bytes) -> tuple[int, int] | None:
     """Read the image size from the header of a JPEG, JPEG-LS or JPEG 2000 stream.
 
     Returns:

@@ -23,7 +23,7 @@ from p2pftl.data.files import (
 from p2pftl.data.tables import TABLE_SUFFIXES
 
 
-def list_box_keys(header: SliceHeader, file: str | Path) -> list[BoxKey]:
+def list_annotation_lookup_keys(header: SliceHeader, file: str | Path) -> list[BoxKey]:
     """Return the keys under which the boxes of a slice may be found."""
     frames = [1, None] if header.frames == 1 else [header.frame + 1]
     return [(name, frame) for name in (header.instance, os.path.realpath(file)) for frame in frames]
@@ -35,7 +35,7 @@ def get_slice_annotation(
     """Return a slice's entry in the result of `read_slice_annotations`, if it has one."""
     if not annotations:
         return None
-    return next(filter(None, map(annotations.get, list_box_keys(header, file))), None)
+    return next(filter(None, map(annotations.get, list_annotation_lookup_keys(header, file))), None)
 
 
 def is_box_table(boxes: str) -> bool:
@@ -46,11 +46,15 @@ def is_box_table(boxes: str) -> bool:
 def read_slice_annotations(
     boxes: str, root: str, wanted: Container[BoxKey] | None = None
 ) -> dict[BoxKey, AnnotatedImage]:
-    """Read the boxes of the slices in `root`. See `read_box_table` and `find_boxed_slices`."""
-    return read_box_table(boxes, root) if is_box_table(boxes) else find_boxed_slices(boxes, wanted)
+    """Read the boxes of the slices in `root` from a table or from Pascal VOC files."""
+    return (
+        read_box_table(boxes, root)
+        if is_box_table(boxes)
+        else read_voc_slice_annotations(boxes, wanted)
+    )
 
 
-def find_boxed_slices(
+def read_voc_slice_annotations(
     folder: str, wanted: Container[BoxKey] | None = None
 ) -> dict[BoxKey, AnnotatedImage]:
     """Read the Pascal VOC files in `folder`, and return those that have a box or an `error`.

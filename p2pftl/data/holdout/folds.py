@@ -10,7 +10,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.holdout.stratify import draw_fold
-from p2pftl.data.split import Patients, find_origin, shuffle_within_sites
+from p2pftl.data.split import Patients, find_majority_site_or_scanner, shuffle_within_sites
 
 
 @dataclass(frozen=True)
@@ -43,7 +43,7 @@ class Fold:
             return {*sites[self.find_held_out_site(list(sites))]}
         site_of = {key: site for site, keys in sites.items() for key in keys}
         if not self.is_shuffled:
-            site_of = {key: find_origin(patients[key]) for key in site_of}
+            site_of = {key: find_majority_site_or_scanner(patients[key]) for key in site_of}
             seed = 0
         shuffled = shuffle_within_sites(patients, site_of, seed, "folds")
         if tested := draw_fold(shuffled, self.count, self.number):

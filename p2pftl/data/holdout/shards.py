@@ -15,11 +15,11 @@ from p2pftl.data.cohort import Catalogue, PatientSplit, Sample, Shard, collect_c
 from p2pftl.data.holdout.folds import Fold
 from p2pftl.data.holdout.partition_table import PartitionTable
 from p2pftl.data.holdout.stratify import draw_test_patients, draw_validation_patients
-from p2pftl.data.patients import merge_keys
+from p2pftl.data.patients import merge_linked_patient_keys
 from p2pftl.data.split import (
     Patients,
     ScannerSplit,
-    find_origin,
+    find_majority_site_or_scanner,
     group_by_patient,
     majority_label,
     shuffle_within_sites,
@@ -105,7 +105,7 @@ class _SitePatients:
 def _group_by_near_copies(catalogue: Catalogue) -> dict[str, list[Sample]]:
     """Return the samples of each group of patients that `Catalogue.copy_groups` links."""
     samples = catalogue.samples
-    keys = merge_keys([sample.patient for sample in samples], catalogue.copy_groups)
+    keys = merge_linked_patient_keys([sample.patient for sample in samples], catalogue.copy_groups)
     return {keys[rows[0]]: [samples[row] for row in rows] for rows in group_rows(keys)}
 
 
@@ -201,7 +201,7 @@ def _group_by_real_site(
     """
     if not isinstance(split, ScannerSplit):
         return {}, patients
-    without_site = {key for key in given_test if not find_origin(patients[key])}
+    without_site = {key for key in given_test if not find_majority_site_or_scanner(patients[key])}
     grouped = split.group_by_scanner(
         {key: samples for key, samples in patients.items() if key not in without_site}
     )
@@ -270,7 +270,7 @@ def _draw_test_patients(
         # swap roles: every class gives its fraction, with the mix of sites that the class has.
         class_of = {key: str(majority_label(patients[key])) for key in free}
         by_class = {
-            name: {key: find_origin(patients[key]) for key in order}
+            name: {key: find_majority_site_or_scanner(patients[key]) for key in order}
             for name, order in shuffle_within_sites(patients, class_of, seed, "test").items()
         }
         return draw_test_patients(by_class, fraction, needs_every_class=False)

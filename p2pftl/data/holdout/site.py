@@ -37,7 +37,7 @@ from p2pftl.data.cohort import Catalogue, DataSource, Sample, SampleIdentity, Sh
 from p2pftl.data.findings import DataWarning
 from p2pftl.data.holdout.shards import MIN_TRAINING_IMAGES, check_one_split_per_patient
 from p2pftl.data.holdout.stratify import draw_test_patients, draw_validation_patients
-from p2pftl.data.patients import merge_keys
+from p2pftl.data.patients import merge_linked_patient_keys
 from p2pftl.data.split import group_by_patient, majority_label
 
 # Fewer new patients keep their own draws, because rounding would bias every small batch alike.
@@ -166,7 +166,7 @@ def split_site(
     groups = []
     owners = [sample.patient for sample in samples]
     if catalogue.copy_groups:
-        owners = merge_keys(owners, catalogue.copy_groups)
+        owners = merge_linked_patient_keys(owners, catalogue.copy_groups)
     for rows in _link_rows(owners, marks, parts):
         # Use the smallest name. Using the smallest draw would favour the test set.
         name = min((identities[row].patient or identities[row].images)[0] for row in rows)
@@ -312,7 +312,7 @@ def _link_rows(
 ) -> list[list[int]]:
     """Group the unassigned samples that share a patient or an image hash."""
     owners = [patient for patient, own in zip(patients, marks, strict=True) for _ in own]
-    merged = merge_keys(owners, [mark for own in marks for mark in own])
+    merged = merge_linked_patient_keys(owners, [mark for own in marks for mark in own])
     roots = dict(zip(owners, merged, strict=True))
     groups: dict[str, list[int]] = defaultdict(list)
     for row, patient in enumerate(patients):

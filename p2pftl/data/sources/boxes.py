@@ -20,30 +20,34 @@ from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.annotations import AnnotatedImage, BoxAnnotations, Edges
 from p2pftl.data.boxes import BoxCohort, Boxes, label_images
 from p2pftl.data.cache.decode_cache import ListedFile
-from p2pftl.data.class_names import check_missing_names
+from p2pftl.data.class_names import check_for_renamed_classes
 from p2pftl.data.cohort import Catalogue, Group, Sample, SiteSource, Window
 from p2pftl.data.dicom.decoders import HeaderDecoder
 from p2pftl.data.dicom.folder import DicomSource
 from p2pftl.data.dicom.slice_header import SliceHeader
-from p2pftl.data.dicom.voc_files import get_slice_annotation, list_box_keys, read_slice_annotations
+from p2pftl.data.dicom.voc_files import (
+    get_slice_annotation,
+    list_annotation_lookup_keys,
+    read_slice_annotations,
+)
 from p2pftl.data.findings import (
     SkipReason,
     WarningCollector,
-    count_reasons,
     raise_if_error,
+    summarize_skip_reasons,
 )
 from p2pftl.data.manifest import ManifestRow
 from p2pftl.data.patients import hash_samples
 from p2pftl.data.series_boxes import SlicePlacement
-from p2pftl.data.slice_geometry import SliceOrientation, place_in_square
+from p2pftl.data.slice_geometry import SliceOrientation, compute_letterbox_placement
 from p2pftl.data.sources.conflicts import (
     drop_conflicting_copies,
-    keep_one_part_per_patient,
+    keep_one_split_per_patient,
 )
 from p2pftl.data.sources.copy_groups import group_near_copies
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.image_file import ImageMetadata
-from p2pftl.data.sources.images import Images, count_identical_images, identify_by_grey_values
+from p2pftl.data.sources.images import Images, count_identical_images, rehash_as_greyscale
 from p2pftl.data.sources.layouts.boxes import list_unannotated, read_box_annotations
 from p2pftl.data.sources.layouts.image_folder import list_image_folder
 from p2pftl.data.sources.listing import (
@@ -152,7 +156,9 @@ class DicomBoxes(_BoxSource, DicomSource):
         """
         catalogue = self._slices.list_samples(scanners, seed)
         boxes = self._read_boxes(catalogue.samples, self._read_headers(catalogue.samples))
-        warnings = count_reasons((why for own in boxes for why in own.doubts), len(boxes), "slices")
+        warnings = summarize_skip_reasons(
+            (why for own in boxes for why in own.doubts), len(boxes), "slices"
+        )
         catalogue = replace(catalogue, notes=(*catalogue.notes, *map(str, warnings)))
         contents = [
             (catalogue.checksum, own.found.tolist(), *own.ignored.tolist()) for own in boxes
@@ -196,7 +202,9 @@ class DicomBoxes(_BoxSource, DicomSource):
     ) -> list[_SliceBoxes]:
         """Return the boxes of each slice, in pixels of the resampled slice."""
         slices = [(header, sample.file) for header, sample in zip(headers, samples, strict=True)]
-        wanted = {key for header, file in slices for key in list_box_keys(header, file)}
+        wanted = {
+            key for header, file in slices for key in list_annotation_lookup_keys(header, file)
+        }
         annotations = read_slice_annotations(self.boxes, self.path, wanted)
         return [
             _place_slice_boxes(get_slice_annotation(annotations, header, file), header, self.size)
@@ -296,13 +304,13 @@ class CocoBoxes(_BoxSource):
             items, notes, "images", same_patient=False, within_patients=self.independent_patients
         )
         pseudonymize_patients(items, merge=not self.independent_patients)
-        items = keep_one_part_per_patient(usable, notes, "images")
+        items = keep_one_split_per_patient(usable, notes, "images")
         count_identical_images(items, notes)
         # Under privacy, an image's label must not depend on the other patients.
         if not self.independent_patients:
             _label_by_rarest_class(items, listed, classes)
         group: Group = "patient" if has_patients else "image"
-        identify_by_grey_values(items, [facts[item.index] for item in items])
+        rehash_as_greyscale(items, [facts[item.index] for item in items])
         catalogue = build_catalogue(
             items, (NO_BOX_CLASS, *classes), "grey", notes.format_warnings(), group
         )
@@ -363,7 +371,7 @@ class CocoBoxes(_BoxSource):
         missing = [name for name in self.classes if name not in categories]
         if self.at_site:
             unused = [name for name in categories if name not in self.classes]
-            check_missing_names(missing, unused, where)
+            check_for_renamed_classes(missing, unused, where)
         elif missing:
             problem = f"the {annotations.format} annotations have no category {missing[0]}"
             fix = suggest_name(missing[0], categories)
@@ -516,7 +524,7 @@ def _place_slice_boxes(image: AnnotatedImage | None, header: SliceHeader, size: 
     actual_size = (header.columns, header.rows)
     stated_size = image.size or actual_size
     shares = _scale_boxes(image.compute_pixel_edges(*stated_size), stated_size, 1)
-    top, left, rows, columns = place_in_square(header.extent, size)
+    top, left, rows, columns = compute_letterbox_placement(header.extent, size)
     boxes = header.reorientation.reorient_boxes(shares) * (columns, rows, columns, rows)
     placed = (boxes + (left, top) * 2).astype(np.float32)
     is_ignored = np.array([box.is_ignored for box in image.boxes])

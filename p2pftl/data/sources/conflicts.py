@@ -85,7 +85,7 @@ def drop_conflicting_copies(
     return [item for item in trusted if item not in dropped]
 
 
-def keep_one_part_per_patient(
+def keep_one_split_per_patient(
     items: Sequence[ListedItem], notes: WarningCollector, unit: Unit
 ) -> list[ListedItem]:
     """Record E306 for patients in several of train, val and test; keep their earliest part."""

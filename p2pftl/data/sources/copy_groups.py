@@ -18,7 +18,7 @@ from p2pftl.data.cache.decode_cache import DecodeCache, DecodedItem, Decoder
 from p2pftl.data.cohort import Catalogue, Sample, SiteSource, number_patients
 from p2pftl.data.findings import DataWarning
 from p2pftl.data.near_copies import NearCopies, Rows, find_near_copies
-from p2pftl.data.patients import merge_keys
+from p2pftl.data.patients import merge_linked_patient_keys
 
 MIN_CACHED_IMAGES = 2000  # a smaller search takes a fraction of a second
 # In an oversized group, a pair stays linked if its distance is below this fraction of the median.
@@ -131,7 +131,7 @@ def _are_equal(values: Sequence[str | tuple[str, str]], pairs: Rows) -> npt.NDAr
 def _connect_pairs(ends: Sequence[str]) -> dict[str, str]:
     """Map each key to one key of its connected group. `ends` lists the pairs one after another."""
     links = (k // 2 + 1 for k in range(len(ends)))
-    return dict(zip(ends, merge_keys(ends, links), strict=True))
+    return dict(zip(ends, merge_linked_patient_keys(ends, links), strict=True))
 
 
 def _count_copies(pairs: Rows) -> int:

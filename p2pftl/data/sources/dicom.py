@@ -34,7 +34,7 @@ from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.dicom.voc_files import (
     get_slice_annotation,
     is_box_table,
-    list_box_keys,
+    list_annotation_lookup_keys,
     read_slice_annotations,
 )
 from p2pftl.data.findings import (
@@ -42,25 +42,25 @@ from p2pftl.data.findings import (
     DataWarning,
     SkipReason,
     WarningCollector,
-    count_reasons,
+    summarize_skip_reasons,
 )
 from p2pftl.data.manifest import Manifest, check_has_table, read_manifest
-from p2pftl.data.slice_geometry import find_plane, place_in_square
+from p2pftl.data.slice_geometry import compute_letterbox_placement, find_plane
 from p2pftl.data.sources.conflicts import (
     drop_conflicting_copies,
     drop_undeclared_classes,
-    keep_one_part_per_patient,
+    keep_one_split_per_patient,
 )
 from p2pftl.data.sources.copy_groups import group_near_copies
 from p2pftl.data.sources.listing import (
     NO_ROW,
     UNMERGED_COPY,
     ListedItem,
+    assign_integer_labels,
     build_catalogue,
     group_into_bags,
-    number_labels,
     pseudonymize_patients,
-    unify_labels,
+    unify_label_spellings,
 )
 from p2pftl.data.sources.table_patients import unify_patient_ids
 
@@ -150,7 +150,9 @@ class Dicom(DicomSource):
         slices = reader.read_headers(reader.list_dicom_files(self.path, manifest))
         slices.sort(key=_IDS)  # so that file names do not decide which duplicate is kept
         if manifest and manifest.id_field:
-            slices = reader.match_ids(slices, manifest, independent=self.independent_patients)
+            slices = reader.match_slices_to_manifest(
+                slices, manifest, independent=self.independent_patients
+            )
         boxed = read_slice_annotations(self.boxes or "", self.path) if label == "boxes" else {}
         if is_box_table(self.boxes or "") and not manifest:
             _check_boxes_have_slices(boxed, slices, notes)
@@ -159,7 +161,7 @@ class Dicom(DicomSource):
         slices = _drop_slices_with_faulty_boxes(slices, boxed, notes)
         entries = dict(self._list_items(label, slices, manifest, boxed, notes))
         if label == "manifest":
-            notes.findings += unify_labels([*entries], self, "slices")
+            notes.findings += unify_label_spellings([*entries], self, "slices")
         items = drop_undeclared_classes([*entries], self, notes, "slices")
         if any(item.row.patient for item in items):
             ids = {entry.header.patient for entry in slices}
@@ -171,8 +173,8 @@ class Dicom(DicomSource):
         self._warn_about_series(slices, notes)
         if self.block:
             _divide_into_blocks(items, slices, self.block, notes)
-        items = keep_one_part_per_patient(items, notes, "slices")
-        classes = number_labels(items, self, self.path, notes)
+        items = keep_one_split_per_patient(items, notes, "slices")
+        classes = assign_integer_labels(items, self, self.path, notes)
         if manifest and label == "manifest":
             lines = [item.row.where for item in items]
             notes.findings += group_into_bags(items, manifest, lines, has_blocks=bool(self.block))
@@ -181,7 +183,9 @@ class Dicom(DicomSource):
         if label == "boxes":
             _warn_about_unused_boxes(boxed, slices, notes)
         changes = [reason for entry in slices for reason in self._explain_slice(entry)]
-        texts = notes.format_warnings(count_reasons(changes, notes.totals["slices"], "slices"))
+        texts = notes.format_warnings(
+            summarize_skip_reasons(changes, notes.totals["slices"], "slices")
+        )
         catalogue = build_catalogue(
             items, classes, "HU", texts, "block" if self.block else "patient"
         )
@@ -296,7 +300,7 @@ class Dicom(DicomSource):
             )
         elif abs(header.spacing[0] / header.spacing[1] - 1) > 0.01:
             yield SkipReason(codes.IMAGE_CONVERTED, "resampled: their pixels are not square")
-        if place_in_square(header.extent, self.size)[2:] != (self.size, self.size):
+        if compute_letterbox_placement(header.extent, self.size)[2:] != (self.size, self.size):
             yield SkipReason(
                 codes.IMAGE_CONVERTED, "filled: they are not square, and get a border of air"
             )
@@ -309,7 +313,7 @@ class Dicom(DicomSource):
             for group in groups
             for fault in _find_series_faults(group)
         ]
-        notes.findings += count_reasons(faults, len(groups), "series")
+        notes.findings += summarize_skip_reasons(faults, len(groups), "series")
         studies = Counter((group[0].patient, group[0].study) for group in groups)
         several = 0 if self.series else sum(n > 1 for n in studies.values())
         problem = "have several series, and all are used; data.series chooses among them"
@@ -363,14 +367,18 @@ def _find_patients(
 
 def _label_by_boxes(entry: ListedSlice, boxed: _Annotations) -> str:
     """Return the class of a slice, or "" if a box of its multi-frame file names no frame."""
-    keys = list_box_keys(entry.header, entry.file.path)
+    keys = list_annotation_lookup_keys(entry.header, entry.file.path)
     if entry.header.frames > 1 and any((name, None) in boxed for name, _ in keys):
         return ""
     return LESION_CLASSES[any(key in boxed for key in keys)]
 
 
 def _collect_box_keys(slices: Sequence[ListedSlice]) -> set[BoxKey]:
-    return {key for entry in slices for key in list_box_keys(entry.header, entry.file.path)}
+    return {
+        key
+        for entry in slices
+        for key in list_annotation_lookup_keys(entry.header, entry.file.path)
+    }
 
 
 def _check_boxes_have_slices(
@@ -424,7 +432,7 @@ def _drop_copies(
     # The copies are included, because they link the patients who share them.
     linked = pseudonymize_patients(items, merge=not independent)
     if independent and linked:
-        notes.findings += count_reasons([UNMERGED_COPY] * linked, len(items), "slices")
+        notes.findings += summarize_skip_reasons([UNMERGED_COPY] * linked, len(items), "slices")
     return kept
 
 

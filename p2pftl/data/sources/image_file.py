@@ -17,7 +17,13 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.archives import open_file
 from p2pftl.data.cache.decode_cache import DecodedItem, FileDecoder, ListedFile
-from p2pftl.data.colour import Colouring, Levels, classify_colouring, map_channels, repeat_as_rgb
+from p2pftl.data.colour import (
+    ColourCoverage,
+    Levels,
+    classify_colour_coverage,
+    map_channels,
+    repeat_as_rgb,
+)
 from p2pftl.data.files import resize_to_square
 from p2pftl.data.findings import NotASliceError, SkipReason
 from p2pftl.data.near_copies import compute_signature
@@ -64,7 +70,7 @@ class ImageMetadata:
         size: width and height in pixels of the upright image
         turn: the reorientation that the EXIF tag specifies
         grey_fingerprint: hash of the grey values, which is the same in grey and colour runs
-        colouring: the `Colouring` of the file, or None if the file stores only grey values
+        colouring: the `ColourCoverage` of the file, or None if the file stores only grey values
     """
 
     fingerprint: bytes
@@ -149,7 +155,7 @@ class _StoredImage(NamedTuple):
     grey: npt.NDArray[np.uint8 | np.int32]
     values: npt.NDArray[np.uint8 | np.int32]
     orientation: SliceOrientation
-    colouring: Colouring | None = None
+    colouring: ColourCoverage | None = None
 
 
 def _decode_image(path: Path, where: str, *, keep_rgb: bool) -> _StoredImage:
@@ -189,7 +195,7 @@ def _read_upright_pixels(image: Image.Image, *, keep_rgb: bool) -> _StoredImage:
         channels = np.array([np.asarray(channel) for channel in upright.split()])
         if (channels != grey).any():
             values = channels
-    return _StoredImage(grey, values, orientation, classify_colouring(upright))
+    return _StoredImage(grey, values, orientation, classify_colour_coverage(upright))
 
 
 def _blend_with_black(image: Image.Image) -> Image.Image:

@@ -35,7 +35,7 @@ from p2pftl.data.colour import (
     LACKS_COLOUR,
     MADE_GREY,
     MIN_COLOUR_IMAGES,
-    Colouring,
+    ColourCoverage,
     get_pixel_shape,
 )
 from p2pftl.data.files import describe_file_by_position, natural_sort_key
@@ -56,7 +56,7 @@ from p2pftl.data.patients import (
 from p2pftl.data.sources.conflicts import (
     drop_conflicting_copies,
     drop_undeclared_classes,
-    keep_one_part_per_patient,
+    keep_one_split_per_patient,
 )
 from p2pftl.data.sources.copy_groups import group_near_copies
 from p2pftl.data.sources.image_file import (
@@ -72,16 +72,16 @@ from p2pftl.data.sources.layouts.image_folder import (
     list_image_folder,
     normalise_path,
 )
-from p2pftl.data.sources.layouts.label_tables import TableReader, list_named_files
+from p2pftl.data.sources.layouts.label_tables import TableReader, list_files_in_table
 from p2pftl.data.sources.layouts.labels import read_image_labels
 from p2pftl.data.sources.listing import (
     ListedItem,
+    assign_integer_labels,
     build_catalogue,
     explain_missing_patients,
     group_into_bags,
-    number_labels,
     pseudonymize_patients,
-    unify_labels,
+    unify_label_spellings,
 )
 from p2pftl.data.sources.table_patients import unify_patient_ids
 
@@ -189,7 +189,7 @@ class Images(SiteSource):
             for row, key in zip(rows, keys, strict=True)
             if row.file in facts
         ]
-        notes.findings += unify_labels(items, self, "images")
+        notes.findings += unify_label_spellings(items, self, "images")
         if group == "patient":
             unify_patient_ids(items, notes, independent=self.independent_patients)
         declared = drop_undeclared_classes(items, self, notes, "images")
@@ -198,14 +198,14 @@ class Images(SiteSource):
         )
         # The dropped copies are included, because they link the patients who share them.
         pseudonymize_patients(declared, merge=not self.independent_patients)
-        items = keep_one_part_per_patient(items, notes, "images")
+        items = keep_one_split_per_patient(items, notes, "images")
         count_identical_images(items, notes)
-        classes = number_labels(items, self, root, notes)
+        classes = assign_integer_labels(items, self, root, notes)
         places = _find_lines(items, manifest)
         notes.findings += group_into_bags(items, manifest, places, has_blocks=bool(self.block))
         if group != "patient":
             notes.findings.append(self._explain_missing_patients(group))
-        identify_by_grey_values(items, [*facts.values()])
+        rehash_as_greyscale(items, [*facts.values()])
         catalogue = build_catalogue(items, classes, "grey", notes.format_warnings(), group)
         signatures = [facts[item.file].signature for item in items]
         catalogue = group_near_copies(catalogue, signatures, self)
@@ -220,7 +220,7 @@ class Images(SiteSource):
             # A network must get a Python dataset unchanged. The copy of an image is an RGB file
             # only if its channels differ.
             return any(colouring is not None for colouring in colourings)
-        return colourings.count(Colouring.FULL) >= MIN_COLOUR_IMAGES * len(colourings)
+        return colourings.count(ColourCoverage.FULL) >= MIN_COLOUR_IMAGES * len(colourings)
 
     def read(self, samples: Sequence[Sample]) -> Cohort:
         """Read pixels as [N, size, size] or [N, 3, size, size] uint8.
@@ -286,7 +286,7 @@ class Images(SiteSource):
         # Without `path`, the manifest's folder may hold unrelated images.
         notes.reasons["files"] += [why for why in labels.left_out if self.path or why == MASK]
         if not manifest.rows:
-            notes.raise_faults()
+            notes.raise_collected_errors()
             raise DataError(
                 codes.TOO_FEW_CLASSES,
                 f"no images in {self.folders or 'class'} folders",
@@ -302,7 +302,7 @@ class Images(SiteSource):
         path = normalise_path(root)
         files = None
         if self.path is None:
-            files = list_named_files(path)
+            files = list_files_in_table(path)
             path = path.parent
         elif find_archive(path) and not is_folder(path):
             open_file(path, root, FILE_CAP)  # raises the specific error for a bad zip file
@@ -401,7 +401,7 @@ def count_identical_images(items: Sequence[ListedItem], notes: WarningCollector)
     notes.reasons["images"] += [_COPY] * (len(items) - len(distinct))
 
 
-def identify_by_grey_values(items: Sequence[ListedItem], images: Sequence[ImageMetadata]) -> None:
+def rehash_as_greyscale(items: Sequence[ListedItem], images: Sequence[ImageMetadata]) -> None:
     """Replace the items' fingerprints, in place, with those of their grey values.
 
     A live site must recognise an image in both grey and colour experiments, to keep its split and

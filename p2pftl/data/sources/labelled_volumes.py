@@ -22,7 +22,7 @@ from p2pftl.data.patients import name_patient_by_path
 from p2pftl.data.sources.conflicts import (
     drop_undeclared_classes,
 )
-from p2pftl.data.sources.listing import ListedItem, number_labels, unify_labels
+from p2pftl.data.sources.listing import ListedItem, assign_integer_labels, unify_label_spellings
 from p2pftl.data.sources.volume_source import (
     Spacing,
     VolumeSample,
@@ -153,10 +153,10 @@ class LabelledVolumes(VolumeSource):
         unused = lines - len({item.row for item in items})
         problem = "of the table have no volume that is used"
         notes.add_counted_warning(codes.INVALID_MANIFEST, problem, unused, lines, "lines")
-        notes.findings += unify_labels(items, self, "volumes")
+        notes.findings += unify_label_spellings(items, self, "volumes")
         files_by_item = {item: volumes[k] for item, k in zip(items, used, strict=True)}
         items = drop_undeclared_classes(items, self, notes, "volumes")
-        classes = number_labels(items, self, self.manifest, notes)
+        classes = assign_integer_labels(items, self, self.manifest, notes)
         are_named = bool(items[0].row.patient)
         return build_volume_catalogue(
             items,

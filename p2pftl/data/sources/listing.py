@@ -9,11 +9,16 @@ from typing import Literal
 
 from p2pftl.core import codes
 from p2pftl.data.bags import BagMembership, Unit, encode_keys_as_integers, group_rows
-from p2pftl.data.class_names import number_classes, unify_spellings
+from p2pftl.data.class_names import encode_class_labels, unify_spellings
 from p2pftl.data.cohort import Catalogue, Group, Sample, SiteSource
 from p2pftl.data.findings import DataWarning, SkipReason, WarningCollector
 from p2pftl.data.manifest import Manifest, ManifestRow
-from p2pftl.data.patients import hash_samples, make_identity, merge_keys, pseudonymize_keys
+from p2pftl.data.patients import (
+    hash_samples,
+    make_sample_identity,
+    merge_linked_patient_keys,
+    pseudonymize_keys,
+)
 
 NO_ROW = ManifestRow("", Path(), "")
 UNMERGED_COPY = SkipReason(
@@ -59,7 +64,7 @@ class ListedItem:
     signature: bytes = b""
 
 
-def unify_labels(
+def unify_label_spellings(
     items: Sequence[ListedItem], source: SiteSource, unit: str
 ) -> tuple[DataWarning, ...]:
     """Unify the spelling of the items' class names in place, and return the warnings.
@@ -76,7 +81,7 @@ def unify_labels(
     return warnings
 
 
-def number_labels(
+def assign_integer_labels(
     items: Sequence[ListedItem], source: SiteSource, root: str, notes: WarningCollector
 ) -> tuple[str, ...]:
     """Set each item's integer label, and return the class or target names.
@@ -84,14 +89,14 @@ def number_labels(
     Raises:
         DataError: the faults in `notes`; E301 without items; E302 for fewer than two classes
     """
-    notes.raise_faults()
+    notes.raise_collected_errors()
     if not items:
         raise notes.make_no_usable_data_error("image", root)
     if source.targets:
         return source.targets
     names = [item.class_name for item in items]
     order = source.get_declared_classes()
-    classes, labels = number_classes(names, order, root, source.at_site)
+    classes, labels = encode_class_labels(names, order, root, source.at_site)
     for item, label in zip(items, labels, strict=True):
         item.label = label
     return classes
@@ -107,7 +112,9 @@ def pseudonymize_patients(items: Sequence[ListedItem], *, merge: bool = True) ->
         The number of items that merging assigns, or would assign, to another patient.
     """
     owners = [item.patient for item in items for _ in item.fingerprints]
-    merged = merge_keys(owners, [link for item in items for link in item.fingerprints])
+    merged = merge_linked_patient_keys(
+        owners, [link for item in items for link in item.fingerprints]
+    )
     roots = dict(zip(owners, merged, strict=True))
     moved = sum(roots[item.patient] != item.patient for item in items)
     keys = [item.patient for item in items]
@@ -211,7 +218,8 @@ def build_catalogue(
         checksum=hash_samples(samples, [item.content for item in items]),
         group=group,
         identities=tuple(
-            make_identity(item.names, item.fingerprints, item.lacks_patient_id) for item in items
+            make_sample_identity(item.names, item.fingerprints, item.lacks_patient_id)
+            for item in items
         ),
         input_facts=input_facts,
     )

@@ -26,13 +26,13 @@ from p2pftl.data.cohort import Catalogue, Cohort, Sample, SampleIdentity, SiteSo
 from p2pftl.data.colour import (
     LUMA,
     MIN_COLOUR_IMAGES,
-    Colouring,
-    classify_colouring,
+    ColourCoverage,
+    classify_colour_coverage,
     get_pixel_shape,
     map_channels,
 )
 from p2pftl.data.files import check_regular_file, resize_to_square, translate_os_error
-from p2pftl.data.findings import DataWarning, SkipReason, count_reasons, raise_if_error
+from p2pftl.data.findings import DataWarning, SkipReason, raise_if_error, summarize_skip_reasons
 from p2pftl.data.near_copies import SIGNATURE_BYTES, compute_signature
 from p2pftl.data.patients import hash_pixels, hash_samples
 from p2pftl.data.sources.copy_groups import group_near_copies
@@ -124,7 +124,7 @@ class Npz(SiteSource):
                 for s, digest in hashes.items()
                 if s.split != "test" or digest not in trained
             }
-        notes = count_reasons([_TEST_COPY] * (total - len(hashes)), total, "images")
+        notes = summarize_skip_reasons([_TEST_COPY] * (total - len(hashes)), total, "images")
         if all(sample.split != "test" for sample in hashes):
             notes += (_NO_PATIENTS,)
         has_colours = any(facts.colourings.any() for facts in found)
@@ -204,7 +204,7 @@ class _PartFacts:
     """The labels [N, 1 or T] and pixel hashes [N, 16] of one split of an .npz archive.
 
     Attributes:
-        colourings: the `Colouring` of a sample of the images; empty unless they are stored as RGB
+        colourings: the `ColourCoverage` of a sample of the images; empty unless stored as RGB
     """
 
     labels: npt.NDArray[np.int64]
@@ -214,7 +214,7 @@ class _PartFacts:
 
 def _is_colour_archive(parts: Sequence[_PartFacts]) -> bool:
     colour_images = sum(
-        len(part.labels) * float(np.mean(part.colourings == Colouring.FULL))
+        len(part.labels) * float(np.mean(part.colourings == ColourCoverage.FULL))
         for part in parts
         if len(part.colourings)
     )
@@ -296,7 +296,7 @@ class _PartDecoder(Decoder[_Part, _PartFacts]):
                 hashes[row] = np.frombuffer(hash_pixels(image), np.uint8)
                 images[row] = [*map(self._resize, image)] if self.slices else self._resize(image)
                 if row in examined:
-                    colourings.append(classify_colouring(Image.fromarray(image)))
+                    colourings.append(classify_colour_coverage(Image.fromarray(image)))
         facts = _PartFacts(labels, hashes, np.array(colourings, np.uint8))
         return DecodedItem(facts, {"images": images, "signatures": signatures})
 

@@ -17,11 +17,11 @@ from p2pftl.data.dicom.patient_ids import (
     is_placeholder_id,
     remove_institution_suffix,
 )
-from p2pftl.data.findings import SkipReason, count_reasons
-from p2pftl.data.patients import merge_keys
+from p2pftl.data.findings import SkipReason, summarize_skip_reasons
+from p2pftl.data.patients import merge_linked_patient_keys
 from p2pftl.data.sources.conflicts import (
     drop_conflicting_copies,
-    keep_one_part_per_patient,
+    keep_one_split_per_patient,
 )
 from p2pftl.data.sources.copy_groups import group_near_copies
 from p2pftl.data.sources.listing import (
@@ -114,7 +114,9 @@ def build_volume_catalogue(
     for k, link in links.items():
         items[k].names = (f"DICOM {remove_institution_suffix(link)}", *items[k].names)
         items[k].lacks_patient_id = is_placeholder_id(unnamed[k].patient)
-    keys = merge_keys([item.patient for item in items], map(links.get, range(len(items))))
+    keys = merge_linked_patient_keys(
+        [item.patient for item in items], map(links.get, range(len(items)))
+    )
     for item, key in zip(items, keys, strict=True):
         item.patient = key
     usable = drop_conflicting_copies(
@@ -124,8 +126,8 @@ def build_volume_catalogue(
         raise finder.notes.make_no_usable_data_error("volume", "data")
     reason = UNMERGED_COPY if independent else _COPY
     copies = [reason] * pseudonymize_patients(items, merge=not independent)
-    finder.notes.findings += count_reasons([*guesses, *copies], len(items), "volumes")
+    finder.notes.findings += summarize_skip_reasons([*guesses, *copies], len(items), "volumes")
     finder.notes.totals["volumes"] = finder.volume_count
-    items = keep_one_part_per_patient(usable, finder.notes, "volumes")
+    items = keep_one_split_per_patient(usable, finder.notes, "volumes")
     catalogue = build_catalogue(items, classes, "HU", finder.format_notes(), scale=finder.scale)
     return group_near_copies(catalogue, [item.signature for item in items], source)

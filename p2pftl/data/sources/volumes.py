@@ -14,7 +14,7 @@ import numpy as np
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, suggest_name
 from p2pftl.data.acquisition_settings import AcquisitionSettings
-from p2pftl.data.class_names import check_missing_names
+from p2pftl.data.class_names import check_for_renamed_classes
 from p2pftl.data.cohort import Catalogue, Sample, Window
 from p2pftl.data.findings import DataWarning, WarningCollector
 from p2pftl.data.manifest import ManifestRow
@@ -383,7 +383,7 @@ def _check_labels(patterns: Mapping[str, str], labels: Collection[str], where: s
     matched = _match_labels(patterns, labels)
     missing = [name for name in patterns if name not in matched]
     unused = [label for label in labels if not _match_labels(patterns, [label])]
-    check_missing_names(missing, unused, where)
+    check_for_renamed_classes(missing, unused, where)
 
 
 def _check_names(case: Case, structures: Sequence[str]) -> None:

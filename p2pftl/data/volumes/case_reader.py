@@ -18,7 +18,11 @@ from p2pftl.data.cohort import Window
 from p2pftl.data.volumes.accounts import Account, VoxelOutcome
 from p2pftl.data.volumes.cases import NNUNET_FILE, Case
 from p2pftl.data.volumes.cohort import OriginalMasks
-from p2pftl.data.volumes.dicom_masks import check_references, read_contours, read_segments
+from p2pftl.data.volumes.dicom_masks import (
+    check_mask_references_series,
+    read_contours,
+    read_segments,
+)
 from p2pftl.data.volumes.geometry import Array, Geometry
 from p2pftl.data.volumes.grid import (
     Grid,
@@ -159,7 +163,9 @@ class CaseDecoder(VolumeDecoder[CaseMetadata]):
         account = {outcome: dict(counts) for outcome, counts in found.account.items()}
         sizes = {name: region.size for name, region in found.regions.items()}
         has_overlaps = VoxelOutcome.COVERED.name in account
-        overlaps = tuple(count_overlaps(found.number_regions()) if has_overlaps else ())
+        overlaps = tuple(
+            count_overlaps(found.get_regions_by_structure_id()) if has_overlaps else ()
+        )
         facts = CaseMetadata(volume, grid, boxes, sizes, overlaps, account, checksum.digest())
         return DecodedItem(facts, arrays)
 
@@ -190,7 +196,7 @@ class CaseDecoder(VolumeDecoder[CaseMetadata]):
             if kind == NIFTI:
                 self._read_nifti(path, geometry, found, has_numbers)
             elif item.slices:
-                check_references(path, item.paths[0], item.where)
+                check_mask_references_series(path, item.paths[0], item.where)
                 places[path] = place
             else:
                 raise DataError(
@@ -200,7 +206,7 @@ class CaseDecoder(VolumeDecoder[CaseMetadata]):
                     fix="give the series to which the mask refers",
                 )
         choice = MaskSelector(found, self.automatic_masks)
-        for path in choice.order_files(places):
+        for path in choice.order_masks_by_preference(places):
             read = read_segments if item.masks[path] == "SEG" else read_contours
             read(path, geometry, found, choice)
         # Drop the structures that the table does not list for this case.
@@ -280,7 +286,7 @@ def _resample_structures(found: FoundStructures, geometry: Geometry, grid: Grid)
     grid, as a prediction would be.
     """
     numbers = {name: number for number, name in enumerate(found.patterns, 1)}
-    labels = build_label_map(found.number_regions(), geometry.shape)
+    labels = build_label_map(found.get_regions_by_structure_id(), geometry.shape)
     resampled = resample_labels(labels, geometry, grid)
     restored = restore_labels(resampled, grid, geometry)
     for name, region in found.regions.items():

@@ -190,7 +190,7 @@ def _read_cases_table(table: str, root: Path, notes: WarningCollector | None) ->
     content = read_table(table, allow_ragged=True)
     content.require_columns(("image", "mask"), TABLE_COLUMNS)
     collector = notes or WarningCollector("refuse")
-    content.record_lines(collector)
+    content.record_line_count_and_errors(collector)
     for number, cells in content.lines:
         with collector.skip_on_error("lines", file=root / cells["image"]):
             case = _parse_case(cells, root, table, number)
@@ -200,7 +200,7 @@ def _read_cases_table(table: str, root: Path, notes: WarningCollector | None) ->
                 raise DataError(codes.INVALID_MANIFEST, problem, where=case.where, fix=fix)
             cases.append(case)
     if notes is None:
-        collector.raise_faults()
+        collector.raise_collected_errors()
     if content.lines and not cases:
         raise collector.make_no_usable_data_error("line", table)
     if not cases:
@@ -260,7 +260,7 @@ def _list_nnunet_cases(path: str, root: Path) -> CaseList:
     return CaseList(tuple(cases), labels, warnings, complete=True, channel=channel)
 
 
-def is_other_channel(file: Path, channel: int | None) -> bool:
+def is_non_ct_channel(file: Path, channel: int | None) -> bool:
     """Return whether an nnU-Net file name denotes a channel other than the CT's `channel`."""
     found = _CHANNEL.search(file.name)
     return channel is not None and found is not None and int(found[1]) != channel
@@ -349,7 +349,7 @@ def _list_totalsegmentator_cases(
     folders = {file.parent.name for file in root.glob(f"*/{IMAGE_FILE}")}
     cases: dict[str, Case] = {}
     collector = notes or WarningCollector("refuse")
-    table.record_lines(collector)
+    table.record_line_count_and_errors(collector)
     for number, cells in table.lines:
         name = cells["image_id"]
         where = f"{table.name}:{number}"
@@ -366,7 +366,7 @@ def _list_totalsegmentator_cases(
             masks = root / name / MASK_FOLDER
             cases[name] = Case(where, image, masks, name, site, split)
     if notes is None or not cases:
-        collector.raise_faults()
+        collector.raise_collected_errors()
     if not cases:
         problem = f"no image_id names a folder with {IMAGE_FILE}"
         fix = "unpack the CT data set of TotalSegmentator beside this table"

@@ -139,7 +139,7 @@ def read_segments(
     )
 
 
-def check_references(path: Path, image: Path, where: str) -> None:
+def check_mask_references_series(path: Path, image: Path, where: str) -> None:
     """Raise E342 if an RTSTRUCT or SEG does not refer to the series of `image`.
 
     If the mask names no series, the frames of reference are compared instead.

@@ -78,7 +78,7 @@ def identify_dicom_file(path: Path) -> FileKind:
         header = read_elements(path, "", *KIND_TAGS)
         modality = header.get_text("Modality")
         series = header.get_text("SeriesInstanceUID")
-        return FileKind(modality, series, find_references(header))
+        return FileKind(modality, series, find_referenced_series_uids(header))
     return FileKind()
 
 
@@ -119,7 +119,7 @@ def read_series(
                 hu[len(headers) - 1] = np.rint(image)
                 reasons += changes
                 fingerprints.append(fingerprint_slice(image, header, path))
-    if find_series_fault(headers):
+    if explain_invalid_series(headers):
         raise make_files_changed_error(where)
     reasons += [_AFTER_GAP] * int((_measure_gaps(headers) > WIDE_GAP).sum())
     return hu, _compute_geometry(headers), fingerprints, reasons
@@ -171,7 +171,7 @@ def _measure_gaps(slices: Sequence[SliceHeader]) -> Array:
     return np.asarray(gaps / np.maximum(np.median(nearest, axis=1), thicknesses.max(1)))
 
 
-def find_series_fault(slices: Sequence[SliceHeader]) -> str:
+def explain_invalid_series(slices: Sequence[SliceHeader]) -> str:
     """Return the reason why sorted slices do not form a volume, or "" if they do."""
     if len(slices) < 2:
         return "the series has a single slice"
@@ -189,7 +189,7 @@ def find_series_fault(slices: Sequence[SliceHeader]) -> str:
     return ""
 
 
-def find_references(header: DicomElements) -> frozenset[str]:
+def find_referenced_series_uids(header: DicomElements) -> frozenset[str]:
     """Return the SeriesInstanceUIDs to which an RTSTRUCT or SEG refers."""
     items = [*header.get_sequence_items("ReferencedSeriesSequence")]  # SEG
     for frame in header.get_sequence_items("ReferencedFrameOfReferenceSequence"):  # RTSTRUCT

@@ -74,7 +74,7 @@ def read_creation_time(elements: DicomElements) -> str:
 class MaskSelector:
     """A selector that prefers manual to automatic masks, and newer to older masks.
 
-    The files must be read in the order in which `order_files` yields them.
+    The files must be read in the order in which `order_masks_by_preference` yields them.
     """
 
     def __init__(self, found: FoundStructures, takes_automatic: bool) -> None:
@@ -84,7 +84,7 @@ class MaskSelector:
         self._ages: dict[str, tuple[str, int]] = {}  # age of the newest file, by drawing key
         self._by_people: frozenset[str] | None = None  # manual structures, set after the first pass
 
-    def order_files(self, places: Mapping[Path, int]) -> Iterator[Path]:
+    def order_masks_by_preference(self, places: Mapping[Path, int]) -> Iterator[Path]:
         """Yield mask files newest first: for manual masks, then for automatic ones if allowed.
 
         Args:

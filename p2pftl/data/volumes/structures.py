@@ -34,7 +34,7 @@ class FoundStructures:
         """Return the structures whose pattern matches a mask name."""
         return [own for own, pattern in self.patterns.items() if re.fullmatch(pattern, name)]
 
-    def number_regions(self) -> dict[int, Region]:
+    def get_regions_by_structure_id(self) -> dict[int, Region]:
         """Return the regions keyed by structure number, counted from 1."""
         numbers = {name: number for number, name in enumerate(self.patterns, 1)}
         return {numbers[name]: region for name, region in self.regions.items()}

@@ -19,7 +19,7 @@ from p2pftl.data.dicom.slice_file import open_slices
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.files import check_regular_file, list_files
 from p2pftl.data.findings import DataWarning, SkipReason, Unit, raise_if_error
-from p2pftl.data.volumes.dicom_series import FileKind, KindDecoder, find_series_fault
+from p2pftl.data.volumes.dicom_series import FileKind, KindDecoder, explain_invalid_series
 from p2pftl.data.volumes.nifti import get_stem, is_nifti
 from p2pftl.data.volumes.odd_slices import select_consistent_slices
 from p2pftl.data.volumes.scales import (
@@ -234,7 +234,7 @@ class VolumeFinder(FolderReader):
             }
             self.notes.reasons["slices"] += [COPY] * (len(group) - len(unique))
             ordered = tuple(sorted(unique.values(), key=lambda s: s.header.position or 0.0))
-            fault = find_series_fault([entry.header for entry in ordered])
+            fault = explain_invalid_series([entry.header for entry in ordered])
             if fault and (stack := _drop_odd_slices(ordered)):
                 self.notes.reasons["slices"] += [_ODD] * (len(ordered) - len(stack))
                 volumes.append(stack)
@@ -264,7 +264,7 @@ def _drop_odd_slices(slices: Sequence[ListedSlice]) -> tuple[ListedSlice, ...]:
     stack = tuple(
         slices[k] for k in select_consistent_slices([entry.header for entry in slices], are_equal)
     )
-    return () if find_series_fault([entry.header for entry in stack]) else stack
+    return () if explain_invalid_series([entry.header for entry in stack]) else stack
 
 
 def _list_place(path: Path, where: str) -> list[Path]:

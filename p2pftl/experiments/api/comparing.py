@@ -16,7 +16,7 @@ from p2pftl.core.utils.logs import notices, show_notices
 from p2pftl.core.utils.optional import require_extra
 from p2pftl.experiments.api.models import PathOrText
 from p2pftl.experiments.api.running import restore_torch_settings
-from p2pftl.experiments.api.scenarios import provide_scenario
+from p2pftl.experiments.api.scenarios import resolve_scenario_arguments
 from p2pftl.reporting.report.terminal.progress_bar import show_progress
 
 if TYPE_CHECKING:
@@ -79,7 +79,7 @@ def compare(
     # The comparison takes command-line options, so convert the Python arguments to that form.
     settings |= {"model": model, "data": data, "test": test}
     with (
-        provide_scenario(source, settings, classes or {}, executor) as (file, overrides),
+        resolve_scenario_arguments(source, settings, classes or {}, executor) as (file, overrides),
         restore_torch_settings(),
     ):
         folder = Path(out or f"runs/{load_scenario(file, overrides).name}-compare").expanduser()

@@ -349,7 +349,7 @@ def _write_images(sites: Mapping[_Role, _Dataset], survey: _Survey, folder: Path
     numbers: dict[tuple[str, str], int] = {}  # patient ids are replaced by numbers on disk
     with _fix_random_state():
         for index, item in enumerate(_read_items(sites)):
-            levels = images.scale_to_levels(item.values, survey.value_range)
+            levels = images.scale_to_8_bit_range(item.values, survey.value_range)
             pixels = images.round_grey_levels(levels)
             changes[item.role].append((np.abs(levels - pixels).max(), int(np.ptp(pixels))))
             picture = pixels if pixels.ndim == 2 else to_pillow_layout(pixels)

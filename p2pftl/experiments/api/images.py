@@ -12,7 +12,7 @@ from PIL import Image
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.colour import LACKS_COLOUR, MADE_GREY, compute_luma, repeat_as_rgb
-from p2pftl.data.findings import count_reasons
+from p2pftl.data.findings import summarize_skip_reasons
 
 Values = npt.NDArray[np.float32]
 ValueRange = Sequence[Sequence[float]]
@@ -69,7 +69,7 @@ def to_float_image(image: object, where: str) -> Values:
     return array.astype(np.float32) / np.float32(255 if array.dtype == np.uint8 else 1)
 
 
-def scale_to_levels(values: Values, value_range: ValueRange) -> Values:
+def scale_to_8_bit_range(values: Values, value_range: ValueRange) -> Values:
     """Return an image [C, H, W] as 8-bit levels, neither rounded nor clipped to 0..255.
 
     Returns:
@@ -128,7 +128,7 @@ def _match_channels(
     images = []
     converted = 0
     for number, image in enumerate(values):
-        levels = scale_to_levels(image, value_range)
+        levels = scale_to_8_bit_range(image, value_range)
         has_colours = levels.ndim == 3
         # If each channel has its own range, colours can also result from a wrong normalisation.
         if has_colours and not has_common_range and (len(image) == 1 or not is_colour):
@@ -144,7 +144,7 @@ def _match_channels(
             converted += 1
         images.append(levels)
     reasons = [LACKS_COLOUR if is_colour else MADE_GREY] * converted
-    return np.stack(images), [*map(str, count_reasons(reasons, len(images), "images"))]
+    return np.stack(images), [*map(str, summarize_skip_reasons(reasons, len(images), "images"))]
 
 
 def _check_range(values: Sequence[Values], value_range: ValueRange) -> None:

@@ -13,7 +13,7 @@ from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.logs import notices, show_notices
 from p2pftl.experiments.api.models import PathOrText
 from p2pftl.experiments.api.runs import Run, open
-from p2pftl.experiments.api.scenarios import provide_scenario
+from p2pftl.experiments.api.scenarios import resolve_scenario_arguments
 from p2pftl.experiments.runner.run_folder import (
     SCENARIO_FILE,
     check_outside_scenario,
@@ -92,7 +92,9 @@ def run(
     elif isinstance(source, Path) and folder:
         check_outside_scenario(folder, source, "run")
     settings |= {"model": model, "data": data, "test": test}
-    with provide_scenario(source, settings, classes or {}, executor, resume=resume) as provided:
+    with resolve_scenario_arguments(
+        source, settings, classes or {}, executor, resume=resume
+    ) as provided:
         checked = load_scenario(*provided, variant=variant, method=method)
         for note in list_method_notes(checked, *provided, method):
             notices.warning("%s", note)

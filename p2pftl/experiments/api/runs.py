@@ -21,7 +21,7 @@ from p2pftl.reporting.report.pages.verdict import assess_run
 from p2pftl.reporting.results import event_log
 from p2pftl.reporting.results.evaluation.headline import (
     Headline,
-    read_headline,
+    read_headline_score,
 )
 from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.reporting.results.formatting import format_count
@@ -76,7 +76,7 @@ class Run:
         It has the `metric`, its `value`, the `score` with its 95 % confidence limits, and the
         `gains` over "local" training and from "transfer".
         """
-        return read_headline(self.summary)
+        return read_headline_score(self.summary)
 
     @property
     def twins(self) -> list[str]:

@@ -13,14 +13,14 @@ from typing import Any
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
-from p2pftl.core.plugins.policy_files import PolicyFile, provide_policy_file
+from p2pftl.core.plugins.policy_files import PolicyFile, use_in_memory_policy_file
 from p2pftl.core.utils.bundled_scenarios import resolve_scenario_name
 from p2pftl.core.utils.logs import notices
 from p2pftl.experiments.api.images import ShapedArray
 from p2pftl.experiments.api.policy_objects import convert_policy_objects
 from p2pftl.learning.config import GIVEN_NETWORK
 from p2pftl.scenario.notebook_code import write_module
-from p2pftl.scenario.parsing.yaml_text import parse_yaml, provide_document, read_document
+from p2pftl.scenario.parsing.yaml_text import parse_yaml, read_document, use_in_memory_document
 
 NOTEBOOK = "notebook"  # name of the file that the objects in `classes` are written to
 DEFAULT_SCENARIO = {
@@ -34,7 +34,7 @@ _SPLIT_KEYS = ("test", "validation", "permuted_labels", "seed", "folds", "fold")
 
 
 @contextmanager
-def provide_scenario(
+def resolve_scenario_arguments(
     scenario: Path | Mapping[str, Any] | None,
     settings: Mapping[str, Any],
     classes: Mapping[str, Any],
@@ -103,9 +103,9 @@ def provide_scenario(
     _note_unused_classes(classes, _dump([document.value, overrides]))
     # Make the in-memory document and source files available to the scenario loader.
     with ExitStack() as provided:
-        provided.enter_context(provide_document(path, document))
+        provided.enter_context(use_in_memory_document(path, document))
         for file in files:
-            provided.enter_context(provide_policy_file(file))
+            provided.enter_context(use_in_memory_policy_file(file))
         yield path, overrides
 
 

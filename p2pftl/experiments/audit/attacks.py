@@ -40,7 +40,7 @@ from p2pftl.scenario.schema import Scenario
 LEAST_LOSS = 1e-7  # the float32 resolution of a cross-entropy near 0
 
 
-def score_patients(
+def compute_membership_scores(
     scenario: Scenario,
     twins: Mapping[str, CandidatePatients],
     models: Mapping[str, Vector],

@@ -21,7 +21,7 @@ from p2pftl.learning.training_loop import (
     TrainingResult,
     count_frozen_groups,
     train_network,
-    use_own_random_state,
+    use_isolated_random_state,
 )
 from p2pftl.learning.transfer import Phase
 
@@ -74,7 +74,7 @@ class CandidatePatients:
             objective.begin_phase(Phase(()), frozen)
             objective.begin_epoch(1)  # in epoch 0, a bag has no key slices yet
             for step, (row, draw) in enumerate(np.ndindex(losses.shape)):
-                with use_own_random_state(network.device, step):
+                with use_isolated_random_state(network.device, step):
                     batch = objective.make_batch(np.array([row]), step)
                     outputs = objective.compute_outputs(batch)
                     losses[row, draw] = float(objective.compute_loss(outputs, batch.targets))

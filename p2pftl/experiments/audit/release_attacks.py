@@ -116,7 +116,9 @@ def attack_by_leverage(views: Sequence[ObservedStatistics]) -> list[AttackScores
     return outcomes
 
 
-def attack_knowing_all_others(plan: Plan, senders: Mapping[str, AuditedTwin]) -> AttackScores:
+def simulate_worst_case_membership_attack(
+    plan: Plan, senders: Mapping[str, AuditedTwin]
+) -> AttackScores:
     """Simulate a membership inference attacker who knows every patient except the target.
 
     The attacker subtracts all other patients and the colluders' noise. The remainder is noise, with

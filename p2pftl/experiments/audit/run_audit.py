@@ -23,22 +23,22 @@ from p2pftl.core.errors import CheckpointError, UsageError, describe_os_error
 from p2pftl.core.params import Vector
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.rng import make_generator
-from p2pftl.experiments.audit.attacks import score_patients
+from p2pftl.experiments.audit.attacks import compute_membership_scores
 from p2pftl.experiments.audit.candidates import CandidatePatients
 from p2pftl.experiments.audit.release_attacks import (
     INFORMED,
     TRIALS,
     ObservedStatistics,
     attack_by_leverage,
-    attack_knowing_all_others,
     list_observed_statistics,
+    simulate_worst_case_membership_attack,
 )
 from p2pftl.experiments.audit.senders import load_audited_twins
 from p2pftl.experiments.audit.statistics import (
     AttackScores,
     bound_epsilon,
+    compute_attack_metrics,
     convert_to_quantiles,
-    measure_attack,
 )
 from p2pftl.experiments.runner.restored_plan import restore_plan
 from p2pftl.experiments.runner.run_folder import MODELS_FOLDER
@@ -100,7 +100,7 @@ def audit_run(
         )
     # Shadow models train for as many rounds as the run did, which may have stopped early.
     scenario = replace(plan.scenario, rounds=summary.get("stopped_after") or plan.scenario.rounds)
-    scores = score_patients(scenario, twins, models, shadows, progress)
+    scores = compute_membership_scores(scenario, twins, models, shadows, progress)
     on_models = {
         attack: [AttackScores(own, twins[name].is_member) for name, own in by_twin.items()]
         for attack, by_twin in scores.items()
@@ -178,7 +178,7 @@ def _attack_messages(
     views = list_observed_statistics(plan, senders)
     outcomes = {name: found for name, seen in views.items() if (found := attack_by_leverage(seen))}
     if scenario.privacy and views:
-        outcomes[INFORMED] = [attack_knowing_all_others(plan, senders)]
+        outcomes[INFORMED] = [simulate_worst_case_membership_attack(plan, senders)]
     return outcomes, views
 
 
@@ -196,7 +196,9 @@ def _measure_attacks(
         is_private = attack in on_messages or plan.scenario.uses_dp_sgd
         # All attacks but INFORMED target whole patients, whom a per-image claim does not cover.
         is_unit = privacy and (attack == INFORMED or privacy["unit"] == plan.catalogue.group)
-        attacks[attack] = measure_attack(pooled[is_member], pooled[~is_member], delta, risk) | {
+        attacks[attack] = compute_attack_metrics(
+            pooled[is_member], pooled[~is_member], delta, risk
+        ) | {
             "target": "messages" if attack in on_messages else "models",
             "is_covered": bool(is_private and is_unit),
             "members": int(is_member.sum()),

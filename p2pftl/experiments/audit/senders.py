@@ -14,7 +14,7 @@ from p2pftl.data.cohort import Cohort, number_patients
 from p2pftl.experiments.audit.leverage import compute_log_leverage, compute_reference_whitening
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.lda.class_statistics import unpack_statistics
-from p2pftl.learning.lda.private_statistics import project_to_sphere, unpack_release
+from p2pftl.learning.lda.private_statistics import project_to_sphere, unpack_noisy_statistics
 from p2pftl.learning.lda.projection import Floats
 from p2pftl.learning.privacy.ledger import RowMask, SimulatedLedger
 from p2pftl.policies.knowledge.lda_learner import LdaLearner
@@ -98,7 +98,9 @@ class AuditedTwin:
         """Extract the sum of feature outer products from the twins' summed statistics."""
         classes = self.task.record_format.classes
         if isinstance(self.task, PrivateLdaLearner):
-            return unpack_release(total.astype(np.float64), classes, self.features.shape[1])[1]
+            return unpack_noisy_statistics(
+                total.astype(np.float64), classes, self.features.shape[1]
+            )[1]
         # Average the blocks of several labels, and drop the column of a regression target.
         mean = total.reshape(self.task.record_format.blocks, -1).mean(0)
         width = self.features.shape[1]

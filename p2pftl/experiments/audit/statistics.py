@@ -142,7 +142,9 @@ def bound_epsilon(members: Scores, others: Scores, delta: float, risk: float) ->
     return float(np.log(max(1.0, np.max(ratios))))
 
 
-def measure_attack(members: Scores, others: Scores, delta: float, risk: float) -> dict[str, Any]:
+def compute_attack_metrics(
+    members: Scores, others: Scores, delta: float, risk: float
+) -> dict[str, Any]:
     """Return the AUC, true positive rate and epsilon bound of one attack.
 
     For the arguments see `bound_epsilon`.

@@ -181,7 +181,7 @@ def run_comparison(options: ComparisonOptions, make_display: DisplayFactory) -> 
         # Report the runs that have finished, even after an interrupt.
         runs = comparison.collect_results(selected_twins)
         if not runs:
-            return log_outcome(comparison.finish_without_runs())
+            return log_outcome(comparison.build_empty_outcome())
         info = html_report.ComparisonInfo(
             name,
             options.kind,
@@ -401,7 +401,7 @@ class _Comparison:
         degraded = bool(self.failed) or any(run.status == "degraded" for run in runs)
         return RunOutcome(self.out, lines, degraded)
 
-    def finish_without_runs(self) -> RunOutcome:
+    def build_empty_outcome(self) -> RunOutcome:
         """Return the outcome of a comparison that has no complete result to report.
 
         Raises:

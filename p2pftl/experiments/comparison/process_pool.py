@@ -22,7 +22,7 @@ from p2pftl.core.errors import P2pftlError, UsageError, describe_os_error
 from p2pftl.experiments.comparison.run_matrix import RunSpec
 from p2pftl.experiments.runner.signals import InterruptHandler
 from p2pftl.reporting.report.terminal.console_log import QuietDisplay
-from p2pftl.simulation.reaper import start_reaper
+from p2pftl.simulation.reaper import start_cleanup_process
 
 STATUSES = {0: "done", 3: "degraded"}  # by exit code
 POLL_SECONDS = 0.1  # time between two checks of the processes
@@ -79,7 +79,7 @@ class RunProcessPool:
             UsageError: E510 if a run folder cannot be written, E610 if a process does not start
         """
         waiting = list(specs)
-        start_reaper()  # the reaper ends the runs if this process is killed
+        start_cleanup_process()  # the reaper ends the runs if this process is killed
         try:
             with interrupts.allow_interrupts():
                 while waiting or self.running:

@@ -12,7 +12,7 @@ from p2pftl.learning.tasks.interfaces import TaskPolicy
 _CARD_VALIDATOR = TypeAdapter(ModelCard)
 
 
-def check_card(card: ModelCard, where: str) -> None:
+def validate_model_card(card: ModelCard, where: str) -> None:
     """Validate the field types of a model card.
 
     Raises:
@@ -26,7 +26,7 @@ def check_card(card: ModelCard, where: str) -> None:
         raise make_card_error("familiar", where)
 
 
-def check_card_for_task(card: ModelCard, task: TaskPolicy, where: str) -> None:
+def validate_model_card_for_task(card: ModelCard, task: TaskPolicy, where: str) -> None:
     """Check that a model card has every field that its task needs for prediction.
 
     Raises:

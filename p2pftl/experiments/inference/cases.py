@@ -141,7 +141,9 @@ class DetectionPageWriter:
         images = counts.pop("images")
         _write_page(file, "boxes", self.model, groups=cases, images=images, totals=counts)
 
-    def write_outcomes(self, file: Path, cohort: BoxCohort, files: Sequence[str]) -> None:
+    def write_hits_and_misses_page(
+        self, file: Path, cohort: BoxCohort, files: Sequence[str]
+    ) -> None:
         """Write a page with sample misses, the most confident false positives and sample hits."""
         marks = self.classify_detections(cohort)
         groups = {}
@@ -246,7 +248,9 @@ def write_example_predictions(
     classes = plan.catalogue.classes_by_twin.get(twin, plan.catalogue.classes)
     cohort = attach_bags(source.read(samples), samples, model.pooling)
     if isinstance(page, DetectionPageWriter) and isinstance(cohort, BoxCohort):
-        page.write_outcomes(run / CASES_FILE, cohort, [sample.file for sample in samples])
+        page.write_hits_and_misses_page(
+            run / CASES_FILE, cohort, [sample.file for sample in samples]
+        )
         return run / CASES_FILE
     # A classifier gets one row per image, or one per bag if labels belong to bags.
     rows = [

@@ -1,8 +1,9 @@
 """Join a detector's boxes in neighbouring slices into findings, measured in mm.
 
 A 2-D detector reports the same lesion once in every slice that shows it. Boxes of the same class in
-different slices are linked if their centres are close (see `SeriesBoxes.find_links`). Each
-connected group of boxes is one finding, so every box belongs to exactly one finding.
+different slices are linked if their centres are close (see
+`SeriesBoxes.link_boxes_across_slices`). Each connected group of boxes is one finding, so every box
+belongs to exactly one finding.
 
 For example, boxes of 6, 8 and 6 mm at the same position in three consecutive slices become one
 finding. It has the largest diameter, 8 mm, and the highest of the three scores.
@@ -123,7 +124,7 @@ def tabulate_findings(rows: Sequence[Row]) -> list[Row]:
     return table
 
 
-def describe_gaps(rows: Sequence[Row]) -> list[str]:
+def describe_slice_gaps(rows: Sequence[Row]) -> list[str]:
     """Return a note if any series has gaps between its slices."""
     series = _group_by_series(rows)
     gaps = []

@@ -28,13 +28,13 @@ from p2pftl.data.dicom.folder import FolderReader
 from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.files import describe_file_by_position
-from p2pftl.data.findings import SkipReason, WarningCollector, count_reasons
-from p2pftl.data.slice_geometry import place_in_square
+from p2pftl.data.findings import SkipReason, WarningCollector, summarize_skip_reasons
+from p2pftl.data.slice_geometry import compute_letterbox_placement
 from p2pftl.data.sources.domains import convert_to_8_bit
 from p2pftl.data.sources.image_file import FORMATS, PictureDecoder
 from p2pftl.data.sources.images import MIN_GREY_LEVELS, select_images
 from p2pftl.data.sources.labelled_volumes import BoxDecoder
-from p2pftl.data.volumes.cases import is_other_channel
+from p2pftl.data.volumes.cases import is_non_ct_channel
 from p2pftl.data.volumes.cohort import VolumeCohort, list_structure_labels
 from p2pftl.data.volumes.geometry import Array, Geometry
 from p2pftl.data.volumes.grid import (
@@ -53,7 +53,7 @@ from p2pftl.experiments.inference.covariate_table import read_covariates
 from p2pftl.experiments.inference.findings import (
     BOX_COLUMNS,
     HEADER,
-    describe_gaps,
+    describe_slice_gaps,
     tabulate_findings,
 )
 from p2pftl.experiments.inference.series import (
@@ -68,7 +68,7 @@ from p2pftl.experiments.inference.series import (
 )
 from p2pftl.experiments.inference.trained_model import TrainedModel
 from p2pftl.learning.model_card import (
-    CardInput,
+    InputPreprocessingInfo,
     adapt_input_to_dicom,
     get_image_size,
     get_series_choice,
@@ -152,7 +152,7 @@ class Predictions:
     images: int = 0
     _step: int = 1
 
-    def keep_examples(self, rows: Sequence[Row], cohort: Cohort) -> None:
+    def update_display_examples(self, rows: Sequence[Row], cohort: Cohort) -> None:
         """Update the evenly spaced sample of images to display, given a new batch."""
         for k, row in enumerate(rows):
             if self.images % self._step == 0:
@@ -183,7 +183,7 @@ class Predictions:
             return
         if model.task.is_detector:
             self.rows = tabulate_findings(self.slices)
-            self.notes += describe_gaps(self.slices)
+            self.notes += describe_slice_gaps(self.slices)
             return
         self.rows = pool_predictions_by_group(model, self.slices, by)
         for row in (row for row in self.rows if KEY_SLICES in row):
@@ -251,7 +251,11 @@ def predict_files(
                     inputs = replace(inputs, covariates=np.stack(found))
                 rows = [*_tabulate_predictions(model, origins, inputs)]
                 result.rows += rows
-                keep = result.keep_best_boxes if model.task.is_detector else result.keep_examples
+                keep = (
+                    result.keep_best_boxes
+                    if model.task.is_detector
+                    else result.update_display_examples
+                )
                 keep(rows if with_examples else (), inputs)
     _report_familiarity(model, result)
     result.build_table(model, by)
@@ -405,7 +409,7 @@ def _tabulate_predictions(
 
 def _restore_slice_boxes(header: SliceHeader, size: int, boxes: Boxes) -> Boxes:
     """Map boxes from the network's input to the pixel coordinates of the DICOM slice."""
-    top, left, rows, columns = place_in_square(header.extent, size)
+    top, left, rows, columns = compute_letterbox_placement(header.extent, size)
     shares = ((boxes - (left, top) * 2) / ((columns, rows) * 2)).clip(0, 1)
     sides = np.array((header.columns, header.rows) * 2, np.float32)
     return header.reorientation.restore_boxes(shares.astype(np.float32)) * sides
@@ -416,7 +420,9 @@ def _restore_image_boxes(sides: tuple[int, int], size: int, boxes: Boxes) -> Box
     return (boxes / size * (sides * 2)).astype(np.float32)
 
 
-def _read_inputs(paths: Sequence[Path], images: CardInput, by: str, notes: list[str]) -> _Batches:
+def _read_inputs(
+    paths: Sequence[Path], images: InputPreprocessingInfo, by: str, notes: list[str]
+) -> _Batches:
     """Read the files in `paths`, and yield batches of network inputs with their origins.
 
     For predictions by study or patient, series are selected by the same rule as in training.
@@ -434,7 +440,7 @@ def _read_inputs(paths: Sequence[Path], images: CardInput, by: str, notes: list[
 
 
 def _read_slices(
-    paths: Sequence[Path], images: CardInput, notes: list[str], choice: SeriesChoice
+    paths: Sequence[Path], images: InputPreprocessingInfo, notes: list[str], choice: SeriesChoice
 ) -> _Batches:
     """Read DICOM slices, and yield batches of their origins and pixels."""
     size = get_image_size(images)
@@ -484,7 +490,7 @@ def _decode_slices(
                     yield origin, facts, decoded.arrays["hu"][entry.header.frame]
 
 
-def _read_image_files(path: Path, images: CardInput, notes: list[str]) -> _Batches:
+def _read_image_files(path: Path, images: InputPreprocessingInfo, notes: list[str]) -> _Batches:
     """Read image files such as PNG or JPEG, and yield the origin and pixels of each."""
     found = list_files_and_zip_members(path) if is_folder(path) else [path]
     own = WarningCollector()
@@ -519,7 +525,7 @@ def _read_image_files(path: Path, images: CardInput, notes: list[str]) -> _Batch
     notes += own.format_warnings()
 
 
-def _read_volume_inputs(path: Path, images: CardInput, notes: list[str]) -> _Batches:
+def _read_volume_inputs(path: Path, images: InputPreprocessingInfo, notes: list[str]) -> _Batches:
     """Read CT volumes, and yield the origin and the fixed-size network input of each."""
     slices = images["slices"]
     assert slices is not None
@@ -549,7 +555,7 @@ def _name_patient(header: SliceHeader) -> str:
 
 
 def _read_volumes(
-    path: Path, images: CardInput, notes: list[str]
+    path: Path, images: InputPreprocessingInfo, notes: list[str]
 ) -> Iterator[tuple[VolumeFiles, Array, Geometry]]:
     """Yield the DICOM series and NIfTI files in a folder or file that pass the checks.
 
@@ -565,7 +571,7 @@ def _read_volumes(
     elif others := len(niftis) - sum(volume.nifti is not None for volume in found):
         finder.notes.reasons["files"] += [_MASK] * others
     for volume in track_items("predicting volumes", found):
-        if volume.nifti and is_other_channel(volume.nifti, images.get("channel")):
+        if volume.nifti and is_non_ct_channel(volume.nifti, images.get("channel")):
             finder.notes.reasons["files"].append(_OTHER_CHANNEL)
             continue
         try:
@@ -634,4 +640,4 @@ def _write_masks(model: TrainedModel, path: Path, masks: Path, result: Predictio
         sizes = {f"{name} ml": round(float(ml[own].sum()), 2) for name, own in structures.items()}
         flag = {} if is_unfamiliar is None else {UNFAMILIAR: is_unfamiliar}
         result.rows.append({**_name_volume(volume), **files, **sizes, **flag})
-    result.notes += map(str, count_reasons(reasons, len(result.rows) - first, "masks"))
+    result.notes += map(str, summarize_skip_reasons(reasons, len(result.rows) - first, "masks"))

@@ -13,7 +13,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.data.bags import Bags, Rows, encode_keys_as_integers, group_rows
 from p2pftl.experiments.inference.trained_model import TrainedModel
-from p2pftl.learning.model_card import CardInput
+from p2pftl.learning.model_card import InputPreprocessingInfo
 
 UNFAMILIAR = "unlike training"
 KEY_SLICES = "key slices"
@@ -28,7 +28,9 @@ LEVEL_COLUMNS = {
 Row = dict[str, Any]
 
 
-def choose_grouping_level(model: TrainedModel, images: CardInput, by: str | None) -> str:
+def choose_grouping_level(
+    model: TrainedModel, images: InputPreprocessingInfo, by: str | None
+) -> str:
     """Choose whether to report predictions per image or per group, such as a series.
 
     Raises:

@@ -25,11 +25,14 @@ from p2pftl.core.plugins.policy_files import (
     CODE_FOLDER,
     PolicyFile,
     find_policy_file,
-    provide_policy_file,
+    use_in_memory_policy_file,
 )
 from p2pftl.core.utils.logs import notices
 from p2pftl.data.bags import Pooling, Unit
-from p2pftl.experiments.inference.card_checks import check_card, check_card_for_task
+from p2pftl.experiments.inference.card_checks import (
+    validate_model_card,
+    validate_model_card_for_task,
+)
 from p2pftl.experiments.runner.run_folder import MODELS_FOLDER, PUBLIC_MODEL_FILE
 from p2pftl.learning.config import GIVEN_NETWORK, CustomModelSpec, Device, DeviceChoice
 from p2pftl.learning.networks.model_file import read_model_file
@@ -39,7 +42,7 @@ from p2pftl.learning.tasks.probes import (
     TOLERANCE,
     make_probe_images,
     measure_output_difference,
-    select_probe_values,
+    summarize_probe_outputs,
 )
 from p2pftl.learning.thresholds import DEFAULT_THRESHOLD, find_negative_class
 from p2pftl.learning.torch_setup import prepare_torch
@@ -205,7 +208,7 @@ class TrainedModel:
 
         If the run recorded no predictions, the outputs of `network` are the reference.
         """
-        recorded = self.card.get("answers") or select_probe_values(
+        recorded = self.card.get("answers") or summarize_probe_outputs(
             self.task, self._probe(self.network)
         )
         return measure_output_difference(self.task, self.data, recorded, self._probe(predict))
@@ -257,7 +260,7 @@ def load_model(
             self-check, E505 if it is from another version, E139 if its code is missing or untrusted
     """
     card, tensors = read_model_file(path)
-    check_card(card, str(path))
+    validate_model_card(card, str(path))
     if network:
         kept = card["model"].keys() & {"layers", "mean", "std", "output", "windows", "crop"}
         card["model"] = {**{key: card["model"][key] for key in kept}, **network}
@@ -268,7 +271,7 @@ def load_model(
             for file in find_code_files(card, folder):
                 digest = file.sha256[:12]
                 notices.info(f"this model runs code from {file.path} (SHA-256 {digest}...)")
-                provided.enter_context(provide_policy_file(file))
+                provided.enter_context(use_in_memory_policy_file(file))
             task, model = read_architecture(card, size, card["input"]["slices"] or 0, folder)
     except P2pftlError as error:
         # Model cards are generated, so an unknown key means another version rather than a typo.
@@ -283,7 +286,7 @@ def load_model(
         problem = f"the model file would call {model.backbone} with arguments of its choice"
         fix = "if you trust the file's author, add --trust (in Python: trust=True)"
         raise UsageError(codes.USER_CODE_NOT_LOADED, problem, where=str(path), fix=fix)
-    check_card_for_task(card, task, str(path))
+    validate_model_card_for_task(card, task, str(path))
     from p2pftl.learning.networks.precision import choose_device  # imports torch
 
     data = DataShape(tuple(card["classes"]), size, model)

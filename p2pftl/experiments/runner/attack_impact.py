@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 
 from p2pftl.core import events
 from p2pftl.policies.attacks.interfaces import ScriptedAttack, list_attackers
-from p2pftl.policies.robust import count_tolerated
+from p2pftl.policies.robust import count_attackers_tolerated_by
 from p2pftl.reporting.results.formatting import format_count
 from p2pftl.reporting.results.suspicion import SuspicionTracker, abbreviate_names
 from p2pftl.topology.graph import CLOUD
@@ -77,7 +77,7 @@ class AttackImpactCheck:
         if self._distils and receiver != CLOUD:
             rule = None
             weights = dict.fromkeys(weights, 1.0)
-        if len(malicious) <= count_tolerated(
+        if len(malicious) <= count_attackers_tolerated_by(
             rule and rule.discount_attackers(filtered), neighbours
         ):
             return

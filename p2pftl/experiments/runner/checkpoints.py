@@ -139,7 +139,7 @@ class CheckpointSaver:
     def clean_up_checkpoints(self) -> None:
         """Delete a finished run's checkpoints, optionally keeping one to extend the run."""
         if self.keeps_last and self.extendable:
-            self._history.keep_only([self.extendable])
+            self._history.delete_other_checkpoints([self.extendable])
             for file in self._history.folder.glob("*.state"):
                 file.unlink(missing_ok=True)
         else:

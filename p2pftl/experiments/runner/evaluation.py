@@ -53,7 +53,7 @@ def collect_predictions(
     if not plan.catalogue.classes_by_twin:
         for name in twins:
             if is_evaluated(name, state):
-                predictions.at_sites[name] = estimate_at_site(plan, name, models)
+                predictions.at_sites[name] = estimate_own_site_score(plan, name, models)
     if not plan.collects_predictions:
         return predictions
 
@@ -112,7 +112,7 @@ def collect_twin_predictions(
     return replace(predictions, heads=models.query_models(name, query)[0])
 
 
-def estimate_at_site(plan: Plan, name: str, models: ModelSource) -> Estimate | None:
+def estimate_own_site_score(plan: Plan, name: str, models: ModelSource) -> Estimate | None:
     """Return the leading metric of a twin's last model on the test patients of its own site.
 
     Returns None for tasks without a network, and for classifiers, whose metric is computed from

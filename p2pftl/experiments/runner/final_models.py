@@ -38,7 +38,7 @@ from p2pftl.policies.knowledge.lda_settings import LdaSettings
 from p2pftl.reporting.results.formatting import format_bytes
 from p2pftl.scenario.plan import Plan
 from p2pftl.simulation.checkpoint_store import DISK_FULL
-from p2pftl.simulation.interfaces import ModelSource, RunWithTorch
+from p2pftl.simulation.interfaces import ModelSource, TorchProcessRunner
 from p2pftl.simulation.worker import ModelQuery
 
 BEST_FOLDER = "best"
@@ -169,7 +169,7 @@ def _describe_chosen_pooling(plan: Plan, vector: Vector) -> dict[str, object]:
     planned = plan.scenario.choose_pooling(plan.catalogue.classes)
     if not (planned and isinstance(policy, LdaSettings) and policy.has_studies):
         return {}
-    blocks = policy.get_record_format(strip_extra_layout(plan.layout)).blocks
+    blocks = policy.get_statistics_format(strip_extra_layout(plan.layout)).blocks
     pooling = planned.apply_choices(policy.read_pooling_choices(vector, blocks))
     return {"pooling": {"unit": plan.label_unit, **asdict(pooling)}}
 
@@ -182,7 +182,7 @@ def _find_compared_ranges(plan: Plan) -> Ranges:
 
 
 def store_frozen_layers(
-    plan: Plan, folder: Path, run_with_torch: RunWithTorch = call
+    plan: Plan, folder: Path, run_with_torch: TorchProcessRunner = call
 ) -> FrozenWeights:
     """Write the frozen layers of a run's network once for all twins, unless they are small.
 

@@ -16,7 +16,7 @@ from p2pftl.core.utils.log_file import collect_versions
 from p2pftl.core.utils.logs import notices
 from p2pftl.core.utils.progress import track_activity
 from p2pftl.experiments.runner.run_folder import MODELS_FOLDER, PUBLIC_MODEL_FILE
-from p2pftl.experiments.runner.run_pass import PassOutcome
+from p2pftl.experiments.runner.run_pass import ExecutionOutcome
 from p2pftl.reporting.report.headline_text import (
     format_estimate,
     list_headline_lines,
@@ -35,7 +35,7 @@ from p2pftl.reporting.results.evaluation.headline import (
     LOCAL,
     TRANSFER,
     EvaluatedRun,
-    read_headline,
+    read_headline_score,
 )
 from p2pftl.reporting.results.evaluation.summary import summarize_test_results
 from p2pftl.reporting.results.privacy import describe_spent_privacy, list_noise_warnings
@@ -82,13 +82,13 @@ def log_outcome(outcome: RunOutcome) -> RunOutcome:
 
 def finish_run(
     folder: Path,
-    outcome: PassOutcome,
-    local_baseline: PassOutcome | None,
+    outcome: ExecutionOutcome,
+    local_baseline: ExecutionOutcome | None,
     executor_name: str,
     wall_seconds: float,
     line_prefix: str,
     *,
-    no_transfer: PassOutcome | None = None,
+    no_transfer: ExecutionOutcome | None = None,
     report: bool = True,
 ) -> RunOutcome:
     """Write summary and report, and return how the run ended.
@@ -118,12 +118,12 @@ def finish_run(
 @track_activity("writing the results")
 def write_results(
     folder: Path,
-    outcome: PassOutcome,
-    local_baseline: PassOutcome | None,
+    outcome: ExecutionOutcome,
+    local_baseline: ExecutionOutcome | None,
     executor_name: str,
     wall_seconds: float,
     *,
-    no_transfer: PassOutcome | None = None,
+    no_transfer: ExecutionOutcome | None = None,
     report: bool = True,
 ) -> tuple[dict[str, object], Path | None]:
     """Write the summary and the report, and return the summary and the report's path."""
@@ -156,14 +156,14 @@ def write_results(
         if is_member and (found := assess_federation_confounding(state, read_profiles(folder))):
             entry["confounding"] = asdict(found)
     else:
-        document["headline"] = read_headline(document).to_dict()
+        document["headline"] = read_headline_score(document).to_dict()
     summary.write_summary(document, folder / summary.SUMMARY_FILE)
     return document, run_report.write_run_report(folder) if report else None
 
 
 def _format_result_lines(document: dict[str, Any], state: RunState) -> Iterator[str]:
     """Yield the headline, followed by further scores of the same predictions."""
-    headline = read_headline(document)
+    headline = read_headline_score(document)
     yield from list_headline_lines(headline, state)
     if headline.scope == "left_out":  # the scores below are those of the internal test
         return
@@ -179,7 +179,7 @@ def _format_result_lines(document: dict[str, Any], state: RunState) -> Iterator[
 
 
 def _format_closing_lines(
-    folder: Path, document: dict[str, Any], page: Path | None, outcome: PassOutcome
+    folder: Path, document: dict[str, Any], page: Path | None, outcome: ExecutionOutcome
 ) -> Iterator[str]:
     """Yield the lines that are printed at the end of a run."""
     # Test scores, and gains over the baselines.

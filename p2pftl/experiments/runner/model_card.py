@@ -65,7 +65,7 @@ def describe_models(plan: Plan) -> dict[str, dict[str, object]]:
     return cards
 
 
-def complete_cards(
+def add_privacy_and_caveats_to_cards(
     cards: Mapping[str, Mapping[str, Any]], state: RunState
 ) -> dict[str, dict[str, Any]]:
     """Add the run's current privacy guarantee and caveats to the model cards."""

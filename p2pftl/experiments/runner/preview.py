@@ -15,13 +15,13 @@ from p2pftl.core.utils.resources import count_usable_cores
 from p2pftl.data.cache import workers
 from p2pftl.data.cohort import SiteSource
 from p2pftl.experiments.runner.event_sinks import check_sinks
-from p2pftl.experiments.runner.run_pass import create_planned_event
+from p2pftl.experiments.runner.run_pass import make_run_planned_event
 from p2pftl.experiments.runner.source_task import SourceStage
 from p2pftl.experiments.runner.wall_time import describe_wall_time
 from p2pftl.reporting.results.profiles import Profiles
 from p2pftl.scenario.federation import Federation, build_federation, profile_twins
 from p2pftl.scenario.methods import describe_method
-from p2pftl.scenario.plan import add_network
+from p2pftl.scenario.plan import build_plan_from_federation
 from p2pftl.scenario.pretraining import describe_cache
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_method
@@ -66,9 +66,9 @@ def preview_plan(scenario: Scenario) -> PlanPreview:
             source = SourceStage.from_target(federation)
             federation = replace(federation, source_facts=source.facts())
             source_plan = None if scenario.source.folder else source.plan
-        plan = add_network(federation, run_with_torch, is_preview=True)
+        plan = build_plan_from_federation(federation, run_with_torch, is_preview=True)
         actor_seconds = run_with_torch(time.process_time) - listing_seconds
-        planned = create_planned_event(plan)
+        planned = make_run_planned_event(plan)
         cores = count_usable_cores()
         with track_activity("timing a trial step"):
             wall_time = run_with_torch(

@@ -24,7 +24,7 @@ from p2pftl.simulation.interfaces import ModelSource
 from p2pftl.simulation.worker import ModelQuery
 
 
-def choose_publishing_twin(plan: Plan, state: RunState, twins: Collection[str]) -> str | None:
+def choose_twin_for_public_model(plan: Plan, state: RunState, twins: Collection[str]) -> str | None:
     """Return the twin whose total has the most members, or None if there is no public model."""
     if not plan.scenario.releases_private_statistics or plan.scenario.models != "all":
         return None
@@ -60,5 +60,5 @@ def _build_public_model(
 ) -> tuple[Vector, object]:
     """Return the public model's parameters, and its predictions for the synthetic probe images."""
     learner = cast(PrivateLdaLearner, task)
-    public = learner.build_public_vector(learner.split_vector(vector)[1])
+    public = learner.build_public_model_vector(learner.split_vector(vector)[1])
     return public, record_probe_predictions(policy, shape, task, public)

@@ -6,11 +6,11 @@ from pathlib import Path
 
 from p2pftl.experiments.runner.checkpoints import check_same_data
 from p2pftl.experiments.runner.run_folder import SCENARIO_FILE, SOURCE_FOLDER
-from p2pftl.experiments.runner.run_pass import create_planned_event
+from p2pftl.experiments.runner.run_pass import make_run_planned_event
 from p2pftl.experiments.runner.source_task import SourceStage
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
-from p2pftl.scenario.plan import Plan, add_network
+from p2pftl.scenario.plan import Plan, build_plan_from_federation
 
 
 def restore_plan(run: Path) -> Plan:
@@ -18,7 +18,7 @@ def restore_plan(run: Path) -> Plan:
     federation = build_federation(load_scenario(run / SCENARIO_FILE))
     if source := federation.scenario.source:
         folder = Path(source.folder or run / SOURCE_FOLDER)
-        federation = SourceStage.from_target(federation).load_target(folder)
-    plan = add_network(federation.prepare_data(lambda done, total: None))
-    check_same_data(run, create_planned_event(plan))
+        federation = SourceStage.from_target(federation).load_target_federation(folder)
+    plan = build_plan_from_federation(federation.prepare_data(lambda done, total: None))
+    check_same_data(run, make_run_planned_event(plan))
     return plan

@@ -33,7 +33,11 @@ from p2pftl.experiments.runner.run_folder import (
     TWINS_FOLDER,
     RunFolder,
 )
-from p2pftl.experiments.runner.run_pass import PassOutcome, RunPass, create_planned_event
+from p2pftl.experiments.runner.run_pass import (
+    ExecutionOutcome,
+    PlanExecution,
+    make_run_planned_event,
+)
 from p2pftl.experiments.runner.signals import InterruptHandler, block_signals
 from p2pftl.experiments.runner.source_task import SourceStage
 from p2pftl.reporting.report.terminal.console_log import RunDisplay
@@ -42,8 +46,12 @@ from p2pftl.reporting.results.profiles import write_profiles
 from p2pftl.reporting.results.run_state import RunState
 from p2pftl.reporting.results.scanners.device_logs import DeviceLogWriter
 from p2pftl.scenario.federation import Federation, build_federation, profile_twins
-from p2pftl.scenario.plan import Plan, add_network
-from p2pftl.scenario.pretraining import describe_cache, pin_pretrained_model, remove_transfer
+from p2pftl.scenario.plan import Plan, build_plan_from_federation
+from p2pftl.scenario.pretraining import (
+    describe_cache,
+    make_no_transfer_scenario,
+    pin_pretrained_model,
+)
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_scenario
 from p2pftl.simulation import processes
@@ -52,7 +60,7 @@ from p2pftl.simulation.interfaces import Executor
 from p2pftl.simulation.interruptible import InterruptibleExecutor
 from p2pftl.simulation.ray.address import check_address
 from p2pftl.simulation.ray.environment import import_ray_for_loopback
-from p2pftl.simulation.reaper import start_reaper
+from p2pftl.simulation.reaper import start_cleanup_process
 
 logger = logging.getLogger(__name__)
 
@@ -92,7 +100,7 @@ def run_scenario(
     """
     check_sinks((*scenario.sinks, *sinks))
     scenario = pin_pretrained_model(scenario)  # here, where a download can show its progress
-    reaper = start_reaper()
+    reaper = start_cleanup_process()
     if executor == "ray":
         check_address(address)
     if resume:
@@ -183,7 +191,9 @@ def _iterate_stages(
             with closing(RunFolder(path, first.name, force=True, resume=resume)) as folder:
                 yield _Stage(first, folder, resume, federation=source.federation, source=source)
             interrupts.reset()
-    yield replace(target, federation=source.target, with_source_weights=source.load_target(path))
+    yield replace(
+        target, federation=source.target, with_source_weights=source.load_target_federation(path)
+    )
 
 
 @dataclass
@@ -271,18 +281,18 @@ class _StageRunner:
             with self.interrupts.allow_interrupts():
                 if not prepared.done():
                     view.show_status("preparing data")
-                return add_network(prepared.result(), self.executor.run_with_torch)
+                return build_plan_from_federation(prepared.result(), self.executor.run_with_torch)
 
     def _run_passes(
         self, stage: _Stage, plan: Plan, view: RunDisplay
-    ) -> tuple[PassOutcome, dict[str, PassOutcome]]:
+    ) -> tuple[ExecutionOutcome, dict[str, ExecutionOutcome]]:
         """Run the plan, then the baselines that the scenario asks for.
 
         Returns:
             The outcome of the main pass, and the outcomes of the finished baselines by folder name.
         """
         if stage.resume:
-            check_same_data(stage.folder.path, create_planned_event(plan))
+            check_same_data(stage.folder.path, make_run_planned_event(plan))
         stage.write_scenario()
         stage.folder.remove_derived_files()
         with translate_disk_errors("the profiles"):
@@ -295,7 +305,7 @@ class _StageRunner:
         metrics = _create_metric_sinks(self.executor_name)
         sinks: list[EventSink] = [view, logs, *metrics, *opened_sinks]
         assert self.executor is not None
-        first = RunPass(
+        first = PlanExecution(
             plan,
             stage.folder.path,
             self.executor,
@@ -331,8 +341,10 @@ class _StageRunner:
             baselines[one.folder.name] = ended
         return outcome, baselines
 
-    def _plan_baselines(self, stage: _Stage, first: RunPass) -> Iterator[tuple[str, RunPass]]:
-        """Yield the title and the `RunPass` of each baseline that the scenario requests."""
+    def _plan_baselines(
+        self, stage: _Stage, first: PlanExecution
+    ) -> Iterator[tuple[str, PlanExecution]]:
+        """Yield the title and the `PlanExecution` of each baseline that the scenario requests."""
         like = replace(first, previews=None)
         if stage.scenario.local_baseline:
             plan = first.plan.without_exchange()
@@ -340,10 +352,10 @@ class _StageRunner:
             yield "local-only baseline", replace(like, plan=plan, folder=folder)
         if stage.scenario.transfer_baseline:
             assert stage.federation is not None
-            scenario = remove_transfer(stage.federation.scenario)
+            scenario = make_no_transfer_scenario(stage.federation.scenario)
             prepared = replace(stage.federation, scenario=scenario).prepare_data(lambda *_: None)
             try:
-                plan = add_network(prepared, first.executor.run_with_torch)
+                plan = build_plan_from_federation(prepared, first.executor.run_with_torch)
             except KeyboardInterrupt:
                 return  # the passes that have ended still get their summary
             folder = first.folder / NO_TRANSFER_FOLDER

@@ -29,11 +29,11 @@ from p2pftl.experiments.runner.final_models import (
     store_frozen_layers,
 )
 from p2pftl.experiments.runner.model_card import (
-    complete_cards,
+    add_privacy_and_caveats_to_cards,
     describe_models,
     describe_public_model,
 )
-from p2pftl.experiments.runner.public_model import choose_publishing_twin, save_public_model
+from p2pftl.experiments.runner.public_model import choose_twin_for_public_model, save_public_model
 from p2pftl.experiments.runner.round_check import ForgedRoundCheck
 from p2pftl.experiments.runner.run_folder import (
     DETECTIONS_FOLDER,
@@ -51,7 +51,7 @@ from p2pftl.reporting.results.run_state import RunState
 from p2pftl.scenario.cost import predict_evaluation_interval
 from p2pftl.scenario.plan import Plan
 from p2pftl.simulation.checkpoint_store import CheckpointStore
-from p2pftl.simulation.held_events import incident_events
+from p2pftl.simulation.held_events import build_incident_events
 from p2pftl.simulation.interfaces import Executor
 from p2pftl.simulation.scheduler import Scheduler
 
@@ -61,7 +61,7 @@ MAX_REASONS = 20
 
 
 @dataclass
-class PassOutcome:
+class ExecutionOutcome:
     """The results of executing a plan once, as the main run or as a baseline.
 
     Attributes:
@@ -89,7 +89,7 @@ class PassOutcome:
 
 
 @dataclass
-class RunPass:
+class PlanExecution:
     """One execution of a plan: the federated run or one of its baselines.
 
     Attributes:
@@ -112,7 +112,7 @@ class RunPass:
     has_started: bool = False
     frozen: FrozenWeights | None = None
 
-    def run(self, sinks: Sequence[EventSink]) -> PassOutcome:
+    def run(self, sinks: Sequence[EventSink]) -> ExecutionOutcome:
         """Execute the plan until it finishes, fails or is interrupted, keeping partial results.
 
         Args:
@@ -141,8 +141,8 @@ class RunPass:
         begins_again = self.resume and point is None and file.exists()
         with event_log.EventRecorder(file, resumed=point is not None) as recorder:
             dispatch = EventDispatcher(recorder, [*own_sinks, *sinks])
-            outcome = PassOutcome(run_summary, "", "interrupted")
-            planned = create_planned_event(self.plan)
+            outcome = ExecutionOutcome(run_summary, "", "interrupted")
+            planned = make_run_planned_event(self.plan)
             if begins_again:
                 outcome.notes.append("no checkpoint could be used, so the run began again")
                 self.show_status("no checkpoint can be used: the run begins again")
@@ -160,7 +160,7 @@ class RunPass:
                 self.has_started = True
                 results = self._run_scheduler(scheduler, dispatch, saver, early_stopping, flaws)
                 outcome.consensus, outcome.answers = results
-                outcome.status = flaws.make_last_event().status
+                outcome.status = flaws.make_run_finished_event().status
             except KeyboardInterrupt:
                 pass  # the status stays "interrupted", and the events so far are written below
             except Exception as error:
@@ -213,7 +213,7 @@ class RunPass:
             plan.simulated_network,
             self.executor,
             first_steps,
-            incident_events(plan.simulated_network.timeline()),
+            build_incident_events(plan.simulated_network.timeline()),
             pause_requested=saver.is_due,
             pause_every=predict_evaluation_interval(plan, plan.layout)
             if plan.scenario.stop
@@ -247,7 +247,9 @@ class RunPass:
 
         def save_models() -> None:
             if self.plan.scenario.models != "none":
-                self._save_models(scheduler, complete_cards(cards, flaws.state), None)
+                self._save_models(
+                    scheduler, add_privacy_and_caveats_to_cards(cards, flaws.state), None
+                )
 
         with self.interrupts.defer_stop_for_checkpoint(), track_activity(ROUNDS_TITLE) as rounds:
             rounds.update(flaws.state.mean_round, flaws.state.rounds)
@@ -258,9 +260,9 @@ class RunPass:
                         rounds.update(flaws.state.mean_round, flaws.state.rounds)
                 # The scheduler has either finished, or paused for early stopping or a checkpoint.
                 if not scheduler.paused:
-                    self.interrupts.continue_saving()
-                    digest = dispatch.recorder.preview_digest(flaws.make_last_event())
-                    final = complete_cards(cards, flaws.state)
+                    self.interrupts.let_checkpoint_finish()
+                    digest = dispatch.recorder.preview_digest(flaws.make_run_finished_event())
+                    final = add_privacy_and_caveats_to_cards(cards, flaws.state)
                     consensus = self._save_models(scheduler, final, digest)
                     living = self._list_living(scheduler)
                     self._save_public_model(living, flaws.state)
@@ -275,7 +277,7 @@ class RunPass:
                     dispatch(early_end)
                 if not saver.is_due():
                     continue
-                self.interrupts.continue_saving()
+                self.interrupts.let_checkpoint_finish()
                 saver.save(self.executor, scheduler, dispatch.recorder, save_models)
                 if self.interrupts.stop_requested:
                     raise KeyboardInterrupt
@@ -285,7 +287,7 @@ class RunPass:
 
     def _save_public_model(self, living: Sequence[str], state: RunState) -> None:
         assert self.frozen is not None
-        if twin := choose_publishing_twin(self.plan, state, living):
+        if twin := choose_twin_for_public_model(self.plan, state, living):
             card = describe_public_model(self.plan, state, twin)
             folder = self.folder / MODELS_FOLDER
             save_public_model(self.plan, twin, self.executor, folder, card, self.frozen)
@@ -352,7 +354,7 @@ class RunProblemCollector:
             doubts.append(f"{problem} (docs/reference/run-folder.md#runs-that-learn-nothing)")
         return [*losses, *self._diverged.reasons, *self._exchange.reasons, *doubts]
 
-    def make_last_event(self) -> RunFinished:
+    def make_run_finished_event(self) -> RunFinished:
         """Return the `RunFinished` event for the current time, as "done" or "degraded"."""
         return RunFinished(t=self.state.now, status="degraded" if self.list_reasons() else "done")
 
@@ -374,7 +376,7 @@ def summarize_reasons(losses: Sequence[str], error: Exception | None) -> list[st
     return reasons
 
 
-def create_planned_event(plan: Plan) -> RunPlanned:
+def make_run_planned_event(plan: Plan) -> RunPlanned:
     """Return the event with which a run begins."""
     scenario = plan.scenario
     return RunPlanned(

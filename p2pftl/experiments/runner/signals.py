@@ -120,7 +120,7 @@ class InterruptHandler:
             if self.stop_requested and threading.current_thread() is threading.main_thread():
                 signal.setitimer(signal.ITIMER_REAL, 0)
 
-    def continue_saving(self) -> None:
+    def let_checkpoint_finish(self) -> None:
         """Let a checkpoint finish saving after a stop signal, unless another signal arrives."""
         if self.stop_requested:
             signal.setitimer(signal.ITIMER_REAL, 0)

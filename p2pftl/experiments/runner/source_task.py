@@ -31,12 +31,12 @@ from p2pftl.learning.tasks.interfaces import DataShape
 from p2pftl.policies.attacks.interfaces import list_attackers
 from p2pftl.reporting.results import summary
 from p2pftl.reporting.results.evaluation.headline import (
-    read_headline,
+    read_headline_score,
 )
 from p2pftl.scanner.synthetic.sources.phantom_cache import UNRENDERED
 from p2pftl.scenario.federation import Federation, build_federation
 from p2pftl.scenario.load import load_source_task
-from p2pftl.scenario.plan import Plan, add_network
+from p2pftl.scenario.plan import Plan, build_plan_from_federation
 from p2pftl.scenario.pretraining import pin_pretrained_model
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_scenario
@@ -72,7 +72,7 @@ class SourceStage:
     @cached_property
     def plan(self) -> Plan:
         """The plan of the source task. Imports torch."""
-        return add_network(self.federation)
+        return build_plan_from_federation(self.federation)
 
     def facts(self) -> SourceTaskInfo:
         """Return the source task's settings and predicted cost, for display in the plan."""
@@ -102,7 +102,7 @@ class SourceStage:
             problem = f"source task {self.scenario.name}: {error.problem}"
             raise type(error)(error.code, problem, where=error.where, fix=error.fix) from None
 
-    def load_target(self, folder: Path) -> Federation:
+    def load_target_federation(self, folder: Path) -> Federation:
         """Return the main run's federation, set to start from the pretrained weights.
 
         The weights are written to a file in `folder`.
@@ -116,7 +116,7 @@ class SourceStage:
         file = self._write_start_weights(folder)
         with file.open("rb") as content:
             weights_digest = hashlib.file_digest(content, "sha256").hexdigest()[:32]
-        headline = read_headline(source_summary)
+        headline = read_headline_score(source_summary)
         result: SourceTaskInfo = {
             "digest": source_summary["digest"],
             "content": weights_digest,

@@ -27,14 +27,14 @@ LARGE_TRIAL_IMAGES = 3  # for detectors and classifiers of volumes
 
 
 @dataclass(frozen=True)
-class CallCost:
+class LinearTimeModel:
     """The wall time of a call in seconds, as a linear function of its number of images."""
 
     fixed: float
     per_image: float
 
     @classmethod
-    def from_timings(cls, small: tuple[int, float], large: tuple[int, float]) -> CallCost:
+    def from_timings(cls, small: tuple[int, float], large: tuple[int, float]) -> LinearTimeModel:
         """Fit a line through two pairs of images and seconds, without negative costs."""
         images, seconds = large
         per_image = seconds / images if images else 0.0
@@ -56,8 +56,8 @@ class RoundCosts:
         feature_seconds: time to compute these features for one image, 0 if none are cached
     """
 
-    training: CallCost
-    evaluation: CallCost
+    training: LinearTimeModel
+    evaluation: LinearTimeModel
     feature_seconds: float
 
 
@@ -87,10 +87,12 @@ class TimingTrial:
         one_step = more_steps = self._time_training(vector, round, steps=1)
         if one_step[1] < SHORT_SECONDS:
             more_steps = self._time_training(vector, round, MORE_STEPS)
-        training = CallCost.from_timings(one_step, more_steps)
+        training = LinearTimeModel.from_timings(one_step, more_steps)
         return RoundCosts(training, *self._measure_evaluation(task, vector, round))
 
-    def _measure_evaluation(self, task: Task, vector: Vector, round: int) -> tuple[CallCost, float]:
+    def _measure_evaluation(
+        self, task: Task, vector: Vector, round: int
+    ) -> tuple[LinearTimeModel, float]:
         """Return the cost of scoring, and the seconds for the cached features of one image."""
 
         def time_scoring(split: str) -> tuple[int, float]:
@@ -108,7 +110,7 @@ class TimingTrial:
         else:
             small = large
         feature_seconds = max(0.0, first[1] - large[1]) / first[0] if computed else 0.0
-        return CallCost.from_timings(small, large), feature_seconds
+        return LinearTimeModel.from_timings(small, large), feature_seconds
 
     def _time_training(self, vector: Vector, round: int, steps: int) -> tuple[int, float]:
         """Return the number of images in `steps` training steps, and the seconds they take."""

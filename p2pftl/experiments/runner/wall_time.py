@@ -50,13 +50,15 @@ def describe_wall_time(plan: Plan, source: Plan | None, cores: int, actor_second
     return f"about {total} here, on {format_count(cores, 'idle core')}: {', '.join(listed)}"
 
 
-def scale_to_run(plan: Plan, costs: Sequence[RoundCosts], cores: int) -> dict[str, float]:
+def extrapolate_to_full_run(
+    plan: Plan, costs: Sequence[RoundCosts], cores: int
+) -> dict[str, float]:
     """Return the wall seconds of each part of a run, given the measured costs of each round."""
     scenario = plan.scenario
     workers = plan.assign_worker_processes(cores).workers
     parallel = min(cores, len(workers)) if plan.compute_device == "cpu" else 1
 
-    def spread_over_cores(work: Mapping[str, float]) -> float:
+    def estimate_seconds_per_core(work: Mapping[str, float]) -> float:
         """Return each core's share of the twins' work, or that of the busiest actor if larger."""
         loads = [sum(work.get(name, 0.0) for name in names) for names in workers]
         return max(sum(loads) / parallel, *loads)
@@ -68,12 +70,14 @@ def scale_to_run(plan: Plan, costs: Sequence[RoundCosts], cores: int) -> dict[st
     views = scenario.training.views or 1
     own = {name: views * len(one.train) + len(one.validation) for name, one in plan.shards.items()}
     test_images = max(len(shard.test) for shard in plan.shards.values())
-    images = spread_over_cores(own) + test_passes * (test_images + len(plan.left_out_samples))
+    images = estimate_seconds_per_core(own) + test_passes * (
+        test_images + len(plan.left_out_samples)
+    )
     traffic = plan.cost["messages"] * SECONDS_PER_MESSAGE + plan.cost["bytes"] / BYTES_PER_SECOND
     parts = {
         "feature extraction": images * max(cost.feature_seconds for cost in costs),
-        "training": spread_over_cores(training),
-        "evaluation": spread_over_cores(evaluation),
+        "training": estimate_seconds_per_core(training),
+        "evaluation": estimate_seconds_per_core(evaluation),
         "messages": traffic / parallel,
     }
     baselines = sum(parts.values()) if scenario.transfer_baseline else 0.0
@@ -114,7 +118,7 @@ def _estimate_stage(plan: Plan, cores: int) -> dict[str, float]:
     first = trial.measure_round(0)
     last = first if phases[-1] == phases[0] else trial.measure_round(len(phases) - 1)
     costs = [first if phase == phases[0] else last for phase in phases]
-    return {"generating data": rendering} | scale_to_run(plan, costs, cores)
+    return {"generating data": rendering} | extrapolate_to_full_run(plan, costs, cores)
 
 
 def _estimate_rendering(plan: Plan, cores: int) -> float:

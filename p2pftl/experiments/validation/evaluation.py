@@ -21,7 +21,7 @@ from p2pftl.experiments.runner.evaluation import list_subgroups
 from p2pftl.experiments.validation.labelled_data import LabelledData, list_labelled_data
 from p2pftl.experiments.validation.scorers import PredictionScorer
 from p2pftl.learning.model_card import (
-    CardThreshold,
+    DecisionThresholdInfo,
 )
 from p2pftl.learning.tasks.estimates import Scores
 from p2pftl.learning.thresholds import DEFAULT_THRESHOLD, Threshold, find_positive_class
@@ -132,7 +132,7 @@ def _score_classifier(data: LabelledData, scorer: PredictionScorer) -> dict[str,
     return {"classifier": summarize_classifier(run, joined, classes) | columns}
 
 
-def _read_threshold(stored: CardThreshold) -> Threshold:
+def _read_threshold(stored: DecisionThresholdInfo) -> Threshold:
     positives = stored.get("positives", 0)
     negatives = stored.get("negatives", 0)
     return Threshold(stored["value"], stored["rule"], positives, negatives)

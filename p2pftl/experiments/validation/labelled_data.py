@@ -35,9 +35,9 @@ from p2pftl.data.volumes.scales import HU
 from p2pftl.experiments.inference.trained_model import TrainedModel
 from p2pftl.experiments.runner.restored_plan import restore_plan
 from p2pftl.experiments.runner.run_folder import SCENARIO_FILE
-from p2pftl.experiments.validation.recognised_source import recognise_source
+from p2pftl.experiments.validation.recognised_source import detect_data_source
 from p2pftl.learning.model_card import (
-    CardInput,
+    InputPreprocessingInfo,
     adapt_input_to_dicom,
     get_series_choice,
     is_read_in_colour,
@@ -174,7 +174,7 @@ def list_labelled_data(
         samples = [sample for shard in shards for sample in (*shard.train, *shard.validation)]
         samples += [*made.test_samples, *made.left_out_samples]
     else:
-        source = scenario.data.source if scenario else recognise_source(model, path, scratch)
+        source = scenario.data.source if scenario else detect_data_source(model, path, scratch)
         source = _declare_classes(model, _apply_preprocessing(model, source), columns)
         catalogue = source.list_samples({}, 0)
         samples = [*catalogue.samples]
@@ -195,7 +195,7 @@ def _prepare_federation(model: TrainedModel, scenario: Scenario, columns: Column
     return federation.prepare_data()
 
 
-def _get_preprocessing(model: TrainedModel, source: DataSource) -> CardInput:
+def _get_preprocessing(model: TrainedModel, source: DataSource) -> InputPreprocessingInfo:
     images = model.card["input"]
     return adapt_input_to_dicom(images) if isinstance(source, DicomSource) else images
 

@@ -18,7 +18,7 @@ from p2pftl.scenario.starters.pictures import LayoutHints
 from p2pftl.scenario.starters.recognition import read_columns, recognise_data
 
 
-def recognise_source(model: TrainedModel, path: Path, scratch: Path) -> DataSource:
+def detect_data_source(model: TrainedModel, path: Path, scratch: Path) -> DataSource:
     """Detect the format of the labelled data at `path`, and return a matching data source.
 
     Args:

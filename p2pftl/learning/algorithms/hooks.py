@@ -97,7 +97,7 @@ class TrainingHooks:
                 problem = "compute_loss must return a scalar tensor that has gradients"
                 raise make_algorithm_error(problem, "end it with `return loss + term`")
             if algorithm.overrides("compute_loss"):
-                self.workspace.restore_views()
+                self.workspace.relink_flat_parameter_views()
         return loss
 
     def call_hook(self, name: str) -> None:
@@ -106,4 +106,4 @@ class TrainingHooks:
             if algorithm.overrides(name):
                 with torch.no_grad():
                     getattr(algorithm, name)(context)
-                self.workspace.restore_views()
+                self.workspace.relink_flat_parameter_views()

@@ -21,7 +21,7 @@ from p2pftl.learning.batching import split_into_batches
 from p2pftl.learning.interfaces import Batch
 from p2pftl.learning.networks.deep_supervision import get_main_output
 from p2pftl.learning.networks.embedding_hook import EmbeddingHook
-from p2pftl.learning.networks.flat_module import FlatModule, FunctionOfNetwork
+from p2pftl.learning.networks.flat_module import FlatModule, FunctionalCallWrapper
 
 Penalty = Callable[[Mapping[str, Tensor]], Tensor]
 
@@ -76,7 +76,7 @@ class Workspace:
         for parameter in self.parameters.values():
             parameter.requires_grad_()
 
-    def restore_views(self) -> None:
+    def relink_flat_parameter_views(self) -> None:
         """Move values that a hook assigned to `.data` or `.grad` back into the flat tensors.
 
         Such assignments, and `zero_grad()`, would otherwise detach a parameter from the vector.
@@ -96,7 +96,7 @@ class Workspace:
         return split_weights(self.start.copy(), self.network)
 
     def copy_weights(self) -> dict[str, Tensor]:
-        self.restore_views()
+        self.relink_flat_parameter_views()
         return split_weights(self.network.to_vector(), self.network)
 
     def iterate_batches(self, size: int) -> Iterator[Batch]:
@@ -112,7 +112,7 @@ class Workspace:
             return objective.compute_loss(outputs, batch.targets)
 
     def compute_outputs(self, batch: Batch, weights: Mapping[str, Tensor]) -> Tensor:
-        function = FunctionOfNetwork(self.network.module, self._get_objective().compute_outputs)
+        function = FunctionalCallWrapper(self.network.module, self._get_objective().compute_outputs)
         modes = {module: module.training for module in function.modules()}
         replaced = {f"network.{name}": tensor for name, tensor in weights.items()}
         try:
@@ -134,7 +134,7 @@ class Workspace:
         if self.train_vector is None:
             problem = "context.train_copy is available only in after_training"
             raise make_algorithm_error(problem, "move the call there")
-        self.restore_views()
+        self.relink_flat_parameter_views()
         own = self.network.to_vector()
         start = own.copy()
         write_tensors(weights, start, self.network.layout)

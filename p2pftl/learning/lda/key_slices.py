@@ -60,7 +60,7 @@ def select_key_slices(logits: Floats, labels: Rows, bags: Bags) -> RowMask:
     return selected
 
 
-def select_unusual_slices(embeddings: Floats, bags: Bags) -> RowMask:
+def select_outlier_slices(embeddings: Floats, bags: Bags) -> RowMask:
     """Return a mask of the slices farthest from their bag's mean, for a site without negative bags.
 
     If such a site kept all slices, its key slices would cancel against its means in a secure sum,
@@ -121,7 +121,7 @@ def estimate_slice_statistics(
     return np.asarray(NEGATIVE_STUDY_WEIGHT / 2 * (means + within), np.float32)
 
 
-def with_offsets(bags: Bags, offsets: tuple[float, ...]) -> Bags:
+def with_logit_offsets(bags: Bags, offsets: tuple[float, ...]) -> Bags:
     """Return the bags with `offsets` to subtract from their pooled logits."""
     return replace(bags, pooling=replace(bags.pooling, offsets=offsets))
 

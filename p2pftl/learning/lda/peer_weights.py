@@ -40,7 +40,7 @@ class PeerScores(NamedTuple):
     patients: Floats
 
 
-def can_weigh_peers(rows: SiteRows) -> bool:
+def has_enough_data_to_weight_peers(rows: SiteRows) -> bool:
     """Return whether usable rows have enough patients, and targets that differ."""
     return len(np.unique(rows.patients)) >= MIN_PATIENTS and bool(np.ptp(rows.targets, 0).any())
 
@@ -49,11 +49,11 @@ def compute_peer_weights(rows: SiteRows, own_scores: Floats, peers: Sequence[Pee
     """Return a weight from 0 to 1 for each peer.
 
     Args:
-        rows: the site's rows, which satisfy `can_weigh_peers`
+        rows: the site's rows, which satisfy `has_enough_data_to_weight_peers`
         own_scores: held-out scores of the site's own head, [N, outputs]
     """
     sites = [PeerScores(own_scores, rows.count_patients()), *peers]
-    scores = np.stack([rows.pool_cases(site.scores) for site in sites])
+    scores = np.stack([rows.pool_outputs_per_case(site.scores) for site in sites])
     patients = np.stack([site.patients for site in sites]).clip(0)
     # Both arrays are [comparisons, sites]. The first site is this one.
     if rows.values is None:

@@ -11,7 +11,11 @@ import math
 
 import numpy as np
 
-from p2pftl.learning.lda.peer_weights import PeerScores, can_weigh_peers, compute_peer_weights
+from p2pftl.learning.lda.peer_weights import (
+    PeerScores,
+    compute_peer_weights,
+    has_enough_data_to_weight_peers,
+)
 from p2pftl.learning.lda.ridge import LinearHead, Penalty, Ridge
 from p2pftl.learning.lda.site_head import (
     ALL_PEERS,
@@ -32,9 +36,9 @@ def fit_private_site_head(
         shared: head of the sum of all releases
         peer: head of that sum without the site's patients
     """
-    rows, is_fitted = local.select_scored_rows()
+    rows, is_fitted = local.select_evaluation_rows()
     ridge = Ridge(local.statistics, rows.classes, penalty)
-    if not (can_weigh_peers(rows) and (solution := ridge.solve())):
+    if not (has_enough_data_to_weight_peers(rows) and (solution := ridge.solve())):
         return SiteHead(None, {ALL_PEERS: 1.0})
     own_scores = compute_held_out_scores(ridge, rows, is_fitted)
     # Noisy counts can be 0 or negative, so the evidence depends on the site's patients alone.
@@ -45,16 +49,16 @@ def fit_private_site_head(
     own = solution.head[0], np.where(solution.counts > 0, solution.head[1], 0.0)
     own_spread = _measure_spread(own, fitted)
 
-    def add_to_own_head(other: LinearHead) -> LinearHead:
+    def combine_with_local_head(other: LinearHead) -> LinearHead:
         factor = weight / _measure_spread(other, fitted)
         total = own[0] / own_spread + factor * other[0], own[1] / own_spread + factor * other[1]
         return _centre_between_classes(total, fitted)
 
-    head = add_to_own_head(shared)
+    head = combine_with_local_head(shared)
     held_out = []
     if can_calibrate(rows):
         optimism = (solution.compute_scores(rows.embeddings) - own_scores) @ solution.output_map
-        held_out = [(rows, rows.apply_head(add_to_own_head(peer)) - optimism / own_spread)]
+        held_out = [(rows, rows.apply_head(combine_with_local_head(peer)) - optimism / own_spread)]
     temperature = calibrate_locally(head, local.validation, *held_out)
     return SiteHead(head, {ALL_PEERS: weight}, len(np.unique(rows.patients)), temperature)
 

@@ -43,7 +43,7 @@ RIDGE_PER_IMAGE = 0.1  # times the mean eigenvalue of the products
 RIDGE_PER_NOISE = 3.0  # times half the largest eigenvalue of the noise in the products
 
 
-def get_release_shapes(classes: int, axes: int) -> tuple[tuple[int, ...], ...]:
+def get_noisy_statistics_shapes(classes: int, axes: int) -> tuple[tuple[int, ...], ...]:
     """Return the shapes of the noisy statistics: sums, outer products, counts, noise variance."""
     return *get_statistics_shapes(classes, axes), (1,)
 
@@ -93,7 +93,7 @@ def make_release(clipped: Floats, noise: float, generator: np.random.Generator |
     return np.append(add_noise(clipped, noise, generator), noise**2)
 
 
-def unpack_release(total: Floats, classes: int, axes: int) -> Moments:
+def unpack_noisy_statistics(total: Floats, classes: int, axes: int) -> Moments:
     """Split summed noisy statistics into unscaled class sums, outer products and counts."""
     return unpack_statistics(total[:-1] / _compute_scales(classes, axes), classes)
 
@@ -105,7 +105,7 @@ def fit_shared_head(total: Floats, classes: int, axes: int) -> LinearHead:
     less than the scatter within classes. Negative eigenvalues are set to 0, and a ridge that grows
     with the noise is added.
     """
-    sums, _, counts = unpack_release(total, classes, axes)
+    sums, _, counts = unpack_noisy_statistics(total, classes, axes)
     means = sums / np.maximum(counts, 1.0)[:, None]
     values, vectors, ridge = _decompose_scatter(total, classes, axes)
     weight = (means @ vectors / (values + ridge)) @ vectors.T
@@ -126,7 +126,7 @@ def fit_public_head(total: Floats, classes: int, projection: Projection) -> Line
     width, axes = projection.matrix.shape
     weight, bias = fit_shared_head(total, classes, axes)
     values, vectors, ridge = _decompose_scatter(total, classes, axes)
-    counts = np.maximum(unpack_release(total, classes, axes)[2], 1.0)
+    counts = np.maximum(unpack_noisy_statistics(total, classes, axes)[2], 1.0)
     # Noise lengthens the mean of a rare class most, which would then hardly ever be predicted.
     mean_variances = total[-1] / SUM_SHARE / counts**2
     bias = bias + 0.5 * mean_variances * (1 / (values + ridge)).sum()
@@ -138,7 +138,7 @@ def fit_public_head(total: Floats, classes: int, projection: Projection) -> Line
 
 def _decompose_scatter(total: Floats, classes: int, axes: int) -> tuple[Floats, Floats, float]:
     """Return the total scatter's eigenvalues (at least 0), its eigenvectors, and the ridge."""
-    sums, products, counts = unpack_release(total, classes, axes)
+    sums, products, counts = unpack_noisy_statistics(total, classes, axes)
     images = np.maximum(counts, 1.0).sum()
     values, vectors = np.linalg.eigh(products - np.outer(sums.sum(0), sums.sum(0)) / images)
     noise = math.sqrt(max(total[-1], 0.0) * axes / (2 * PRODUCT_SHARE))

@@ -36,7 +36,7 @@ CONSTANT_LABEL_LOGIT = 7.0  # for a label that all training images have, or that
 
 
 @dataclass(frozen=True)
-class RecordFormat:
+class StatisticsFormat:
     """The blocks of the record of a head with `outputs` outputs."""
 
     kind: TargetKind
@@ -61,11 +61,11 @@ class RecordFormat:
         """Return the shapes of the tensors of one block, for embeddings of this width."""
         return get_statistics_shapes(self.classes, width + 1 if self.kind == "values" else width)
 
-    def split_record(self, record: Vector) -> list[Vector]:
+    def split_statistics_into_blocks(self, record: Vector) -> list[Vector]:
         """Return views of the blocks of a record."""
         return np.split(record, self.blocks)
 
-    def combine_records(
+    def combine_blocks_by_pooling_rule(
         self, means: Vector, key_slices: Vector, uses_key_slices: Sequence[bool]
     ) -> Vector:
         """Return a record that takes each block from the record of its chosen pooling rule."""
@@ -73,7 +73,7 @@ class RecordFormat:
 
     def count_images(self, record: Vector) -> float:
         """Return the number of images in the largest block of a record."""
-        blocks = self.split_record(record)
+        blocks = self.split_statistics_into_blocks(record)
         return max(float(get_class_counts(block, self.classes).sum()) for block in blocks)
 
     def list_block_labels(self, images: Cohort) -> list[Labels]:
@@ -86,7 +86,7 @@ class RecordFormat:
 
     def fit_heads(self, record: Vector, penalty: Penalty) -> list[LinearHead | None]:
         """Fit one head to each block. A block without a solution gives None."""
-        blocks = self.split_record(record)
+        blocks = self.split_statistics_into_blocks(record)
         return [Ridge(block, self.classes, penalty).fit_head() for block in blocks]
 
     def join_heads(self, heads: Sequence[LinearHead | None]) -> LinearHead | None:

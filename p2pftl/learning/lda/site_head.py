@@ -16,9 +16,13 @@ from p2pftl.learning.lda.class_statistics import (
     get_class_counts,
     sum_log_losses,
 )
-from p2pftl.learning.lda.peer_weights import PeerScores, can_weigh_peers, compute_peer_weights
+from p2pftl.learning.lda.peer_weights import (
+    PeerScores,
+    compute_peer_weights,
+    has_enough_data_to_weight_peers,
+)
 from p2pftl.learning.lda.projection import Floats
-from p2pftl.learning.lda.record_format import RecordFormat
+from p2pftl.learning.lda.record_format import StatisticsFormat
 from p2pftl.learning.lda.ridge import LinearHead, Ridge
 from p2pftl.learning.lda.site_rows import (
     SiteRows,
@@ -36,7 +40,7 @@ MIN_CALIBRATION_PATIENTS = 5  # in each of two classes
 
 
 @dataclass(frozen=True, eq=False)
-class PeerRecord:
+class PeerStatistics:
     """A peer's statistics, or one block of them.
 
     Attributes:
@@ -50,10 +54,10 @@ class PeerRecord:
     cap: float = 1.0
     includes_site: bool = False
 
-    def select_block(self, record_format: RecordFormat, number: int) -> PeerRecord:
+    def select_block(self, record_format: StatisticsFormat, number: int) -> PeerStatistics:
         """Return one block of a whole record."""
         digest = self.digest + number.to_bytes(4) if self.digest else b""
-        block = record_format.split_record(self.statistics)[number]
+        block = record_format.split_statistics_into_blocks(self.statistics)[number]
         return replace(self, statistics=block, digest=digest)
 
 
@@ -83,13 +87,13 @@ class LocalData:
     is_fitted: RowMask
     statistics: Vector
 
-    def select_scored_rows(self) -> tuple[SiteRows, RowMask]:
+    def select_evaluation_rows(self) -> tuple[SiteRows, RowMask]:
         """Return the training rows on which heads are scored, and which of them are fitted."""
-        mask = self.train.mask_scored_rows()
+        mask = self.train.mask_evaluation_rows()
         return self.train.select_rows(mask), self.is_fitted[mask]
 
 
-def fit_site_head(local: LocalData, shared: Ridge, peers: Mapping[str, PeerRecord]) -> SiteHead:
+def fit_site_head(local: LocalData, shared: Ridge, peers: Mapping[str, PeerStatistics]) -> SiteHead:
     """Weigh the peers, and solve the ridge of the site's statistics plus the weighted records."""
     weights, patients = _weigh_records(local, shared, peers)
     # The site counts once, also if a peer's statistics already include it.
@@ -105,7 +109,7 @@ def fit_site_head(local: LocalData, shared: Ridge, peers: Mapping[str, PeerRecor
     )
     if is_shared or (head := ridge.fit_head()) is None:
         return SiteHead(None, weights, patients)
-    rows, is_fitted = local.select_scored_rows()
+    rows, is_fitted = local.select_evaluation_rows()
     temperature = None
     if can_calibrate(rows):
         held_out = rows, compute_held_out_logits(ridge, rows, is_fitted)
@@ -114,19 +118,19 @@ def fit_site_head(local: LocalData, shared: Ridge, peers: Mapping[str, PeerRecor
 
 
 def _weigh_records(
-    local: LocalData, shared: Ridge, peers: Mapping[str, PeerRecord]
+    local: LocalData, shared: Ridge, peers: Mapping[str, PeerStatistics]
 ) -> tuple[dict[str, float], int]:
     """Return each peer's weight, and the number of patients on which the weights are based."""
     if any(peer.includes_site for peer in peers.values()):
-        rows = local.validation.select_rows(local.validation.mask_scored_rows())
+        rows = local.validation.select_rows(local.validation.mask_evaluation_rows())
         is_fitted = np.zeros(len(rows.labels), np.bool_)
     else:
-        rows, is_fitted = local.select_scored_rows()
+        rows, is_fitted = local.select_evaluation_rows()
     # One small record estimates the variances poorly, so all solves use those of the federation.
     pooled = shared.solve()
     variances = pooled.variances if pooled else None
     own = Ridge(local.statistics, shared.classes, shared.penalty, variances)
-    if not (peers and can_weigh_peers(rows) and own.solve()):
+    if not (peers and has_enough_data_to_weight_peers(rows) and own.solve()):
         return dict.fromkeys(peers, 1.0), 0
     own_scores = compute_held_out_scores(own, rows, is_fitted)
     # Records count only images, so assume that peers have as many per patient as this site.
@@ -159,6 +163,6 @@ def calibrate_locally(
         return 1.0
     validation = validation.select_rows(validation.mask_usable_rows())
     parts = [(validation, validation.apply_head(head)), *held_out]
-    logits = np.vstack([rows.pool_with_offsets(outputs) for rows, outputs in parts])
+    logits = np.vstack([rows.pool_offset_corrected_logits(outputs) for rows, outputs in parts])
     labels = np.concatenate([rows.labels[rows.case_rows] for rows, _ in parts])
     return choose_temperature([sum_log_losses(logits, labels, smooth=True).astype(np.float32)])

@@ -18,8 +18,8 @@ from p2pftl.learning.lda.key_slices import (
     fit_key_slice_head,
     measure_logit_offsets,
     select_key_slices,
-    select_unusual_slices,
-    with_offsets,
+    select_outlier_slices,
+    with_logit_offsets,
 )
 from p2pftl.learning.lda.projection import Floats
 from p2pftl.learning.lda.ridge import LinearHead, Penalty, Ridge
@@ -93,7 +93,7 @@ class SiteRows:
             return self
         return replace(self, weights=compute_slice_weights(is_key, self.labels, self.bags))
 
-    def get_fitted_weights(self, is_fitted: RowMask) -> Floats:
+    def get_fitting_sample_weights(self, is_fitted: RowMask) -> Floats:
         """Return the number of times that each row counts in the statistics of `is_fitted`."""
         return is_fitted * (np.ones(len(is_fitted)) if self.weights is None else self.weights)
 
@@ -112,7 +112,7 @@ class SiteRows:
         """Return a mask of the rows with a known target and a finite embedding."""
         return np.asarray(np.isfinite(self.embeddings).all(1) & (self.labels != UNKNOWN))
 
-    def mask_local_rows(self, penalty: Penalty) -> RowMask:
+    def mask_local_training_rows(self, penalty: Penalty) -> RowMask:
         """Return a mask of the rows that the site fits on its own: usable rows and key slices."""
         mask = self.mask_usable_rows()
         if not (self.bags and (usable := self.select_rows(mask)).bags):
@@ -123,10 +123,10 @@ class SiteRows:
             )
             mask[mask] = select_key_slices(usable.apply_head(head), usable.labels, usable.bags)
         else:
-            mask[mask] = select_unusual_slices(usable.embeddings, usable.bags)
+            mask[mask] = select_outlier_slices(usable.embeddings, usable.bags)
         return mask
 
-    def mask_scored_rows(self, among: RowMask | bool = True) -> RowMask:
+    def mask_evaluation_rows(self, among: RowMask | bool = True) -> RowMask:
         """Return a mask of the usable rows of up to `MAX_SCORED_PATIENTS` patients per class."""
         usable = self.mask_usable_rows() & among
         chosen = []
@@ -143,16 +143,16 @@ class SiteRows:
         with np.errstate(all="ignore"):
             return self.embeddings @ head[0].T + head[1]
 
-    def pool_cases(self, outputs: Floats) -> Floats:
+    def pool_outputs_per_case(self, outputs: Floats) -> Floats:
         """Pool the outputs of the rows into one row for each labelled case."""
         return self.bags.pool(outputs) if self.bags else outputs
 
-    def pool_with_offsets(self, logits: Floats) -> Floats:
+    def pool_offset_corrected_logits(self, logits: Floats) -> Floats:
         """Pool logits as a saved model does, with offsets that are measured on these rows."""
         if not self.bags:
             return logits
         offsets = measure_logit_offsets(logits, self.labels, self.bags)
-        return with_offsets(self.bags, offsets).pool(logits)
+        return with_logit_offsets(self.bags, offsets).pool(logits)
 
 
 def compute_held_out_scores(
@@ -175,7 +175,7 @@ def compute_held_out_scores(
     solution = ridge.solve()
     assert solution is not None
     scores = solution.compute_scores(rows.embeddings)
-    counts = rows.get_fitted_weights(is_fitted)
+    counts = rows.get_fitting_sample_weights(is_fitted)
     roots = np.sqrt(counts)[:, None]
     residuals = roots * (rows.targets - scores)
     patients = group_rows(rows.patients.tolist())
@@ -199,7 +199,7 @@ def compute_held_out_logits(
     solution = ridge.solve()
     assert solution is not None
     logits = solution.convert_to_outputs(compute_held_out_scores(ridge, rows, is_fitted, weight))
-    counts = rows.get_fitted_weights(is_fitted)
+    counts = rows.get_fitting_sample_weights(is_fitted)
     for own in group_rows(rows.patients.tolist()):
         removed = np.bincount(rows.labels[own], counts[own], rows.classes)
         logits[np.ix_(own, solution.counts < weight * (removed + 0.5))] = ABSENT_CLASS_BIAS

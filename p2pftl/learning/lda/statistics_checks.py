@@ -34,7 +34,7 @@ from p2pftl.learning.lda.class_statistics import (
     memoize_result,
     unpack_statistics,
 )
-from p2pftl.learning.lda.record_format import RecordFormat, TargetKind
+from p2pftl.learning.lda.record_format import StatisticsFormat, TargetKind
 
 Array = npt.NDArray[np.float64]
 
@@ -72,9 +72,9 @@ class Checks:
     has_study_means: bool = False
 
     @property
-    def record_format(self) -> RecordFormat:
+    def record_format(self) -> StatisticsFormat:
         """The format of the records to validate."""
-        return RecordFormat(self.kind, self.outputs)
+        return StatisticsFormat(self.kind, self.outputs)
 
 
 @dataclass(frozen=True)
@@ -94,7 +94,7 @@ class StatisticsCheckResult:
     suspects: tuple[str, ...]
 
 
-def validate_and_find_suspects(
+def validate_and_detect_poisoning(
     statistics: Mapping[str, Vector],
     hashes: Mapping[str, bytes],
     checks: Checks,
@@ -130,10 +130,13 @@ def validate_and_find_suspects(
 
 
 def _select_blocks(
-    records: Mapping[str, Vector], record_format: RecordFormat, number: int
+    records: Mapping[str, Vector], record_format: StatisticsFormat, number: int
 ) -> dict[str, Vector]:
     """Return one block of each record, except from the sites that never give its label."""
-    blocks = {site: record_format.split_record(record)[number] for site, record in records.items()}
+    blocks = {
+        site: record_format.split_statistics_into_blocks(record)[number]
+        for site, record in records.items()
+    }
     return {site: block for site, block in blocks.items() if block.any()}
 
 

@@ -16,7 +16,7 @@ from p2pftl.learning.lda.private_statistics import (
     COUNT_SHARE,
     PRODUCT_SHARE,
     SUM_SHARE,
-    unpack_release,
+    unpack_noisy_statistics,
 )
 from p2pftl.learning.lda.projection import Floats
 
@@ -26,9 +26,7 @@ ROUNDING = 1e-6  # relative; a total is stored as float32
 WRONG_VARIANCE = "the variance of the noise is not the agreed one"
 
 
-def explain_impossible_total(
-    total: Floats, classes: int, axes: int, variances: Iterable[float]
-) -> str:
+def explain_invalid_sum(total: Floats, classes: int, axes: int, variances: Iterable[float]) -> str:
     """Return why a sum of releases is impossible, or "" if honest members could have sent it.
 
     Args:
@@ -36,27 +34,27 @@ def explain_impossible_total(
     """
     if not np.isfinite(total).all():
         return "its values are not finite"
-    if not is_agreed_variance(total[-1], variances):
+    if not is_expected_noise_variance(total[-1], variances):
         return WRONG_VARIANCE
     z_scores = compute_z_scores(total, classes, axes)
     return next((problem for problem, z in z_scores.items() if z > MAX_Z_SCORE), "")
 
 
-def explain_impossible_histogram(total: Floats, variances: Iterable[float]) -> str:
+def explain_invalid_histogram(total: Floats, variances: Iterable[float]) -> str:
     """Return why noisy counts, followed by their noise variance, are impossible, or else ""."""
-    if not is_agreed_variance(total[-1], variances):
+    if not is_expected_noise_variance(total[-1], variances):
         return WRONG_VARIANCE
     return "" if total.min() >= -MAX_Z_SCORE * math.sqrt(total[-1]) else "a count is negative"
 
 
-def is_agreed_variance(variance: float, agreed: Iterable[float]) -> bool:
+def is_expected_noise_variance(variance: float, agreed: Iterable[float]) -> bool:
     """Return whether a total's noise variance is one of the agreed values, up to rounding."""
     return any(math.isclose(variance, one, rel_tol=1e-3) for one in agreed)
 
 
 def compute_z_scores(total: Floats, classes: int, axes: int) -> dict[str, float]:
     """Measure by how many standard deviations of its noise a total violates each constraint."""
-    sums, products, counts = unpack_release(total, classes, axes)
+    sums, products, counts = unpack_noisy_statistics(total, classes, axes)
     noise = math.sqrt(total[-1]) + ROUNDING * np.abs(counts).max()
     sum_noise = noise / math.sqrt(SUM_SHARE)
     product_noise = noise / math.sqrt(PRODUCT_SHARE)

@@ -25,8 +25,8 @@ from p2pftl.learning.networks.inputs import (
 from p2pftl.learning.networks.multilevel_head import (
     STAGES,
     StagePooling,
+    forward_and_pool_features,
     replace_with_linear_head,
-    run_group_and_pool,
 )
 from p2pftl.learning.networks.structure import GroupedNetwork, read_structure
 
@@ -76,14 +76,14 @@ class StagedNetwork(GroupedNetwork):
             if self.pooling and depth < head:
                 group = partial(self._run_group, depth)
                 widths = self.output_channels[:depth]
-                values = run_group_and_pool(
+                values = forward_and_pool_features(
                     group, values, widths, self.pooling, last=depth == head - 1
                 )
             else:
                 values = self._run_group(depth, values)
         return values
 
-    def compute_last_map(self, images: Tensor) -> Tensor:
+    def compute_last_feature_map(self, images: Tensor) -> Tensor:
         """Return the last features [B, C, H, W] before they are pooled."""
         values: Tensor = self.normalise(images)
         for layer in (self.get_submodule(path) for paths in self.groups[:-1] for path in paths):

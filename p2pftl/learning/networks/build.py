@@ -20,9 +20,9 @@ from p2pftl.learning.networks.custom_model import (
     build_custom_module,
     choose_normalisation,
     describe_input,
-    explain_errors,
+    translate_user_code_errors,
 )
-from p2pftl.learning.networks.deep_supervision import choose_outputs
+from p2pftl.learning.networks.deep_supervision import select_and_upsample_outputs
 from p2pftl.learning.networks.flat_module import CPU_FP32, FlatModule
 from p2pftl.learning.networks.inputs import CentreCrop, CtWindowChannels, Normalise
 from p2pftl.learning.networks.precision import resolve_compute
@@ -127,7 +127,7 @@ class NetworkBuilder:
     def build_pretrained(self, outputs: int) -> FlatModule:
         """Build a pretrained backbone with a new head. See `build_model` for the errors."""
         assert isinstance(self.spec, PretrainedSpec)
-        with explain_errors(self.spec, "choose another model.size, or another model"):
+        with translate_user_code_errors(self.spec, "choose another model.size, or another model"):
             module, lacks_weights = build_pretrained_network(self.spec, outputs)
         builder = self if lacks_weights else replace(self, spec=replace(self.spec, weights=None))
         return builder.wrap_as_flat_module(module)
@@ -143,14 +143,14 @@ class NetworkBuilder:
             advice: how to fix a failing forward pass
         """
         assert isinstance(self.spec, CustomModelSpec)
-        with explain_errors(self.spec, "correct the error"):
+        with translate_user_code_errors(self.spec, "correct the error"):
             module = build_custom_module(self.spec, outputs).float()
         if self.spec.image_channels > 1:
             advice += ", and data.colour: false gives one channel"
         normalise = choose_normalisation(self.spec, module)
         noise = replace(self, example=torch.rand(self.example.shape, generator=torch.Generator()))
         inputs = normalise(noise.example)
-        with explain_errors(self.spec, describe_input(module, inputs, advice)):
+        with translate_user_code_errors(self.spec, describe_input(module, inputs, advice)):
             module.eval()
             with torch.no_grad():
                 select = choose(module, inputs)
@@ -302,7 +302,7 @@ def _choose_predictions(
     """
 
     def select(outputs: object) -> object:
-        found = choose_outputs(outputs, expected, spec.output)
+        found = select_and_upsample_outputs(outputs, expected, spec.output)
         if not found:
             return outputs
         return found if module.training else found[0]

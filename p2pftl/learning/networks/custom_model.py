@@ -154,7 +154,7 @@ def describe_input(module: nn.Module, example: Tensor, advice: str) -> str:
 
 
 @contextmanager
-def explain_errors(spec: ModelSpec, fix: str) -> Iterator[None]:
+def translate_user_code_errors(spec: ModelSpec, fix: str) -> Iterator[None]:
     """Convert exceptions from the network's code into a `ScenarioError` with file and line.
 
     Raises:

@@ -14,7 +14,7 @@ class DeepSupervisionOutputs(tuple[Tensor, ...]):
     """A network's main output, followed by its auxiliary outputs for deep supervision."""
 
 
-def choose_outputs(
+def select_and_upsample_outputs(
     outputs: object, like: Tensor, chosen: str | int | None = None
 ) -> DeepSupervisionOutputs:
     """Select a network's main and auxiliary predictions, and upsample them to one size.

@@ -60,7 +60,7 @@ class FunctionLayer(nn.Module):
         return self.function(values)
 
 
-class FunctionOfNetwork(nn.Module):
+class FunctionalCallWrapper(nn.Module):
     """A function that uses a network, as a module whose weights `functional_call` can replace."""
 
     def __init__(self, network: nn.Module, function: Callable[[Any], Tensor]) -> None:
@@ -133,7 +133,7 @@ class FlatModule:
     def round_to_layer_boundary(self, depth: int) -> int:
         """Round `depth` down to a layer boundary at which the forward pass can be split."""
         if isinstance(self.module, GroupedNetwork):
-            return self.module.nearest_cut(depth)
+            return self.module.nearest_split_point(depth)
         return depth if self.tail is not None and depth == self.layout.depth - 1 else 0
 
     def forward_until(self, inputs: Tensor, depth: int) -> Tensor:
@@ -191,7 +191,7 @@ class FlatModule:
         return values.contiguous(memory_format=_CHANNELS_LAST[values.dim()])
 
     @contextmanager
-    def use_32_bits(self) -> Iterator[None]:
+    def use_float32(self) -> Iterator[None]:
         """Temporarily compute in float32, as saved models do."""
         compute = self.compute
         self.compute = replace(self.compute, precision="fp32")
@@ -238,7 +238,7 @@ class FlatModule:
             if tensor.is_floating_point() and id(tensor) not in in_vector
         }
 
-    def share_constants(self, other: FlatModule) -> FlatModule:
+    def share_frozen_tensors(self, other: FlatModule) -> FlatModule:
         """Save memory by reusing another model's identical frozen tensors, and return `self`."""
         theirs = other.list_constants()
         for name, tensor in self.list_constants().items():
@@ -257,10 +257,10 @@ class FlatModule:
 
     def to_vector(self) -> Vector:
         """Return a copy of all parameters and statistics as one vector."""
-        vector = self.view_vector()
+        vector = self.get_parameter_vector_view()
         return vector.copy() if self.device.type == "cpu" else vector
 
-    def view_vector(self) -> Vector:
+    def get_parameter_vector_view(self) -> Vector:
         """Return the parameter vector, which on the CPU shares memory with the model.
 
         Raises:

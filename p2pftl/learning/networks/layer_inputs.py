@@ -16,7 +16,7 @@ _ARGUMENTS = ("input", "weight", "bias", "stride", "padding", "dilation", "group
 _CHUNK_ELEMENTS = 2**20  # input elements per chunk; their patches take many times more memory
 
 
-class GramRecorder(TorchFunctionMode):
+class GramMatrixRecorder(TorchFunctionMode):
     """A context manager that accumulates the Gram matrix X^T X of each given weight's inputs.
 
     It watches functions and not modules, because libraries pad by hand (TensorFlow's "same") or

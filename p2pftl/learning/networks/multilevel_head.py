@@ -81,7 +81,7 @@ class StagePooling:
         return (-squared_distances / (2 * CENTRE_SPREAD**2)).softmax(0)
 
 
-def run_group_and_pool(
+def forward_and_pool_features(
     group: Callable[[Tensor], Tensor],
     values: Tensor,
     widths: Sequence[int],

@@ -71,10 +71,10 @@ class GroupedNetwork(nn.Module):
         return self.forward_groups(features, end - 1, end)
 
     def forward_groups(self, values: Tensor, start: int, stop: int) -> Tensor:
-        """Run the layer groups start..stop-1. Both bounds must be allowed by `nearest_cut`."""
+        """Run the layer groups start..stop-1. `nearest_split_point` must allow both bounds."""
         raise NotImplementedError
 
-    def nearest_cut(self, depth: int) -> int:
+    def nearest_split_point(self, depth: int) -> int:
         """Round `depth` down to a layer boundary at which the forward pass can be split."""
         return depth
 

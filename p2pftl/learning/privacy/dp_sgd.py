@@ -41,7 +41,7 @@ from p2pftl.learning.algorithms.hooks import TrainingHooks
 from p2pftl.learning.batching import count_batches, iterate_batches
 from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.interfaces import Batch, TrainingDiverged
-from p2pftl.learning.networks.flat_module import FlatModule, FunctionOfNetwork
+from p2pftl.learning.networks.flat_module import FlatModule, FunctionalCallWrapper
 from p2pftl.learning.phase_optimizer import FlatOptimizerState, PhaseOptimizer
 from p2pftl.learning.privacy.settings import GaussianMechanism
 from p2pftl.learning.training_loop import (
@@ -50,7 +50,7 @@ from p2pftl.learning.training_loop import (
     TrainingKey,
     TrainingResult,
     count_frozen_groups,
-    use_own_random_state,
+    use_isolated_random_state,
 )
 from p2pftl.learning.transfer import Phase, TrainingPlan, Transfer
 
@@ -145,7 +145,7 @@ class PrivateTraining:
         anchor = {name: network.parameters[name].detach().clone() for name in phase.trained}
         state = optimizer_state if optimizer_state and keeps_state else {}
         try:
-            with use_own_random_state(network.device, int(self.source.draw_integers(1)[0])):
+            with use_isolated_random_state(network.device, int(self.source.draw_integers(1)[0])):
                 state = self._run_phase(phase, start, anchor, state)
         finally:
             network.set_trainable(())
@@ -308,7 +308,7 @@ class PrivacyUnitGradients:
         """Compute the gradients of equally sized units with vmap, or return None if that fails."""
         assert isinstance(self._network, FlatModule)
         batches = [self._make_batch(unit) for unit in units]
-        module = FunctionOfNetwork(self._network.module, self._compute_loss)
+        module = FunctionalCallWrapper(self._network.module, self._compute_loss)
 
         def compute_loss(values: dict[str, Tensor], inputs: Tensor, targets: Tensor) -> Tensor:
             batch = Batch(inputs, targets, batches[0].depth)

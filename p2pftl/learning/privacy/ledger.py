@@ -21,7 +21,7 @@ RowMask = npt.NDArray[np.bool_]
 """Selects images of a cohort, [images]."""
 
 
-def describe_candidate(
+def make_candidate_image(
     cohort: Cohort, row: int, patient: int, image: bytes, label: str
 ) -> CandidateImage:
     """Describe one image for `select_groups`, given its patient, hash and class in the ledger."""
@@ -78,7 +78,7 @@ class ReleaseLedger(ABC):
         """Return the most recently stored state, or empty bytes if there is none."""
 
     @abstractmethod
-    def select_for_exact_release(
+    def select_images_for_noiseless_sharing(
         self, cohort: Cohort, allowed: RowMask, min_patients: int
     ) -> RowMask:
         """Choose and record the images whose class statistics may be shared without noise.
@@ -129,7 +129,7 @@ class SimulatedLedger(ReleaseLedger):
     def read_state(self) -> bytes:
         return self.content.state
 
-    def select_for_exact_release(
+    def select_images_for_noiseless_sharing(
         self, cohort: Cohort, allowed: RowMask, min_patients: int
     ) -> RowMask:
         if min_patients == 1:
@@ -137,7 +137,7 @@ class SimulatedLedger(ReleaseLedger):
         rows = np.flatnonzero(allowed)
         patients = cohort.get_patients().tolist()
         offered = [
-            describe_candidate(
+            make_candidate_image(
                 cohort,
                 int(row),
                 patients[row],

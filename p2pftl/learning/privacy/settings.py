@@ -85,11 +85,11 @@ class Privacy(Component):
             yield from self._check_evaluation(scenario)
         if scenario.stop is not None:
             leak = "validation patients decide when the run ends"
-            yield make_leak_conflict("stop", leak, "use stop: null")
+            yield make_privacy_leak_conflict("stop", leak, "use stop: null")
         if scenario.source is not None and scenario.source.overlap:
             leak = "the source task may train on the same patients"
             fix = "give the source task other patients, and remove `overlap`"
-            yield make_leak_conflict("source.overlap", leak, fix)
+            yield make_privacy_leak_conflict("source.overlap", leak, fix)
 
     def plan_release(self) -> tuple[float, float]:
         """Return the noise scale and the epsilon for sharing class statistics once.
@@ -130,27 +130,27 @@ class Privacy(Component):
         if scenario.knowledge is not None:
             leak = "the knowledge policy computes statistics, weights or a model from the patients"
             fix = "use knowledge: null, or method: gossip_lda"
-            yield make_leak_conflict("knowledge", f"{leak} without noise", fix)
+            yield make_privacy_leak_conflict("knowledge", f"{leak} without noise", fix)
         if scenario.algorithm is not None:
             leak = "an algorithm can read the patients' images and gradients without noise"
             fix = "use algorithm: null. training.proximal and training.drift_correction are allowed"
-            yield make_leak_conflict("algorithm", leak, fix)
+            yield make_privacy_leak_conflict("algorithm", leak, fix)
         if scenario.training.loss == "balanced":
             leak = "the balanced loss makes each patient's gradient depend on the others' classes"
             fix = "use cross_entropy, or a custom loss with fixed weights"
-            yield make_leak_conflict("training.loss", leak, fix)
+            yield make_privacy_leak_conflict("training.loss", leak, fix)
         # Metadata that changes with the target's mean or deviation is derived from the patients.
         one, other = map(scenario.task.describe_outputs, ((0.0, 1.0), (1.0, 2.0)))
         if measured := [key for key in one if one[key] != other[key]]:
             leak = f"the task computes {join_names(measured)} from the patients' values"
             keys = join_names(f"task.{key}" for key in measured)
-            yield make_leak_conflict("task", leak, f"set {keys} from public knowledge")
+            yield make_privacy_leak_conflict("task", leak, f"set {keys} from public knowledge")
         for key, leak in (
             ("device", "a twin with a device sends the status of its scanner"),
             ("arrivals", "the number of patients changes during the run"),
         ):
             if getattr(scenario, key) is not None:
-                yield make_leak_conflict(key, leak, f"use {key}: null")
+                yield make_privacy_leak_conflict(key, leak, f"use {key}: null")
 
 
 @dataclass(frozen=True)
@@ -172,7 +172,7 @@ class GaussianMechanism:
         """Return the epsilon that `steps` steps spend."""
         return compute_epsilon(self.sampling_rate, self.noise, steps, self.privacy.delta)
 
-    def allows_steps(self, steps: int) -> bool:
+    def steps_fit_budget(self, steps: int) -> bool:
         """Return whether a total of `steps` steps stays within the privacy budget."""
         return self.privacy.epsilon is None or self.compute_epsilon(steps) <= self.privacy.epsilon
 
@@ -188,6 +188,6 @@ def count_steps(images: int, training_config: TrainingConfig, plan: TrainingPlan
     return sum(1 for _ in iterate_batches(images, training_config, plan.phase))
 
 
-def make_leak_conflict(key: str, leak: str, fix: str) -> Conflict:
+def make_privacy_leak_conflict(key: str, leak: str, fix: str) -> Conflict:
     """Return a `Conflict` for a setting that leaks patient data despite `privacy`."""
     return Conflict(key, f"{leak}, and privacy does not cover that", fix, codes.PRIVACY_LEAK)

@@ -36,8 +36,12 @@ from p2pftl.learning.interfaces import (
     TrainingDiverged,
     WrappingLearner,
 )
-from p2pftl.learning.tasks.sent_values import PREFIX, build_sent_layout, parse_sent_name
-from p2pftl.learning.training_loop import use_own_random_state
+from p2pftl.learning.tasks.sent_values import (
+    PREFIX,
+    build_sent_values_layout,
+    parse_sent_value_name,
+)
+from p2pftl.learning.training_loop import use_isolated_random_state
 
 
 class AlgorithmSession:
@@ -72,7 +76,7 @@ class AlgorithmSession:
         self._vector = vector
         self._data = data
         self._round = round
-        self._sent_layout = build_sent_layout(self._algorithm, learner.layout)
+        self._sent_layout = build_sent_values_layout(self._algorithm, learner.layout)
         workload = learner.workload(round, data)
         self._shared = workload.shared
         self.hooks = self._create_hooks()
@@ -114,7 +118,7 @@ class AlgorithmSession:
         finally:  # a reference cycle would keep all tensors until the next garbage collection
             workspace.train_vector = None
         size = self._network.layout.size
-        vector[:size] = self._network.view_vector()
+        vector[:size] = self._network.get_parameter_vector_view()
         state = self._export_state()
         write_tensors(self._name_outgoing_tensors(), vector[size:], self._sent_layout)
         if self._algorithm.sends and sampled_share < 1:
@@ -132,7 +136,7 @@ class AlgorithmSession:
         """Call `after_merge`, and return the new vector (None if unchanged) and the new state."""
         self.hooks.workspace.select_parameters(self._shared)
         self._call_with_model("after_merge", self._vector)
-        model = self._network.view_vector()
+        model = self._network.get_parameter_vector_view()
         if np.array_equal(model, self._vector[: len(model)]):
             return None, self._export_state()
         if not np.isfinite(model).all() and np.isfinite(self._vector).all():
@@ -154,7 +158,7 @@ class AlgorithmSession:
         seed = derive_seed(self._learner.seed, hook, self._learner.name, self._round)
         self.hooks.workspace.load_vector(vector[: network.layout.size])
         try:
-            with use_own_random_state(network.device, seed):
+            with use_isolated_random_state(network.device, seed):
                 self.hooks.call_hook(hook)
         finally:
             network.freeze()
@@ -181,7 +185,7 @@ class AlgorithmSession:
         values = self._vector[self._network.layout.size :].copy()
         received: dict[str, Any] = {}
         for name, tensor in split_vector(values, self._sent_layout).items():
-            key, parameter = parse_sent_name(name)
+            key, parameter = parse_sent_value_name(name)
             if parameter:
                 received.setdefault(key, {})[parameter] = tensor.to(self._network.device)
             else:
@@ -224,7 +228,7 @@ class AlgorithmSession:
         layout = self._sent_layout
         shared = {"", *self._shared}
         for name, (start, stop) in zip(layout.names, layout.spans, strict=True):
-            key, parameter = parse_sent_name(name)
+            key, parameter = parse_sent_value_name(name)
             if self._algorithm.sends[key].includes_unsampled and parameter in shared:
                 outgoing[start:stop] = mean[start:stop] + sampled_share * change[start:stop]
 

@@ -95,7 +95,7 @@ class BagObjective(NetworkObjective):
         marks = torch.from_numpy(groups[:, None]).to(targets)
         return replace(batch, targets=torch.cat((targets, marks), 1))
 
-    def list_drawn_labels(self) -> Rows:
+    def list_sampled_labels(self) -> Rows:
         """Return labels whose class frequencies match those of the training batches."""
         counts = np.minimum([*map(len, self._key_rows[0])], SLICES_PER_BAG)
         return np.repeat(self.cohort.labels, counts[self._bags.bag_indices])

@@ -51,7 +51,11 @@ from p2pftl.learning.tasks.bag_objective import BagObjective
 from p2pftl.learning.tasks.interfaces import DataShape, NetworkPolicy, TwinSetup, join_names
 from p2pftl.learning.tasks.learner import Learner
 from p2pftl.learning.tasks.network_objective import NetworkObjective
-from p2pftl.learning.training_loop import TrainingKey, count_frozen_groups, use_own_random_state
+from p2pftl.learning.training_loop import (
+    TrainingKey,
+    count_frozen_groups,
+    use_isolated_random_state,
+)
 
 NO_CACHE = FeatureCache(cache=False)
 
@@ -68,7 +72,7 @@ def build_flat_network(
     """
     with (
         _explain_errors(policy),
-        use_own_random_state(torch.device("cpu"), derive_seed(seed, "init")),
+        use_isolated_random_state(torch.device("cpu"), derive_seed(seed, "init")),
     ):
         example = policy.make_example(data)
         builder = NetworkBuilder(data.model, example, compute, data.transfer, policy.needs_logits)
@@ -130,7 +134,7 @@ def list_learner_fields(policy: NetworkPolicy, setup: TwinSetup) -> dict[str, An
         ),
         "knowledge": setup.knowledge,
         "peer_model": (
-            setup.make_once("peer model", lambda: build().share_constants(model))
+            setup.make_once("peer model", lambda: build().share_frozen_tensors(model))
             if has_teachers
             else None
         ),
@@ -253,7 +257,9 @@ class NetworkLearner(Learner):
             return vector
         # These statistics are sent without noise, so the ledger chooses the patients.
         everyone = np.ones(len(cohort), np.bool_)
-        rows = self.ledger.select_for_exact_release(cohort, everyone, self.transfer.min_patients)
+        rows = self.ledger.select_images_for_noiseless_sharing(
+            cohort, everyone, self.transfer.min_patients
+        )
         if rows.sum() < 2:
             return vector
         features = self.embed_images(vector, cohort, round)[rows, : len(tensors[head + MEAN])]
@@ -317,7 +323,7 @@ class NetworkLearner(Learner):
         self.model.load(vector)
         self.model.freeze()
         layers = self.cache.wrap_frozen_layers(self.count_cacheable_groups(self.last_round))
-        with self.model.use_32_bits():
+        with self.model.use_float32():
             return [self.model.forward_from(layers.look_up_batch(images), layers.depth).cpu()]
 
     def with_last_round(self, round: int) -> Self:

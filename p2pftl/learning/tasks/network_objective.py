@@ -110,7 +110,7 @@ class NetworkObjective(Objective):
             self.network.freeze_norm_statistics()  # a single value has no variance
             return self.network.forward_from(batch.inputs, batch.depth)
 
-    def list_drawn_labels(self) -> npt.NDArray[np.int64]:
+    def list_sampled_labels(self) -> npt.NDArray[np.int64]:
         """Return labels whose class frequencies match those of the training batches."""
         labels: npt.NDArray[np.int64] = self.cohort.labels
         return labels
@@ -119,7 +119,7 @@ class NetworkObjective(Objective):
         loss = self.training_config.loss
         # Balanced softmax (Ren et al. 2020, https://arxiv.org/abs/2007.10740).
         if loss == "balanced":
-            log_priors = compute_log_priors(self.list_drawn_labels(), outputs.shape[1])
+            log_priors = compute_log_priors(self.list_sampled_labels(), outputs.shape[1])
             outputs = outputs + torch.from_numpy(log_priors).to(outputs)
         compute = (
             loss.import_function() if isinstance(loss, UserFunction) else self.policy.compute_loss

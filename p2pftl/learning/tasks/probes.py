@@ -67,7 +67,7 @@ def record_probe_predictions(
             images = make_probe_images(policy, data)
             random_state = torch.get_rng_state()
             outputs = task.compute_outputs(vector, images)  # type: ignore[attr-defined]
-            predictions = select_probe_values(policy, outputs)
+            predictions = summarize_probe_outputs(policy, outputs)
         except Exception:  # an error in user code must not keep a finished run from saving
             return None
         if (
@@ -91,7 +91,7 @@ def measure_output_difference(
         The largest difference, divided by the largest recorded magnitude if that is above 1. For
         boxes, see `_compare_boxes`. The result is infinite if the numbers of outputs differ.
     """
-    found = np.array(select_probe_values(policy, outputs))
+    found = np.array(summarize_probe_outputs(policy, outputs))
     if [len(row) for row in recorded] != [len(row) for row in found]:
         return math.inf
     expected = np.array(recorded)
@@ -100,7 +100,7 @@ def measure_output_difference(
     return float(np.abs(found - expected).max() / max(1.0, np.abs(expected).max()))
 
 
-def select_probe_values(policy: TaskPolicy, outputs: Sequence[Tensor]) -> ScoredPredictions:
+def summarize_probe_outputs(policy: TaskPolicy, outputs: Sequence[Tensor]) -> ScoredPredictions:
     """Reduce the outputs for each synthetic test image to a few values for later comparison."""
     if policy.is_detector:
         return outputs[0][:, :MAX_BOXES].flatten(1).tolist()

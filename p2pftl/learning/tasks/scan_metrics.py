@@ -121,7 +121,7 @@ def _sweep_threshold(
     from scipy.cluster.hierarchy import DisjointSet
 
     neighbours = defaultdict(set)
-    for first, second in boxes.find_links().tolist():
+    for first, second in boxes.link_boxes_across_slices().tolist():
         neighbours[first].add(second)
         neighbours[second].add(first)
     findings = DisjointSet()  # each finding is identified by one of its boxes

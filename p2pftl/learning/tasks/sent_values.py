@@ -29,13 +29,13 @@ from p2pftl.learning.transfer import TrainingPlan
 PREFIX = "outgoing."
 
 
-def parse_sent_name(name: str) -> tuple[str, str]:
+def parse_sent_value_name(name: str) -> tuple[str, str]:
     """Split "outgoing.KEY.PARAMETER" into key and parameter, which is "" for a single tensor."""
     key, _, parameter = name.removeprefix(PREFIX).partition(".")
     return key, parameter
 
 
-def build_sent_layout(algorithm: LocalAlgorithm, model: ParameterLayout) -> ParameterLayout:
+def build_sent_values_layout(algorithm: LocalAlgorithm, model: ParameterLayout) -> ParameterLayout:
     """Return the layout of the values that an algorithm sends beside a model."""
     parameters = {
         name: shape
@@ -64,12 +64,12 @@ class SentValuesExtension(ParameterExtension):
     prefix = PREFIX
 
     def extra_layout(self, spec: ModelSpec, layout: ParameterLayout) -> ParameterLayout:
-        return build_sent_layout(self.algorithm, layout)
+        return build_sent_values_layout(self.algorithm, layout)
 
     def extend_plan(self, plan: TrainingPlan, layout: ParameterLayout, round: int) -> TrainingPlan:
         """Share the values, except for the tensors that belong to private parameters."""
         allowed = {"", *plan.shared}
-        sent = (name for name in layout.extra_names if parse_sent_name(name)[1] in allowed)
+        sent = (name for name in layout.extra_names if parse_sent_value_name(name)[1] in allowed)
         return replace(plan, shared=(*plan.shared, *sent))
 
     def equivalent_samples(self, seen: int, held: int) -> int:

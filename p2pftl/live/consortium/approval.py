@@ -156,15 +156,15 @@ def _apply_prolongation(
     """Record the later end date, and return to the experiment if another one has replaced it."""
     consent = admission.consent
     if consent.terms == present.terms:
-        consent.decisions.record_prolongation(prolongation)
+        consent.decisions.record_extended_end_date(prolongation)
         return
     check_label_file(admission.site, consent.terms)
     # A card that was revoked in the meantime may have had its keys stolen.
     known = {card.fingerprint for card in present.load_members().cards.values()}
     consent.update_confirmed_cards(known, revoked=set(consent.read_consent().cards) - known)
     consent.reload_members(admission.members)
-    consent.decisions.record_prolongation(prolongation)
-    consent.resume_after(present, admission.file.path)
+    consent.decisions.record_extended_end_date(prolongation)
+    consent.resume_earlier_experiment(present, admission.file.path)
 
 
 def _find_organiser(file: FederationFile, members: Members) -> SiteCard:

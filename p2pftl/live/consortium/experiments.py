@@ -28,7 +28,7 @@ from p2pftl.live.membership.proposals import PROPOSALS_FOLDER, ProposalStore
 from p2pftl.live.membership.site import Site
 from p2pftl.live.pacs.intake.rules import IntakeRules
 from p2pftl.live.pacs.training_data import select_series
-from p2pftl.live.site_plan import restore_source
+from p2pftl.live.site_plan import reload_data_source
 from p2pftl.scenario.parsing.validation import parse_dataclass
 
 # Until training starts, labelled volumes are selected and labelled like slices.
@@ -65,10 +65,10 @@ class SiteExperiment:
 
         Raises:
             P2pftlError: E641 for a proposal without a valid built-in DICOM source, or any error of
-                `restore_source`
+                `reload_data_source`
         """
         if self.proposal is None:
-            return restore_source(find_run_folder(self.site, self.terms))
+            return reload_data_source(find_run_folder(self.site, self.terms))
         try:
             data = self.proposal.scenario.value["data"]
             values = {key: data[key] for key in _COHORT_KEYS if key in data} | {"path": "."}

@@ -24,7 +24,7 @@ from p2pftl.live.organiser import find_organiser_key, get_today, sign_member_lis
 from p2pftl.live.site_run import FINISHED_FILE
 
 
-def propose_prolongation(file: FederationFile, site: Site, days: int) -> date:
+def propose_later_end_date(file: FederationFile, site: Site, days: int) -> date:
     """Propose to run an experiment until `days` from today, and return that date.
 
     Raises:
@@ -52,7 +52,7 @@ def propose_prolongation(file: FederationFile, site: Site, days: int) -> date:
     return ends
 
 
-def find_pending_prolongation(site: Site, terms: Terms) -> Prolongation | None:
+def find_pending_end_date_proposal(site: Site, terms: Terms) -> Prolongation | None:
     """Return the prolongation of an experiment that awaits the operator's decision, if any.
 
     Raises:
@@ -69,7 +69,7 @@ def find_pending_prolongation(site: Site, terms: Terms) -> Prolongation | None:
     return None
 
 
-def refuse_prolongation(site: Site, terms: Terms, prolongation: Prolongation) -> None:
+def refuse_later_end_date(site: Site, terms: Terms, prolongation: Prolongation) -> None:
     """Stop offering a prolongation to the operator. The experiment keeps its agreed end date."""
     _open_proposals(site, terms).mark_declined(prolongation.number)
 
@@ -81,7 +81,7 @@ def _open_proposals(site: Site, terms: Terms) -> ProposalStore:
 
 def _check_is_new_date(site: Site, terms: Terms, present: Terms, ends: date) -> None:
     """Raise E613 if a proposal would ask the sites the same question again."""
-    pending = find_pending_prolongation(site, terms)
+    pending = find_pending_end_date_proposal(site, terms)
     if pending and pending.ends == ends:
         problem = f"the prolongation of {terms.name} until {ends} is already proposed"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix="each site runs p2pftl site approve")

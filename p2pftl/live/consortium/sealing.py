@@ -21,7 +21,7 @@ from p2pftl.live.membership.decisions import Seal
 from p2pftl.live.membership.site import Site
 from p2pftl.live.pacs.pull_problems import describe_pull_problems
 from p2pftl.live.pacs.training_data import has_unfinished_pull, select_series
-from p2pftl.live.privacy.budget import plan_batch_cost
+from p2pftl.live.privacy.budget import plan_statistics_privacy_cost
 from p2pftl.live.privacy.composition import (
     ReleaseCost,
     compose_epsilon,
@@ -46,7 +46,7 @@ from p2pftl.scenario.schema import Scenario
 
 
 @dataclass(frozen=True)
-class SealPreview:
+class CohortSealPreview:
     """A seal that the operator has yet to confirm, with the tables and notes that describe it."""
 
     seal: Seal
@@ -55,7 +55,7 @@ class SealPreview:
     notes: Sequence[str]
 
 
-def preview_seal(experiment: SiteExperiment, *, is_continuous: bool) -> SealPreview:
+def preview_cohort_to_seal(experiment: SiteExperiment, *, is_continuous: bool) -> CohortSealPreview:
     """List the patients that an experiment has now, without sealing or charging them.
 
     Raises:
@@ -84,7 +84,7 @@ def preview_seal(experiment: SiteExperiment, *, is_continuous: bool) -> SealPrev
         fix = "fill the cohort with p2pftl site pull or site reuse, or run p2pftl site decline"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
     seal = Seal(digests=digests, is_continuous=is_continuous)
-    return SealPreview(
+    return CohortSealPreview(
         seal, _tabulate_classes(cohorts), _tabulate_costs(experiment, cohorts), notes
     )
 
@@ -168,7 +168,7 @@ def _tabulate_costs(experiment: SiteExperiment, cohorts: Mapping[str, Federation
     site = experiment.site
     rows: Counter[tuple[str, ...]] = Counter()
     for name, cohort in cohorts.items():
-        charge = plan_batch_cost(cohort, experiment.terms.fingerprint)
+        charge = plan_statistics_privacy_cost(cohort, experiment.terms.fingerprint)
         cost = ReleaseCost(charge.epsilon, charge.delta, is_gaussian=charge.delta > 0)
         shard = cohort.shards[name]
         charges_test = cohort.scenario.releases_test_scores and site.config.limits.share_scores

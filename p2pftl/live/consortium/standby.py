@@ -26,7 +26,7 @@ from p2pftl.reporting.results.event_log import EVENTS_FILE
 logger = logging.getLogger(__name__)
 
 
-def should_stand_by(admission: AdmittedSite, error: P2pftlError) -> bool:
+def should_wait_for_next_experiment(admission: AdmittedSite, error: P2pftlError) -> bool:
     """Return whether a node should wait for a new experiment after an error instead of exiting.
 
     The node waits if the federation has expired, or if an approved experiment failed to start.

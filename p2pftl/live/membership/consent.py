@@ -119,7 +119,7 @@ class ConsentStore:
             name = str(successor.relative_to(self._site_folder))  # the site may move
             write_atomically(self._next_file, name, durable=True)
 
-    def resume_after(self, present: ConsentStore, file: Path) -> None:
+    def resume_earlier_experiment(self, present: ConsentStore, file: Path) -> None:
         """Make this earlier experiment the current one again, given its file in the site folder."""
         with translate_disk_errors("the consent"):
             self._next_file.unlink(missing_ok=True)  # first, or the successors would form a loop
@@ -310,7 +310,7 @@ def find_paths(scenario: object) -> Iterator[tuple[KeyPath, str]]:
             yield path, text
 
 
-def list_covered_cards(
+def list_implicitly_confirmed_cards(
     terms: Terms, members: Members, site: Site, known: Collection[str] | None
 ) -> list[SiteCard]:
     """Return the site cards that the operator implicitly confirms by accepting the terms.

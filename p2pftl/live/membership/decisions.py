@@ -63,19 +63,19 @@ class DecisionStore:
         """Record that the site releases nothing more for the experiment. This is final."""
         self._write("declined", declined)
 
-    def read_seal(self) -> Seal | None:
+    def read_cohort_seal(self) -> Seal | None:
         """Return the latest seal, or None if the cohort is not sealed."""
         return _read_record(self._locate("seal"), Seal)
 
-    def record_seal(self, seal: Seal) -> None:
+    def record_cohort_seal(self, seal: Seal) -> None:
         """Replace the seal."""
         self._write("seal", seal)
 
-    def read_prolongation(self) -> Prolongation | None:
+    def read_extended_end_date(self) -> Prolongation | None:
         """Return the latest prolongation that the operator has approved, or None."""
         return _read_record(self._locate("prolonged"), Prolongation)
 
-    def record_prolongation(self, prolongation: Prolongation) -> None:
+    def record_extended_end_date(self, prolongation: Prolongation) -> None:
         """Record that the operator has approved a later end date."""
         self._write("prolonged", prolongation)
 
@@ -91,7 +91,7 @@ class DecisionStore:
 
 def read_end_date(site_folder: Path, terms: Terms) -> date:
     """Return the last day of an experiment that the site's operator has agreed to."""
-    prolongation = DecisionStore(site_folder, terms.experiment_key).read_prolongation()
+    prolongation = DecisionStore(site_folder, terms.experiment_key).read_extended_end_date()
     return prolongation.ends if prolongation else terms.ends
 
 

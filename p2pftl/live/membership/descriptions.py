@@ -97,7 +97,7 @@ def describe_network(plan: Plan) -> tuple[str, ...]:
     return (", ".join(facts), *(f"{key}: {text}" for key, text in settings.items() if text))
 
 
-def is_body_shared(plan: Plan, shared: Iterable[str]) -> bool:
+def is_backbone_shared(plan: Plan, shared: Iterable[str]) -> bool:
     """Return whether the tensors `shared` include any of the network's layers before its head."""
     layout = strip_extra_layout(plan.layout)
     return not {*layout.names}.isdisjoint({*shared} - {*layout.names_in_groups(layout.depth - 1)})

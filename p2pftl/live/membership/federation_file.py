@@ -120,7 +120,7 @@ class ScenarioSummary(StrictModel):
         return f"{self.new_studies} new labelled studies"
 
 
-class ExperimentPosition(StrictModel):
+class FollowUpExperimentInfo(StrictModel):
     """The position of a follow-up experiment in a consortium's series of experiments.
 
     Attributes:
@@ -167,7 +167,7 @@ class Terms(StrictModel):
     outline: ScenarioSummary
     cards: tuple[Annotated[str, Field(pattern="^[0-9a-f-]{39}$")], ...]
     files: dict[_EntryName, _Sha256]
-    sequel: ExperimentPosition | None = None
+    sequel: FollowUpExperimentInfo | None = None
     source: SourceModel | None = None
 
     @property

@@ -71,9 +71,9 @@ class ProposalStore:
         proposal = self._read_proposal()
         return proposal.number if proposal else 0
 
-    def read_decided_number(self) -> int:
+    def read_last_decided_proposal_number(self) -> int:
         """Return the number of the latest proposal that the operator has approved or declined."""
-        prolongation = self._decisions.read_prolongation()
+        prolongation = self._decisions.read_extended_end_date()
         number = prolongation.number if prolongation else self.terms.proposal_number
         with suppress(OSError, ValueError):
             number = max(number, int(self._declined_file.read_bytes()))
@@ -81,11 +81,11 @@ class ProposalStore:
 
     def choose_next_number(self) -> int:
         """Return the number for the organiser's next proposal."""
-        return max(self.read_decided_number(), self.read_proposal_number()) + 1
+        return max(self.read_last_decided_proposal_number(), self.read_proposal_number()) + 1
 
     def is_pending(self) -> bool:
         """Return whether the stored proposal awaits the operator's decision."""
-        return self.read_proposal_number() > self.read_decided_number()
+        return self.read_proposal_number() > self.read_last_decided_proposal_number()
 
     def describe_pending(self) -> str:
         """Return a line that announces the pending proposal, or "" if there is none."""

@@ -116,7 +116,7 @@ class PeerClient:
 
     def send(self, message: MessageId) -> None:
         """Schedule an outbox message for delivery, in order for each sender and receiver."""
-        self.outbox.drop_outdated(message)
+        self.outbox.drop_outdated_messages(message)
         sender = self._senders.get(message.sender_and_receiver)
         if sender is None or sender.done():
             self._senders[message.sender_and_receiver] = self._tasks.create_task(

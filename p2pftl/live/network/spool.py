@@ -105,7 +105,7 @@ class MessageSpool:
         for message in filter(is_unwanted, self.list_messages()):
             self.remove(message)
 
-    def drop_outdated(self, newest: MessageId) -> None:
+    def drop_outdated_messages(self, newest: MessageId) -> None:
         """Delete the messages of old rounds that took the same route as a new message."""
         last = newest.round - KEPT_ROUNDS
         self.remove_where(lambda other: other.route == newest.route and other.round <= last)
@@ -135,7 +135,7 @@ class MessageSpool:
 
     def evict_to_fit_quota(self, message: MessageId, size: int) -> None:
         """Evict older messages until a new message fits its quota, or raise QuotaExceeded."""
-        self.drop_outdated(message)
+        self.drop_outdated_messages(message)
         held = {m: n for m, n in self.list_messages().items() if m.route == message.route}
         quota = QUOTA_MESSAGES * self.message_bytes
         while len(held) >= MAX_FILES_PER_PAIR or sum(held.values()) + size > quota:

@@ -59,7 +59,7 @@ class Scores(StrictModel):
     confusion: tuple[tuple[_Images, ...], ...] = ()
 
 
-class ReleaseStatus(StrictModel):
+class StatisticsSharingStatus(StrictModel):
     """A twin's readiness to release a batch of class statistics.
 
     Attributes:
@@ -108,7 +108,7 @@ class TwinStatus(StrictModel):
     model: Annotated[str, Field(pattern="^[0-9a-f]{0,16}$")] = ""
     scores: Annotated[tuple[Scores, ...], Field(max_length=16)] = ()
     profile: DataProfile | None = None
-    release: ReleaseStatus | None = None
+    release: StatisticsSharingStatus | None = None
 
 
 class SiteStatus(StrictModel):

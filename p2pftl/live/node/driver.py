@@ -27,13 +27,13 @@ from p2pftl.core.utils.progress import track_activity
 from p2pftl.experiments.runner.run_folder import STATE_FOLDER
 from p2pftl.live.network.peer_client import PeerClient
 from p2pftl.live.network.spool import MessageId
-from p2pftl.live.network.status import ReleaseStatus, TwinState, TwinStatus
+from p2pftl.live.network.status import StatisticsSharingStatus, TwinState, TwinStatus
 from p2pftl.live.network.transport_state import AsyncNotifier, TransportState
 from p2pftl.live.node.cycles import CyclePlanner
 from p2pftl.live.node.host import Host, HostDied, HostHandle, HostOutputs, InboxMessage
 from p2pftl.live.node.presence import PresenceTracker
 from p2pftl.live.node.status_accumulator import StatusAccumulator
-from p2pftl.live.node.sum_waiting import ReleaseProgress, SumScheduler
+from p2pftl.live.node.sum_waiting import SecureSumScheduler, StatisticsSharingProgress
 from p2pftl.live.pacs.store import Tone
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 from p2pftl.twin import io
@@ -121,8 +121,8 @@ class ParticipantDriver:
         patience = math.ceil((outline.deadline + outline.absence_timeout) / IDLE_SECONDS)
         self._planner = CyclePlanner(name, node.presence, patience)
         self._scanner = ""
-        self._sum_scheduler = SumScheduler(name, node.presence)
-        self._release: ReleaseStatus | None = None
+        self._sum_scheduler = SecureSumScheduler(name, node.presence)
+        self._release: StatisticsSharingStatus | None = None
         self.state: TwinState = "starting"
         self.completed_sums: tuple[Roster, ...] = ()
         self.wake = AsyncNotifier()
@@ -241,15 +241,15 @@ class ParticipantDriver:
             if self.node.clock() - now >= IDLE_SECONDS and self.state != "training":
                 await self.host.call(Host.run, (), int)  # raises if the process has died
 
-    async def _follow_release(self) -> ReleaseProgress | None:
+    async def _follow_release(self) -> StatisticsSharingProgress | None:
         """Ask the host how far the release of statistics is, and publish any change at once."""
-        release = await self._wait_for_disk(lambda: self.host.call(Host.report_release))
+        release = await self._wait_for_disk(lambda: self.host.call(Host.report_sharing_progress))
         if release and release.status != self._release:
             self._release = release.status
             self.node.client.urgent.notify()
         return release
 
-    async def _prepare_round(self, release: ReleaseProgress | None) -> bool:
+    async def _prepare_round(self, release: StatisticsSharingProgress | None) -> bool:
         """Return whether the next round may start, and if so load the twin's newest studies."""
         presence = self.node.presence
         completed = self._completed
@@ -263,7 +263,7 @@ class ParticipantDriver:
         now = self.node.clock()
         if cycle := presence.outline.rounds_per_cycle:
             if release and not completed % cycle:
-                has_news |= self._sum_scheduler.wants_cycle(now, release)
+                has_news |= self._sum_scheduler.should_resume_rounds(now, release)
             self._goal, is_in_time, suspects = self._planner.plan_next_cycle(completed, has_news)
             for site in suspects:
                 self._record_notice(
@@ -326,7 +326,7 @@ class ParticipantDriver:
         The counts come from other sites, and may arrive only after the twin has started.
         """
         while (steps := self._recall_earlier().steps) > self._known_steps:
-            await self.host.call(Host.charge_earlier_steps, steps)
+            await self.host.call(Host.charge_unrecorded_dp_sgd_steps, steps)
             self._known_steps = steps
         if self._recall_earlier().incarnation >= self._incarnation:
             raise _Superseded

@@ -25,18 +25,18 @@ from p2pftl.core.intervals import Estimate
 from p2pftl.core.params import Vector
 from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.data.cohort import Catalogue, Shard
-from p2pftl.experiments.runner.evaluation import collect_twin_predictions, estimate_at_site
+from p2pftl.experiments.runner.evaluation import collect_twin_predictions, estimate_own_site_score
 from p2pftl.experiments.runner.final_models import save_final_models, store_frozen_layers
 from p2pftl.experiments.runner.public_model import save_public_model
 from p2pftl.experiments.runner.run_folder import LOCAL_BASELINE_FOLDER, PRIVACY_FOLDER, STATE_FOLDER
 from p2pftl.learning.privacy.accounting import round_up
 from p2pftl.live.network.spool import MessageId
-from p2pftl.live.network.status import ReleaseStatus
+from p2pftl.live.network.status import StatisticsSharingStatus
 from p2pftl.live.node.append_log import SENT_FOLDER, AppendLog
 from p2pftl.live.node.local_baseline import LocalBaseline
-from p2pftl.live.node.sum_waiting import ReleaseProgress
-from p2pftl.live.pacs.site_link import SiteLink
-from p2pftl.live.privacy.sealed_cohort import get_allowed_digests
+from p2pftl.live.node.sum_waiting import StatisticsSharingProgress
+from p2pftl.live.pacs.site_link import LiveScannerLink
+from p2pftl.live.privacy.sealed_cohort import get_sealed_data_hashes
 from p2pftl.live.privacy.twin_ledger import TwinLedger
 from p2pftl.reporting.results.evaluation.detections import DetectorPredictions
 from p2pftl.reporting.results.evaluation.prediction_set import TwinPredictions
@@ -129,7 +129,7 @@ class Host:
         self._has_trained = False
         self._baseline_file = folder / LOCAL_BASELINE_FOLDER / f"{self.name}.state"
         link = self.peer.device_link if isinstance(self.peer, Twin) else None
-        self._link = link if isinstance(link, SiteLink) else None
+        self._link = link if isinstance(link, LiveScannerLink) else None
         ledger = self.peer.ledger if isinstance(self.peer, Twin) else None
         self._ledger = ledger if isinstance(ledger, TwinLedger) else None  # a rehearsal has none
         self._seal = self._ledger.seal if self._ledger else None
@@ -155,26 +155,26 @@ class Host:
         # A folder is read only at the start, and may have grown since the last one.
         return is_called or not self._has_trained, ""
 
-    def report_release(self) -> ReleaseProgress | None:
+    def report_sharing_progress(self) -> StatisticsSharingProgress | None:
         """Return the twin's part in releasing batches of statistics, or None if there are none."""
         has_new_data = self._follow_seal()
-        status = ReleaseStatus(cohort=self._seal.state if self._seal else "ready")
+        status = StatisticsSharingStatus(cohort=self._seal.state if self._seal else "ready")
         if self._batch_sum is None:
-            return ReleaseProgress(status) if self._seal else None
+            return StatisticsSharingProgress(status) if self._seal else None
         has_new_data |= self._link is not None and self._link.check_for_new_studies()
         contributor = self._batch_sum.contributor
         state = contributor.state
         is_empty = status.cohort == "ready" and contributor.has_offer is False and not has_new_data
         sums = len(state.totals)
-        if sums and not contributor.has_needed_totals:  # the wait goes on, for the test scores
+        if sums and not contributor.has_all_awaited_sums:  # the wait goes on, for the test scores
             is_empty = False
             sums = 0
-        status = ReleaseStatus(
+        status = StatisticsSharingStatus(
             cohort="empty" if is_empty else status.cohort,
             open_sum=state.open.roster.names if state.open else (),
             sums=sums,
         )
-        return ReleaseProgress(
+        return StatisticsSharingProgress(
             status, self._batch_sum.needs_another_round, self._batch_sum.is_called
         )
 
@@ -184,7 +184,9 @@ class Host:
             return False
         self._seal.refresh()
         if self._link:
-            self._link.restrict_to_seal(get_allowed_digests(self._seal.latest, self.name))
+            self._link.restrict_to_sealed_cohort(
+                get_sealed_data_hashes(self._seal.latest, self.name)
+            )
             self._link.check_for_new_studies()
         return self._seal.has_changed
 
@@ -202,7 +204,7 @@ class Host:
         if self._ledger:
             self._ledger.charge_training_patients()
 
-    def _load_studies(self, link: SiteLink) -> None:
+    def _load_studies(self, link: LiveScannerLink) -> None:
         if link.load_studies():
             assert isinstance(self.peer, Twin)
             self.peer.description = dict(link.studies.description)
@@ -237,7 +239,7 @@ class Host:
             peer.restore(bytes(peer.snapshot()), incarnation)
         self._earlier_steps = peer.privacy.steps if isinstance(peer, Twin) and peer.privacy else 0
 
-    def charge_earlier_steps(self, steps: int) -> None:
+    def charge_unrecorded_dp_sgd_steps(self, steps: int) -> None:
         """Charge the privacy budget for DP-SGD steps that are missing from a restored backup."""
         if isinstance(self.peer, Twin) and (privacy := self.peer.privacy):
             # That status may be one round old.
@@ -318,7 +320,7 @@ class Host:
 
         The original event is lost if the process crashes just after charging a batch.
         """
-        epsilon = self._ledger.read_batch_epsilon() if self._ledger else None
+        epsilon = self._ledger.read_statistics_epsilon() if self._ledger else None
         if epsilon is None:
             return []
         number = self.peer.completed
@@ -384,7 +386,9 @@ class Host:
 
     def score_model_and_baseline(self, files: object, plan: Plan) -> list[Estimate | None]:
         """Return the main test metric of the twin's model and of its local-only baseline."""
-        return [estimate_at_site(plan, self.name, one) for one in (self, self._open_baseline())]
+        return [
+            estimate_own_site_score(plan, self.name, one) for one in (self, self._open_baseline())
+        ]
 
     def _open_baseline(self) -> LocalBaseline:
         assert isinstance(self.peer, Twin)

@@ -8,7 +8,7 @@ import psutil
 
 from p2pftl.live.node.node import Node
 from p2pftl.live.node.remote_events import RAN_TWICE, explain_absence
-from p2pftl.live.node.sum_waiting import SumWait, find_sum_wait
+from p2pftl.live.node.sum_waiting import SecureSumWaitStatus, get_secure_sum_wait_status
 from p2pftl.live.node.view import NetworkView, SiteView
 from p2pftl.reporting.results.profiles import Profiles
 
@@ -20,7 +20,9 @@ def build_network_view(
     names = {node.site.config.name: None, **node.members.cards}
     process = psutil.Process()
     completed_sums = _list_completed_sums(node)
-    sum_wait = SumWait() if node.board.leaving else find_sum_wait(node.presence)
+    sum_wait = (
+        SecureSumWaitStatus() if node.board.leaving else get_secure_sum_wait_status(node.presence)
+    )
     if completed_sums:  # the statuses count no sum while that of the test scores is still due
         sum_wait = sum_wait.model_copy(update={"follows_sum": True})
     return NetworkView(

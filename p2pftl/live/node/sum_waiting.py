@@ -15,7 +15,7 @@ from pydantic import Field
 
 from p2pftl.live.membership.cards import SiteCard
 from p2pftl.live.membership.records import StrictModel
-from p2pftl.live.network.status import ReleaseStatus
+from p2pftl.live.network.status import StatisticsSharingStatus
 from p2pftl.live.node.presence import RUNNING, PresenceTracker
 
 MAX_RETRY_SECONDS = 900.0
@@ -41,7 +41,7 @@ def format_awaited_sites(awaited: Mapping[str, WaitReason]) -> str:
     return ", ".join(f"{site} ({REASON_TEXTS[reason]})" for site, reason in awaited.items())
 
 
-class SumWait(StrictModel):
+class SecureSumWaitStatus(StrictModel):
     """What the next release of class statistics waits for, as one node sees it.
 
     Attributes:
@@ -114,13 +114,13 @@ class SumWait(StrictModel):
         return [f"{title}. {advice} {command}".strip() for title, advice, command in rows]
 
 
-def find_sum_wait(presence: PresenceTracker) -> SumWait:
+def get_secure_sum_wait_status(presence: PresenceTracker) -> SecureSumWaitStatus:
     """Return what the next release waits for. It is not blocked in other kinds of federation."""
     outline = presence.outline
     releases = _list_releases(presence)
     has_sum = any(release.sums for release in releases.values())
     if not releases or (has_sum and not outline.rounds_per_cycle):
-        return SumWait()
+        return SecureSumWaitStatus()
     if not outline.secure_sum:
         return _find_wait_for_seals(presence)
     running = presence.find_running()
@@ -143,7 +143,7 @@ def find_sum_wait(presence: PresenceTracker) -> SumWait:
     missing_sites = 0 if roster else max(0, outline.secure_sum - len(cards))
     is_idle = is_spreading or (has_sum and not (roster or has_patients))
     board = presence.board
-    return SumWait(
+    return SecureSumWaitStatus(
         awaited=awaited or dict.fromkeys(_find_broken_links(presence, cards), "link"),
         is_open=bool(roster),
         missing_sites=missing_sites,
@@ -153,17 +153,17 @@ def find_sum_wait(presence: PresenceTracker) -> SumWait:
     )
 
 
-def _was_ready(releases: Mapping[str, ReleaseStatus], card: SiteCard) -> bool:
+def _was_ready(releases: Mapping[str, StatisticsSharingStatus], card: SiteCard) -> bool:
     return all(name in releases and releases[name].cohort == "ready" for name in card.seats)
 
 
-def _list_releases(presence: PresenceTracker) -> dict[str, ReleaseStatus]:
+def _list_releases(presence: PresenceTracker) -> dict[str, StatisticsSharingStatus]:
     board = presence.board
     twins = {name: board.get_twin_status(name) for name in board.members.confirmed_participants}
     return {name: twin.release for name, twin in twins.items() if twin and twin.release}
 
 
-def _find_wait_for_seals(presence: PresenceTracker) -> SumWait:
+def _find_wait_for_seals(presence: PresenceTracker) -> SecureSumWaitStatus:
     """Return the wait in a federation where each site releases alone, with the whole noise."""
     awaited: dict[str, WaitReason] = {}
     for card in presence.list_awaited_cards():
@@ -174,7 +174,7 @@ def _find_wait_for_seals(presence: PresenceTracker) -> SumWait:
             awaited[card.site] = reason
         elif is_needed and reason == "absent" and _was_unsealed(presence, card):
             awaited[card.site] = "absent"
-    return SumWait(awaited=awaited)
+    return SecureSumWaitStatus(awaited=awaited)
 
 
 def _was_unsealed(presence: PresenceTracker, card: SiteCard) -> bool:
@@ -222,7 +222,7 @@ def _find_broken_links(presence: PresenceTracker, cards: list[SiteCard]) -> list
 
 
 @dataclass(frozen=True)
-class ReleaseProgress:
+class StatisticsSharingProgress:
     """A twin's part in the release of class statistics, as its host reports it between rounds.
 
     Attributes:
@@ -230,12 +230,12 @@ class ReleaseProgress:
         is_called: whether a neighbour waits for the twin in a round of the sum
     """
 
-    status: ReleaseStatus
+    status: StatisticsSharingStatus
     needs_round: bool = False
     is_called: bool = False
 
 
-class SumScheduler:
+class SecureSumScheduler:
     """Decides for one twin whether a round could bring its sum any further.
 
     Attempts that fail for no visible reason are repeated after pauses that double.
@@ -248,12 +248,14 @@ class SumScheduler:
         self._retry_at = 0.0
         self._has_asked_finished_twins = False
 
-    def may_start_round(self, now: float, completed: int, progress: ReleaseProgress) -> bool:
+    def may_start_round(
+        self, now: float, completed: int, progress: StatisticsSharingProgress
+    ) -> bool:
         """Return whether the twin's next round may start, in a federation without cycles."""
         presence = self._presence
         is_unsealed = progress.status.cohort in ("unsealed", "outdated")
         if not presence.outline.secure_sum:
-            return completed > 0 or not find_sum_wait(presence).is_blocked
+            return completed > 0 or not get_secure_sum_wait_status(presence).is_blocked
         if progress.status.sums or not progress.needs_round:
             return True
         if is_unsealed and self._name in presence.find_awaited_twins():
@@ -261,11 +263,13 @@ class SumScheduler:
         if progress.is_called:
             return True
         is_over = bool(presence.find_finished_twins() & presence.find_awaited_twins())
-        is_due = self._is_retry_due(now, is_over or not find_sum_wait(presence).is_blocked)
+        is_due = self._is_retry_due(
+            now, is_over or not get_secure_sum_wait_status(presence).is_blocked
+        )
         self._has_asked_finished_twins |= is_due and is_over
         return is_due
 
-    def should_give_up(self, progress: ReleaseProgress) -> bool:
+    def should_give_up(self, progress: StatisticsSharingProgress) -> bool:
         """Return whether others have finished, and can give this twin no total any more."""
         presence = self._presence
         if progress.status.sums or not self._has_asked_finished_twins:
@@ -276,7 +280,7 @@ class SumScheduler:
             return are_all_done and self._name not in awaited  # they stay only for awaited twins
         return are_all_done or not progress.status.open_sum
 
-    def wants_cycle(self, now: float, progress: ReleaseProgress) -> bool:
+    def should_resume_rounds(self, now: float, progress: StatisticsSharingProgress) -> bool:
         """Return whether an idle twin should start a cycle to complete or fetch a sum."""
         presence = self._presence
         own = progress.status
@@ -286,7 +290,7 @@ class SumScheduler:
         running = presence.find_running() & releases.keys()
         is_behind = any(releases[name].sums > own.sums for name in running)
         has_value = own.cohort == "ready" or bool(own.open_sum)
-        can_sum = has_value and not find_sum_wait(presence).is_blocked
+        can_sum = has_value and not get_secure_sum_wait_status(presence).is_blocked
         return self._is_retry_due(now, is_behind or can_sum)
 
     def _is_retry_due(self, now: float, is_promising: bool) -> bool:

@@ -23,7 +23,7 @@ from p2pftl.core.utils.connections import UnauthenticatedConnections
 from p2pftl.data.sources.profiles import DataProfile
 from p2pftl.live.membership.records import StrictModel
 from p2pftl.live.network.status import TwinStatus
-from p2pftl.live.node.sum_waiting import SumWait
+from p2pftl.live.node.sum_waiting import SecureSumWaitStatus
 from p2pftl.simulation.processes import find_process, is_process_alive
 
 logger = logging.getLogger(__name__)
@@ -73,7 +73,7 @@ class NetworkView(StrictModel):
     pending: tuple[str, ...]
     links: dict[str, str]
     profiles: dict[str, DataProfile] = Field(default_factory=dict)
-    sum_wait: SumWait = SumWait()
+    sum_wait: SecureSumWaitStatus = SecureSumWaitStatus()
     declined: tuple[str, ...] = ()
     excused: tuple[str, ...] = ()
     completed_sums: tuple[tuple[str, ...], ...] = ()
@@ -87,7 +87,7 @@ class NetworkView(StrictModel):
             return f"the first sum is complete, with {sites}"
         return f"{len(self.completed_sums)} sums are complete, the latest with {sites}"
 
-    def describe_unawaited_sites(self) -> list[str]:
+    def describe_sites_no_longer_awaited(self) -> list[str]:
         """Return a line for each site that the others no longer wait for."""
         lines = [f"site {site} has declined this experiment" for site in self.declined]
         return lines + [f"the organiser has closed the roster without {s}" for s in self.excused]

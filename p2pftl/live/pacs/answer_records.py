@@ -29,7 +29,7 @@ def get_pacs_result(store: StudyStore, series: sqlite3.Row) -> sqlite3.Row | Non
     return next(iter(store.query(sql, series["key"], series["images"])), None)
 
 
-def has_originals(store: StudyStore, series: sqlite3.Row) -> bool:
+def has_original_dicom_files(store: StudyStore, series: sqlite3.Row) -> bool:
     """Return whether all original DICOM files of a series are still stored."""
     files = sum(1 for _ in (store.originals / series["key"]).glob("*.dcm"))
     return bool(files >= series["images"])

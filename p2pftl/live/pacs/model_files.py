@@ -61,7 +61,7 @@ def locate_model(models: Path, twin: str, hash: str) -> Path:
     return models / f"{twin}-{hash}" / _FILE_NAME
 
 
-def require_card(file: Path) -> ModelCard:
+def read_required_model_card(file: Path) -> ModelCard:
     """Read the model card of a file, raising E501 if the file is not a p2pftl model."""
     if (card := read_card(file)) is None:
         problem = "the file is not a p2pftl model"
@@ -80,7 +80,7 @@ def copy_model(file: Path, copy: Path) -> None:
     """
     from p2pftl.experiments.inference.trained_model import find_code_files
 
-    card = require_card(file)
+    card = read_required_model_card(file)
     federation = file.absolute().parent.parent
     try:
         if digest := card.get("backbone"):
@@ -117,7 +117,7 @@ def load_stored_model(file: Path, device: DeviceChoice) -> TrainedModel:
     """Load a stored model and build its network. Runs in the PyTorch process."""
     from p2pftl.experiments.inference.trained_model import load_model
 
-    with hide_error_text("the model"):
+    with redact_exception_messages("the model"):
         # The site has consented to the federation's code.
         model = load_model(file, trust=True, device=device)
         model.network  # noqa: B018 (built now, so that its errors are not blamed on the data)
@@ -132,7 +132,7 @@ def load_serving_model(twin: str, file: Path, device: DeviceChoice) -> TrainedMo
 
 
 @contextmanager
-def hide_error_text(subject: str) -> Iterator[None]:
+def redact_exception_messages(subject: str) -> Iterator[None]:
     """Convert unexpected exceptions to E620, dropping messages that may hold patient data."""
     try:
         yield

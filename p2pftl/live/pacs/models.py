@@ -30,14 +30,14 @@ from p2pftl.live.pacs.model_files import (
     copy_model,
     delete_other_models,
     hash_model,
-    hide_error_text,
     load_serving_model,
     load_stored_model,
     locate_model,
-    require_card,
+    read_required_model_card,
+    redact_exception_messages,
 )
 from p2pftl.live.pacs.store import NoticeCallback, StudyStore, Tone
-from p2pftl.simulation.interfaces import RunWithTorch
+from p2pftl.simulation.interfaces import TorchProcessRunner
 
 KEPT_MODELS = 3
 """Number of newest models, and of previously served models, that are kept for each twin."""
@@ -68,7 +68,7 @@ class ValidationScores:
     mismatch: str = ""
 
     @property
-    def is_no_worse(self) -> bool:
+    def is_no_worse_than_serving_model(self) -> bool:
         """Whether the new model was scored and is at least as good as any serving model."""
         if self.new is None or self.present is None:
             return self.new is not None
@@ -82,7 +82,7 @@ def submit_candidate_model(
     round: int,
     source: DataSource,
     validation: Sequence[Sample],
-    run_with_torch: RunWithTorch,
+    run_with_torch: TorchProcessRunner,
     say: NoticeCallback,
     device: DeviceChoice = "cpu",
 ) -> bool:
@@ -106,14 +106,14 @@ def submit_candidate_model(
     patients = len({sample.patient for sample in validation})
     with _offer_lock, closing(open_store()) as store:
         try:
-            hash = hash_model(require_card(file))
+            hash = hash_model(read_required_model_card(file))
             if store.query(_MEASURED, twin, hash, patients):
                 return False
             copy = locate_model(store.models, twin, hash)
             present = get_serving_model(store, twin)[0]
             if not copy.exists():
                 copy_model(file, copy)
-            if hash_model(require_card(copy)) != hash:
+            if hash_model(read_required_model_card(copy)) != hash:
                 return False  # the next cycle has replaced the file, and will offer it
             present_copy = locate_model(store.models, twin, present) if present else None
             scores = _retry_after_crashes(run_with_torch, partial(score, copy, present_copy))
@@ -245,7 +245,7 @@ def _serve(store: StudyStore, twin: str, hash: str, *, is_pinned: bool) -> None:
 
 
 def _retry_after_crashes(
-    run_with_torch: RunWithTorch, job: Callable[[], ValidationScores]
+    run_with_torch: TorchProcessRunner, job: Callable[[], ValidationScores]
 ) -> ValidationScores:
     for deaths in range(1, MAX_DEATHS + 1):
         try:
@@ -283,7 +283,7 @@ def _decide(
         is_held = is_pinned or present not in (rival, "")
         is_fit = scores.evidence.verdict == "better" and scores.new is not None
         is_promoted = is_fit and not is_held and present != hash
-        is_promoted &= scores.is_no_worse or not present
+        is_promoted &= scores.is_no_worse_than_serving_model or not present
         if hash != rival:
             store.query(
                 "REPLACE INTO models VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, this_experiment())",
@@ -354,7 +354,7 @@ def _score_models(
         return ValidationScores(
             metric, None, ChanceTestResult("unproven", "all of them are of one class")
         )
-    with hide_error_text("scoring"):
+    with redact_exception_messages("scoring"):
         cohort = source.read(samples)
         new = score_model(model, cohort, samples)
         if present is None or present == file:

@@ -25,11 +25,11 @@ If several issuers use the PatientID, the label and the series must both name th
 """
 
 
-def drop_issuer(patient: str) -> str:
+def remove_issuer_suffix(patient: str) -> str:
     """Remove the issuer suffix from a patient key, leaving the PatientID's pseudonym."""
     return patient.partition("-")[0]
 
 
 def may_be_same_patient(first: str, second: str) -> bool:
     """Return whether two patient keys have the same PatientID and no conflicting issuers."""
-    return first in (second, drop_issuer(second)) or second == drop_issuer(first)
+    return first in (second, remove_issuer_suffix(second)) or second == remove_issuer_suffix(first)

@@ -22,7 +22,7 @@ _DIGEST_BYTES = 8
 
 
 class SiteLinkState(TypedDict):
-    """The checkpoint state of a `SiteLink`. Digests are concatenated and hex-encoded.
+    """The checkpoint state of a `LiveScannerLink`. Digests are concatenated and hex-encoded.
 
     Attributes:
         shared: digests of the series that the other twins have learnt from
@@ -58,7 +58,7 @@ class StudyReader(Protocol):
     def __call__(self, series: Sequence[LabelledSeries]) -> StudySnapshot: ...
 
 
-class SiteLink:
+class LiveScannerLink:
     """Supplies a live twin with its scanner's status and received studies.
 
     This implements `ScannerLink`. The data changes only between rounds, when the host calls
@@ -107,7 +107,7 @@ class SiteLink:
         self._notes: list[str] = []
         self._data = CurrentData()
 
-    def restrict_to_seal(self, digests: frozenset[bytes] | None) -> None:
+    def restrict_to_sealed_cohort(self, digests: frozenset[bytes] | None) -> None:
         """Use exactly the series with these digests as one batch, or with None any series."""
         if digests != self._sealed:
             self._sealed = digests

@@ -34,7 +34,7 @@ from p2pftl.core.errors import CheckpointError
 from p2pftl.core.utils.atomic_write import make_private_folder
 from p2pftl.data.issuers import simplify_issuer
 from p2pftl.live.pacs.migration import UNASSIGNED, migrate_site_wide_cohort
-from p2pftl.live.pacs.patient_keys import ID_LENGTH, PATIENT_LABEL, drop_issuer
+from p2pftl.live.pacs.patient_keys import ID_LENGTH, PATIENT_LABEL, remove_issuer_suffix
 
 PACS_FOLDER = "pacs"
 LOCK_TIMEOUT_S = 60.0
@@ -385,7 +385,7 @@ class StudyStore:
             UNION SELECT 1 FROM withdrawn WHERE patient BETWEEN ?1 AND ?1 || '.' AND NOT EXISTS (
                 SELECT 1 FROM series WHERE (key = ?3 OR study = ?4) AND patient GLOB ?1 || '-*'
             )"""
-        return bool(self.query(sql, patient, drop_issuer(patient), series, study))
+        return bool(self.query(sql, patient, remove_issuer_suffix(patient), series, study))
 
     def get_scanner_status(self, twin: str) -> ScannerStatus:
         """Return the last status of a twin's scanner."""

@@ -106,18 +106,18 @@ def _resend_answer(store: StudyStore, series: sqlite3.Row) -> str:
     later = "a running node sends it within seconds"
     state = answer["state"] if answer else ""
     model = get_serving_model(store, series["twin"])[0]
-    has_originals = records.has_originals(store, series)
+    has_original_dicom_files = records.has_original_dicom_files(store, series)
     if answer and state in ("queued", "refused", "sent"):
         if (store.outgoing / f"{answer['uid']}.dcm").exists():
             store.query("UPDATE answers SET state = 'queued' WHERE uid = ?", answer["uid"])
             return f"its answer is queued; {later}"
-        if has_originals and answer["model"] == model:
+        if has_original_dicom_files and answer["model"] == model:
             store.query("DELETE FROM answers WHERE uid = ?", answer["uid"])
             return f"its answer is made again with the same UID; {later}"
         # The PACS may hold the old one, and a UID must not stand for two results.
         records.invalidate_pacs_results(store, "uid = ?", answer["uid"])
     records.delete_undelivered_pacs_results(store, series["key"])
-    if not has_originals:
+    if not has_original_dicom_files:
         return f"its answer and its originals are gone; {SEND_AGAIN}, and it is answered anew"
     if not model:
         return "it is answered as soon as a model answers; see p2pftl site models"
@@ -160,7 +160,7 @@ def _describe_answers(store: StudyStore, series: sqlite3.Row, are_on: bool) -> I
     if answer is None:
         yield _explain_no_answer(store, series, are_on)
     elif answer["state"] in ("failed", "expired"):
-        can_resend = records.has_originals(store, series)
+        can_resend = records.has_original_dicom_files(store, series)
         yield f"to try again, {'add --resend' if can_resend else SEND_AGAIN}"
 
 
@@ -171,7 +171,7 @@ def _explain_no_answer(store: StudyStore, series: sqlite3.Row, are_on: bool) -> 
         return "none, as pulled and reused series are not answered"
     if series["state"] not in ("complete", "doubtful"):
         return "none in this state"
-    if not records.has_originals(store, series):
+    if not records.has_original_dicom_files(store, series):
         return f"cannot be made, as the originals are gone; {SEND_AGAIN}"
     if not get_serving_model(store, series["twin"])[0]:
         return "waits for a model; see p2pftl site models"

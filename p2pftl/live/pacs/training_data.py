@@ -19,11 +19,11 @@ from p2pftl.core.utils.cache_folder import SITE_CACHE
 from p2pftl.data.cohort import Catalogue, DataSource, SampleIdentity, Shard, SiteSource
 from p2pftl.data.holdout.site import list_site_samples
 from p2pftl.data.manifest import NOT_IN_TABLE
-from p2pftl.data.patients import make_identity
+from p2pftl.data.patients import make_sample_identity
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
 from p2pftl.data.sources.volumes import Volumes
-from p2pftl.live.pacs.patient_keys import drop_issuer
+from p2pftl.live.pacs.patient_keys import remove_issuer_suffix
 from p2pftl.live.pacs.store import StudyStore
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 
@@ -79,7 +79,7 @@ def check_source(source: DataSource) -> None:
         raise UsageError(codes.INVALID_SITE, problem, where="scanner", fix=fix)
 
 
-def locate_source(source: DataSource, store: StudyStore, twin: str) -> DataSource:
+def make_source_for_stored_studies(source: DataSource, store: StudyStore, twin: str) -> DataSource:
     """Return a copy of the federation's data source that reads a twin's stored studies."""
     # The intake has chosen the series, by descriptions that the de-identified files lack.
     values: dict[str, object] = {"series": None, "broken": "skip"}
@@ -167,7 +167,7 @@ def _name_by_series(
     keys = {one.key for one in series}
     identities = []
     for sample, own in zip(catalogue.samples, catalogue.identities, strict=True):
-        names = make_identity(keys.intersection(Path(sample.file).parts[-2:]), ()).patient
+        names = make_sample_identity(keys.intersection(Path(sample.file).parts[-2:]), ()).patient
         identities.append(replace(own, patient=(*own.patient, *names)))
     return tuple(identities)
 
@@ -207,7 +207,7 @@ def _make_row(series: LabelledSeries, twin: str, *, by_mask: bool) -> dict[str, 
     # As for folder sources, the split and the privacy budget depend on the PatientID alone. The
     # issuer may be missing, or one person may have the same id from two issuers. Patients stored
     # before issuers were read thus keep their split and budget.
-    patient = drop_issuer(series.patient)
+    patient = remove_issuer_suffix(series.patient)
     if by_mask:
         image = f"studies/{twin}/{series.key}"
         mask = ";".join(f"masks/{key}.dcm" for key in series.label.split())

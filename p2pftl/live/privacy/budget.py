@@ -21,7 +21,7 @@ from p2pftl.live.privacy.composition import (
     read_patient_costs,
 )
 from p2pftl.live.privacy.ledger_file import has_ledger, open_transaction
-from p2pftl.live.privacy.sealed_cohort import TwinSeal, hash_samples
+from p2pftl.live.privacy.sealed_cohort import CohortSealTracker, hash_samples
 from p2pftl.live.privacy.twin_ledger import PrivacyCharge, TrainingPatients, TwinLedger
 from p2pftl.scenario.federation import Federation
 from p2pftl.scenario.plan import Plan
@@ -29,14 +29,14 @@ from p2pftl.scenario.plan import Plan
 
 def plan_privacy_cost(plan: Plan, twin: str, fingerprint: bytes) -> PrivacyCharge:
     """Return the privacy cost that a federation charges to each training patient of a twin."""
-    release = plan_batch_cost(plan, fingerprint)
+    release = plan_statistics_privacy_cost(plan, fingerprint)
     if plan.scenario.privacy is None or release.is_batched:
         return release
     mechanism = plan.privacy[twin].mechanism
     return replace(release, mechanism=f"{mechanism.sampling_rate!r} {mechanism.noise:.6g}")
 
 
-def plan_batch_cost(plan: Federation, fingerprint: bytes) -> PrivacyCharge:
+def plan_statistics_privacy_cost(plan: Federation, fingerprint: bytes) -> PrivacyCharge:
     """Return `plan_privacy_cost` without the mechanism of DP-SGD, which needs the network."""
     scenario = plan.scenario
     privacy = plan.scenario.privacy
@@ -66,7 +66,7 @@ def make_ledger_opener(
     training = TrainingPatients.from_shard(plan.catalogue, plan.shards[twin])
     twin_seal = None
     if plan.scenario.releases_private_statistics:
-        twin_seal = TwinSeal(
+        twin_seal = CohortSealTracker(
             DecisionStore(site.folder, format_fingerprint(fingerprint)), twin, seal
         )
         if not site.config.twins[twin].learns_from_scanner:
@@ -97,7 +97,7 @@ def check_budget(site: Site, plans: Mapping[str, Plan], fingerprint: bytes) -> i
     with open_transaction(site, verify=True) as ledger:
         if not any(release.is_batched for _, release, _ in twins):
             for twin, _, training in twins:  # in one transaction, as they may share patients
-                twin.stage_training_charges(ledger, training)
+                twin.charge_budgets_without_commit(ledger, training)
             return 0
         counts = [twin.count_patients_by_budget(ledger, training) for twin, _, training in twins]
     # Batches skip patients without budget, so fail only if none is eligible and none can arrive.

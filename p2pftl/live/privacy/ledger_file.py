@@ -91,7 +91,7 @@ class Transaction:
         self._writes.clear()
 
 
-def get_state_home() -> Path:
+def get_xdg_state_home() -> Path:
     """Return $XDG_STATE_HOME, else ~/.local/state."""
     chosen = os.environ.get(STATE_VARIABLE, "")
     return Path(chosen if os.path.isabs(chosen) else os.path.expanduser("~/.local/state"))
@@ -169,7 +169,7 @@ def _find_marker(site: Site) -> Path:
 
 
 def _find_copy_folder(site: Site) -> Path:
-    return get_state_home() / "p2pftl" / site.original_keys.derive_public_keys().signing.hex()
+    return get_xdg_state_home() / "p2pftl" / site.original_keys.derive_public_keys().signing.hex()
 
 
 def _synchronise(site: Site, ledger: Path, copy: Path, verify: bool) -> None:

@@ -13,7 +13,7 @@ from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import Catalogue, SampleIdentity
 from p2pftl.data.findings import DataWarning
-from p2pftl.data.patients import merge_keys, pseudonymize_keys
+from p2pftl.data.patients import merge_linked_patient_keys, pseudonymize_keys
 from p2pftl.live.membership.site import SITE_FILE, Site
 from p2pftl.live.privacy.ledger_file import Transaction
 from p2pftl.scenario.schema import Scenario
@@ -43,7 +43,7 @@ def assign_patient_numbers(
         owners += [str(patient)] * len(own)
         marks += own
     # Group patients who share a mark, or whose marks belong to the same ledger patient.
-    roots = merge_keys(owners, [known.get(mark, mark) for mark in marks])
+    roots = merge_linked_patient_keys(owners, [known.get(mark, mark) for mark in marks])
     linked: dict[str, set[bytes]] = defaultdict(set)
     for root, mark in zip(roots, marks, strict=True):
         linked[root].add(mark)
@@ -134,7 +134,9 @@ def drop_unidentified_studies(catalogue: Catalogue, twin: str) -> Catalogue:
     return replace(catalogue.select_samples(is_kept), notes=(*catalogue.notes, str(note)))
 
 
-def group_files(catalogue: Catalogue, files_per_patient: int, *, merge: bool = True) -> Catalogue:
+def group_files_into_patients(
+    catalogue: Catalogue, files_per_patient: int, *, merge: bool = True
+) -> Catalogue:
     """Treat every `files_per_patient` consecutive images in a folder as one patient.
 
     Args:
@@ -147,7 +149,7 @@ def group_files(catalogue: Catalogue, files_per_patient: int, *, merge: bool = T
         blocks.append(f"{place} {ranks[place] // files_per_patient}")
         ranks[place] += 1
     if merge:
-        blocks = merge_keys(blocks, [own.images for own in catalogue.identities])
+        blocks = merge_linked_patient_keys(blocks, [own.images for own in catalogue.identities])
     keys = pseudonymize_keys(blocks)
     samples = [replace(s, patient=key) for s, key in zip(catalogue.samples, keys, strict=True)]
     notes = [note for note in catalogue.notes if not note.startswith(codes.PATIENT_IDENTITY)]

@@ -24,7 +24,7 @@ SealState = Literal["unsealed", "outdated", "ready"]
 
 
 @dataclass
-class TwinSeal:
+class CohortSealTracker:
     """Follows the operator's seal for one running twin.
 
     Attributes:
@@ -57,7 +57,7 @@ class TwinSeal:
 
     def refresh(self) -> None:
         """Read the seal again. Call this between rounds."""
-        self.latest = self.decisions.read_seal()
+        self.latest = self.decisions.read_cohort_seal()
 
     def begin_round(self) -> None:
         """Put the latest seal in use, once the twin has loaded its data."""
@@ -69,10 +69,10 @@ class TwinSeal:
 
     def is_current(self) -> bool:
         """Return whether the current round uses the seal that is on disk now."""
-        return self.in_use is not None and self.in_use == self.decisions.read_seal()
+        return self.in_use is not None and self.in_use == self.decisions.read_cohort_seal()
 
 
-def get_allowed_digests(seal: Seal | None, twin: str) -> frozenset[bytes] | None:
+def get_sealed_data_hashes(seal: Seal | None, twin: str) -> frozenset[bytes] | None:
     """Return the digests of the data that a seal clears for a twin, or None if it clears all."""
     if seal is None or twin not in seal.digests:
         return frozenset()
@@ -97,7 +97,9 @@ def keep_sealed_samples(
     Raises:
         UsageError: E640 if none of the sealed images is left
     """
-    sealed = get_allowed_digests(DecisionStore(site.folder, site.experiment).read_seal(), twin)
+    sealed = get_sealed_data_hashes(
+        DecisionStore(site.folder, site.experiment).read_cohort_seal(), twin
+    )
     if not sealed:
         return catalogue, shard
     is_kept = [digest in sealed for digest in hash_samples(site, catalogue)]
@@ -112,12 +114,12 @@ def keep_sealed_samples(
     catalogue = replace(catalogue.select_samples(is_kept), notes=(*catalogue.notes, note))
     kept = set(catalogue.samples)
 
-    def select_kept(samples: Sequence[Sample]) -> tuple[Sample, ...]:
+    def select_sealed_samples(samples: Sequence[Sample]) -> tuple[Sample, ...]:
         return tuple(sample for sample in samples if sample in kept)
 
     return catalogue, replace(
         shard,
-        train=select_kept(shard.train),
-        validation=select_kept(shard.validation),
-        test=select_kept(shard.test),
+        train=select_sealed_samples(shard.train),
+        validation=select_sealed_samples(shard.validation),
+        test=select_sealed_samples(shard.test),
     )

@@ -40,10 +40,10 @@ def share_profile(site: Site, twin: str, federation: Federation) -> DataProfile 
     scenario = federation.scenario
     if not site.config.limits.shares_profile(has_privacy=scenario.privacy is not None):
         return None
-    return release_profile(site, twin, scenario.data.source, federation.catalogue)
+    return get_or_renew_noisy_profile(site, twin, scenario.data.source, federation.catalogue)
 
 
-def release_profile(
+def get_or_renew_noisy_profile(
     site: Site, twin: str, source: DataSource, catalogue: Catalogue
 ) -> DataProfile | None:
     """Return a twin's stored noisy data profile, renewing it if enough patients are new.

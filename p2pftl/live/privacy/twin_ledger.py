@@ -25,8 +25,9 @@ The ledger is used in three ways:
    the budget or are already in a batch of this federation, and `charge_privacy_budget` charges the
    chosen patients. The batches are disjoint, so a patient pays once per federation (parallel
    composition).
-3. Statistics without noise. `select_for_exact_release` records which patients were released
-   together, so that subtracting two versions cannot isolate fewer than `min_patients` patients.
+3. Statistics without noise. `select_images_for_noiseless_sharing` records which patients were
+   released together, so that subtracting two versions cannot isolate fewer than `min_patients`
+   patients.
 
 Example: a site with a budget of epsilon 8 runs three twins. Twin A has the patients P and Q, twin B
 has Q and R, and twin C has S. The table shows each patient's total epsilon, where the
@@ -72,7 +73,7 @@ from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.class_names import simplify_spelling
 from p2pftl.data.cohort import Catalogue, Cohort, SampleIdentity, Shard
-from p2pftl.learning.privacy.ledger import ReleaseLedger, RowMask, describe_candidate
+from p2pftl.learning.privacy.ledger import ReleaseLedger, RowMask, make_candidate_image
 from p2pftl.learning.privacy.patient_groups import (
     PatientGroup,
     ReleasedPatient,
@@ -92,7 +93,7 @@ from p2pftl.live.privacy.patients import (
     compute_keyed_hash,
     find_privacy_charges,
 )
-from p2pftl.live.privacy.sealed_cohort import TwinSeal
+from p2pftl.live.privacy.sealed_cohort import CohortSealTracker
 
 
 @dataclass(frozen=True)
@@ -161,7 +162,7 @@ class TwinLedger(ReleaseLedger):
         release: PrivacyCharge,
         training: TrainingPatients,
         twin: str,
-        seal: TwinSeal | None = None,
+        seal: CohortSealTracker | None = None,
     ) -> None:
         self.seal = seal
         self._site = site
@@ -228,7 +229,7 @@ class TwinLedger(ReleaseLedger):
         """Queue a notice that counts the patients whose statistics are waiting to be shared."""
         self._note_held_back({reason: self._waiting})
 
-    def read_batch_epsilon(self) -> float | None:
+    def read_statistics_epsilon(self) -> float | None:
         """Return the per-patient epsilon of the shared noisy statistics, or None if none exist."""
         if self._release.batch_epsilon is None:
             return None
@@ -248,7 +249,7 @@ class TwinLedger(ReleaseLedger):
 
     # ------------------------------------------------------------------ statistics without noise
 
-    def select_for_exact_release(
+    def select_images_for_noiseless_sharing(
         self, cohort: Cohort, allowed: RowMask, min_patients: int
     ) -> RowMask:
         rows = np.flatnonzero(allowed)
@@ -257,7 +258,7 @@ class TwinLedger(ReleaseLedger):
         with open_transaction(self._site) as ledger:
             patients = self._recognise(ledger, TrainingPatients.from_cohort(cohort))
             offered = [
-                describe_candidate(
+                make_candidate_image(
                     cohort,
                     int(row),
                     patients[row],
@@ -284,15 +285,17 @@ class TwinLedger(ReleaseLedger):
         Batched releases are skipped here, because `charge_privacy_budget` charges them.
 
         Raises:
-            UsageError: any error of `stage_training_charges`
+            UsageError: any error of `charge_budgets_without_commit`
         """
         if self.unbooked is not None and not self._release.is_batched:
             with open_transaction(self._site) as ledger:
-                self.stage_training_charges(ledger, self.unbooked)
+                self.charge_budgets_without_commit(ledger, self.unbooked)
                 ledger.commit()
         self.unbooked = None
 
-    def stage_training_charges(self, ledger: Transaction, training: TrainingPatients) -> None:
+    def charge_budgets_without_commit(
+        self, ledger: Transaction, training: TrainingPatients
+    ) -> None:
         """Check and charge the training patients' budgets, without committing the transaction.
 
         Raises:

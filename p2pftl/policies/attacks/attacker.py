@@ -17,7 +17,7 @@ from p2pftl.learning.interfaces import CurrentData
 from p2pftl.policies.attacks.interfaces import Attack, AttackerView, ScriptedAttack, list_attackers
 from p2pftl.policies.server.similarity import mask_tensor_kinds
 from p2pftl.twin.checkpoint import EMPTY_VECTOR
-from p2pftl.twin.merging import align_update
+from p2pftl.twin.merging import align_update_to_shared_parameters
 from p2pftl.twin.transport.mailbox import ReceivedUpdate
 from p2pftl.twin.transport.messages import MessageHeader
 from p2pftl.twin.twin import Twin
@@ -98,7 +98,7 @@ class Attacker(AttackHooks):
             self._poisoned = (data.version, attacks), cohort
         return replace(data, cohorts={**data.cohorts, "train": self._poisoned[1]})
 
-    def hold_until(self, now: float) -> float | None:
+    def get_delayed_send_time(self, now: float) -> float | None:
         self._record_honest_updates()
         self.training_ended_at = min(self.training_ended_at, now)
         patience = self.twin.settings.pace.closing_time(0.0, all_received=False)
@@ -106,7 +106,7 @@ class Attacker(AttackHooks):
             return now + patience / CHECKS_PER_DEADLINE
         return None
 
-    def present_model(self, vector: Vector) -> Vector:
+    def forge_outgoing_model(self, vector: Vector) -> Vector:
         """Apply the active attacks to `vector` in sequence, and return the forged model.
 
         Raises:
@@ -116,7 +116,7 @@ class Attacker(AttackHooks):
         ranges = self.twin.shared_ranges
         number = self.twin.get_round().number
         honest = {
-            name: align_update(update, ranges, self.twin.vector)
+            name: align_update_to_shared_parameters(update, ranges, self.twin.vector)
             for name, update in sorted(self.overheard.items())
         }
         statistics: Any = mask_tensor_kinds(self.twin.task.layout, "statistic")

@@ -71,20 +71,23 @@ from p2pftl.learning.lda.class_statistics import (
     choose_temperature,
 )
 from p2pftl.learning.lda.pooling_choice import PoolingChoice, compare_pooling_rules
-from p2pftl.learning.lda.site_head import PeerRecord
-from p2pftl.learning.lda.statistics_checks import StatisticsCheckResult, validate_and_find_suspects
+from p2pftl.learning.lda.site_head import PeerStatistics
+from p2pftl.learning.lda.statistics_checks import (
+    StatisticsCheckResult,
+    validate_and_detect_poisoning,
+)
 from p2pftl.learning.transfer import Head
 from p2pftl.policies.aggregators import WeightedMean
 from p2pftl.policies.exchanges.lda_batches import (
-    StatisticsSummand,
+    ClassStatisticsInput,
     apply_attacks,
     compute_batch,
     find_releasable_images,
-    list_total_as_peer,
+    get_other_twins_statistics,
     record_release,
-    report_checked_totals,
+    report_validated_sums,
 )
-from p2pftl.policies.exchanges.lda_evaluation import StatisticsAndScoresSummand
+from p2pftl.policies.exchanges.lda_evaluation import StatisticsAndScoresInput
 from p2pftl.policies.exchanges.lda_heads import (
     HeadRule,
     SharedHead,
@@ -92,9 +95,9 @@ from p2pftl.policies.exchanges.lda_heads import (
     install_site_head,
 )
 from p2pftl.policies.exchanges.lda_key_slices import SliceSelector, report_pooling_choices
-from p2pftl.policies.exchanges.lda_study_sum import StudyStatisticsSummand
+from p2pftl.policies.exchanges.lda_study_sum import StudyStatisticsInput
 from p2pftl.policies.exchanges.record_store import Key, RecordStore, Stamp, StatisticsRecord
-from p2pftl.policies.exchanges.tree_parts import rank_twins
+from p2pftl.policies.exchanges.tree_parts import rank_root_candidates
 from p2pftl.policies.knowledge.lda import LdaHead
 from p2pftl.policies.knowledge.lda_learner import LdaLearner
 from p2pftl.policies.knowledge.lda_private import PrivateLdaLearner
@@ -197,11 +200,14 @@ class Records(ExchangePolicy):
     def build(self, twin: Twin, round_trip: Callable[[str], float]) -> Exchange[Any]:
         if twin.settings.secure_aggregation:
             evaluates = isinstance(twin.task, PrivateLdaLearner) and twin.task.privacy.evaluate
-            build_summand = StatisticsAndScoresSummand if evaluates else StatisticsSummand
-            if isinstance(twin.task, StudyLdaLearner) and twin.task.policy.sums_key_slices:
-                build_summand = StudyStatisticsSummand
+            build_summand = StatisticsAndScoresInput if evaluates else ClassStatisticsInput
+            if (
+                isinstance(twin.task, StudyLdaLearner)
+                and twin.task.policy.secure_sum_includes_key_slices
+            ):
+                build_summand = StudyStatisticsInput
             summand = build_summand(twin, self.head)
-            return TreeSum(twin, summand, rank_twins(twin.topology.graph()))
+            return TreeSum(twin, summand, rank_root_candidates(twin.topology.graph()))
         if isinstance(twin.task, PrivateLdaLearner):
             return PrivateRecordExchange(twin, round_trip, self)
         return RecordExchange(twin, round_trip, self)
@@ -393,7 +399,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
         wanted = [
             key
             for key, stamp in offered.items()
-            if self.store.needs_record(key, stamp) and self._should_ask(peer, key, stamp)
+            if self.store.is_new_or_conflicting(key, stamp) and self._should_ask(peer, key, stamp)
         ]
         for key in wanted:
             self.asked.setdefault(key, {})[peer] = offered[key], now
@@ -436,7 +442,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
             for key, asked in self.asked.items()
             if (
                 open_requests := {
-                    p: r for p, r in asked.items() if self.store.needs_record(key, r[0])
+                    p: r for p, r in asked.items() if self.store.is_new_or_conflicting(key, r[0])
                 }
             )
         }
@@ -596,7 +602,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
             suspects = "drop"
         elif names_suspects:
             suspects = "name"
-        return validate_and_find_suspects(
+        return validate_and_detect_poisoning(
             {name: r.values for name, r in records.items()},
             {name: r.stamp[1] for name, r in records.items()},
             self._candidates[part].make_validation_rules(
@@ -654,33 +660,33 @@ class RecordExchange(Exchange[RecordExchangeState]):
                 [part == KEY_STATISTICS for part in parts]
             )
             key_slices = self._pool_statistics(KEY_STATISTICS)[1]
-            total = learner.record_format.combine_records(
+            total = learner.record_format.combine_blocks_by_pooling_rule(
                 total, key_slices, learner.fits_key_slices
             )
         return install_shared_head(self.twin, learner, total, temperatures)
 
-    def _combine_peers(self, parts: Sequence[int]) -> dict[str, PeerRecord]:
+    def _combine_peers(self, parts: Sequence[int]) -> dict[str, PeerStatistics]:
         """Return the other twins' records, with each block from the record that `parts` names."""
         if len(set(parts)) == 1:
             return self._list_peers(parts[0])
         candidates = [*map(self._list_peers, self._parts)]
         uses_key_slices = [part == KEY_STATISTICS for part in parts]
-        missing = PeerRecord(np.zeros(self._size, np.float32))
+        missing = PeerStatistics(np.zeros(self._size, np.float32))
         peers = {}
         for name in sorted({name for records in candidates for name in records}):
             pair = (records.get(name, missing) for records in candidates)
             means, key_slices = (np.float32(one.cap) * one.statistics for one in pair)
-            combined = self.learner.record_format.combine_records(
+            combined = self.learner.record_format.combine_blocks_by_pooling_rule(
                 means, key_slices, uses_key_slices
             )
-            peers[name] = PeerRecord(combined)
+            peers[name] = PeerStatistics(combined)
         return peers
 
-    def _list_peers(self, part: int) -> dict[str, PeerRecord]:
+    def _list_peers(self, part: int) -> dict[str, PeerStatistics]:
         """Return the accepted records of the other twins."""
         records = self.store.select_by_type(part)
         return {
-            name: PeerRecord(records[name].values, records[name].stamp[1], cap)
+            name: PeerStatistics(records[name].values, records[name].stamp[1], cap)
             for name, cap in sorted(self._pool_statistics(part)[0].weights.items())
             if name != self.twin.name
         }
@@ -749,9 +755,9 @@ class PrivateRecordExchange(RecordExchange):
             own = grown if record_release(twin, now, rows, grown.tobytes()) else own
         self._publish(now, STATISTICS, own)
 
-    def _list_peers(self, part: int) -> dict[str, PeerRecord]:
+    def _list_peers(self, part: int) -> dict[str, PeerStatistics]:
         verdict = self._pool_statistics(part)[0]
-        return list_total_as_peer(
+        return get_other_twins_statistics(
             self.twin, self.learner, is_member=self.twin.name in verdict.weights
         )
 
@@ -776,7 +782,7 @@ class PrivateRecordExchange(RecordExchange):
         # Each batch in a record adds the whole noise once. A twin releases one batch per round.
         noise = cast(PrivateLdaLearner, self.learner).privacy.plan_release()[0]
         batches = np.clip(round(float(values[-1]) / noise**2), 1, self.twin.settings.rounds)
-        return self.learner.explain_impossible_total(values, [batches])
+        return self.learner.explain_invalid_sum(values, [batches])
 
     def _merge(self, now: float) -> None:
         verdict = self._pool_statistics(STATISTICS)[0]
@@ -784,7 +790,7 @@ class PrivateRecordExchange(RecordExchange):
             f"the total of {name} is impossible: {problem}"
             for name, problem in verdict.refused.items()
         ]
-        report_checked_totals(self.twin, now, verdict.weights, refused)
+        report_validated_sums(self.twin, now, verdict.weights, refused)
         super()._merge(now)
 
     def _adopt(self, parts: Sequence[int]) -> SharedHead:

@@ -18,7 +18,7 @@ import numpy.typing as npt
 
 from p2pftl.core import events
 from p2pftl.core.params import Vector, count_elements, weighted_sum
-from p2pftl.learning.lda.site_head import ALL_PEERS, PeerRecord
+from p2pftl.learning.lda.site_head import ALL_PEERS, PeerStatistics
 from p2pftl.learning.privacy.ledger import RowMask
 from p2pftl.policies.exchanges.lda_heads import (
     HeadRule,
@@ -32,12 +32,12 @@ from p2pftl.twin.secure_aggregation.masking import (
     Roster,
     Values,
     fits_fixed_point,
-    list_total_noise_shares,
+    list_possible_noise_totals,
 )
 from p2pftl.twin.twin import Twin
 
 
-class StatisticsSummand(SecureSumInput):
+class ClassStatisticsInput(SecureSumInput):
     """A twin's input to secure aggregation: the class statistics it has not shared yet."""
 
     is_cumulative: ClassVar[bool] = True
@@ -96,24 +96,26 @@ class StatisticsSummand(SecureSumInput):
         return {name: 1 / len(members) for name in sorted(members - {twin.name})}
 
     def _install_shared_head(self, now: float, totals: Sequence[Total]) -> SharedHead:
-        return install_shared_head(self.twin, self.learner, add_totals(totals) if totals else None)
+        return install_shared_head(
+            self.twin, self.learner, sum_batch_statistics(totals) if totals else None
+        )
 
-    def _list_peers(self, shared: SharedHead, totals: Sequence[Total]) -> dict[str, PeerRecord]:
+    def _list_peers(self, shared: SharedHead, totals: Sequence[Total]) -> dict[str, PeerStatistics]:
         is_member = any(self.twin.name in total.roster.names for total in totals)
-        return list_total_as_peer(self.twin, shared.learner, is_member=is_member)
+        return get_other_twins_statistics(self.twin, shared.learner, is_member=is_member)
 
     def _list_records(self, total: Total) -> Sequence[Vector]:
         """Return the records of class statistics in a total."""
         return [total.values]
 
-    def explain_impossible_total(self, total: Total) -> str:
+    def explain_invalid_sum(self, total: Total) -> str:
         """Return why honest members could not have produced a total, or "" if they could."""
         twin = self.twin
         roster = total.roster
         if roster not in self._problems:
-            shares = list_total_noise_shares(roster, twin.settings.everyone, twin.keys.ring)
+            shares = list_possible_noise_totals(roster, twin.settings.everyone, twin.keys.ring)
             problems = (
-                self.learner.explain_impossible_total(record, shares)
+                self.learner.explain_invalid_sum(record, shares)
                 for record in self._list_records(total)
             )
             self._problems[roster] = next(filter(None, problems), "")
@@ -124,21 +126,21 @@ class StatisticsSummand(SecureSumInput):
         twin = self.twin
         refused = []
         for total in totals:
-            if problem := self.explain_impossible_total(total):
+            if problem := self.explain_invalid_sum(total):
                 number = total.roster.round + 1
                 refused.append(f"the total of round {number} is impossible: {problem}")
         accepted = tuple(total for total in totals if not self._problems[total.roster])
         members = {name for total in accepted for name in total.roster.names}
-        report_checked_totals(twin, now, members, refused)
+        report_validated_sums(twin, now, members, refused)
         return accepted
 
 
-def add_totals(totals: Sequence[Total]) -> Vector:
+def sum_batch_statistics(totals: Sequence[Total]) -> Vector:
     """Add up the totals of one or more batches."""
     return weighted_sum([one.values for one in totals], [1.0] * len(totals))
 
 
-def report_checked_totals(
+def report_validated_sums(
     twin: Twin, now: float, members: Iterable[str], refused: Iterable[str]
 ) -> None:
     """Report whose statistics a twin's shared head uses, and why any totals are left out."""
@@ -162,9 +164,9 @@ def find_releasable_images(twin: Twin) -> RowMask:
     return learner.select_images_to_release(cohort, twin.ledger.mask_unreleased_images(cohort))
 
 
-def list_total_as_peer(
+def get_other_twins_statistics(
     twin: Twin, learner: LdaLearner, *, is_member: bool
-) -> dict[str, PeerRecord]:
+) -> dict[str, PeerStatistics]:
     """Return the sum of the other twins' releases as a twin's only peer.
 
     Args:
@@ -173,7 +175,7 @@ def list_total_as_peer(
     data = twin.get_data()
     released = twin.ledger.mask_released_images(learner.base.cohort("train", data)) & is_member
     number = twin.get_round().number
-    return {ALL_PEERS: learner.subtract_own_release(twin.vector, number, data, released)}
+    return {ALL_PEERS: learner.subtract_own_statistics(twin.vector, number, data, released)}
 
 
 def compute_batch(twin: Twin, rows: RowMask, noise_share: float) -> Values:
@@ -188,10 +190,10 @@ def apply_attacks(twin: Twin, record: npt.NDArray[Any]) -> Vector:
     """Return the record as a scripted attacker forges it, or unchanged for an honest twin."""
     learner = cast(LdaLearner, twin.task)
     if not learner.policy.compares_pooling:
-        return twin.attack_hooks.present_model(record)
+        return twin.attack_hooks.forge_outgoing_model(record)
     # An attack expects all shared values, which end with the choices of pooling.
     shared = np.pad(record, (0, learner.record_format.blocks))
-    return twin.attack_hooks.present_model(shared)[: len(record)]
+    return twin.attack_hooks.forge_outgoing_model(shared)[: len(record)]
 
 
 def record_release(

@@ -28,18 +28,18 @@ import numpy as np
 
 from p2pftl.core import events
 from p2pftl.core.score_histogram import BINS
-from p2pftl.learning.lda.total_checks import explain_impossible_histogram
+from p2pftl.learning.lda.total_checks import explain_invalid_histogram
 from p2pftl.learning.privacy.settings import RELEASED_TEST
-from p2pftl.policies.exchanges.lda_batches import StatisticsSummand, record_release
+from p2pftl.policies.exchanges.lda_batches import ClassStatisticsInput, record_release
 from p2pftl.policies.knowledge.lda_private import PrivateLdaLearner
 from p2pftl.twin.secure_aggregation.contributor import ContributorState, Total
-from p2pftl.twin.secure_aggregation.masking import Values, list_total_noise_shares
+from p2pftl.twin.secure_aggregation.masking import Values, list_possible_noise_totals
 from p2pftl.twin.secure_aggregation.tree import TreeSum
 
 RELEASE_LENGTH = 2 * BINS + 1
 
 
-class StatisticsAndScoresSummand(StatisticsSummand):
+class StatisticsAndScoresInput(ClassStatisticsInput):
     """A twin's input to two secure sums: its class statistics, and then its test scores."""
 
     needed_sums: ClassVar[int] = 2
@@ -55,7 +55,7 @@ class StatisticsAndScoresSummand(StatisticsSummand):
         is_due = len(state.totals) == 1 and not self._holds_scores(state.totals[0])
         return is_due and state.totals_at_answer < 1 and self._is_awaited()
 
-    def get_mask_context(self) -> bytes:
+    def get_mask_derivation_context(self) -> bytes:
         return b"".join(hashlib.sha256(total.values.data).digest() for total in self._state.totals)
 
     def compute_value(self, noise_share: float) -> Values:
@@ -70,7 +70,7 @@ class StatisticsAndScoresSummand(StatisticsSummand):
             and self.has_value()
             and twin.ledger.allows_release()
             and not current.sends_nothing
-            and not self.explain_impossible_total(total)
+            and not self.explain_invalid_sum(total)
         )
         cohort = self.learner.base.cohort(RELEASED_TEST, data)
         self._rows = np.zeros(len(cohort), np.bool_)
@@ -101,7 +101,7 @@ class StatisticsAndScoresSummand(StatisticsSummand):
         everyone = twin.settings.everyone
         values = total.values[-self._scores_length :].astype(np.float64)
         release, flags = np.split(values, [RELEASE_LENGTH])
-        shares = list_total_noise_shares(total.roster, everyone, twin.keys.ring)
+        shares = list_possible_noise_totals(total.roster, everyone, twin.keys.ring)
         variances = self.learner.list_noise_variances(shares)
         twin.emit(
             events.ScoresSummed(
@@ -111,7 +111,7 @@ class StatisticsAndScoresSummand(StatisticsSummand):
                 members=tuple(compress(everyone, flags)),
                 histogram=tuple(map(tuple, release[:-1].reshape(2, BINS).round(3).tolist())),
                 noise=round(math.sqrt(abs(release[-1])), 4),
-                problem=explain_impossible_histogram(release, variances),
+                problem=explain_invalid_histogram(release, variances),
             )
         )
 

@@ -12,7 +12,7 @@ import numpy as np
 from p2pftl.core import events
 from p2pftl.core.params import Vector
 from p2pftl.learning.lda.ridge import LinearHead
-from p2pftl.learning.lda.site_head import PeerRecord, SiteHead, calibrate_locally
+from p2pftl.learning.lda.site_head import PeerStatistics, SiteHead, calibrate_locally
 from p2pftl.policies.knowledge.lda_learner import LdaLearner
 from p2pftl.twin.twin import Twin
 
@@ -55,7 +55,7 @@ def install_shared_head(
     if not temperatures:
         validation = learner.read_rows(vector, "validation", number, data)
         temperatures = [*map(calibrate_locally, heads, validation)]
-    twin.set_vector(learner.install_heads(vector, heads, temperatures))
+    twin.set_vector(learner.write_heads_to_vector(vector, heads, temperatures))
     return SharedHead(heads, temperatures, digest.hexdigest()[:16], learner)
 
 
@@ -64,7 +64,7 @@ def install_site_head(
     now: float,
     rule: HeadRule,
     shared: SharedHead,
-    list_peers: Callable[[], Mapping[str, PeerRecord]],
+    list_peers: Callable[[], Mapping[str, PeerStatistics]],
 ) -> None:
     """At the end of a training cycle, replace the shared head by that of the weighted records."""
     learner = shared.learner
@@ -78,7 +78,7 @@ def install_site_head(
     blocks = learner.fit_site_heads(twin.vector, number, twin.get_data(), peers)
     heads = [block.head or shared.heads[k] for k, block in enumerate(blocks)]
     temperatures = [block.temperature or shared.temperatures[k] for k, block in enumerate(blocks)]
-    twin.set_vector(learner.install_heads(twin.vector, heads, temperatures))
+    twin.set_vector(learner.write_heads_to_vector(twin.vector, heads, temperatures))
     twin.emit(
         events.PeersWeighted(
             t=now,

@@ -44,8 +44,14 @@ class SliceSelector:
         passes = self.passes if studies == self.studies else 0
         if passes >= PASSES:
             return self
-        split_record = learner.record_format.split_record
-        blocks = enumerate(zip(split_record(means), split_record(key_slices), strict=True))
+        split_statistics_into_blocks = learner.record_format.split_statistics_into_blocks
+        blocks = enumerate(
+            zip(
+                split_statistics_into_blocks(means),
+                split_statistics_into_blocks(key_slices),
+                strict=True,
+            )
+        )
         heads = {k: head for k, totals in blocks if (head := _fit_selector(twin, k, *totals))}
         return SliceSelector(heads, passes + 1, studies) if heads else self
 

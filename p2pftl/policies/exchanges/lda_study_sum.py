@@ -28,9 +28,13 @@ import numpy as np
 from p2pftl.core.params import Vector
 from p2pftl.learning.lda.class_statistics import get_class_counts
 from p2pftl.learning.lda.pooling_choice import PoolingChoice, compare_pooling_rules
-from p2pftl.learning.lda.site_head import ALL_PEERS, PeerRecord
+from p2pftl.learning.lda.site_head import ALL_PEERS, PeerStatistics
 from p2pftl.learning.lda.site_rows import UNKNOWN
-from p2pftl.policies.exchanges.lda_batches import StatisticsSummand, add_totals, apply_attacks
+from p2pftl.policies.exchanges.lda_batches import (
+    ClassStatisticsInput,
+    apply_attacks,
+    sum_batch_statistics,
+)
 from p2pftl.policies.exchanges.lda_heads import HeadRule, SharedHead, install_shared_head
 from p2pftl.policies.exchanges.lda_key_slices import SliceSelector, report_pooling_choices
 from p2pftl.policies.knowledge.lda_studies import KeySliceLearner, StudyLdaLearner
@@ -42,7 +46,7 @@ from p2pftl.twin.twin import Twin
 VETO_RANGE = 2.0 ** (52 - FRACTION_BITS)  # a larger float64 would not hide the lowest bits
 
 
-class StudyTotal(NamedTuple):
+class SummedStudyStatistics(NamedTuple):
     """The parts of a total. `losses` has the shape [rules, blocks, classes, 1 + temperatures]."""
 
     means: Vector
@@ -60,7 +64,7 @@ class StudyTotal(NamedTuple):
         ]
 
 
-class StudyStatisticsSummand(StatisticsSummand):
+class StudyStatisticsInput(ClassStatisticsInput):
     """A twin's input to secure aggregation if labels may belong to whole studies."""
 
     learner: StudyLdaLearner
@@ -117,7 +121,7 @@ class StudyStatisticsSummand(StatisticsSummand):
         only some of its studies, or none.
         """
         record_format = self.learner.record_format
-        blocks = record_format.split_record(means.astype(np.float32))
+        blocks = record_format.split_statistics_into_blocks(means.astype(np.float32))
         counts = np.array([get_class_counts(block, record_format.classes) for block in blocks])
         scored = losses[..., :1]
         guess = math.log(record_format.classes)
@@ -125,32 +129,36 @@ class StudyStatisticsSummand(StatisticsSummand):
         per_study[..., 0] = 1
         return np.asarray(counts[..., None] * per_study)
 
-    def _split_total(self, values: Vector) -> StudyTotal:
+    def _split_total(self, values: Vector) -> SummedStudyStatistics:
         shape = (2, *self.learner.record_format.loss_shape)
         records, losses = np.split(values[:-1], [-math.prod(shape)])
         means, key_slices = np.split(records, 2)
-        return StudyTotal(means, key_slices, losses.reshape(shape), bool(values[-1]))
+        return SummedStudyStatistics(means, key_slices, losses.reshape(shape), bool(values[-1]))
 
     def _list_records(self, total: Total) -> Sequence[Vector]:
         parts = self._split_total(total.values)
         return [parts.means] if parts.is_vetoed else [parts.means, parts.key_slices]
 
-    def _add_usable_totals(self, totals: Sequence[Total]) -> StudyTotal:
+    def _add_usable_totals(self, totals: Sequence[Total]) -> SummedStudyStatistics:
         """Add up the totals that are neither vetoed nor impossible. Without any, return zeros."""
         values = np.zeros(self.get_vector_length(0), np.float32)
         for total in totals:
             is_vetoed = self._split_total(total.values).is_vetoed
-            if not (is_vetoed or self.explain_impossible_total(total)):
+            if not (is_vetoed or self.explain_invalid_sum(total)):
                 values += total.values
         return self._split_total(values)
 
-    def _make_key_slice_learner(self, earlier: StudyTotal) -> KeySliceLearner:
+    def _make_key_slice_learner(self, earlier: SummedStudyStatistics) -> KeySliceLearner:
         selector = SliceSelector().advance(self.twin, earlier.means, earlier.key_slices)
         return self.learner.make_key_slice_learner(selector.heads)
 
     def _install_shared_head(self, now: float, totals: Sequence[Total]) -> SharedHead:
         twin = self.twin
-        total = self._split_total(add_totals(totals)) if totals else self._add_usable_totals(())
+        total = (
+            self._split_total(sum_batch_statistics(totals))
+            if totals
+            else self._add_usable_totals(())
+        )
         choices = total.choose_pooling()
         if self.learner.can_use_key_slices(twin.get_data()):
             report_pooling_choices(twin, now, choices)
@@ -162,17 +170,17 @@ class StudyStatisticsSummand(StatisticsSummand):
             # Select as for the latest batch, so that a twin can subtract its first one exactly.
             learner = self._make_key_slice_learner(self._add_usable_totals(totals[:-1]))
             self._chosen = rosters, learner.apply_choices(uses_key_slices)
-        record = self.learner.record_format.combine_records(
+        record = self.learner.record_format.combine_blocks_by_pooling_rule(
             total.means, total.key_slices, uses_key_slices
         )
         return install_shared_head(twin, self._chosen[1], record)
 
-    def _list_peers(self, shared: SharedHead, totals: Sequence[Total]) -> dict[str, PeerRecord]:
+    def _list_peers(self, shared: SharedHead, totals: Sequence[Total]) -> dict[str, PeerStatistics]:
         has_earlier_batch = any(self.twin.name in total.roster.names for total in totals[:-1])
         if has_earlier_batch and any(shared.learner.fits_key_slices):
             # Another head selected the key slices of that batch, so they cannot be subtracted.
             record = self.learner.split_vector(self.twin.vector)[1]
-            return {ALL_PEERS: PeerRecord(record, includes_site=True)}
+            return {ALL_PEERS: PeerStatistics(record, includes_site=True)}
         return super()._list_peers(shared, totals)
 
 

@@ -152,7 +152,7 @@ class RecordStore:
 
     def add(self, record: StatisticsRecord) -> bool:
         """Keep a verified record if it is new, and return whether the store has changed."""
-        if not self.needs_record(record.key, record.stamp):
+        if not self.is_new_or_conflicting(record.key, record.stamp):
             return False
         held = self.records.get(record.key)
         # Two different records have the same version: store the proof of the conflict instead.
@@ -163,7 +163,7 @@ class RecordStore:
         self.records[record.key] = record
         return True
 
-    def needs_record(self, key: Key, stamp: Stamp) -> bool:
+    def is_new_or_conflicting(self, key: Key, stamp: Stamp) -> bool:
         """Return whether a record is newer than the stored version, or conflicts with it."""
         if not self._keys.has_public_keys(key[0]) or (key[0], self.conflict) in self.records:
             return False

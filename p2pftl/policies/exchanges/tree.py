@@ -18,7 +18,12 @@ from p2pftl.core.plugins.requirements import Requires
 from p2pftl.learning.distillation.extension import has_extra_parameters
 from p2pftl.policies.aggregators import WeightedMean
 from p2pftl.policies.codecs import Dense
-from p2pftl.policies.exchanges.tree_parts import KINDS, TreeCodec, measure_depths, rank_twins
+from p2pftl.policies.exchanges.tree_parts import (
+    KINDS,
+    TreeCodec,
+    measure_hops_from_centre,
+    rank_root_candidates,
+)
 from p2pftl.policies.exchanges.tree_sweep import TreeExchange
 from p2pftl.policies.mixing import Metropolis
 from p2pftl.policies.partners import AllNeighbours, NoPartners
@@ -97,13 +102,13 @@ class SpanningTree(ExchangePolicy):
 
     def build(self, twin: Twin, round_trip: Callable[[str], float]) -> Exchange[Any]:
         if twin.settings.secure_aggregation:
-            return TreeSum(twin, ModelSummand(twin), rank_twins(twin.topology.graph()))
+            return TreeSum(twin, ModelSummand(twin), rank_root_candidates(twin.topology.graph()))
         return TreeExchange(twin)
 
     def predict_cost(self, graph: Graph, rounds: int, payload_bytes: int) -> ExchangeCost:
         """Predict the traffic, excluding the heartbeats that twins send during long waits."""
         branches = len(graph) - nx.number_connected_components(graph)
-        depth = max(measure_depths(graph).values())
+        depth = max(measure_hops_from_centre(graph).values())
         return ExchangeCost(
             full_messages=2 * branches * rounds,
             small_messages=(4 * graph.number_of_edges() - branches) * rounds,

@@ -81,7 +81,7 @@ OutgoingMessage = tuple[str, int, Wave, int, PartialMean]
 """Kind, round, wave, flags and values of a message that is to be sent."""
 
 
-def pack_members(mask: int) -> bytes:
+def pack_member_bitmask(mask: int) -> bytes:
     """Convert an integer bit mask of twins to the bytes of `PartialMean.members`."""
     return mask.to_bytes((mask.bit_length() + 7) // 8, "little")
 
@@ -104,10 +104,10 @@ def combine_partial_means(
     for partial_mean in partial_means:
         equal_share = partial_mean.member_bitmask.bit_count() / mask.bit_count()
         total += np.where(is_sum, equal_share, partial_mean.samples / samples) * partial_mean.values
-    return PartialMean(pack_members(mask), samples, total.astype(np.float32))
+    return PartialMean(pack_member_bitmask(mask), samples, total.astype(np.float32))
 
 
-def measure_depths(graph: Graph) -> dict[str, int]:
+def measure_hops_from_centre(graph: Graph) -> dict[str, int]:
     """Return each twin's distance in hops from the centre of its connected component.
 
     The centre is approximated by the midpoint of a long shortest path. This takes a few
@@ -130,12 +130,12 @@ def measure_depths(graph: Graph) -> dict[str, int]:
 
 
 @lru_cache(maxsize=4)  # the twins of a process share it
-def rank_twins(graph: Graph) -> dict[str, int]:
+def rank_root_candidates(graph: Graph) -> dict[str, int]:
     """Rank the twins as candidates for the tree's root, with 0 for the most central.
 
     With this ranking only one twin starts a wave unless there are faults, and the tree is shallow.
     """
-    depths = measure_depths(graph)
+    depths = measure_hops_from_centre(graph)
     return {name: i for i, name in enumerate(sorted(depths, key=lambda one: (depths[one], one)))}
 
 
@@ -191,7 +191,7 @@ def read_message(
         or not (0 <= root < twins or ((attempt, root) == NO_WAVE and header.kind != SUM))
         or flags > IS_CHILD | ASKS | IS_LATE | HAS_SENT
         or mask >> twins
-        or partial_mean.members != pack_members(mask)
+        or partial_mean.members != pack_member_bitmask(mask)
         or bool(len(partial_mean.values)) != bool(has_mean and mask)
     ):
         raise MessageError(

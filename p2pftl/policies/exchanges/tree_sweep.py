@@ -80,7 +80,7 @@ from p2pftl.policies.exchanges.tree_parts import (
 )
 from p2pftl.policies.server.similarity import mask_tensor_kinds
 from p2pftl.twin import io
-from p2pftl.twin.messaging import RoundState, draft_message_header
+from p2pftl.twin.messaging import RoundState, make_round_header_template
 from p2pftl.twin.transport.mailbox import ReceivedUpdate
 from p2pftl.twin.transport.value_checks import MAX_VALUE
 from p2pftl.twin.twin import Twin
@@ -157,7 +157,7 @@ class TreeExchange(Exchange[TreeExchangeState]):
         self.served: set[tuple[str, int]] = set()
         self._index = twin.settings.everyone.index(twin.name)
         self._neighbours = twin.topology.neighbours(twin.name)
-        self._ranks = tree.rank_twins(twin.topology.graph())
+        self._ranks = tree.rank_root_candidates(twin.topology.graph())
         self._deadline = twin.settings.pace.closing_time(0.0, all_received=False)
         self._now = 0.0
         self._offered: Vector | None = None  # between `share` and `aggregate`
@@ -196,7 +196,7 @@ class TreeExchange(Exchange[TreeExchangeState]):
             self._end_round({})
             return
         own = PartialMean(
-            tree.pack_members(1 << self._index), max(1, current.training_samples), vector
+            tree.pack_member_bitmask(1 << self._index), max(1, current.training_samples), vector
         )
         # The parent would refuse the mean of a whole subtree with one diverged model in it.
         is_sound = np.abs(twin.shared_model.vector).max(initial=0.0) <= MAX_VALUE
@@ -632,7 +632,7 @@ class TreeExchange(Exchange[TreeExchangeState]):
         )
         ranges = self._find_ranges(number)
         payload = tree.pack_payload(wave, flags, partial_mean)
-        draft = draft_message_header(
+        draft = make_round_header_template(
             kind, self._now, about, twin.settings, twin.task.layout.digest, ranges, payload, 1
         )
         header = replace(draft, sender=twin.name, incarnation=twin.incarnation)

@@ -49,10 +49,10 @@ from p2pftl.learning.distillation.interfaces import require_task
 from p2pftl.learning.lda.class_statistics import (
     get_last_weight_shape,
 )
-from p2pftl.learning.lda.private_statistics import get_release_shapes
+from p2pftl.learning.lda.private_statistics import get_noisy_statistics_shapes
 from p2pftl.learning.lda.projection import count_projected_dims
 from p2pftl.learning.lda.record_format import TargetKind
-from p2pftl.learning.privacy.settings import make_leak_conflict
+from p2pftl.learning.privacy.settings import make_privacy_leak_conflict
 from p2pftl.learning.tasks.interfaces import TwinSetup
 from p2pftl.learning.tasks.multilabel.policy import Multilabel
 from p2pftl.learning.tasks.regression.policy import Regression
@@ -131,10 +131,10 @@ class LdaHead(LdaSettings):
             yield Conflict("privacy", problem, fix)
         if self.privacy and self.min_images_per_class > 1:
             leak = "one patient could decide whether a whole class is sent"
-            yield make_leak_conflict("knowledge.min_images_per_class", leak, "leave it out")
+            yield make_privacy_leak_conflict("knowledge.min_images_per_class", leak, "leave it out")
         if self.privacy and self.min_patients > 1:
             leak = "members would learn whether a twin has at least min_patients patients"
-            yield make_leak_conflict("knowledge.min_patients", leak, "leave it out")
+            yield make_privacy_leak_conflict("knowledge.min_patients", leak, "leave it out")
         if self.privacy:
             for key in ("shrink", "towards"):
                 if getattr(self, key) not in (getattr(LdaHead, key), 0.3):  # an earlier default
@@ -169,11 +169,11 @@ class LdaHead(LdaSettings):
         return replace(self, averaged_twins=1 if self.stores_head else count)
 
     def extra_layout(self, spec: ModelSpec, layout: ParameterLayout) -> ParameterLayout:
-        record_format = self.get_record_format(layout)
+        record_format = self.get_statistics_format(layout)
         width = get_last_weight_shape(layout)[1]
         shapes = record_format.get_block_shapes(width)
         if self.privacy:
-            shapes = get_release_shapes(record_format.classes, count_projected_dims(width))
+            shapes = get_noisy_statistics_shapes(record_format.classes, count_projected_dims(width))
         parts = ("sum", "product", "count", "noise")[: len(shapes)]
         blocks = record_format.blocks
         prefixes = [f"{self.prefix}{k}." for k in range(blocks)] if blocks > 1 else [self.prefix]

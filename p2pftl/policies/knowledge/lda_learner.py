@@ -27,13 +27,13 @@ from p2pftl.learning.lda.class_statistics import (
     sum_log_losses,
 )
 from p2pftl.learning.lda.projection import Floats
-from p2pftl.learning.lda.record_format import RecordFormat
+from p2pftl.learning.lda.record_format import StatisticsFormat
 from p2pftl.learning.lda.ridge import LinearHead, Ridge, apply_temperature, replace_head
 from p2pftl.learning.lda.site_head import (
     OWN,
     SHARED,
     LocalData,
-    PeerRecord,
+    PeerStatistics,
     SiteHead,
     fit_site_head,
 )
@@ -76,9 +76,9 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         return (False,) * self.record_format.blocks
 
     @property
-    def record_format(self) -> RecordFormat:
+    def record_format(self) -> StatisticsFormat:
         """The format of the twin's statistics."""
-        return self.policy.get_record_format(self.base.layout)
+        return self.policy.get_statistics_format(self.base.layout)
 
     @property
     def epsilon(self) -> float | None:
@@ -147,7 +147,7 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         is_finite = np.asarray(np.isfinite(images[0].embeddings).all(1))
         train = [block.select_rows(is_finite).average_bags() for block in images]
         validation = self.read_rows(vector, "validation", round, data)
-        blocks = self.record_format.split_record(
+        blocks = self.record_format.split_statistics_into_blocks(
             self._sum_frozen_rows(vector, round, data, is_finite)
         )
         is_fitted = np.ones(len(train[0].labels), np.bool_)
@@ -263,13 +263,15 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         state: dict[str, Any] = {"statistics": zlib.crc32(own.data)}
         has_changed = state["statistics"] != earlier.get("statistics")
         if not self.policy.stores_head and (has_changed or round < self.exact_rounds):
-            learner = self.choose_local_learner(vector, round, data)
+            learner = self.choose_local_pooling_learner(vector, round, data)
             vector = learner.replace_statistics(
                 vector, learner.compute_frozen_statistics(vector, round, data)
             )
         return LocalTrainingResult(vector, loss, 0, 0, 0.0, state)
 
-    def choose_local_learner(self, vector: Vector, round: int, data: CurrentData) -> LdaLearner:
+    def choose_local_pooling_learner(
+        self, vector: Vector, round: int, data: CurrentData
+    ) -> LdaLearner:
         """Return the learner of the pooling rules that the twin's own patients favour."""
         return self
 
@@ -291,7 +293,9 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
             if not (is_allowed & is_rare).any():
                 break
             is_allowed &= ~is_rare
-        return self.ledger.select_for_exact_release(images, is_allowed, self.policy.min_patients)
+        return self.ledger.select_images_for_noiseless_sharing(
+            images, is_allowed, self.policy.min_patients
+        )
 
     def _mask_sent_images(self, data: CurrentData) -> RowMask:
         images = self.base.cohort("train", data)
@@ -337,7 +341,7 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         is_sent = self._mask_sent_images(data) if batch is None else batch
 
         def measure_blocks() -> Vector:
-            blocks = self.record_format.split_record(total)
+            blocks = self.record_format.split_statistics_into_blocks(total)
             pairs = zip(self._read_sent_rows(vector, round, data, is_sent), blocks, strict=True)
             losses = [
                 self._measure_block_losses(*sent, block, weight, data) for sent, block in pairs
@@ -361,10 +365,12 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         ridge = Ridge(total, rows.classes, self.get_settings(data).penalty)
         if rows.values is not None or not ridge.solve():
             return np.zeros((rows.classes, 1 + len(INVERSE_TEMPERATURES)))
-        mask = rows.mask_scored_rows()
+        mask = rows.mask_evaluation_rows()
         rows = rows.select_rows(mask)
         logits = compute_held_out_logits(ridge, rows, is_fitted[mask], weight)
-        return weight * sum_log_losses(rows.pool_with_offsets(logits), rows.labels[rows.case_rows])
+        return weight * sum_log_losses(
+            rows.pool_offset_corrected_logits(logits), rows.labels[rows.case_rows]
+        )
 
     def select_images_to_release(self, images: Cohort, unreleased: RowMask) -> RowMask:
         """Return a mask of the training images whose statistics the twin will share next."""
@@ -380,14 +386,14 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         """
         return self._sum_rows(vector, round, data, rows).astype(np.float64)
 
-    def explain_impossible_total(self, total: Vector, noise_shares: Iterable[float]) -> str:
+    def explain_invalid_sum(self, total: Vector, noise_shares: Iterable[float]) -> str:
         """Return why no patients could have produced a sum of batches, or "" if some could.
 
         Args:
             noise_shares: the possible sums of the members' `noise_share`
         """
         classes = self.record_format.classes
-        blocks = self.record_format.split_record(total)
+        blocks = self.record_format.split_statistics_into_blocks(total)
         if all(has_valid_scatter(block, classes, FIXED_POINT_ROUNDING) for block in blocks):
             return ""
         return "a count or the variance of a feature is negative"
@@ -425,7 +431,7 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         return self.record_format.fit_heads(record, self.get_settings(data).penalty)
 
     def fit_site_heads(
-        self, vector: Vector, round: int, data: CurrentData, peers: Mapping[str, PeerRecord]
+        self, vector: Vector, round: int, data: CurrentData, peers: Mapping[str, PeerStatistics]
     ) -> list[SiteHead]:
         """Weigh the peers and fit the twin's heads, unless records and images are unchanged.
 
@@ -437,10 +443,10 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         return self._get_or_compute("site heads", images, [vector, np.array([*peers])], compute)
 
     def _fit_site_heads(
-        self, vector: Vector, round: int, data: CurrentData, peers: Mapping[str, PeerRecord]
+        self, vector: Vector, round: int, data: CurrentData, peers: Mapping[str, PeerStatistics]
     ) -> list[SiteHead]:
         record_format = self.record_format
-        totals = record_format.split_record(self.split_vector(vector)[1])
+        totals = record_format.split_statistics_into_blocks(self.split_vector(vector)[1])
         heads = []
         for k, local in enumerate(self.read_local_data(vector, round, data)):
             blocks = {name: peer.select_block(record_format, k) for name, peer in peers.items()}
@@ -449,25 +455,25 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
             heads.append(fit_site_head(local, shared, blocks))
         return heads
 
-    def subtract_own_release(
+    def subtract_own_statistics(
         self, vector: Vector, round: int, data: CurrentData, released: RowMask
-    ) -> PeerRecord:
+    ) -> PeerStatistics:
         """Return the sum in `vector` as one peer, if possible without the twin's own images.
 
         That is impossible if the released patients' images or labels have changed.
         """
         total = self.split_vector(vector)[1]
         if not released.any():
-            return PeerRecord(total)
+            return PeerStatistics(total)
         rest = total - self._sum_frozen_rows(vector, round, data, released)
         classes = self.record_format.classes
-        blocks = self.record_format.split_record(rest)
+        blocks = self.record_format.split_statistics_into_blocks(rest)
         filled = (block for block in blocks if get_class_counts(block, classes).any())
         if all(has_valid_scatter(block, classes) for block in filled):
-            return PeerRecord(rest)
-        return PeerRecord(total, includes_site=True)
+            return PeerStatistics(rest)
+        return PeerStatistics(total, includes_site=True)
 
-    def install_heads(
+    def write_heads_to_vector(
         self, vector: Vector, heads: Sequence[LinearHead | None], temperatures: Sequence[float]
     ) -> Vector:
         """Return `vector` with the calibrated heads of all blocks as the model's last layer."""
@@ -499,7 +505,7 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         logits = {}
         for name, learner, head in ((SHARED, shared, shared_head), (OWN, local, local_head)):
             rows = images if any(learner.fits_key_slices) else images.average_bags()
-            logits[name] = rows.pool_cases(rows.apply_head(head))
+            logits[name] = rows.pool_outputs_per_case(rows.apply_head(head))
         return logits
 
     def _choose_compared_learners(

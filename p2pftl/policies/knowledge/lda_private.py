@@ -24,11 +24,11 @@ from p2pftl.learning.lda.projection import Floats, Projection
 from p2pftl.learning.lda.ridge import LinearHead, replace_head
 from p2pftl.learning.lda.site_head import (
     ALL_PEERS,
-    PeerRecord,
+    PeerStatistics,
     SiteHead,
 )
 from p2pftl.learning.lda.site_rows import SiteRows
-from p2pftl.learning.lda.total_checks import explain_impossible_total
+from p2pftl.learning.lda.total_checks import explain_invalid_sum
 from p2pftl.learning.privacy.ledger import RowMask
 from p2pftl.learning.privacy.settings import RELEASED_TEST, Privacy
 from p2pftl.policies.knowledge.lda_learner import LdaLearner
@@ -95,7 +95,7 @@ class PrivateLdaLearner(LdaLearner):
         histogram = np.zeros((2, BINS))
         if rows.any():
             (images,) = self.read_images(
-                self.build_public_vector(total), RELEASED_TEST, round, data
+                self.build_public_model_vector(total), RELEASED_TEST, round, data
             )
             with np.errstate(all="ignore"):  # an attacker's backbone may overflow
                 cases = images.select_rows(rows).average_bags()
@@ -115,12 +115,12 @@ class PrivateLdaLearner(LdaLearner):
         """Convert multiples of one release's noise variance to variances."""
         return [share * self.privacy.plan_release()[0] ** 2 for share in noise_shares]
 
-    def explain_impossible_total(self, total: Vector, noise_shares: Iterable[float]) -> str:
+    def explain_invalid_sum(self, total: Vector, noise_shares: Iterable[float]) -> str:
         assert self.projection is not None
         variances = self.list_noise_variances(noise_shares)
         classes = self.record_format.classes
         axes = self.projection.matrix.shape[1]
-        return explain_impossible_total(total.astype(np.float64), classes, axes, variances)
+        return explain_invalid_sum(total.astype(np.float64), classes, axes, variances)
 
     def _sum_clipped(self, images: SiteRows, mask: RowMask) -> Floats:
         assert self.projection is not None
@@ -157,20 +157,20 @@ class PrivateLdaLearner(LdaLearner):
         classes = self.record_format.classes
         return private.fit_public_head(total.astype(np.float64), classes, self.projection)
 
-    def build_public_vector(self, total: Vector) -> Vector:
+    def build_public_model_vector(self, total: Vector) -> Vector:
         """Return the parameters of the initial network with the public head of `total`."""
         initial = np.concatenate((self.base.initial_parameters(), total))
         return replace_head(initial, self.fit_public_head(total), self.base.layout)
 
-    def subtract_own_release(
+    def subtract_own_statistics(
         self, vector: Vector, round: int, data: CurrentData, released: RowMask
-    ) -> PeerRecord:
+    ) -> PeerStatistics:
         (train,) = self.read_images(vector, "train", round, data)
         own = np.append(self._sum_clipped(train, released), 0.0)  # the noise stays
-        return PeerRecord((self.split_vector(vector)[1] - own).astype(np.float32))
+        return PeerStatistics((self.split_vector(vector)[1] - own).astype(np.float32))
 
     def _fit_site_heads(
-        self, vector: Vector, round: int, data: CurrentData, peers: Mapping[str, PeerRecord]
+        self, vector: Vector, round: int, data: CurrentData, peers: Mapping[str, PeerStatistics]
     ) -> list[SiteHead]:
         with np.errstate(all="ignore"):  # an attacker's backbone may overflow
             (local,) = self.read_local_data(vector, round, data)

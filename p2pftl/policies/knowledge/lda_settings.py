@@ -14,7 +14,7 @@ from p2pftl.learning.lda.class_statistics import (
     ShrinkageTarget,
     get_last_weight_shape,
 )
-from p2pftl.learning.lda.record_format import RecordFormat, TargetKind
+from p2pftl.learning.lda.record_format import StatisticsFormat, TargetKind
 from p2pftl.learning.lda.ridge import (
     Penalty,
     replace_head,
@@ -67,16 +67,16 @@ class LdaSettings(ParameterExtension):
     is_live: bool = field(default=False, metadata={"key": False})
 
     @property
-    def sums_key_slices(self) -> bool:
+    def secure_sum_includes_key_slices(self) -> bool:
         """Whether a secure sum has room for key slices. All members must agree on its length."""
         return self.compares_pooling and (self.has_studies or self.is_live)
 
     def count_masked_values(self, shared: int, layout: ParameterLayout) -> int:
         if not self.compares_pooling:
             return shared
-        record_format = self.get_record_format(strip_extra_layout(layout))
+        record_format = self.get_statistics_format(strip_extra_layout(layout))
         record = shared - record_format.blocks  # the choices of pooling are not sent
-        if not self.sums_key_slices:
+        if not self.secure_sum_includes_key_slices:
             return record
         return 2 * (record + math.prod(record_format.loss_shape)) + 1  # see `lda_study_sum`
 
@@ -95,14 +95,14 @@ class LdaSettings(ParameterExtension):
         """Return whether each block's head in a parameter vector was fitted to key slices."""
         return tuple(self.compares_pooling and bool(value) for value in vector[-blocks:])
 
-    def get_record_format(self, layout: ParameterLayout) -> RecordFormat:
+    def get_statistics_format(self, layout: ParameterLayout) -> StatisticsFormat:
         """Return the format of the statistics for a model with this layout."""
-        return RecordFormat(self.kind, get_last_weight_shape(layout)[0])
+        return StatisticsFormat(self.kind, get_last_weight_shape(layout)[0])
 
     def set_head(self, model: Vector, statistics: Vector, layout: ParameterLayout) -> Vector:
         """Return the model with an LDA head fitted to the class statistics, if there are any."""
         if self.stores_head or self.privacy:
             return model
-        record_format = self.get_record_format(layout)
+        record_format = self.get_statistics_format(layout)
         heads = record_format.fit_heads(statistics, self.merged_penalty)
         return replace_head(model, record_format.join_heads(heads), layout)

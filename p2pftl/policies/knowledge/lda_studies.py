@@ -60,7 +60,7 @@ class KeySliceLearner(LdaLearner):
                 is_key = select_key_slices(rows.apply_head(selector), rows.labels, rows.bags)
                 masks.append(is_key & rows.mask_usable_rows())
             else:
-                masks.append(rows.mask_local_rows(self.get_settings(data).penalty))
+                masks.append(rows.mask_local_training_rows(self.get_settings(data).penalty))
         return masks
 
     def read_local_data(self, vector: Vector, round: int, data: CurrentData) -> list[LocalData]:
@@ -103,7 +103,9 @@ class KeySliceLearner(LdaLearner):
         # With `min_patients`, the ledger replaces the proposal by a patient's first selection.
         marked = replace(images, bags=replace(images.bags, is_key=proposed))
         min_patients = self.policy.min_patients
-        is_key = self.ledger.select_for_exact_release(marked, is_sent, min_patients)[is_sent]
+        is_key = self.ledger.select_images_for_noiseless_sharing(marked, is_sent, min_patients)[
+            is_sent
+        ]
         if not has_labels:
             return [is_key]
         if min_patients == 1:
@@ -174,9 +176,11 @@ class StudyLdaLearner(LdaLearner):
             return self, self
         key_slices = self.make_key_slice_learner()
         shared = key_slices if any(self.policy.read_pooling_choices(vector)) else self
-        return shared, self.choose_local_learner(vector, round, data)
+        return shared, self.choose_local_pooling_learner(vector, round, data)
 
-    def choose_local_learner(self, vector: Vector, round: int, data: CurrentData) -> LdaLearner:
+    def choose_local_pooling_learner(
+        self, vector: Vector, round: int, data: CurrentData
+    ) -> LdaLearner:
         if not self.can_use_key_slices(data):
             return self
         key_slices = self.make_key_slice_learner()

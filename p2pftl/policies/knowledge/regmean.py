@@ -232,17 +232,21 @@ class RegMeanLearner(ExtendedLearner[RegMean]):
         self, model: Vector, round: int, data: CurrentData
     ) -> dict[str, Vector] | None:
         """Return each layer's Gram matrix [groups, d, d], or None if no image may be used."""
-        from p2pftl.learning.networks.layer_inputs import GramRecorder  # imports torch
+        from p2pftl.learning.networks.layer_inputs import GramMatrixRecorder  # imports torch
 
         task = self.base
         cohort = self.base.cohort("train", data)
         everyone = np.ones(len(cohort), np.bool_)
         rows = np.flatnonzero(
-            task.ledger.select_for_exact_release(cohort, everyone, self.policy.min_patients)
+            task.ledger.select_images_for_noiseless_sharing(
+                cohort, everyone, self.policy.min_patients
+            )
         )
         if not len(rows):
             return None
-        recorder = GramRecorder({n: task.model.parameters[n] for n in self._list_layers(round)})
+        recorder = GramMatrixRecorder(
+            {n: task.model.parameters[n] for n in self._list_layers(round)}
+        )
         with recorder:
             task.compute_image_logits(model, cohort.select(rows), round)
         return {name: gram.cpu().numpy() for name, gram in recorder.grams.items()}

@@ -11,7 +11,7 @@ from p2pftl.reporting.results.evaluation.headline import (
     LOCAL,
     TRANSFER,
     Headline,
-    read_headline,
+    read_headline_score,
 )
 from p2pftl.reporting.results.formatting import NO_VALUE, format_percent
 from p2pftl.reporting.results.run_state import RunState
@@ -47,7 +47,7 @@ def format_value(value: float | None, metric: Metric = SHARE, sign: str = "") ->
     return f"{100 * value:+.1f}\u00a0points".replace("-", "−") if sign else format_percent(value)
 
 
-def format_limits(interval: Interval, metric: Metric = SHARE, sign: str = "") -> str:
+def format_confidence_limits(interval: Interval, metric: Metric = SHARE, sign: str = "") -> str:
     """Format confidence limits without their unit, or return "" if there are none."""
     if not interval or interval[1] is None:
         return ""
@@ -57,12 +57,12 @@ def format_limits(interval: Interval, metric: Metric = SHARE, sign: str = "") ->
 def format_estimate(interval: Interval, metric: Metric = SHARE, sign: str = "") -> str:
     """Format a value with its confidence interval in ASCII: "0.912 (95 % CI 0.850 to 0.951)"."""
     text = format_value(interval[0] if interval else None, metric, sign)
-    if limits := format_limits(interval, metric, sign):
+    if limits := format_confidence_limits(interval, metric, sign):
         text += f" (95 % CI {limits})"
     return text.replace("−", "-").replace("\u00a0", " ")
 
 
-def judge_difference(difference: Sequence[Any], metric: Metric) -> str:
+def classify_difference(difference: Sequence[Any], metric: Metric) -> str:
     """Return "better" or "worse" if a difference's interval excludes 0, else "same" or UNCLEAR."""
     value, low, high = difference
     if not value and low is None:
@@ -72,7 +72,7 @@ def judge_difference(difference: Sequence[Any], metric: Metric) -> str:
     return "better" if metric.is_better(value, 0.0) else "worse"
 
 
-def name_gain(baseline: str, metric: Metric) -> str:
+def format_gain_title(baseline: str, metric: Metric) -> str:
     """Return the title of a gain. For an error, a negative difference is an improvement."""
     if metric.higher_is_better:
         return GAIN_TITLES[baseline]
@@ -84,7 +84,7 @@ def describe_scope(headline: Headline, state: RunState) -> str:
     patients = "patients" if state.facts.split_unit == "patient" else "images"
     site = "honest site" if state.attackers else "site"
     if state.site:
-        model = "the model" if state.has_one_own_twin else "each twin's model"
+        model = "the model" if state.hosts_single_twin else "each twin's model"
         return f"{model} on its test {patients} at this site"
     if headline.scope == "left_out" or state.facts.data.get("tested_site"):
         return f"every {site}'s model on {patients} of sites that were left out of training"
@@ -105,28 +105,29 @@ def list_headline_lines(headline: Headline, state: RunState) -> Iterator[str]:
     yield f"  {metric.title} {format_estimate(headline.score, metric)}"
     for name in GAIN_TITLES:
         if gain := headline.gains.get(name):
-            line = f"  {name_gain(name, metric)} {format_estimate(gain.difference, metric, '+')}"
+            gain_title = format_gain_title(name, metric)
+            line = f"  {gain_title} {format_estimate(gain.difference, metric, '+')}"
             if gain.difference[1] is not None:
-                line += f": {judge_difference(gain.difference, metric)}"
+                line += f": {classify_difference(gain.difference, metric)}"
             yield line
 
 
 def list_other_test_scores(summary: SummaryDict) -> Iterator[str]:
     """Yield the scores on test sets that the headline does not cover, such as a backdoor's."""
-    headline = read_headline(summary)
+    headline = read_headline_score(summary)
     for metric in read_metrics(summary).leading_on_all_tests:
         value = summary["mean"].get(metric.key)
         if metric.test not in ("", "own", headline.scope) and value is not None:
             yield f"{metric.title}: {format_value(value, metric)}"
 
 
-def describe_gain(headline: Headline, baseline: str) -> str:
+def describe_gain_over_baseline(headline: Headline, baseline: str) -> str:
     """Compare the headline with a baseline in one sentence, or return "" without that gain."""
     if not (gain := headline.gains.get(baseline)):
         return ""
     title = BASELINE_TITLES[baseline]
     score = format_value(gain.baseline[0], headline.metric)
-    outcome = judge_difference(gain.difference, headline.metric)
+    outcome = classify_difference(gain.difference, headline.metric)
     if outcome == "same":
         return f"{title.capitalize()} reaches the same score."
     if gain.difference[1] is None:

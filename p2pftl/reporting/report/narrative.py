@@ -31,7 +31,7 @@ def describe_setup(history: RunHistory) -> str:
     if state.plan is None:
         return "The plan of this run was not recorded."
     facts = state.facts
-    count = len(history.list_working_twins())
+    count = len(history.list_active_twins())
     model = state.facts.model
     kind = _DATA_PHRASES.get(facts.data.get("use", ""), "images")
     if state.plan.synthetic:

@@ -166,7 +166,7 @@ def tabulate_attacks(audit: Audit) -> list[list[str]]:
     return rows if audit["claimed"] else [row[:-2] for row in rows]
 
 
-def explain_table(audit: Audit) -> dict[str, str]:
+def explain_audit_table(audit: Audit) -> dict[str, str]:
     """Return explanations of the attacks and technical terms in the audit table."""
     lines = {name.replace("_", " "): _ATTACKS[name] for name in audit["attacks"]}
     lines["by guessing"] = "the TPR that guessing reaches; it is above 1 % if trials are few"

@@ -13,7 +13,7 @@ from p2pftl.core.metrics import MetricSet
 from p2pftl.reporting.results.evaluation.confounding import SiteConfounding
 from p2pftl.reporting.results.evaluation.headline import (
     Headline,
-    read_headline,
+    read_headline_score,
 )
 from p2pftl.reporting.results.event_log import EVENTS_FILE, compute_event_digest, read_events
 from p2pftl.reporting.results.history import IncidentSpan, RunHistory, build_history
@@ -63,7 +63,7 @@ class RunRecord:
     @property
     def headline(self) -> Headline:
         """The main result of the run."""
-        return read_headline(self.summary)
+        return read_headline_score(self.summary)
 
     @cached_property
     def profiles(self) -> Profiles:
@@ -73,7 +73,7 @@ class RunRecord:
     @cached_property
     def incident_spans(self) -> list[IncidentSpan]:
         """The incidents, numbered in order of their start."""
-        return self.history.number_incidents()
+        return self.history.number_incidents_by_start()
 
     @cached_property
     def scanners(self) -> list[ScannerRecord]:

@@ -195,12 +195,12 @@ class RunHistory:
         records = self.last_state.records.last.values()
         return any(a != b for a, b in self.influence) or any(one.used > 1 for one in records)
 
-    def list_working_twins(self) -> list[str]:
+    def list_active_twins(self) -> list[str]:
         """Return the twins' names, excluding remote twins that were never seen to be active."""
         rows = self.last_state.rows.values()
         return [row.name for row in rows if not row.is_remote or row.name in self.join_times]
 
-    def number_incidents(self) -> list[IncidentSpan]:
+    def number_incidents_by_start(self) -> list[IncidentSpan]:
         """Number the incidents from 1 in order of their start, and return them in this order."""
         ordered = sorted(self.incident_spans, key=lambda span: (span.start, span.kind, span.twins))
         for number, span in enumerate(ordered, 1):

@@ -225,7 +225,7 @@ class RunState:
         return self.metrics.leading
 
     @property
-    def clock_name(self) -> str:
+    def time_axis_label(self) -> str:
         """The label for event times: "elapsed time" or "virtual time"."""
         return "elapsed time" if self.is_live else "virtual time"
 
@@ -235,7 +235,7 @@ class RunState:
         return [row for row in self.rows.values() if not row.is_remote]
 
     @property
-    def has_one_own_twin(self) -> bool:
+    def hosts_single_twin(self) -> bool:
         """Whether this is a live run in which the local site hosts exactly one twin."""
         return bool(self.site) and len(self.local_twin_statuses) == 1
 
@@ -245,7 +245,7 @@ class RunState:
         return [row for row in self.local_twin_statuses if row.name not in self.attackers]
 
     @property
-    def is_endless(self) -> bool:
+    def runs_indefinitely(self) -> bool:
         """Whether this is a live run that keeps learning from new studies indefinitely."""
         return bool(self.facts.live and self.facts.live.get("new_studies"))
 
@@ -257,7 +257,7 @@ class RunState:
         current cycle.
         """
         plan = self.early_stop or self.plan
-        if plan and self.is_endless:
+        if plan and self.runs_indefinitely:
             rows = self.local_twin_statuses or self.rows.values()
             return max(1, -(-max(row.round for row in rows) // plan.rounds)) * plan.rounds
         if plan and self.facts.live:  # an interrupted secure sum adds rounds
@@ -378,7 +378,7 @@ class RunState:
         """Convert the round number of an event to one that counts from 1."""
         return number - self.first_round + 1
 
-    def name_score(self, split: str, key: str = "") -> str:
+    def format_score_title(self, split: str, key: str = "") -> str:
         """Return a title for the twins' scores on `split` that sets them apart from the headline.
 
         Args:

@@ -31,8 +31,8 @@ from p2pftl.scanner.monitor.phantom_slices import MeasuredSlice
 from p2pftl.scanner.qa.limits import WATER, HuRanges, LimitRule, QaProtocol, find_rules
 from p2pftl.scanner.qa.protocol_charts import (
     PhantomScan,
-    find_chart_label,
-    find_failure,
+    explain_phantom_scan_failure,
+    find_control_chart_name,
     record_phantom_scan,
 )
 from p2pftl.scanner.qa.verdicts import QaPolicy
@@ -282,7 +282,7 @@ def _judge_scans(
         data = record_phantom_scan(log, scan, policy, names)
         if data is None:
             data = _judge_without_charts(log, scan, policy, names)
-        label = find_chart_label(log, scan)
+        label = find_control_chart_name(log, scan)
         day = None
         if scan.t is not None:
             day = (scan.t - first.setdefault(label, scan.t)) / SECONDS_PER_DAY
@@ -301,7 +301,9 @@ def _judge_without_charts(
     empty_log = DeviceLog.create("phantom", 0.0, source="qa")
     data = record_phantom_scan(empty_log, replace(scan, t=0.0), policy, names)
     assert data is not None  # the first scan of a log is always recorded
-    if failure := find_failure(log, scan, policy, names):  # this includes the baseline of the noise
+    if failure := explain_phantom_scan_failure(
+        log, scan, policy, names
+    ):  # this includes the baseline of the noise
         data["values"] |= {"status": "fail", "reason": failure}
     cause = "no date in the header" if scan.t is None else "same time as the one before"
     data["values"]["reason"] += f"; {cause}, so not on the control charts"

@@ -24,10 +24,10 @@ from p2pftl.scanner.qa.charts import ControlCharts, PhantomBaseline
 from p2pftl.scanner.qa.lifecycle import REBASELINING_SERVICES
 from p2pftl.scanner.qa.limits import QaProtocol, apply_rules, find_rules
 from p2pftl.scanner.qa.protocol import PhantomReading
-from p2pftl.scanner.qa.protocol_charts import match_known_diameter
+from p2pftl.scanner.qa.protocol_charts import snap_to_known_diameter
 from p2pftl.scanner.qa.verdicts import QaPolicy, QaVerdict
 from p2pftl.scanner.readers.headers import NO_SITE_RULE, SitePhantomRule
-from p2pftl.scanner.readers.qa_table import DatedReading, QaTable, TableSubject, read_qa_table
+from p2pftl.scanner.readers.qa_table import DatedReading, QaTable, TargetScanner, read_qa_table
 from p2pftl.scanner.state.log import DeviceLog
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY
 
@@ -90,7 +90,7 @@ def import_history(
         log = ingest.logs[name].copy() if name in ingest.logs else DeviceLog.create(name, now)
         protocol = scan.protocol if scan else _find_only_protocol(log)
         others = ingest.logs.keys() - {name}
-        subject = TableSubject(name, parse_vendor(device.vendor), protocol, others)
+        subject = TargetScanner(name, parse_vendor(device.vendor), protocol, others)
         table = _select_new_rows(read_qa_table(table_path, subject, now), log)
         # Extend the copy of the log, then save its new entries.
         known = len(log)
@@ -149,7 +149,7 @@ def _select_new_rows(table: QaTable, log: DeviceLog) -> QaTable:
     logged = {(scan.t, scan.protocol.label) for scan in _list_logged_readings(log, "past_qa")}
     readings = {}
     for scan in table.readings:
-        protocol = match_known_diameter(scan.protocol, log.state.protocols)
+        protocol = snap_to_known_diameter(scan.protocol, log.state.protocols)
         key = (scan.t, protocol.label)
         if key not in logged and scan.t < starts.get(protocol.label, math.inf):
             readings[key, repr(scan.reading)] = replace(scan, protocol=protocol)
@@ -268,7 +268,7 @@ def _replay_period(
 def _build_log_data(scan: DatedReading, verdict: QaVerdict, policy: QaPolicy) -> dict[str, Any]:
     """Build the data of a `past_qa` entry, which has the fields of a `qa` entry."""
     verdict = replace(verdict, reasons=(*verdict.reasons, "imported"))
-    values = verdicts.build_qa_values(scan.reading, verdict, scan.t, None)
+    values = verdicts.build_qa_log_values(scan.reading, verdict, scan.t, None)
     return {
         "protocol": scan.protocol.label,
         "settings": asdict(scan.protocol),
@@ -285,7 +285,7 @@ def _compare_with_baseline(
 
     The table's values come from other software, which may measure other regions.
     """
-    result = protocols.get(match_known_diameter(scan.protocol, protocols).label)
+    result = protocols.get(snap_to_known_diameter(scan.protocol, protocols).label)
     if result is None or not result.baseline.n:
         yield f"the table gives no baseline for the latest DICOM scan ({scan.protocol.label})"
         return

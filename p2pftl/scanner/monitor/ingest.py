@@ -25,9 +25,9 @@ from p2pftl.data.dicom.dicom_file import read_dicom_header
 from p2pftl.scanner.monitor.exam_log import record_changed_exams
 from p2pftl.scanner.monitor.ingest_outcomes import (
     FILE_GONE,
-    classify_refusal,
+    classify_read_error,
     is_successful_read,
-    open_readable,
+    open_dicom_or_raise,
 )
 from p2pftl.scanner.monitor.ingest_store import (
     SERIES_DESCRIBED,
@@ -130,14 +130,14 @@ class DicomIngest:
         new_phantom = False
         readings = []
         try:
-            with open_readable(path, where) as file:
+            with open_dicom_or_raise(path, where) as file:
                 content = self._read(file, where)
                 if isinstance(content, list) and content[0].phantom:
                     new_phantom = not self.store.was_key_seen(content[0].instance)
                     if new_phantom:
                         readings = measure_received_phantom(file, content, now, where)
         except DataError as problem:
-            result = IngestResult(classify_refusal(path, problem.code))
+            result = IngestResult(classify_read_error(path, problem.code))
         else:
             if isinstance(content, str):
                 result = IngestResult(content)

@@ -17,7 +17,7 @@ NOT_DICOM = "other"  # not DICOM, and its name does not suggest it
 
 
 @contextmanager
-def open_readable(path: Path, where: str) -> Iterator[BinaryIO]:
+def open_dicom_or_raise(path: Path, where: str) -> Iterator[BinaryIO]:
     """Open a DICOM file, turning read errors into a DataError that reveals no path or value."""
     try:
         with open_dicom_file(path, where, MULTI_FRAME_FILE_CAP) as file:
@@ -42,7 +42,7 @@ def is_successful_read(outcome: str) -> bool:
     return outcome in ("image", "phantom", "report", "again")
 
 
-def classify_refusal(path: Path, code: str) -> str:
+def classify_read_error(path: Path, code: str) -> str:
     """Return the outcome of a file that could not be read, from its error code.
 
     A file without DICOM content is an error only if its name suggests DICOM; others, such as a

@@ -15,7 +15,7 @@ from p2pftl.scanner.monitor.phantom_slices import (
     UNIFORM,
     UNKNOWN_INSERTS,
     MeasuredSlice,
-    assign_slices,
+    assign_slices_to_phantom_modules,
     measure_distance_from_water,
 )
 from p2pftl.scanner.qa.limits import WATER, QaProtocol
@@ -105,7 +105,7 @@ def analyse_phantom_image(hu: npt.ArrayLike, pixel_mm: float) -> dict[str, Any]:
     from p2pftl.scanner.qa.phantom_position import find_phantom
 
     view = find_phantom(hu, pixel_mm)
-    interior = phantom_modules.inspect_interior(view)
+    interior = phantom_modules.detect_phantom_structures(view)
     found = {
         "kind": OTHER,
         "make": CATPHAN if interior.has_housing else "",
@@ -131,7 +131,7 @@ def analyse_phantom_image(hu: npt.ArrayLike, pixel_mm: float) -> dict[str, Any]:
         return found | {"reason": "too little of the phantom is in the field of view"}
     reading = water_phantom.measure_phantom_view(view, clear)
     # Distinguish plastic from miscalibrated water. Anything inside a wall is assumed to be water.
-    # The modules of a CatPhan are told apart later, by `assign_slices`.
+    # The modules of a CatPhan are told apart later, by `assign_slices_to_phantom_modules`.
     levels = (reading.mean, interior.outer_hu)
     distance = min(measure_distance_from_water(hu, reading.air) for hu in levels)
     solid_hu = SOLID_HU if found["whole"] else CROPPED_SOLID_HU
@@ -161,7 +161,7 @@ def group_phantom_slices(
     Returns:
         The protocol and slices of each group, and the reason for each slice that was left out.
     """
-    assigned, left_out = assign_slices(slices)
+    assigned, left_out = assign_slices_to_phantom_modules(slices)
     start = min((image["t"] for image in slices if image["t"] is not None), default=0.0)
     groups: dict[tuple[str, int], tuple[QaProtocol, list[MeasuredSlice]]] = {}
     for phantom, image in sorted(assigned, key=lambda pair: pair[1]["diameter_mm"]):

@@ -31,7 +31,7 @@ MeasuredSlice = Mapping[str, Any]
 """The result of `phantom_reading.measure_phantom_slice`."""
 
 
-def assign_slices(
+def assign_slices_to_phantom_modules(
     study: Sequence[MeasuredSlice],
 ) -> tuple[list[tuple[str, MeasuredSlice]], list[str]]:
     """Assign the slices of a study to the water phantom or to a module.
@@ -161,12 +161,12 @@ def _drop_end_plates(images: list[MeasuredSlice]) -> list[MeasuredSlice]:
     ordered = sorted(images, key=lambda image: image["z"])
     levels = [image["values"]["mean"] for image in ordered]
 
-    def is_in_plate(end: float, neighbour: float) -> bool:
+    def is_in_end_plate(end: float, neighbour: float) -> bool:
         # The neighbour must be water, so that dropping a slice cannot hide a low CT number.
         return abs(neighbour) <= SAME_MATERIAL_HU and end > neighbour + END_PLATE_HU
 
-    if is_in_plate(levels[0], levels[1]):
+    if is_in_end_plate(levels[0], levels[1]):
         ordered = ordered[1:]
-    if is_in_plate(levels[-1], levels[-2]):
+    if is_in_end_plate(levels[-1], levels[-2]):
         ordered = ordered[:-1]
     return ordered

@@ -19,7 +19,11 @@ from p2pftl.scanner.qa import dosimeter, health
 from p2pftl.scanner.qa import update as qa_update
 from p2pftl.scanner.qa.lifecycle import REBASELINING_SERVICES
 from p2pftl.scanner.qa.limits import apply_rules, find_rules
-from p2pftl.scanner.qa.protocol_charts import find_chart_label, find_failure, record_phantom_scan
+from p2pftl.scanner.qa.protocol_charts import (
+    explain_phantom_scan_failure,
+    find_control_chart_name,
+    record_phantom_scan,
+)
 from p2pftl.scanner.qa.verdicts import QaLimits, QaPolicy, is_phantom_overdue
 from p2pftl.scanner.state.log import DeviceLog
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY
@@ -91,10 +95,10 @@ def _judge_studies(
     for scan in sorted(scans, key=lambda scan: (scan.t, scan.protocol.label, repr(scan.values))):
         if record_phantom_scan(log, scan, policy, names) is None:
             reason = "not newer than the last of its protocol"
-            label = find_chart_label(log, scan)
+            label = find_control_chart_name(log, scan)
             t = scan.t or 0.0
             is_older = t < log.state.protocols[label].get("qa.last.t")
-            if is_older and (failure := find_failure(log, scan, policy, names)):
+            if is_older and (failure := explain_phantom_scan_failure(log, scan, policy, names)):
                 late.append((t, {"protocol": label, "reason": failure}))
             left_out[t, reason] += scan.image_count
     for (t, reason), count in sorted(left_out.items()):

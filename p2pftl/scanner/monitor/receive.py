@@ -28,7 +28,10 @@ from p2pftl.core.utils.optional import require_extra
 from p2pftl.data.dicom.dicom_file import FileMeta, read_data_set
 from p2pftl.data.dicom.elements import silence_pydicom
 from p2pftl.data.dicom.file_kinds import CT_IMAGE_CLASSES, DOSE_REPORT_CLASSES
-from p2pftl.scanner.monitor.storage_contexts import accept_storage_classes, assign_to_storage
+from p2pftl.scanner.monitor.storage_contexts import (
+    accept_storage_classes,
+    register_storage_sop_classes,
+)
 
 if TYPE_CHECKING:
     from pynetdicom import AE, association
@@ -362,7 +365,7 @@ def _create_application_entity(
         (evt.EVT_DATA_RECV, receiver.on_data),
         (evt.EVT_CONN_OPEN, receiver.on_open),
         (evt.EVT_REQUESTED, receiver.on_request),
-        (evt.EVT_SOP_COMMON, assign_to_storage),
+        (evt.EVT_SOP_COMMON, register_storage_sop_classes),
         (evt.EVT_REJECTED, receiver.on_reject),
         (evt.EVT_RELEASED, receiver.on_end),
         (evt.EVT_ABORTED, receiver.on_end),

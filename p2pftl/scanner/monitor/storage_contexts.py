@@ -33,7 +33,7 @@ def accept_storage_classes(link: Any) -> None:
     ]
 
 
-def assign_to_storage(event: Any) -> dict[str, Any]:
+def register_storage_sop_classes(event: Any) -> dict[str, Any]:
     """Map proposed SOP classes to the storage service, so pynetdicom accepts unknown ones."""
     from pynetdicom.pdu_primitives import SOPClassCommonExtendedNegotiation
 

@@ -54,7 +54,7 @@ UpdateHandler = Callable[[Mapping[str, DeviceLog]], None]
 
 
 @dataclass(frozen=True)
-class SyncTotals:
+class IngestTotals:
     """Numbers of files and exposures ingested so far.
 
     Attributes:
@@ -114,12 +114,12 @@ def _format_count(number: int, singular: str) -> str:
     return f"{number} {noun}"
 
 
-def collect_sync_totals(ingest: DicomIngest) -> SyncTotals:
+def collect_ingest_totals(ingest: DicomIngest) -> IngestTotals:
     """Return the ingestion totals since the store was created."""
     counts = ingest.store.outcome_counts()
     phantoms = counts.pop("phantom", 0)
     devices = sorted(ingest.store.device_records.items())
-    return SyncTotals(
+    return IngestTotals(
         images=counts.pop("image", 0) + phantoms,
         phantoms=phantoms,
         reports=counts.pop("report", 0),
@@ -337,7 +337,7 @@ def watch_folder(
     stop: threading.Event | None = None,
     say: Callable[[str], None] = notices.info,
     on_update: UpdateHandler | None = None,
-) -> SyncTotals:
+) -> IngestTotals:
     """Watch a folder, and update the scanner logs in `out` from each new DICOM file.
 
     Runs until `stop` is set, or until Ctrl-C or SIGTERM.
@@ -371,10 +371,10 @@ def watch_folder(
             if final:
                 # No more files will be read, so finish all open series now.
                 series_timeout = report_timeout = 0.0
-            update_twins(ingest, time.time(), series_timeout, report_timeout, policy)
+            update_device_logs(ingest, time.time(), series_timeout, report_timeout, policy)
             if on_update and (final or stopped.is_set() or not once):
                 on_update(ingest.logs)
-            totals = collect_sync_totals(ingest)
+            totals = collect_ingest_totals(ingest)
             if hint and totals.images and not totals.phantoms and (final or not once):
                 say(hint)
                 hint = ""
@@ -382,7 +382,7 @@ def watch_folder(
                 break
             # Report progress only when the totals have changed, and at a limited rate.
             text = "; ".join(totals.format_lines())
-            changed = totals != SyncTotals(0, 0, 0, 0, {}, {}) and text != last_text
+            changed = totals != IngestTotals(0, 0, 0, 0, {}, {}) and text != last_text
             if not once and changed and time.monotonic() - last_time >= PROGRESS_INTERVAL_S:
                 last_text = text
                 last_time = time.monotonic()
@@ -407,7 +407,7 @@ def _explain_missing_phantoms(site: SitePhantomRule) -> str:
     )
 
 
-def update_twins(
+def update_device_logs(
     ingest: DicomIngest,
     now: float,
     series_timeout: float,

@@ -27,7 +27,7 @@ def summarize_health(
     """
     values: dict[str, object] = compute_health(state, now, day_s, policy)
     if per_day > 0:
-        life = estimate_aged_tube(state, now).remaining_life(per_day)
+        life = estimate_tube_state_with_ageing(state, now).remaining_life(per_day)
         values |= {
             "tube.rul_days.p10": life.p10,
             "tube.rul_days.p50": life.p50,
@@ -61,7 +61,7 @@ def build_shared_status(state: DeviceState) -> SharedStatus:
     }
 
 
-def estimate_aged_tube(state: DeviceState, now: float) -> Tube:
+def estimate_tube_state_with_ageing(state: DeviceState, now: float) -> Tube:
     """Return the X-ray tube's state, with at least the wear that its age alone would cause.
 
     The log of a real scanner counts only exposures. A simulated scanner already includes ageing.

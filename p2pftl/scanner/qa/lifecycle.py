@@ -76,7 +76,7 @@ def decide_transition(
     if current == "commissioning" and status == "pass":
         return LifecycleTransition("baseline", "the first phantom passed")
     if current == "verifying" and status == "pass":
-        if count_passed_phantoms(state) < policy.repeats:
+        if count_consecutive_qa_passes(state) < policy.repeats:
             return None
         target = "active" if has_baseline else "baseline"
         return LifecycleTransition(target, f"{policy.repeats} phantoms passed")
@@ -89,7 +89,7 @@ def decide_transition(
     return None
 
 
-def count_passed_phantoms(state: DeviceState) -> int:
+def count_consecutive_qa_passes(state: DeviceState) -> int:
     """Return the number of consecutive passing phantom scans since the last transition."""
     return int(state.get("lifecycle.passes", 0))
 
@@ -168,7 +168,7 @@ def compute_device_quality(state: DeviceState, *, stale: bool = False) -> float:
     status = state.get("qa.status")
     if lifecycle not in TRUSTED_STATES or status == "fail":
         return 0.0
-    rejoined = bool(state.quarantine) and count_passed_phantoms(state) == 0
+    rejoined = bool(state.quarantine) and count_consecutive_qa_passes(state) == 0
     if lifecycle == "warn" or stale or rejoined or status in ("warn", "stale"):
         return 0.5
     return 1.0

@@ -46,7 +46,7 @@ class PhantomInterior:
     has_water_shell: bool
 
 
-def inspect_interior(view: PhantomView) -> PhantomInterior:
+def detect_phantom_structures(view: PhantomView) -> PhantomInterior:
     """Detect the wall, inserts and housing of a phantom.
 
     Rings, cupping and streaks must not count as inserts. Otherwise the images of a faulty scanner

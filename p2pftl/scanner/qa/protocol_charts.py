@@ -6,7 +6,7 @@ Each evaluated scan adds one `qa` entry to the device log, with these fields:
     protocol  name of its chart, "80 kV, STANDARD, 5 mm, water 22 cm"
     settings  the same as the fields of `QaProtocol`
     values    status, reason ("water +15.0 HU at 80 kV, allowed 5"), last.t; for water also
-              last.mean, last.sd, baseline.sd, cusum.up and the rest of `qa.build_qa_values`
+              last.mean, last.sd, baseline.sd, cusum.up and the rest of `qa.build_qa_log_values`
     limits, charts   water only: the `QaLimits` and the `ChartPolicy` that it was judged by
     main             water only: whether the scanner's own qa.last.* follow this protocol
     inserts, ranges  modules only: material -> HU, and material -> [lowest, highest] HU
@@ -66,14 +66,18 @@ def record_phantom_scan(
         The data of the `qa` entry, or None if the scan has no time or its chart has a newer scan.
         A second scan with the same time is recorded only if it fails and the first did not.
     """
-    protocol = match_known_diameter(scan.protocol, log.state.protocols)
+    protocol = snap_to_known_diameter(scan.protocol, log.state.protocols)
     chart = log.state.protocols.get(protocol.label, DeviceState())
     t = scan.t
     last = chart.get("qa.last.t", -math.inf)
     if t is None or t < last:
         return None
     status = chart.get("qa.status")  # None if the chart has only imported values
-    if t == last and status and (status == "fail" or not find_failure(log, scan, policy, names)):
+    if (
+        t == last
+        and status
+        and (status == "fail" or not explain_phantom_scan_failure(log, scan, policy, names))
+    ):
         return None
     # Evaluate the scan. Only water phantoms have a diameter and count as the daily QA scan.
     rules = find_rules(policy, names, protocol)
@@ -99,14 +103,14 @@ def record_phantom_scan(
     return data
 
 
-def find_failure(
+def explain_phantom_scan_failure(
     log: DeviceLog, scan: PhantomScan, policy: QaPolicy, names: Collection[str | None]
 ) -> str:
     """Return why a phantom scan fails its limits, or "" if it does not. Nothing is logged.
 
     The arguments are those of `record_phantom_scan`.
     """
-    protocol = match_known_diameter(scan.protocol, log.state.protocols)
+    protocol = snap_to_known_diameter(scan.protocol, log.state.protocols)
     rules = find_rules(policy, names, protocol)
     if protocol.diameter_cm is None:
         values = _judge_module(scan, rules)["values"]
@@ -118,12 +122,12 @@ def find_failure(
     return "; ".join(verdict.reasons) if verdict.status == "fail" else ""
 
 
-def find_chart_label(log: DeviceLog, scan: PhantomScan) -> str:
+def find_control_chart_name(log: DeviceLog, scan: PhantomScan) -> str:
     """Return the name of the control chart that a phantom scan belongs to."""
-    return match_known_diameter(scan.protocol, log.state.protocols).label
+    return snap_to_known_diameter(scan.protocol, log.state.protocols).label
 
 
-def match_known_diameter(protocol: QaProtocol, known: Collection[str]) -> QaProtocol:
+def snap_to_known_diameter(protocol: QaProtocol, known: Collection[str]) -> QaProtocol:
     """Replace a measured phantom diameter by a known one if they differ by at most 1 cm.
 
     This keeps rounding errors from starting a new control chart.
@@ -157,7 +161,9 @@ def _judge_water(
     # not been scanned for MAIN_PROTOCOL_DAYS.
     main = log.state.protocols.get(log.state.get("qa.protocol"), DeviceState())
     return {
-        "values": qa.build_qa_values(reading, replace(verdict, reasons=reasons), t, scan.expected),
+        "values": qa.build_qa_log_values(
+            reading, replace(verdict, reasons=reasons), t, scan.expected
+        ),
         "limits": asdict(policy.limits),
         "charts": asdict(policy.charts),
         "main": main is chart
@@ -235,7 +241,9 @@ def _summarize_protocols(state: DeviceState, stale_days: float) -> dict[str, Any
     worst = [c for c in charts if c.get("qa.status") == "fail"] or [
         c for c in recent if c.get("qa.status") == "warn"
     ]
-    passes = {label: lifecycle.count_passed_phantoms(c) for label, c in state.protocols.items()}
+    passes = {
+        label: lifecycle.count_consecutive_qa_passes(c) for label, c in state.protocols.items()
+    }
     awaited = [passes[label] for label in state.failed_protocols]
     return {
         "qa.status": worst[0].get("qa.status") if worst else "pass",

@@ -17,7 +17,7 @@ from p2pftl.scanner.state.log import DeviceLog
 RepeatScan = Callable[[], PhantomReading]
 
 
-def record_phantom(
+def assess_and_log_phantom_reading(
     log: DeviceLog,
     reading: PhantomReading,
     t: float,
@@ -39,7 +39,9 @@ def record_phantom(
     verdict = qa.assess_phantom_reading(reading, baseline, charts, policy)
     if verdict.alarms and scan_repeat is not None:
         verdict = qa.assess_phantom_reading(reading, baseline, charts, policy, scan_repeat())
-    log.append_event("qa", t, source, {"values": qa.build_qa_values(reading, verdict, t, expected)})
+    log.append_event(
+        "qa", t, source, {"values": qa.build_qa_log_values(reading, verdict, t, expected)}
+    )
     values = {"sync.last_qa": t}
     if expected is not None:
         values["sync.noise_residual_pct"] = compute_noise_residual(reading.sd, expected)

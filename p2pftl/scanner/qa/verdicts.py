@@ -161,7 +161,7 @@ def is_phantom_overdue(last: float | None, now: float, day_s: float, limits: QaL
     return last is None or now - last > limits.stale_days * day_s
 
 
-def build_qa_values(
+def build_qa_log_values(
     reading: PhantomReading, verdict: QaVerdict, t: float, sd_expected: float | None
 ) -> dict[str, Any]:
     """Build the values of a `qa` log entry, replacing NaN by None.

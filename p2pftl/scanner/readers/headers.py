@@ -25,7 +25,7 @@ from p2pftl.data.dicom.header_parser import read_plane
 from p2pftl.data.dicom.kernels import (
     KernelGroup,
     Vendor,
-    find_added_kernel,
+    find_user_defined_kernel,
     parse_kernel,
     parse_vendor,
 )
@@ -260,7 +260,7 @@ def _parse_values(
     spacing = text.elements.get_numbers("PixelSpacing", low=1e-3, high=100)
     focal = text.elements.get_numbers("FocalSpots", low=0.05, high=10)
     kernel = text.text("ConvolutionKernel").split("\\")[0]
-    name, group = find_added_kernel(kernel, site.kernels) or parse_kernel(maker, kernel)
+    name, group = find_user_defined_kernel(kernel, site.kernels) or parse_kernel(maker, kernel)
     has_kernel = bool(text.text("ConvolutionKernel"))
     software = text.text("SoftwareVersions").split("\\")[0]
     power = values["attributes.tube.power_kW"]

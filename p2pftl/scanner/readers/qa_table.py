@@ -72,7 +72,7 @@ class QaTable:
 
 
 @dataclass(frozen=True)
-class TableSubject:
+class TargetScanner:
     """The scanner that a table is read for.
 
     Attributes:
@@ -87,7 +87,7 @@ class TableSubject:
     other_names: Collection[str]
 
 
-def read_qa_table(path: Path, subject: TableSubject, now: float) -> QaTable:
+def read_qa_table(path: Path, subject: TargetScanner, now: float) -> QaTable:
     """Read one scanner's rows. A row holds a phantom scan, a service or both.
 
     Raises:
@@ -144,7 +144,7 @@ def _standardize_columns(table: Table) -> Table:
     return replace(table, columns=tuple(names.values()), lines=lines)
 
 
-def _select_scanner_rows(table: Table, subject: TableSubject) -> list[_Row]:
+def _select_scanner_rows(table: Table, subject: TargetScanner) -> list[_Row]:
     """Return the rows that name the twin, or all rows if the table is about a single scanner."""
     rows = [_Row(table, number, cells) for number, cells in table.lines]
     names = {row.get_text("scanner").casefold() for row in rows} - {""}
@@ -204,7 +204,7 @@ class _Row:
             nps_f=self._read_number("nps_per_mm"),
         )
 
-    def read_protocol(self, subject: TableSubject) -> QaProtocol:
+    def read_protocol(self, subject: TargetScanner) -> QaProtocol:
         """Return the subject's protocol, changed by the settings that the row gives."""
         protocol = subject.protocol
         kernel = self.get_text("kernel")

@@ -306,7 +306,7 @@ class SimulatedScanner:
     def _scan_phantom(self, day: int) -> None:
         """Scan and check the daily phantom, repeating the scan after a control chart alarm."""
         reading = self._measure_phantom(day, 0)
-        verdict = qa_update.record_phantom(
+        verdict = qa_update.assess_and_log_phantom_reading(
             self.log,
             reading,
             self._to_virtual_time(day),

@@ -127,7 +127,7 @@ def affects_images(kind: str, params: Mapping[str, object]) -> bool:
     return kind in IMAGE_FAULTS or (kind == "software_upgrade" and bool(params.get("kernel")))
 
 
-def find_rescan_reason(kind: str, params: Mapping[str, Any]) -> str:
+def explain_why_fault_needs_rescan(kind: str, params: Mapping[str, Any]) -> str:
     """Name the effect of a fault that cannot be simulated on existing images, or return ""."""
     if kind == "dose_change":
         return "a higher dose" if params["factor"] > 1 else ""

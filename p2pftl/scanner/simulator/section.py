@@ -19,7 +19,7 @@ from p2pftl.scanner.simulator.config import SimulationConfig
 from p2pftl.scanner.simulator.faults import (
     ScheduledFault,
     affects_images,
-    find_rescan_reason,
+    explain_why_fault_needs_rescan,
     validate_faults,
 )
 from p2pftl.topology.device_incidents import convert_to_seconds
@@ -135,7 +135,7 @@ def _check_faults(
     validate_faults(scanner, protocol, convert_device_faults(faults, device))
 
 
-def list_invisible_faults(
+def list_faults_without_image_effect(
     scenario: Any, simulated_network: SimulatedNetwork, catalogue: Catalogue
 ) -> list[str]:
     """Return warnings about scanner faults that will not affect any patient image."""
@@ -194,7 +194,7 @@ def _check_studies(scenario: Any, fault: DeviceFault, catalogue: Catalogue, wher
     # A new scan must be simulated from the true anatomy, which only some data sources provide.
     if (
         scenario.arrivals is not None
-        and (change := find_rescan_reason(fault.kind, fault.params))
+        and (change := explain_why_fault_needs_rescan(fault.kind, fault.params))
         and type(source).load_anatomy is DataSource.load_anatomy
     ):
         problem = f"{fault.kind}: existing images cannot be given {change}"

@@ -34,7 +34,7 @@ from p2pftl.scanner.synthetic.hardware_condition import (
     HardwareCondition,
     check_condition,
 )
-from p2pftl.scanner.synthetic.modulation import compute_current_factor, measure_water_diameter
+from p2pftl.scanner.synthetic.modulation import compute_tube_current_factor, measure_water_diameter
 
 TUBE_KV = (70, 80, 90, 100, 110, 120, 130, 140)
 # detected photons per cm2 and mA s at 1 m, for each voltage in TUBE_KV
@@ -375,7 +375,7 @@ def _modulate_current(hu: Tensor, scanner: AcquisitionSettings, pixel_mm: float)
         return torch.ones(len(hu), dtype=torch.float64)
     diameters = measure_water_diameter(hu.cpu().numpy(), pixel_mm)
     mu = compute_water_attenuation(scanner.kvp)
-    factors = [compute_current_factor(scanner, diameter, mu) for diameter in diameters]
+    factors = [compute_tube_current_factor(scanner, diameter, mu) for diameter in diameters]
     return torch.tensor(factors, dtype=torch.float64)
 
 

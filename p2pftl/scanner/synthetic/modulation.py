@@ -24,7 +24,9 @@ def measure_water_diameter(hu: npt.NDArray[np.number], pixel_mm: float) -> npt.N
     return diameter
 
 
-def compute_current_factor(scanner: AcquisitionSettings, diameter_mm: float, mu: float) -> float:
+def compute_tube_current_factor(
+    scanner: AcquisitionSettings, diameter_mm: float, mu: float
+) -> float:
     """Return the tube current multiplier for a patient's size, or 1 without modulation.
 
     The current follows the attenuation relative to that of the reference patient, to the power of

@@ -87,7 +87,7 @@ _provided: ContextVar[tuple[File, Document] | None] = ContextVar("provided_docum
 
 
 @contextmanager
-def provide_document(path: File, document: Document) -> Iterator[None]:
+def use_in_memory_document(path: File, document: Document) -> Iterator[None]:
     """Make `read_document(path)` return `document` inside the `with` block."""
     token = _provided.set((path, document))
     try:

@@ -32,10 +32,18 @@ from p2pftl.data.sources.layouts.image_folder import (
     normalise_path,
 )
 from p2pftl.data.sources.layouts.label_tables import TableReader, list_tables
-from p2pftl.data.sources.layouts.labels import ImageLabels, ask_about_folders, read_image_labels
+from p2pftl.data.sources.layouts.labels import (
+    ImageLabels,
+    make_ambiguous_folders_error,
+    read_image_labels,
+)
 from p2pftl.data.sources.table_patients import unify_sample_patients
 from p2pftl.data.tables import TABLE_SUFFIXES
-from p2pftl.scenario.starters.recognised_data import RecognisedData, count_left_out, take_sample
+from p2pftl.scenario.starters.recognised_data import (
+    RecognisedData,
+    sample_evenly,
+    summarize_exclusion_reasons,
+)
 
 SAMPLED_IMAGES = 8  # images that are decoded
 MIN_BOX_PATIENTS = 5  # a category with fewer patients cannot be both learnt and tested
@@ -94,7 +102,10 @@ def describe_pictures(root: Path, files: Sequence[Path], hints: LayoutHints) -> 
     else:
         labels = read_image_labels(reader, given, hints.folders, hints.classes)
         data = _describe_labels(folder, labels, hints)
-    left_out = [*data.left_out, *count_left_out(reader.notes.reasons["lines"], "table line")]
+    left_out = [
+        *data.left_out,
+        *summarize_exclusion_reasons(reader.notes.reasons["lines"], "table line"),
+    ]
     if others := sum(not is_image(file) and not is_text_file(file) for file in folder.files):
         left_out.append(f"{format_count(others, 'file')}: not a supported image format")
     keys = {**data.keys, **_choose_window(sample)}
@@ -104,7 +115,7 @@ def describe_pictures(root: Path, files: Sequence[Path], hints: LayoutHints) -> 
 
 def _decode_sample(images: Sequence[Path]) -> list[ImageMetadata]:
     sample = []
-    for file in take_sample(images, SAMPLED_IMAGES):
+    for file in sample_evenly(images, SAMPLED_IMAGES):
         with suppress(DataError):
             sample.append(PictureDecoder(size=16).decode(ListedFile(file, "")).facts)
     return sample
@@ -136,15 +147,15 @@ def _describe_labels(
     """Describe images that are labelled by tables or class folders, or that have no labels."""
     rows = labels.manifest.rows
     classes = len({simplify_spelling(row.label) for row in rows})
-    left_out = count_left_out(labels.left_out)
+    left_out = summarize_exclusion_reasons(labels.left_out)
     keys: dict[str, object] = {}
     if by_folder := labels.class_folders:
         sizes = [*by_folder.count_images().values()]
         if not sizes or (not hints.classes and (classes < 2 or max(sizes) < 2)):
             return _describe_unlabelled(folder)
-        if by_folder.could_be_patients() and not (hints.folders or hints.classes):
+        if by_folder.look_like_patient_folders() and not (hints.folders or hints.classes):
             question = f"the images lie in {classes} folders: are these classes or patients?"
-            raise ask_about_folders(question, folder)
+            raise make_ambiguous_folders_error(question, folder)
         # Patient folders are written down, because a live site does not infer them.
         if hints.folders or "patient" in by_folder.levels:
             keys["folders"] = by_folder.levels
@@ -187,7 +198,7 @@ def _describe_labels(
 
 
 def _describe_unlabelled(folder: ImageFolder) -> RecognisedData:
-    left_out = count_left_out(folder.left_out.values())
+    left_out = summarize_exclusion_reasons(folder.left_out.values())
     if tables := len(list_tables(folder.files)):
         left_out.append(f"{format_count(tables, 'table')}: no columns file,label for these images")
     count = len(folder.images)
@@ -235,7 +246,7 @@ def _describe_boxes(
     large_side = max(float(np.quantile(sides[name], ANCHOR_QUANTILES[1])) for name in classes)
     native = float(np.median([max(image.size or typical_size) for image in images]))
     size = np.clip(min(native, max(MIN_DETECTOR_SIZE, AMPLE_BOX_SIDE / small_side)), 64, 1024)
-    left_out = count_left_out([*list_unannotated(folder, boxes), *faults])
+    left_out = summarize_exclusion_reasons([*list_unannotated(folder, boxes), *faults])
     if rare := len(sides) - len(classes):
         left_out.append(
             f"{rare} of {len(sides)} categories: fewer than {MIN_BOX_PATIENTS} patients"
@@ -293,7 +304,7 @@ def _measure_boxes(
                     share = (right - left) * (bottom - top) / (width * height)
                     sides[box.category].append(math.sqrt(share))
     if len(notes.faults) > sum(bool(image.boxes) for image in images):
-        notes.raise_faults()
+        notes.raise_collected_errors()
     if not sides:
         problem = f"the {boxes.format} annotations have no box"
         raise DataError(codes.INVALID_LABEL, problem, where=str(folder.root))

@@ -49,13 +49,13 @@ class RecognisedData:
     boxed_slices: int = 0
 
 
-def take_sample(items: Sequence[Item], count: int) -> Sequence[Item]:
+def sample_evenly(items: Sequence[Item], count: int) -> Sequence[Item]:
     """Return at most `count` items, evenly spread."""
     count = min(count, len(items))
     return [items[k * len(items) // count] for k in range(count)]
 
 
-def count_left_out(reasons: Iterable[SkipReason], noun: str = "image") -> list[str]:
+def summarize_exclusion_reasons(reasons: Iterable[SkipReason], noun: str = "image") -> list[str]:
     """Return a counted phrase for each distinct reason, for `RecognisedData.left_out`."""
     return [
         f"{format_count(count, noun)}: {reason.text.removeprefix('left out: ')}"

@@ -23,15 +23,19 @@ from p2pftl.data.cohort import Sample
 from p2pftl.data.dicom.box_table import BOX_TABLE_COLUMNS, has_box_columns, read_box_table
 from p2pftl.data.dicom.folder import FolderReader, ListedSlice
 from p2pftl.data.dicom.patient_ids import identify_patients
-from p2pftl.data.dicom.voc_files import find_boxed_slices
+from p2pftl.data.dicom.voc_files import read_voc_slice_annotations
 from p2pftl.data.files import is_text_file
 from p2pftl.data.findings import WarningCollector
 from p2pftl.data.manifest import read_manifest
 from p2pftl.data.sources.image_file import FORMATS
 from p2pftl.data.sources.layouts.class_folders import MAX_CLASSES, read_class_folders
-from p2pftl.data.sources.layouts.image_folder import ImageFolder, list_named_folders, name_folders
+from p2pftl.data.sources.layouts.image_folder import (
+    ImageFolder,
+    list_folders_along_path,
+    list_parent_folder_names,
+)
 from p2pftl.data.sources.layouts.label_tables import list_tables
-from p2pftl.data.sources.layouts.names import MASK_WORD, find_word
+from p2pftl.data.sources.layouts.names import MASK_WORD, find_matching_word
 from p2pftl.data.sources.table_patients import unify_sample_patients
 from p2pftl.data.tables import read_table
 from p2pftl.data.volumes.cases import (
@@ -55,8 +59,8 @@ from p2pftl.scenario.starters.pictures import LayoutHints, describe_pictures
 from p2pftl.scenario.starters.recognised_data import (
     RecognisedData,
     Row,
-    count_left_out,
-    take_sample,
+    sample_evenly,
+    summarize_exclusion_reasons,
 )
 
 SAMPLED_FILES = 200  # DICOM headers that are read
@@ -162,7 +166,7 @@ def _sort_by_format(files: Sequence[Path]) -> tuple[dict[str, list[Path]], bool]
         elif not is_text_file(file):
             others.append(file)
     # Open the first files, to cover one whole patient with masks, and a sample of the rest.
-    opened = {*others[: 3 * SAMPLED_FILES], *take_sample(others, SAMPLED_FILES)}
+    opened = {*others[: 3 * SAMPLED_FILES], *sample_evenly(others, SAMPLED_FILES)}
     modalities = {file: identify_dicom_file(file).name for file in opened}
     slices = []
     if any(modalities.values()):  # unopened files are then assumed to be DICOM too
@@ -190,7 +194,7 @@ def _choose_format(kinds: Mapping[str, Sequence[Path]], where: str) -> str:
 
 
 def _read_headers(files: Sequence[Path]) -> list[ListedSlice]:
-    sample = [ListedFile(file, "") for file in take_sample(files, SAMPLED_FILES)]
+    sample = [ListedFile(file, "") for file in sample_evenly(files, SAMPLED_FILES)]
     return FolderReader("skip", assume_hu=True).read_headers(sample)
 
 
@@ -201,7 +205,7 @@ def _count_patients(slices: Sequence[ListedSlice]) -> int:
 def _holds_offset_values(volumes: Sequence[Path]) -> bool:
     """Return whether the first readable NIfTI volume seems to hold HU + 1024."""
     require_volume_readers()
-    for volume in take_sample(volumes, SAMPLED_CASES):
+    for volume in sample_evenly(volumes, SAMPLED_CASES):
         with suppress(DataError):
             return guess_intensity_scale(read_nifti(volume, "")[0]) == SHIFTED
     return False
@@ -284,7 +288,7 @@ def _find_label_table(
 
 def _count_faulty_lines(data: RecognisedData, notes: WarningCollector) -> RecognisedData:
     """Add the counts of its table's faulty lines to a description."""
-    return replace(data, left_out=count_left_out(notes.reasons["lines"], "table line"))
+    return replace(data, left_out=summarize_exclusion_reasons(notes.reasons["lines"], "table line"))
 
 
 def _choose_volume_window(use: str, images: Sequence[Path]) -> dict[str, object]:
@@ -299,7 +303,7 @@ def _find_class_folders(
 
     Such files usually lie in patient folders, so doubtful folders are taken to have no labels.
     """
-    folder = ImageFolder(data.path, images, name_folders(data.path, images))
+    folder = ImageFolder(data.path, images, list_parent_folder_names(data.path, images))
     by_folder = read_class_folders(folder, hints.folders, find_patients=False)
     labels = by_folder.labels
     sizes = by_folder.count_images()
@@ -318,14 +322,14 @@ def _find_class_folders(
         }
         names = {name for _, name in pairs}
         share_names = len(names) < len(pairs) and len(names) <= MAX_CLASSES
-        are_patients = share_names or by_folder.could_be_patients()
-    has_masks = any(find_word(name, MASK_WORD) for name in sizes)
+        are_patients = share_names or by_folder.look_like_patient_folders()
+    has_masks = any(find_matching_word(name, MASK_WORD) for name in sizes)
     if not hints.folders and (are_patients or has_masks or min(sizes.values()) < 2):
         return None
     rows = {}
     for file, one in labels.items():
         # DICOM headers name the patients, so one line for each class folder is enough.
-        path = dict(list_named_folders(file.parent, data.path))[one.label] if headers else file
+        path = dict(list_folders_along_path(file.parent, data.path))[one.label] if headers else file
         rows[path] = {"file": path.relative_to(data.path).as_posix(), **vars(one)}
         if headers:
             del rows[path]["patient"]
@@ -374,7 +378,7 @@ def _find_voc_files(
         fix = "name their folder by `p2pftl new --labels FOLDER` or data.boxes"
         raise DataError(codes.AMBIGUOUS_LAYOUT, problem, where=str(root), fix=fix)
     boxes = Path(os.path.commonpath([file.parent for file in named]))
-    if not (count := len(find_boxed_slices(str(boxes)))):
+    if not (count := len(read_voc_slice_annotations(str(boxes)))):
         return None
     found = f"{data.found} with boxes in {format_count(count, 'Pascal VOC file')}"
     return replace(data, use="dicom_boxes", found=found, keys={"boxes": boxes}, boxed_slices=count)
@@ -443,7 +447,7 @@ def _describe_masks(
         listing = list_cases(str(base), str(table) if table else None, notes=notes)
         cases = list(listing.cases)
         labels = listing.labels
-    sampled = take_sample(cases, SAMPLED_CASES)
+    sampled = sample_evenly(cases, SAMPLED_CASES)
     if labels:
         names = list(labels)
     else:
@@ -506,7 +510,7 @@ def _list_structures_of_readable_cases(cases: Sequence[Case]) -> list[set[str]]:
             if masks := _select_masks(case):
                 contoured.append(_list_structures(case, masks))
     if not contoured:
-        notes.raise_faults()
+        notes.raise_collected_errors()
     return contoured
 
 

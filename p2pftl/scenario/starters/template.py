@@ -124,7 +124,7 @@ class _DetectorSchedule:
     batch: int
 
 
-def write_starter(
+def write_starter_scenario(
     target: str,
     *,
     data: Path | None = None,

@@ -262,7 +262,7 @@ class WorkerActor:
 
     # ------------------------------------------------------------------ orders, messages, news
 
-    def enqueue_advances(
+    def enqueue_step_requests(
         self, orders: Iterable[AdvanceOrder], moves: RoutingUpdate | None = None
     ) -> None:
         """Queue requests to advance participants, which the worker thread runs in order."""
@@ -278,7 +278,7 @@ class WorkerActor:
         self, orders: Iterable[AdvanceOrder], moves: RoutingUpdate | None = None
     ) -> StepReports:
         """Queue requests to advance participants, then wait for a report for the driver."""
-        self.enqueue_advances(orders, moves)
+        self.enqueue_step_requests(orders, moves)
         self.save_reported_states()
         with self._change:
             self._wait_for_batch(self._has_news)
@@ -390,7 +390,7 @@ class WorkerActor:
     def _run_jobs(self) -> None:
         """Run queued jobs in order, and run pending local training while the queue is empty."""
         while True:
-            fitting = self._worker.next_started_training if self._worker else ""
+            fitting = self._worker.next_participant_to_finish_training if self._worker else ""
             try:
                 self._jobs.get(block=not fitting)()
             except queue.Empty:

@@ -22,12 +22,12 @@ from p2pftl.simulation.ray.environment import (
     RAY_ENVIRONMENT,
     TOKEN_FILE,
     create_private_folder,
+    ensure_ray_auth_token,
     find_token_command,
-    provide_ray_token,
     set_environment,
 )
 from p2pftl.simulation.ray.placement import Machine
-from p2pftl.simulation.reaper import start_reaper
+from p2pftl.simulation.reaper import start_cleanup_process
 
 DASHBOARD_COMMAND = "/ray/dashboard/dashboard.py"  # part of its command line
 # Folders of all clusters that this process has started. Ray writes its log into the first one, and
@@ -58,7 +58,7 @@ class RayCluster:
         self.namespace = namespace
         self.folder: Path | None = None
         self.dashboard = ""
-        start_reaper()  # first, so that it is not listed and killed as part of the cluster
+        start_cleanup_process()  # first, so that it is not listed and killed as part of the cluster
         self._other_processes = processes.find_descendants()
         self._processes: list[psutil.Process] = []
         self._stopping = False
@@ -146,7 +146,7 @@ class RayCluster:
         _check_loopback()
         self.folder = create_private_folder()
         _used_folders.append(self.folder)
-        variables = LOOPBACK_ONLY | provide_ray_token(self.folder)
+        variables = LOOPBACK_ONLY | ensure_ray_auth_token(self.folder)
         with set_environment(TMPDIR=str(self.folder), RAY_TMPDIR=str(self.folder), **variables):
             dashboard = _init_ray(
                 address="local",

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError, describe_os_error
-from p2pftl.simulation.reaper import start_reaper
+from p2pftl.simulation.reaper import start_cleanup_process
 
 MAX_TEMPORARY_PATH = 24  # characters; Ray's socket paths below this folder have a length limit
 TOKEN_FILE = "~/.ray/auth_token"
@@ -72,11 +72,11 @@ def create_private_folder() -> Path:
             fix=f"set TMPDIR to a writable folder whose path has at most {MAX_TEMPORARY_PATH}"
             " characters, all of them ASCII",
         ) from None
-    start_reaper().register_folder_cleanup(Path(folder))
+    start_cleanup_process().register_folder_cleanup(Path(folder))
     return Path(folder)
 
 
-def provide_ray_token(folder: Path) -> dict[str, str]:
+def ensure_ray_auth_token(folder: Path) -> dict[str, str]:
     """Write an auth token into `folder` if none is set and ~/.ray is not writable.
 
     Returns:

@@ -385,7 +385,7 @@ class RayExecutor:
                 )
                 self._awaited[ref] = number
             elif orders:
-                actor.enqueue_advances.remote(orders, self._collect_routing_update(number))
+                actor.enqueue_step_requests.remote(orders, self._collect_routing_update(number))
 
     def _collect_routing_update(self, number: int) -> RoutingUpdate | None:
         """Return the routing changes that an actor has not received yet, or None."""

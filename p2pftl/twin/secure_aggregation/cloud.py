@@ -91,7 +91,7 @@ class CloudSecureSum(Exchange[CloudSumState]):
         raise AssertionError("a twin must not gossip when it uses secure aggregation via the cloud")
 
     def prepare_upload(self) -> bool:
-        self.contributor.drop_expired()
+        self.contributor.drop_expired_contribution()
         self.twin.get_round().receives_only = not self.contributor.volunteer_for_round()
         return False
 
@@ -107,7 +107,9 @@ class CloudSecureSum(Exchange[CloudSumState]):
         if header.kind == ABORTED:
             self._wire.read_outcome(update.payload.raw)
         else:
-            self.contributor.check_roster(self._wire.read_roster(update.payload.raw)[0])
+            self.contributor.check_secure_sum_members(
+                self._wire.read_member_list(update.payload.raw)[0]
+            )
         if current is None or current.upload_number != header.reply_to:
             raise MessageError(codes.LATE_MESSAGE, "the message's round is already over")
 
@@ -115,7 +117,7 @@ class CloudSecureSum(Exchange[CloudSumState]):
         kind = update.header.kind
         payload = update.payload.raw
         if kind == ROSTER:
-            self._reply_to_roster(now, self._wire.read_roster(payload)[0])
+            self._reply_to_roster(now, self._wire.read_member_list(payload)[0])
         elif kind == ABORTED:
             self._stop_waiting(now, self._wire.read_outcome(payload))
         return kind != "answer"
@@ -151,7 +153,7 @@ class CloudSecureSum(Exchange[CloudSumState]):
             return
         if (words := self.contributor.answer(now, roster)) is not None:
             self.delivered = roster
-            self.twin.send_message(now, CLOUD, MASKED, self._wire.pack_roster(roster, words))
+            self.twin.send_message(now, CLOUD, MASKED, self._wire.pack_member_list(roster, words))
 
 
 @dataclass
@@ -205,7 +207,7 @@ class SecureCloud(Cloud):
                     "with secure aggregation, an unmasked upload must have an empty payload",
                 )
             return
-        roster, body = self._wire.read_roster(payload)
+        roster, body = self._wire.read_member_list(payload)
         if not (pending and roster == pending.roster and update.header.sender in pending.silent):
             raise MessageError(
                 codes.LATE_MESSAGE,
@@ -219,7 +221,7 @@ class SecureCloud(Cloud):
             super().receive_upload(t, update)
             return
         assert pending is not None
-        words = self._wire.read_roster(update.payload.raw)[1].view("<u8")
+        words = self._wire.read_member_list(update.payload.raw)[1].view("<u8")
         pending.total = pending.total + words
         pending.silent.remove(update.header.sender)
         if not pending.silent:
@@ -259,7 +261,7 @@ class SecureCloud(Cloud):
         if pending.calls == CALLS_PER_DEADLINE:
             self._abort(t, SecureSumOutcome(wire.SILENT, tuple(sorted(pending.silent))))
             return
-        payload = self._wire.pack_roster(pending.roster)
+        payload = self._wire.pack_member_list(pending.roster)
         for name in sorted(pending.silent):
             self.send_reply(t, name, ROSTER, pending.ranges, payload)
         pending.calls += 1

@@ -85,7 +85,7 @@ class SecureSumInput(ABC):
     is_cumulative: ClassVar[bool]
     needed_sums: ClassVar[int] = 1
 
-    def get_mask_context(self) -> bytes:
+    def get_mask_derivation_context(self) -> bytes:
         """Return the bytes on which the members must agree for their next masks to cancel."""
         return b""
 
@@ -146,7 +146,7 @@ class Contributor:
         self.has_offer = has_value
         return has_value
 
-    def check_roster(self, roster: Roster) -> None:
+    def check_secure_sum_members(self, roster: Roster) -> None:
         """Reject a secure sum with fewer than `k` sites (E430, or E405 if a member is unknown)."""
         if self.twin.keys.ring.count_sites(roster.names) < self.k:
             problem = f"the secure sum's list of contributors has fewer than {self.k} sites"
@@ -174,7 +174,7 @@ class Contributor:
             return None
         colluders = count_colluders(count_possible_sites(twin.settings.everyone, ring))
         noise_share = compute_noise_share(roster, twin.name, ring, colluders)
-        subject = self.summand.get_mask_context()
+        subject = self.summand.get_mask_derivation_context()
         # Retry, because each sibling may release common patients first, so that the ledger refuses.
         for _ in self._list_siblings(roster):
             values = self.summand.compute_value(noise_share)
@@ -207,16 +207,16 @@ class Contributor:
         return True
 
     @property
-    def has_needed_totals(self) -> bool:
+    def has_all_awaited_sums(self) -> bool:
         """Whether the twin holds the result of every sum that it waits for."""
         return len(self.state.totals) >= self.summand.needed_sums
 
     @property
-    def has_unanswered_offer(self) -> bool:
+    def has_offered_unmasked_batch(self) -> bool:
         """Whether a roster may count on a batch that the twin has offered but not masked."""
         return self.summand.is_cumulative and self.state.offered > self.state.answered
 
-    def has_abandoned(self, roster: Roster) -> bool:
+    def has_abandoned_sum(self, roster: Roster) -> bool:
         """Return whether the twin can never again contribute to an unfinished sum of batches."""
         state = self.state
         is_open = state.open is not None and state.open.roster == roster
@@ -232,7 +232,7 @@ class Contributor:
         has_keys = self.twin.keys.has_public_keys
         return tuple(name for name in names if not has_keys(name) and name not in awaited)
 
-    def drop_expired(self) -> None:
+    def drop_expired_contribution(self) -> None:
         """Abandon the open contribution if its sum can no longer complete."""
         if self.state.open is None:
             return
@@ -266,7 +266,7 @@ class Contributor:
         Refusing would waste all members' batches. Either a sibling has released the same patients,
         or the twin is no longer awaited, and `k` sites with patients remain in the sum.
         """
-        if not self.has_unanswered_offer:
+        if not self.has_offered_unmasked_batch:
             return False
         if len(self._list_siblings(roster)) > 1:
             return True

@@ -95,7 +95,9 @@ def compute_noise_share(roster: Roster, name: str, ring: KeyRing, colluders: int
     return 1 / (honest * siblings)
 
 
-def list_total_noise_shares(roster: Roster, everyone: Sequence[str], ring: KeyRing) -> set[float]:
+def list_possible_noise_totals(
+    roster: Roster, everyone: Sequence[str], ring: KeyRing
+) -> set[float]:
     """Return the values that the `compute_noise_share` of a sum's members can add up to.
 
     There can be several, because members may have joined or left since the sum. The site of a twin

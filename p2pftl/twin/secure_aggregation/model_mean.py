@@ -51,7 +51,7 @@ class ModelSummand(SecureSumInput):
     def compute_value(self, noise_share: float) -> Values:
         twin = self.twin
         samples = self.twin.get_round().training_samples
-        vector = twin.attack_hooks.present_model(twin.shared_model.vector)
+        vector = twin.attack_hooks.forge_outgoing_model(twin.shared_model.vector)
         values = np.concatenate((vector, (samples, 1)), dtype=np.float64)
         values[:-TAIL] *= samples
         values[_find_sums(twin.task.layout, twin.shared_ranges)] /= samples

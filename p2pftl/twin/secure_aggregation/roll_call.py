@@ -15,7 +15,7 @@ from p2pftl.twin.secure_aggregation.wire import (
 from p2pftl.twin.security.keys import KeyRing
 
 
-def merge_roll_calls(calls: Sequence[SubtreeAvailability]) -> SubtreeAvailability:
+def merge_availability_reports(calls: Sequence[SubtreeAvailability]) -> SubtreeAvailability:
     """Merge the subtrees' reports of which twins can contribute to a secure sum."""
     opened = [call.open for call in calls if call.open]
     latest = max(opened, key=lambda roster: (roster.round, roster), default=None)
@@ -25,7 +25,7 @@ def merge_roll_calls(calls: Sequence[SubtreeAvailability]) -> SubtreeAvailabilit
     return SubtreeAvailability(tuple(sorted(offers)), latest, tuple(sorted(bound)), present)
 
 
-def find_sites_without_value(names: Sequence[str], awaited: Set[str], ring: KeyRing) -> set[str]:
+def find_non_contributing_sites(names: Sequence[str], awaited: Set[str], ring: KeyRing) -> set[str]:
     """Return the sites of the `awaited` twins that have no twin among the contributors `names`."""
     return set(map(ring.get_site, awaited)) - set(map(ring.get_site, names))
 

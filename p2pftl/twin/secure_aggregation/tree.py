@@ -78,8 +78,8 @@ from p2pftl.twin.secure_aggregation.contributor import (
 from p2pftl.twin.secure_aggregation.masking import Roster, RosterKey, Words, decode_total
 from p2pftl.twin.secure_aggregation.roll_call import (
     choose_roster,
-    find_sites_without_value,
-    merge_roll_calls,
+    find_non_contributing_sites,
+    merge_availability_reports,
 )
 from p2pftl.twin.secure_aggregation.wire import (
     CALLING,
@@ -204,7 +204,7 @@ class TreeSum(Exchange[TreeSumState]):
         if self.twin.settings.awaited is None:
             return False
         # A total enters the model only when its round is completed.
-        if self.contributor.has_needed_totals:
+        if self.contributor.has_all_awaited_sums:
             return state.received >= self.twin.completed
         if state.totals:
             return state.open is not None or state.totals_at_answer < len(state.totals)
@@ -319,7 +319,7 @@ class TreeSum(Exchange[TreeSumState]):
                 "the secure-sum status claims a later round than the message header",
             )
         if status.roster:
-            self.contributor.check_roster(status.roster)
+            self.contributor.check_secure_sum_members(status.roster)
             if status.roster.round > status.round:
                 raise MessageError(
                     codes.INVALID_ROSTER, "the secure sum's member list belongs to a future round"
@@ -336,7 +336,7 @@ class TreeSum(Exchange[TreeSumState]):
         return status, wire.read_array(body, "<u8", size)
 
     def _read_total(self, update: ReceivedUpdate) -> Total:
-        roster, body = self._wire.read_roster(update.payload.raw)
+        roster, body = self._wire.read_member_list(update.payload.raw)
         if roster.round > update.header.round or not self.twin.settings.has_exchange(roster.round):
             raise MessageError(
                 codes.LATE_MESSAGE,
@@ -362,7 +362,7 @@ class TreeSum(Exchange[TreeSumState]):
         if before is None or before[0] < order:
             self.statuses[name] = order, status
             self._serve(name)
-            has_final_total = self.twin.retired and self.contributor.has_needed_totals
+            has_final_total = self.twin.retired and self.contributor.has_all_awaited_sums
             is_extra_round = status.round >= self.twin.settings.rounds
             is_past = status.round < self._number or (has_final_total and is_extra_round)
             if is_past and status.stage != OVER:
@@ -518,7 +518,7 @@ class TreeSum(Exchange[TreeSumState]):
             entry = name, total.roster.key, incarnation, status.round
             if is_useful and total.roster.key not in status.totals and entry not in self.served:
                 self.served.add(entry)
-                payload = self._wire.pack_roster(total.roster, total.values)
+                payload = self._wire.pack_member_list(total.roster, total.values)
                 number = self.twin.send_message(self._now, name, TOTAL, payload)
                 self._unconfirmed[number] = name, TOTAL, 1, total.roster.key
 
@@ -530,7 +530,7 @@ class TreeSum(Exchange[TreeSumState]):
         if self.summand.is_cumulative and (removed := self.contributor.list_removed_members()):
             outcome = SecureSumOutcome(wire.SILENT, removed)
             twin.emit(outcome.describe_abort(now, twin.name, self._number))
-        self.contributor.drop_expired()
+        self.contributor.drop_expired_contribution()
         self.round = SumRound(
             dict.fromkeys(filter(twin.keys.has_public_keys, self._neighbours), now),
             ends_at=now + DEADLINES_PER_TWIN * len(twin.settings.everyone) * self._deadline,
@@ -619,7 +619,7 @@ class TreeSum(Exchange[TreeSumState]):
             if (status := self._get_status(child)) and status.is_child
             if status.wave == attempt.wave and not self._has_left(child)
         }
-        attempt.call = merge_roll_calls([self._make_own_call(), *calls.values()])
+        attempt.call = merge_availability_reports([self._make_own_call(), *calls.values()])
         attempt.stage = PRESENT
         attempt.children = {
             child: frozenset((*call.offers, *call.bound))
@@ -637,7 +637,7 @@ class TreeSum(Exchange[TreeSumState]):
             return SubtreeAvailability((name,), present=present)
         if contribution := contributor.state.open:
             return self._filter_call(SubtreeAvailability((), contribution.roster, (name,), present))
-        bound = (name,) if awaited is not None and contributor.has_unanswered_offer else ()
+        bound = (name,) if awaited is not None and contributor.has_offered_unmasked_batch else ()
         return SubtreeAvailability(bound=bound, present=present)
 
     def _filter_call(self, call: SubtreeAvailability) -> SubtreeAvailability:
@@ -684,8 +684,8 @@ class TreeSum(Exchange[TreeSumState]):
         if twin.name in attempt.roster.names:
             words = self.contributor.answer(self._now, attempt.roster)
             if words is None:
-                has_abandoned = self.contributor.has_abandoned(attempt.roster)
-                reason = wire.ABANDONED if has_abandoned else wire.REFUSED
+                has_abandoned_sum = self.contributor.has_abandoned_sum(attempt.roster)
+                reason = wire.ABANDONED if has_abandoned_sum else wire.REFUSED
                 state.outcome = SecureSumOutcome(reason, (twin.name,))
             else:
                 attempt.subtotals[twin.name] = words
@@ -693,7 +693,7 @@ class TreeSum(Exchange[TreeSumState]):
     def _omits_awaited_site(self, roster: Roster, call: SubtreeAvailability) -> bool:
         """Return whether an awaited twin is absent, or an awaited site is not in a new roster."""
         awaited = self.twin.settings.awaited or frozenset()
-        missing = find_sites_without_value(roster.names, awaited, self.twin.keys.ring)
+        missing = find_non_contributing_sites(roster.names, awaited, self.twin.keys.ring)
         return bool(missing) or call.present < len(awaited)
 
     def _should_postpone_sum(self, call: SubtreeAvailability) -> bool:

@@ -122,11 +122,11 @@ class SecureSumSerializer:
         """Parse a status from a payload, and return it with the remaining bytes."""
         return _split(payload, self._parse_status)
 
-    def pack_roster(self, roster: Roster, body: npt.NDArray[Any] | None = None) -> Bytes:
+    def pack_member_list(self, roster: Roster, body: npt.NDArray[Any] | None = None) -> Bytes:
         """Serialise a secure sum's member list, optionally with masked values or the result."""
         return _join(self._number_roster(roster), body)
 
-    def read_roster(self, payload: Bytes) -> tuple[Roster, Bytes]:
+    def read_member_list(self, payload: Bytes) -> tuple[Roster, Bytes]:
         """Parse a secure sum's member list, and return it with the payload's remaining bytes."""
         return _split(payload, self._parse_roster)
 

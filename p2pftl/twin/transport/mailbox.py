@@ -137,7 +137,7 @@ class Mailbox:
         self.seen[header.sender] = seen
         return ReceivedUpdate(header, decoded, arrived_at)
 
-    def check_first_of_round(self, update: ReceivedUpdate) -> None:
+    def reject_duplicate_update(self, update: ReceivedUpdate) -> None:
         """Reject a second update that a sender sends for one round without having restarted.
 
         Raises:

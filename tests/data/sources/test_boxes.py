@@ -11,7 +11,12 @@ from PIL import Image
 
 from p2pftl.core.errors import DataError
 from p2pftl.data.acquisition_settings import AcquisitionSettings
-from p2pftl.data.boxes import BoxCohort, draw_box_frames, find_bounding_slices, project_boxes
+from p2pftl.data.boxes import (
+    BoxCohort,
+    convert_slices_to_boxes,
+    draw_box_frames,
+    find_bounding_slices,
+)
 from p2pftl.data.cache import workers
 from p2pftl.data.cohort import Sample, Shard
 from p2pftl.data.sources.boxes import CocoBoxes, DicomBoxes
@@ -27,20 +32,20 @@ ILL = Sample("", 0, 1, "p0001")
 def test_mask_to_boxes_joins_diagonal_pixels_and_drops_small_components() -> None:
     mask = np.zeros((6, 8), bool)
     mask[1, 1] = mask[2, 2] = mask[3, 3] = mask[0, 6] = True
-    assert project_boxes(find_bounding_slices(mask, 2)).tolist() == [[1, 1, 4, 4]]
-    assert project_boxes(find_bounding_slices(mask, 1), (2, 10)).tolist() == [
+    assert convert_slices_to_boxes(find_bounding_slices(mask, 2)).tolist() == [[1, 1, 4, 4]]
+    assert convert_slices_to_boxes(find_bounding_slices(mask, 1), (2, 10)).tolist() == [
         [12, 0, 14, 10],
         [2, 10, 8, 40],
     ]
-    assert project_boxes(find_bounding_slices(np.zeros((3, 3), bool), 1)).shape == (0, 4)
+    assert convert_slices_to_boxes(find_bounding_slices(np.zeros((3, 3), bool), 1)).shape == (0, 4)
     volume = np.zeros((4, 5, 6), bool)
     volume[1:3, 0:5, 2:4] = True
     # depth is projected away
-    assert project_boxes(find_bounding_slices(volume, 1)).tolist() == [[2, 1, 4, 3]]
+    assert convert_slices_to_boxes(find_bounding_slices(volume, 1)).tolist() == [[2, 1, 4, 3]]
 
 
 def test_synthetic_boxes_tightly_bound_lesions() -> None:
-    case = SMALL.build_case(ILL, AcquisitionSettings(), seed=3)
+    case = SMALL.build_render_spec(ILL, AcquisitionSettings(), seed=3)
     done, patient = case.render(), SyntheticPatient(case.seed, "nodule", 64)
     for level, boxes in zip(patient.choose_slice_positions(2), done.facts["boxes"], strict=True):
         lesion = patient.render_slice(level, AcquisitionSettings().slice_mm)[2]
@@ -58,7 +63,7 @@ def test_synthetic_boxes_tightly_bound_lesions() -> None:
 
 def test_synthetic_radiograph_is_denser_inside_lesion_boxes() -> None:
     source = replace(SMALL, view="radiograph", task="consolidation")
-    case = source.build_case(ILL, AcquisitionSettings(), seed=2)
+    case = source.build_render_spec(ILL, AcquisitionSettings(), seed=2)
     ill, sound = case.render(), replace(case, pathology="normal").render()
     denser = ill.arrays["pixels"][0].astype(int) - sound.arrays["pixels"][0]
     inside = np.zeros((64, 64), bool)
@@ -94,7 +99,7 @@ def test_cached_synthetic_box_data_matches_direct_rendering(
     assert told[-1] == (7, 7)
     assert ready["ct-01"].test == ready["ct-02"].test
     cohort = source.read(ready["ct-02"].train)
-    here = [source.build_case(sample, scanners["ct-02"], 7).render() for sample in rest]
+    here = [source.build_render_spec(sample, scanners["ct-02"], 7).render() for sample in rest]
     assert cohort.labels.tolist() == [sample.label for sample in rest]
     for row, (sample, done) in enumerate(zip(rest, here, strict=True)):
         assert np.array_equal(cohort.pixels[row], done.arrays["pixels"][sample.index])

@@ -14,7 +14,7 @@ from p2pftl.core.errors import DataError
 from p2pftl.data.sources.boxes import CocoBoxes
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
-from p2pftl.scenario.starters.template import write_starter
+from p2pftl.scenario.starters.template import write_starter_scenario
 
 
 def write_coco(folder: Path, count: int, **extra: Any) -> tuple[str, str]:
@@ -60,7 +60,7 @@ def test_scenario_generated_from_coco_data_is_detection_with_one_twin_per_site(
     tmp_path: Path,
 ) -> None:
     write_coco(tmp_path / "data", 48, category_id=9)
-    starter = write_starter(str(tmp_path / "spots"), data=tmp_path / "data")
+    starter = write_starter_scenario(str(tmp_path / "spots"), data=tmp_path / "data")
     federation = build_federation(load_scenario(starter.path, ["model=compact"]))
     assert federation.catalogue.classes == ("nothing", "spot")
     assert federation.catalogue.group == "patient"

@@ -18,10 +18,10 @@ from pydicom.uid import JPEG2000Lossless, RLELossless
 from p2pftl.core.errors import DataError
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.dicom.kernels import parse_kernel, parse_vendor
-from p2pftl.data.dicom.pixels import read_hounsfield, read_stream_size
+from p2pftl.data.dicom.pixels import read_compressed_image_size, read_hounsfield
 from p2pftl.data.dicom.slice_file import open_slices
 from p2pftl.data.dicom.slice_header import SliceHeader
-from p2pftl.data.dicom.voc_files import find_boxed_slices
+from p2pftl.data.dicom.voc_files import read_voc_slice_annotations
 from p2pftl.data.files import resize_to_square
 from p2pftl.data.findings import SkipReason
 from p2pftl.data.sources.dicom import Dicom
@@ -178,13 +178,13 @@ def test_losslessly_compressed_dicom_decodes_to_same_pixels(
 
 
 def test_jpeg_dimensions_are_read_from_header_without_decoding() -> None:
-    assert read_stream_size(
+    assert read_compressed_image_size(
         b"\0\0\xff\xd8\xff\xe0\x00\x04ab\xff\xc3\x00\x0b\x10\x02\x00\x01\x80\x01"
     ) == (512, 384)
     siz = b"\xff\x4f\xff\x51" + struct.pack(">HHLLLL", 41, 0, 400, 300, 16, 0)
-    assert read_stream_size(b"xx" + siz) == (300, 384)
-    assert read_stream_size(b"") is None
-    assert read_stream_size(b"\xff\xd8\xff") is None
+    assert read_compressed_image_size(b"xx" + siz) == (300, 384)
+    assert read_compressed_image_size(b"") is None
+    assert read_compressed_image_size(b"\xff\xd8\xff") is None
 
 
 def test_dicom_reader_rejects_jpeg_stream_whose_size_contradicts_header(
@@ -290,7 +290,7 @@ def test_dicom_slice_is_labelled_lesion_when_annotation_has_box(tmp_path: Path) 
     boxes.mkdir()
     (boxes / "1.2.0.1.xml").write_text(VOC.format(1))
     (boxes / "1.2.0.2.xml").write_text("<annotation></annotation>")
-    assert list(find_boxed_slices(str(boxes))) == [("1.2.0.1", None)]
+    assert list(read_voc_slice_annotations(str(boxes))) == [("1.2.0.1", None)]
     catalogue = Dicom(str(root), boxes=str(boxes)).list_samples({}, 0)
     assert catalogue.classes == ("no lesion", "lesion")
     assert Counter(s.label for s in catalogue.samples) == {0: 7, 1: 1}

@@ -15,7 +15,7 @@ from pydicom import dcmread, uid
 from pydicom.dataset import Dataset
 
 from p2pftl.core.errors import ScenarioError
-from p2pftl.data.dicom.pixels import read_stream_size
+from p2pftl.data.dicom.pixels import read_compressed_image_size
 from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.sources.boxes import DicomBoxes
 from p2pftl.data.sources.dicom import Dicom
@@ -151,7 +151,7 @@ def test_rle_dicom_containing_jpeg_marker_bytes_decodes_correctly(tmp_path: Path
 
 def test_jpeg_size_parser_ignores_jpeg_2000_marker_in_pixel_data() -> None:
     jpeg = b"\xff\xd8\xff\xf7\x00\x0b\x10\x02\x00\x01\x80\x01" + b"\xff\x4f\xff\x51" + b"\7" * 40
-    assert read_stream_size(jpeg) == (512, 384)
+    assert read_compressed_image_size(jpeg) == (512, 384)
 
 
 def test_dicom_reader_ignores_trailing_pixel_bytes_with_warning(tmp_path: Path) -> None:

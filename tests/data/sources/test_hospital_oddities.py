@@ -23,7 +23,7 @@ from p2pftl.data.sources.images import Images
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
 from p2pftl.data.sources.volumes import Volumes
 from p2pftl.experiments.runner.checkpoints import check_same_data
-from p2pftl.experiments.runner.run_pass import create_planned_event
+from p2pftl.experiments.runner.run_pass import make_run_planned_event
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from tests.support.data.ct_file import SECRET
@@ -98,7 +98,7 @@ def test_table_ids_match_dicom_ids_as_numbers_only_if_unambiguous(tmp_path: Path
 def test_resume_accepts_moved_data_but_rejects_changed_data(tmp_path: Path) -> None:
     def plan(root: Path) -> RunPlanned:
         scenario = load_scenario(write_scenario(tmp_path, make_scenario(root)))
-        return create_planned_event(compile_plan(scenario))
+        return make_run_planned_event(compile_plan(scenario))
 
     root = write_studies(tmp_path / "d", 8)
     run = run_locally(write_scenario(tmp_path, make_scenario(root)), out=tmp_path / "run").folder

@@ -16,7 +16,7 @@ from p2pftl.data.sources.volumes import Volumes
 from p2pftl.data.split import ByScanner, BySite
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
-from p2pftl.scenario.starters.template import write_starter
+from p2pftl.scenario.starters.template import write_starter_scenario
 from tests.support.data.ct_volume import PIXEL_MM, SLICE_MM, make_volume
 
 COLUMNS = "image_id;age;gender;institute;study_type;split;manufacturer;scanner_model;kvp;pathology"
@@ -106,7 +106,7 @@ def test_totalsegmentator_reports_mismatches_between_folders_and_metadata(source
 def test_generated_totalsegmentator_scenario_has_one_twin_per_large_institute(
     source: Volumes, tmp_path: Path
 ) -> None:
-    starter = write_starter(str(tmp_path / "mine"), data=Path(source.path))
+    starter = write_starter_scenario(str(tmp_path / "mine"), data=Path(source.path))
     assert not starter.todo
     shards = compile_plan(load_scenario(starter.path)).shards.values()
     assert [{sample.scanner for sample in shard.train} for shard in shards] == [{"A"}, {"I"}]
@@ -118,6 +118,6 @@ def test_faulty_metadata_lines_share_one_error_and_starter_skips_them(
     write_meta(Path(source.path), [*LINES[:-2], *[("A", "later", "", "")] * 2])
     with pytest.raises(DataError, match=r"E334.*first of 2"):
         source.list_samples({}, 0)
-    starter = write_starter(str(tmp_path / "mine"), data=Path(source.path))
+    starter = write_starter_scenario(str(tmp_path / "mine"), data=Path(source.path))
     assert starter.left_out[0].startswith("2 table lines")
     assert len(load_scenario(starter.path).data.source.list_samples({}, 0).samples) == 9

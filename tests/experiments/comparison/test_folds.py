@@ -20,7 +20,7 @@ from p2pftl.experiments.comparison.analysis.folds import join_folds
 from p2pftl.experiments.comparison.analysis.table import estimate_variant_means
 from p2pftl.reporting.results.evaluation.confounding import (
     SiteConfounding,
-    measure_site_share,
+    measure_site_effect_fraction,
     sum_scores_by_site,
 )
 from tests.support.experiments.compared_predictions import cell
@@ -83,7 +83,9 @@ def test_site_share_and_missed_rounds_cover_all_folds() -> None:
         )
         folds.append(fold)
     joined = join_folds(folds)
-    assert joined.confounding.site_share == measure_site_share(logits, labels, sites) > 0.9
+    assert (
+        joined.confounding.site_share == measure_site_effect_fraction(logits, labels, sites) > 0.9
+    )
     assert joined.missed_rounds == {"a": {"late": 6}}
 
 

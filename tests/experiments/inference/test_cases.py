@@ -17,7 +17,10 @@ from typer.testing import CliRunner
 import p2pftl
 from p2pftl.cli.main import app
 from p2pftl.core.errors import P2pftlError
-from p2pftl.experiments.inference.card_checks import check_card, check_card_for_task
+from p2pftl.experiments.inference.card_checks import (
+    validate_model_card,
+    validate_model_card_for_task,
+)
 from p2pftl.experiments.inference.prediction import MAX_EXAMPLES, predict_files
 from p2pftl.experiments.inference.series import (
     KEY_SLICES,
@@ -130,7 +133,7 @@ def test_model_card_with_invalid_ood_reference_is_rejected(
 ) -> None:
     card = run.twin("ct-01").card
     with pytest.raises(P2pftlError, match=r"E502.*familiar"):
-        check_card({**card, "familiar": card["familiar"] | change}, "file")
+        validate_model_card({**card, "familiar": card["familiar"] | change}, "file")
 
 
 def test_series_prediction_pools_top_slices_and_takes_majority_ood_flag(run: p2pftl.Run) -> None:
@@ -168,8 +171,8 @@ def test_model_card_with_invalid_pooling_settings_is_rejected(
     model = load_model(run.path / "models/ct-01.safetensors")
     card = {**model.card, "pooling": model.card["pooling"] | change}
     with pytest.raises(P2pftlError, match=r"E502.*pooling"):  # noqa: PT012
-        check_card(card, "file")
-        check_card_for_task(card, model.task, "file")
+        validate_model_card(card, "file")
+        validate_model_card_for_task(card, model.task, "file")
 
 
 def test_predict_groups_by_study_or_series_only_for_dicom_input(

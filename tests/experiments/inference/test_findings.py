@@ -12,7 +12,7 @@ import pytest
 import torch
 
 import p2pftl
-from p2pftl.data.boxes import find_bounding_slices, project_boxes
+from p2pftl.data.boxes import convert_slices_to_boxes, find_bounding_slices
 from p2pftl.data.dicom.derived_object import DerivedObjectIdentity
 from p2pftl.data.sources.boxes import DicomBoxes
 from p2pftl.experiments.inference.cases import DetectionPageWriter, write_example_predictions
@@ -27,7 +27,9 @@ MEASURES = ("x mm", "y mm", "z mm", "diameter mm")
 
 def find_bright_spots(images: torch.Tensor) -> torch.Tensor:
     table = torch.zeros(1, 100, 6)
-    for k, box in enumerate(project_boxes(find_bounding_slices(images[0, 0].numpy() > 0.7, 1))):
+    for k, box in enumerate(
+        convert_slices_to_boxes(find_bounding_slices(images[0, 0].numpy() > 0.7, 1))
+    ):
         table[0, k] = torch.tensor([*box, 0.9, 1])
     return table
 

@@ -20,7 +20,7 @@ from p2pftl.core.errors import P2pftlError
 from p2pftl.learning.networks.model_file import encode_card
 from p2pftl.learning.tasks.detection.policy import Detection
 from p2pftl.learning.tasks.interfaces import DataShape
-from p2pftl.learning.tasks.probes import measure_output_difference, select_probe_values
+from p2pftl.learning.tasks.probes import measure_output_difference, summarize_probe_outputs
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
 from tests.support.experiments.task_scenarios import describe_task
@@ -152,7 +152,7 @@ def test_detector_output_check_detects_changed_boxes_despite_zero_padding(count:
     task, data = Detection(), DataShape(("nothing", "spot"), 64)
     table = torch.zeros(3, 100, 6)
     table[:, :count] = torch.tensor([8, 8, 24, 24, 0.9, 1])
-    recorded = select_probe_values(task, [table])
+    recorded = summarize_probe_outputs(task, [table])
     assert measure_output_difference(task, data, recorded, [table]) == 0
     table[:, :2] = torch.tensor([30, 30, 50, 50, 0.9, 1])
     assert measure_output_difference(task, data, recorded, [table]) > 0.1

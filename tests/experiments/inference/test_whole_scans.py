@@ -11,7 +11,7 @@ import torch
 
 import p2pftl
 from p2pftl.core.errors import DataError
-from p2pftl.data.boxes import find_bounding_slices, project_boxes
+from p2pftl.data.boxes import convert_slices_to_boxes, find_bounding_slices
 from p2pftl.experiments.inference.prediction import predict_files
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.experiments.validation.evaluation import evaluate_model
@@ -19,7 +19,7 @@ from p2pftl.reporting.report.pages.evaluation_report import (
     describe_evaluation,
     render_evaluation_report,
 )
-from p2pftl.scenario.starters.template import write_starter
+from p2pftl.scenario.starters.template import write_starter_scenario
 from tests.support.data.nodules import PLANTED, save_series, scan_spheres, write_box_table
 from tests.support.experiments.trained_models import SMALL_DETECTOR, train, write_coco
 
@@ -33,7 +33,7 @@ def test_picture_detector_with_hu_window_predicts_and_scores_series(tmp_path: Pa
 
     def find_spheres(images: torch.Tensor) -> torch.Tensor:
         assert images.median().item() == pytest.approx(150 / 1400, abs=0.01)  # lung of -850 HU
-        boxes = project_boxes(find_bounding_slices(images[0, 0].numpy() > 0.5, 1))
+        boxes = convert_slices_to_boxes(find_bounding_slices(images[0, 0].numpy() > 0.5, 1))
         return torch.tensor([[*box, 0.9, 1] for box in boxes]).reshape(1, -1, 6)
 
     model = replace(model)  # without its cached network
@@ -65,7 +65,7 @@ def test_evaluating_picture_detector_on_series_asks_for_hu_window(
 def test_starter_learns_from_series_and_chooses_threshold_on_scans(tmp_path: Path) -> None:
     spheres = np.random.default_rng(0).uniform((-18, 22, -90, 12), (52, 92, -50, 18), (10, 4))
     write_box_table(tmp_path / "ct", [scan_spheres(k, [one], 16) for k, one in enumerate(spheres)])
-    starter = write_starter(str(tmp_path / "scans"), data=tmp_path / "ct")
+    starter = write_starter_scenario(str(tmp_path / "scans"), data=tmp_path / "ct")
     settings = {
         "rounds": 4,
         "model": {"use": "compact"},

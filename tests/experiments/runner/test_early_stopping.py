@@ -20,7 +20,7 @@ from p2pftl.learning.interfaces import CurrentData
 from p2pftl.policies.pace import Asynchronous, Synchronous
 from p2pftl.scenario.sections import StopSection
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointHistory, CheckpointStore
-from p2pftl.simulation.held_events import incident_events
+from p2pftl.simulation.held_events import build_incident_events
 from p2pftl.simulation.local import LocalExecutor
 from p2pftl.simulation.scheduler import Scheduler
 from p2pftl.topology.incidents import Crash, Join, Leave, Outage
@@ -80,7 +80,10 @@ def play_with_stop(
         shuffle: seed of the order of steps and deliveries
     """
     events: list[Event] = []
-    history, scripted = CheckpointHistory(folder), incident_events(run.simulated_network.timeline())
+    history, scripted = (
+        CheckpointHistory(folder),
+        build_incident_events(run.simulated_network.timeline()),
+    )
     scheduler: Scheduler | None = None
     while True:
         if scheduler is None or steps is not None:

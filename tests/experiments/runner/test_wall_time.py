@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from p2pftl.experiments.runner.timing_trial import CallCost, RoundCosts, TimingTrial
-from p2pftl.experiments.runner.wall_time import scale_to_run
+from p2pftl.experiments.runner.timing_trial import LinearTimeModel, RoundCosts, TimingTrial
+from p2pftl.experiments.runner.wall_time import extrapolate_to_full_run
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from tests.support.scenario.scenario_files import write
@@ -14,9 +14,9 @@ SCENARIOS = Path(__file__).parents[3] / "scenarios"
 
 
 def test_call_cost_separates_fixed_time_from_time_per_image() -> None:
-    assert CallCost.from_timings((8, 5.0), (40, 21.0)) == CallCost(1.0, 0.5)
-    assert CallCost.from_timings((8, 4.0), (8, 4.0)) == CallCost(0.0, 0.5)
-    assert CallCost.from_timings((0, 2.0), (0, 2.0)) == CallCost(2.0, 0.0)
+    assert LinearTimeModel.from_timings((8, 5.0), (40, 21.0)) == LinearTimeModel(1.0, 0.5)
+    assert LinearTimeModel.from_timings((8, 4.0), (8, 4.0)) == LinearTimeModel(0.0, 0.5)
+    assert LinearTimeModel.from_timings((0, 2.0), (0, 2.0)) == LinearTimeModel(2.0, 0.0)
 
 
 @pytest.mark.parametrize(("cores", "twins_per_core"), [(1, 4), (2, 2), (16, 1)])
@@ -25,8 +25,8 @@ def test_estimate_counts_steps_evaluations_baseline_and_cores(
 ) -> None:
     settings = {"training": {"steps": 3, "batch": 1}, "evaluate": {"every": 4}}
     file = write(tmp_path, rounds=5, local_baseline=True, twins_per_actor=1, **settings)
-    costs = [RoundCosts(CallCost(0.0, 1.0), CallCost(10.0, 0.0), 0.0)] * 5
-    parts = scale_to_run(compile_plan(load_scenario(file, [])), costs, cores)
+    costs = [RoundCosts(LinearTimeModel(0.0, 1.0), LinearTimeModel(10.0, 0.0), 0.0)] * 5
+    parts = extrapolate_to_full_run(compile_plan(load_scenario(file, [])), costs, cores)
     assert parts["training"] == 5 * 3 * twins_per_core
     assert parts["evaluation"] == 2 * 2 * 10 * twins_per_core  # two splits, in rounds 4 and 5
     assert parts["baselines"] == parts["training"] + parts["evaluation"]

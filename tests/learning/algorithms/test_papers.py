@@ -184,7 +184,7 @@ def test_server_state_covers_twins_that_are_not_sampled(case: str, tmp_path: Pat
             twin.handle(0.0, io.RoundDue())
         for twin in (twins[k] for k in sampled):
             result = twin.train()
-            twin.algorithms.accept_training(result, 0.0)
+            twin.algorithms.adopt_training_state(result, 0.0)
             vectors.append(result.vector)
             samples.append(twin.get_round().training_samples)
         size = twins[0].task.base.layout.size

@@ -24,7 +24,7 @@ NAME = "SYNTHETIC_CT_V1"
 def list_patient_seeds(source: SyntheticSource, seed: int) -> set[int]:
     scanner = AcquisitionSettings()
     samples = source.list_samples({"ct-01": scanner}, seed).samples
-    return {source.build_case(sample, scanner, seed).seed for sample in samples}
+    return {source.build_render_spec(sample, scanner, seed).seed for sample in samples}
 
 
 @pytest.mark.parametrize("name", [name for name in list_policies("data") if "synthetic" in name])

@@ -12,8 +12,8 @@ from p2pftl.core.errors import ScenarioError
 from p2pftl.learning.config import ComputeSettings, CustomModelSpec
 from p2pftl.learning.networks.deep_supervision import (
     DeepSupervisionOutputs,
-    choose_outputs,
     compute_mean_loss,
+    select_and_upsample_outputs,
 )
 from tests.support.learning.classifiers import build_task_network
 
@@ -76,10 +76,10 @@ def test_deep_supervision_halves_loss_weight_for_each_further_output() -> None:
 
 def test_deep_supervision_output_can_be_selected_by_name() -> None:
     found = {"deep": torch.ones(2, 3, 8, 8), "out": torch.zeros(2, 3, 8, 8)}
-    assert len(choose_outputs(found, ANSWER)) == 2
-    (only,) = choose_outputs(found, ANSWER, "out")
+    assert len(select_and_upsample_outputs(found, ANSWER)) == 2
+    (only,) = select_and_upsample_outputs(found, ANSWER, "out")
     assert only is found["out"]
-    assert choose_outputs(torch.zeros(2, 4, 8, 8), ANSWER) == ()
+    assert select_and_upsample_outputs(torch.zeros(2, 4, 8, 8), ANSWER) == ()
 
 
 def build_classifier(classes: int) -> nn.Module:

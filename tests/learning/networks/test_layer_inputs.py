@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import nn
 
-from p2pftl.learning.networks.layer_inputs import GramRecorder
+from p2pftl.learning.networks.layer_inputs import GramMatrixRecorder
 
 
 @pytest.mark.parametrize(
@@ -28,7 +28,7 @@ def test_layer_input_gram_matrix_reproduces_sum_of_squared_outputs(
 ) -> None:
     layer = build()
     layer.bias.zero_()
-    with GramRecorder({"used": layer.weight, "unused": torch.ones(1)}) as recorder:
+    with GramMatrixRecorder({"used": layer.weight, "unused": torch.ones(1)}) as recorder:
         outputs = torch.cat([layer(torch.randn(shape)) for _ in range(2)])
     (gram,) = recorder.grams.values()
     rows = layer.weight.reshape(len(gram), -1, gram.shape[1])

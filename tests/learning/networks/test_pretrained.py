@@ -212,7 +212,7 @@ def test_pretrained_model_instances_share_memory_of_frozen_layers(tmp_path: Path
     def list_addresses(model: FlatModule) -> list[int]:
         return [tensor.data_ptr() for tensor in model.list_constants().values()]
 
-    assert list_addresses(second.share_constants(first)) == list_addresses(first) != []
+    assert list_addresses(second.share_frozen_tensors(first)) == list_addresses(first) != []
     assert first.flat.data_ptr() != second.flat.data_ptr()
 
 

@@ -24,7 +24,7 @@ def publish(ledger: SimulatedLedger, patients: Iterable[int], least: int = LEAST
     numbers = np.array([*patients])
     cohort = Cohort(EMBEDDINGS[numbers], numbers % 2, "grey", patients=numbers)
     return numbers[
-        ledger.select_for_exact_release(cohort, np.ones(len(cohort), bool), least)
+        ledger.select_images_for_noiseless_sharing(cohort, np.ones(len(cohort), bool), least)
     ].tolist()
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from p2pftl.learning.lda.private_statistics import make_release, sum_clipped_statistics
 from p2pftl.learning.lda.projection import Floats
-from p2pftl.learning.lda.total_checks import explain_impossible_total
+from p2pftl.learning.lda.total_checks import explain_invalid_sum
 
 AXES = 32
 
@@ -28,7 +28,7 @@ def test_honest_totals_are_accepted(patients: int, offset: float, noise: float) 
     generator = np.random.default_rng(2)
     for _ in range(50):
         total = make_release(clipped, noise, generator).astype(np.float32).astype(np.float64)
-        assert not explain_impossible_total(total, 2, AXES, [noise**2])
+        assert not explain_invalid_sum(total, 2, AXES, [noise**2])
 
 
 @pytest.mark.parametrize(
@@ -45,10 +45,10 @@ def test_honest_totals_are_accepted(patients: int, offset: float, noise: float) 
 def test_each_kind_of_damage_makes_total_impossible(index: int, change: float, word: str) -> None:
     total = make_release(sum_patients(360), 2.0, np.random.default_rng(2))
     total[index] += change
-    assert word in explain_impossible_total(total, 2, AXES, [4.0])
+    assert word in explain_invalid_sum(total, 2, AXES, [4.0])
 
 
 def test_swapped_labels_are_not_detected() -> None:
     clipped = sum_patients(240) + sum_patients(120, swapped=True)
     total = make_release(clipped, 2.0, np.random.default_rng(2))
-    assert not explain_impossible_total(total, 2, AXES, [4.0])
+    assert not explain_invalid_sum(total, 2, AXES, [4.0])

@@ -22,8 +22,8 @@ from p2pftl.live.membership.decisions import DecisionStore, DeclinedExperiment, 
 from p2pftl.live.membership.federation_file import read_federation
 from p2pftl.live.membership.records import Signed, format_fingerprint
 from p2pftl.live.network.remote import RequestFailed, SiteHttpClient
-from p2pftl.live.network.status import DeclineNotice, ReleaseStatus, Swap, TwinStatus
-from p2pftl.live.node.sum_waiting import SumWait
+from p2pftl.live.network.status import DeclineNotice, StatisticsSharingStatus, Swap, TwinStatus
+from p2pftl.live.node.sum_waiting import SecureSumWaitStatus
 from p2pftl.live.node.view import VIEW_FILE, NetworkView, SiteView
 from p2pftl.live.organiser import get_today
 from tests.support.live.consent_steps import agree, make
@@ -213,7 +213,7 @@ def test_roster_closes_only_without_the_confirmed_sites(
     joined: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def try_closing(typed: str) -> tuple[str, ...]:
-        write_view(joined, "north", sum_wait=SumWait(awaited={"west": "sealed"}))
+        write_view(joined, "north", sum_wait=SecureSumWaitStatus(awaited={"west": "sealed"}))
         command = "federate", "--update=../lung.federation", "--close-roster"
         assert (
             "west (absent, but has sealed" in p2pftl(joined / "north", *command, typed=typed).output
@@ -221,7 +221,7 @@ def test_roster_closes_only_without_the_confirmed_sites(
         return get_present(joined, "north").load_members().listed.excused
 
     def change_awaited_site(*_: str) -> None:
-        write_view(joined, "north", sum_wait=SumWait(awaited={"south": "absent"}))
+        write_view(joined, "north", sum_wait=SecureSumWaitStatus(awaited={"south": "absent"}))
 
     assert try_closing("no") == ()
     with monkeypatch.context() as patch:
@@ -235,7 +235,7 @@ def test_approval_warns_only_if_open_sum_needs_this_site(sites_folder: Path) -> 
     agree(sites_folder, "north")
     propose(sites_folder)
     for roster in (("ct-01", "ct-02"), ("ct-02", "ct-03")):
-        twin = TwinStatus(release=ReleaseStatus(cohort="empty", open_sum=roster, sums=1))
+        twin = TwinStatus(release=StatisticsSharingStatus(cohort="empty", open_sum=roster, sums=1))
         south = SiteView(present=True, age=1.0, problem="", twins={"ct-02": twin})
         write_view(sites_folder, "north", sites={"south": south}, completed_sums=(("south",),))
         shown = answer(sites_folder, site="north").output

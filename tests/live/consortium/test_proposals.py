@@ -22,7 +22,7 @@ from p2pftl.live.membership.site import open_site
 from p2pftl.live.network.peer_server import PeerServer
 from p2pftl.live.network.proposal_exchange import exchange_proposal
 from p2pftl.live.network.remote import RequestFailed, SiteHttpClient
-from p2pftl.live.organiser import load_without_data, propose_experiment
+from p2pftl.live.organiser import load_scenario_without_data, propose_experiment
 from tests.support.live.consent_steps import agree, make
 from tests.support.live.members import add_site, list_members, update
 from tests.support.live.nodes import Sites, approve, p2pftl, read_error
@@ -209,7 +209,7 @@ def test_experiment_proposal_signed_with_retired_organiser_key_is_rejected(joine
     confirm = "site", "confirm", "north", "--site=south/site", "--federation=lung.federation"
     assert p2pftl(joined, *confirm, "--accept", card).exit_code == 0
     path, out = joined / "lung.yaml", joined / "false.federation"
-    file, _ = propose_experiment(load_without_data(path, ()), path, stolen, thief, out, 1)
+    file, _ = propose_experiment(load_scenario_without_data(path, ()), path, stolen, thief, out, 1)
     shutil.copytree(thief.folder / "proposals", joined / "south/site/proposals")
     error = read_error(answer(joined, "--accept", format_fingerprint(file.terms.fingerprint)))
     assert error.startswith(codes.INVALID_FEDERATION)

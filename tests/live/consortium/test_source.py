@@ -21,7 +21,7 @@ from p2pftl.live.membership.records import Signed
 from p2pftl.live.membership.site import open_site
 from p2pftl.live.membership.source_model import EPSILON_CAVEAT, OMITTED_KEY, list_omitted_tensors
 from p2pftl.live.site_plan import build_site_federation, load_site_scenario
-from p2pftl.scenario.plan import add_network
+from p2pftl.scenario.plan import build_plan_from_federation
 from tests.support import hub
 from tests.support.live.consent_steps import agree, forge, make, read_consent
 from tests.support.live.nodes import (
@@ -295,5 +295,7 @@ def test_warm_start_source_requires_identical_trained_backbone_at_all_sites(
     changes: dict[str, Any], is_source: bool
 ) -> None:
     values = SCENARIO | {"method": "fedavg", "data": SCENARIO["data"] | {"path": None}} | changes
-    plan = add_network(build_site_federation(load_site_scenario(values, Path("s.yaml"))))
+    plan = build_plan_from_federation(
+        build_site_federation(load_site_scenario(values, Path("s.yaml")))
+    )
     assert bool(list_omitted_tensors(plan)) == is_source

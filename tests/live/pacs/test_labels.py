@@ -8,7 +8,11 @@ import pytest
 
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.live.pacs.overview import read_overview
-from p2pftl.live.pacs.training_data import list_series, locate_source, select_series
+from p2pftl.live.pacs.training_data import (
+    list_series,
+    make_source_for_stored_studies,
+    select_series,
+)
 from tests.support.live.label_tables import write_table
 from tests.support.live.pacs_studies import (
     PATIENT,
@@ -99,7 +103,9 @@ def test_series_sharing_label_row_form_one_multiple_instance_bag(
         bench.work()
         write_table(bench, path, f"{column},label\n" + "".join(f"{one},healthy\n" for one in ids))
         series = select_series(bench.store, TWIN, by_mask=False)
-        catalogue = list_series(locate_source(SOURCE, bench.store, TWIN), TWIN, series, 0)
+        catalogue = list_series(
+            make_source_for_stored_studies(SOURCE, bench.store, TWIN), TWIN, series, 0
+        )
     assert catalogue.label_unit == unit
     assert len({sample.place and sample.place.bag for sample in catalogue.samples}) == bags
 

@@ -21,7 +21,7 @@ from p2pftl.experiments.inference.prediction import predict_files
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.learning.networks.model_file import encode_card, hash_tensors, name_backbone_file
 from p2pftl.live.membership.site import create_site
-from p2pftl.live.pacs.model_files import locate_model, require_card
+from p2pftl.live.pacs.model_files import locate_model, read_required_model_card
 from p2pftl.live.pacs.models import (
     KEPT_MODELS,
     get_serving_model,
@@ -138,7 +138,7 @@ def test_incompatible_or_corrupt_deployed_model_is_replaced(
     old = with_threshold(trained("classifier"), tmp_path, 1)
     entries: dict[str, Any] = {
         "classes": {"classes": ["cat", "dog"]},
-        "window": {"input": require_card(old.file)["input"] | {"window": [0, 99]}},
+        "window": {"input": read_required_model_card(old.file)["input"] | {"window": [0, 99]}},
     }
     logged_store.serve(old := old.change(tmp_path, **entries.get(case, {})))
     if case == "damage":
@@ -190,7 +190,7 @@ def test_deployed_model_loads_after_federation_folder_is_deleted(
     frozen = dict([tensors.popitem()])
     backbone = name_backbone_file(hash_tensors(frozen))
     save_file(frozen, federation / "models" / "backbone" / backbone)
-    card = require_card(file) | {"backbone": hash_tensors(frozen)}
+    card = read_required_model_card(file) | {"backbone": hash_tensors(frozen)}
     model = replace(base, file=federation / "models" / file.name)
     save_file(tensors, model.file, encode_card(card, tensors))
     assert logged_store.offer(model), logged_store.lines

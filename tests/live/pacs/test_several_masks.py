@@ -13,7 +13,11 @@ from pydicom import dcmread
 from p2pftl.core.errors import DataError
 from p2pftl.data.dicom.elements import silence_pydicom
 from p2pftl.data.sources.volumes import Volumes
-from p2pftl.live.pacs.training_data import list_series, locate_source, select_series
+from p2pftl.live.pacs.training_data import (
+    list_series,
+    make_source_for_stored_studies,
+    select_series,
+)
 from tests.support.data.ct_volume import make_volume, write_rtstruct, write_seg
 from tests.support.live.pacs_studies import TWIN, encode, make_series, open_bench
 
@@ -96,7 +100,7 @@ def test_multiple_masks_are_merged_identically_from_folder_and_pacs(
     with open_bench(tmp_path / "site", source) as bench:
         bench.receive([file.read_bytes() for file in files])
         bench.work()
-        received = locate_source(source, bench.store, TWIN)
+        received = make_source_for_stored_studies(source, bench.store, TWIN)
         series = select_series(bench.store, TWIN, by_mask=True)
     assert count_slices(received, list_series(received, TWIN, series, 0).samples) == slices
 

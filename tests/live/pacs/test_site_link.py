@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pftl.live.pacs.site_link import SiteLink
+from p2pftl.live.pacs.site_link import LiveScannerLink
 from p2pftl.live.pacs.store import ScannerStatus, StudyStore
 from p2pftl.live.pacs.training_data import select_series
 from tests.support.live.site_link import (
@@ -33,9 +33,9 @@ def store(tmp_path: Path) -> Iterator[StudyStore]:
 
 
 @pytest.fixture
-def link(tmp_path: Path) -> Iterator[SiteLink]:
+def link(tmp_path: Path) -> Iterator[LiveScannerLink]:
     with closing(StudyStore(tmp_path, KEY)) as own:
-        yield SiteLink(TWIN, own, read_keys, NEW_STUDIES, by_mask=False)
+        yield LiveScannerLink(TWIN, own, read_keys, NEW_STUDIES, by_mask=False)
 
 
 def test_twin_selects_only_own_complete_labelled_unquarantined_series(store: StudyStore) -> None:
@@ -66,7 +66,7 @@ def test_masks_are_listed_by_arrival_with_only_latest_version_of_each(store: Stu
 
 
 def test_reaching_new_study_threshold_triggers_training_once(
-    store: StudyStore, link: SiteLink
+    store: StudyStore, link: LiveScannerLink
 ) -> None:
     add_series(store, 1, 2)
     add_series(store, 3, label="")
@@ -79,7 +79,7 @@ def test_reaching_new_study_threshold_triggers_training_once(
 
 
 def test_studies_loaded_during_training_cycle_trigger_another_cycle(
-    store: StudyStore, link: SiteLink
+    store: StudyStore, link: LiveScannerLink
 ) -> None:
     add_series(store, 1, 2, 3)
     link.check_for_new_studies()
@@ -94,7 +94,7 @@ def test_studies_loaded_during_training_cycle_trigger_another_cycle(
     ids=["withdrawn", "relabelled"],
 )
 def test_withdrawn_or_relabelled_study_triggers_retraining(
-    store: StudyStore, link: SiteLink, change: str
+    store: StudyStore, link: LiveScannerLink, change: str
 ) -> None:
     add_series(store, 1, 2, 3)
     run_cycle(link)
@@ -106,7 +106,7 @@ def test_withdrawn_or_relabelled_study_triggers_retraining(
 
 @pytest.mark.parametrize("is_quarantine", [False, True], ids=["withdrawn", "quarantined"])
 def test_study_added_mid_training_is_removed_on_withdrawal_or_quarantine(
-    store: StudyStore, link: SiteLink, is_quarantine: bool
+    store: StudyStore, link: LiveScannerLink, is_quarantine: bool
 ) -> None:
     add_series(store, 1, 2, 3)
     run_cycle(link)
@@ -127,7 +127,7 @@ def test_study_added_mid_training_is_removed_on_withdrawal_or_quarantine(
 
 
 def test_quarantined_twin_withholds_and_retracts_updates_until_scanner_recovers(
-    store: StudyStore, link: SiteLink
+    store: StudyStore, link: LiveScannerLink
 ) -> None:
     add_series(store, 1, 2, 11)
     assert run_cycle(link) == {"1", "2", "11"}
@@ -148,7 +148,7 @@ def test_quarantined_twin_withholds_and_retracts_updates_until_scanner_recovers(
 
 
 def test_quarantine_does_not_retract_studies_acquired_earlier(
-    store: StudyStore, link: SiteLink
+    store: StudyStore, link: LiveScannerLink
 ) -> None:
     add_series(store, 1, 2, 3)
     run_cycle(link)
@@ -160,11 +160,11 @@ def test_quarantine_does_not_retract_studies_acquired_earlier(
 
 
 def test_already_shared_studies_do_not_trigger_training_after_restart(
-    store: StudyStore, link: SiteLink
+    store: StudyStore, link: LiveScannerLink
 ) -> None:
     add_series(store, 1, 2, 3)
     run_cycle(link)
-    restarted = SiteLink(TWIN, store, read_keys, NEW_STUDIES, by_mask=False)
+    restarted = LiveScannerLink(TWIN, store, read_keys, NEW_STUDIES, by_mask=False)
     assert restarted.check_for_new_studies()
     restarted.restore_state(json.loads(json.dumps(link.save_state())))
     assert not restarted.check_for_new_studies()

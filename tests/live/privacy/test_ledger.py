@@ -17,7 +17,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError
 from p2pftl.data.bags import Bags, Pooling
 from p2pftl.data.cohort import Cohort
-from p2pftl.data.patients import make_identity
+from p2pftl.data.patients import make_sample_identity
 from p2pftl.live.membership.site import Site, SiteLimits, create_site, open_site
 from p2pftl.live.privacy.budget import describe_budget
 from p2pftl.live.privacy.ledger_file import make_ledger_backup_folder, open_transaction
@@ -39,7 +39,9 @@ def site(tmp_path: Path) -> Site:
 
 def make_cohort(patients: Iterable[int], name: str = "patient", scan: str = "scan") -> Cohort:
     numbers = np.array([*patients])
-    identities = tuple(make_identity([f"{name} {k}"], [f"{scan} {k}".encode()]) for k in numbers)
+    identities = tuple(
+        make_sample_identity([f"{name} {k}"], [f"{scan} {k}".encode()]) for k in numbers
+    )
     return Cohort(
         np.zeros((len(numbers), 1, 1), np.uint8), numbers % 2, "grey", identities=identities
     )
@@ -243,14 +245,16 @@ def test_site_with_legacy_privacy_accounts_is_refused(site: Site) -> None:
 
 def test_first_key_slices_of_each_study_persist_across_federations(site: Site) -> None:
     patients = np.arange(60) // 3
-    identities = tuple(make_identity([f"patient {k // 3}"], [bytes([k])]) for k in range(60))
+    identities = tuple(make_sample_identity([f"patient {k // 3}"], [bytes([k])]) for k in range(60))
     pixels = np.zeros((60, 1, 1), np.uint8)
     cohort = Cohort(pixels, patients % 2, "grey", patients=patients, identities=identities)
 
     def publish(federation: str, is_key: Any) -> Any:
         bags = Bags("study", patients, patients, Pooling(0.05, 0), is_key=is_key)
         ledger = open_ledger(site, federation)
-        return ledger.select_for_exact_release(replace(cohort, bags=bags), np.ones(60, bool), 10)
+        return ledger.select_images_for_noiseless_sharing(
+            replace(cohort, bags=bags), np.ones(60, bool), 10
+        )
 
     is_first = np.arange(60) % 3 == 0
     assert publish("one", None).all()
@@ -261,7 +265,11 @@ def test_first_key_slices_of_each_study_persist_across_federations(site: Site) -
 
 def test_patient_anonymity_groups_persist_across_federations_twins_and_renames(site: Site) -> None:
     def publish(ledger: TwinLedger, cohort: Cohort, least: int = 10) -> int:
-        return int(ledger.select_for_exact_release(cohort, np.ones(len(cohort), bool), least).sum())
+        return int(
+            ledger.select_images_for_noiseless_sharing(
+                cohort, np.ones(len(cohort), bool), least
+            ).sum()
+        )
 
     assert publish(open_ledger(site, "one"), make_cohort(range(40)), least=1) == 40
     ledger = open_ledger(site, "two", "b")

@@ -21,8 +21,12 @@ from p2pftl.data.sources.profiles import BINS, DataProfile
 from p2pftl.live.admission import validate_and_ask_consent
 from p2pftl.live.membership.site import Site, create_site, open_site
 from p2pftl.live.network.status import TwinStatus
-from p2pftl.live.privacy.patients import group_files
-from p2pftl.live.privacy.shared_profile import add_noise_to_profile, release_profile, share_profile
+from p2pftl.live.privacy.patients import group_files_into_patients
+from p2pftl.live.privacy.shared_profile import (
+    add_noise_to_profile,
+    get_or_renew_noisy_profile,
+    share_profile,
+)
 from p2pftl.live.site_plan import read_site_data
 from tests.support.live.consent_steps import agree, make, read_consent
 from tests.support.live.nodes import Sites, init_sites, write_pictures
@@ -43,16 +47,16 @@ def site(tmp_path: Path) -> Site:
 
 
 def select(source: Images, rows: slice, files_per_patient: int = 1) -> Catalogue:
-    whole = group_files(list_site_samples(source, 0), files_per_patient)
+    whole = group_files_into_patients(list_site_samples(source, 0), files_per_patient)
     return replace(whole, samples=whole.samples[rows], identities=whole.identities[rows])
 
 
 def test_data_profile_suppresses_small_counts_by_patients_not_images(
     site: Site, source: Images
 ) -> None:
-    assert release_profile(site, "ct", source, list_site_samples(source, 0)) is None
-    assert release_profile(site, "ct", source, select(source, slice(57), 3)) is None
-    shared = release_profile(site, "ct", source, select(source, slice(60 + 27), 3))
+    assert get_or_renew_noisy_profile(site, "ct", source, list_site_samples(source, 0)) is None
+    assert get_or_renew_noisy_profile(site, "ct", source, select(source, slice(57), 3)) is None
+    shared = get_or_renew_noisy_profile(site, "ct", source, select(source, slice(60 + 27), 3))
     assert shared is not None
     assert [*shared.classes] == ["healthy"]
 
@@ -81,15 +85,15 @@ def test_shared_data_profile_is_unchanged_until_patient_count_doubles(
     site: Site, source: Images, tmp_path: Path
 ) -> None:
     backup, data = shutil.copytree(site.folder, tmp_path / "backup"), select(source, slice(40))
-    first = release_profile(site, "ct", source, data)
+    first = get_or_renew_noisy_profile(site, "ct", source, data)
     assert first is not None
     for rows in (slice(40), slice(41), slice(1, 40), slice(1), slice(79)):
-        assert release_profile(site, "ct", source, select(source, rows)) == first
-    assert release_profile(open_site(backup), "ct", source, data) == first
-    assert release_profile(site, "renamed", source, data) is None
+        assert get_or_renew_noisy_profile(site, "ct", source, select(source, rows)) == first
+    assert get_or_renew_noisy_profile(open_site(backup), "ct", source, data) == first
+    assert get_or_renew_noisy_profile(site, "renamed", source, data) is None
     relabelled = replace(data, classes=("young", "old"))
-    assert release_profile(site, "ct", source, relabelled) == replace(first, classes={})
-    doubled = release_profile(site, "ct", source, select(source, slice(80)))
+    assert get_or_renew_noisy_profile(site, "ct", source, relabelled) == replace(first, classes={})
+    doubled = get_or_renew_noisy_profile(site, "ct", source, select(source, slice(80)))
     assert doubled is not None
     assert [*doubled.classes] == ["healthy", "ill"]
 

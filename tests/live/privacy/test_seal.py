@@ -13,20 +13,20 @@ import pytest
 
 from p2pftl.core import codes, events
 from p2pftl.data.cohort import Cohort
-from p2pftl.data.patients import make_identity
+from p2pftl.data.patients import make_sample_identity
 from p2pftl.live.admission import find_run_folder
 from p2pftl.live.consortium.experiments import find_experiment
 from p2pftl.live.membership.decisions import DecisionStore, DeclinedExperiment, Seal
 from p2pftl.live.membership.site import create_site, open_site
 from p2pftl.live.organiser import get_today
 from p2pftl.live.pacs.pull_problems import describe_pull_problems, record_pull_problems
-from p2pftl.live.pacs.site_link import SiteLink
+from p2pftl.live.pacs.site_link import LiveScannerLink
 from p2pftl.live.pacs.store import StudyStore
 from p2pftl.live.pacs.training_data import select_series
 from p2pftl.live.privacy.budget import describe_budget
-from p2pftl.live.privacy.sealed_cohort import TwinSeal, get_allowed_digests
+from p2pftl.live.privacy.sealed_cohort import CohortSealTracker, get_sealed_data_hashes
 from p2pftl.live.privacy.twin_ledger import PrivacyCharge, TrainingPatients, TwinLedger
-from p2pftl.live.site_plan import restore_twin
+from p2pftl.live.site_plan import reload_twin_data
 from tests.support.live.federations import list_events, make_private
 from tests.support.live.nodes import find_free_port, p2pftl, read_error, write_pictures
 from tests.support.live.single_site import edit, init, join
@@ -52,13 +52,13 @@ def test_ledger_releases_no_patient_without_seal_or_after_decline(
 ) -> None:
     site = create_site(tmp_path / "site", {"name": "north", "via": ["south"], "twins": {TWIN: {}}})
     decisions = DecisionStore(site.folder, "lung")
-    seal = TwinSeal(decisions, TWIN, loaded=LOADED)
+    seal = CohortSealTracker(decisions, TWIN, loaded=LOADED)
     charge = PrivacyCharge("lung", ("a", "b"), 3, 1e-5, is_batched=True)
     ledger = TwinLedger(site, charge, TrainingPatients(), TWIN, seal)
-    identities = tuple(make_identity([image.decode()], [image]) for image in LOADED)
+    identities = tuple(make_sample_identity([image.decode()], [image]) for image in LOADED)
     cohort = Cohort(np.zeros((2, 1, 1), np.uint8), np.arange(2), "grey", identities=identities)
     if sealed:
-        decisions.record_seal(Seal(digests=sealed))
+        decisions.record_cohort_seal(Seal(digests=sealed))
     seal.refresh()
     seal.begin_round()
     if is_declined:
@@ -70,22 +70,24 @@ def test_ledger_releases_no_patient_without_seal_or_after_decline(
 
 def test_series_that_arrive_or_change_after_seal_stay_out(tmp_path: Path) -> None:
     with closing(StudyStore(tmp_path, KEY)) as store, closing(StudyStore(tmp_path, KEY)) as own:
-        link = SiteLink(TWIN, own, read_keys, 1, by_mask=False, batch_patients=2)
+        link = LiveScannerLink(TWIN, own, read_keys, 1, by_mask=False, batch_patients=2)
         add_series(store, 1, 2, 3)
-        link.restrict_to_seal(get_allowed_digests(None, TWIN))
+        link.restrict_to_sealed_cohort(get_sealed_data_hashes(None, TWIN))
         assert run_cycle(link) == set()
         digests = {TWIN: frozenset(one.digest for one in select_series(store, TWIN, by_mask=False))}
-        link.restrict_to_seal(get_allowed_digests(Seal(digests=digests), TWIN))
+        link.restrict_to_sealed_cohort(get_sealed_data_hashes(Seal(digests=digests), TWIN))
         add_series(store, 4, 5)
         set_label(store, "s3", "b")
         assert run_cycle(link) == {"1", "2"}
-        link.restrict_to_seal(get_allowed_digests(Seal(digests=digests, is_continuous=True), TWIN))
+        link.restrict_to_sealed_cohort(
+            get_sealed_data_hashes(Seal(digests=digests, is_continuous=True), TWIN)
+        )
         assert len(run_cycle(link)) == 5
 
 
 def test_continuous_release_forms_no_batch_during_pull(tmp_path: Path) -> None:
     with closing(StudyStore(tmp_path, KEY)) as store, closing(StudyStore(tmp_path, KEY)) as own:
-        link = SiteLink(TWIN, own, read_keys, 1, by_mask=False, batch_patients=20)
+        link = LiveScannerLink(TWIN, own, read_keys, 1, by_mask=False, batch_patients=20)
         store.query(START_PULL)
         add_series(store, *range(30))
         assert run_cycle(link) == set()
@@ -129,7 +131,7 @@ def test_seal_shows_exactly_the_patients_who_are_then_charged(tmp_path: Path) ->
     for file in tmp_path.glob("later/*/*.png"):
         shutil.copy(file, north / "ct" / file.parent.name / f"0-{file.name}")
     run = find_run_folder(experiment.site, experiment.terms)
-    assert len(restore_twin(run, TWIN).catalogue.samples) == 30
+    assert len(reload_twin_data(run, TWIN).catalogue.samples) == 30
     assert p2pftl(north, "run", "../lung.federation", "--executor=local").exit_code == 0
     assert f" {patients} patients spent up to 3 at delta 1e-05" in describe_budget(experiment.site)
 

@@ -22,11 +22,11 @@ from pydicom.dataset import Dataset
 from p2pftl.core.errors import DataError
 from p2pftl.data.cohort import Catalogue, Cohort, Sample
 from p2pftl.data.holdout.site import list_site_samples, split_site_independently
-from p2pftl.data.patients import make_identity
+from p2pftl.data.patients import make_sample_identity
 from p2pftl.learning.lda.private_statistics import sum_clipped_statistics
 from p2pftl.live.membership.site import create_site
 from p2pftl.live.pacs.training_data import LabelledSeries, select_series
-from p2pftl.live.privacy.patients import group_files
+from p2pftl.live.privacy.patients import group_files_into_patients
 from p2pftl.live.privacy.twin_ledger import PrivacyCharge, TrainingPatients, TwinLedger
 from p2pftl.live.received import list_received_studies, use_received_studies
 from p2pftl.live.site_plan import load_site_scenario
@@ -118,7 +118,7 @@ def make_catalogue(patients: dict[int, tuple[set[int], int, str]]) -> Catalogue:
     for patient, (images, label, part) in patients.items():
         for image in sorted(images):
             samples.append(Sample(f"{patient}/{image}", 0, label, str(patient), "", part))
-            identities.append(make_identity([str(patient)], [bytes([image])]))
+            identities.append(make_sample_identity([str(patient)], [bytes([image])]))
     return Catalogue(
         tuple(samples), ("a", "b"), synthetic=False, unit="HU", identities=tuple(identities)
     )
@@ -173,7 +173,9 @@ def test_ledger_keeps_patient_eligible_when_third_patient_links_to_released_one(
             np.zeros(len(rows), np.int64),
             "grey",
             patients=np.array([patient for patient, _ in rows]),
-            identities=tuple(make_identity([str(patient)], [image]) for patient, image in rows),
+            identities=tuple(
+                make_sample_identity([str(patient)], [image]) for patient, image in rows
+            ),
         )
 
     settings = {"name": "a", "via": ["b"], "twins": {TWIN: {"path": str(tmp_path)}}}
@@ -237,5 +239,5 @@ def test_private_patients_who_share_an_image_stay_separate(tmp_path: Path, group
         catalogue = list_private_samples(tmp_path, {"use": "images", "block": 2}, path=str(root))
     else:
         catalogue = list_private_samples(tmp_path, {"use": "images"}, path=str(root))
-        catalogue = group_files(catalogue, 2, merge=False)
+        catalogue = group_files_into_patients(catalogue, 2, merge=False)
     assert len({sample.patient for sample in catalogue.samples}) == 3

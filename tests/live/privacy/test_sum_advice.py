@@ -7,15 +7,15 @@ from pathlib import Path
 import pytest
 
 from p2pftl.live.membership.federation_file import ScenarioSummary
-from p2pftl.live.network.status import ReleaseStatus, StatusBoard, TwinState, TwinStatus
+from p2pftl.live.network.status import StatisticsSharingStatus, StatusBoard, TwinState, TwinStatus
 from p2pftl.live.node.presence import PresenceTracker
-from p2pftl.live.node.sum_waiting import find_sum_wait
+from p2pftl.live.node.sum_waiting import get_secure_sum_wait_status
 from tests.support.live.nodes import Sites
 
 NAMES = "north", "south", "east", "west"
-READY = TwinStatus(state="idle", release=ReleaseStatus(cohort="ready", sums=1))
-EMPTY = TwinStatus(state="idle", release=ReleaseStatus(cohort="empty", sums=1))
-UNSEALED = TwinStatus(state="idle", release=ReleaseStatus(cohort="unsealed", sums=1))
+READY = TwinStatus(state="idle", release=StatisticsSharingStatus(cohort="ready", sums=1))
+EMPTY = TwinStatus(state="idle", release=StatisticsSharingStatus(cohort="empty", sums=1))
+UNSEALED = TwinStatus(state="idle", release=StatisticsSharingStatus(cohort="unsealed", sums=1))
 OUTLINE = ScenarioSummary(
     rounds=2,
     receivers=dict.fromkeys(NAMES, NAMES),
@@ -49,7 +49,9 @@ def read_advice(
         if board.site in absent:
             swap.statuses[board.site] = swap.statuses[board.site].model_copy(update={"age": 99.0})
         north.merge_status_exchange(swap)
-    return " ".join(find_sum_wait(PresenceTracker(north, OUTLINE)).format_lines("north"))
+    return " ".join(
+        get_secure_sum_wait_status(PresenceTracker(north, OUTLINE)).format_lines("north")
+    )
 
 
 def test_no_advice_is_given_while_no_site_has_new_patients(tmp_path: Path) -> None:

@@ -11,9 +11,9 @@ import pytest
 
 from p2pftl.core import codes, events
 from p2pftl.live.admission import validate_and_ask_consent
-from p2pftl.live.live_scenario import make_live_factory
+from p2pftl.live.live_scenario import make_live_participant_factory
 from p2pftl.live.membership.site import Site, open_site
-from p2pftl.live.pacs.site_link import SiteLink
+from p2pftl.live.pacs.site_link import LiveScannerLink
 from p2pftl.live.pacs.store import StudyStore
 from p2pftl.live.privacy.budget import make_ledger_opener
 from p2pftl.live.received import PacsTwinFactory
@@ -68,7 +68,7 @@ def test_dp_training_starts_at_site_patient_threshold_not_organiser_threshold(
     plan = plan_site(admission.file, found, lambda function: function()).twins[TWIN]
     keys = KeyFolder(admission.members.make_key_ring(), folder=site.keys_folder)
     factory = replace(
-        make_live_factory(plan, keys, terms.outline, site=site.folder),
+        make_live_participant_factory(plan, keys, terms.outline, site=site.folder),
         open_ledger=make_ledger_opener(site, plan, TWIN, terms.fingerprint),
     )
     link: Any = PacsTwinFactory(factory, Site(site.folder, site.config))(TWIN).device_link
@@ -84,7 +84,7 @@ def test_new_patients_join_training_only_in_full_release_batches(
     tmp_path: Path,
 ) -> None:
     with closing(StudyStore(tmp_path, KEY)) as store, closing(StudyStore(tmp_path, KEY)) as own:
-        link, sizes = SiteLink(TWIN, own, read_keys, 1, by_mask=False, batch_patients=3), []
+        link, sizes = LiveScannerLink(TWIN, own, read_keys, 1, by_mask=False, batch_patients=3), []
         for patient in range(7):
             add_series(store, patient)
             sizes.append((link.check_for_new_studies(), len(run_cycle(link))))

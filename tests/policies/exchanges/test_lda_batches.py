@@ -90,7 +90,8 @@ class Sites(Toy):
             self.simulated_network.topology,
             keys,
             exchange=partial(
-                exchange.build, round_trip=partial(self.simulated_network.bound_round_trip, name)
+                exchange.build,
+                round_trip=partial(self.simulated_network.round_trip_upper_bound, name),
             ),
             description={
                 "train": 40,

@@ -61,7 +61,7 @@ def release_targets(ledger: SimulatedLedger, targets: np.ndarray) -> np.ndarray:
     images = Cohort(
         pixels, np.zeros(count, int), "grey", targets=targets, patients=np.arange(count)
     )
-    return ledger.select_for_exact_release(images, np.ones(count, bool), 10)
+    return ledger.select_images_for_noiseless_sharing(images, np.ones(count, bool), 10)
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ from p2pftl.learning.lda.projection import Projection
 from p2pftl.learning.privacy.ledger import SimulatedLedger
 from p2pftl.learning.privacy.settings import RELEASED_TEST, Privacy
 from p2pftl.policies.exchanges.gossip_lda import Records
-from p2pftl.policies.exchanges.lda_evaluation import StatisticsAndScoresSummand
+from p2pftl.policies.exchanges.lda_evaluation import StatisticsAndScoresInput
 from p2pftl.policies.knowledge.lda import LdaHead
 from p2pftl.policies.knowledge.lda_private import PrivateLdaLearner
 from p2pftl.policies.pace import Synchronous
@@ -189,7 +189,7 @@ def test_root_that_withholds_or_alters_first_total_cannot_unmask_second_sum(
     attack: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise the statistics of ct-04 would be readable, with only its share of the noise."""
-    apply_sums = StatisticsAndScoresSummand.apply_sums_to_model
+    apply_sums = StatisticsAndScoresInput.apply_sums_to_model
 
     def mislead_twin(self: Any, now: float, totals: Any) -> Any:
         if self.twin.name == "ct-04" and len(totals) == 1:
@@ -202,7 +202,7 @@ def test_root_that_withholds_or_alters_first_total_cannot_unmask_second_sum(
             contributor.state = replace(contributor.state, totals=tuple(held))
         return apply_sums(self, now, totals)
 
-    monkeypatch.setattr(StatisticsAndScoresSummand, "apply_sums_to_model", mislead_twin)
+    monkeypatch.setattr(StatisticsAndScoresInput, "apply_sums_to_model", mislead_twin)
     outcome = simulate(make_sites(), tmp_path)
     assert {event.reason for event in outcome.of(events.SecureSumAborted)} == {UNCANCELLED}
     assert {event.round for event in outcome.of(events.SecureSumCompleted)} == {0}

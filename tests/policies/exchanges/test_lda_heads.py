@@ -14,7 +14,10 @@ import yaml
 import p2pftl
 from p2pftl.core.errors import ScenarioError
 from p2pftl.core.events import PeersWeighted
-from p2pftl.experiments.runner.model_card import BEST_STAYS_AT_SITE, complete_cards
+from p2pftl.experiments.runner.model_card import (
+    BEST_STAYS_AT_SITE,
+    add_privacy_and_caveats_to_cards,
+)
 from p2pftl.reporting.report.pages.verdict import assess_run
 from p2pftl.reporting.results.event_log import read_events
 from p2pftl.reporting.results.finished_run import load_run
@@ -175,5 +178,7 @@ def test_model_card_warns_if_local_head_was_selected_earlier() -> None:
         state.apply_event(
             PeersWeighted(t=0, twin=twin, round=0, weights={}, patients=10, is_personalised=is_own)
         )
-    cards = complete_cards({name: {"caveats": []} for name in ("east", "west")}, state)
+    cards = add_privacy_and_caveats_to_cards(
+        {name: {"caveats": []} for name in ("east", "west")}, state
+    )
     assert [card["caveats"] for card in cards.values()] == [[], [BEST_STAYS_AT_SITE]]

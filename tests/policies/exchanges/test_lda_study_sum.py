@@ -17,7 +17,7 @@ from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.lda.class_statistics import compute_class_statistics, unpack_statistics
 from p2pftl.learning.lda.key_slices import NEGATIVE_STUDY_WEIGHT
 from p2pftl.policies.exchanges.gossip_lda import Records
-from p2pftl.policies.exchanges.lda_study_sum import StudyStatisticsSummand
+from p2pftl.policies.exchanges.lda_study_sum import StudyStatisticsInput
 from p2pftl.topology.incidents import Crash, Leave
 from p2pftl.topology.links import Link
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
@@ -104,7 +104,7 @@ def test_local_baseline_chooses_a_rule_for_each_label() -> None:
     data = CurrentData()
     task.workload(0, data)
     vector = task.initial_parameters()
-    learner = task.choose_local_learner(vector, 0, data)
+    learner = task.choose_local_pooling_learner(vector, 0, data)
     vector = learner.replace_statistics(vector, learner.compute_own_statistics(vector, 0, data))
     assert policy.read_pooling_choices(vector, 2) == (True, False)
     assert get_head(task.extract_model(vector, data), task.base.layout).argmax(1).tolist() == [0, 1]
@@ -114,13 +114,13 @@ def test_local_baseline_chooses_a_rule_for_each_label() -> None:
 def totals(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     """Collect every unmasked total, with the full precision that the root sees."""
     seen = []
-    convert = StudyStatisticsSummand.convert_unmasked_sum
+    convert = StudyStatisticsInput.convert_unmasked_sum
 
-    def record_total(summand: StudyStatisticsSummand, total: Any, round: int) -> Any:
+    def record_total(summand: StudyStatisticsInput, total: Any, round: int) -> Any:
         seen.append(total)
         return convert(summand, total, round)
 
-    monkeypatch.setattr(StudyStatisticsSummand, "convert_unmasked_sum", record_total)
+    monkeypatch.setattr(StudyStatisticsInput, "convert_unmasked_sum", record_total)
     return seen
 
 

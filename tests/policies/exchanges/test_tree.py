@@ -25,7 +25,7 @@ from p2pftl.topology.incidents import Crash, Leave, Outage, Partition
 from p2pftl.topology.links import Link
 from p2pftl.twin import io
 from p2pftl.twin.cloud_interfaces import Upload
-from p2pftl.twin.messaging import RoundState, draft_message_header
+from p2pftl.twin.messaging import RoundState, make_round_header_template
 from p2pftl.twin.settings import CloudSettings
 from p2pftl.twin.twin import Twin
 from tests.support.history import check_history
@@ -185,7 +185,7 @@ def test_tree_aggregation_recovers_from_node_failure_after_one_timeout(
 ) -> None:
     """Training ends after 0.55 to 0.9 s, and the mean has come down after 1.35 s."""
     run = make_run()
-    depths = tree.measure_depths(run.simulated_network.topology.graph())
+    depths = tree.measure_hops_from_centre(run.simulated_network.topology.graph())
     wanted = {"root": 0, "relay": 2, "leaf": 4}[dead]
     name = next(name for name in run.names if depths[name] == wanted)
     others = {*run.names} - {name}
@@ -283,7 +283,7 @@ def test_tree_aggregation_rejects_invalid_messages(
     )
     payload = payload[: len(payload) - said["cut"]]
     about = RoundState(0, 0, False, training_samples=said["samples"])
-    draft = draft_message_header(
+    draft = make_round_header_template(
         said["kind"], 0.0, about, run.settings, LAYOUT.digest, said["ranges"], payload, 1
     )
     header = replace(draft, sender=sender.name, incarnation=1, receiver="ct-01")

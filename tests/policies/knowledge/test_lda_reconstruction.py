@@ -18,11 +18,11 @@ from safetensors.numpy import save_file
 
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.lda.class_statistics import unpack_statistics
-from p2pftl.learning.lda.private_statistics import unpack_release
+from p2pftl.learning.lda.private_statistics import unpack_noisy_statistics
 from p2pftl.learning.lda.projection import MAX_AXES, Projection
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
-from p2pftl.scenario.plan import add_network
+from p2pftl.scenario.plan import build_plan_from_federation
 from tests.support.runs import write_scenario
 
 pytestmark = pytest.mark.slow
@@ -79,7 +79,7 @@ def build_victim(folder: Path, **changes: Any) -> tuple[Any, np.ndarray]:
         "data": {"use": "images", "path": str(folder / "images"), "size": SIDE},
     }  # fmt: skip
     federation = build_federation(load_scenario(write_scenario(folder / "in", scenario, **changes)))
-    plan = add_network(federation.prepare_data(lambda done, total: None))
+    plan = build_plan_from_federation(federation.prepare_data(lambda done, total: None))
     factory = plan.make_participant_factory(None)
     cohorts = factory.read_cohorts("ct-02")
     images = cohorts["train"].pixels.reshape(-1, PIXELS)[:, SHOWN]
@@ -117,7 +117,7 @@ def test_dp_statistics_prevent_image_reconstruction_by_malicious_weights(
     privacy = {"epsilon": 3, "public": write_projection(tmp_path, gain)}
     task, images = build_victim(tmp_path, privacy=privacy)
     without_noise, sent = (
-        measure_errors(unpack_release(release(task, share), 2, MAX_AXES)[1], images)
+        measure_errors(unpack_noisy_statistics(release(task, share), 2, MAX_AXES)[1], images)
         for share in (0.0, 1.0)
     )
     assert np.mean(without_noise < 3) > 0.3  # so only the noise stops the attack

@@ -10,7 +10,7 @@ from scipy import stats
 from p2pftl.core import events
 from p2pftl.core.intervals import compute_confidence_interval
 from p2pftl.learning.config import CLASSIFICATION_METRICS
-from p2pftl.reporting.results.evaluation.headline import read_headline
+from p2pftl.reporting.results.evaluation.headline import read_headline_score
 from p2pftl.reporting.results.summary import (
     RunSummary,
     average_metrics,
@@ -92,7 +92,7 @@ def test_run_summary_compares_each_twin_with_its_local_baseline():
     }
     gains = [content["twins"][name]["test"]["accuracy"] - other[name] for name in other]
     local_baseline = content["local_baseline"]
-    gain = read_headline(content).gains["local"]
+    gain = read_headline_score(content).gains["local"]
     assert gain.difference[0] == pytest.approx(fmean(gains), abs=1e-6)
     assert local_baseline["mean"]["accuracy"] == pytest.approx(fmean(other.values()))
 

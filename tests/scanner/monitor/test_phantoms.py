@@ -15,7 +15,7 @@ from p2pftl.scanner.monitor.external_phantoms import check_phantom_files
 from p2pftl.scanner.monitor.ingest import DicomIngest
 from p2pftl.scanner.monitor.phantoms import check_pending_phantom_scans
 from p2pftl.scanner.monitor.service import record_service
-from p2pftl.scanner.monitor.watch import collect_sync_totals, watch_folder
+from p2pftl.scanner.monitor.watch import collect_ingest_totals, watch_folder
 from p2pftl.scanner.qa import water_phantom
 from p2pftl.scanner.qa.lifecycle import compute_device_quality
 from p2pftl.scanner.readers.headers import SitePhantomRule
@@ -116,8 +116,8 @@ def test_outdated_or_unmeasurable_phantom_scans_are_counted_but_not_evaluated(
     state = took(tmp_path / "out", odd, at(3.3))
     assert state.get("qa.last.t") == known.get("qa.last.t")
     with DicomIngest(tmp_path / "out") as intake:
-        assert collect_sync_totals(intake).unjudged == 2
-        assert any("not judged: 2" in line for line in collect_sync_totals(intake).format_lines())
+        assert collect_ingest_totals(intake).unjudged == 2
+        assert any("not judged: 2" in line for line in collect_ingest_totals(intake).format_lines())
 
 
 def test_phantom_failure_in_second_protocol_quarantines_scanner(tmp_path: Path) -> None:

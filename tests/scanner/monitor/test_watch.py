@@ -15,8 +15,8 @@ from p2pftl.core.errors import DataError, UsageError
 from p2pftl.scanner.monitor.ingest import DicomIngest
 from p2pftl.scanner.monitor.watch import (
     FolderWatcher,
-    SyncTotals,
-    collect_sync_totals,
+    IngestTotals,
+    collect_ingest_totals,
     watch_folder,
 )
 from p2pftl.scanner.state.log import load_device_log
@@ -51,8 +51,8 @@ class WatchedFolder:
         return taken
 
     @property
-    def found(self) -> SyncTotals:
-        return collect_sync_totals(self.intake)
+    def found(self) -> IngestTotals:
+        return collect_ingest_totals(self.intake)
 
 
 @pytest.fixture

@@ -207,11 +207,11 @@ def reading(mean=0.0, sd=5.7):
 def test_record_phantom_activates_scanner_then_quarantines_on_failure():
     log = DeviceLog.create("ct-09", 0.0, source="log")
     for day in range(25):
-        qa_update.record_phantom(log, reading(), day * SECONDS_PER_DAY, POLICY)
+        qa_update.assess_and_log_phantom_reading(log, reading(), day * SECONDS_PER_DAY, POLICY)
     assert log.state.lifecycle == "active"
     assert log.state.get_record("qa.last.mean").source == "qa"
     assert log.state.get("sync.noise_residual_pct") is None
-    verdict = qa_update.record_phantom(
+    verdict = qa_update.assess_and_log_phantom_reading(
         log, reading(mean=-9.0), 25 * SECONDS_PER_DAY, POLICY, expected=5.0
     )
     assert verdict.status == "fail"
@@ -228,7 +228,7 @@ def test_control_chart_alarm_stays_warning_unless_repeat_scan_resolves_it():
     ):
         log = DeviceLog.create("ct-09", 0.0)
         for day in range(26):
-            qa_update.record_phantom(
+            qa_update.assess_and_log_phantom_reading(
                 log,
                 reading(2.5 if day >= 24 else 0.0),
                 day * SECONDS_PER_DAY,

@@ -17,7 +17,7 @@ from p2pftl.data.sources.images import Images
 from p2pftl.data.sources.profiles import count_patients
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
-from p2pftl.scenario.starters.template import write_starter
+from p2pftl.scenario.starters.template import write_starter_scenario
 from tests.support.data import layouts
 from tests.support.data.layouts import Picture, write_file, write_images, write_lines
 
@@ -57,7 +57,7 @@ def write_dirty_and_clean(layout, pictures):
 
 
 def build_starter(data=DATA, **answer):
-    starter = write_starter("mine", data=data, force=True, **answer)
+    starter = write_starter_scenario("mine", data=data, force=True, **answer)
     assert not starter.todo
     return build_federation(load_scenario(starter.path, SMALL))
 
@@ -312,7 +312,7 @@ def test_detection_starter_is_shorter_for_many_images_with_large_boxes(images, b
     for number in range(images):
         write_file(DATA / f"{number}.png", PICTURES[0].content)
         write_file(DATA / f"{number}.txt", f"0 .5 .5 {box_side} {box_side}")
-    assert load_scenario(write_starter("mine", data=DATA).path, SMALL).rounds == rounds
+    assert load_scenario(write_starter_scenario("mine", data=DATA).path, SMALL).rounds == rounds
 
 
 def test_yolo_polygon_becomes_its_bounding_box():
@@ -335,7 +335,7 @@ def test_real_zero_based_voc_files_give_same_boxes_and_patients_as_coco(real_dat
 
 
 def test_starter_for_real_dicom_with_voc_files_is_detector(real_data):
-    starter = write_starter("mine", data=real_data / "dicom_ct")
+    starter = write_starter_scenario("mine", data=real_data / "dicom_ct")
     assert "37 Pascal VOC files" in starter.found
     assert load_scenario(starter.path, SMALL).data.source.has_boxes
 
@@ -361,7 +361,7 @@ def test_hospital_with_only_test_images_is_scored_apart(own_test_split, tested):
 
 def test_hospital_with_only_test_images_never_trains_or_joins_a_twin_unnoticed():
     write_sites_with_external_hospital("test")
-    path = write_starter("mine", data=DATA).path
+    path = write_starter_scenario("mine", data=DATA).path
     joined = load_scenario(path, (*SMALL, "data.left_out_sites=[]", "evaluate.lead=all"))
     assert build_federation(joined).data_notes[-1].startswith("E303 6 of 14 ")
     swapped = (*SMALL, "data.left_out_sites=[east]", "topology.names=[far, west]")
@@ -374,4 +374,4 @@ def test_starter_has_twin_for_each_hospital_whose_ids_start_anew():
     lines = [f"{n}.png,{n % 2},{'abc'[n // 12]},{n % 12}" for n in range(36)]
     write_file(DATA / "labels.csv", "\n".join(["file,label,hospital,patient_id", *lines]))
     assert [*build_starter().shards] == ["a", "b", "c"]
-    assert "36 patients" in write_starter("other", data=DATA).found
+    assert "36 patients" in write_starter_scenario("other", data=DATA).found

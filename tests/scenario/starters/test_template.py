@@ -15,7 +15,7 @@ from p2pftl.cli.main import app
 from p2pftl.core.errors import DataError, UsageError
 from p2pftl.scenario.load import load_scenario, load_with_variants
 from p2pftl.scenario.plan import compile_plan
-from p2pftl.scenario.starters.template import write_starter
+from p2pftl.scenario.starters.template import write_starter_scenario
 from tests.support.data.ct_volume import (
     SECRET,
     make_volume,
@@ -74,7 +74,7 @@ def load_without_download(path):
 
 def plan_starter(data=DATA):
     """Write and plan the starter, and return its data source, catalogue and number of twins."""
-    starter = write_starter("scenarios/mine", data=data)
+    starter = write_starter_scenario("scenarios/mine", data=data)
     assert not starter.todo
     assert SECRET not in starter.found + starter.path.read_text()
     scenario = load_without_download(starter.path)
@@ -171,7 +171,7 @@ def test_starter_scenario_reads_labels_and_patients_from_csv_in_data_folder():
 def test_starter_scenario_ignores_csv_outside_data_folder():
     write_pictures("train/{}/{}.png")
     write_pictures("test/{}/{}.png")
-    write_starter("mine", data=DATA)
+    write_starter_scenario("mine", data=DATA)
     Path("old.csv").write_text("file,label\ntrain/clear/0.png,a\ntrain/spot/0.png,b")
     write_pictures("val/{}/{}.png")
     Path("old.csv").rename("scenarios/mine-labels.csv")
@@ -182,7 +182,7 @@ def test_starter_scenario_reports_coverage_of_partial_label_csv():
     write_pictures("{}/{}.png")
     lines = [f"{name}/{k}.png,{name}" for name in CLASSES for k in range(5)]
     (DATA / f"{SECRET}.csv").write_text("\n".join(["file,label", *lines]))
-    starter = write_starter("mine", data=DATA)
+    starter = write_starter_scenario("mine", data=DATA)
     assert starter.found.startswith("10 images")
     assert starter.left_out[0].startswith("6 images")
     assert SECRET not in starter.found + str(starter.left_out)
@@ -196,7 +196,7 @@ def write_folders(folders):
 
 def test_starter_scenario_reports_folder_depth_of_sites_and_classes():
     write_folders("siteA/0 siteA/1 siteB/0 siteB/1 siteC/0")
-    found = write_starter("mine", data=DATA).found
+    found = write_starter_scenario("mine", data=DATA).found
     assert "2 class folders, read as scanner/class" in found
     assert plan_starter()[1].classes == ("0", "1")
 
@@ -219,14 +219,14 @@ def test_starter_scenario_reports_folder_depth_of_sites_and_classes():
 def test_starter_scenario_does_not_infer_classes_from_ambiguous_folders(folders):
     write_folders(folders)
     with pytest.raises(DataError, match=r"E335.*\?.*--folders"):
-        write_starter("mine", data=DATA)
+        write_starter_scenario("mine", data=DATA)
 
 
 @pytest.mark.parametrize("folders", ["images annotations", "ct_scans lung_masks"])
 def test_starter_scenario_does_not_take_image_and_mask_folders_for_classes(folders):
     write_folders(folders)
     with pytest.raises(DataError, match="E302"):
-        write_starter("mine", data=DATA)
+        write_starter_scenario("mine", data=DATA)
 
 
 @pytest.mark.parametrize(
@@ -248,7 +248,7 @@ def test_new_command_reads_ambiguous_folders_as_option_says(folders, levels, cla
 @pytest.mark.parametrize("count", [3, 8])
 def test_starter_scenario_does_not_mistake_patient_volume_folders_for_classes(count):
     write_volumes(SECRET + "{}/t1.nii.gz", SECRET + "{}/liver.nii.gz", count)
-    starter = write_starter("mine", data=DATA)
+    starter = write_starter_scenario("mine", data=DATA)
     assert "without labels" in starter.found
     assert starter.table is None
 
@@ -275,7 +275,7 @@ def test_new_command_rejects_data_path_resembling_environment_variable(name):
 )
 def test_starter_classifier_uses_frozen_pretrained_backbone_and_windows_hu_data(write, windows):
     write()
-    scenario, _ = load_with_variants(write_starter("mine", data=DATA).path)
+    scenario, _ = load_with_variants(write_starter_scenario("mine", data=DATA).path)
     assert (scenario.model.backbone, len(scenario.model.windows)) == (BACKBONE, windows)
     assert type(scenario.transfer).__name__ == "Head"
 
@@ -308,7 +308,7 @@ def test_new_command_suggests_installing_timm_only_for_pretrained_model(monkeypa
 def test_pretrained_starter_scenario_runs_on_images_dicom_and_volumes(write, alternative):
     require_hub_model(BACKBONE)
     write()
-    path = write_starter("mine", data=DATA).path
+    path = write_starter_scenario("mine", data=DATA).path
     if alternative:
         take_alternative(path, alternative)
     small = "--set model.size=32 --set rounds=2 --set training.steps=1 --set training.batch=2"
@@ -322,7 +322,9 @@ def test_pretrained_starter_scenario_runs_on_images_dicom_and_volumes(write, alt
 def test_compare_command_suggested_in_starter_scenario_runs():
     require_hub_model(BACKBONE)
     write_pictures("{}/{}.png")
-    command = re.search("p2pftl (compare .*)", write_starter("mine", data=DATA).path.read_text())[1]
+    command = re.search(
+        "p2pftl (compare .*)", write_starter_scenario("mine", data=DATA).path.read_text()
+    )[1]
     small = "--seeds 1 --jobs 1 --set model.size=32 --set rounds=2 --out out"
     result = CliRunner().invoke(app, f"{command} {small}".split())
     assert result.exit_code == 0, result.output
@@ -333,7 +335,7 @@ def test_compare_command_suggested_in_starter_scenario_runs():
 @pytest.mark.slow
 def test_starter_scenario_learns_separable_images_from_scratch():
     write_pictures("{}/{}.png")
-    take_alternative(write_starter("mine", data=DATA).path, FROM_SCRATCH)
+    take_alternative(write_starter_scenario("mine", data=DATA).path, FROM_SCRATCH)
     changes = [word for key in ("rounds=3", "data.size=16") for word in ("--set", key)]
     words = ["run", "mine.yaml", "--executor", "local", "--out", "out", *changes]
     result = CliRunner().invoke(app, words)
@@ -360,7 +362,9 @@ def test_new_command_asks_for_label_csv_for_unlabelled_pacs_export():
     lines = [f"{name}-{number},{name}" for name in CLASSES for number in range(4)]
     Path("mine-labels.csv").write_text("\n".join(["PatientID,label", *lines]))
     compile_plan(load_without_download(Path("mine.yaml")))
-    assert "check that mine-labels.csv" in write_starter("mine", data=DATA, force=True).todo
+    assert (
+        "check that mine-labels.csv" in write_starter_scenario("mine", data=DATA, force=True).todo
+    )
     shutil.move("mine-labels.csv", DATA)
     assert count_patients(plan_starter()[1]) == 8
 
@@ -419,7 +423,7 @@ def test_generated_label_csv_is_owner_only_and_not_overwritten():
     assert Path(source.manifest).stat().st_mode & 0o077 == 0
     Path("scenarios/mine.yaml").unlink()
     with pytest.raises(UsageError) as caught:
-        write_starter("scenarios/mine", data=DATA)
+        write_starter_scenario("scenarios/mine", data=DATA)
     assert (caught.value.code, caught.value.where) == ("E601", "scenarios/mine-labels.csv")
 
 
@@ -434,7 +438,7 @@ def test_generated_label_csv_is_owner_only_and_not_overwritten():
 )
 def test_starter_scenario_reports_missing_labels_or_too_few_patients(write, use, word):
     write()
-    starter = write_starter("mine", data=DATA)
+    starter = write_starter_scenario("mine", data=DATA)
     assert f"use: {use}\n" in starter.path.read_text()
     assert word in starter.todo
 
@@ -450,7 +454,7 @@ def test_starter_scenario_reports_missing_labels_or_too_few_patients(write, use,
 def test_write_starter_rejects_missing_empty_or_mixed_format_folder(write, word):
     write()
     with pytest.raises(DataError) as caught:
-        write_starter("scenarios/mine", data=DATA)
+        write_starter_scenario("scenarios/mine", data=DATA)
     assert (caught.value.code, caught.value.where) == ("E301", str(DATA))
     assert word in caught.value.problem
     assert not list(Path("scenarios").iterdir())
@@ -508,7 +512,7 @@ def test_starter_scenario_creates_twins_from_site_column_of_label_csv(columns, s
     cells = [cell for cell, size in sizes.items() for _ in range(size)]
     lines = [f"{CLASSES[k % 2]}{k // 2}.png,{k % 2},p{k},{cell}" for k, cell in enumerate(cells)]
     (DATA / "labels.csv").write_text("\n".join([f"file,label,patient,{columns}", *lines]))
-    starter = write_starter("scenarios/mine", data=DATA)
+    starter = write_starter_scenario("scenarios/mine", data=DATA)
     assert SECRET not in starter.note + starter.path.read_text()
     shards = compile_plan(load_without_download(starter.path)).shards
     found = {name: len(s.train + s.validation + s.own_test) for name, s in shards.items()}

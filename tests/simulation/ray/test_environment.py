@@ -9,7 +9,7 @@ import pytest
 
 from p2pftl.core.errors import UsageError
 from p2pftl.simulation.processes import remove_folder
-from p2pftl.simulation.ray.environment import create_private_folder, provide_ray_token
+from p2pftl.simulation.ray.environment import create_private_folder, ensure_ray_auth_token
 from tests.support.runs import FAULTY_SCENARIO, run_in_new_process, write_scenario
 
 
@@ -37,9 +37,9 @@ def test_ray_auth_token_is_generated_only_when_home_is_unwritable(
 ) -> None:
     monkeypatch.delenv("RAY_AUTH_TOKEN", raising=False)
     monkeypatch.setenv("HOME", str(tmp_path))
-    assert provide_ray_token(tmp_path) == {}
+    assert ensure_ray_auth_token(tmp_path) == {}
     monkeypatch.setenv("HOME", "/proc/none")
-    assert len(Path(provide_ray_token(tmp_path)["RAY_AUTH_TOKEN_PATH"]).read_text()) == 64
+    assert len(Path(ensure_ray_auth_token(tmp_path)["RAY_AUTH_TOKEN_PATH"]).read_text()) == 64
 
 
 @pytest.mark.slow

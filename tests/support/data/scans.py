@@ -83,6 +83,6 @@ def find_volume(path: Path, image: Any = None) -> VolumeFiles:
         nibabel.save(image, path)
     finder = VolumeFinder()
     volumes = finder.find_volumes(finder.identify_files(path, "here"), path, "here")
-    finder.notes.raise_faults()
+    finder.notes.raise_collected_errors()
     (volume,) = volumes
     return volume

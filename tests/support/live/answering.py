@@ -19,7 +19,7 @@ from p2pftl.data.cohort import DataSource, Sample
 from p2pftl.data.dicom.elements import silence_pydicom
 from p2pftl.experiments.inference.chance import ChanceTestResult
 from p2pftl.learning.networks.model_file import encode_card
-from p2pftl.live.pacs.model_files import hash_model, require_card
+from p2pftl.live.pacs.model_files import hash_model, read_required_model_card
 from p2pftl.live.pacs.models import ValidationScores, submit_candidate_model
 from p2pftl.live.pacs.store import StudyStore
 from p2pftl.scenario.load import load_scenario
@@ -49,7 +49,7 @@ class Trained:
     def change(self, folder: Path, scale: float = 1.0, **entries: Any) -> Trained:
         """Return a model with scaled parameters, or other entries in its card."""
         tensors = {name: np.asarray(one * scale) for name, one in load_file(self.file).items()}
-        card = require_card(self.file) | {"answers": None} | entries
+        card = read_required_model_card(self.file) | {"answers": None} | entries
         file = folder / "federation" / "models" / self.file.name
         file.parent.mkdir(parents=True, exist_ok=True)
         save_file(tensors, file, encode_card(card, tensors))
@@ -57,7 +57,7 @@ class Trained:
 
     @property
     def hash(self) -> str:
-        return hash_model(require_card(self.file))
+        return hash_model(read_required_model_card(self.file))
 
 
 def write_images(folder: Path, hu: Any = None, **tags: Any) -> list[Path]:

@@ -48,7 +48,7 @@ def check_releases(sites: Sequence[PrivateSite]) -> Releases:
         for head, payload, booked in site.list_seen("message"):
             kind = read_header(head)["kind"]
             if kind == "total":
-                roster, body = wire.read_roster(payload)
+                roster, body = wire.read_member_list(payload)
                 total = found.totals.setdefault(roster, body.view("<f4"))
                 assert np.array_equal(total, body.view("<f4"))
                 (parts,) = (p for p, words in _list_sums(masked, roster) if _is_total(words, total))

@@ -6,7 +6,7 @@ import json
 from collections.abc import Sequence
 
 from p2pftl.data.cohort import Catalogue, Shard
-from p2pftl.live.pacs.site_link import SiteLink, StudySnapshot
+from p2pftl.live.pacs.site_link import LiveScannerLink, StudySnapshot
 from p2pftl.live.pacs.store import StudyStore
 from p2pftl.live.pacs.training_data import LabelledSeries
 
@@ -43,7 +43,7 @@ def set_label(store: StudyStore, key: str, label: str) -> None:
     )
 
 
-def run_cycle(link: SiteLink) -> set[str]:
+def run_cycle(link: LiveScannerLink) -> set[str]:
     link.check_for_new_studies()
     link.load_studies()
     link.begin_round(begins_cycle=True)

@@ -117,7 +117,7 @@ class Sites(Toy):
         exchange, attack_hooks = self.settings.exchange, AttackHooks()
         assert exchange is not None
         if name in self.forge:
-            attack_hooks.present_model = self.forge[name]  # type: ignore[assignment, method-assign]
+            attack_hooks.forge_outgoing_model = self.forge[name]  # type: ignore[assignment, method-assign]
         return Twin(
             name,
             task,
@@ -125,7 +125,8 @@ class Sites(Toy):
             self.simulated_network.topology,
             self.keys.get_keys(name),
             exchange=partial(
-                exchange.build, round_trip=partial(self.simulated_network.bound_round_trip, name)
+                exchange.build,
+                round_trip=partial(self.simulated_network.round_trip_upper_bound, name),
             ),
             attack_hooks=lambda _: attack_hooks,
             description={

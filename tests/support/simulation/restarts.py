@@ -8,7 +8,7 @@ import numpy as np
 
 from p2pftl.core.events import Event
 from p2pftl.simulation.checkpoint_store import Checkpoint, CheckpointHistory, CheckpointStore
-from p2pftl.simulation.held_events import incident_events
+from p2pftl.simulation.held_events import build_incident_events
 from p2pftl.simulation.local import LocalExecutor
 from p2pftl.simulation.scheduler import Scheduler
 from tests.support.toys import Outcome, Toy, make_outcome
@@ -20,7 +20,7 @@ def simulate_with_restarts(
     """Run a toy, and start it anew from a checkpoint after every `steps` reports."""
     events: list[Event] = []
     history = CheckpointHistory(folder / "checkpoints")
-    scripted = incident_events(run.simulated_network.timeline())
+    scripted = build_incident_events(run.simulated_network.timeline())
     while True:
         draw = None if shuffle is None else np.random.default_rng(shuffle + len(events))
         executor = LocalExecutor(shuffle=draw)

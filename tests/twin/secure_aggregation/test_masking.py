@@ -142,7 +142,7 @@ def test_secure_aggregation_minimum_group_size_counts_sites_not_twins() -> None:
     twin.keys.ring = replace(twin.keys.ring, sites={"ct-01": "north", "ct-02": "north"})
     contributor = train(twin)
     with pytest.raises(MessageError, match=codes.INVALID_ROSTER):
-        contributor.check_roster(make_roster(1, 2, 3))
+        contributor.check_secure_sum_members(make_roster(1, 2, 3))
     assert contributor.answer(0.0, make_roster(1, 2, 3)) is None
     assert contributor.answer(0.0, make_roster(1, 2, 3, 4)) is not None
 

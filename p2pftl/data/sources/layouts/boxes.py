@@ -142,9 +142,9 @@ def _add_origins(
     # A table that turns up must not regroup the patients of a privacy ledger.
     origins = {}
     if not names_patients and not folder.independent_patients:
-        origins = TableReader(folder, notes).read_origins()
+        origins = TableReader(folder, notes).read_patients_sites_and_splits()
 
-    def add_origin(image: AnnotatedImage) -> AnnotatedImage:
+    def add_patient_site_and_split(image: AnnotatedImage) -> AnnotatedImage:
         row = origins.get(image.file)
         if row is None:
             return replace(image, split=image.split or folder.get_split(image.file))
@@ -156,7 +156,7 @@ def _add_origins(
             split=image.split or row.split,
         )
 
-    images = [*map(add_origin, boxes.images)]
+    images = [*map(add_patient_site_and_split, boxes.images)]
     # A lone instances_val.json is the whole data set, which is still to be split.
     sound = [image for image in images if not image.error]
     if len({image.split for image in sound}) == 1 and not folder.independent_patients:

@@ -16,7 +16,7 @@ from p2pftl.data.sources.layouts.image_folder import (
     ImageFolder,
     count_wrapper_folders,
 )
-from p2pftl.data.sources.layouts.names import SITE_WORD, find_word, is_image_folder_name
+from p2pftl.data.sources.layouts.names import SITE_WORD, find_matching_word, is_image_folder_name
 
 FolderLevels = Literal[
     "class", "scanner/class", "class/patient", "scanner/class/patient", "patient/class"
@@ -60,7 +60,7 @@ class ClassFolders:
         """Count the images of each class."""
         return Counter(one.label for one in self.labels.values())
 
-    def could_be_patients(self) -> bool:
+    def look_like_patient_folders(self) -> bool:
         """Return whether the class folders are so many and so small that they may be patients."""
         sizes = self.count_images()
         places = {(one.label, one.split, one.scanner) for one in self.labels.values()}
@@ -151,7 +151,7 @@ def _infer_levels(
     tops = {path[0] for path in paths}
     is_nested = any(path[1:] for path in paths)
     may_precede_classes = is_nested and not any(simplify_spelling(top) in declared for top in tops)
-    has_sites = may_precede_classes and all(find_word(top, SITE_WORD) for top in tops)
+    has_sites = may_precede_classes and all(find_matching_word(top, SITE_WORD) for top in tops)
     depth = 2 if has_sites else 1
     strays = sum(images for path, images in paths.items() if len(path) <= depth)
     if find_patients and paths and strays <= MAX_STRAY_SHARE * paths.total():
@@ -174,7 +174,9 @@ def _ask_about_levels(paths: Collection[FolderNames], roles: list[str]) -> str:
 def _ask_about_classes(labels: Collection[FolderLabel]) -> str:
     """Return a question if the supposed classes look like sites, batches or patients."""
     names = {one.label for one in labels}
-    if any(find_word(name, SITE_WORD) or _NUMBERED_BATCH.fullmatch(name) for name in names):
+    if any(
+        find_matching_word(name, SITE_WORD) or _NUMBERED_BATCH.fullmatch(name) for name in names
+    ):
         return "some folders are named like sites or batches: are they classes?"
     splits = {one.split for one in labels}
     if "" in splits and len(splits) > 1:

@@ -61,7 +61,7 @@ class ImageFolder:
 
     def find_splits_of_files(self, files: Sequence[Path]) -> dict[Path, str]:
         """Return the split of each annotation file, from its name or its folders, or ""."""
-        folders = name_folders(self.root, files)
+        folders = list_parent_folder_names(self.root, files)
         splits = map_names_to_splits(name for file in files for name in (file.stem, *folders[file]))
         names = {file: (file.stem, *reversed(folders[file])) for file in files}
         return {file: next(filter(None, map(splits.get, names[file])), "") for file in files}
@@ -85,7 +85,7 @@ class ImageFolder:
         stem = path.stem if is_image(path) else path.name
         folders = path.parts[:-1]
         # Look in the parallel folder first, as from labels/train to images/train.
-        place = name_folders(self.root, [near / path])[near / path]
+        place = list_parent_folder_names(self.root, [near / path])[near / path]
         found = self._by_place.get((self._simplify_folders(place), stem))
         if not found:
             found = self._by_stem.get((folders[-1:], _simplify_stem(stem)), [])
@@ -149,7 +149,7 @@ def list_image_folder(
     root = normalise_path(path)
     if files is None:
         files = list_table_paths(str(path))
-    images = name_folders(root, filter(is_image, files))
+    images = list_parent_folder_names(root, filter(is_image, files))
     left_out: dict[Path, SkipReason] = {}
     wrappers = 0
     if not independent_patients:
@@ -174,19 +174,19 @@ def normalise_path(path: str | Path) -> Path:
     return Path(os.path.normpath(Path(path).expanduser()))
 
 
-def name_folders(root: Path, files: Iterable[Path]) -> dict[Path, FolderNames]:
-    """Return the names of the folders between `root` and each file, see `list_named_folders`."""
+def list_parent_folder_names(root: Path, files: Iterable[Path]) -> dict[Path, FolderNames]:
+    """Return the names of the folders between `root` and each file."""
     known: dict[str, FolderNames] = {}
     names = {}
     for file in files:
         parent = os.path.dirname(file)
         if parent not in known:
-            known[parent] = tuple(name for name, _ in list_named_folders(file.parent, root))
+            known[parent] = tuple(name for name, _ in list_folders_along_path(file.parent, root))
         names[file] = known[parent]
     return names
 
 
-def list_named_folders(folder: Path, root: Path) -> list[tuple[str, Path]]:
+def list_folders_along_path(folder: Path, root: Path) -> list[tuple[str, Path]]:
     """Return the name and path of each folder between `root` (excluded) and `folder`.
 
     A zip file is named without ".zip". Zipping a folder usually puts a folder of the same name
@@ -197,11 +197,11 @@ def list_named_folders(folder: Path, root: Path) -> list[tuple[str, Path]]:
         place = named[-1][1]
         if place.suffix.lower() == ".zip" and part == place.stem:
             named.pop()
-        named.append((name_folder(place / part), place / part))
+        named.append((get_folder_or_zip_name(place / part), place / part))
     return named[1:]
 
 
-def name_folder(path: Path) -> str:
+def get_folder_or_zip_name(path: Path) -> str:
     """Return the name of a folder, or that of a zip file without ".zip"."""
     return path.stem if path.suffix.lower() == ".zip" else path.name
 

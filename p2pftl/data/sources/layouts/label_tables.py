@@ -70,7 +70,7 @@ class TableReader:
             if all(any(cells.get(name) for _, cells in table.lines) for name in wanted)
         ]
 
-    def read_origins(self) -> dict[Path, ManifestRow]:
+    def read_patients_sites_and_splits(self) -> dict[Path, ManifestRow]:
         """Read each image's patient, site, scanner and split from the folder's tables, if any.
 
         Class folders, Pascal VOC and YOLO have no place for these.
@@ -215,7 +215,7 @@ def list_tables(files: Sequence[Path]) -> list[Path]:
     return sorted(tables, key=lambda file: len(file.parts))[:MAX_TABLES]
 
 
-def list_named_files(table: Path) -> list[Path] | None:
+def list_files_in_table(table: Path) -> list[Path] | None:
     """List the files that a table names, or return None if some must be searched for.
 
     This avoids listing the table's whole folder, which may hold many unrelated files.

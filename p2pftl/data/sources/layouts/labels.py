@@ -24,8 +24,8 @@ from p2pftl.data.sources.layouts.class_folders import (
 from p2pftl.data.sources.layouts.image_folder import (
     MASK,
     ImageFolder,
-    list_named_folders,
-    name_folder,
+    get_folder_or_zip_name,
+    list_folders_along_path,
 )
 from p2pftl.data.sources.layouts.label_tables import TableReader
 
@@ -89,7 +89,7 @@ def read_image_labels(
         if needs_table or not _repeats_folders(joined, by_folder):
             return _label_by_tables(folder, joined, [Path(table.name) for table in tables])
     if by_folder.question:
-        raise ask_about_folders(by_folder.question, folder)
+        raise make_ambiguous_folders_error(by_folder.question, folder)
     if not classes and len(by_folder.count_images()) < 2 and MASK in folder.left_out.values():
         raise DataError(
             codes.TOO_FEW_CLASSES,
@@ -109,7 +109,7 @@ def read_image_labels(
     return ImageLabels(Manifest(tuple(rows), warnings), left_out, class_folders=by_folder)
 
 
-def ask_about_folders(question: str, folder: ImageFolder) -> DataError:
+def make_ambiguous_folders_error(question: str, folder: ImageFolder) -> DataError:
     """Build the error that asks the user what the folders mean."""
     fix = (
         "answer by `p2pftl new --folders LEVELS` or data.folders, such as class, scanner/class or"
@@ -135,7 +135,7 @@ def _label_by_tables(folder: ImageFolder, manifest: Manifest, tables: list[Path]
 
 def _add_origins(rows: Sequence[ManifestRow], reader: TableReader) -> list[ManifestRow]:
     """Add the patients and sites of a table without labels, if the folder has one."""
-    origins = reader.read_origins()
+    origins = reader.read_patients_sites_and_splits()
     if origins:
         problem = "have no line in the table of patients, sites or splits"
         unlisted = sum(row.file not in origins for row in rows)
@@ -164,7 +164,7 @@ def _list_folder_rows(by_folder: ClassFolders, folder: ImageFolder) -> list[Mani
             scope = one.label if has_folder_rows and one.patient.isdecimal() else ""
             patient = "/".join((one.scanner, one.split, scope, one.patient))
         if has_folder_rows:
-            path = dict(list_named_folders(image.parent, folder.root))[one.patient]
+            path = dict(list_folders_along_path(image.parent, folder.root))[one.patient]
         if path not in rows:
             rows[path] = ManifestRow(where, path, one.label, patient, one.split, one.scanner)
     return [*rows.values()]
@@ -184,7 +184,7 @@ def _repeats_folders(manifest: Manifest, by_folder: ClassFolders) -> bool:
     """Return whether a label table only repeats the information in the class folders."""
     labels = by_folder.labels
     rows = manifest.rows
-    if by_folder.question or by_folder.could_be_patients():
+    if by_folder.question or by_folder.look_like_patient_folders():
         return False
     if {row.file for row in rows} != labels.keys():
         return False
@@ -217,8 +217,8 @@ def _check_same_classes(by_folder: ClassFolders, folder: ImageFolder) -> None:
     """Check that every scanner has a folder for each class, though it may be empty."""
     present: dict[str, set[str]] = defaultdict(set)
     for one, image in {one: image for image, one in by_folder.labels.items()}.items():
-        place = dict(list_named_folders(image.parent, folder.root))[one.scanner]
-        present[one.scanner] |= {one.label, *map(name_folder, list_folders(place))}
+        place = dict(list_folders_along_path(image.parent, folder.root))[one.scanner]
+        present[one.scanner] |= {one.label, *map(get_folder_or_zip_name, list_folders(place))}
     classes = sorted(by_folder.count_images())
     for scanner, names in sorted(present.items()):
         for name in classes:

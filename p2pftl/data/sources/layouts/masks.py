@@ -17,7 +17,7 @@ from p2pftl.data.class_names import simplify_spelling
 from p2pftl.data.sources.image_file import FILE_CAP, FORMATS, PIXEL_CAP
 from p2pftl.data.sources.layouts.names import (
     MASK_WORD,
-    find_word,
+    find_matching_word,
     is_image_folder_name,
     list_distinctive_words,
 )
@@ -93,7 +93,7 @@ def _find_mask_folder(names: Sequence[str], classes: Collection[str]) -> str:
     for name in reversed(names):
         if is_image_folder_name(name):
             break
-        suggests_masks = find_word(name, MASK_WORD) or _CERTAIN_FOLDER.fullmatch(name)
+        suggests_masks = find_matching_word(name, MASK_WORD) or _CERTAIN_FOLDER.fullmatch(name)
         if suggests_masks and simplify_spelling(name) not in classes:
             return name
     return ""

@@ -19,7 +19,7 @@ def split_words(name: str) -> list[str]:
     return re.findall(r"[^\W\d_]+", spaced.lower())
 
 
-def find_word(name: str, pattern: re.Pattern[str]) -> str:
+def find_matching_word(name: str, pattern: re.Pattern[str]) -> str:
     """Find the first word of a name that matches a regex, and return its first group or ""."""
     matches = filter(None, map(pattern.fullmatch, split_words(name)))
     return next((match[1] for match in matches), "")
@@ -46,7 +46,7 @@ def map_names_to_splits(names: Iterable[str], *, compare_names: bool = True) -> 
     """
     groups: dict[tuple[str, ...], dict[str, str]] = defaultdict(dict)
     for name in names:
-        splits = {find_word(word, SPLIT_WORD) for word in split_words(name)} - {""}
+        splits = {find_matching_word(word, SPLIT_WORD) for word in split_words(name)} - {""}
         if len(splits) == 1:
             groups[list_distinctive_words(name)][name] = splits.pop()
     found: dict[str, str] = {}

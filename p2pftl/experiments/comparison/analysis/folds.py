@@ -15,15 +15,15 @@ from p2pftl.experiments.comparison.analysis.run_results import ALL_TWINS, RoundS
 from p2pftl.reporting.results.evaluation.confounding import (
     MIN_PATIENTS,
     SiteConfounding,
-    compute_site_share,
+    compute_site_effect_fraction,
 )
 from p2pftl.reporting.results.evaluation.headline import (
     AUROC,
-    name_within_sites,
+    make_within_site_metric,
 )
 from p2pftl.reporting.results.evaluation.partial_scores import PerCaseScores
 
-SITE_METRIC = name_within_sites(AUROC)
+SITE_METRIC = make_within_site_metric(AUROC)
 
 
 def join_folds(folds: Sequence[RunResult], sites: Container[str] = ALL_TWINS) -> RunResult:
@@ -110,7 +110,7 @@ def _join_confounding(
             totals[site] = totals.get(site, 0.0) + np.asarray(sums, np.float64)
     if not totals or (predictions and len(np.unique(predictions.patients)) < MIN_PATIENTS):
         return worst
-    return replace(worst, site_share=compute_site_share(np.array(list(totals.values()))))
+    return replace(worst, site_share=compute_site_effect_fraction(np.array(list(totals.values()))))
 
 
 def _average_curves(folds: Sequence[RunResult], metric: str) -> list[RoundScore]:

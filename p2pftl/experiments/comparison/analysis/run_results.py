@@ -26,7 +26,7 @@ from p2pftl.learning.thresholds import DEFAULT_THRESHOLD
 from p2pftl.reporting.results.evaluation.confounding import SiteConfounding
 from p2pftl.reporting.results.evaluation.headline import (
     SITE_PREFIX,
-    name_within_sites,
+    make_within_site_metric,
 )
 from p2pftl.reporting.results.evaluation.partial_scores import (
     PerCaseScores,
@@ -47,7 +47,7 @@ COSTS = (
 )
 """Costs of a run."""
 COST_METRICS = tuple(cost.key for cost in COSTS)
-SITE_ACCURACY = name_within_sites(Metric("accuracy"))
+SITE_ACCURACY = make_within_site_metric(Metric("accuracy"))
 """The accuracy that a classifier's report shows beside its headline."""
 ROUNDS_AT_TARGET = 2
 """Number of consecutive evaluations that must reach the target."""
@@ -173,7 +173,7 @@ class RunResult:
             self._known[metric, part] = self.predictions.estimate_metric(metric, part)
         return self._known.get((metric, part))
 
-    def identify_test_set(self, metric: str) -> object:
+    def compute_test_set_key(self, metric: str) -> object:
         """Return a key that is equal for runs with the same test patients.
 
         Different test sets can have the same key. This is harmless, since their results do not

@@ -23,7 +23,7 @@ from typing import Literal
 import numpy as np
 import numpy.typing as npt
 
-from p2pftl.core.intervals import CONFIDENCE_LEVEL, Estimate, stack_influences
+from p2pftl.core.intervals import CONFIDENCE_LEVEL, Estimate, stack_patient_influences
 from p2pftl.core.utils.terminal_text import format_count
 
 ALPHA = 1 - CONFIDENCE_LEVEL
@@ -137,7 +137,7 @@ class SeedEstimate:
     def _patient_error(self) -> float:
         if (count := max((one.patients for one in self.by_patient), default=0)) < 2:
             return 0.0
-        influences = stack_influences(self.by_patient)
+        influences = stack_patient_influences(self.by_patient)
         covariances = influences @ influences.T
         if self.seed_count > 1:  # drop the diagonal: `_seed_error` covers the unshared variance
             covariances = covariances[~np.eye(self.seed_count, dtype=bool)]

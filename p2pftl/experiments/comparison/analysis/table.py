@@ -342,7 +342,7 @@ def estimate_variant_means(
     """
     every = [run for row in runs for run in row]
     has_folds = bool(runs[0][0].fold_values)
-    is_shared = len({run.identify_test_set(metric) for run in every}) == 1
+    is_shared = len({run.compute_test_set_key(metric) for run in every}) == 1
     values = np.array([[run.get_value(metric, part) for run in row] for row in runs], np.float64)
     ratio = 0.0 if has_folds else test_train_ratio
     if is_shared and all(run.estimate_metric(metric, part) for run in every):

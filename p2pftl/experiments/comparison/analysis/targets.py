@@ -39,7 +39,7 @@ class TimeToTarget:
     max_rounds: float
 
 
-def measure_target_times(
+def measure_time_to_target_score(
     results: ComparisonResults, metric: str, target: float | None
 ) -> list[TimeToTarget]:
     """Measure how long each variant took to reach a target score and 95 % of its own best."""

@@ -15,7 +15,7 @@ from p2pftl.experiments.runner.signals import block_signals
 from p2pftl.reporting.report.terminal.console import TerminalConsole, make_rich_table
 from p2pftl.reporting.results import table
 from p2pftl.reporting.results.evaluation.headline import (
-    read_headline,
+    read_headline_score,
 )
 from p2pftl.reporting.results.formatting import format_count, format_metric, format_wall_time
 
@@ -122,11 +122,11 @@ class ComparisonProgress:
             return format_metric(None)
         if self.split == "validation":
             return format_metric(average_validation_scores(run_summary, run_summary["metric"]))
-        return format_metric(read_headline(run_summary).value)
+        return format_metric(read_headline_score(run_summary).value)
 
     def _name_metric(self, spec: RunSpec) -> str:
         if self.split == "test" and (run_summary := spec.summary):
-            return read_headline(run_summary).metric.title
+            return read_headline_score(run_summary).metric.title
         return spec.scenario.all_metrics.leading.title
 
     def _render_table(self) -> RenderableType:

@@ -14,7 +14,7 @@ from p2pftl.experiments.comparison.analysis.statistics import (
     SeedEstimate,
 )
 from p2pftl.experiments.comparison.analysis.table import ComparisonResults, VariantRow
-from p2pftl.experiments.comparison.analysis.targets import measure_target_times
+from p2pftl.experiments.comparison.analysis.targets import measure_time_to_target_score
 from p2pftl.experiments.comparison.grid_points import format_grid_point
 from p2pftl.experiments.comparison.run_matrix import list_grid_axes
 from p2pftl.experiments.comparison.tuning import TrialResult
@@ -110,7 +110,7 @@ def build_target_table(results: ComparisonResults, key: str, target: float | Non
             format_seconds(time.seconds),
             None if time.bytes is None else format_bytes(time.bytes),
         ]
-        for time in measure_target_times(results, key, target)
+        for time in measure_time_to_target_score(results, key, target)
     ]
     return Table(("variant", "target", ">reached by", ">rounds", ">virtual time", ">bytes"), lines)
 

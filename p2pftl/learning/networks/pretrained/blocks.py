@@ -43,7 +43,7 @@ def group_modules(blocks: Sequence[str], used: Sequence[str]) -> list[list[str]]
     return groups
 
 
-def choose_levels(shapes: Sequence[torch.Size]) -> list[int]:
+def choose_feature_levels(shapes: Sequence[torch.Size]) -> list[int]:
     """Return the indices of the blocks whose outputs feed the head.
 
     These are the last block of each resolution or, with few resolutions, evenly spaced blocks.

@@ -21,7 +21,7 @@ from p2pftl.learning.networks.inputs import Normalise
 from p2pftl.learning.networks.model_file import read_card
 from p2pftl.learning.networks.multilevel_head import STAGES, StagePooling, pool_feature_map
 from p2pftl.learning.networks.pretrained.blocks import (
-    choose_levels,
+    choose_feature_levels,
     find_blocks,
     group_modules,
     has_channels_last,
@@ -136,7 +136,7 @@ class PretrainedNetwork(GroupedNetwork):
         nn.init.zeros_(self.head.bias)
         self.groups = (*(tuple(f"backbone.{path}" for path in g) for g in groups), ("head",))
 
-    def nearest_cut(self, depth: int) -> int:
+    def nearest_split_point(self, depth: int) -> int:
         return depth if depth == len(self.groups) - 1 or depth in self._cuts else 0
 
     def forward_groups(self, values: Tensor, start: int, stop: int) -> Tensor:
@@ -150,7 +150,7 @@ class PretrainedNetwork(GroupedNetwork):
             )
         return self.head(values) if stop == len(self.groups) else values
 
-    def compute_last_map(self, images: Tensor) -> Tensor:
+    def compute_last_feature_map(self, images: Tensor) -> Tensor:
         """Return the deepest feature map that feeds the head, as [B, C, H, W]."""
         (features,) = self._read_levels(images, self.levels[-1:])
         return self._view_as_map(features)
@@ -285,7 +285,7 @@ class PretrainedNetwork(GroupedNetwork):
             zip(candidates, self._run_backbone(noise, candidates, torch.clone)[1], strict=True)
         )
         self._channels_last = has_channels_last(part.shape for part in features.values())
-        numbers = choose_levels([features[block, False].shape for block in blocks])
+        numbers = choose_feature_levels([features[block, False].shape for block in blocks])
         levels = [self._find_end(blocks, number) for number in numbers]
         # Add the stem's output as a level if it is a feature map rather than the image itself.
         stem = features[blocks[0], True].shape

@@ -93,11 +93,11 @@ class Classification(NetworkTask):
         return cross_entropy(outputs, targets)
 
     def score(self, network: Callable[[Tensor], Tensor], cohort: Cohort) -> Mapping[str, Any]:
-        from p2pftl.learning.metrics import flatten_score, score_logits
+        from p2pftl.learning.metrics import flatten_metrics, score_logits
         from p2pftl.learning.tasks.image_network import compute_case_predictions
 
         logits = compute_case_predictions(network, cohort)
-        return flatten_score(score_logits(logits, cohort, with_predictions=False))
+        return flatten_metrics(score_logits(logits, cohort, with_predictions=False))
 
     def list_answers(
         self, network: Callable[[Tensor], Tensor], cohort: Cohort

@@ -17,7 +17,7 @@ from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.metrics import (
     compute_classification_metrics,
     compute_log_priors,
-    flatten_score,
+    flatten_metrics,
     iterate_logits,
     join_batches,
     pool_outputs,
@@ -112,7 +112,7 @@ class ClassificationLearner(NetworkLearner):
             extra_metrics=self.extra_metrics,
             log_priors=log_priors,
         )
-        metrics = flatten_score(score)
+        metrics = flatten_metrics(score)
         rows = list(self.own_test_rows) if split == "test" else []
         has_own_test = bool(rows) and len(self.cohort("own_test", data)) > 0
         if has_own_test:  # reuse the test logits, so that no image is run twice

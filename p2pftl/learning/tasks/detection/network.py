@@ -95,7 +95,7 @@ class CascadeRcnn(GroupedNetwork):
         blocks = (tuple(f"body.backbone.{path}" for path in group) for group in body.groups)
         self.groups = (*blocks, ("pyramid", "proposals", "stages"))
 
-    def nearest_cut(self, depth: int) -> int:
+    def nearest_split_point(self, depth: int) -> int:
         return 0
 
     def forward_groups(self, values: Tensor, start: int, stop: int) -> Tensor:

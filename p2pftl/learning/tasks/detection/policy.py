@@ -171,11 +171,13 @@ class Detection(NetworkTask):
     def build_network(self, data: DataShape) -> nn.Module:
         import torch
 
-        from p2pftl.learning.networks.custom_model import explain_errors
+        from p2pftl.learning.networks.custom_model import translate_user_code_errors
         from p2pftl.learning.tasks.detection.backbone import FeatureExtractor
         from p2pftl.learning.tasks.detection.network import CascadeRcnn
 
-        with explain_errors(data.model, "use a convolutional network for images of any size"):
+        with translate_user_code_errors(
+            data.model, "use a convolutional network for images of any size"
+        ):
             if self.stride is None:
                 raise ValueError("task.stride is not set")
             body = FeatureExtractor(data.model, self.stride)
@@ -191,11 +193,11 @@ class Detection(NetworkTask):
         import torch
 
         from p2pftl.learning.networks.build import NetworkBuilder
-        from p2pftl.learning.training_loop import use_own_random_state
+        from p2pftl.learning.training_loop import use_isolated_random_state
 
         # The backbone has its weights already.
         spec = data.model if data.model.head else replace(data.model, weights=None)
-        with use_own_random_state(torch.device("cpu"), derive_seed(seed, "init")):
+        with use_isolated_random_state(torch.device("cpu"), derive_seed(seed, "init")):
             builder = NetworkBuilder(spec, self.make_example(data), compute, data.transfer)
             return builder.wrap_as_flat_module(
                 self.build_network(data), name=self.describe_network()

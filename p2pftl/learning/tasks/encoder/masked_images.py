@@ -20,13 +20,13 @@ from p2pftl.core.utils.rng import derive_seed
 from p2pftl.learning.config import ComputeSettings, PretrainedSpec
 from p2pftl.learning.networks.backbones import HEAD_STD, StagedNetwork, build_backbone
 from p2pftl.learning.networks.build import NetworkBuilder
-from p2pftl.learning.networks.custom_model import explain_errors
+from p2pftl.learning.networks.custom_model import translate_user_code_errors
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.networks.inputs import GREY_MEAN, GREY_STD
 from p2pftl.learning.networks.pretrained.network import PretrainedNetwork, build_pretrained_network
 from p2pftl.learning.networks.structure import GroupedNetwork
 from p2pftl.learning.tasks.interfaces import DataShape
-from p2pftl.learning.training_loop import use_own_random_state
+from p2pftl.learning.training_loop import use_isolated_random_state
 
 
 class ReconstructionNetwork(GroupedNetwork):
@@ -44,15 +44,15 @@ class ReconstructionNetwork(GroupedNetwork):
         example = torch.zeros(1, data.channels, *[data.size] * 2)
         classifier: PretrainedNetwork | StagedNetwork
         if isinstance(spec, PretrainedSpec):
-            with explain_errors(spec, "choose another model.size, or another model"):
+            with translate_user_code_errors(spec, "choose another model.size, or another model"):
                 classifier, self.lacks_weights = build_pretrained_network(spec, 1)
-                _, channels, _, side = classifier.eval().compute_last_map(example).shape
+                _, channels, _, side = classifier.eval().compute_last_feature_map(example).shape
         else:
             classifier = build_backbone(spec, 1)
             self.lacks_weights = True
-            _, channels, _, side = classifier.eval().compute_last_map(example).shape
+            _, channels, _, side = classifier.eval().compute_last_feature_map(example).shape
         self.groups = classifier.groups
-        self._compute_map = classifier.compute_last_map
+        self._compute_map = classifier.compute_last_feature_map
         self._size = data.size
         self._stride = -(-data.size // side)
         # Adopt the classifier's layers, with a head that predicts stride x stride pixels.
@@ -64,7 +64,7 @@ class ReconstructionNetwork(GroupedNetwork):
         nn.init.zeros_(head.bias)
         self.set_submodule(self.groups[-1][0], head)
 
-    def nearest_cut(self, depth: int) -> int:
+    def nearest_split_point(self, depth: int) -> int:
         return 0
 
     def forward_groups(self, values: Tensor, start: int, stop: int) -> Tensor:
@@ -78,9 +78,11 @@ class ReconstructionNetwork(GroupedNetwork):
         return GREY_MEAN + GREY_STD * interpolate(images, self._size)
 
 
-def build_restoring_network(data: DataShape, seed: int, compute: ComputeSettings) -> FlatModule:
+def build_reconstruction_network(
+    data: DataShape, seed: int, compute: ComputeSettings
+) -> FlatModule:
     """Build and initialise the image reconstruction network. See `build_model` for errors."""
-    with use_own_random_state(torch.device("cpu"), derive_seed(seed, "init")):
+    with use_isolated_random_state(torch.device("cpu"), derive_seed(seed, "init")):
         network = ReconstructionNetwork(data)
         example = torch.zeros(2, data.channels, data.size, data.size)
         spec = data.model if network.lacks_weights else replace(data.model, weights=None)

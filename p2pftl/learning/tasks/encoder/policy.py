@@ -20,7 +20,7 @@ from p2pftl.data.cohort import Cohort
 from p2pftl.data.sources.domains import Domains
 from p2pftl.learning.config import ComputeSettings, CustomModelSpec, TrainingConfig
 from p2pftl.learning.interfaces import Batch
-from p2pftl.learning.privacy.settings import make_leak_conflict
+from p2pftl.learning.privacy.settings import make_privacy_leak_conflict
 from p2pftl.learning.tasks.classification.policy import Classification
 from p2pftl.learning.tasks.interfaces import DataKind, DataShape, RowIndices, TwinSetup
 from p2pftl.learning.tasks.network_task import NetworkTask
@@ -67,7 +67,7 @@ class UniversalEncoder(Classification):
             yield Conflict("knowledge", problem, "use knowledge: regmean or null")
         source = scenario.data.source
         if scenario.privacy and isinstance(source, Domains) and source.left_out:
-            yield make_leak_conflict(
+            yield make_privacy_leak_conflict(
                 "data.left_out",
                 "the left-out twin fits a head without noise",
                 "remove data.left_out",
@@ -159,9 +159,9 @@ class MaskedImages(NetworkTask):
     def build_flat_network(
         self, data: DataShape, seed: int, compute: ComputeSettings
     ) -> FlatModule:
-        from p2pftl.learning.tasks.encoder.masked_images import build_restoring_network
+        from p2pftl.learning.tasks.encoder.masked_images import build_reconstruction_network
 
-        return build_restoring_network(data, seed, compute)
+        return build_reconstruction_network(data, seed, compute)
 
     def make_batch(
         self,

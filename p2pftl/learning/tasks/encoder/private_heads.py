@@ -105,6 +105,6 @@ class PrivateHeadLearner(ClassificationLearner):
         embeddings = self.embed_images(vector, cohort, round)
         (outputs,) = self.layout.shapes[-1]
         rows = SiteRows(embeddings, cohort.labels, cohort.get_patients(), cohort.bags, outputs)
-        statistics = rows.compute_statistics(rows.mask_local_rows(Penalty()))
+        statistics = rows.compute_statistics(rows.mask_local_training_rows(Penalty()))
         head = Ridge(statistics, outputs, Penalty(self.shrink)).fit_head()
         return replace_head(vector, head, self.layout)

@@ -21,7 +21,9 @@ SMOOTHING = 1.0  # voxels
 LEAST_PROBABILITY = 1e-30  # its logarithm is finite
 
 
-def compute_partial_loss(logits: Tensor, targets: PatchTargets, balance: float = 0.0) -> Tensor:
+def compute_partial_label_loss(
+    logits: Tensor, targets: PatchTargets, balance: float = 0.0
+) -> Tensor:
     """Return the marginal cross-entropy plus the soft Dice loss of a batch of patches.
 
     Structures that were not contoured count as background, and are left out of the Dice loss.

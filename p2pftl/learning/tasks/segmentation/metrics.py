@@ -77,7 +77,9 @@ def measure_volumes(
     lesions, found, false = np.where(cohort.contoured, np.zeros((3, *shape)), np.nan)
     for row, prediction in zip(range(len(cohort)), predictions, strict=True):
         original = cohort.get_original_masks(row)
-        for number, box, true, predicted in pair_masks(cohort, row, prediction):
+        for number, box, true, predicted in iterate_true_and_predicted_masks(
+            cohort, row, prediction
+        ):
             at = row, number - 1
             dice[at] = compute_dice(true, predicted, original.geometry.thicknesses[box[0]])
             distance[at] = compute_hd95(true, predicted, original.geometry, box)
@@ -85,7 +87,7 @@ def measure_volumes(
     return np.stack([dice, distance, lesions, found, false])
 
 
-def pair_masks(
+def iterate_true_and_predicted_masks(
     cohort: VolumeCohort, row: int, prediction: StructureMask
 ) -> Iterator[tuple[int, Box, Mask, Mask]]:
     """Yield the true and predicted mask of each contoured structure, at the original resolution.

@@ -13,7 +13,10 @@ from scipy.ndimage import binary_erosion
 
 from p2pftl.core.utils.atomic_write import make_private_folder
 from p2pftl.data.volumes.cohort import VolumeCohort
-from p2pftl.learning.tasks.segmentation.metrics import compute_dice, pair_masks
+from p2pftl.learning.tasks.segmentation.metrics import (
+    compute_dice,
+    iterate_true_and_predicted_masks,
+)
 from p2pftl.learning.tasks.segmentation.patches import scale_to_window
 
 MIN_SIDE = 160  # minimum size of a slice in the preview, in pixels
@@ -60,7 +63,7 @@ def _compute_mean_dice(cohort: VolumeCohort, row: int, prediction: Labels) -> fl
     original = cohort.get_original_masks(row)
     values = [
         compute_dice(true, predicted, original.geometry.thicknesses[box[0]])
-        for _, box, true, predicted in pair_masks(cohort, row, prediction)
+        for _, box, true, predicted in iterate_true_and_predicted_masks(cohort, row, prediction)
     ]
     return float(np.mean(values)) if values else math.nan
 

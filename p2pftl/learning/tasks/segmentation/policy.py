@@ -188,9 +188,9 @@ class Segmentation(NetworkTask):
         )
 
     def compute_loss(self, outputs: Tensor, targets: PatchTargets) -> Tensor:
-        from p2pftl.learning.tasks.segmentation.loss import compute_partial_loss
+        from p2pftl.learning.tasks.segmentation.loss import compute_partial_label_loss
 
-        return compute_partial_loss(outputs, targets, self.balance)
+        return compute_partial_label_loss(outputs, targets, self.balance)
 
     def make_example_targets(self, outputs: Tensor) -> PatchTargets:
         import torch

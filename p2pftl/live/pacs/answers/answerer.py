@@ -13,7 +13,7 @@ from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.dicom.derived_object import DerivedObjectIdentity
 from p2pftl.learning.config import DeviceChoice
-from p2pftl.live.pacs.answer_records import UNANSWERED, UNSENT, has_originals
+from p2pftl.live.pacs.answer_records import UNANSWERED, UNSENT, has_original_dicom_files
 from p2pftl.live.pacs.answers.compose import (
     PacsResult,
     PacsResultRequest,
@@ -23,7 +23,7 @@ from p2pftl.live.pacs.answers.compose import (
 from p2pftl.live.pacs.model_files import MAX_DEATHS, locate_model
 from p2pftl.live.pacs.models import get_serving_model, is_at_chance
 from p2pftl.live.pacs.store import NoticeCallback, StudyStore
-from p2pftl.simulation.interfaces import RunWithTorch
+from p2pftl.simulation.interfaces import TorchProcessRunner
 
 RELOAD_S = 30.0  # pause before a model that could not be loaded is tried again
 
@@ -41,7 +41,7 @@ class PacsResultProducer:
     def __init__(
         self,
         store: StudyStore,
-        run_with_torch: RunWithTorch,
+        run_with_torch: TorchProcessRunner,
         say: NoticeCallback,
         stopped: threading.Event,
         device: DeviceChoice = "cpu",
@@ -78,7 +78,7 @@ class PacsResultProducer:
                 hash = get_serving_model(self._store, series["twin"])[0]
                 if self._stopped.is_set() or self._loaded.get(series["twin"]) != hash:
                     continue
-                if not has_originals(self._store, series):
+                if not has_original_dicom_files(self._store, series):
                     expired += self._record(series, hash, now, "expired")
                 elif self._answer(series, hash, now):
                     return True
@@ -130,7 +130,9 @@ class PacsResultProducer:
                 if self._deaths[key] < MAX_DEATHS:
                     return False
             del self._deaths[key]
-            if has_originals(self._store, series) and self._record(series, hash, now, "failed"):
+            if has_original_dicom_files(self._store, series) and self._record(
+                series, hash, now, "failed"
+            ):
                 reason = f"{error.code} {error.problem}"  # `where` may name a file
                 self._say(f"{series['twin']}: a series gets no answer: {reason}", "warn")
             return False
@@ -220,7 +222,9 @@ class PacsResultProducer:
             sql = f"{_WAITING} AND key = ? AND images = ? AND arrived = ?"
             if self._stopped.is_set() or not store.query(sql, key, images, series["arrived"]):
                 return False
-            if answer and not has_originals(self._store, series):  # deleted while they were read
+            if answer and not has_original_dicom_files(
+                self._store, series
+            ):  # deleted while they were read
                 return False
             if is_at_chance(store, series["twin"], hash):  # re-evaluated during the prediction
                 return False

@@ -14,7 +14,7 @@ from p2pftl.core.errors import DataError, UsageError
 from p2pftl.data.dicom.derived_object import DerivedObjectIdentity
 from p2pftl.learning.config import DeviceChoice
 from p2pftl.live.pacs.answers.series_list import name_result_series, read_series_name
-from p2pftl.live.pacs.model_files import hide_error_text, load_serving_model
+from p2pftl.live.pacs.model_files import load_serving_model, redact_exception_messages
 
 if TYPE_CHECKING:
     from p2pftl.experiments.inference.trained_model import TrainedModel
@@ -88,7 +88,7 @@ def create_pacs_result(order: PacsResultRequest) -> PacsResult:
         P2pftlError: E3xx if the series cannot be read, E620 if the model fails on it
     """
     model = load_serving_model(order.twin, order.model, order.device)
-    with hide_error_text("answering"):
+    with redact_exception_messages("answering"):
         if model.task.is_detector:
             return _compose_detections(model, order)
         compose = _compose_segmentation if "masks" in model.task.data_kinds else _compose_report

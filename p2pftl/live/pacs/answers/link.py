@@ -154,6 +154,6 @@ class PacsLink:
         )
 
 
-def list_accepted_classes(association: Association) -> set[str]:
+def list_accepted_sop_classes(association: Association) -> set[str]:
     """Return the UIDs of the SOP classes that the PACS has accepted."""
     return {str(context.abstract_syntax) for context in association.accepted_contexts}

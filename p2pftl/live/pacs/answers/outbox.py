@@ -14,7 +14,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError, UsageError
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.live.pacs.answer_records import UNSENT
-from p2pftl.live.pacs.answers.link import PacsLink, list_accepted_classes
+from p2pftl.live.pacs.answers.link import PacsLink, list_accepted_sop_classes
 from p2pftl.live.pacs.intake.inbox import Inbox
 from p2pftl.live.pacs.store import NoticeCallback, StudyStore
 
@@ -117,7 +117,7 @@ class Outbox:
             if self._finish(uid, "failed"):  # else its patient was withdrawn or corrected
                 self._say(f"{codes.DAMAGED_STATE} the file of an answer cannot be read", "warn")
             return
-        if sop_class not in list_accepted_classes(association):
+        if sop_class not in list_accepted_sop_classes(association):
             self._refuse(uid, f"it does not accept {sop_class.name}", now)
             return
         status = None

@@ -13,12 +13,12 @@ from p2pftl.core.errors import P2pftlError
 from p2pftl.core.plugins.policy_files import locate_error
 from p2pftl.learning.config import DeviceChoice
 from p2pftl.live.pacs.answers.answerer import PacsResultProducer
-from p2pftl.live.pacs.answers.link import ANSWER_CLASSES, PacsLink, list_accepted_classes
+from p2pftl.live.pacs.answers.link import ANSWER_CLASSES, PacsLink, list_accepted_sop_classes
 from p2pftl.live.pacs.answers.outbox import LONGEST_PAUSE_S, Outbox
 from p2pftl.live.pacs.settings import PacsSettings
 from p2pftl.live.pacs.store import NoticeCallback, StudyStore
 from p2pftl.scanner.monitor.receive import VERIFICATION
-from p2pftl.simulation.interfaces import RunWithTorch
+from p2pftl.simulation.interfaces import TorchProcessRunner
 
 POLL_S = 1.0  # polling picks up changes made by the operator's commands
 STOP_TIMEOUT_S = 1.0
@@ -39,7 +39,7 @@ class PacsResultService:
         self,
         settings: PacsSettings,
         open_store: Callable[[], StudyStore],
-        run_with_torch: RunWithTorch,
+        run_with_torch: TorchProcessRunner,
         say: NoticeCallback,
         device: DeviceChoice = "cpu",
     ) -> None:
@@ -133,7 +133,7 @@ def check_destination(settings: PacsSettings) -> str:
     """
     link = PacsLink.for_result_destination(settings)
     with link.open_association() as association:
-        accepted = list_accepted_classes(association)
+        accepted = list_accepted_sop_classes(association)
         kinds = [kind for kind, uid in ANSWER_CLASSES.items() if uid in accepted]
         if not kinds:
             fix = "let the PACS store Comprehensive SR and Segmentation objects"

@@ -31,7 +31,7 @@ from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.volumes.dicom_series import MIN_GAP_MM, WIDE_GAP
 from p2pftl.data.volumes.odd_slices import select_consistent_slices
 from p2pftl.live.pacs.answer_records import UNSENT, invalidate_pacs_results
-from p2pftl.live.pacs.intake.corrections import correct_patient_pseudonym, is_corrected
+from p2pftl.live.pacs.intake.corrections import correct_patient_pseudonym, has_corrected_identity
 from p2pftl.live.pacs.intake.rules import read_intake_rules
 from p2pftl.live.pacs.store import NoticeCallback, StudyStore
 
@@ -72,7 +72,7 @@ def finish_study(store: StudyStore, study: str, say: NoticeCallback) -> bool:
     A late series can replace an earlier one as the series chosen by `data.series.pick`.
     """
     rows = store.query(_SERIES, study)
-    if is_corrected(store, study):
+    if has_corrected_identity(store, study):
         for row in rows:
             correct_patient_pseudonym(store.studies / row["twin"] / row["key"], row["patient"])
     # Classify each series, then let each experiment choose among them.

@@ -60,7 +60,7 @@ def apply_identity_correction(store: StudyStore, entry: InboxEntry, identity: st
     return stale
 
 
-def was_replaced(store: StudyStore, study: str, identity: str) -> bool:
+def was_identity_replaced(store: StudyStore, study: str, identity: str) -> bool:
     """Return whether a correction has replaced this patient identity in the study.
 
     If a replaced identity arrives again, it may be a late duplicate or a second correction, so no
@@ -70,7 +70,7 @@ def was_replaced(store: StudyStore, study: str, identity: str) -> bool:
     return bool(store.query(sql, study, identity))
 
 
-def is_corrected(store: StudyStore, study: str) -> bool:
+def has_corrected_identity(store: StudyStore, study: str) -> bool:
     """Return whether a study was received under more than one patient identity."""
     return bool(store.query("SELECT 1 FROM aliases WHERE study = ?", study))
 
@@ -110,7 +110,7 @@ def _correct_study(
     field = "patient" if is_moved else "identity"
     stale = [row for row in rows if row[field] == own[field]]
     # If an earlier identity returns, either patient may be right, so keep both linked.
-    if was_replaced(store, keys.study, identity):
+    if was_identity_replaced(store, keys.study, identity):
         link_study_to_patient(store, former, keys.study)
     else:
         store.query("DELETE FROM aliases WHERE patient = ? AND study = ?", former, keys.study)

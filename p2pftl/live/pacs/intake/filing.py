@@ -26,7 +26,7 @@ from p2pftl.live.pacs.intake.outcomes import OutcomeLog
 from p2pftl.live.pacs.intake.rejection import delete_rejected_objects, list_rejected_uids
 from p2pftl.live.pacs.intake.rules import IntakeRules, read_intake_rules
 from p2pftl.live.pacs.intake.structure_names import match_structures
-from p2pftl.live.pacs.intake.withdrawal import erase_moved_study
+from p2pftl.live.pacs.intake.withdrawal import delete_study_of_withdrawn_patient
 from p2pftl.live.pacs.patient_details import DETAIL_KEYWORDS, pseudonymize_details
 from p2pftl.live.pacs.store import StudyStore
 from p2pftl.scanner.readers.headers import HeaderValues, SitePhantomRule
@@ -187,7 +187,7 @@ class StudyWriter:
         keys = item.entry.keys
         if entry.is_cut or (entry.twin and item.outcome == "unreadable"):
             self._mark_cut(entry)
-        if entry.is_cut and erase_moved_study(self.store, keys):
+        if entry.is_cut and delete_study_of_withdrawn_patient(self.store, keys):
             return "corrected"
         if item.rejected:
             delete_rejected_objects(self.store, item.rejected)
@@ -256,7 +256,7 @@ class StudyWriter:
             records.delete_undelivered_pacs_results(store, keys.series)
         # Keep the original for the PACS result. `store_entries` moves it after the commit.
         is_answered = self.keeps_originals and not pull
-        if is_answered and not corrections.was_replaced(store, keys.study, item.identity):
+        if is_answered and not corrections.was_identity_replaced(store, keys.study, item.identity):
             self._moves[entry] = _make_durable_folder(store.originals / keys.series) / name
         if stale:
             return "corrected"
@@ -286,7 +286,9 @@ class StudyWriter:
 
     def _lacks_original(self, keys: ObjectPseudonyms) -> bool:
         """Return whether an identity correction has deleted the series' original files."""
-        is_wanted = self.keeps_originals and corrections.is_corrected(self.store, keys.study)
+        is_wanted = self.keeps_originals and corrections.has_corrected_identity(
+            self.store, keys.study
+        )
         return is_wanted and not (self.store.originals / keys.series).is_dir()
 
     def _place_pulled(self, item: PreparedEntry, twin: str) -> PreparedEntry:
@@ -310,7 +312,7 @@ class StudyWriter:
         rows = self.store.query(
             f"SELECT * FROM cohort WHERE key = ? AND {records.UNANSWERED}", series
         )
-        return bool(rows) and not records.has_originals(self.store, rows[0])
+        return bool(rows) and not records.has_original_dicom_files(self.store, rows[0])
 
     def _file_mask(self, item: PreparedEntry, copy: bytes) -> str:
         entry = item.entry

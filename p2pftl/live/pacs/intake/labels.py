@@ -14,7 +14,7 @@ from p2pftl.data.dicom.folder import DicomSource
 from p2pftl.data.manifest import Manifest, ManifestRow, find_id_column, parse_manifest
 from p2pftl.data.tables import Table, read_table
 from p2pftl.live.pacs.patient_details import find_identity_columns, pseudonymize_details
-from p2pftl.live.pacs.patient_keys import drop_issuer
+from p2pftl.live.pacs.patient_keys import remove_issuer_suffix
 from p2pftl.live.pacs.store import NoticeCallback, StudyStore
 
 SETTLE_S = 0.5  # how long the file must be unchanged before reading; it may still be being written
@@ -168,8 +168,12 @@ def _replace_labels(
     with store.transaction():
         barred = store.query("SELECT patient FROM withdrawn UNION SELECT key FROM erased")
         keys = {key for (key,) in barred}
-        ids = {*map(drop_issuer, keys)}  # a line without an issuer may be a withdrawn patient's
-        labels = {k: v for k, v in labels.items() if not (k in ids or {k, drop_issuer(k)} & keys)}
+        ids = {
+            *map(remove_issuer_suffix, keys)
+        }  # a line without an issuer may be a withdrawn patient's
+        labels = {
+            k: v for k, v in labels.items() if not (k in ids or {k, remove_issuer_suffix(k)} & keys)
+        }
         old = {row["key"]: row["cells"] for row in store.query("SELECT * FROM own_labels")}
         for key in old.keys() - labels.keys():
             store.query("DELETE FROM labels WHERE key = ? AND experiment = this_experiment()", key)

@@ -22,7 +22,7 @@ from p2pftl.data.dicom.header_parser import HeaderParser
 from p2pftl.data.dicom.patient_ids import is_placeholder_id
 from p2pftl.data.dicom.pixels import can_decode
 from p2pftl.data.dicom.slice_header import SliceHeader
-from p2pftl.data.volumes.dicom_series import find_references
+from p2pftl.data.volumes.dicom_series import find_referenced_series_uids
 from p2pftl.live.pacs.intake.inbox import ObjectPseudonyms
 from p2pftl.live.pacs.intake.rejection import KEY_OBJECT_CLASS, is_rejection_note
 from p2pftl.live.pacs.store import StudyStore
@@ -71,7 +71,7 @@ class ReceivedObject:
         study = text("StudyInstanceUID") or series
         patient = text("PatientID")
         if self.kind == "mask":
-            (series,) = find_references(self.elements)
+            (series,) = find_referenced_series_uids(self.elements)
         if is_placeholder_id(patient):
             person = store.pseudonymize_patient(f"\\{study}")  # no PatientID holds a backslash
         else:
@@ -121,7 +121,7 @@ def _classify(header: DicomHeader) -> Kind:
     if not is_ct and text("Manufacturer").casefold() == MANUFACTURER:
         return "own_answer"
     if text("SOPClassUID") in MASK_CLASSES:
-        return "mask" if len(find_references(header.elements)) == 1 else "mask_unplaced"
+        return "mask" if len(find_referenced_series_uids(header.elements)) == 1 else "mask_unplaced"
     match header.kind:
         case "image":
             return "image" if text("SeriesInstanceUID") else "broken"

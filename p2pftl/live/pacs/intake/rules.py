@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from pydantic import TypeAdapter
 
 from p2pftl.data.dicom.folder import DicomSource
-from p2pftl.data.dicom.kernels import KernelGroup, find_added_kernel
+from p2pftl.data.dicom.kernels import KernelGroup, find_user_defined_kernel
 from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.dicom.slice_header import SliceHeader
 from p2pftl.data.sources.volumes import Volumes
@@ -38,7 +38,7 @@ class IntakeRules:
 
     def matches_image(self, slices: Sequence[SliceHeader]) -> bool:
         """Return whether the frames of one image meet the conditions of `data.series`."""
-        if added := find_added_kernel(slices[0].kernel_text, self.kernels):
+        if added := find_user_defined_kernel(slices[0].kernel_text, self.kernels):
             slices = [replace(own, kernel=added[0], kernel_group=added[1]) for own in slices]
         return self.series.find_exclusion_reasons([slices]) == [None]
 

@@ -16,7 +16,7 @@ from p2pftl.scanner.monitor.alarm_channels import create_alarm_channels
 from p2pftl.scanner.monitor.alarm_dispatch import AlarmDispatcher
 from p2pftl.scanner.monitor.alarms import Alarm
 from p2pftl.scanner.monitor.ingest import DOSE_REPORT_WAIT_S, DicomIngest
-from p2pftl.scanner.monitor.watch import update_twins
+from p2pftl.scanner.monitor.watch import update_device_logs
 from p2pftl.scanner.qa.health import build_shared_status
 from p2pftl.scanner.readers.headers import SitePhantomRule
 from p2pftl.scanner.state.device_state import DeviceState
@@ -88,7 +88,7 @@ class ScannerTwins:
         `now` is in POSIX seconds.
         """
         ingest = self._open()
-        update_twins(ingest, now, self._quiet, DOSE_REPORT_WAIT_S, self._policy)
+        update_device_logs(ingest, now, self._quiet, DOSE_REPORT_WAIT_S, self._policy)
         for twin, log in ingest.logs.items():
             if twin not in self.logs or self.logs[twin].head_hash != log.head_hash:
                 self._store.set_scanner_status(twin, describe_scanner(log.state))

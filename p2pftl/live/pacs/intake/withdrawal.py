@@ -14,7 +14,7 @@ from p2pftl.core.utils.cache_folder import SITE_CACHE
 from p2pftl.data.cache.inventory import delete_item, list_cache
 from p2pftl.data.dicom.dicom_file import read_elements
 from p2pftl.live.pacs.intake.inbox import Inbox, ObjectPseudonyms
-from p2pftl.live.pacs.patient_keys import drop_issuer, may_be_same_patient
+from p2pftl.live.pacs.patient_keys import may_be_same_patient, remove_issuer_suffix
 from p2pftl.live.pacs.store import StudyStore
 
 
@@ -50,7 +50,7 @@ def find_patient_keys(store: StudyStore, patient_id: str) -> set[str]:
         keys |= {entry.keys.patient for entry in Inbox(store.incoming).list_entries()}
         keys |= {_read_patient(store, path) for path in store.outgoing.iterdir()}
     wanted = store.pseudonymize_patient(patient_id)
-    return {key for key in keys if drop_issuer(key) == wanted}
+    return {key for key in keys if remove_issuer_suffix(key) == wanted}
 
 
 def withdraw_patient(store: StudyStore, patient: str) -> WithdrawalCounts:
@@ -82,7 +82,7 @@ def withdraw_patient(store: StudyStore, patient: str) -> WithdrawalCounts:
         # A crash can leave the copy of a queued object without its row.
         series = {row["key"] for row in rows} | {e.keys.series for e in queued if e.twin}
         delete_paths(entry.path for entry in queued)
-        delete_paths(store.incoming.glob(f".*_{drop_issuer(patient)}*"))  # half written
+        delete_paths(store.incoming.glob(f".*_{remove_issuer_suffix(patient)}*"))  # half written
         masks = _delete_masks(store, patient, series, {e.keys.instance for e in queued})
         answers = _delete_answers(store, patient, series)
         studies = {row["study"] for row in rows} | {e.keys.study for e in queued if e.twin}
@@ -99,7 +99,7 @@ def withdraw_patient(store: StudyStore, patient: str) -> WithdrawalCounts:
     return result
 
 
-def erase_moved_study(store: StudyStore, keys: ObjectPseudonyms) -> bool:
+def delete_study_of_withdrawn_patient(store: StudyStore, keys: ObjectPseudonyms) -> bool:
     """Delete a study that turns out to belong to a withdrawn patient; return True if deleted.
 
     Call this inside a transaction. Errors are the same as in `withdraw_patient`.
@@ -186,7 +186,9 @@ def clear_image_caches(store: StudyStore) -> None:
 def _delete_masks(store: StudyStore, patient: str, series: Set[str], queued: Set[str]) -> int:
     """Delete the masks of a patient or their series, and return the number of rows deleted."""
     sql = "SELECT key, patient FROM series WHERE patient GLOB ?"
-    namesakes = store.query(sql, f"{drop_issuer(patient)}-*")  # their masks may name no issuer
+    namesakes = store.query(
+        sql, f"{remove_issuer_suffix(patient)}-*"
+    )  # their masks may name no issuer
     spared = {key for key, other in namesakes if not may_be_same_patient(other, patient)}
     own = {
         key

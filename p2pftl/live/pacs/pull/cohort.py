@@ -43,7 +43,7 @@ class CohortTableRow:
     identity: frozenset[tuple[str, str]] = field(default=frozenset(), repr=False)
 
     @property
-    def is_single_value(self) -> bool:
+    def is_exact_identifier(self) -> bool:
         """Whether the identifier is well formed and free of wildcards and list separators."""
         return bool(_SINGLE_VALUES[self.keyword].fullmatch(self.value))
 

@@ -16,7 +16,7 @@ from p2pftl.live.pacs.answers.link import (
     CONNECT_TIMEOUT_S,
     REPLY_TIMEOUT_S,
     PacsLink,
-    list_accepted_classes,
+    list_accepted_sop_classes,
 )
 from p2pftl.live.pacs.pull.archive import (
     MAX_MATCHES,
@@ -107,7 +107,7 @@ class DimseArchive:
                 self._link.open_association()
             )
         assert association is not None
-        if not {FIND, MOVE} <= list_accepted_classes(association):
+        if not {FIND, MOVE} <= list_accepted_sop_classes(association):
             fix = f"let {self._settings.title} query and retrieve by the study root model"
             raise self._link.make_error("does not support both C-FIND and C-MOVE", fix)
         association.dimse_timeout = association.network_timeout = timeout_s

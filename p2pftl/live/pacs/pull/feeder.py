@@ -86,12 +86,12 @@ class InboxFeeder(ExitStack):
                         f"a DICOM object fetched from the PACS was refused (status 0x{status:04X})"
                     )
                 if not count % ROOM:
-                    self.wait_for_room()
+                    self.wait_for_inbox_space()
         finally:
             self._reception.end_association(association, is_cut=False)
         return count
 
-    def wait_for_room(self) -> None:
+    def wait_for_inbox_space(self) -> None:
         """Wait until few objects are left in the inbox.
 
         Raises:

@@ -116,7 +116,7 @@ class StudyPuller:
 
     def _pull_line(self, archive: Archive, line: CohortTableRow) -> tuple[str, list[str]]:
         """Fetch the studies named in a table row; return an error code or "", and their keys."""
-        if not line.is_single_value:
+        if not line.is_exact_identifier:
             return "invalid", []
         try:
             found = find_studies(archive, line)
@@ -250,7 +250,7 @@ class StudyPuller:
         return is_whole
 
     def _try_to_fetch(self, archive: Archive, series: FoundSeries) -> bool:
-        self.feeder.wait_for_room()
+        self.feeder.wait_for_inbox_space()
         try:
             objects = archive.retrieve(series)
             if objects is not None and objects < series.objects:

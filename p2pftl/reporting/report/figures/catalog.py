@@ -90,7 +90,7 @@ def _list_notes(run: RunRecord, *more: str) -> list[str]:
 
 
 def _name_test_score(run: RunRecord, key: str) -> str:
-    return "Test" + run.state.name_score("test", key).removeprefix("test")
+    return "Test" + run.state.format_score_title("test", key).removeprefix("test")
 
 
 def _list_curves(run: RunRecord) -> Charts:
@@ -109,7 +109,7 @@ def _list_curves(run: RunRecord) -> Charts:
         ("training_loss", "Training loss", history.losses, local.losses),
     ]
     spans = run.incident_spans if len(run.incident_spans) <= MAX_MARKED_INCIDENTS else []
-    clock = run.state.clock_name
+    clock = run.state.time_axis_label
     marks = [(span.start, span.number) for span in spans]
     no_transfer = run.no_transfer or RunHistory()
     for name, title, own, baseline in curves:

@@ -53,7 +53,7 @@ def build_states_figure(scanners: Sequence[ScannerRecord]) -> Figure:
     return Figure(f"States of {which} scanners", _build_timeline(shown[0], periods))
 
 
-def list_page_figures(
+def list_scanner_page_figures(
     scanner: ScannerRecord, run: RunHistory | None = None
 ) -> dict[tuple[str, str], Figure]:
     """Return the figures of a scanner's page, keyed by (section, name).
@@ -80,7 +80,7 @@ def _list_all_charts(
         states = build_states_figure(scanners)
         yield name, states.title, states.chart
     for scanner in scanners:
-        for (section, key), figure in list_page_figures(scanner, run).items():
+        for (section, key), figure in list_scanner_page_figures(scanner, run).items():
             suffix = ""
             title = f"{scanner.name}: {figure.title}"
             if section in scanner.history.phantoms and not run:
@@ -154,7 +154,7 @@ def _list_quarantines(scanner: ScannerRecord) -> Iterator[TimelineSpan]:
 def _list_phantom_charts(scanner: ScannerRecord, protocol: str) -> ControlCharts:
     scans = [
         (scanner.history.seconds_to_days(scan.t), scan)
-        for scan in scanner.list_shown_phantoms(protocol)
+        for scan in scanner.list_recent_phantom_scans(protocol)
     ]
     last = scans[-1][1]
     if not last.insert_ct_numbers:

@@ -75,7 +75,7 @@ def list_timeline(run: RunRecord) -> Charts:
     spans = run.incident_spans
     total = len(run.state.rows)
     periods = [period for name in _select_rows(run) for period in _list_periods(run, name)]
-    label = f"{run.state.clock_name}, s"
+    label = f"{run.state.time_axis_label}, s"
     if total > MAX_TIMELINE_ROWS:
         label += f" (the {MAX_TIMELINE_ROWS} most eventful of {total:,} twins)"
     numbers = [(span.start, span.number) for span in spans if len(spans) <= MAX_NUMBERED_INCIDENTS]
@@ -104,7 +104,7 @@ def _build_network_chart(run: RunRecord) -> NetworkChart:
         scores = {
             name: row.metrics.get(state.split, {}).get(key) for name, row in state.rows.items()
         }
-        label = state.name_score(state.split, key)
+        label = state.format_score_title(state.split, key)
     return NetworkChart(
         places, edges | dict(run.history.edge_bytes), scores, label, state.attackers
     )
@@ -143,7 +143,7 @@ def _select_rows(run: RunRecord) -> list[str]:
 
     If there are too many twins, prefer twins with incidents, then twins with the worst scores.
     """
-    names = run.history.list_working_twins()
+    names = run.history.list_active_twins()
     state = run.state
     affected = {name for span in run.incident_spans for name in span.twins}
 

@@ -22,8 +22,8 @@ from p2pftl.reporting.report.figures.figure import (
     YELLOW,
 )
 from p2pftl.reporting.report.figures.scanner_charts import (
-    convert_day,
     finish_day_axis,
+    format_day_as_date,
 )
 
 if TYPE_CHECKING:
@@ -167,7 +167,13 @@ class TimelineChart:
     def list_rows(self) -> Iterator[Sequence[object]]:
         yield TimelineSpan._fields
         for name, kind, start, end, remark in self.periods:
-            yield name, kind, convert_day(start, self.dated), convert_day(end, self.dated), remark
+            yield (
+                name,
+                kind,
+                format_day_as_date(start, self.dated),
+                format_day_as_date(end, self.dated),
+                remark,
+            )
 
     def draw(self, axes: Axes) -> None:
         names = self._list_names()

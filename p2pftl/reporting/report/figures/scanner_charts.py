@@ -59,7 +59,7 @@ class ControlChart:
     size = (COLUMN_WIDTH, 46.0)
 
     def list_rows(self) -> Iterator[Sequence[object]]:
-        when = partial(convert_day, dated=self.dated)
+        when = partial(format_day_as_date, dated=self.dated)
         start = "time" if self.dated else "device_day"
         end = "until" if self.dated else "until_day"
         yield "series", start, "value", end, "remark"
@@ -115,7 +115,7 @@ class ControlChart:
             )
 
 
-def convert_day(day: float, dated: bool) -> float | str:
+def format_day_as_date(day: float, dated: bool) -> float | str:
     """Format a real scanner's day as date and time, or return a simulated day unchanged."""
     is_date = dated and FIRST_DAY < day < LAST_DAY
     return f"{_convert_to_time(day):%Y-%m-%d %H:%M}" if is_date else day

@@ -9,9 +9,9 @@ from statistics import fmean
 from p2pftl.core.metrics import Metric
 from p2pftl.learning.lda.site_head import OWN, SHARED
 from p2pftl.reporting.report.headline_text import (
-    format_limits,
+    classify_difference,
+    format_confidence_limits,
     format_value,
-    judge_difference,
 )
 from p2pftl.reporting.report.pages.performance import make_cell
 from p2pftl.reporting.results.evaluation.benefit import USED
@@ -77,9 +77,11 @@ def _make_site_cell(site: SummaryDict, key: str, metric: Metric) -> Cell | None:
     """Return a site's score as a table cell, in colour if it is a clear difference."""
     if key != "difference" or not site.get(key):
         return make_cell(site.get(key), metric)
-    style = _OUTCOME_STYLES.get(judge_difference(site[key], metric), "")
+    style = _OUTCOME_STYLES.get(classify_difference(site[key], metric), "")
     return Cell(
-        format_value(site[key][0], metric, "+"), format_limits(site[key], metric, "+"), style
+        format_value(site[key][0], metric, "+"),
+        format_confidence_limits(site[key], metric, "+"),
+        style,
     )
 
 

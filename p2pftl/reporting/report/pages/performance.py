@@ -11,12 +11,12 @@ from p2pftl.core.metrics import Metric
 from p2pftl.core.utils.terminal_text import pluralize
 from p2pftl.reporting.report.headline_text import (
     Interval,
-    format_limits,
+    format_confidence_limits,
     format_value,
 )
 from p2pftl.reporting.results.evaluation.headline import (
     AUROC,
-    name_within_sites,
+    make_within_site_metric,
 )
 from p2pftl.reporting.results.finished_run import RunRecord
 from p2pftl.reporting.results.formatting import format_count, format_metric
@@ -230,11 +230,13 @@ def _tabulate_part(run: RunRecord, metric: Metric, key: str, parts: list[str]) -
 
 def _name_metric(run: RunRecord, metric: Metric) -> str:
     is_within_sites = metric is AUROC and run.classifier.get("within_sites")
-    return name_within_sites(metric).title if is_within_sites else metric.title
+    return make_within_site_metric(metric).title if is_within_sites else metric.title
 
 
 def make_cell(interval: Interval, metric: Metric, sign: str = "") -> Cell | None:
     """Return a table cell with a value and its confidence interval, or None if undefined."""
     if not interval:
         return None
-    return Cell(format_value(interval[0], metric, sign), format_limits(interval, metric, sign))
+    return Cell(
+        format_value(interval[0], metric, sign), format_confidence_limits(interval, metric, sign)
+    )

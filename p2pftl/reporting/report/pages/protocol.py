@@ -65,7 +65,7 @@ def load_audit(run: RunRecord) -> Audit | None:
             audit.exposes_patients(stored),
             audit.describe_audit(stored),
             Table([first, *(f">{title}" for title in numbers)], rows),
-            audit.explain_table(stored),
+            audit.explain_audit_table(stored),
             [str(note) for note in stored["notes"]],
         )
         return found if stored["digest"] == run.summary["digest"] else None
@@ -207,7 +207,7 @@ def tabulate_settings(run: RunRecord) -> tuple[Table, Table]:
         ("seed", str(summary["seed"])),
         (id_name, Cell(id_value, style="code")),
         ("executor", summary["executor"]),
-        (run.state.clock_name, format_seconds(summary["virtual_seconds"])),
+        (run.state.time_axis_label, format_seconds(summary["virtual_seconds"])),
         ("wall time", format_wall_time(summary["wall_seconds"])),
         *((f"version of {name}", one) for name, one in sorted(summary.get("versions", {}).items())),
         *(

@@ -13,12 +13,12 @@ from p2pftl.reporting.report.headline_text import (
     GAIN_TITLES,
     SHARE,
     Interval,
-    describe_gain,
-    format_limits,
+    classify_difference,
+    describe_gain_over_baseline,
+    format_confidence_limits,
+    format_gain_title,
     format_value,
-    judge_difference,
     list_other_test_scores,
-    name_gain,
 )
 from p2pftl.reporting.report.narrative import (
     describe_detections,
@@ -85,14 +85,16 @@ def assess_run(run: RunRecord, audit: Audit | None = None) -> RunAssessment:
             faults.append(found)
         else:
             limits.append(found)
-    comparison = f"{_compare_with_local(run)} {describe_gain(run.headline, TRANSFER)}".strip()
+    comparison = (
+        f"{_compare_with_local(run)} {describe_gain_over_baseline(run.headline, TRANSFER)}".strip()
+    )
     sentences = _describe_result(run), comparison
     return RunAssessment(sentences, figures, [*map(format_sentence, faults)], limits, detail)
 
 
 def make_key_figure(name: str, interval: Interval, metric: Metric, sign: str = "") -> KeyFigure:
     """Build a headline number with its confidence interval. Pass `sign="+"` for a difference."""
-    limits = format_limits(interval, metric, sign)
+    limits = format_confidence_limits(interval, metric, sign)
     value = format_value(interval[0] if interval else None, metric, sign)
     return KeyFigure(name, value, limits and f"95 % CI {limits}")
 
@@ -162,7 +164,7 @@ def _list_headline_figures(run: RunRecord) -> Iterator[KeyFigure]:
     for name in GAIN_TITLES:
         gain = headline.gains.get(name)
         if gain and (name != LOCAL or run.facts.has_partners):
-            yield make_key_figure(name_gain(name, metric), gain.difference, metric, "+")
+            yield make_key_figure(format_gain_title(name, metric), gain.difference, metric, "+")
 
 
 def _describe_result(run: RunRecord) -> str:
@@ -180,7 +182,7 @@ def _compare_with_local(run: RunRecord) -> str:
     """Compare the result with local training, or say why there is no comparison."""
     if run.facts.has_partners and LOCAL in run.headline.gains:
         undefined = "Local training has no comparable score on this test set."
-        return describe_gain(run.headline, LOCAL) or undefined
+        return describe_gain_over_baseline(run.headline, LOCAL) or undefined
     if run.facts.has_partners and not run.is_live and run.summary["status"] == "done":
         return "To compare it with local training, set local_baseline: true."
     return "There is no comparison with local training."
@@ -202,7 +204,8 @@ def _list_scope_limits(run: RunRecord) -> Iterator[str]:
     worse = {
         name
         for name, site in sites.items()
-        if site["difference"] and judge_difference(site["difference"], headline.metric) == "worse"
+        if site["difference"]
+        and classify_difference(site["difference"], headline.metric) == "worse"
     }
     if worse and len(sites) > 1:
         yield f"Local training is better at {abbreviate_names(worse)}."

@@ -42,7 +42,7 @@ def render_scanner_page(
     """Render the page of a scanner.
 
     Args:
-        figures: the figures to draw, selected from `list_page_figures`
+        figures: the figures to draw, selected from `list_scanner_page_figures`
         context: template values. Pass `watch` and `policy` for a monitored scanner, or `run`,
             `learning` and the number of `undrawn` figures for a run.
     """
@@ -51,7 +51,7 @@ def render_scanner_page(
         sections.setdefault(section, []).append(figure)
     protocols = []
     for name, all_scans in scanner.protocols.items():
-        scans = scanner.list_shown_phantoms(name)
+        scans = scanner.list_recent_phantom_scans(name)
         policy = scans[-1].read_policy(scanner.policy)
         table = tables.build_phantom_table(scanner, scans)
         protocols.append(ProtocolSection(name, scans, len(all_scans), policy, table))

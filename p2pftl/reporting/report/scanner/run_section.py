@@ -85,7 +85,9 @@ def write_scanner_pages(record: RunRecord, in_full: Collection[str] = ()) -> Non
     # Requested scanners get all their charts. The others share the chart limit.
     asked = names if ALL_SCANNERS in in_full else in_full
     scanners = [s for n, s in enumerate(record.scanners) if n < MAX_SCANNERS or s.name in asked]
-    figures = {each.name: devices.list_page_figures(each, record.history) for each in scanners}
+    figures = {
+        each.name: devices.list_scanner_page_figures(each, record.history) for each in scanners
+    }
     chosen = _choose_charts([each for each in scanners if each.name not in asked], figures)
     folder = record.folder / TWINS_FOLDER
     for scanner in scanners:

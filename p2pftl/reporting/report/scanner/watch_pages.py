@@ -19,7 +19,7 @@ from urllib.parse import quote
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError, describe_os_error
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
-from p2pftl.reporting.report.figures.devices import build_states_figure, list_page_figures
+from p2pftl.reporting.report.figures.devices import build_states_figure, list_scanner_page_figures
 from p2pftl.reporting.report.figures.figure import Figure
 from p2pftl.reporting.report.page import CONTENT_SECURITY_POLICY, render_page
 from p2pftl.reporting.report.scanner.content import FleetOverview, render_scanner_page
@@ -140,7 +140,9 @@ def _render_pages(
     for scanner in scanners:
         name = scanner.name
         title = _format_title(scanner.name, [scanner])
-        figures = {key: keep((name, key), new) for key, new in list_page_figures(scanner).items()}
+        figures = {
+            key: keep((name, key), new) for key, new in list_scanner_page_figures(scanner).items()
+        }
         page = render_scanner_page(
             scanner, title, figures, watch=watch, policy=watch.content_security_policy
         )

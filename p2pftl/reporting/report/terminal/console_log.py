@@ -193,7 +193,7 @@ def describe_run_start(run_state: RunState) -> str:
     if kind := facts.topology.get("kind", ""):
         twins += f" on {kind}"
     rounds = format_count(plan.rounds, "round")
-    if run_state.is_endless:
+    if run_state.runs_indefinitely:
         rounds += " for each batch of new studies"
 
     words = [f"{plan.name}: {twins}", rounds]
@@ -229,7 +229,7 @@ def describe_current_score(run_state: RunState) -> str:
     if scored_round := run_state.find_outdated_score_round():
         return f"not evaluated since round {scored_round}"
     mean, *extremes = scores
-    title = run_state.name_score(run_state.split)
+    title = run_state.format_score_title(run_state.split)
     if run_state.site:
         title += " at this site"
     elif run_state.attackers:

@@ -12,7 +12,12 @@ from rich.live import Live as Screen
 from rich.text import Text
 
 from p2pftl.core.events import Event, RunPlanned
-from p2pftl.core.utils.progress import ROUNDS_TITLE, format_progress, list_progress, select_progress
+from p2pftl.core.utils.progress import (
+    ROUNDS_TITLE,
+    format_progress,
+    list_progress,
+    select_activities_to_show,
+)
 from p2pftl.reporting.report.terminal.console import TerminalConsole
 from p2pftl.reporting.report.terminal.console_log import (
     PlainDisplay,
@@ -21,7 +26,11 @@ from p2pftl.reporting.report.terminal.console_log import (
     describe_live_mode,
     format_note,
 )
-from p2pftl.reporting.report.terminal.twin_table import TROUBLE_ORDER, TwinTable, make_dim_line
+from p2pftl.reporting.report.terminal.twin_table import (
+    TROUBLE_ORDER,
+    TwinTable,
+    make_dimmed_text_line,
+)
 from p2pftl.reporting.results.formatting import (
     format_bytes,
     format_count,
@@ -126,7 +135,7 @@ class LiveDisplay:
         ticker = self._render_ticker(width, max(2, lines_left))
         foot: list[RenderableType] = [Text(""), *ticker] if ticker else []
         if self._dashboard_url:
-            foot.append(make_dim_line(f" dashboard {self._dashboard_url}"))
+            foot.append(make_dimmed_text_line(f" dashboard {self._dashboard_url}"))
         max_rows = height - 1 - len(head) - len(foot) - 2 - (run_state.cloud is not None)
         table = TwinTable(run_state, width, max(1, max_rows))
         return Group(
@@ -190,7 +199,7 @@ class LiveDisplay:
             right.append(" own" if run_state.site else "", style="dim")
             title = f"{run_state.split} {run_state.headline_metric.title}"
             if width >= 80:
-                title = run_state.name_score(run_state.split)
+                title = run_state.format_score_title(run_state.split)
             right.append(f" {title} ", style="dim")
             right.append(format_metric(mean), style="bold")
             if scored_round := run_state.find_outdated_score_round():
@@ -273,7 +282,7 @@ def choose_display(quiet: bool = False, console: Console | None = None) -> RunDi
 def _render_activity(width: int) -> Text:
     """Render the progress of long work such as feature extraction, or else an empty line."""
     counted = [one for one in list_progress() if one.total and one.title != ROUNDS_TITLE]
-    if not (shown := select_progress(counted)):
+    if not (shown := select_activities_to_show(counted)):
         return Text("")
     progress = shown[-1]
     bar = _draw_progress_bar(progress.done / progress.total, width // 5)

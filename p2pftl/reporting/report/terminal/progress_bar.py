@@ -15,7 +15,12 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import TextIO
 
-from p2pftl.core.utils.progress import Progress, format_progress, list_progress, select_progress
+from p2pftl.core.utils.progress import (
+    Progress,
+    format_progress,
+    list_progress,
+    select_activities_to_show,
+)
 from p2pftl.core.utils.terminal_text import print_text, status_line
 
 PROGRESS_VARIABLE = "P2PFTL_PROGRESS"  # "0" turns the display off
@@ -54,9 +59,9 @@ def _report_until(stop: threading.Event, stream: TextIO) -> None:
         max_silence = TERMINAL_SILENCE if is_terminal else PIPE_SILENCE
         while not stop.wait(POLL_SECONDS):
             with status_line.lock:
-                if stop.is_set() or status_line.measure_silence() < max_silence:
+                if stop.is_set() or status_line.seconds_since_last_output() < max_silence:
                     continue
-                shown = select_progress(list_progress())
+                shown = select_activities_to_show(list_progress())
                 if is_terminal:
                     status_line.draw(_format_terminal_line(shown), stream)
                 elif shown:

@@ -161,7 +161,7 @@ class TwinTable:
                 f"; {self.split} {self.run_state.headline_metric.title}"
                 f" {format_metric(min(scores), 2)}–{format_metric(max(scores), 2)}"
             )
-        return [make_dim_line(text)]
+        return [make_dimmed_text_line(text)]
 
     def _add_row(self, table: Table, row: ParticipantStatus) -> None:
         mark, style = STATE_STYLES.get(row.state, STATE_STYLES["waiting"])
@@ -330,6 +330,6 @@ def format_cloud_policy(policy: object) -> str:
     return f"{policy.get('use', '')}" + (f" every {every}" if every else "")
 
 
-def make_dim_line(text: str) -> Text:
+def make_dimmed_text_line(text: str) -> Text:
     """Return a dimmed line of text that is truncated instead of wrapped."""
     return Text(text, style="dim", no_wrap=True, overflow="ellipsis")

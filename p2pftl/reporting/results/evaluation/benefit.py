@@ -12,7 +12,7 @@ from p2pftl.reporting.results.evaluation.predictions import list_intervals
 USED = "used"
 
 
-def summarize_benefit(
+def summarize_federation_benefit(
     run: RunPredictionSet,
     local: RunPredictionSet | None,
     metric: str,

@@ -98,7 +98,7 @@ def assess_site_confounding(
     return SiteConfounding(len(counts), round(max(aurocs), DIGITS), is_inseparable, site_share)
 
 
-def measure_site_share(
+def measure_site_effect_fraction(
     logits: Floats, labels: Integers, sites: Integers, weights: Floats | None = None
 ) -> float | None:
     """Return the fraction of a model's class separation that is due to site differences.
@@ -109,7 +109,7 @@ def measure_site_share(
     Args:
         weights: number of cases that each row stands for, [N]
     """
-    return compute_site_share(sum_scores_by_site(logits, labels, sites, weights))
+    return compute_site_effect_fraction(sum_scores_by_site(logits, labels, sites, weights))
 
 
 def sum_scores_by_site(
@@ -118,7 +118,8 @@ def sum_scores_by_site(
     """Return the sums from which the site share follows. The sums of several folds add up.
 
     The shape is [sites, classes, 2, 3]: for the cases outside and inside each class, their number,
-    the sum of their log odds, and the sum of the squares. See `measure_site_share` for arguments.
+    the sum of their log odds, and the sum of the squares. See `measure_site_effect_fraction` for
+    arguments.
     """
     weights = np.ones(len(labels)) if weights is None else weights
     sums = np.zeros((sites.max() + 1, logits.shape[1], 2, 3))
@@ -131,7 +132,7 @@ def sum_scores_by_site(
     return sums
 
 
-def compute_site_share(sums: Floats) -> float | None:
+def compute_site_effect_fraction(sums: Floats) -> float | None:
     """Return the site share for the result of `sum_scores_by_site`, or None if it is undefined."""
     shares = [_measure_class(*own.T) for own in sums.swapaxes(0, 1)]
     return max((share for share in shares if share is not None), default=None)
@@ -169,7 +170,7 @@ def assess_live_site_confounding(
     share = None
     if len(matrices) > 1 and matrices.sum() >= MIN_PATIENTS:
         sites, true, predicted = cells = np.nonzero(matrices)
-        share = measure_site_share(
+        share = measure_site_effect_fraction(
             np.eye(matrices.shape[1])[predicted], true, sites, matrices[cells]
         )
         if len(labels) < len(matrices):

@@ -80,7 +80,7 @@ class EvaluatedRun(NamedTuple):
     state: RunState
 
 
-def read_headline(summary: Mapping[str, Any]) -> Headline:
+def read_headline_score(summary: Mapping[str, Any]) -> Headline:
     """Return the headline of a run from the content of its summary.json.
 
     An unfinished run has no test predictions. Its headline is the mean of the twins' last scores.
@@ -102,7 +102,7 @@ def read_headline(summary: Mapping[str, Any]) -> Headline:
     )
 
 
-def name_within_sites(metric: Metric) -> Metric:
+def make_within_site_metric(metric: Metric) -> Metric:
     """Return the declaration of `metric` for each site's model on that site's patients."""
     title = metric.title.removesuffix(" on patients of all sites")
     return replace(
@@ -135,7 +135,7 @@ def select_headline_predictions(
     return EvaluatedRun(run.predictions.restrict_to_own_sites(sites), run.state), selected
 
 
-def compute_headline(run: EvaluatedRun, baselines: Mapping[str, EvaluatedRun]) -> Headline:
+def compute_headline_score(run: EvaluatedRun, baselines: Mapping[str, EvaluatedRun]) -> Headline:
     """Compute the headline from the result of `select_headline_predictions`."""
     test = run.predictions.test
     metric = run.state.metrics.leading
@@ -149,8 +149,8 @@ def compute_headline(run: EvaluatedRun, baselines: Mapping[str, EvaluatedRun]) -
         if test.is_within_sites and _list_tested_sites(baseline) != _list_tested_sites(run):
             others[name] = None  # scores of different patients cannot be compared
     is_own = not metric.test and (test.is_within_sites or bool(test.owners))
-    if is_own and test.is_within_sites and not run.state.has_one_own_twin:
-        metric = name_within_sites(metric)
+    if is_own and test.is_within_sites and not run.state.hosts_single_twin:
+        metric = make_within_site_metric(metric)
     return _build_headline(metric, score, others, is_own=is_own)
 
 

@@ -18,12 +18,12 @@ from p2pftl.core.intervals import (
 from p2pftl.learning.lda.site_head import SHARED
 from p2pftl.learning.thresholds import DEFAULT_THRESHOLD
 from p2pftl.reporting.results.evaluation.benefit import (
-    summarize_benefit,
+    summarize_federation_benefit,
 )
 from p2pftl.reporting.results.evaluation.confounding import (
     MIN_PATIENTS,
     assess_site_confounding,
-    compute_site_share,
+    compute_site_effect_fraction,
     sum_scores_by_site,
 )
 from p2pftl.reporting.results.evaluation.detections import (
@@ -33,7 +33,7 @@ from p2pftl.reporting.results.evaluation.detections import (
 from p2pftl.reporting.results.evaluation.headline import (
     LOCAL,
     EvaluatedRun,
-    compute_headline,
+    compute_headline_score,
     select_headline_predictions,
 )
 from p2pftl.reporting.results.evaluation.prediction_set import (
@@ -64,7 +64,10 @@ def summarize_test_results(
     labels = "classifier" in evaluation and run.state.facts.data.get("site_labels")
     if labels:
         evaluation |= _summarize_confounding(labels, run)
-    return {"headline": compute_headline(selected, baselines).to_dict(), "evaluation": evaluation}
+    return {
+        "headline": compute_headline_score(selected, baselines).to_dict(),
+        "evaluation": evaluation,
+    }
 
 
 def _summarize_evaluation(
@@ -91,7 +94,7 @@ def _summarize_evaluation(
     elif state.plan and (detector := summarize_detector(run, state.plan.classes, alone)):
         summary["detector"] = detector
     metric = state.metrics.leading.tested_key
-    if benefit := summarize_benefit(run, alone, metric):
+    if benefit := summarize_federation_benefit(run, alone, metric):
         summary["benefit"] = benefit
     return summary
 
@@ -109,7 +112,7 @@ def _summarize_confounding(
         logits = np.mean([twin.heads.get(SHARED, twin.logits) for twin in twins], 0)
         sums = sum_scores_by_site(logits, twins[0].labels, sites)
         if len(np.unique(test.patients)) >= MIN_PATIENTS:
-            share = compute_site_share(sums)
+            share = compute_site_effect_fraction(sums)
         # `compare` adds up the sums of all folds. A sum can be one patient's prediction, so only a
         # run that saves its predictions anyway keeps the sums.
         if "test_labels" in run.state.facts.data and np.isfinite(sums).all():

@@ -168,14 +168,14 @@ class ScannerRecord:
         seconds = self.shown_days * self.history.day_s
         return [exam for exam in self.exams if self.exams[-1].t - exam.t < seconds]
 
-    def list_shown_phantoms(self, protocol: str) -> list[LoggedPhantomScan]:
+    def list_recent_phantom_scans(self, protocol: str) -> list[LoggedPhantomScan]:
         """Return a protocol's phantom scans within `shown_days` of its latest scan."""
         scans = self.history.phantoms[protocol]
         day = self.history.seconds_to_days
         return [scan for scan in scans if day(scans[-1].t) - day(scan.t) <= self.shown_days]
 
 
-def note_overdue_phantom(log: DeviceLog, now: float) -> None:
+def flag_overdue_phantom_scan(log: DeviceLog, now: float) -> None:
     """If a real scanner's phantom scan is overdue, note this in its log (in memory only)."""
     scans = (entry.fact for entry in log.entries if entry.fact.kind == "qa")
     if facts := [fact for fact in scans if "limits" in fact.data]:

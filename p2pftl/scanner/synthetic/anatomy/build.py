@@ -82,7 +82,7 @@ class BodyMeasurements:
         return math.ceil(2 * max(self.body_width, self.body_depth + 20) / 10 + 1) * 10.0
 
 
-def draw_patient_build(seed: int, kvp: float = REFERENCE_KV) -> BodyMeasurements:
+def sample_body_measurements(seed: int, kvp: float = REFERENCE_KV) -> BodyMeasurements:
     """Sample a patient's body measurements, with CT numbers for tube voltage `kvp` in kV."""
     generator = make_generator(seed, "build")
     sex: Literal["F", "M"] = "F" if generator.random() < 0.5 else "M"

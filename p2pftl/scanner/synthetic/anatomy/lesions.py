@@ -220,7 +220,7 @@ def sample_lesions(build: BodyMeasurements, seed: int, pathology: Pathology) -> 
     return (_draw_opacity(build, seed, pathology),)
 
 
-def choose_lesion_levels(lesions: Sequence[Lesion], count: int) -> list[float]:
+def choose_lesion_slice_positions(lesions: Sequence[Lesion], count: int) -> list[float]:
     """Return the positions in mm of `count` slices, spread over the height of the first lesion."""
     centre, half = lesions[0].z_extent
     return [centre + half * share for share in ((np.arange(count) + 0.5) / count - 0.5) * 0.9]

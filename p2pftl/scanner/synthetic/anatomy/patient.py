@@ -10,11 +10,11 @@ import numpy.typing as npt
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.contrast import REFERENCE_KV
 from p2pftl.scanner.synthetic.anatomy.abdomen import outline_upper_abdomen, paint_upper_abdomen
-from p2pftl.scanner.synthetic.anatomy.build import BodyMeasurements, draw_patient_build
+from p2pftl.scanner.synthetic.anatomy.build import BodyMeasurements, sample_body_measurements
 from p2pftl.scanner.synthetic.anatomy.lesions import (
     LungSlice,
     Pathology,
-    choose_lesion_levels,
+    choose_lesion_slice_positions,
     sample_lesions,
 )
 from p2pftl.scanner.synthetic.anatomy.mediastinum import paint_mediastinum
@@ -61,7 +61,7 @@ class SyntheticPatient:
         self.seed = seed
         self.pathology = pathology
         self.size = size
-        self.build: BodyMeasurements = draw_patient_build(seed, kvp)
+        self.build: BodyMeasurements = sample_body_measurements(seed, kvp)
         self.fov_mm = fov_mm or self.build.fov_mm
         self.trees = grow_lung_trees(self.build, seed)
         self.lesions = sample_lesions(self.build, seed, pathology)
@@ -86,7 +86,7 @@ class SyntheticPatient:
             generator = make_generator(self.seed, "imagined")
             imagined = IMAGINED_LESIONS[int(generator.integers(len(IMAGINED_LESIONS)))]
             lesions = sample_lesions(self.build, self.seed, imagined)
-        return choose_lesion_levels(lesions, count)
+        return choose_lesion_slice_positions(lesions, count)
 
     def render_slice(self, z_mm: float, thickness: float) -> tuple[Plane, Mask, Mask]:
         """Render an axial slice of `thickness` mm as the mean of up to three thinner ones.

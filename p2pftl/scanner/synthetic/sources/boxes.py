@@ -12,7 +12,13 @@ from annotated_types import Interval
 
 from p2pftl.core.utils.rng import derive_seed, make_generator
 from p2pftl.data.acquisition_settings import AcquisitionSettings
-from p2pftl.data.boxes import BoxCohort, Boxes, find_bounding_slices, label_images, project_boxes
+from p2pftl.data.boxes import (
+    BoxCohort,
+    Boxes,
+    convert_slices_to_boxes,
+    find_bounding_slices,
+    label_images,
+)
 from p2pftl.data.cohort import Catalogue, Sample
 from p2pftl.scanner.synthetic.sources.phantom_cache import (
     UNRENDERED,
@@ -111,7 +117,9 @@ class SyntheticBoxes(SyntheticSource):
             spacings=tuple(sides) if self.view == "ct" else (),
         )
 
-    def build_case(self, sample: Sample, scanner: AcquisitionSettings, seed: int) -> SyntheticCase:
+    def build_render_spec(
+        self, sample: Sample, scanner: AcquisitionSettings, seed: int
+    ) -> SyntheticCase:
         """Return the description of one patient's images from one scanner."""
         patient_seed = derive_patient_seed(sample, seed)
         pathology = choose_pathology(self.task, sample, seed)
@@ -160,7 +168,7 @@ def _render_ct_slices(case: SyntheticCase, patient: SyntheticPatient) -> CaseIma
     ]
     acquired = case.simulate_scan(np.stack([hu for hu, _, _ in slices]), patient.pixel_mm)
     boxes = tuple(
-        project_boxes(find_bounding_slices(lesion, MIN_FINDING_MM2 / patient.pixel_mm**2))
+        convert_slices_to_boxes(find_bounding_slices(lesion, MIN_FINDING_MM2 / patient.pixel_mm**2))
         for _, _, lesion in slices
     )
     return acquired.hu.numpy(), boxes
@@ -194,7 +202,7 @@ def _render_radiograph(case: SyntheticCase, patient: SyntheticPatient) -> CaseIm
     grey = np.rint(np.clip((measured - low) / (high - low), 0, 1) * 255).astype(np.uint8)
     lesions = np.stack([lesion for _, _, lesion in slices])
     findings = find_bounding_slices(lesions, MIN_FINDING_MM3 / (level_mm * patient.pixel_mm**2))
-    boxes = project_boxes(findings, scale=(1.0, case.size / levels))
+    boxes = convert_slices_to_boxes(findings, scale=(1.0, case.size / levels))
     return grey[None], (boxes,)
 
 

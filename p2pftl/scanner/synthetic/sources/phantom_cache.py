@@ -127,12 +127,12 @@ class SyntheticSource(DataSource):
             return self._locate_sample(sample, folders[key], cases[key].scanner)
 
         assigned = assign_scanners(shards, scanners)
-        cases = {key: self.build_case(*pair, seed) for key, pair in assigned.items()}
+        cases = {key: self.build_render_spec(*pair, seed) for key, pair in assigned.items()}
         folders = _store_cases(cases, self.cache, progress)
         return map_shards(shards, attach_cache_path)
 
     @abstractmethod
-    def build_case(
+    def build_render_spec(
         self, sample: Sample, scanner: AcquisitionSettings, seed: int
     ) -> SyntheticCaseSpec:
         """Return the specification for rendering the patient of `sample` on `scanner`."""
@@ -175,7 +175,7 @@ def load_case(folder: str | Path) -> StoredCase:
     Raises:
         DataError: E301 if it was not prepared, E330 if it was deleted or damaged since
     """
-    require_rendered(str(folder))
+    require_rendered_image(str(folder))
     if entry := entry_file.read_entry(f"{folder}/{ENTRY}"):
         return StoredCase(entry[0]["facts"], entry[1])
     problem = "a cached synthetic case was deleted or damaged during the run"
@@ -183,7 +183,7 @@ def load_case(folder: str | Path) -> StoredCase:
     raise DataError(codes.UNREADABLE_IMAGE, problem, where="synthetic CT cache", fix=fix)
 
 
-def require_rendered(file: str) -> None:
+def require_rendered_image(file: str) -> None:
     """Raise DataError E301 if `file` is the placeholder of a sample not yet rendered."""
     if file.startswith(UNRENDERED):
         problem = "a synthetic image was requested before it was rendered"

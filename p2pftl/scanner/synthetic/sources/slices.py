@@ -88,11 +88,11 @@ class SyntheticSlices(SyntheticSource):
             lambda key, sample: self._add_targets(sample, contours[key[0]]),
         )
 
-    def build_case(
+    def build_render_spec(
         self, sample: Sample, scanner: AcquisitionSettings, seed: int
     ) -> SyntheticCaseSpec:
         """Return the specification of the synthetic volume that contains the slice `sample`."""
-        return self._volumes.build_case(sample, scanner, seed)
+        return self._volumes.build_render_spec(sample, scanner, seed)
 
     def read(self, samples: Sequence[Sample]) -> Cohort:
         """Read the prepared slices as [N, size, size] int16 HU.

@@ -30,7 +30,7 @@ from p2pftl.scanner.synthetic.sources.phantom_cache import (
     SyntheticSource,
     derive_patient_seed,
     load_case,
-    require_rendered,
+    require_rendered_image,
 )
 
 if TYPE_CHECKING:  # it imports scipy, which list_samples() does not need
@@ -106,7 +106,7 @@ class SyntheticCT(SyntheticSource):
         sides: list[float] = []
         for row, sample in enumerate(samples):
             where = f"synthetic CT cache: slice {row + 1} of the {len(samples)} asked for"
-            require_rendered(sample.file)
+            require_rendered_image(sample.file)
             with open_slices(Path(sample.file), where) as ((header, *_), data):
                 hu, _ = read_hounsfield(header, data, where)
             sides += header.spacing or ()
@@ -137,7 +137,7 @@ class SyntheticCT(SyntheticSource):
         rows = [int(Path(sample.file).stem) - 1 for sample in samples]
         return TrueAnatomy(anatomy[rows].astype(np.float32) / np.float32(STEPS_PER_HU), pixel_mm)
 
-    def build_case(
+    def build_render_spec(
         self, sample: Sample, scanner: AcquisitionSettings, seed: int
     ) -> SyntheticSeries:
         """Return the series of the patient of `sample`, scanned by `scanner`."""

@@ -134,7 +134,9 @@ class SyntheticVolumes(SyntheticSource):
             STRUCTURES,
         )
 
-    def build_case(self, sample: Sample, scanner: AcquisitionSettings, seed: int) -> VolumeCase:
+    def build_render_spec(
+        self, sample: Sample, scanner: AcquisitionSettings, seed: int
+    ) -> VolumeCase:
         """Describe the volume of the patient of `sample`, scanned by `scanner`."""
         patient_seed = derive_patient_seed(sample, seed)
         return VolumeCase(patient_seed, self.lesions, self.slices, self.size, scanner)

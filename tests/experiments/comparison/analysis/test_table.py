@@ -26,7 +26,10 @@ from p2pftl.experiments.comparison.analysis.run_results import (
 )
 from p2pftl.experiments.comparison.analysis.statistics import PairedTestResult
 from p2pftl.experiments.comparison.analysis.table import ComparisonResults
-from p2pftl.experiments.comparison.analysis.targets import measure_target_times, parse_target
+from p2pftl.experiments.comparison.analysis.targets import (
+    measure_time_to_target_score,
+    parse_target,
+)
 from p2pftl.experiments.comparison.output.figures import build_charts, combine_curves
 from p2pftl.experiments.comparison.output.html_report import render_comparison_page
 from p2pftl.experiments.comparison.output.result_files import format_runs_csv, format_summary_csv
@@ -177,7 +180,7 @@ def test_missing_run_drops_its_seed_only_from_paired_differences(scenario: Scena
 def test_time_to_target_accounts_for_runs_that_never_reach_target(scenario: Scenario) -> None:
     found = {
         (one.variant, one.target): one
-        for one in measure_target_times(results(scenario), "accuracy", 0.74)
+        for one in measure_time_to_target_score(results(scenario), "accuracy", 0.74)
     }
     base, local = found["base", "0.74"], found["local", "0.74"]
     assert (base.reached, base.runs, base.rounds) == (5, 8, 3)

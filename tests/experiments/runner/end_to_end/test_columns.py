@@ -16,7 +16,7 @@ from p2pftl.experiments.runner.restored_plan import restore_plan
 from p2pftl.learning.config import FeatureCache, ModelSpec
 from p2pftl.learning.feature_cache import CachedFeatures
 from p2pftl.learning.networks.build import build_model
-from p2pftl.scenario.starters.template import write_starter
+from p2pftl.scenario.starters.template import write_starter_scenario
 from tests.support.experiments import whole_studies as studies
 
 COVARIATES = {"sex": {"categories": ["F", "M"]}, "age": {"range": [20, 90]}}
@@ -101,7 +101,7 @@ def test_feature_cache_is_keyed_by_crop_fraction(tmp_path, slices):
 
 
 def test_generated_scenario_suggests_covariates_and_subgroups_from_manifest(table, tmp_path):
-    text = write_starter(str(tmp_path / "s"), data=table.parent).path.read_text()
+    text = write_starter_scenario(str(tmp_path / "s"), data=table.parent).path.read_text()
     assert "covariates: {age: {range: [20, 90]}}" in text
     assert "subgroups: [age, sex, ill]" in text
 

@@ -23,8 +23,8 @@ from p2pftl.learning.networks.model_file import CARD_FORMAT, encode_card
 from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.scenario.federation import Federation
 from p2pftl.scenario.load import load_scenario, load_source_task
-from p2pftl.scenario.plan import Plan, add_network, compile_plan
-from p2pftl.scenario.pretraining import remove_transfer
+from p2pftl.scenario.plan import Plan, build_plan_from_federation, compile_plan
+from p2pftl.scenario.pretraining import make_no_transfer_scenario
 from p2pftl.scenario.serialize import dump_scenario
 from tests.support.cli.output import plain
 from tests.support.experiments.two_stage import archive, base, pair
@@ -103,7 +103,7 @@ def test_no_transfer_baseline_standardises_features_like_main_run(
     file = pair(tmp_path, source=None, model=model, transfer="head", transfer_baseline=True)
     scenario = load_scenario(file)
     assert scenario.transfer.is_standardised == (not head)
-    assert remove_transfer(scenario).transfer.is_standardised == (not head)
+    assert make_no_transfer_scenario(scenario).transfer.is_standardised == (not head)
 
 
 @pytest.mark.slow
@@ -144,10 +144,10 @@ def test_ctrl_c_before_no_transfer_baseline_keeps_results_and_allows_resume(
     def interrupt_baseline(federation: Federation, *arguments: Any) -> Plan:
         if federation.scenario.models == "none":
             raise KeyboardInterrupt
-        return add_network(federation, *arguments)
+        return build_plan_from_federation(federation, *arguments)
 
     with monkeypatch.context() as patch:
-        patch.setattr(runner, "add_network", interrupt_baseline)
+        patch.setattr(runner, "build_plan_from_federation", interrupt_baseline)
         ended = run_locally(target, "--set", "transfer_baseline=true", out=tmp_path / "run")
     assert "transfer" not in ended.summary["headline"]["gains"]
     assert "gain from transfer" in run_locally("--resume", ended.folder, out=ended.folder).out
@@ -159,10 +159,10 @@ def test_resume_after_ctrl_c_does_not_repeat_finished_pretraining(
     def interrupt_target(federation: Federation, *arguments: Any) -> Plan:
         if federation.scenario.name == "target":
             raise KeyboardInterrupt
-        return add_network(federation, *arguments)
+        return build_plan_from_federation(federation, *arguments)
 
     with monkeypatch.context() as patch:
-        patch.setattr(runner, "add_network", interrupt_target)
+        patch.setattr(runner, "build_plan_from_federation", interrupt_target)
         ended = run_locally(target, out=tmp_path / "run")
     assert f"p2pftl run --resume {ended.folder}" in ended.out
     resumed = run_locally("--resume", ended.folder, out=ended.folder)
@@ -261,9 +261,9 @@ def test_transfer_with_head_copies_all_weights_of_selected_source_twin(
         "source.head=true",
         f"source.folder={run_target.folder / 'source'}",
     ]
-    plan = SourceStage.from_target(compile_plan(load_scenario(target, changes))).load_target(
-        run_target.folder / "source"
-    )
+    plan = SourceStage.from_target(
+        compile_plan(load_scenario(target, changes))
+    ).load_target_federation(run_target.folder / "source")
     begun = plan.layout.unflatten(build_model(plan.scenario.model, 2, 4).to_vector())
     for name, tensor in load_file(
         run_target.folder / "source" / "models" / "ct-02.safetensors"
@@ -498,9 +498,9 @@ def test_mismatched_or_incomplete_pretraining_folder_is_rejected(
         load_scenario(target, ["seed=5", f"source.folder={run_target.folder / 'source'}"])
     )
     with pytest.raises(UsageError, match=r"E619.*stage-1.*seed"):
-        SourceStage.from_target(plan).load_target(run_target.folder / "source")
+        SourceStage.from_target(plan).load_target_federation(run_target.folder / "source")
     with pytest.raises(UsageError, match=r"E619.*complete"):
-        SourceStage.from_target(plan).load_target(tmp_path)
+        SourceStage.from_target(plan).load_target_federation(tmp_path)
 
 
 def test_loading_source_weights_ignores_extra_tensors_and_rejects_missing_ones(
@@ -518,7 +518,9 @@ def test_loading_source_weights_ignores_extra_tensors_and_rejects_missing_ones(
     save_file(
         {**model, "decoder.weight": np.ones(3, np.float32)}, source / "models" / "ct-01.safetensors"
     )
-    assert "decoder.weight" not in load_file(str(stage.load_target(source).scenario.model.weights))
+    assert "decoder.weight" not in load_file(
+        str(stage.load_target_federation(source).scenario.model.weights)
+    )
     for file in (source / "start").iterdir():
         file.unlink()
     lacks = min(model)
@@ -527,7 +529,7 @@ def test_loading_source_weights_ignores_extra_tensors_and_rejects_missing_ones(
         source / "models" / "ct-01.safetensors",
     )
     with pytest.raises(ScenarioError, match=rf"E127.*stage-1 lacks {lacks}"):
-        stage.load_target(source)
+        stage.load_target_federation(source)
 
 
 def test_scenario_with_source_task_round_trips_through_yaml(target: Path, tmp_path: Path) -> None:

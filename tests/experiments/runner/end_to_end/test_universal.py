@@ -206,7 +206,7 @@ def test_sites_without_gram_matrices_do_not_count_toward_secure_aggregation_quor
     def select(self: SimulatedLedger, cohort: Any, allowed: Any, least: int) -> Any:
         return allowed & (cohort.labels.max() == 3)  # the sum would show the matrices of "four"
 
-    monkeypatch.setattr(SimulatedLedger, "select_for_exact_release", select)
+    monkeypatch.setattr(SimulatedLedger, "select_images_for_noiseless_sharing", select)
     monkeypatch.setattr(ModelSummand, "compute_value", lambda *_: pytest.fail("a sum was formed"))
     assert tapped(make(), method, "secure_aggregation={}")[1]
 

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch.nn.functional import cross_entropy
 
-from p2pftl.learning.tasks.segmentation.loss import compute_partial_loss
+from p2pftl.learning.tasks.segmentation.loss import compute_partial_label_loss
 from p2pftl.learning.tasks.segmentation.patches import PatchTargets
 
 MASKS = torch.tensor([[[0, 0, 1], [0, 2, 2]]])
@@ -27,7 +27,9 @@ def test_segmentation_loss_is_cross_entropy_plus_dice_when_fully_labelled(balanc
     ]
     weight = MASKS.flatten().bincount() ** -balance
     expected = cross_entropy(logits, MASKS, weight) + 1 - sum(dice) / 2
-    torch.testing.assert_close(compute_partial_loss(logits, targets(True, True), balance), expected)
+    torch.testing.assert_close(
+        compute_partial_label_loss(logits, targets(True, True), balance), expected
+    )
 
 
 def test_segmentation_loss_merges_unlabelled_structure_with_background() -> None:
@@ -37,15 +39,16 @@ def test_segmentation_loss_merges_unlabelled_structure_with_background() -> None
     moved[:, 0] -= 0.1
     moved[:, 2] += 0.1
     before, after = (
-        compute_partial_loss(part.log(), targets(True, False)) for part in (probabilities, moved)
+        compute_partial_label_loss(part.log(), targets(True, False))
+        for part in (probabilities, moved)
     )
     torch.testing.assert_close(before, after)
-    known = compute_partial_loss(moved.log(), targets(True, True))
+    known = compute_partial_label_loss(moved.log(), targets(True, True))
     assert not torch.isclose(known, after)
 
 
 def test_segmentation_loss_has_zero_gradient_without_labelled_structures() -> None:
     logits = torch.randn(1, 3, 2, 3, requires_grad=True)
-    compute_partial_loss(logits, targets(False, False)).backward()
+    compute_partial_label_loss(logits, targets(False, False)).backward()
     assert logits.grad is not None
     torch.testing.assert_close(logits.grad, torch.zeros_like(logits), atol=1e-7, rtol=0)

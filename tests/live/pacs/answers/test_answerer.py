@@ -24,7 +24,7 @@ from p2pftl.experiments.inference.prediction import predict_files
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.live.pacs.answers.answerer import RELOAD_S
 from p2pftl.live.pacs.answers.series_list import RESEARCH, SeriesName, name_result_series
-from p2pftl.live.pacs.model_files import locate_model, require_card
+from p2pftl.live.pacs.model_files import locate_model, read_required_model_card
 from p2pftl.live.pacs.store import ScannerStatus
 from tests.support.data.ct_volume import SECRET, make_volume
 from tests.support.data.hospital import make_enhanced, save
@@ -475,7 +475,9 @@ def test_dicom_predictions_pass_dciodvfy_validation(
         pytest.skip("needs dciodvfy, and for real CT the shared data")
     model = trained(kind)
     logged_store.serve(
-        model.change(tmp_path, caveats=[*require_card(model.file)["caveats"], "a caveat"])
+        model.change(
+            tmp_path, caveats=[*read_required_model_card(model.file)["caveats"], "a caveat"]
+        )
     )
     logged_store.store.set_scanner_status(TWIN, ScannerStatus("quarantined"))
     plain = write_images(tmp_path / "plain", PatientName="Müller^Jürgen")

@@ -9,7 +9,7 @@ from examples.hospital.pacs import BuiltInPacs
 from examples.hospital.sites import run_command
 from p2pftl.core import events
 from p2pftl.experiments.runner.model_card import STAYS_AT_SITE
-from p2pftl.live.pacs.model_files import locate_model, require_card
+from p2pftl.live.pacs.model_files import locate_model, read_required_model_card
 from tests.support.live.federations import join_and_seal
 from tests.support.live.pacs_sites import hash_images
 from tests.support.live.privacy_sites import (
@@ -84,5 +84,7 @@ def test_continual_dp_releases_patients_once_and_withdrawal_changes_only_local_h
         assert released.count_images(site.twin).total() == site.count_booked() == learnt
         assert not site.list_events(events.SecureSumAborted)
     serving = north.read_overview().twins[north.twin].serving
-    card = require_card(locate_model(next(north.folder.glob("pacs/models/*")), north.twin, serving))
+    card = read_required_model_card(
+        locate_model(next(north.folder.glob("pacs/models/*")), north.twin, serving)
+    )
     assert STAYS_AT_SITE in card["caveats"]

@@ -275,7 +275,7 @@ def test_report_describes_recovery_from_each_incident():
     history = build_history((0.0, event) for event in staged())
     told = {
         span.kind + ",".join(span.twins): narrative.describe_incident(history, span)
-        for span in history.number_incidents()
+        for span in history.number_incidents_by_start()
     }
     assert "continued without it" in told["outagecloud"]
     assert "merged again at" in told["outagecloud"]

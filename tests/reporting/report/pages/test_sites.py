@@ -14,7 +14,7 @@ from p2pftl.core import events
 from p2pftl.core.events import Event
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.experiments.runner.finalize import finish_run
-from p2pftl.experiments.runner.run_pass import PassOutcome
+from p2pftl.experiments.runner.run_pass import ExecutionOutcome
 from p2pftl.learning.config import CLASSIFICATION_METRICS
 from p2pftl.reporting.report.pages.run_report import write_run_report
 from p2pftl.reporting.report.terminal.console_log import PlainDisplay
@@ -174,7 +174,7 @@ def test_live_history_takes_training_end_time_from_finish_event() -> None:
 
 def test_live_run_final_output_shows_local_and_pooled_scores(tmp_path: Path) -> None:
     render(run_north(), tmp_path)
-    outcome = PassOutcome(collect(run_north()), "abc", "done")
+    outcome = ExecutionOutcome(collect(run_north()), "abc", "done")
     scope, own, total, page = finish_run(tmp_path, outcome, None, "local", 1.0, "").lines
     assert "at this site" in scope
     assert "accuracy 90.0 %" in own

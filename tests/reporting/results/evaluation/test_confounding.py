@@ -11,7 +11,7 @@ from p2pftl.core import codes
 from p2pftl.reporting.results.evaluation.confounding import (
     assess_live_site_confounding,
     assess_site_confounding,
-    measure_site_share,
+    measure_site_effect_fraction,
 )
 from tests.support.policies.striped_sites import run_sites, write_sites
 
@@ -41,7 +41,7 @@ def test_site_confounding_warns_when_site_prevalence_alone_gives_high_auroc(
     ("scores", "share"), [(LABELS, 0), (SITES, 1), (LABELS + SITES, 0.375), (0 * SITES, None)]
 )
 def test_site_share_measures_fraction_of_class_score_gap_explained_by_site(scores, share) -> None:
-    assert measure_site_share(np.c_[0 * scores, 1.0 * scores], LABELS, SITES) == share
+    assert measure_site_effect_fraction(np.c_[0 * scores, 1.0 * scores], LABELS, SITES) == share
 
 
 def test_confounding_check_warns_on_site_dependent_scores_and_skips_single_site() -> None:

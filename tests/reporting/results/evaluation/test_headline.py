@@ -6,7 +6,7 @@ import pytest
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.reporting.results.evaluation.headline import (
     EvaluatedRun,
-    compute_headline,
+    compute_headline_score,
     select_headline_predictions,
 )
 from p2pftl.reporting.results.evaluation.partial_scores import average_scores_over_twins
@@ -47,13 +47,13 @@ def make_run(twins=("north", "south"), labels=LABELS, lead="auto"):
     ],
 )
 def test_headline_is_scored_within_sites_where_possible(changes, expected):
-    headline = compute_headline(*select_headline_predictions(make_run(**changes), {}))
+    headline = compute_headline_score(*select_headline_predictions(make_run(**changes), {}))
     assert (headline.metric.key, headline.scope, headline.value) == expected
 
 
 def test_gain_is_undefined_if_baseline_lacks_site_of_run():
     baselines = {"local": make_run(["north"]), "transfer": make_run()}
-    gains = compute_headline(*select_headline_predictions(make_run(), baselines)).gains
+    gains = compute_headline_score(*select_headline_predictions(make_run(), baselines)).gains
     assert gains["local"] is None
     assert gains["transfer"].difference[0] == 0
 

@@ -9,7 +9,7 @@ from scipy import ndimage
 
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.scanner.synthetic.anatomy.abdomen import outline_upper_abdomen
-from p2pftl.scanner.synthetic.anatomy.build import draw_patient_build
+from p2pftl.scanner.synthetic.anatomy.build import sample_body_measurements
 from p2pftl.scanner.synthetic.anatomy.mediastinum import AORTIC_ROOT, DESCENDING_AORTA, OESOPHAGUS
 from p2pftl.scanner.synthetic.anatomy.outlines import outline_left_dome, outline_organs
 from p2pftl.scanner.synthetic.anatomy.patient import SyntheticPatient
@@ -33,7 +33,7 @@ def outline_level(build, u):
 @pytest.fixture(scope="module", params=[1, 2, 3])
 def organs(request):
     """Name -> (x, y, z) in mm of all points of the organ; z runs towards the feet."""
-    build, found = replace(draw_patient_build(request.param), heart=1.0), {}  # not enlarged
+    build, found = replace(sample_body_measurements(request.param), heart=1.0), {}  # not enlarged
     for u in np.arange(0.6, 1, 0.01).tolist():
         level = outline_level(build, u)
         level |= {"chest": -level.pop("wall"), "left": outline_left_dome(build, X, Y, u)}
@@ -79,7 +79,7 @@ def test_synthetic_volume_mask_places_spleen_left_posterior():
 
 def test_synthetic_organs_do_not_overlap():
     for seed in range(12):
-        build = draw_patient_build(seed)
+        build = sample_body_measurements(seed)
         for u in (0.4, 0.55, 0.7, 0.8, 0.85, 0.89, 0.94, 0.99):
             for (name, one), (other, two) in combinations(outline_level(build, u).items(), 2):
                 if (name, other) != ("oesophagus", "stomach"):  # they join
@@ -88,7 +88,7 @@ def test_synthetic_organs_do_not_overlap():
 
 def test_synthetic_oesophagus_runs_right_of_then_anterior_to_aorta():
     """Gray's Anatomy, 42nd edition, chapter on the mediastinum."""
-    build = draw_patient_build(1)
+    build = sample_body_measurements(1)
     middle, low = (
         np.subtract(OESOPHAGUS.cross_section(build, u), DESCENDING_AORTA.cross_section(build, u))
         for u in (0.5, 1.0)
@@ -101,7 +101,7 @@ def test_synthetic_oesophagus_runs_right_of_then_anterior_to_aorta():
 @pytest.mark.parametrize(("sex", "published"), [("M", (34.1, 25.8)), ("F", (31.9, 23.1))])
 def test_synthetic_aorta_diameters_match_framingham_study(sex, published):
     """Rogers et al., Am J Cardiol 2013: mean of ascending and descending aorta on CT, in mm."""
-    builds = [build for build in map(draw_patient_build, range(100)) if build.sex == sex]
+    builds = [build for build in map(sample_body_measurements, range(100)) if build.sex == sex]
     for tube, mm in zip((AORTIC_ROOT, DESCENDING_AORTA), published, strict=True):
         diameters = [2 * tube.cross_section(build, 0.5)[2] for build in builds]
         assert np.mean(diameters) == pytest.approx(mm, abs=1.5)

@@ -224,7 +224,7 @@ def test_load_anatomy_returns_noise_free_ground_truth_of_stored_images(source, s
     assert (true.hu.dtype, true.hu.shape) == (np.float32, (2, 128, 128))
     assert true.pixel_mm == pytest.approx(seen.pixel_mm, rel=1e-6)
     order, pixel_mm = (
-        source.build_case(samples[0], SCANNERS["ct-01"], 7).render_request,
+        source.build_render_spec(samples[0], SCANNERS["ct-01"], 7).render_request,
         true.pixel_mm,
     )
     drawn = render.render_patient(order)
