@@ -19,7 +19,7 @@ def seal(
     ] = False,
     yes: Annotated[bool, typer.Option("--yes", help="Seal without a prompt.")] = False,
 ) -> int:
-    """Show the cohort and its privacy cost, and freeze it for a private release."""
+    """Show this site's patients and their privacy cost, and fix them as the cohort to share."""
     from p2pftl.live.consortium.experiments import find_experiment
     from p2pftl.live.consortium.sealing import preview_cohort_to_seal
     from p2pftl.live.membership.decisions import DecisionStore

@@ -440,7 +440,11 @@ def federate(
             "p2pftl federate SCENARIO CARD..., SCENARIO --after FILE, --prolong FILE, or --update"
             " FILE with --add CARD, --remove SITE or --close-roster"
         )
-        raise UsageError(codes.INVALID_OPTIONS, "invalid combination of arguments", fix=fix)
+        raise UsageError(
+            codes.INVALID_OPTIONS,
+            "p2pftl federate does not accept this combination of arguments",
+            fix=fix,
+        )
     site = open_site(folder)
     if prolong:
         _prolong(site, prolong, days)
@@ -645,7 +649,11 @@ def _parse_twins(
                 codes.INVALID_OPTIONS, problem, fix="for example --twin ct-01=/data/ct"
             )
         if not os.path.exists(path):
-            raise UsageError(codes.DATA_NOT_FOUND, "twin data: no such folder or file", where=text)
+            raise UsageError(
+                codes.DATA_NOT_FOUND,
+                "the data folder or file given with --twin does not exist",
+                where=text,
+            )
         twins[name] = {"manifest" if path.suffix.lower() == ".csv" else "path": str(path)}
         if os.path.isfile(path / TABLE_NAME):
             twins[name]["manifest"] = str(path / TABLE_NAME)

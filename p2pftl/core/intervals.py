@@ -291,7 +291,7 @@ def average_sites(
 def estimate_within_sites(
     estimate: Callable[[Bools], Estimate | None], sites: npt.NDArray[np.str_]
 ) -> Estimate | None:
-    """Estimate a score at each site, and return the mean weighted by the sites' images.
+    """Estimate a score at each site, and average the scores, weighted by number of images.
 
     Args:
         estimate: returns the score of the selected images, or None to leave their site out

@@ -61,7 +61,7 @@ def estimate_histogram_auroc(histogram: Floats, noise: float) -> tuple[float, fl
 
 
 def count_needed_test_patients(noise: float, rare_share: float = 0.5) -> int:
-    """Estimate how many test patients give an interval within `MAX_USEFUL_MARGIN`.
+    """Estimate the test patients needed for an AUROC interval within `MAX_USEFUL_MARGIN`.
 
     The scores are assumed to be normal, with an AUROC of `TYPICAL_AUROC`.
 
@@ -82,13 +82,13 @@ def count_needed_test_patients(noise: float, rare_share: float = 0.5) -> int:
 
 
 def _compute_placements(shares: Floats) -> Floats:
-    """Return the fraction of the other class that each bin ranks correctly, [2, BINS]."""
+    """Return the fraction of the other class that each score bin ranks correctly, [2, BINS]."""
     below = shares.cumsum(1) - shares / 2
     return np.stack((1 - below[1], below[0]))
 
 
 def _compute_sampling_variances(sizes: Floats) -> Floats:
-    """Return the variance of the AUROC of these class sizes, for each candidate value.
+    """Return the AUROC's sampling variance at these class sizes, for each candidate AUROC.
 
     This is the symmetric form of the variance of Hanley and McNeil (Newcombe 2006, "Confidence
     intervals for an effect size measure based on the Mann-Whitney statistic", part 2).

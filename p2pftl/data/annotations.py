@@ -137,7 +137,7 @@ def read_voc_file(path: Path, where: str) -> AnnotatedImage:
                 element.tag = element.tag.rpartition("}")[2].lower()  # without its namespace
             boxes = tuple(box for entry in root.iter("object") for box in _parse_voc_object(entry))
             if not boxes and root.tag != "annotation":
-                raise ValueError("another XML format does not show that the image has no finding")
+                raise ValueError("the XML file has no boxes, and is not a Pascal VOC annotation")
             size = parse_image_size(root.findtext("size/width"), root.findtext("size/height"))
             return AnnotatedImage(Path(root.findtext("filename") or ""), where, boxes, size)
     problem = "the annotation file is not a Pascal VOC file with a bndbox for each object"
@@ -167,5 +167,5 @@ def _parse_voc_object(entry: ElementTree.Element) -> list[Box]:
         # Pixels count from 1 in Pascal VOC, and the last one belongs to the box.
         boxes.append(Box(name, (left - 1, top - 1, right, bottom), is_difficult))
     if len(entry) and not boxes:
-        raise ValueError("an object without a bndbox would be learnt as background")
+        raise ValueError("a Pascal VOC object has no bndbox, so it would be learnt as background")
     return boxes

@@ -71,7 +71,7 @@ class Pooling:
     averaged: tuple[int, ...] = ()
 
     def apply_choices(self, uses_key_slices: Sequence[bool]) -> Pooling:
-        """Return the pooling after a choice for each label, or one choice for all classes."""
+        """Return a copy with the pooling rule chosen for each label, or for all classes at once."""
         if not any(uses_key_slices):
             return Pooling()
         averaged = tuple(k for k, is_used in enumerate(uses_key_slices) if not is_used)

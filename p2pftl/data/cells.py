@@ -45,7 +45,7 @@ def strip_zero_decimals(cell: str) -> str | None:
 
 
 def normalize_id(cell: str) -> str:
-    """Return one spelling for 7, 7.0 and 007. Other text is unchanged, and no digit is rounded."""
+    """Normalise a numeric id, so that 7, 7.0 and 007 are equal. Other text is unchanged."""
     digits = strip_zero_decimals(cell)
     if digits is None:
         return cell
@@ -53,7 +53,7 @@ def normalize_id(cell: str) -> str:
 
 
 def normalize_category(cell: str) -> str:
-    """Return one spelling for 1, 1.0 and TRUE, and for texts that differ only in letter case."""
+    """Normalise a category, so that 1, 1.0 and TRUE are equal and letter case is ignored."""
     text = cell.casefold()
     return _TRUTH_VALUES.get(text) or normalize_id(text)
 

@@ -75,7 +75,7 @@ class Sample:
 
     @property
     def class_labels(self) -> tuple[int, ...]:
-        """All classes that the image counts for. Only an image with boxes can have several."""
+        """All classes of the image. Only an image with bounding boxes can have several."""
         return (self.label,)
 
     @property

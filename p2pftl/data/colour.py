@@ -34,7 +34,7 @@ LACKS_COLOUR = SkipReason(codes.IMAGE_CONVERTED, "are grey, but the network take
 
 
 class ColourCoverage(IntEnum):
-    """How much of an image is coloured.
+    """A category for the fraction of an image's pixels that are coloured rather than grey.
 
     Attributes:
         NONE: a grey image, possibly with a faint tint or JPEG artefacts

@@ -36,7 +36,7 @@ _FILE_NAME = re.compile(r".+\.[A-Za-z]{2,5}")
 
 
 def simplify_column_name(name: str) -> str:
-    """Return one spelling for Patient ID, patient_id and R's Patient.ID."""
+    """Normalise a column name, so that Patient ID, patient_id and R's Patient.ID are equal."""
     return re.sub(r"[\s._-]", "", name.lower())
 
 

@@ -150,14 +150,14 @@ class WarningCollector:
     def skip_on_error(
         self, unit: Unit, count: int = 1, *, file: Path | None = None
     ) -> Iterator[None]:
-        """Pass a `DataError` that is raised in this block to `record_fault`."""
+        """Catch a `DataError` in the `with` block, and record the item as left out."""
         try:
             yield
         except DataError as error:
             self.record_fault(unit, error, count, file=file)
 
     def raise_collected_errors(self) -> None:
-        """Raise one DataError for all faults so far, unless the setting is `broken: skip`.
+        """Raise one DataError for all collected errors, unless the scenario sets `broken: skip`.
 
         Call this before a check that could fail only because faulty data were left out.
         `format_warnings` and `make_no_usable_data_error` call it too, so no fault is lost.

@@ -243,7 +243,7 @@ def _drop_unused_aliases(table: Table, required: Sequence[str], *, is_dicom: boo
 
 
 def _find_files_of_ragged_lines(table: Table, folder: Path) -> set[Path]:
-    """Return the paths that ragged lines may name, which must not inherit their folder's label."""
+    """Return the paths on lines with a wrong cell count, which must not get a folder's label."""
     column = table.columns.index(table.aliases.get("file", ["file"])[0])
     files = set()
     for _, cells in table.ragged_lines:
@@ -274,7 +274,7 @@ def _check_rows(
 
 
 def _drop_repeated_rows(rows: Sequence[ManifestRow], notes: WarningCollector) -> list[ManifestRow]:
-    """Record E334 for each file or id that is listed again. Keep one row if all its rows agree."""
+    """Record an error for each file or id listed twice, and keep one row if its rows agree."""
     kept = []
     for group in group_rows((row.file, row.id, row.issuer) for row in rows):
         first, *repeats = (rows[k] for k in group)
@@ -295,7 +295,7 @@ def _drop_repeated_rows(rows: Sequence[ManifestRow], notes: WarningCollector) ->
 
 
 def _drop_incomplete_rows(rows: list[ManifestRow], notes: WarningCollector) -> list[ManifestRow]:
-    """Record E334 for each gap in the column `patient` or `scanner`; return the other rows."""
+    """Drop the rows with an empty `patient` or `scanner` cell, recording error E334 for each."""
     for column in ("patient", "scanner"):
         filled = [row for row in rows if getattr(row, column)]
         if not filled:
@@ -356,7 +356,7 @@ def parse_split(cell: str, where: str) -> str:
     if split is None:
         raise DataError(
             codes.INVALID_MANIFEST,
-            "the value of split is not train, val or test",
+            "the value in the manifest's column split is not train, val or test",
             where=where,
             fix="write train, val, test or nothing",
         )

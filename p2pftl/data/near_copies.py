@@ -55,7 +55,7 @@ class NearCopies(NamedTuple):
 
 
 def compute_signature(image: npt.NDArray[Any]) -> bytes:
-    """Return the signature of a grey image [H, W] of any size and intensity scale."""
+    """Return a grey image's fingerprint for near-duplicate search, at any size and brightness."""
     levels = image.astype(np.float32, copy=False)
     if max(levels.shape) > _MAX_SIDE:
         from PIL import Image  # imported here, as a listing from the cache does not need it
@@ -71,7 +71,7 @@ def compute_signature(image: npt.NDArray[Any]) -> bytes:
 
 
 def find_near_copies(signatures: Sequence[bytes], patients: Rows) -> NearCopies:
-    """Find the near copies among images of different patients.
+    """Find near-duplicate images that belong to different patients.
 
     Each image is paired with its few closest copies, which connects a larger family too. The
     result is deterministic.
@@ -143,7 +143,7 @@ def _find_neighbours(vectors: Floats, patients: Rows) -> Rows:
 def _split_into_leaves(
     vectors: Floats, rows: Rows, generator: np.random.Generator
 ) -> Iterator[Rows]:
-    """Halve `rows` along the line between two random vectors, until the parts are small."""
+    """Split `rows` recursively into the small leaves of a random projection tree."""
     if len(rows) <= LEAF_SIZE:
         yield rows
         return

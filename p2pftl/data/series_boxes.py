@@ -44,7 +44,7 @@ class SlicePlacement:
 
     @classmethod
     def from_header(cls, header: SliceHeader, size: int | None = None) -> SlicePlacement | None:
-        """Place a slice, or return None if its header lacks the position or the spacing.
+        """Read a slice's position from its header, or return None without position or spacing.
 
         Args:
             size: side of the resampled image in pixels, or None for the stored image
@@ -93,7 +93,7 @@ class SeriesBoxes(NamedTuple):
     def from_slices(
         cls, placements: Sequence[SlicePlacement], boxes: Sequence[np.ndarray]
     ) -> SeriesBoxes:
-        """Place the boxes of all slices of a series, keeping their order.
+        """Convert the boxes of all slices of a series to patient coordinates, keeping their order.
 
         Args:
             boxes: for each slice, rows that begin with four edges in pixels and end with the class

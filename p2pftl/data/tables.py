@@ -72,7 +72,7 @@ class Table:
     ragged_lines: tuple[tuple[DataError, Sequence[str]], ...] = ()
 
     def record_line_count_and_errors(self, notes: WarningCollector) -> None:
-        """Add the number of lines to `notes`, and a fault for each ragged line."""
+        """Record the number of lines, and an error for each line with a wrong cell count."""
         notes.totals["lines"] += len(self.lines) + len(self.ragged_lines)
         for error, _ in self.ragged_lines:
             notes.record_fault("lines", error)
@@ -255,7 +255,10 @@ def _split_cells(text: str, delimiter: str, name: str) -> list[tuple[int, list[s
     """Return the line number and the cells of every non-empty CSV line."""
     if "\0" in text:
         raise DataError(
-            codes.INVALID_MANIFEST, "the table contains NUL bytes", where=name, fix=_SAVE_AGAIN
+            codes.INVALID_MANIFEST,
+            "the table contains NUL bytes, so it is not a plain text file",
+            where=name,
+            fix=_SAVE_AGAIN,
         )
     reader = csv.reader(io.StringIO(text, newline=""), delimiter=delimiter)
     with suppress(csv.Error):

@@ -304,7 +304,9 @@ class _SiteRun:
         expiry = f"the federation {_describe_expiry(self.admission)}"
         if self._is_over and not self.node.started.is_set():
             fix = "correct the clock, or ask the organiser to prolong the federation"
-            raise UsageError(codes.FEDERATION_ENDED, f"{expiry}, before a round began", fix=fix)
+            raise UsageError(
+                codes.FEDERATION_ENDED, f"{expiry}, before the first training round began", fix=fix
+            )
         if self.plan and self.node.started.is_set():
             ended = finish_run(self.folder, outcome, None, self.executor, wall, "")
         if (self.folder / MODELS_FOLDER).is_dir():

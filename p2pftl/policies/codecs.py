@@ -112,5 +112,6 @@ def _decode_floats(payload: memoryview, size: int, dtype: str) -> npt.NDArray[np
 def _check_size(payload: memoryview, expected: int) -> None:
     if payload.nbytes != expected:
         raise MessageError(
-            codes.INVALID_PAYLOAD, f"the payload has {payload.nbytes} bytes, expected {expected}"
+            codes.INVALID_PAYLOAD,
+            f"the message payload has {payload.nbytes} bytes, expected {expected}",
         )

@@ -105,7 +105,7 @@ class DeadlinePlanner:
         return scenario.exchanges_models and not scenario.runs_at_live_site
 
     def _can_fall_behind(self) -> bool:
-        """Return whether a fault or a deadline can make a twin's partners go on without it."""
+        """Return whether a fault or a deadline can make the other twins leave a twin behind."""
         return self._has_faults or bool(self._find_tight_deadlines())
 
     @property

@@ -57,7 +57,11 @@ def _read_rules(
     if not isinstance(protocols, list):
         fix = "write `- {kvp: 80, limits: {mean_hu: 7}}`"
         raise make_scenario_error(
-            codes.WRONG_TYPE, (*path, "protocols"), "the protocols must be a list", fix, document
+            codes.WRONG_TYPE,
+            (*path, "protocols"),
+            "`protocols` in the QA limits file must be a list",
+            fix,
+            document,
         )
     for number, item in enumerate(protocols):
         yield _read_protocol(document, (*path, "protocols", number), item, scanner)

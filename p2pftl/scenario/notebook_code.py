@@ -147,7 +147,7 @@ def _read_source(value: Any, namespace: Mapping[str, Any]) -> str:
                     return textwrap.dedent("\n".join(lines)).rstrip()
     raise ScenarioError(
         codes.USER_CODE_NOT_LOADED,
-        f"classes: the source code of {value.__name__} is not available",
+        f"classes: the source code of {value.__name__} is not available, so it cannot be saved",
         fix=_FIX,
     )
 

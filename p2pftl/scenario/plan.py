@@ -289,7 +289,7 @@ class Plan(Federation):
         return text
 
     def _explain_missing_key_slices(self) -> str:
-        """Say why a closed-form head does not try the task's key slices, or "" if it has none."""
+        """Explain why a closed-form head skips key-slice pooling, or "" if the task has none."""
         scenario = self.scenario
         pooling = scenario.task.choose_pooling(0)
         if pooling is None or pooling.share == 1:

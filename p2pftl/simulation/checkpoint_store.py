@@ -307,5 +307,5 @@ def _read_file(file: Path, what: str) -> bytes:
         return file.read_bytes()
     except OSError as error:
         raise CheckpointError(
-            codes.RUN_NOT_FOUND, f"no {what} ({describe_os_error(error)})"
+            codes.RUN_NOT_FOUND, f"no {what} could be read ({describe_os_error(error)})"
         ) from None

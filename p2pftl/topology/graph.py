@@ -347,7 +347,7 @@ def resolve_twin_names(
     if twins is None and not names:
         raise ScenarioError(
             codes.CONFLICTING_SETTINGS,
-            f"topology: neither {count_field} nor names are given",
+            f"the topology needs the number of twins ({count_field}) or their names",
             fix=f"add {count_field}: 8, or names: [...]",
         )
     count = len(names) if twins is None else twins
@@ -359,7 +359,7 @@ def resolve_twin_names(
         )
     if count < 1:
         raise TopologyError(
-            codes.IMPOSSIBLE_GRAPH, f"topology: {count_field} = {count}, at least 1 is needed"
+            codes.IMPOSSIBLE_GRAPH, f"topology: {count_field} is {count}, but at least 1 is needed"
         )
     check_graph_size(count, 0)
     if not names:

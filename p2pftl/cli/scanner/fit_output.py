@@ -55,7 +55,7 @@ def format_scanner_fit(fit: ScannerFit, twin: str) -> str:
 
 
 def save_scanner_fit(text: str, path: Path) -> None:
-    """Write the result of `format_scanner_fit` to a new file.
+    """Write the fitted scanner settings to a new YAML file.
 
     Raises:
         UsageError: E601 if the file exists, E510 if it cannot be written

@@ -85,7 +85,7 @@ class Activity:
 
 @contextmanager
 def track_activity(title: str) -> Iterator[Activity]:
-    """List an activity, such as "writing the report", during a `with` block or a decorated call."""
+    """Report a task, such as "writing the report", as running during a `with` block or a call."""
     activity = Activity(_title_prefix.get() + title)
     _activities.append(activity)
     try:
@@ -95,7 +95,7 @@ def track_activity(title: str) -> Iterator[Activity]:
 
 
 def track_items(title: str, items: Collection[Item]) -> Iterator[Item]:
-    """Yield the items, and list the loop over them as an activity."""
+    """Yield the items, and report the progress of the loop over them."""
     with track_activity(title) as activity:
         for done, item in enumerate(items):
             activity.update(done, len(items))
@@ -129,7 +129,7 @@ def list_progress() -> list[Progress]:
 
 
 def select_activities_to_show(activities: Sequence[Progress]) -> list[Progress]:
-    """Choose at most two activities to show: the outermost counted one, and the innermost one."""
+    """Choose at most two tasks to display: the outermost with a counter, and the innermost."""
     lasting = [one for one in activities if one.seconds >= MIN_ACTIVITY_SECONDS]
     counted = [one for one in lasting[:-1] if one.done < one.total]
     return counted[:1] + lasting[-1:]

@@ -63,7 +63,7 @@ class StatusLine:
 
     @contextmanager
     def suspend(self) -> Iterator[None]:
-        """Erase the line, and count the whole `with` block as output, so no progress is shown."""
+        """Erase the status line, and keep it hidden during the `with` block."""
         try:
             with self.lock, suppress(OSError, ValueError):
                 self._writers += 1

@@ -107,7 +107,7 @@ class SliceDecoder(FileDecoder[list[SliceMetadata | CachedDataError]]):
 
 
 def _compute_slice_signature(hu: npt.NDArray[np.float32]) -> bytes:
-    """Return the signature of a slice's texture, or zeros for a slice of air and couch.
+    """Return a slice's fingerprint for near-duplicate search, or zeros for air and couch only.
 
     Outlines have a far higher contrast than tissue. Without clipping, all scans of one phantom
     would count as copies.

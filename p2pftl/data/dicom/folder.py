@@ -222,7 +222,7 @@ class FolderReader:
         return None
 
     def _restore_id_spellings(self, manifest: Manifest, present: Set[str]) -> Manifest:
-        """Match the id 7 in a table to 007 in the headers, if both have only that spelling."""
+        """Match a table's id 7 to the DICOM id 007, if each side spells that id in only one way."""
         in_headers: dict[str, set[str]] = defaultdict(set)
         in_table: dict[str, set[str]] = defaultdict(set)
         for key in present:

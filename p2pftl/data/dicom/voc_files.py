@@ -24,7 +24,7 @@ from p2pftl.data.tables import TABLE_SUFFIXES
 
 
 def list_annotation_lookup_keys(header: SliceHeader, file: str | Path) -> list[BoxKey]:
-    """Return the keys under which the boxes of a slice may be found."""
+    """Return the identifiers by which an annotation may refer to a DICOM slice."""
     frames = [1, None] if header.frames == 1 else [header.frame + 1]
     return [(name, frame) for name in (header.instance, os.path.realpath(file)) for frame in frames]
 

@@ -183,7 +183,7 @@ def _name_label(catalogue: Catalogue, sample: Sample, twin: str) -> str:
 
 
 def _name_files(samples: Iterable[Sample]) -> dict[Sample, str]:
-    """Return the cell of the column `file` for each sample."""
+    """Return each sample's value for the column `file` of the partition table."""
     locations = {sample: sample.location for sample in samples}
     folders = {os.path.dirname(file) for file, _, _ in locations.values() if os.path.isabs(file)}
     root = os.path.join(os.path.commonpath(list(folders)), "") if folders else ""

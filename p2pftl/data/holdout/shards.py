@@ -103,7 +103,7 @@ class _SitePatients:
 
 
 def _group_by_near_copies(catalogue: Catalogue) -> dict[str, list[Sample]]:
-    """Return the samples of each group of patients that `Catalogue.copy_groups` links."""
+    """Group the samples of patients who are linked by near-duplicate images."""
     samples = catalogue.samples
     keys = merge_linked_patient_keys([sample.patient for sample in samples], catalogue.copy_groups)
     return {keys[rows[0]]: [samples[row] for row in rows] for rows in group_rows(keys)}
@@ -234,7 +234,7 @@ def _assign_test_patients_to_sites(
 def _match_class_mixes(
     test_patients: Sequence[str], assigned: Mapping[str, Sequence[str]], labels: Mapping[str, int]
 ) -> Iterator[tuple[str, str]]:
-    """Yield (test patient, twin), so that each twin's test set resembles its other patients.
+    """Assign test patients to twins so that each test set has its twin's class distribution.
 
     Each twin has a quota per class, in proportion to its `assigned` patients. A patient goes to
     the twin that is furthest below its quota for the patient's class. Near-ties favour a twin

@@ -28,7 +28,7 @@ MIN_PATIENTS_FOR_VALIDATION = 3
 def draw_test_patients(
     sites: Mapping[str, ShuffledPatients], fraction: float, *, needs_every_class: bool = True
 ) -> list[str]:
-    """Draw `fraction` of each site's patients, with the class mix of that site.
+    """Draw `fraction` of each site's patients for testing, stratified by class.
 
     A site with two or more patients gives at least one, and keeps at least one.
 

@@ -504,7 +504,7 @@ def _label_by_rarest_class(
 def _list_box_doubts(
     image: AnnotatedImage, actual_size: tuple[int, int], resampled: Boxes
 ) -> list[SkipReason]:
-    """Return the warnings about an image's usable boxes, of which it has at least one."""
+    """Return warnings about the usable boxes of an image that has at least one."""
     width, height = image.size or actual_size
     edges = image.compute_pixel_edges(width, height)
     overhang = max(max(-x0, -y0, x1 - width, y1 - height) for x0, y0, x1, y1 in edges)

@@ -26,7 +26,7 @@ _DOUBTFUL_LABEL = SkipReason(
 def drop_undeclared_classes(
     items: Sequence[ListedItem], source: SiteSource, notes: WarningCollector, unit: Unit
 ) -> list[ListedItem]:
-    """Record E333 for each item whose class the scenario does not declare; return the others.
+    """Drop the items whose class the scenario does not declare, recording error E333 for each.
 
     Raises:
         DataError: E333 for such items, if `source.refuses_undeclared_classes` is set
@@ -55,7 +55,7 @@ def drop_conflicting_copies(
     same_patient: bool,
     within_patients: bool,
 ) -> list[ListedItem]:
-    """Record E305 for identical images that are described differently; return the usable items.
+    """Return the usable items, recording error E305 for identical images with conflicting data.
 
     If the labels differ, none can be trusted. All copies are then dropped, with the other images
     of their manifest rows. Otherwise one copy stays, in training if possible.
@@ -88,7 +88,7 @@ def drop_conflicting_copies(
 def keep_one_split_per_patient(
     items: Sequence[ListedItem], notes: WarningCollector, unit: Unit
 ) -> list[ListedItem]:
-    """Record E306 for patients in several of train, val and test; keep their earliest part."""
+    """Keep each patient in only their first split of train, val and test, recording error E306."""
     firsts: dict[str, ListedItem] = {}
     for item in sorted(items, key=_rank_part):
         firsts.setdefault(item.patient, item)

@@ -38,7 +38,7 @@ _PRIVATE = (
 def group_near_copies(
     catalogue: Catalogue, signatures: Sequence[bytes], source: SiteSource
 ) -> Catalogue:
-    """Return the catalogue with one patient key for patients who share a near copy, and notes.
+    """Merge patients who share a near-duplicate image, and return the catalogue and warnings.
 
     Copies that the data put into different parts keep their patient keys. They are linked in
     `Catalogue.copy_groups`, for folds. Under differential privacy, where one patient must not
@@ -83,7 +83,7 @@ def group_near_copies(
 
 
 def _rename_patients(samples: Sequence[Sample], keys: Sequence[str]) -> tuple[Sample, ...]:
-    """Give the samples new patient keys. A sample without a part follows its copy into "train"."""
+    """Give the samples new patient keys. A sample with no split follows its copy to "train"."""
     keyed = [*zip(samples, keys, strict=True)]
     parts = {key: sample.split for sample, key in keyed if sample.split}
     renamed = []
@@ -104,7 +104,7 @@ class _Search(NamedTuple):
 
 @dataclass(frozen=True)
 class _NearCopySearch(Decoder[_Search, None]):
-    """The search as a decoder, so that its result is cached under a hash of its input."""
+    """The near-duplicate search, wrapped as a decoder so that its result is cached."""
 
     def list_files(self, item: _Search) -> Sequence[Path]:
         return ()
@@ -180,7 +180,7 @@ def _limit_group_size(patients: int) -> int:
 def _count_leaks_between_parts(
     samples: Sequence[Sample], pairs: Rows, unit: str
 ) -> list[DataWarning]:
-    """Count the held-out images whose near copy the data put into another part."""
+    """Count the held-out images that have a near-duplicate in another of the given splits."""
     leaked: dict[str, set[int]] = {"test": set(), "val": set()}
     for pair in pairs.tolist():
         rows = {samples[row].split: row for row in pair}

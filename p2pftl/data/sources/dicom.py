@@ -384,7 +384,7 @@ def _collect_box_keys(slices: Sequence[ListedSlice]) -> set[BoxKey]:
 def _check_boxes_have_slices(
     boxed: _Annotations, slices: Sequence[ListedSlice], notes: WarningCollector
 ) -> None:
-    """Record a fault for each box without a slice, whose lesion would be learnt as background."""
+    """Record an error for each box that matches no slice, as its lesion would be unlabelled."""
     if notes.broken == "skip":  # `_warn_about_unused_boxes` counts them
         return
     present = _collect_box_keys(slices)

@@ -256,7 +256,7 @@ def _check_image(image: Image.Image, where: str) -> None:
     if animated:
         raise DataError(
             codes.UNREADABLE_IMAGE,
-            "the file has more than one image",
+            "the file has more than one image (it is animated or has several pages)",
             where=where,
             fix="store one image per file",
         )

@@ -370,7 +370,7 @@ class Images(SiteSource):
         if has_patients and self.block:
             raise DataError(
                 codes.PATIENT_IDENTITY,
-                "the manifest names patients, so block is not needed to group images by patient",
+                "the manifest names patients, so data.block is not needed to group their images",
                 where=self.manifest or "",
                 fix="remove block",
             )
@@ -402,7 +402,7 @@ def count_identical_images(items: Sequence[ListedItem], notes: WarningCollector)
 
 
 def rehash_as_greyscale(items: Sequence[ListedItem], images: Sequence[ImageMetadata]) -> None:
-    """Replace the items' fingerprints, in place, with those of their grey values.
+    """Replace the items' image hashes, in place, by hashes of the greyscale images.
 
     A live site must recognise an image in both grey and colour experiments, to keep its split and
     its privacy budget.

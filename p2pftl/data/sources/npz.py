@@ -359,7 +359,7 @@ class _PartDecoder(Decoder[_Part, _PartFacts]):
 
 
 def _choose_colour_sample(count: int) -> set[int]:
-    """Return the rows to examine for colours. Even steps could meet only one class."""
+    """Choose the rows to check for colour, avoiding a fixed stride that may hit only one class."""
     return set(make_generator(0, "colour sample").permutation(count)[:_COLOUR_SAMPLE].tolist())
 
 

@@ -101,7 +101,7 @@ def _normalize_patient(patient: str) -> str:
 
 
 def _refuse_patient_alias(notes: WarningCollector) -> None:
-    """Raise E306 for a guessed patient column, which could regroup a privacy ledger's patients."""
+    """Raise E306 if the patient column was guessed, since privacy accounting depends on it."""
     for finding in notes.findings:
         if isinstance(finding, PatientAliasWarning):
             problem = f"{finding.problem}, but differential privacy must not rely on a guess"
@@ -116,7 +116,7 @@ def _count_shared_ids(ids: Iterable[str], values: Iterable[str]) -> int:
 
 
 def _numbering_restarts(ids: Sequence[str], sites: Sequence[str]) -> bool:
-    """Return whether two sites share at least half of their lowest ids.
+    """Return whether patient ids restart at each site: two sites share half of their lowest ids.
 
     The ids of patients who visited two sites are fewer, and scattered over the whole range.
     """

@@ -74,7 +74,7 @@ def find_case_files(case: Case, finder: VolumeFinder) -> VolumeFiles | None:
     if len(volumes) != 1:
         raise DataError(
             codes.INVALID_VOLUME,
-            f"the case holds {len(volumes)} volumes, but needs exactly one",
+            f"the patient case holds {len(volumes)} CT volumes, but needs exactly one",
             where=case.where,
             fix="provide one DICOM series (data.series chooses among several), or a file"
             " ct.nii.gz or image.nii.gz",

@@ -14,7 +14,7 @@ _BLUR_VOXELS = 1.5
 
 
 def compute_volume_signature(voxels: Array, affine: Affine | None = None) -> bytes:
-    """Return the signature of a volume of any size, spacing and intensity scale.
+    """Return a volume's fingerprint for near-duplicate search, at any size, spacing and scale.
 
     The volume is cropped to the body, because different heads look alike in a wide field of view.
     Its texture is then averaged over the axial slices, so that the slice thickness does not matter.

@@ -91,7 +91,7 @@ def round_grey_levels(levels: Values) -> npt.NDArray[np.uint8]:
 def convert_batch(
     images: Any, size: int, value_range: ValueRange, *, is_colour: bool
 ) -> tuple[Values, list[str]]:
-    """Convert images to levels [N, size, size] or [N, 3, size, size], with notes on changes.
+    """Convert images to 8-bit values [N, size, size] or [N, 3, size, size], and list the changes.
 
     Args:
         images: one image, a batch [N, H, W] or [N, C, H, W], or a list of images
@@ -123,7 +123,7 @@ def convert_batch(
 def _match_channels(
     values: Sequence[Values], value_range: ValueRange, *, is_colour: bool
 ) -> tuple[Values, list[str]]:
-    """Scale images to levels, and convert them to the model's channels with a note."""
+    """Scale images to the 8-bit range, and convert them to the model's number of channels."""
     has_common_range = not np.ptp(value_range, axis=0).any()
     images = []
     converted = 0

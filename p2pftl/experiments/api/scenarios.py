@@ -126,7 +126,8 @@ def _convert_model(model: object, executor: str, files: list[PolicyFile]) -> dic
     if executor == "ray" and section["use"] == GIVEN_NETWORK:
         raise UsageError(
             codes.INVALID_OPTIONS,
-            f"{section['name']} exists in this process only, so Ray actors cannot build it",
+            f"the network {section['name']} exists in this process only, so Ray actors cannot"
+            " build it",
             where="model",
             fix='use executor="local", or pass a class or a def that needs only installed packages'
             " and plain constants",

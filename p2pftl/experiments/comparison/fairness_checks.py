@@ -195,7 +195,7 @@ def _check_bound(name: str, bound: FairnessConditions, method: FairnessCondition
         text = "; ".join(describe_differences(bound, method))
         raise UsageError(
             codes.UNFAIR_BOUND,
-            f"unfair reference run: {name} cannot be a bound of the comparison: it {text}",
+            f"the variant {name} is not a fair reference run (lower or upper bound): it {text}",
             fix="give the variant another name; --bounds then adds the bound",
         )
 

@@ -51,7 +51,7 @@ def parse_grid_axis(text: str) -> list[list[tuple[str, str]]]:
         raise UsageError(
             codes.INVALID_OPTIONS,
             f"--grid {text}: {len(keys)} keys change together, so every value must be a list of"
-            f" {len(keys)}",
+            f" {len(keys)} items, one for each key",
             fix="for example --grid rounds,training.epochs=[10,1],[5,2]",
         )
     return [list(zip(keys, step, strict=True)) for step in steps]

@@ -364,13 +364,16 @@ def find_model_file(run: Path, twin: str, best: bool = False) -> Path:
     if twin not in files:
         fix = suggest_name(twin, files)
         raise CheckpointError(
-            codes.RUN_NOT_FOUND, f"the run has no model of a twin {twin}", where=str(run), fix=fix
+            codes.RUN_NOT_FOUND,
+            f"the run has no model of a twin named {twin}",
+            where=str(run),
+            fix=fix,
         )
     return files[twin]
 
 
 def find_public_model_file(run: Path) -> Path:
-    """Return the file of the model that a run made from its noisy total alone.
+    """Return the file of the public model, which was fitted only to summed noisy statistics.
 
     Raises:
         CheckpointError: E501 if the run has no such model

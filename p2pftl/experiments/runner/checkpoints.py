@@ -352,7 +352,8 @@ def check_same_data(folder: Path, now: events.RunPlanned) -> None:
         if old != new or (key == "data" and before.data_checksum not in ("", now.data_checksum)):
             raise UsageError(
                 codes.CANNOT_RESUME,
-                f"the {key} of the scenario are not those that the run was started with",
+                f"cannot resume: the {key} of the scenario are not those that the run was started"
+                " with",
                 where=str(folder),
                 fix="restore the same files, or start a new run",
             )

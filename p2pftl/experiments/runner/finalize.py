@@ -162,7 +162,7 @@ def write_results(
 
 
 def _format_result_lines(document: dict[str, Any], state: RunState) -> Iterator[str]:
-    """Yield the headline, followed by further scores of the same predictions."""
+    """Yield lines with the run's main score, followed by other scores of the same predictions."""
     headline = read_headline_score(document)
     yield from list_headline_lines(headline, state)
     if headline.scope == "left_out":  # the scores below are those of the internal test

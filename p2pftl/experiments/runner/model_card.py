@@ -88,7 +88,7 @@ def add_privacy_and_caveats_to_cards(
 
 
 def describe_public_model(plan: Plan, state: RunState, twin: str) -> dict[str, object]:
-    """Return the card of the model that is made from the noisy total that `twin` holds.
+    """Return the model card of the public model, fitted to the noisy statistics that `twin` holds.
 
     Every entry must follow from the scenario and the noisy totals. The card therefore has no
     threshold, class prior, reference statistics, run digest or unit of the labels.

@@ -25,7 +25,7 @@ from p2pftl.simulation.worker import ModelQuery
 
 
 def choose_twin_for_public_model(plan: Plan, state: RunState, twins: Collection[str]) -> str | None:
-    """Return the twin whose total has the most members, or None if there is no public model."""
+    """Return the twin whose secure sum has most contributors, or None without a public model."""
     if not plan.scenario.releases_private_statistics or plan.scenario.models != "all":
         return None
     totals = state.records.totals
@@ -41,7 +41,7 @@ def save_public_model(
     card: Mapping[str, object],
     frozen: FrozenWeights,
 ) -> None:
-    """Write the model of the total that `twin` holds below `folder`, the run's model folder.
+    """Save the model fitted to the summed noisy statistics of `twin` in the run's model folder.
 
     Args:
         card: the result of `describe_public_model`

@@ -178,7 +178,8 @@ class RunFolder:
         if (self.path / TWINS_FOLDER / STORE_FILE).exists():
             raise UsageError(
                 codes.OUTPUT_EXISTS,
-                f"the output folder holds {TWINS_FOLDER} of real scanners, which no run overwrites",
+                f"the output folder holds the records of real scanners (in {TWINS_FOLDER}), which"
+                " a run must not overwrite",
                 where=where,
                 fix=fix,
             )

@@ -62,7 +62,7 @@ class RoundCosts:
 
 
 class TimingTrial:
-    """The twin with the most images, reduced to one training batch and a few images to score."""
+    """A short benchmark of the largest twin that trains on one batch and scores a few images."""
 
     def __init__(self, plan: Plan) -> None:
         prepare_torch()

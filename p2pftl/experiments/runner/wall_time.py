@@ -109,7 +109,7 @@ def _sum_twin_seconds(
 
 
 def _estimate_stage(plan: Plan, cores: int) -> dict[str, float]:
-    """Time the first round, and the last one if it trains other layers, and scale both up."""
+    """Time the first round, and the last if it trains other layers, and extrapolate the rest."""
     from p2pftl.experiments.runner.timing_trial import TimingTrial  # imports torch
 
     rendering = _estimate_rendering(plan, cores) if plan.catalogue.synthetic else 0.0

@@ -241,7 +241,9 @@ def _check_kind(model: TrainedModel, source: DataSource, size: int | None) -> No
     if kind not in model.task.data_kinds:
         found = kind.removeprefix("volume_")
         wanted = model.task.data_kinds[0]
-        raise _refuse(f"the data have {found}, and the model needs {wanted}", fix)
+        raise _refuse(
+            f"wrong kind of annotation: the data have {found}, and the model needs {wanted}", fix
+        )
     shape = source.volume_slices, source.size
     if not source.has_masks and shape != (own := (model.card["input"]["slices"] or 0, size)):
         found, taken = (f"{k or 1} x {side} x {side}" for k, side in (shape, own))

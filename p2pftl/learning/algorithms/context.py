@@ -81,7 +81,7 @@ class AlgorithmContext:
 
     @property
     def model(self) -> nn.Module:
-        """The network. The twins of a process take turns with it, so store nothing in it."""
+        """The network. All twins of a process share this object, so do not store state in it."""
         return self._workspace.network.module
 
     @property

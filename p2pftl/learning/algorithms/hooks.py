@@ -45,7 +45,7 @@ class TrainingHooks:
     def for_network(
         cls, network: Any, training_config: TrainingConfig, key: tuple[int, str, int]
     ) -> TrainingHooks:
-        """Return the hooks of a training that keeps and sends nothing beside the model."""
+        """Return hooks for a training that keeps no state and sends nothing except the model."""
         return cls(Workspace(network), training_config, key)
 
     def add_algorithm(self, algorithm: LocalAlgorithm, **fields: Any) -> AlgorithmContext:
@@ -78,7 +78,7 @@ class TrainingHooks:
             yield
 
     def record_batch(self, batch: Batch, outputs: Tensor) -> None:
-        """Show the algorithms the batch that the network has just processed."""
+        """Pass the batch that the network has just processed to the algorithms' contexts."""
         for _, context in self._algorithms:
             context.batch = batch
             context.outputs = outputs

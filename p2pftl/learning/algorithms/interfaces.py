@@ -18,7 +18,7 @@ Shape = tuple[int, ...]
 
 @dataclass(frozen=True)
 class SentValue:
-    """The declaration of a value that twins send beside their model, and receive the mean of.
+    """The declaration of an extra value that twins send with their model, and that is averaged.
 
     Attributes:
         description: what the value reveals, in words. A live site reads it before it consents.

@@ -86,7 +86,7 @@ def export_state(value: Any, network: FlatModule) -> Any:
 
 
 def import_state(value: Any, network: FlatModule) -> Any:
-    """Return a copy of the value that `export_state` was given."""
+    """Convert the result of `export_state` back to nested containers of new tensors."""
     if isinstance(value, np.ndarray):
         return _view_as_tensor(value.copy(), network.layout).to(network.device)
     if isinstance(value, Mapping):

@@ -66,7 +66,7 @@ class Workspace:
         ]
 
     def select_parameters(self, names: Iterable[str]) -> None:
-        """Set `parameters` to those of the named tensors that are parameters."""
+        """Set `parameters` to the named tensors, leaving out the buffers."""
         known = self.network.parameters
         self.parameters = {name: known[name] for name in names if name in known}
 

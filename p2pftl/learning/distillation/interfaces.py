@@ -110,15 +110,15 @@ class DistillationPolicy(Component, ABC):
         return self
 
     def with_study_labels(self) -> DistillationPolicy:
-        """Return this policy for data whose labels belong to several images (default: as is)."""
+        """Return this policy adapted to labels that cover several images (default: unchanged)."""
         return self
 
     def count_masked_values(self, shared: int, layout: ParameterLayout) -> int:
-        """Return the length of a secure sum for `shared` parameters (default: that number)."""
+        """Return the length of the vector in secure aggregation, by default `shared`."""
         return shared
 
     def with_senders(self, count: int) -> DistillationPolicy:
-        """Return this policy for a run that merges updates of `count` twins (default: as is)."""
+        """Return this policy adapted to merging `count` twins' updates (default: unchanged)."""
         return self
 
     @abstractmethod

@@ -104,7 +104,7 @@ def fit_key_slice_head(
 def estimate_slice_statistics(
     means: Vector, embeddings: Floats, labels: Rows, bags: Bags, classes: int
 ) -> Vector:
-    """Estimate the statistics of all sites' slices from `means`, those of their bags' means.
+    """Estimate slice-level class statistics from `means`, the statistics of mean bag embeddings.
 
     A head of the means alone does not know how slices normally vary within a study, and often
     selects a slice for its anatomy. That variation is taken from one site's negative bags.

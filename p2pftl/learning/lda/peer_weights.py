@@ -34,14 +34,14 @@ MIN_PATIENTS = 3  # the correlation of two points is always 1 or -1
 
 
 class PeerScores(NamedTuple):
-    """A peer's scores for a site's rows [N, outputs], and its patients by class [classes]."""
+    """A peer's scores for local samples [N, outputs], and the peer's patient count per class."""
 
     scores: Floats
     patients: Floats
 
 
 def has_enough_data_to_weight_peers(rows: SiteRows) -> bool:
-    """Return whether usable rows have enough patients, and targets that differ."""
+    """Return whether a site has enough patients, with differing targets, to weight its peers."""
     return len(np.unique(rows.patients)) >= MIN_PATIENTS and bool(np.ptp(rows.targets, 0).any())
 
 
@@ -74,7 +74,7 @@ def compute_peer_weights(rows: SiteRows, own_scores: Floats, peers: Sequence[Pee
 
 
 def _discount_sampling_error(shortfall: Floats, patients: Floats) -> Floats:
-    """Map shortfalls between one standard error and 1 linearly to the range from 0 to 1.
+    """Shrink each peer's deficit in correlation, so that one standard error counts as no deficit.
 
     The best of several noisy correlations is too high. Without this correction, a small site would
     lower the weights of peers that are just like it.

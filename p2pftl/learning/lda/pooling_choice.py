@@ -25,14 +25,14 @@ FLAWLESS_LOSS = 0.01
 
 
 class PoolingChoice(NamedTuple):
-    """The chosen rule, and the losses of the mean and of key slices if they could be compared."""
+    """The chosen slice pooling (mean or key slices), and both losses if they were compared."""
 
     uses_key_slices: bool = False
     losses: tuple[float, ...] = ()
 
 
 def compare_pooling_rules(mean: Sequence[Vector], key_slices: Sequence[Vector]) -> PoolingChoice:
-    """Choose the rule, using only the sites that have scored equally many studies under both.
+    """Choose mean or key-slice pooling, using sites that scored equally many studies with both.
 
     Args:
         mean: each site's result of `sum_log_losses` for the head of the study means

@@ -64,7 +64,7 @@ def fit_private_site_head(
 
 
 def standardise_head(head: LinearHead, rows: SiteRows) -> LinearHead:
-    """Scale a noisy head to logits of unit variance on a site's rows, and correct its bias."""
+    """Scale a noisy head to logits of unit variance on a site's samples, and correct its bias."""
     spread = _measure_spread(head, rows)
     return _centre_between_classes((head[0] / spread, head[1] / spread), rows)
 

@@ -37,19 +37,19 @@ CONSTANT_LABEL_LOGIT = 7.0  # for a label that all training images have, or that
 
 @dataclass(frozen=True)
 class StatisticsFormat:
-    """The blocks of the record of a head with `outputs` outputs."""
+    """The layout of a site's statistics vector (record): one block for each ridge problem."""
 
     kind: TargetKind
     outputs: int
 
     @property
     def blocks(self) -> int:
-        """The number of blocks in a record."""
+        """The number of ridge problems: one per label in multilabel tasks, otherwise one."""
         return self.outputs if self.kind == "labels" else 1
 
     @property
     def classes(self) -> int:
-        """The number of classes in each block."""
+        """The number of classes in each ridge problem."""
         return {"classes": self.outputs, "labels": 2, "values": REGRESSION}[self.kind]
 
     @property
@@ -58,26 +58,26 @@ class StatisticsFormat:
         return self.blocks, self.classes, 1 + len(INVERSE_TEMPERATURES)
 
     def get_block_shapes(self, width: int) -> tuple[tuple[int, ...], ...]:
-        """Return the shapes of the tensors of one block, for embeddings of this width."""
+        """Return the shapes of one ridge problem's statistics, for embeddings of this width."""
         return get_statistics_shapes(self.classes, width + 1 if self.kind == "values" else width)
 
     def split_statistics_into_blocks(self, record: Vector) -> list[Vector]:
-        """Return views of the blocks of a record."""
+        """Split a statistics vector into one view for each ridge problem."""
         return np.split(record, self.blocks)
 
     def combine_blocks_by_pooling_rule(
         self, means: Vector, key_slices: Vector, uses_key_slices: Sequence[bool]
     ) -> Vector:
-        """Return a record that takes each block from the record of its chosen pooling rule."""
+        """Combine statistics vectors, taking each block from that of its chosen pooling rule."""
         return np.where(np.repeat(uses_key_slices, len(means) // self.blocks), key_slices, means)
 
     def count_images(self, record: Vector) -> float:
-        """Return the number of images in the largest block of a record."""
+        """Return the number of images in the largest block of a statistics vector."""
         blocks = self.split_statistics_into_blocks(record)
         return max(float(get_class_counts(block, self.classes).sum()) for block in blocks)
 
     def list_block_labels(self, images: Cohort) -> list[Labels]:
-        """Return the class of each image [N] in each block, or `UNKNOWN`."""
+        """Return the class of each image [N] in each ridge problem, or `UNKNOWN`."""
         if self.kind == "classes":
             return [images.labels]
         targets = images.targets.reshape(len(images), self.outputs).T
@@ -85,7 +85,7 @@ class StatisticsFormat:
         return list(np.where(np.isfinite(targets), classes, UNKNOWN).astype(np.int64))
 
     def fit_heads(self, record: Vector, penalty: Penalty) -> list[LinearHead | None]:
-        """Fit one head to each block. A block without a solution gives None."""
+        """Fit a linear head to each block of statistics, or None to a block without a solution."""
         blocks = self.split_statistics_into_blocks(record)
         return [Ridge(block, self.classes, penalty).fit_head() for block in blocks]
 

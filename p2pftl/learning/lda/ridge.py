@@ -116,7 +116,7 @@ class Ridge:
 
 @dataclass(frozen=True, eq=False)
 class RidgeSolution:
-    """The solution of a `Ridge`. Its scores estimate the targets, and its outputs are the head's.
+    """A solved ridge regression, which gives both target estimates and the head's outputs.
 
     Attributes:
         coefficients: W, [width, outputs]
@@ -226,7 +226,7 @@ def _factorise_and_solve(ridge: Ridge) -> tuple[RidgeSolution, Floats]:
 def _compute_penalty(
     ridge: Ridge, variances: Floats, between_classes: Floats, mean: Floats, images: float
 ) -> tuple[float, Floats]:
-    """Return the number of images that the penalty is worth, and its diagonal per image."""
+    """Return the ridge penalty as an equivalent number of images, and its diagonal per image."""
     penalty = ridge.penalty
     width = len(mean)
     if penalty.shrink is not None:

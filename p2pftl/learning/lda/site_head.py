@@ -41,7 +41,7 @@ MIN_CALIBRATION_PATIENTS = 5  # in each of two classes
 
 @dataclass(frozen=True, eq=False)
 class PeerStatistics:
-    """A peer's statistics, or one block of them.
+    """A peer's class statistics, for all ridge problems or for one of them.
 
     Attributes:
         digest: a hash of the statistics, or empty bytes if none is known
@@ -55,7 +55,7 @@ class PeerStatistics:
     includes_site: bool = False
 
     def select_block(self, record_format: StatisticsFormat, number: int) -> PeerStatistics:
-        """Return one block of a whole record."""
+        """Return the statistics of one ridge problem."""
         digest = self.digest + number.to_bytes(4) if self.digest else b""
         block = record_format.split_statistics_into_blocks(self.statistics)[number]
         return replace(self, statistics=block, digest=digest)
@@ -63,7 +63,7 @@ class PeerStatistics:
 
 @dataclass(frozen=True, eq=False)
 class SiteHead:
-    """The result of weighing a site's peers for one block.
+    """A site's personalised head for one ridge problem, fitted with weighted peer statistics.
 
     Attributes:
         head: the uncalibrated head, or None if the site keeps the shared head
@@ -80,7 +80,7 @@ class SiteHead:
 
 @dataclass(frozen=True, eq=False)
 class LocalData:
-    """A site's training and validation rows, and the statistics of the rows `is_fitted`."""
+    """A site's training and validation samples, and the statistics of those marked `is_fitted`."""
 
     train: SiteRows
     validation: SiteRows
@@ -88,13 +88,13 @@ class LocalData:
     statistics: Vector
 
     def select_evaluation_rows(self) -> tuple[SiteRows, RowMask]:
-        """Return the training rows on which heads are scored, and which of them are fitted."""
+        """Return the training samples used to evaluate heads, and which of them are also fitted."""
         mask = self.train.mask_evaluation_rows()
         return self.train.select_rows(mask), self.is_fitted[mask]
 
 
 def fit_site_head(local: LocalData, shared: Ridge, peers: Mapping[str, PeerStatistics]) -> SiteHead:
-    """Weigh the peers, and solve the ridge of the site's statistics plus the weighted records."""
+    """Weight the peers, and fit a ridge head to the local plus the weighted peer statistics."""
     weights, patients = _weigh_records(local, shared, peers)
     # The site counts once, also if a peer's statistics already include it.
     own_factor = 1 - sum(weights[name] for name, peer in peers.items() if peer.includes_site)

@@ -34,7 +34,7 @@ _CHUNK_ROWS = 2048
 
 @dataclass(frozen=True, eq=False)
 class SiteRows:
-    """One site's rows for one block of its record (see `record_format`).
+    """One site's embeddings and targets, as the rows of one ridge regression problem.
 
     Attributes:
         embeddings: [N, width]
@@ -94,11 +94,11 @@ class SiteRows:
         return replace(self, weights=compute_slice_weights(is_key, self.labels, self.bags))
 
     def get_fitting_sample_weights(self, is_fitted: RowMask) -> Floats:
-        """Return the number of times that each row counts in the statistics of `is_fitted`."""
+        """Return each row's sample weight in the statistics of the rows marked `is_fitted`."""
         return is_fitted * (np.ones(len(is_fitted)) if self.weights is None else self.weights)
 
     def compute_statistics(self, mask: RowMask) -> Vector:
-        """Sum the rows in `mask` whose target is known."""
+        """Compute the class statistics of the rows in `mask` that have a known target."""
         rows = self.embeddings if self.values is None else np.hstack((self.embeddings, self.values))
         known = mask & (self.labels != UNKNOWN)
         return compute_class_statistics(rows, self.labels, self.classes, known, self.weights)
@@ -195,7 +195,7 @@ def compute_held_out_scores(
 def compute_held_out_logits(
     ridge: Ridge, rows: SiteRows, is_fitted: RowMask, weight: float = 1.0
 ) -> Floats:
-    """Return `compute_held_out_scores` as logits. A patient's unique class counts as absent."""
+    """Return leave-one-patient-out logits. A class that only that patient has counts as absent."""
     solution = ridge.solve()
     assert solution is not None
     logits = solution.convert_to_outputs(compute_held_out_scores(ridge, rows, is_fitted, weight))

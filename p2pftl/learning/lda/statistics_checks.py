@@ -132,7 +132,7 @@ def validate_and_detect_poisoning(
 def _select_blocks(
     records: Mapping[str, Vector], record_format: StatisticsFormat, number: int
 ) -> dict[str, Vector]:
-    """Return one block of each record, except from the sites that never give its label."""
+    """Return each site's statistics for one label, except from sites that never annotate it."""
     blocks = {
         site: record_format.split_statistics_into_blocks(record)[number]
         for site, record in records.items()
@@ -143,7 +143,7 @@ def _select_blocks(
 def _check_blocks(
     blocks: Mapping[str, Vector], cache_keys: Mapping[str, tuple[bytes, int]], checks: Checks
 ) -> dict[str, str]:
-    """Return the reason for each site whose block is impossible or has an implausible scale."""
+    """Return why each site with impossible or implausibly scaled statistics is rejected."""
     classes = checks.record_format.classes
     refused = {}
     mean_squares = {}

@@ -27,7 +27,7 @@ WRONG_VARIANCE = "the variance of the noise is not the agreed one"
 
 
 def explain_invalid_sum(total: Floats, classes: int, axes: int, variances: Iterable[float]) -> str:
-    """Return why a sum of releases is impossible, or "" if honest members could have sent it.
+    """Return why honest sites cannot have produced a sum of noisy statistics, or "" if they can.
 
     Args:
         variances: the noise variances that the members' releases can add up to
@@ -48,12 +48,12 @@ def explain_invalid_histogram(total: Floats, variances: Iterable[float]) -> str:
 
 
 def is_expected_noise_variance(variance: float, agreed: Iterable[float]) -> bool:
-    """Return whether a total's noise variance is one of the agreed values, up to rounding."""
+    """Return whether a sum's noise variance equals one of the agreed values, up to rounding."""
     return any(math.isclose(variance, one, rel_tol=1e-3) for one in agreed)
 
 
 def compute_z_scores(total: Floats, classes: int, axes: int) -> dict[str, float]:
-    """Measure by how many standard deviations of its noise a total violates each constraint."""
+    """Measure how far a noisy sum violates each constraint, in standard deviations of its noise."""
     sums, products, counts = unpack_noisy_statistics(total, classes, axes)
     noise = math.sqrt(total[-1]) + ROUNDING * np.abs(counts).max()
     sum_noise = noise / math.sqrt(SUM_SHARE)

@@ -45,7 +45,7 @@ class ReleaseLedger(ABC):
     """
 
     def allows_release(self) -> bool:
-        """Return whether the site's operator lets the twin release any patient now."""
+        """Return whether the site's operator now lets the twin share any patient's statistics."""
         return True
 
     def is_cohort_current(self) -> bool:

@@ -65,7 +65,7 @@ class CandidateImage(NamedTuple):
 
     @property
     def categories(self) -> tuple[str, ...]:
-        """The names of the sets of images with this one whose sum a receiver can isolate."""
+        """The names of this image's groups, such as its class, whose sum a receiver can isolate."""
         if not self.targets and self.bag is not None:
             return self.label, self.label + _SLICES_SUFFIX, _KNOWN_PREFIX + _SLICES_SUFFIX
         if not self.targets:

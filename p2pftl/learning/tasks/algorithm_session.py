@@ -217,7 +217,7 @@ class AlgorithmSession:
         return tensors
 
     def _include_unsampled_twins(self, outgoing: Vector, sampled_share: float) -> None:
-        """Rewrite outgoing values so that their mean over S sampled twins is that over all N.
+        """Adjust sent values so that their mean over the sampled twins equals that over all twins.
 
         Each twin sends the old mean plus S/N times the change of its own value. The server then
         needs no state, and can be one that sees only a secure sum.

@@ -32,7 +32,7 @@ LUNA16_RATES = (0.125, 0.25, 0.5, 1.0, 2.0, 4.0, 8.0)  # false positives per sca
 
 @dataclass(frozen=True)
 class ScanMatches:
-    """The hits and false positives in S scans, as C changes that occur when the threshold falls.
+    """The true and false positives in S scans, stored as C changes along a falling threshold.
 
     Attributes:
         rows: the images of each scan

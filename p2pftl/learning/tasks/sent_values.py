@@ -58,7 +58,7 @@ def build_sent_values_layout(algorithm: LocalAlgorithm, model: ParameterLayout) 
 
 @dataclass(frozen=True)
 class SentValuesExtension(ParameterExtension):
-    """The extension of the vector by the values in `LocalAlgorithm.sends`."""
+    """An extension that appends the values in `LocalAlgorithm.sends` to the parameter vector."""
 
     algorithm: LocalAlgorithm
     prefix = PREFIX

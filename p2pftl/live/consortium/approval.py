@@ -102,7 +102,7 @@ def approve_proposal(site: Site, present: ConsentStore, ask: AskConsent) -> Admi
 
 
 def _describe_ending(site: Site, terms: Terms) -> Iterator[tuple[str, str]]:
-    """Yield the rows that say what leaving the present experiment means."""
+    """Yield table rows that state the consequences of leaving the current experiment."""
     name = terms.name
     if is_federation_over(site, terms):
         yield "follows", f"{name}, which is over"

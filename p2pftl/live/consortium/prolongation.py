@@ -53,7 +53,7 @@ def propose_later_end_date(file: FederationFile, site: Site, days: int) -> date:
 
 
 def find_pending_end_date_proposal(site: Site, terms: Terms) -> Prolongation | None:
-    """Return the prolongation of an experiment that awaits the operator's decision, if any.
+    """Return the proposed later end date that awaits the operator's decision, if any.
 
     Raises:
         P2pftlError: E641 if the stored proposal is damaged
@@ -70,7 +70,7 @@ def find_pending_end_date_proposal(site: Site, terms: Terms) -> Prolongation | N
 
 
 def refuse_later_end_date(site: Site, terms: Terms, prolongation: Prolongation) -> None:
-    """Stop offering a prolongation to the operator. The experiment keeps its agreed end date."""
+    """Decline a proposed later end date, so that the experiment keeps its agreed one."""
     _open_proposals(site, terms).mark_declined(prolongation.number)
 
 
@@ -80,7 +80,7 @@ def _open_proposals(site: Site, terms: Terms) -> ProposalStore:
 
 
 def _check_is_new_date(site: Site, terms: Terms, present: Terms, ends: date) -> None:
-    """Raise E613 if a proposal would ask the sites the same question again."""
+    """Raise E613 if an end date is already proposed or already agreed."""
     pending = find_pending_end_date_proposal(site, terms)
     if pending and pending.ends == ends:
         problem = f"the prolongation of {terms.name} until {ends} is already proposed"

@@ -40,7 +40,7 @@ def decline_experiment(experiment: SiteExperiment) -> list[str]:
 
 
 def close_roster(file: FederationFile, site: Site, late: Collection[str]) -> None:
-    """Let the sums go on without the sites `late`, which `preview_roster_closing` has listed.
+    """Let secure aggregation continue without the sites `late` (see `preview_roster_closing`).
 
     Raises:
         UsageError: E613 if other sites are awaited by now, or any error of the preview
@@ -55,7 +55,7 @@ def close_roster(file: FederationFile, site: Site, late: Collection[str]) -> Non
 
 
 def preview_roster_closing(file: FederationFile, site: Site) -> dict[str, WaitReason]:
-    """Return the sites that closing the roster would leave out, and why each is awaited.
+    """Return the sites that secure aggregation is still waiting for, each with the reason.
 
     Raises:
         UsageError: E642 if the site is not the organiser, E501 if its node has never run, E613 if

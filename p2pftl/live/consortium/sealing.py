@@ -47,7 +47,7 @@ from p2pftl.scenario.schema import Scenario
 
 @dataclass(frozen=True)
 class CohortSealPreview:
-    """A seal that the operator has yet to confirm, with the tables and notes that describe it."""
+    """A cohort that the operator has yet to freeze (seal), with descriptive tables and notes."""
 
     seal: Seal
     classes: Table
@@ -56,7 +56,7 @@ class CohortSealPreview:
 
 
 def preview_cohort_to_seal(experiment: SiteExperiment, *, is_continuous: bool) -> CohortSealPreview:
-    """List the patients that an experiment has now, without sealing or charging them.
+    """List an experiment's current patients, without freezing the cohort or spending any budget.
 
     Raises:
         P2pftlError: E643 before approval, E613 if the cohort cannot be sealed now, or any error of
@@ -102,7 +102,7 @@ def _check_can_seal(experiment: SiteExperiment, *, is_continuous: bool) -> None:
 
 
 def _list_obstacles(experiment: SiteExperiment) -> Iterator[tuple[str, str]]:
-    """Yield (problem, fix) for each reason why an approved experiment cannot be sealed."""
+    """Yield (problem, fix) for each reason why an approved experiment's cohort cannot be sealed."""
     site = experiment.site
     terms = experiment.terms
     if experiment.is_declined:

@@ -245,12 +245,15 @@ def check_terms(file: FederationFile, site: Site) -> None:
         weights = [paths.pop(key) for key in _WEIGHTS_KEYS if key in paths]
         if weights != [SOURCE_WEIGHTS]:
             raise _refuse_terms(
-                file, "the scenario starts from other weights than the federation terms state"
+                file, "the scenario's initial weights differ from those in the federation terms"
             )
     for path, text in paths.items():
         if text not in file.terms.files or path[0] == "data":
             key = ".".join(map(str, path))
-            raise _refuse_terms(file, f"the scenario key {key} names a file at this site")
+            raise _refuse_terms(
+                file,
+                f"the scenario key {key} names a file at this site, which a federation may not do",
+            )
 
     def refuse(problem: str, fix: str) -> UsageError:
         return UsageError(codes.SITE_LIMIT, problem, where=str(site.folder / "site.yaml"), fix=fix)

@@ -27,7 +27,7 @@ R = TypeVar("R", bound=StrictModel)
 
 
 class Seal(StrictModel):
-    """The cohort that the operator has cleared for an experiment's private releases.
+    """The frozen set of patients whose noisy statistics the operator lets an experiment share.
 
     Attributes:
         digests: for each twin, a hash of every series or image together with its label
@@ -64,11 +64,11 @@ class DecisionStore:
         self._write("declined", declined)
 
     def read_cohort_seal(self) -> Seal | None:
-        """Return the latest seal, or None if the cohort is not sealed."""
+        """Return the operator's latest approval of the cohort (seal), or None if there is none."""
         return _read_record(self._locate("seal"), Seal)
 
     def record_cohort_seal(self, seal: Seal) -> None:
-        """Replace the seal."""
+        """Store the operator's approval of the cohort (seal), replacing any earlier one."""
         self._write("seal", seal)
 
     def read_extended_end_date(self) -> Prolongation | None:

@@ -100,7 +100,7 @@ class ProposalStore:
         return DecisionStore(self._site_folder, experiment_key).is_declined
 
     def mark_declined(self, number: int) -> None:
-        """Stop offering the proposal with this number to the operator. It is still passed on."""
+        """Stop offering this proposal to the operator, but keep forwarding it to other sites."""
         with translate_disk_errors("the proposal"):
             write_atomically(self._declined_file, str(number), durable=True)
 

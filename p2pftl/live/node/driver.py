@@ -242,7 +242,7 @@ class ParticipantDriver:
                 await self.host.call(Host.run, (), int)  # raises if the process has died
 
     async def _follow_release(self) -> StatisticsSharingProgress | None:
-        """Ask the host how far the release of statistics is, and publish any change at once."""
+        """Fetch the twin's progress in sharing its statistics, and publish any change at once."""
         release = await self._wait_for_disk(lambda: self.host.call(Host.report_sharing_progress))
         if release and release.status != self._release:
             self._release = release.status
@@ -362,7 +362,7 @@ class ParticipantDriver:
         return step
 
     def _record_unreported_sums(self, round: int) -> None:
-        """Record the sums whose events were lost in a crash just after storing the total."""
+        """Log secure sums whose events were lost in a crash just after the result was stored."""
         sizes = Counter(len(roster.members) for roster in self.completed_sums)
         for size in (sizes - self.accumulator.sum_sizes).elements():
             self._record(

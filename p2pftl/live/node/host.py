@@ -156,7 +156,7 @@ class Host:
         return is_called or not self._has_trained, ""
 
     def report_sharing_progress(self) -> StatisticsSharingProgress | None:
-        """Return the twin's part in releasing batches of statistics, or None if there are none."""
+        """Return the twin's progress in sharing batches of statistics, or None if it has none."""
         has_new_data = self._follow_seal()
         status = StatisticsSharingStatus(cohort=self._seal.state if self._seal else "ready")
         if self._batch_sum is None:
@@ -179,7 +179,7 @@ class Host:
         )
 
     def _follow_seal(self) -> bool:
-        """Apply the operator's latest seal, and return whether no round has used it yet."""
+        """Apply the latest cohort approval (seal), and return whether no round has used it yet."""
         if self._seal is None:
             return False
         self._seal.refresh()
@@ -223,7 +223,7 @@ class Host:
     def set_members(
         self, ring: KeyRing, max_samples: Mapping[str, int], awaited: frozenset[str]
     ) -> None:
-        """Update all participants' public keys and sample limits, and whom a sum waits for."""
+        """Update all public keys and sample limits, and the twins that a secure sum waits for."""
         self.peer.keys.ring = ring
         settings = replace(self.peer.settings, max_samples=max_samples)
         if self._batch_sum:

@@ -41,7 +41,7 @@ def build_network_view(
 
 
 def _list_completed_sums(node: Node) -> tuple[tuple[str, ...], ...]:
-    """Return the sites in each completed sum. The twin of a removed site stands for itself."""
+    """Return the sites in each completed secure sum, using the twin's name for a removed site."""
     rosters = max((driver.completed_sums for driver in node.drivers.values()), key=len, default=())
     sites = {twin: card.site for card in node.members.listed.cards for twin in card.seats}
     return tuple(

@@ -137,7 +137,7 @@ class Node:
             if self.board.is_copy:
                 problem = f"another node runs with the same keys as {self.site.config.name}"
                 fix = "run only one copy of a site; if you made none, run p2pftl site renew"
-                raise UsageError(codes.SITE_RUNS_TWICE, f"{problem}, so this one stops", fix=fix)
+                raise UsageError(codes.SITE_RUNS_TWICE, f"{problem}, so this node stops", fix=fix)
             if self.members.cards != self._known_cards:
                 self._apply_members()
             self._follow_decline()

@@ -43,7 +43,7 @@ class PresenceTracker:
         return [card for card in listed.cards if card.seats and card.site not in released]
 
     def find_awaited_twins(self) -> frozenset[str]:
-        """Return the participants of `list_awaited_cards`."""
+        """Return the participants at the sites that have neither declined nor been excused."""
         return frozenset(name for card in self.list_awaited_cards() for name in card.seats)
 
     def list_unfinished_twins(self) -> list[str]:

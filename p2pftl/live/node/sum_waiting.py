@@ -42,7 +42,7 @@ def format_awaited_sites(awaited: Mapping[str, WaitReason]) -> str:
 
 
 class SecureSumWaitStatus(StrictModel):
-    """What the next release of class statistics waits for, as one node sees it.
+    """The reasons why the next sharing of class statistics is waiting, as one node sees them.
 
     Attributes:
         awaited: why each site holds the release up
@@ -115,7 +115,7 @@ class SecureSumWaitStatus(StrictModel):
 
 
 def get_secure_sum_wait_status(presence: PresenceTracker) -> SecureSumWaitStatus:
-    """Return what the next release waits for. It is not blocked in other kinds of federation."""
+    """Return why the next sharing of class statistics is waiting, or else an empty status."""
     outline = presence.outline
     releases = _list_releases(presence)
     has_sum = any(release.sums for release in releases.values())
@@ -164,7 +164,7 @@ def _list_releases(presence: PresenceTracker) -> dict[str, StatisticsSharingStat
 
 
 def _find_wait_for_seals(presence: PresenceTracker) -> SecureSumWaitStatus:
-    """Return the wait in a federation where each site releases alone, with the whole noise."""
+    """Return the awaited sites if each site shares noisy statistics alone, with no secure sum."""
     awaited: dict[str, WaitReason] = {}
     for card in presence.list_awaited_cards():
         reason = _explain_site(presence, card)
@@ -223,7 +223,7 @@ def _find_broken_links(presence: PresenceTracker, cards: list[SiteCard]) -> list
 
 @dataclass(frozen=True)
 class StatisticsSharingProgress:
-    """A twin's part in the release of class statistics, as its host reports it between rounds.
+    """A twin's progress in sharing class statistics, as its host reports it between rounds.
 
     Attributes:
         needs_round: whether the twin's model still lacks a total, see `needs_another_round`
@@ -236,7 +236,7 @@ class StatisticsSharingProgress:
 
 
 class SecureSumScheduler:
-    """Decides for one twin whether a round could bring its sum any further.
+    """A scheduler that lets a twin run a round only if that could advance its secure sum.
 
     Attempts that fail for no visible reason are repeated after pauses that double.
     """
@@ -270,7 +270,7 @@ class SecureSumScheduler:
         return is_due
 
     def should_give_up(self, progress: StatisticsSharingProgress) -> bool:
-        """Return whether others have finished, and can give this twin no total any more."""
+        """Return whether others have finished, so the twin can no longer obtain a secure sum."""
         presence = self._presence
         if progress.status.sums or not self._has_asked_finished_twins:
             return False
@@ -281,7 +281,7 @@ class SecureSumScheduler:
         return are_all_done or not progress.status.open_sum
 
     def should_resume_rounds(self, now: float, progress: StatisticsSharingProgress) -> bool:
-        """Return whether an idle twin should start a cycle to complete or fetch a sum."""
+        """Return whether an idle twin should run more rounds to complete or fetch a secure sum."""
         presence = self._presence
         own = progress.status
         if not presence.outline.secure_sum:

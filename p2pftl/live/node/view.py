@@ -79,7 +79,7 @@ class NetworkView(StrictModel):
     completed_sums: tuple[tuple[str, ...], ...] = ()
 
     def describe_completed_sums(self) -> str:
-        """Say how many sums are complete and who is in the latest, or return "" for none."""
+        """Describe the number of completed secure sums and the latest one's sites, or return ""."""
         if not self.completed_sums:
             return ""
         sites = ", ".join(self.completed_sums[-1])

@@ -29,7 +29,7 @@ INSERT INTO matches SELECT series, key, fits, heir() FROM old_instances;
 def migrate_site_wide_cohort(
     database: sqlite3.Connection, folder: Path, schema: str, heir: str
 ) -> None:
-    """Give the cohort and models of an old store to the experiment `heir`.
+    """Assign the cohort and models of an old-format study store to the experiment `heir`.
 
     A current store is left unchanged. After a crash, the next call completes the migration.
 

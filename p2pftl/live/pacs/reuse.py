@@ -53,7 +53,7 @@ def _reads_description(rules: IntakeRules) -> bool:
 
 
 def _check_text_conditions(rules: IntakeRules, old_rules: IntakeRules) -> None:
-    """Raise E613 if the earlier verdicts do not tell whether a series' description fits."""
+    """Raise E613 if changed series rules need descriptions that the stored images lack."""
     conditions = replace(rules.series, pick="all"), rules.kernels
     old_conditions = replace(old_rules.series, pick="all"), old_rules.kernels
     if _reads_description(rules) and conditions != old_conditions:
@@ -63,7 +63,7 @@ def _check_text_conditions(rules: IntakeRules, old_rules: IntakeRules) -> None:
 
 
 def _select_study(store: StudyStore, study: str, earlier: str, rules: IntakeRules) -> None:
-    """Add a study's series to the cohort, with the verdicts of this experiment's rules."""
+    """Add a study's series to the cohort, and record which match this experiment's rules."""
     # Reading headers is slow, so it happens before the index is locked.
     matches = list(_match_stored_images(store, study, earlier, rules))
     with store.transaction():

@@ -108,7 +108,7 @@ class LiveScannerLink:
         self._data = CurrentData()
 
     def restrict_to_sealed_cohort(self, digests: frozenset[bytes] | None) -> None:
-        """Use exactly the series with these digests as one batch, or with None any series."""
+        """Use exactly the series with these hashes as one batch, or any series if given None."""
         if digests != self._sealed:
             self._sealed = digests
             self._version = None

@@ -26,7 +26,7 @@ SELECT name, epsilon, delta, delta > 0 AND mechanism = '' AND EXISTS (
 
 
 class ReleaseCost(NamedTuple):
-    """The guarantee of one release for each of its patients."""
+    """The privacy cost (epsilon, delta) that one data release charges to each of its patients."""
 
     epsilon: float
     delta: float
@@ -68,7 +68,7 @@ def fits_budget(costs: Sequence[ReleaseCost], epsilon: float, delta: float) -> b
 
 
 def find_reporting_delta(costs: Sequence[ReleaseCost]) -> float:
-    """Return the delta at which a total is comparable with the epsilons of its releases."""
+    """Return the delta at which to report a composed epsilon, for comparison with its parts."""
     gaussian = max((cost.delta for cost in costs if cost.is_gaussian), default=0.0)
     return gaussian + math.fsum(cost.delta for cost in costs if not cost.is_gaussian)
 

@@ -25,7 +25,7 @@ SealState = Literal["unsealed", "outdated", "ready"]
 
 @dataclass
 class CohortSealTracker:
-    """Follows the operator's seal for one running twin.
+    """A tracker of the cohort that the operator has approved (sealed) for one running twin.
 
     Attributes:
         at_start: the seal from before the node read its files
@@ -52,15 +52,15 @@ class CohortSealTracker:
 
     @property
     def has_changed(self) -> bool:
-        """Whether a new seal waits for the next round."""
+        """Whether the operator has sealed a new cohort that the next round will use."""
         return self.state == "ready" and self.latest != self.in_use
 
     def refresh(self) -> None:
-        """Read the seal again. Call this between rounds."""
+        """Reload the operator's cohort approval (seal) from disk. Call this between rounds."""
         self.latest = self.decisions.read_cohort_seal()
 
     def begin_round(self) -> None:
-        """Put the latest seal in use, once the twin has loaded its data."""
+        """Start using the latest sealed cohort, once the twin has loaded its data."""
         self.in_use = self.latest if self.state == "ready" else None
 
     def allows_release(self) -> bool:
@@ -68,12 +68,12 @@ class CohortSealTracker:
         return self.in_use is not None and not self.decisions.is_declined
 
     def is_current(self) -> bool:
-        """Return whether the current round uses the seal that is on disk now."""
+        """Return whether the current round uses the most recently sealed cohort."""
         return self.in_use is not None and self.in_use == self.decisions.read_cohort_seal()
 
 
 def get_sealed_data_hashes(seal: Seal | None, twin: str) -> frozenset[bytes] | None:
-    """Return the digests of the data that a seal clears for a twin, or None if it clears all."""
+    """Return the hashes of a twin's data that the operator has approved, or None if all are."""
     if seal is None or twin not in seal.digests:
         return frozenset()
     return None if seal.is_continuous else seal.digests[twin]
@@ -92,7 +92,7 @@ def hash_samples(site: Site, catalogue: Catalogue) -> list[bytes]:
 def keep_sealed_samples(
     site: Site, twin: str, catalogue: Catalogue, shard: Shard
 ) -> tuple[Catalogue, Shard]:
-    """Remove the images that a folder or table has gained since its seal, if it has one.
+    """Remove the images that were added to a folder or table after its cohort was sealed.
 
     Raises:
         UsageError: E640 if none of the sealed images is left

@@ -304,7 +304,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
 
     @property
     def _candidates(self) -> dict[int, LdaLearner]:
-        """The learner of each statistics record that the twin's current labels call for."""
+        """The learner of each candidate pooling rule: study means and, if used, key slices."""
         learner = self.learner
         has_published = (self.twin.name, KEY_STATISTICS) in self.store.records  # keep it up to date
         if isinstance(learner, StudyLdaLearner) and (
@@ -612,7 +612,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
         )
 
     def _collect_losses(self, part: int) -> dict[str, Vector]:
-        """Return the held-out losses of one candidate, from the twins whose record is used."""
+        """Return one pooling rule's held-out losses, from the twins whose statistics are used."""
         accepted = self._pool_statistics(part)[0].weights
         return {
             name: record.values[BASIS_VALUES:].reshape(self._loss_shape)[self._parts.index(part)]
@@ -666,7 +666,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
         return install_shared_head(self.twin, learner, total, temperatures)
 
     def _combine_peers(self, parts: Sequence[int]) -> dict[str, PeerStatistics]:
-        """Return the other twins' records, with each block from the record that `parts` names."""
+        """Return the peers' statistics, taking each block from the pooling rule in `parts`."""
         if len(set(parts)) == 1:
             return self._list_peers(parts[0])
         candidates = [*map(self._list_peers, self._parts)]
@@ -683,7 +683,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
         return peers
 
     def _list_peers(self, part: int) -> dict[str, PeerStatistics]:
-        """Return the accepted records of the other twins."""
+        """Return the accepted class statistics of the other twins."""
         records = self.store.select_by_type(part)
         return {
             name: PeerStatistics(records[name].values, records[name].stamp[1], cap)

@@ -105,11 +105,11 @@ class ClassStatisticsInput(SecureSumInput):
         return get_other_twins_statistics(self.twin, shared.learner, is_member=is_member)
 
     def _list_records(self, total: Total) -> Sequence[Vector]:
-        """Return the records of class statistics in a total."""
+        """Return the class statistics vectors contained in the result of a secure sum."""
         return [total.values]
 
     def explain_invalid_sum(self, total: Total) -> str:
-        """Return why honest members could not have produced a total, or "" if they could."""
+        """Return why honest twins cannot have produced a secure sum's result, or "" if they can."""
         twin = self.twin
         roster = total.roster
         if roster not in self._problems:
@@ -122,7 +122,7 @@ class ClassStatisticsInput(SecureSumInput):
         return self._problems[roster]
 
     def _drop_impossible_totals(self, now: float, totals: tuple[Total, ...]) -> tuple[Total, ...]:
-        """Return the totals that honest members could have produced, and report the others."""
+        """Return the secure sums that honest twins could have produced, and report the others."""
         twin = self.twin
         refused = []
         for total in totals:
@@ -136,14 +136,14 @@ class ClassStatisticsInput(SecureSumInput):
 
 
 def sum_batch_statistics(totals: Sequence[Total]) -> Vector:
-    """Add up the totals of one or more batches."""
+    """Add up the secure-sum results of one or more batches of patients."""
     return weighted_sum([one.values for one in totals], [1.0] * len(totals))
 
 
 def report_validated_sums(
     twin: Twin, now: float, members: Iterable[str], refused: Iterable[str]
 ) -> None:
-    """Report whose statistics a twin's shared head uses, and why any totals are left out."""
+    """Report whose statistics a twin's shared head uses, and why any secure sums were rejected."""
     twin.emit(
         events.TotalsChecked(
             t=now,
@@ -167,7 +167,7 @@ def find_releasable_images(twin: Twin) -> RowMask:
 def get_other_twins_statistics(
     twin: Twin, learner: LdaLearner, *, is_member: bool
 ) -> dict[str, PeerStatistics]:
-    """Return the sum of the other twins' releases as a twin's only peer.
+    """Return the summed statistics of the other twins, treated as a single peer.
 
     Args:
         is_member: whether the twin's own releases are part of the sum that it holds
@@ -187,7 +187,7 @@ def compute_batch(twin: Twin, rows: RowMask, noise_share: float) -> Values:
 
 
 def apply_attacks(twin: Twin, record: npt.NDArray[Any]) -> Vector:
-    """Return the record as a scripted attacker forges it, or unchanged for an honest twin."""
+    """Return the statistics as forged by a simulated attacker, or unchanged for an honest twin."""
     learner = cast(LdaLearner, twin.task)
     if not learner.policy.compares_pooling:
         return twin.attack_hooks.forge_outgoing_model(record)

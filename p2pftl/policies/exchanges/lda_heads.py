@@ -20,7 +20,7 @@ HeadRule = Literal["best", "shared"]
 
 
 class SharedHead(NamedTuple):
-    """The head and temperature of each block, a hash for twins to compare, and their learner."""
+    """The heads fitted to all twins' statistics, with their temperatures, hash and learner."""
 
     heads: Sequence[LinearHead | None]
     temperatures: Sequence[float]
@@ -29,14 +29,14 @@ class SharedHead(NamedTuple):
 
     @property
     def mean_temperature(self) -> float:
-        """The geometric mean of the temperatures of the blocks."""
+        """The geometric mean of the heads' softmax temperatures."""
         return geometric_mean(self.temperatures)
 
 
 def install_shared_head(
     twin: Twin, learner: LdaLearner, total: Vector | None, temperatures: Sequence[float] = ()
 ) -> SharedHead:
-    """Give a twin the head of the summed records, or that of its own images if `total` is None.
+    """Give a twin the head fitted to the summed statistics, or to its own if `total` is None.
 
     Args:
         temperatures: the federation's temperature for each block. Without them, the twin
@@ -66,7 +66,7 @@ def install_site_head(
     shared: SharedHead,
     list_peers: Callable[[], Mapping[str, PeerStatistics]],
 ) -> None:
-    """At the end of a training cycle, replace the shared head by that of the weighted records."""
+    """Replace the shared head by one fitted with weighted peers, at the end of a training cycle."""
     learner = shared.learner
     number = twin.get_round().number
     if rule == "shared" or twin.settings.partners.chooses_none:

@@ -38,7 +38,7 @@ class SliceSelector:
     studies: int = 0
 
     def advance(self, twin: Twin, means: Vector, key_slices: Vector) -> SliceSelector:
-        """Return the selector for the next round, given the summed statistics of both rules."""
+        """Return the next round's slice selector, given both pooling rules' summed statistics."""
         learner = cast(LdaLearner, twin.task)
         studies = zlib.crc32(means.data)
         passes = self.passes if studies == self.studies else 0
@@ -57,7 +57,7 @@ class SliceSelector:
 
 
 def report_pooling_choices(twin: Twin, now: float, choices: Sequence[PoolingChoice]) -> None:
-    """Report the pooling rule that a twin has chosen for each block of its record."""
+    """Report whether a twin chose mean or key-slice pooling, for each block of its statistics."""
     learner = cast(LdaLearner, twin.task)
     data = twin.get_data()
     names = (learner.base.cohort("train", data) or learner.base.cohort("test", data)).target_names

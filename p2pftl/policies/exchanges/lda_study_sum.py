@@ -47,7 +47,7 @@ VETO_RANGE = 2.0 ** (52 - FRACTION_BITS)  # a larger float64 would not hide the 
 
 
 class SummedStudyStatistics(NamedTuple):
-    """The parts of a total. `losses` has the shape [rules, blocks, classes, 1 + temperatures]."""
+    """A secure sum's result in parts; `losses` is [rules, blocks, classes, 1 + temperatures]."""
 
     means: Vector
     key_slices: Vector
@@ -55,7 +55,7 @@ class SummedStudyStatistics(NamedTuple):
     is_vetoed: bool
 
     def choose_pooling(self) -> list[PoolingChoice]:
-        """Choose the rule of each block. Equal losses mean that no site could score its studies."""
+        """Choose mean or key-slice pooling per block. Equal losses mean no site could score."""
         return [
             PoolingChoice()
             if self.is_vetoed or np.array_equal(mean, key_slices)
@@ -140,7 +140,7 @@ class StudyStatisticsInput(ClassStatisticsInput):
         return [parts.means] if parts.is_vetoed else [parts.means, parts.key_slices]
 
     def _add_usable_totals(self, totals: Sequence[Total]) -> SummedStudyStatistics:
-        """Add up the totals that are neither vetoed nor impossible. Without any, return zeros."""
+        """Add up the secure sums that are neither vetoed nor invalid, or else return zeros."""
         values = np.zeros(self.get_vector_length(0), np.float32)
         for total in totals:
             is_vetoed = self._split_total(total.values).is_vetoed
@@ -185,6 +185,6 @@ class StudyStatisticsInput(ClassStatisticsInput):
 
 
 def _draw_veto(length: int, twins: int) -> Values:
-    """Draw secret uniform numbers that are far larger than statistics, but fit a secure sum."""
+    """Draw large secret random numbers that spoil part of a secure sum without overflowing it."""
     integers = np.frombuffer(secrets.token_bytes(8 * length), np.int64)
     return integers / 2.0**63 * min(VETO_RANGE, MAX_TOTAL / (2 * twins))

@@ -72,7 +72,7 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
 
     @property
     def fits_key_slices(self) -> tuple[bool, ...]:
-        """Whether each block is fitted to key slices, and not to the means of studies."""
+        """Whether each head is fitted to key slices rather than to mean study embeddings."""
         return (False,) * self.record_format.blocks
 
     @property
@@ -86,7 +86,7 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         return None
 
     def get_settings(self, data: CurrentData) -> LdaSettings:
-        """Return the settings for the current data, which a PACS node lacks when it is planned."""
+        """Return the LDA settings, adapted to whether the current labels cover whole studies."""
         has_bags = bool(self.base.cohort("train", data).bags)
         return replace(self.policy, has_studies=True) if has_bags else self.policy
 
@@ -106,7 +106,7 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
     def read_rows(
         self, vector: Vector, split: str, round: int, data: CurrentData, mask: RowMask | None = None
     ) -> list[SiteRows]:
-        """Return the rows of a split, which may be empty, for each block of the record.
+        """Return a split's embeddings and targets, possibly empty, for each ridge problem.
 
         All statistics, peer weights and temperatures are computed from these rows.
 
@@ -123,7 +123,7 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
     def read_images(
         self, vector: Vector, split: str, round: int, data: CurrentData
     ) -> list[SiteRows]:
-        """Return one row for each image of a split, for each block of the record."""
+        """Return the embedding and target of each image of a split, for each ridge problem."""
         images = self.base.cohort(split, data)
         embeddings = np.empty((0, get_last_weight_shape(self.base.layout)[1]))
         if len(images):
@@ -142,7 +142,7 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         ]
 
     def read_local_data(self, vector: Vector, round: int, data: CurrentData) -> list[LocalData]:
-        """Return each block's rows and local statistics, including images that are not shared."""
+        """Return each ridge problem's samples and statistics, including unshared images."""
         images = self.read_images(vector, "train", round, data)
         is_finite = np.asarray(np.isfinite(images[0].embeddings).all(1))
         train = [block.select_rows(is_finite).average_bags() for block in images]
@@ -156,7 +156,7 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         ]
 
     def _sum_rows(self, vector: Vector, round: int, data: CurrentData, mask: RowMask) -> Vector:
-        """Return the record of the training images in `mask`."""
+        """Return the class statistics of the training images in `mask`."""
         images = self.read_images(vector, "train", round, data)
         blocks = (block.select_rows(mask).average_bags() for block in images)
         return np.concatenate([rows.compute_statistics(rows.labels != UNKNOWN) for rows in blocks])
@@ -164,7 +164,7 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
     def _sum_frozen_rows(
         self, vector: Vector, round: int, data: CurrentData, mask: RowMask
     ) -> Vector:
-        """Return `_sum_rows` of frozen features, cached while the images stay the same."""
+        """Return the class statistics of frozen features, cached while the images stay the same."""
         compute = partial(self._sum_rows, vector, round, data, mask)
         return self._get_or_compute("sums", self.base.cohort("train", data), [mask], compute)
 
@@ -183,7 +183,7 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
     def apply_chosen_pooling(
         self, vector: Vector, split: str, data: CurrentData, round: int
     ) -> CurrentData:
-        """Return `data` with the bags of `find_bags` in one split, for the task to score."""
+        """Return `data` with the head's slice pooling applied to one split, ready for scoring."""
         if not (bags := self.find_bags(vector, split, data, round)):
             return data
         cohort = replace(self.base.cohort(split, data), bags=bags)
@@ -272,7 +272,7 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
     def choose_local_pooling_learner(
         self, vector: Vector, round: int, data: CurrentData
     ) -> LdaLearner:
-        """Return the learner of the pooling rules that the twin's own patients favour."""
+        """Return the learner with the slice pooling that works best on the twin's own patients."""
         return self
 
     # ------------------------------------------------------------------ values that are sent
@@ -304,17 +304,17 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
     def _read_sent_rows(
         self, vector: Vector, round: int, data: CurrentData, is_sent: RowMask
     ) -> list[tuple[SiteRows, RowMask]]:
-        """Return each block's rows of the sent images, and which of them are in the record."""
+        """Return each ridge problem's rows of shared images, and which are in the statistics."""
         blocks = self.read_rows(vector, "train", round, data, is_sent)
         return [(rows, rows.labels != UNKNOWN) for rows in blocks]
 
     def compute_own_statistics(self, vector: Vector, round: int, data: CurrentData) -> Vector:
-        """Return the record of the training images that may be shared."""
+        """Return the class statistics of the training images that may be shared."""
         sum_rows = self._sum_frozen_rows if self._is_frozen(round) else self._sum_rows
         return sum_rows(vector, round, data, self._mask_sent_images(data))
 
     def compute_frozen_statistics(self, vector: Vector, round: int, data: CurrentData) -> Vector:
-        """Return `compute_own_statistics` of frozen features, cached between rounds."""
+        """Return the shareable class statistics of frozen features, cached between rounds."""
         images = self.base.cohort("train", data)
         compute = partial(self.compute_own_statistics, vector, round, data)
         return self._get_or_compute("statistics", images, [], compute)
@@ -352,7 +352,7 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         return self._get_or_compute("losses", images, [total, is_sent], measure_blocks)
 
     def measure_local_losses(self, vector: Vector, round: int, data: CurrentData) -> Vector:
-        """Return `measure_losses` for the local head, which are never sent."""
+        """Return the local head's leave-one-patient-out log losses, which are never sent."""
         losses = [
             self._measure_block_losses(local.train, local.is_fitted, local.statistics, 1.0, data)
             for local in self.read_local_data(vector, round, data)
@@ -387,7 +387,7 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         return self._sum_rows(vector, round, data, rows).astype(np.float64)
 
     def explain_invalid_sum(self, total: Vector, noise_shares: Iterable[float]) -> str:
-        """Return why no patients could have produced a sum of batches, or "" if some could.
+        """Return why summed statistics cannot come from real patients, or "" if they can.
 
         Args:
             noise_shares: the possible sums of the members' `noise_share`
@@ -433,7 +433,7 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
     def fit_site_heads(
         self, vector: Vector, round: int, data: CurrentData, peers: Mapping[str, PeerStatistics]
     ) -> list[SiteHead]:
-        """Weigh the peers and fit the twin's heads, unless records and images are unchanged.
+        """Weight the peers and fit the twin's heads, unless statistics and images are unchanged.
 
         Args:
             vector: the model with the shared head, and the sum of all records
@@ -458,7 +458,7 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
     def subtract_own_statistics(
         self, vector: Vector, round: int, data: CurrentData, released: RowMask
     ) -> PeerStatistics:
-        """Return the sum in `vector` as one peer, if possible without the twin's own images.
+        """Return the summed statistics as one peer, minus the twin's own contribution if possible.
 
         That is impossible if the released patients' images or labels have changed.
         """

@@ -140,7 +140,7 @@ class PrivateLdaLearner(LdaLearner):
         return [self._fit_noisy_head(self.split_vector(vector)[1], fitted)]
 
     def _fit_noisy_head(self, total: Vector, rows: SiteRows) -> LinearHead | None:
-        """Fit a head to a sum of releases and scale it to the site's rows, or return None."""
+        """Fit a head to summed noisy statistics and scale it to local samples, or return None."""
         assert self.projection is not None
         if not total.any():
             return None
@@ -152,13 +152,13 @@ class PrivateLdaLearner(LdaLearner):
         return head if np.isfinite(head[0]).all() else None
 
     def fit_public_head(self, total: Vector) -> LinearHead:
-        """Fit a head to a sum of releases, without reading the twin's images."""
+        """Fit a head to summed noisy statistics, without reading the twin's images."""
         assert self.projection is not None
         classes = self.record_format.classes
         return private.fit_public_head(total.astype(np.float64), classes, self.projection)
 
     def build_public_model_vector(self, total: Vector) -> Vector:
-        """Return the parameters of the initial network with the public head of `total`."""
+        """Return the initial parameters with a head fitted to the noisy statistics `total`."""
         initial = np.concatenate((self.base.initial_parameters(), total))
         return replace_head(initial, self.fit_public_head(total), self.base.layout)
 

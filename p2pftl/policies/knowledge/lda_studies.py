@@ -33,7 +33,7 @@ from p2pftl.policies.knowledge.lda_learner import LdaLearner
 
 @dataclass(frozen=True)
 class KeySliceLearner(LdaLearner):
-    """Learner of the key slices of positive studies against all slices of negative studies.
+    """A learner that separates key slices of positive studies from all slices of negative ones.
 
     Attributes:
         selectors: by block, the head that selects the key slices. For other blocks, one is fitted
@@ -92,7 +92,7 @@ class KeySliceLearner(LdaLearner):
     def _release_key_slices(
         self, blocks: Sequence[SiteRows], data: CurrentData, is_sent: RowMask
     ) -> list[RowMask]:
-        """Select each block's key slices among the sent images, as far as the ledger allows."""
+        """Select key slices among the shared images, as far as the privacy ledger allows."""
         images = self.base.cohort("train", data)
         masks = self._mask_key_slices(blocks, data)
         if not (images.bags and is_sent.any()):
@@ -126,7 +126,7 @@ class KeySliceLearner(LdaLearner):
 
 @dataclass(frozen=True)
 class StudyLdaLearner(LdaLearner):
-    """Learner that fits study means, and scores studies by the rule that its vector stores."""
+    """A learner that fits mean study embeddings, and scores with the pooling in its vector."""
 
     def can_use_key_slices(self, data: CurrentData) -> bool:
         """Return whether the current labels belong to studies that can have key slices."""
@@ -136,7 +136,7 @@ class StudyLdaLearner(LdaLearner):
     def make_key_slice_learner(
         self, selectors: Mapping[int, LinearHead] | None = None
     ) -> KeySliceLearner:
-        """Return the learner of the second candidate, for the same twin."""
+        """Return a learner for the same twin that fits key slices instead of study means."""
         return KeySliceLearner(
             self.base,
             self.policy,

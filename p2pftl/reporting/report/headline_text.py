@@ -73,14 +73,14 @@ def classify_difference(difference: Sequence[Any], metric: Metric) -> str:
 
 
 def format_gain_title(baseline: str, metric: Metric) -> str:
-    """Return the title of a gain. For an error, a negative difference is an improvement."""
+    """Return the title of a difference to a baseline. For error metrics, negative is better."""
     if metric.higher_is_better:
         return GAIN_TITLES[baseline]
     return f"difference from {BASELINE_TITLES[baseline]}"
 
 
 def describe_scope(headline: Headline, state: RunState) -> str:
-    """Describe which models the headline scores on which patients."""
+    """Describe which models and which patients the run's main score is based on."""
     patients = "patients" if state.facts.split_unit == "patient" else "images"
     site = "honest site" if state.attackers else "site"
     if state.site:
@@ -96,7 +96,7 @@ def describe_scope(headline: Headline, state: RunState) -> str:
 
 
 def list_headline_lines(headline: Headline, state: RunState) -> Iterator[str]:
-    """Yield the headline and its gains as lines for the terminal."""
+    """Yield terminal lines with the run's main score and its gain over each baseline."""
     if headline.score is None:
         return
     metric = headline.metric
@@ -113,7 +113,7 @@ def list_headline_lines(headline: Headline, state: RunState) -> Iterator[str]:
 
 
 def list_other_test_scores(summary: SummaryDict) -> Iterator[str]:
-    """Yield the scores on test sets that the headline does not cover, such as a backdoor's."""
+    """Yield the scores on test sets other than the main one, such as a backdoor test set."""
     headline = read_headline_score(summary)
     for metric in read_metrics(summary).leading_on_all_tests:
         value = summary["mean"].get(metric.key)
@@ -122,7 +122,7 @@ def list_other_test_scores(summary: SummaryDict) -> Iterator[str]:
 
 
 def describe_gain_over_baseline(headline: Headline, baseline: str) -> str:
-    """Compare the headline with a baseline in one sentence, or return "" without that gain."""
+    """Compare the main score with a baseline in one sentence, or return "" if there is none."""
     if not (gain := headline.gains.get(baseline)):
         return ""
     title = BASELINE_TITLES[baseline]

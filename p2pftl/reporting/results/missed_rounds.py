@@ -25,7 +25,7 @@ _ABSENCES = ("outage", "crash", "join", "leave")
 
 
 class MissedRounds:
-    """Finds the missed rounds in the events of a run."""
+    """A counter of the rounds that each twin missed, based on a run's events."""
 
     def __init__(self) -> None:
         self._facts = PlanInfo()
@@ -126,7 +126,7 @@ class MissedRounds:
         self._add(message.twin, message.round, absence or deadline)
 
     def _add_merge(self, merge: events.Merged) -> None:
-        """Add the twins that a merge left out, in runs whose messages do not tell."""
+        """Count the twins missing from a merge, in runs whose message events do not show this."""
         exchange = self._facts.policies.get("exchange")
         if not (self._facts.has_partners and (exchange or self._facts.live is not None)):
             return

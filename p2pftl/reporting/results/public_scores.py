@@ -13,7 +13,7 @@ from p2pftl.reporting.results.suspicion import abbreviate_names
 
 
 def summarize_public_scores(state: RunState, twin: str | None = None) -> dict[str, Any] | None:
-    """Return the evaluation that `twin` or any twin holds, or None if the run plans none.
+    """Return the public model's test result from `twin` or any twin, or None if none is planned.
 
     `auroc` is [value, lower limit, upper limit], or None for the given `reason`.
     """
@@ -43,7 +43,7 @@ def summarize_public_scores(state: RunState, twin: str | None = None) -> dict[st
 
 
 def describe_public_scores(evaluation: Mapping[str, Any]) -> str:
-    """Describe a result of `summarize_public_scores` in one line."""
+    """Describe the public model's test result in one line."""
     if evaluation["auroc"] is None:
         return f"no AUROC, because {evaluation['reason']}"
     value, low, high = evaluation["auroc"]

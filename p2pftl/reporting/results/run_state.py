@@ -379,7 +379,7 @@ class RunState:
         return number - self.first_round + 1
 
     def format_score_title(self, split: str, key: str = "") -> str:
-        """Return a title for the twins' scores on `split` that sets them apart from the headline.
+        """Return a title for the twins' scores on `split`, distinct from that of the main score.
 
         Args:
             key: key of the metric, by default the leading one

@@ -197,7 +197,7 @@ def _judge_classifier(rounds: Sequence[Sequence[Mapping[str, Any]]]) -> str:
 
 
 def _estimate_ranking_skill(twins: Sequence[Mapping[str, Any]]) -> ChanceAdjustedAccuracy | None:
-    """Return the twins' mean AUROC on the scale of skill, 2 AUROC - 1, or None if undefined.
+    """Return the twins' mean AUROC rescaled to 2 AUROC - 1 (0 is chance), or None if undefined.
 
     The error follows from the variance of the Mann-Whitney statistic.
     """

@@ -297,7 +297,7 @@ def _judge_scans(
 def _judge_without_charts(
     log: DeviceLog, scan: PhantomScan, policy: QaPolicy, names: Sequence[str | None]
 ) -> dict[str, Any]:
-    """Check a scan that has no place in the order of time against the limits alone."""
+    """Check a phantom scan that cannot be ordered in time against the fixed limits only."""
     empty_log = DeviceLog.create("phantom", 0.0, source="qa")
     data = record_phantom_scan(empty_log, replace(scan, t=0.0), policy, names)
     assert data is not None  # the first scan of a log is always recorded

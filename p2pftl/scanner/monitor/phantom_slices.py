@@ -34,7 +34,7 @@ MeasuredSlice = Mapping[str, Any]
 def assign_slices_to_phantom_modules(
     study: Sequence[MeasuredSlice],
 ) -> tuple[list[tuple[str, MeasuredSlice]], list[str]]:
-    """Assign the slices of a study to the water phantom or to a module.
+    """Assign each slice of a QA study to the water phantom or to a test module of a phantom.
 
     Returns:
         Pairs of phantom name and slice, and the reason for each slice that was left out.

@@ -73,7 +73,7 @@ class QaTable:
 
 @dataclass(frozen=True)
 class TargetScanner:
-    """The scanner that a table is read for.
+    """The scanner whose rows are to be read from a table of QA results.
 
     Attributes:
         name: name of its twin
@@ -187,7 +187,9 @@ class _Row:
                 raise self._make_error("the date is in the future or before 1970", "correct it")
             return t
         fix = "write 2024-03-05, 2024-03-05 07:30 or 5.3.2024 (3/5/2024 is ambiguous)"
-        raise self._make_error("the date is missing, or it or the time has an unknown format", fix)
+        raise self._make_error(
+            "the date is missing, or the date or time has an unknown format", fix
+        )
 
     def read_measurements(self) -> PhantomReading:
         for column in ("water_hu", "noise_hu"):
@@ -205,7 +207,7 @@ class _Row:
         )
 
     def read_protocol(self, subject: TargetScanner) -> QaProtocol:
-        """Return the subject's protocol, changed by the settings that the row gives."""
+        """Return the scanner's phantom protocol, updated with the settings in this row."""
         protocol = subject.protocol
         kernel = self.get_text("kernel")
         label = self.get_text("protocol")
@@ -216,7 +218,9 @@ class _Row:
                     'write it like "120 kV, STANDARD, 5 mm, water 20 cm", or replace the column by'
                     " kvp, kernel and slice_mm"
                 )
-                raise self._make_error("the protocol does not give the scan settings", fix)
+                raise self._make_error(
+                    "the protocol column does not state the settings of the phantom scan", fix
+                )
             kernel = parts[2]
             protocol = QaProtocol(
                 float(parts[1]), None, None, float(parts[3]), diameter_cm=int(parts[4])

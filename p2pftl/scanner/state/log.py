@@ -131,7 +131,9 @@ class DeviceLog:
         if not log.entries:
             raise _make_log_error(0, where, "the log is empty")
         if expected and log.head_hash != expected:
-            raise _make_log_error(len(log) - 1, where, "the last hash is not the expected hash")
+            raise _make_log_error(
+                len(log) - 1, where, "the device log's last hash is not the expected hash"
+            )
         return log
 
     def append_serialized_entries(self, data: bytes, *, where: str = "") -> int:

@@ -79,7 +79,7 @@ class LayoutHints:
 
 
 def describe_pictures(root: Path, files: Sequence[Path], hints: LayoutHints) -> RecognisedData:
-    """Read a folder's layout as its data source will, and describe the result.
+    """Detect the layout of an image folder in the same way as its data source, and describe it.
 
     Raises:
         DataError: E335 for an ambiguous layout; E3xx for unusable labels or boxes

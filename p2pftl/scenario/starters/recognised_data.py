@@ -56,7 +56,7 @@ def sample_evenly(items: Sequence[Item], count: int) -> Sequence[Item]:
 
 
 def summarize_exclusion_reasons(reasons: Iterable[SkipReason], noun: str = "image") -> list[str]:
-    """Return a counted phrase for each distinct reason, for `RecognisedData.left_out`."""
+    """Return one phrase with a count for each distinct reason why items were left out."""
     return [
         f"{format_count(count, noun)}: {reason.text.removeprefix('left out: ')}"
         for reason, count in Counter(reasons).items()

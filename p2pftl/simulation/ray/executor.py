@@ -196,7 +196,7 @@ class RayExecutor:
             if not done:
                 raise UsageError(
                     codes.PROCESS_DIED,
-                    f"{len(starting)} actors did not start in {ACTOR_TIMEOUT:.0f} s",
+                    f"{len(starting)} Ray actors did not start in {ACTOR_TIMEOUT:.0f} s",
                     fix="raise twins_per_actor",
                 )
             group = starting.pop(done[0])
@@ -409,7 +409,7 @@ class RayExecutor:
         except RayTaskError as error:
             raise P2pftlError(
                 codes.TWIN_FAILED,
-                f"an actor stopped: {type(error.cause).__name__}",
+                f"a Ray actor stopped: {type(error.cause).__name__}",
                 fix="run with --executor local to debug",
             ) from None
         except RayError:

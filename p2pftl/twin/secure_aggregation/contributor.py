@@ -86,7 +86,7 @@ class SecureSumInput(ABC):
     needed_sums: ClassVar[int] = 1
 
     def get_mask_derivation_context(self) -> bytes:
-        """Return the bytes on which the members must agree for their next masks to cancel."""
+        """Return the bytes that all members must share for their next pairwise masks to cancel."""
         return b""
 
     @abstractmethod
@@ -213,7 +213,7 @@ class Contributor:
 
     @property
     def has_offered_unmasked_batch(self) -> bool:
-        """Whether a roster may count on a batch that the twin has offered but not masked."""
+        """Whether the twin has offered a batch for a secure sum, but has not masked it yet."""
         return self.summand.is_cumulative and self.state.offered > self.state.answered
 
     def has_abandoned_sum(self, roster: Roster) -> bool:
@@ -248,7 +248,7 @@ class Contributor:
             self.abandon_sum(roster)
 
     def abandon_sum(self, roster: Roster) -> None:
-        """Discard the twin's masked value for a roster, if any. Its input is never reused."""
+        """Discard the twin's masked input to a secure sum, if any. That input is never reused."""
         if self.state.open and self.state.open.roster == roster:
             self._replace(replace(self.state, open=None))
 

@@ -98,7 +98,7 @@ def compute_noise_share(roster: Roster, name: str, ring: KeyRing, colluders: int
 def list_possible_noise_totals(
     roster: Roster, everyone: Sequence[str], ring: KeyRing
 ) -> set[float]:
-    """Return the values that the `compute_noise_share` of a sum's members can add up to.
+    """Return the possible totals of the noise fractions that a secure sum's members have added.
 
     There can be several, because members may have joined or left since the sum. The site of a twin
     without keys is unknown.

@@ -248,7 +248,9 @@ class TreeSum(Exchange[TreeSumState]):
 
     def check(self, update: ReceivedUpdate) -> None:
         if update.header.sender not in self._neighbours:
-            raise MessageError(codes.NOT_A_NEIGHBOUR, "the sender is not a neighbour")
+            raise MessageError(
+                codes.NOT_A_NEIGHBOUR, "the sender is not a neighbour in the topology"
+            )
         if update.header.kind == TOTAL:
             self._read_total(update)
         else:
@@ -628,7 +630,7 @@ class TreeSum(Exchange[TreeSumState]):
         }
 
     def _make_own_call(self) -> SubtreeAvailability:
-        """Return this twin's own reply to the roll call."""
+        """Return this twin's own report of whether it can contribute to the secure sum."""
         contributor = self.contributor
         name = self.twin.name
         awaited = self.twin.settings.awaited
@@ -691,7 +693,7 @@ class TreeSum(Exchange[TreeSumState]):
                 attempt.subtotals[twin.name] = words
 
     def _omits_awaited_site(self, roster: Roster, call: SubtreeAvailability) -> bool:
-        """Return whether an awaited twin is absent, or an awaited site is not in a new roster."""
+        """Return whether an awaited twin is absent, or a new secure sum lacks an awaited site."""
         awaited = self.twin.settings.awaited or frozenset()
         missing = find_non_contributing_sites(roster.names, awaited, self.twin.keys.ring)
         return bool(missing) or call.present < len(awaited)

@@ -300,7 +300,9 @@ def _unpack_header(body: bytes) -> Mapping[str, Any]:
             codes.INVALID_MESSAGE_HEADER, "message header is not valid msgpack"
         ) from error
     if not isinstance(content, dict):
-        raise MessageError(codes.INVALID_MESSAGE_HEADER, "message header is not a map")
+        raise MessageError(
+            codes.INVALID_MESSAGE_HEADER, "the message header is not a map of keys to values"
+        )
     return content
 
 

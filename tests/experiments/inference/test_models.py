@@ -291,7 +291,7 @@ def test_inference_api_rejects_corrupt_model_unknown_twin_and_wrong_input(
         (lambda: p2pftl.load_model(tmp_path / "flipped"), "E502.*digest"),
         (lambda: p2pftl.load_model(pictures / "table.csv"), "E501"),
         (lambda: run.twin("ct-1"), "E501.*did you mean ct-01"),
-        (lambda: run.twin(1), "E501.*no model of a twin 1"),
+        (lambda: run.twin(1), "E501.*no model of a twin named 1"),
         (lambda: partial.twin("ct-01").model(), "E502.*models: all"),
         (lambda: run.twin("ct-01").predict(write_studies(tmp_path / "d")), "E301.*trained on"),
     ]:

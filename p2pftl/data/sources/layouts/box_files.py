@@ -218,7 +218,7 @@ def _match_to_images(
         raise DataError(
             codes.AMBIGUOUS_LAYOUT,
             f"{unclear} of {len(read)} {file_format} files match several images, or the image of"
-            " another file: which belong together?",
+            " another file, so images and annotations cannot be paired",
             where=str(folder.root),
             fix="put each file beside its image, or name one folder of annotations by"
             " `p2pftl new --labels FOLDER` or data.annotations",

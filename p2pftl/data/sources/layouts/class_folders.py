@@ -35,7 +35,7 @@ _NUMBERED_BATCH = re.compile(r"(?i)(.*[ _-])?(part|batch|fold)[ _-]*\d+")
 
 @dataclass(frozen=True)
 class FolderLabel:
-    """The meaning of the folders above an image. A level that does not exist is ""."""
+    """The labels read from the folders above an image. A missing folder level gives ""."""
 
     label: str
     split: str
@@ -45,7 +45,7 @@ class FolderLabel:
 
 @dataclass(frozen=True, repr=False)
 class ClassFolders:
-    """The most plausible reading of the folder names.
+    """The most plausible interpretation of a data set's folder names as class labels.
 
     Attributes:
         labels: the labels of the images that are in a class folder
@@ -136,7 +136,7 @@ def _drop_general_folders(
 def _count_wrappers(
     paths: Collection[FolderNames], levels: FolderLevels | None, declared: Collection[str]
 ) -> int:
-    """Count the leading folders that hold everything, except a site's only class or scanner."""
+    """Count the top folders that contain all images, except a sole class or scanner folder."""
     roles = (levels or "class").split("/")
     limits = [count_wrapper_folders(paths), max(map(len, paths), default=0) - len(roles)]
     for path in paths:
@@ -162,7 +162,7 @@ def _infer_levels(
 
 
 def _ask_about_levels(paths: Collection[FolderNames], roles: list[str]) -> str:
-    """Return a question if a few names recur below the classes, and could be the real classes."""
+    """Return a question for the user if recurring subfolder names could be the real classes."""
     level = roles.index("class")
     pairs = {(path[level], path[level + 1].lower()) for path in paths if len(path) > level + 1}
     inner = Counter(name for _, name in pairs if not _NUMBERED_PATIENT.fullmatch(name))
@@ -172,7 +172,7 @@ def _ask_about_levels(paths: Collection[FolderNames], roles: list[str]) -> str:
 
 
 def _ask_about_classes(labels: Collection[FolderLabel]) -> str:
-    """Return a question if the supposed classes look like sites, batches or patients."""
+    """Return a question for the user if the class folders look like sites, batches or patients."""
     names = {one.label for one in labels}
     if any(
         find_matching_word(name, SITE_WORD) or _NUMBERED_BATCH.fullmatch(name) for name in names

@@ -176,7 +176,7 @@ def _locate_image(
 def _check_for_corners(
     images: Sequence[AnnotatedImage], stated_areas: Sequence[Sequence[float]], where: str
 ) -> tuple[DataWarning, ...]:
-    """Raise E333 if the boxes are [left, top, right, bottom], or warn if they may be."""
+    """Raise E333 if COCO boxes hold corners instead of x, y, width, height, or warn if unsure."""
     suspects = []
     for image, own_areas in zip(images, stated_areas, strict=True):
         width, height = image.size or (np.inf, np.inf)

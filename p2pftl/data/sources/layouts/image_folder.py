@@ -207,7 +207,7 @@ def get_folder_or_zip_name(path: Path) -> str:
 
 
 def count_wrapper_folders(folders: Iterable[FolderNames]) -> int:
-    """Count the leading levels that consist of a single folder."""
+    """Count the top directory levels that contain only a single folder."""
     distinct = {*folders}
     depth = 0
     while len({names[depth] for names in distinct if len(names) > depth}) == 1:

@@ -14,7 +14,7 @@ _FILLER_WORD = re.compile(r"data|set|dataset|input|part|split|all|obj|instances|
 
 
 def split_words(name: str) -> list[str]:
-    """Return the words of a name in lower case, without digits: `lungMasks_2` has two."""
+    """Split a name into lower-case words without digits: `lungMasks_2` gives "lung" and "masks"."""
     spaced = re.sub(r"(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", " ", name)
     return re.findall(r"[^\W\d_]+", spaced.lower())
 

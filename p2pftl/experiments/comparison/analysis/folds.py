@@ -98,7 +98,7 @@ def _add_missed_rounds(folds: Sequence[RunResult]) -> dict[str, Counter[str]]:
 def _join_confounding(
     folds: Sequence[RunResult], predictions: RunPredictions | None
 ) -> SiteConfounding | None:
-    """Measure the site share once, over the test patients of all folds."""
+    """Measure the class separation due to site differences, over the test patients of all folds."""
     found = [fold.confounding for fold in folds if fold.confounding]
     if not found:
         return None

@@ -281,7 +281,7 @@ def collect_run_result(
 
 
 def _add_headline(result: RunResult, record: RunRecord, twins: TwinSelection) -> RunResult:
-    """Add the run's headline to its result, restricted to the sites of the selected twins."""
+    """Add the run's main score to its result, restricted to the sites of the selected twins."""
     metric = record.headline.metric
     result = replace(result, headline=metric)
     if metric.key in result.metrics:

@@ -149,7 +149,7 @@ class ComparisonResults:
 
     @property
     def has_several_variants(self) -> bool:
-        """False for the cross-validation of a single method, which has no baseline."""
+        """Whether several variants are compared, and not just one method cross-validated."""
         return len(self.variants) > 1
 
     @property
@@ -315,7 +315,7 @@ class ComparisonResults:
 
 
 def _choose_headline_metric(runs: Sequence[RunResult], measured: MetricSet) -> Metric:
-    """Return the runs' headline metric or, if some run lacks it, the closest one that all have."""
+    """Return the runs' main metric or, if some run lacks it, the closest one that all runs have."""
     keys = [run.headline.key for run in runs if run.headline]
     keys += [key.replace(SITE_PREFIX, "own_", 1) for key in keys]
     for key in dict.fromkeys(keys):

@@ -102,7 +102,7 @@ class CascadeRcnn(GroupedNetwork):
         if stop < len(self.groups):  # the backbone has two outputs, so it runs with the head
             return values
         if values.shape[-2:] != (self.size, self.size):  # findings would have other sizes
-            raise ValueError(f"the detector takes images [B, 1, {self.size}, {self.size}]")
+            raise ValueError(f"the detector needs images of shape [B, 1, {self.size}, {self.size}]")
         return torch.stack([self._detect(image) for image in torch.split(values, 1)])
 
     def compute_losses(self, features: Tensor, targets: Sequence[Target], side: int) -> Tensor:

@@ -136,7 +136,7 @@ class Segmentation(NetworkTask):
         if self.context and self.dimensions == 3:
             raise ScenarioError(
                 codes.OUT_OF_RANGE,
-                "context adds neighbouring slices to a 2D network, but dimensions is 3",
+                "task.context adds neighbouring slices to a 2D network, but task.dimensions is 3",
                 fix="leave context out, or use dimensions: 2",
             )
 

@@ -263,7 +263,7 @@ class StudyWriter:
         return "repeated" if is_repeated else ""
 
     def _add_to_cohort(self, item: PreparedEntry) -> bool:
-        """Give an image to its experiment, and return whether it is new to that experiment."""
+        """Add an image to its experiment's cohort, and return whether it is new to that cohort."""
         keys = item.entry.keys
         self.store.query(
             "INSERT INTO selections VALUES (?1, 0, ?2, '', ?3)"

@@ -189,7 +189,7 @@ def _compare_with_local(run: RunRecord) -> str:
 
 
 def _list_scope_limits(run: RunRecord) -> Iterator[str]:
-    """Yield caveats about the sites that the headline covers."""
+    """Yield caveats about the sites that the run's main score covers."""
     headline = run.headline
     sites = run.benefit.get("sites", {})
     unscored = {name for name, site in sites.items() if not site["used"]}

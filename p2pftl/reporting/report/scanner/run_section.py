@@ -81,7 +81,7 @@ def write_scanner_pages(record: RunRecord, in_full: Collection[str] = ()) -> Non
             fix = "no twin in this run has a `device` section"
             if names:
                 fix = suggest_name(name, sorted(names))
-            raise UsageError(codes.INVALID_OPTIONS, f"the run has no scanner {name}", fix=fix)
+            raise UsageError(codes.INVALID_OPTIONS, f"the run has no scanner named {name}", fix=fix)
     # Requested scanners get all their charts. The others share the chart limit.
     asked = names if ALL_SCANNERS in in_full else in_full
     scanners = [s for n, s in enumerate(record.scanners) if n < MAX_SCANNERS or s.name in asked]

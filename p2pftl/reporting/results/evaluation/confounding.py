@@ -115,7 +115,7 @@ def measure_site_effect_fraction(
 def sum_scores_by_site(
     logits: Floats, labels: Integers, sites: Integers, weights: Floats | None = None
 ) -> Floats:
-    """Return the sums from which the site share follows. The sums of several folds add up.
+    """Sum the scores by site for `compute_site_effect_fraction`. Sums of several folds add up.
 
     The shape is [sites, classes, 2, 3]: for the cases outside and inside each class, their number,
     the sum of their log odds, and the sum of the squares. See `measure_site_effect_fraction` for
@@ -133,7 +133,7 @@ def sum_scores_by_site(
 
 
 def compute_site_effect_fraction(sums: Floats) -> float | None:
-    """Return the site share for the result of `sum_scores_by_site`, or None if it is undefined."""
+    """Return the fraction of class separation that is due to sites, or None if it is undefined."""
     shares = [_measure_class(*own.T) for own in sums.swapaxes(0, 1)]
     return max((share for share in shares if share is not None), default=None)
 

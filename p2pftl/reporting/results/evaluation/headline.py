@@ -81,7 +81,7 @@ class EvaluatedRun(NamedTuple):
 
 
 def read_headline_score(summary: Mapping[str, Any]) -> Headline:
-    """Return the headline of a run from the content of its summary.json.
+    """Return a run's main score from the content of its summary.json.
 
     An unfinished run has no test predictions. Its headline is the mean of the twins' last scores.
     """
@@ -103,7 +103,7 @@ def read_headline_score(summary: Mapping[str, Any]) -> Headline:
 
 
 def make_within_site_metric(metric: Metric) -> Metric:
-    """Return the declaration of `metric` for each site's model on that site's patients."""
+    """Return the variant of `metric` that scores each site's model on that site's patients."""
     title = metric.title.removesuffix(" on patients of all sites")
     return replace(
         metric,
@@ -116,7 +116,7 @@ def make_within_site_metric(metric: Metric) -> Metric:
 def select_headline_predictions(
     run: EvaluatedRun, baselines: Mapping[str, EvaluatedRun]
 ) -> tuple[EvaluatedRun, dict[str, EvaluatedRun]]:
-    """Reduce a run and its baselines to the predictions that the headline is based on.
+    """Reduce a run and its baselines to the predictions that the main score is based on.
 
     All test results of the report, such as curves and subgroups, use the same selection. If no
     local baseline was run, the closed-form heads that the twins fitted alone take its place.
@@ -136,7 +136,7 @@ def select_headline_predictions(
 
 
 def compute_headline_score(run: EvaluatedRun, baselines: Mapping[str, EvaluatedRun]) -> Headline:
-    """Compute the headline from the result of `select_headline_predictions`."""
+    """Compute a run's main score from the result of `select_headline_predictions`."""
     test = run.predictions.test
     metric = run.state.metrics.leading
     if metric.test != "left_out":
@@ -172,7 +172,7 @@ def _build_headline(
 
 
 def _list_tested_sites(run: EvaluatedRun) -> list[str]:
-    """Return the sites that have test cases and a tested model, so not those of attackers."""
+    """Return the sites that have test cases and a tested model, which excludes attackers' sites."""
     tested = run.predictions.tested_twins
     return [site for site in dict.fromkeys(run.predictions.test.sites) if site in tested]
 
