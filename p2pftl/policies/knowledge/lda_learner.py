@@ -22,6 +22,7 @@ from p2pftl.learning.interfaces import (
 )
 from p2pftl.learning.lda.class_statistics import (
     INVERSE_TEMPERATURES,
+    choose_temperature,
     get_class_counts,
     get_last_weight_shape,
     sum_log_losses,
@@ -492,7 +493,8 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
     ) -> dict[str, Floats]:
         """Return the logits [cases, classes] of the shared head and of the local head.
 
-        The result is empty if there is no shared head, or if the features are not frozen.
+        The shared head is uncalibrated, because the learner does not know its temperature. The
+        result is empty if there is no shared head, or if the features are not frozen.
         """
         if not all(map(self._is_frozen, {0, round})):
             return {}
@@ -501,6 +503,10 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         if shared_head is None:
             return {}
         (local_head,) = local.fit_local_heads(vector, round, data)
+        # With more than two classes, the temperature changes the order of a class's probabilities.
+        if local_head and self.record_format.classes > 2:
+            (losses,) = local.measure_local_losses(vector, round, data)
+            local_head = apply_temperature(local_head, choose_temperature([losses]))
         (images,) = self.read_images(vector, split, round, data)
         logits = {}
         for name, learner, head in ((SHARED, shared, shared_head), (OWN, local, local_head)):

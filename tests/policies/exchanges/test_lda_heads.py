@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -182,3 +183,23 @@ def test_model_card_warns_if_local_head_was_selected_earlier() -> None:
         {name: {"caveats": []} for name in ("east", "west")}, state
     )
     assert [card["caveats"] for card in cards.values()] == [[], [BEST_STAYS_AT_SITE]]
+
+
+def test_compared_heads_of_three_classes_score_like_runs_that_use_them(tmp_path: Path) -> None:
+    table = write_sites(tmp_path, signal=10, patients=36)
+    header, *lines = table.read_text().splitlines()
+    lines[::3] = [re.sub(",(ill|normal),", ",other,", line) for line in lines[::3]]
+    table.write_text("\n".join([header, *lines]))
+    data = describe_scenario(table)["data"] | {"test": 0.4}
+
+    def score_sites(name: str, **changes: Any) -> dict[str, Any]:
+        scenario = describe_scenario(table) | {"data": data, "rounds": 1} | changes
+        run = p2pftl.run(scenario, out=tmp_path / name, executor="local", quiet=True, report=False)
+        sites: dict[str, Any] = run.summary["evaluation"]["benefit"]["sites"]
+        return sites
+
+    compared = score_sites("default")
+    separate = score_sites("separate", local_baseline=True, exchange={"head": "shared"})
+    for site, scores in separate.items():
+        assert compared[site]["own"] == scores["own"]
+        assert compared[site]["shared"] == scores["used"]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 import numpy as np
 
 from p2pftl.core.intervals import Estimate, estimate_mean_auroc
@@ -16,12 +18,14 @@ def summarize_federation_benefit(
     run: RunPredictionSet,
     local: RunPredictionSet | None,
     metric: str,
+    temperatures: Mapping[str, float],
 ) -> dict[str, object]:
     """Return the `evaluation.benefit` entry of summary.json, or {} if no twin has a site.
 
     Args:
         local: predictions of local training, if there are any
         metric: key of the task's leading metric. Classifiers use the AUROC instead.
+        temperatures: the softmax temperature of each twin's shared head
     """
     sites = {}
     for name in sorted(run.tested_twins & {*run.test.sites}):
@@ -31,7 +35,7 @@ def summarize_federation_benefit(
         estimates = {
             USED: used,
             OWN: own,
-            SHARED: _estimate_at_site(run, name, SHARED),
+            SHARED: _estimate_at_site(run, name, SHARED, temperatures.get(name, 1.0)),
             "difference": used - own if used and own else None,
         }
         counts = {"cases": len(patients), "patients": len(np.unique(patients))}
@@ -41,11 +45,18 @@ def summarize_federation_benefit(
     return {"metric": "auroc" if run.twins else metric, "sites": sites}
 
 
-def _estimate_at_site(run: RunPredictionSet, name: str, head: str = USED) -> Estimate | None:
-    """Score a twin on its site's patients, with `head` if it has one, else with its final model."""
+def _estimate_at_site(
+    run: RunPredictionSet, name: str, head: str = USED, temperature: float = 1.0
+) -> Estimate | None:
+    """Score a twin on its site's patients, with `head` if it has one, else with its final model.
+
+    Args:
+        temperature: divides the logits of `head`
+    """
     if name not in run.twins:
         return run.at_sites.get(name)
     is_own = np.array(run.test.sites) == name
     twin = run.twins[name] if run.test.owners else run.twins[name].select(np.flatnonzero(is_own))
     patients = np.unique(run.test.patients[is_own], return_inverse=True)[1]
-    return estimate_mean_auroc(twin.heads.get(head, twin.logits)[None], twin.labels, patients)
+    logits = twin.heads[head] / temperature if head in twin.heads else twin.logits
+    return estimate_mean_auroc(logits[None], twin.labels, patients)

@@ -94,7 +94,8 @@ def _summarize_evaluation(
     elif state.plan and (detector := summarize_detector(run, state.plan.classes, alone)):
         summary["detector"] = detector
     metric = state.metrics.leading.tested_key
-    if benefit := summarize_federation_benefit(run, alone, metric):
+    temperatures = {name: merge.temperature for name, merge in state.records.last.items()}
+    if benefit := summarize_federation_benefit(run, alone, metric, temperatures):
         summary["benefit"] = benefit
     return summary
 
