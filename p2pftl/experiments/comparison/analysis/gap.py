@@ -15,7 +15,7 @@ def describe_interval(ratio: Ratio) -> str:
 def describe_gap_to_pooled(variant: str, gap: Ratio) -> str:
     """Describe how much of the gap between local and pooled training a variant closes."""
     if gap.share is None:
-        return f"{variant} has no gap to close: pooled training is not above local-only training."
+        return f"{variant} has no gap to close: pooled training is not clearly above local."
     return (
         f"{variant} closes {100 * gap.share:.0f} % of the gap between the local-only baseline and"
         f" pooled training ({describe_interval(gap)})."

@@ -163,8 +163,8 @@ class Ratio:
     """The ratio of two mean differences, with its confidence interval.
 
     Attributes:
-        share: the ratio; None if the denominator is not positive
-        interval: 95 % interval; None unless the denominator is significantly above 0
+        share: the ratio; None if the denominator is not positive, or if its interval includes 0
+        interval: 95 % interval; None without a share, or if the estimates have no variance
     """
 
     share: float | None
@@ -185,7 +185,9 @@ def compute_ratio(part: SeedEstimate, whole: SeedEstimate) -> Ratio:
     of_whole = whole.compute_half_width() ** 2
     mixed = (of_rest + of_whole - (rest - whole).compute_half_width() ** 2) / 2
     curvature = whole.mean**2 - of_whole
-    if curvature <= 0 or not of_rest:
+    if curvature <= 0:
+        return Ratio(None)
+    if not of_rest:
         return Ratio(share)
     root = math.sqrt(mixed**2 + curvature * of_rest)
     return Ratio(share, (share - (mixed + root) / curvature, share - (mixed - root) / curvature))
