@@ -1,7 +1,7 @@
 model:
   use: timm/resnet18.a1_in1k    # pretrained on ImageNet; downloaded once, 47 MB. Or facebook/dinov2-small, which is slower
   # embedding: centre    # look only at the centre, if the finding is always there
-${model_keys}# No server. The backbone is frozen, and every twin computes the head of the pooled data from all twins' class statistics.
+${model_keys}# No server. The backbone is frozen, and every twin computes a head from its own and its peers' weighted class statistics.
 # The statistics of a small site reveal its embeddings; with knowledge: {min_patients: 20} such a site publishes none.
 method: gossip_lda
 
