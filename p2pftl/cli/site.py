@@ -506,7 +506,8 @@ def _write_federation(
         print_text(APPROVE_NEXT)
     else:
         print_text(
-            f"next: send each site the file and tell it the fingerprint; then p2pftl run {out}"
+            "next: send each site the file and tell it the fingerprint;"
+            f" then p2pftl site check {out}"
         )
 
 
@@ -690,7 +691,8 @@ def find_federation(folder: Path, file: Path | None) -> tuple["Site", "ConsentSt
     consents = [ConsentStore(site, named.terms)] if named else list_consents(site)
     if not (consents and consents[-1].is_given):
         problem = f"{site.config.name} has not joined {file or 'a federation'}"
-        raise UsageError(codes.NO_CONSENT, problem, fix="p2pftl run NAME.federation joins one")
+        fix = "p2pftl site check NAME.federation joins one"
+        raise UsageError(codes.NO_CONSENT, problem, fix=fix)
     if named:
         consents[-1].reload_members(named.list_members())
     return replace(site, experiment=consents[-1].terms.experiment_key), consents[-1]

@@ -109,7 +109,8 @@ def find_experiment(site: Site, name: str | None) -> SiteExperiment:
     joined = list_joined_experiments(site)
     if not joined:
         problem = f"{site.config.name} has not joined a federation"
-        raise UsageError(codes.NO_CONSENT, problem, fix="p2pftl run NAME.federation joins one")
+        fix = "p2pftl site check NAME.federation joins one"
+        raise UsageError(codes.NO_CONSENT, problem, fix=fix)
     proposals = ProposalStore(site.folder, joined[-1].terms)
     pending = None
     if proposals.is_pending():
