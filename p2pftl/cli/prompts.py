@@ -13,7 +13,11 @@ def has_terminal() -> bool:
 
 
 def require_confirmation(action: str, refusal: str) -> None:
-    """Ask whether to do `action`, and raise E643 with `refusal` unless the operator types yes."""
+    """Ask the operator to confirm an action by typing yes on the terminal.
+
+    Raises:
+        UsageError: E643 with the text `refusal`, unless the operator types yes
+    """
     if has_terminal():
         print_text(f"To {action}, type yes:", sys.stderr)
         with status_line.suspend():

@@ -27,10 +27,13 @@ _CANDIDATES = np.linspace(0, 1, 1001)
 
 
 def build_score_histogram(scores: Floats, labels: Integers, patients: Integers) -> Floats:
-    """Count the patients by class and score, [2, BINS].
+    """Build a histogram of a binary classifier's scores, counting patients per class.
 
     Each argument has one value per labelled case. A patient's cases share the weight 1. A score
     that is not a number counts in the last bin.
+
+    Returns:
+        The counts, [2, BINS].
     """
     _, owners, cases = np.unique(patients, return_inverse=True, return_counts=True)
     histogram = np.zeros((2, BINS))
@@ -39,7 +42,9 @@ def build_score_histogram(scores: Floats, labels: Integers, patients: Integers) 
 
 
 def estimate_histogram_auroc(histogram: Floats, noise: float) -> tuple[float, float, float] | None:
-    """Estimate the AUROC and its 95 % confidence limits from a noisy histogram [2, BINS].
+    """Estimate the AUROC and its 95 % confidence interval from a noisy score histogram.
+
+    The histogram has the shape [2, BINS].
 
     Args:
         noise: standard deviation of the noise in each count
@@ -61,7 +66,9 @@ def estimate_histogram_auroc(histogram: Floats, noise: float) -> tuple[float, fl
 
 
 def count_needed_test_patients(noise: float, rare_share: float = 0.5) -> int:
-    """Estimate the test patients needed for an AUROC interval within `MAX_USEFUL_MARGIN`.
+    """Estimate how many test patients give a usefully precise AUROC despite privacy noise.
+
+    Useful means that the confidence interval's half width is at most `MAX_USEFUL_MARGIN`.
 
     The scores are assumed to be normal, with an AUROC of `TYPICAL_AUROC`.
 
@@ -82,16 +89,22 @@ def count_needed_test_patients(noise: float, rare_share: float = 0.5) -> int:
 
 
 def _compute_placements(shares: Floats) -> Floats:
-    """Return the fraction of the other class that each score bin ranks correctly, [2, BINS]."""
+    """Compute each score bin's contribution to the AUROC (DeLong's placement values).
+
+    Returns:
+        The fraction of the other class that each bin ranks correctly, [2, BINS].
+    """
     below = shares.cumsum(1) - shares / 2
     return np.stack((1 - below[1], below[0]))
 
 
 def _compute_sampling_variances(sizes: Floats) -> Floats:
-    """Return the AUROC's sampling variance at these class sizes, for each candidate AUROC.
+    """Compute the variance of an AUROC estimate that comes from the finite test set.
 
     This is the symmetric form of the variance of Hanley and McNeil (Newcombe 2006, "Confidence
     intervals for an effect size measure based on the Mann-Whitney statistic", part 2).
+
+    There is one result for each possible true AUROC in `_CANDIDATES`.
     """
     auroc = _CANDIDATES
     dependence = (sizes.mean() - 1) * ((1 - auroc) / (2 - auroc) + auroc / (1 + auroc))
@@ -99,13 +112,16 @@ def _compute_sampling_variances(sizes: Floats) -> Floats:
 
 
 def _compute_noise_variances(shares: Floats, sizes: Floats, noise: float) -> Floats:
-    """Return the variance that the noise adds to the AUROC, for each candidate (delta method)."""
+    """Compute the variance that privacy noise adds to an AUROC estimate.
+
+    This uses the delta method. There is one result for each possible true AUROC in `_CANDIDATES`.
+    """
     gradients = (_compute_placements(shares) - _CANDIDATES[:, None, None]) / sizes[:, None]
     return np.asarray(noise**2 * np.square(gradients).sum((1, 2)))
 
 
 def _estimate_binning_error(histogram: Floats) -> float:
-    """Estimate by how much the order within the bins can change the AUROC.
+    """Estimate the error in the AUROC that comes from grouping the scores into bins.
 
     Pairs in one bin count as half right. That is nearly true in a narrow bin, but can be entirely
     wrong in a bin that holds all patients. The worst case is therefore weighted by the bin's size.

@@ -27,7 +27,10 @@ _VOC_EDGES = ("xmin", "ymin", "xmax", "ymax")
 
 
 class Box(NamedTuple):
-    """One annotated box. An ignored box counts neither as a finding nor as background."""
+    """An annotated bounding box with its category.
+
+    An ignored box counts neither as a finding nor as background.
+    """
 
     category: str
     edges: Edges
@@ -36,7 +39,7 @@ class Box(NamedTuple):
 
 @dataclass(frozen=True, repr=False)
 class AnnotatedImage:
-    """One image with its boxes.
+    """An image file with its annotated bounding boxes.
 
     Attributes:
         size: width and height that the annotation states, or None
@@ -61,7 +64,9 @@ class AnnotatedImage:
         return replace(self, boxes=tuple(box for box in self.boxes if box.category in names))
 
     def compute_pixel_edges(self, width: float, height: float) -> list[Edges]:
-        """Return the edges of each box in pixels, for an image of the given size.
+        """Convert the image's bounding boxes to pixel coordinates, and validate them.
+
+        `width` and `height` are the size of the image.
 
         Raises:
             DataError: E333 for an unusable box, without which a finding would be learnt as
@@ -91,7 +96,7 @@ class AnnotatedImage:
 
 @dataclass(frozen=True, repr=False)
 class BoxAnnotations:
-    """The boxes of a data set, in the same form for every file format.
+    """The bounding boxes of a detection data set, independent of the file format.
 
     Attributes:
         format: "COCO", "Pascal VOC" or "YOLO"
@@ -122,7 +127,9 @@ def read_annotation_bytes(path: Path, where: str, cap: int) -> bytes:
 
 
 def read_voc_file(path: Path, where: str) -> AnnotatedImage:
-    """Read a Pascal VOC file. Objects that are marked `difficult` become ignored boxes.
+    """Read one image's bounding boxes from a Pascal VOC XML file.
+
+    Objects that are marked `difficult` become ignored boxes.
 
     The `file` of the result is the image name that the annotation states.
 
@@ -147,7 +154,10 @@ def read_voc_file(path: Path, where: str) -> AnnotatedImage:
 def parse_image_size(
     width: str | float | None, height: str | float | None
 ) -> tuple[float, float] | None:
-    """Return the size that an annotation states, or None if a side is missing or 0.
+    """Parse the image width and height that an annotation file states.
+
+    Returns:
+        The size, or None if a side is missing or 0.
 
     Raises:
         ValueError: if a side is not a finite number

@@ -37,7 +37,11 @@ def is_missing(cell: str) -> bool:
 
 
 def strip_zero_decimals(cell: str) -> str | None:
-    """Return a whole number without its decimals, as 7 for 7.0, or None for any other text."""
+    """Remove the zero decimals from a whole number in a table cell, so 7.0 becomes 7.
+
+    Returns:
+        The digits, or None if the cell holds any other text.
+    """
     if _SCIENTIFIC.fullmatch(cell):
         cell = f"{Decimal(cell):f}"
     found = _WHOLE_NUMBER.fullmatch(cell)
@@ -59,7 +63,10 @@ def normalize_category(cell: str) -> str:
 
 
 def parse_value(cell: str) -> float | str:
-    """Return a cell's finite number, with TRUE as 1 and FALSE as 0, or its text in lower case."""
+    """Parse a table cell as a number if possible, and otherwise as lower-case text.
+
+    Only finite numbers count. TRUE is read as 1, and FALSE as 0.
+    """
     text = cell.casefold()
     with suppress(ValueError):
         # Python would read the age group 40_49 as 4049.

@@ -48,7 +48,10 @@ class ColourCoverage(IntEnum):
 
 
 def classify_colour_coverage(image: Image.Image) -> ColourCoverage:
-    """Return how much of an RGB image is coloured, ignoring a black or white background."""
+    """Classify an RGB image as grey, grey with coloured marks, or fully coloured.
+
+    A black or white background is ignored.
+    """
     # Averaging blocks removes chroma noise. Channels come first, as numpy is slow along a short
     # last axis.
     channels = np.array([np.asarray(channel) for channel in image.reduce(_BLOCK_SIDE).split()])
@@ -87,5 +90,8 @@ def repeat_as_rgb(images: npt.NDArray[Any]) -> npt.NDArray[Any]:
 
 
 def to_pillow_layout(image: npt.NDArray[Any]) -> npt.NDArray[Any]:
-    """Return an image [1 or 3, H, W] as [H, W] or [H, W, 3]."""
+    """Convert a channels-first image to the channels-last layout that Pillow expects.
+
+    The shape [1, H, W] becomes [H, W], and [3, H, W] becomes [H, W, 3].
+    """
     return image.squeeze(0) if len(image) == 1 else np.moveaxis(image, 0, -1)

@@ -41,12 +41,12 @@ def simplify_column_name(name: str) -> str:
 
 
 def is_alias(name: str, standard: str) -> bool:
-    """Return whether a column name is a common name for the column `standard`."""
+    """Return whether a column name is a synonym of a standard one, as `hospital` is of `site`."""
     return any(re.fullmatch(one, simplify_column_name(name)) for one in _ALIASES[standard])
 
 
 def find_aliases(standard: str, columns: Mapping[str, Sequence[str]]) -> list[str]:
-    """Return the columns that could replace a missing standard column.
+    """Find the columns of a table that are synonyms of a missing standard column.
 
     Columns with equivalent content, such as site_id and site_name, count as one. More than one
     result therefore means that the table is ambiguous.
@@ -70,7 +70,10 @@ def find_aliases(standard: str, columns: Mapping[str, Sequence[str]]) -> list[st
 
 
 def _holds_splits(cells: Sequence[str]) -> bool:
-    """Return whether most filled cells name a split. The others are reported as faults later."""
+    """Return whether a table column mostly holds split names such as train, val or test.
+
+    Empty cells do not count. Other values are reported as faults later.
+    """
     filled = [cell.lower() for cell in cells if not is_missing(cell)]
     return 2 * sum(cell in SPLIT_NAMES for cell in filled) > len(filled)
 

@@ -18,7 +18,7 @@ MAX_OTHER_KINDS = 5  # in the error message; the list has all of them
 
 @dataclass(frozen=True)
 class Fault:
-    """An error that affects one file, table line or patient.
+    """A data error together with the file, table line or patient that it affects.
 
     Paths can identify patients, so they appear only in `format_fault_list`.
 
@@ -33,12 +33,15 @@ class Fault:
 
 
 def strip_file_specific_details(problem: str) -> str:
-    """Strip file-specific details from a problem, so that equal problems can be counted."""
+    """Remove file-specific details from an error message, so that equal errors can be counted."""
     return re.sub(r"(: \d|; allowed).*", "", problem)
 
 
 def format_fault_list(faults: Sequence[Fault]) -> bytes:
-    """Format the faults as a CSV table with absolute paths. Never put the result in a report."""
+    """Format a data set's errors as a CSV table with the absolute path of each file.
+
+    Never put the result in a report.
+    """
     text = io.StringIO()
     writer = csv.writer(text, lineterminator="\n")
     writer.writerow(("code", "problem", "where", "file", "other_file"))
@@ -49,7 +52,9 @@ def format_fault_list(faults: Sequence[Fault]) -> bytes:
 
 
 def summarize_faults(faults: Sequence[Fault], list_file: Path | None = None) -> DataError:
-    """Build one error that describes the first fault and counts the faults of each kind.
+    """Combine a data set's errors into one that describes the first and counts the rest.
+
+    The errors are counted by kind.
 
     Args:
         list_file: the saved result of `format_fault_list`, for the faults of a data source

@@ -48,14 +48,20 @@ SIGNATURE_BYTES = len(_CYCLES)
 
 
 class NearCopies(NamedTuple):
-    """Pairs of similar images: their indices [P, 2] and their correlations [P]."""
+    """Pairs of near-duplicate images, with the correlation of each pair.
+
+    `pairs` holds the images' indices [P, 2], and `correlations` has the shape [P].
+    """
 
     pairs: Rows
     correlations: Floats
 
 
 def compute_signature(image: npt.NDArray[Any]) -> bytes:
-    """Return a grey image's fingerprint for near-duplicate search, at any size and brightness."""
+    """Compute a grey image's fingerprint for near-duplicate search.
+
+    The fingerprint does not depend on the image's size and brightness.
+    """
     levels = image.astype(np.float32, copy=False)
     if max(levels.shape) > _MAX_SIDE:
         from PIL import Image  # imported here, as a listing from the cache does not need it
@@ -90,7 +96,10 @@ def find_near_copies(signatures: Sequence[bytes], patients: Rows) -> NearCopies:
 
 @lru_cache(maxsize=256)
 def _make_fourier_bases(height: int, width: int) -> tuple[npt.NDArray[np.complex64], Floats]:
-    """Return the matrices that transform the columns and rows of an image with faded borders."""
+    """Build the two matrices that compute an image's low-frequency Fourier spectrum.
+
+    They transform the columns and the rows, and fade out the image's borders.
+    """
 
     def make_fourier_basis(pixels: int, lowest: int) -> npt.NDArray[np.complex64]:
         places = (np.arange(pixels) + 0.5) / pixels
@@ -112,7 +121,13 @@ def _normalize_rows(vectors: npt.NDArray[Any]) -> Floats:
 
 
 def _find_neighbours(vectors: Floats, patients: Rows) -> Rows:
-    """Return the distinct pairs [P, 2] of each unit vector and its nearest neighbours."""
+    """Find the approximate nearest neighbours of each image among other patients' images.
+
+    `vectors` holds a unit vector for each image.
+
+    Returns:
+        The distinct pairs of image indices, [P, 2].
+    """
     count = len(vectors)
     trees = _TREES if count > LEAF_SIZE else 1
     found = np.zeros((count, trees * _NEIGHBOURS), np.int64)
@@ -143,7 +158,10 @@ def _find_neighbours(vectors: Floats, patients: Rows) -> Rows:
 def _split_into_leaves(
     vectors: Floats, rows: Rows, generator: np.random.Generator
 ) -> Iterator[Rows]:
-    """Split `rows` recursively into the small leaves of a random projection tree."""
+    """Split images recursively into small groups of similar ones (a random projection tree).
+
+    Each group is a leaf of the tree, given as a part of `rows`.
+    """
     if len(rows) <= LEAF_SIZE:
         yield rows
         return
@@ -154,7 +172,11 @@ def _split_into_leaves(
 
 
 def _correlate_at_best_shift(spectra: npt.NDArray[np.int8], pairs: Rows) -> Floats:
-    """Return the highest normalised cross-correlation [P] of each pair within MAX_SHIFT."""
+    """Compute the similarity of image pairs as their best correlation over small shifts.
+
+    Returns:
+        The highest normalised cross-correlation of each pair within `MAX_SHIFT`, [P].
+    """
     steps = np.linspace(-MAX_SHIFT, MAX_SHIFT, 13)
     shifts = np.stack(np.meshgrid(steps, steps), axis=-1).reshape(-1, 2)
     # A shift multiplies each frequency by a phase, so one matrix product tries all shifts.

@@ -44,7 +44,9 @@ class SlicePlacement:
 
     @classmethod
     def from_header(cls, header: SliceHeader, size: int | None = None) -> SlicePlacement | None:
-        """Read a slice's position from its header, or return None without position or spacing.
+        """Read a CT slice's position in the patient from its DICOM header.
+
+        The result is None if the header lacks the position or the spacing.
 
         Args:
             size: side of the resampled image in pixels, or None for the stored image
@@ -71,7 +73,9 @@ class SlicePlacement:
 
 
 class SeriesBoxes(NamedTuple):
-    """The n boxes of one series in patient coordinates. Lengths are in mm.
+    """The bounding boxes of one CT series in 3D patient coordinates.
+
+    There are n boxes. Lengths are in mm.
 
     Attributes:
         centres, normals: [n, 3], the centre of each box and the normal of its slice
@@ -93,7 +97,9 @@ class SeriesBoxes(NamedTuple):
     def from_slices(
         cls, placements: Sequence[SlicePlacement], boxes: Sequence[np.ndarray]
     ) -> SeriesBoxes:
-        """Convert the boxes of all slices of a series to patient coordinates, keeping their order.
+        """Convert the 2D bounding boxes of a CT series' slices to 3D patient coordinates.
+
+        The boxes keep their order.
 
         Args:
             boxes: for each slice, rows that begin with four edges in pixels and end with the class
@@ -115,11 +121,14 @@ class SeriesBoxes(NamedTuple):
         )
 
     def link_boxes_across_slices(self) -> _Integers:
-        """Return the pairs of boxes [k, 2] that show the same finding in different slices.
+        """Find the pairs of bounding boxes that show the same lesion in different CT slices.
 
         In the slice plane, the centres must be within the larger radius. Along the slice axis, the
         other box may be in the adjacent slice or within that radius, so that one missed slice does
         not split a finding. Across a gap, the next slice may be up to one diameter away.
+
+        Returns:
+            The indices of the linked boxes, [k, 2].
         """
         from scipy.spatial import KDTree
 
@@ -142,7 +151,11 @@ class SeriesBoxes(NamedTuple):
         return np.column_stack((first[is_linked], second[is_linked]))
 
     def group_into_findings(self) -> list[list[int]]:
-        """Return the indices of the boxes of each finding, a connected group of linked boxes."""
+        """Group the 2D bounding boxes of a CT series into 3D findings, such as nodules.
+
+        Returns:
+            The indices of the boxes of each finding, a connected group of linked boxes.
+        """
         from scipy.cluster.hierarchy import DisjointSet
 
         groups = DisjointSet(range(len(self.centres)))
@@ -151,6 +164,9 @@ class SeriesBoxes(NamedTuple):
         return [sorted(group) for group in groups.subsets()]
 
     def compute_centre(self, group: list[int]) -> _Floats:
-        """Return the centre [3] of a finding, weighting its boxes by their squared diameter."""
+        """Compute the 3D centre of a finding from its bounding boxes.
+
+        The boxes are weighted by their squared diameter. The result has the shape [3].
+        """
         weights = self.diameters[group] ** 2
         return np.asarray(weights @ self.centres[group] / weights.sum())

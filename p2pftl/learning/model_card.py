@@ -63,7 +63,10 @@ class InputPreprocessingInfo(TypedDict):
 
 @with_config(_STRICT)
 class DecisionThresholdInfo(TypedDict):
-    """The probability above which the class `positive` is predicted, and the rule that chose it."""
+    """A binary classifier's decision threshold, and the rule that chose it.
+
+    The class `positive` is predicted if its probability is above `value`.
+    """
 
     value: Annotated[float, Interval(ge=0, le=1)]
     positive: Literal[0, 1]
@@ -129,7 +132,7 @@ class ModelCard(TypedDict):
 
 
 def adapt_input_to_dicom(images: InputPreprocessingInfo) -> InputPreprocessingInfo:
-    """Return the preprocessing of DICOM slices for a model that learnt from pictures of CT.
+    """Adapt the preprocessing of a model trained on CT pictures (such as PNG) to DICOM input.
 
     The preprocessing of any other model is returned unchanged.
     """

@@ -63,7 +63,11 @@ class DetectionCounts:
     def accumulate(
         cls, scores: Floats, hit_changes: Floats, false_changes: Floats, findings: int
     ) -> DetectionCounts:
-        """Add up the changes that each box makes to the counts. Boxes may be in any order."""
+        """Compute a detector's cumulative true and false positives at each score threshold.
+
+        `hit_changes` and `false_changes` hold the change that each box makes to the two counts.
+        Boxes may be in any order.
+        """
         negated, ranks = np.unique(-scores, return_inverse=True)
         hits = np.bincount(ranks, hit_changes).cumsum(dtype=np.float64)
         false = np.bincount(ranks, false_changes).cumsum(dtype=np.float64)
@@ -81,10 +85,12 @@ class ThresholdRule:
     def choose(
         self, probabilities: npt.NDArray[np.float64], labels: npt.NDArray[np.int64]
     ) -> Threshold:
-        """Return the threshold for validation images with `probabilities` [N, 2] and `labels` [N].
+        """Choose a binary classifier's decision threshold on validation images.
 
         It lies midway between the probabilities of two images. Of equally good ones, Youden's index
         takes 0.5 or the closest; a target sensitivity takes the highest that reaches it.
+
+        `probabilities` has the shape [N, 2], and `labels` has the shape [N].
         """
         if isinstance(self.threshold, float):
             return Threshold(self.threshold, "fixed")
@@ -125,7 +131,7 @@ class ThresholdRule:
         return self._choose_from_counts(counts, "sensitivity" if self.sensitivity else "f1")
 
     def choose_for_scans(self, counts: DetectionCounts) -> Threshold:
-        """Choose a detector's score threshold from the lesions and false positives of scans."""
+        """Choose a detector's score threshold from its results on whole validation CT scans."""
         return self._choose_from_counts(
             counts, "scan_sensitivity" if self.sensitivity else "scan_f1"
         )

@@ -22,7 +22,10 @@ from p2pftl.simulation.checkpoint_store import translate_disk_errors
 
 
 def list_data_locations(site: Site) -> dict[str, str]:
-    """Map each twin that reads files to the table or folder that holds its labels."""
+    """Map each of a site's twins to the table or folder from which it reads its labels.
+
+    Twins that read no files are left out.
+    """
     return {
         name: os.path.realpath(location)
         for name, twin in site.config.twins.items()
@@ -31,7 +34,11 @@ def list_data_locations(site: Site) -> dict[str, str]:
 
 
 def check_data_locations(site: Site, terms: Terms) -> None:
-    """Raise E640 if a twin would read another experiment's data without `p2pftl site reuse`."""
+    """Check that no twin would accidentally read the data of another experiment.
+
+    Raises:
+        UsageError: E640 if a twin would do so without `p2pftl site reuse`
+    """
     granted = _read_locations(site, terms)
     owners: dict[str, Terms] = {}  # the latest experiment that used each location
     for consent in list_consents(site):
@@ -49,13 +56,20 @@ def check_data_locations(site: Site, terms: Terms) -> None:
 
 
 def record_data_locations(site: Site, terms: Terms) -> None:
-    """Record that an experiment runs on the locations in `site.yaml`."""
+    """Record which data folders and tables an experiment uses at this site.
+
+    These are the locations in `site.yaml`.
+    """
     locations = _read_locations(site, terms).union(list_data_locations(site).values())
     _write_locations(site, terms, locations)
 
 
 def reuse_data_locations(site: Site, earlier: Terms, terms: Terms) -> dict[str, str]:
-    """Let an experiment read the locations of an earlier one, and return those in use, by twin."""
+    """Allow an experiment to read the data folders and tables of an earlier experiment.
+
+    Returns:
+        Those of the locations that are in use, by twin.
+    """
     old = _read_locations(site, earlier)
     reused = {twin: path for twin, path in list_data_locations(site).items() if path in old}
     _write_locations(site, terms, _read_locations(site, terms).union(reused.values()))
@@ -63,7 +77,10 @@ def reuse_data_locations(site: Site, earlier: Terms, terms: Terms) -> dict[str, 
 
 
 def _is_repetition(terms: Terms, earlier: Terms) -> bool:
-    """Return whether the operator starts a new file of the same experiment, as after an upgrade."""
+    """Return whether an experiment only restarts an earlier one, as after an upgrade.
+
+    The operator then starts a new federation file of the same experiment.
+    """
     is_alike = terms.name == earlier.name and terms.outline.data == earlier.outline.data
     return is_alike and terms.sequel is None
 

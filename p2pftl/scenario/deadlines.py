@@ -39,13 +39,16 @@ MAX_NAMES = 4
 
 @dataclass(frozen=True)
 class DeadlinePlanner:
-    """Predicts how long participants wait for each other without faults, in virtual seconds."""
+    """A planner that derives round timeouts from predicted training and network times.
+
+    It predicts how long participants wait for each other without faults, in virtual seconds.
+    """
 
     federation: Federation
     layout: ParameterLayout
 
     def derive_settings(self) -> ProtocolSettings:
-        """Return the protocol settings with a value for each deadline that the user left open."""
+        """Fill in a default for each timeout that the user has not set in the protocol settings."""
         scenario = self.federation.scenario
         settings = self.federation.settings
         if not self._has_simulated_waits:
@@ -68,7 +71,7 @@ class DeadlinePlanner:
         return [*self._list_missed_deadlines(), *self._list_biases()]
 
     def _list_biases(self) -> Iterator[str]:
-        """Yield a warning for each way in which missed rounds distort the result."""
+        """Yield a warning for each way in which absent or late twins bias the result."""
         settings = self.federation.settings
         sent = [value for one in settings.algorithms for value in one.sends.values()]
         keeps_running_mean = settings.sampling and any(one.includes_unsampled for one in sent)
@@ -89,7 +92,7 @@ class DeadlinePlanner:
             )
 
     def _list_missed_deadlines(self) -> list[str]:
-        """Return a warning for each explicit deadline that a twin is predicted to miss."""
+        """Warn of each configured timeout that a twin is predicted to exceed."""
         limits = self._find_tight_deadlines()
         if not limits:
             return []
@@ -105,7 +108,7 @@ class DeadlinePlanner:
         return scenario.exchanges_models and not scenario.runs_at_live_site
 
     def _can_fall_behind(self) -> bool:
-        """Return whether a fault or a deadline can make the other twins leave a twin behind."""
+        """Return whether failures or short timeouts could make a twin miss training rounds."""
         return self._has_faults or bool(self._find_tight_deadlines())
 
     @property
@@ -158,7 +161,11 @@ class DeadlinePlanner:
     # ------------------------------------------------------------------ the first rounds
 
     def _find_tight_deadlines(self) -> dict[str, float]:
-        """Return the explicit deadlines that are below the longest possible wait, by key."""
+        """Find the configured timeouts that are shorter than the longest possible wait.
+
+        Returns:
+            The seconds of each such deadline, by its scenario key.
+        """
         if not self._has_simulated_waits:
             return {}
         scenario = self.federation.scenario
@@ -173,7 +180,11 @@ class DeadlinePlanner:
         return {key: seconds for key, seconds, bound in deadlines if seconds and seconds < bound}
 
     def _predict_waits(self) -> Iterator[tuple[str, str, float]]:
-        """Yield (deadline key, twin that would miss it, seconds needed) for the first rounds."""
+        """Predict how long participants wait for each other's models in the first rounds.
+
+        Each item names a deadline setting such as "pace.deadline", the twin that would miss it, and
+        the seconds needed.
+        """
         federation = self.federation
         settings = federation.settings
         names = federation.topology.names
@@ -211,7 +222,10 @@ class DeadlinePlanner:
 
     @cached_property
     def _distinct_rounds(self) -> list[int]:
-        """One round for each amount of training and set of shared tensors in the run."""
+        """A list of representative rounds, one for each different training workload.
+
+        Workloads differ in the amount of training or in the set of shared tensors.
+        """
         transfer = self.federation.transfer
         last = self.federation.last_round
         rounds = (*range(min(last, MAX_INSPECTED_ROUNDS)), last)

@@ -46,7 +46,10 @@ _OPTIMIZER_KEYS = tuple(
 
 
 def list_ignored_settings(scenario: Scenario) -> list[str]:
-    """Return notes that name the keys which differ from their defaults but have no effect."""
+    """List notes about scenario settings that were changed but have no effect.
+
+    A setting counts as changed if it differs from its default.
+    """
     notes = []
     named: set[str] = set()
     for keys, reason in _list_unused_keys(scenario):
@@ -75,7 +78,7 @@ def _is_changed(scenario: Scenario, key: str) -> bool:
 
 
 def _list_unused_keys(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
-    """Yield groups of keys that the scenario does not use, each with the reason."""
+    """Yield the groups of settings that the scenario's method ignores, each with the reason."""
     if scenario.data.folds:
         yield ("data.test",), "each fold is a test set"
     elif isinstance(scenario.data.split, PartitionTable):

@@ -17,7 +17,10 @@ if TYPE_CHECKING:
 
 
 class AlgorithmHost(Protocol):
-    """The members of `Twin` that its `AlgorithmRunner` uses."""
+    """The interface of a twin that is needed to run its local training algorithms.
+
+    `Twin` provides it to its `AlgorithmRunner`.
+    """
 
     task: Task
     settings: ProtocolSettings
@@ -34,9 +37,11 @@ class AlgorithmHost(Protocol):
 
 
 class AlgorithmRunner:
-    """The part of a twin that runs `ProtocolSettings.algorithms`, if there are any.
+    """The part of a twin that runs training algorithms such as SCAFFOLD and keeps their state.
 
     The state is not a part of the twin's vector, so no exchange can send it.
+
+    The algorithms, if there are any, are those of `ProtocolSettings.algorithms`.
     """
 
     def __init__(self, twin: AlgorithmHost) -> None:
@@ -51,7 +56,10 @@ class AlgorithmRunner:
         round: int,
         data: CurrentData,
     ) -> LocalTrainingResult | None:
-        """Call `train` with the algorithms' hooks. Only `adopt_training_state` changes state."""
+        """Run one local training with the hooks of the twin's algorithms attached.
+
+        The algorithms' state changes only in `adopt_training_state`.
+        """
         if not self._algorithms:
             return train(data)
         session = self._open_session(round, data)
@@ -61,13 +69,18 @@ class AlgorithmRunner:
         return session.finish_training(result, self._twin.settings.sampled_share)
 
     def adopt_training_state(self, result: LocalTrainingResult, t: float) -> None:
-        """Adopt the state of a local training that ended at time `t`."""
+        """Keep the algorithm state, such as control variates, from a finished local training.
+
+        `t` is the time at which the training ended.
+        """
         if result.algorithm_state:
             times = (*self.state.training_times[-1:], t)
             self.state = replace(result.algorithm_state, training_times=times)
 
     def record_staleness(self, now: float, merged: Iterable[tuple[float, float]]) -> None:
-        """Sum the weights of the merged models that date from the twin's previous training.
+        """Record the total weight of the stale peer models in an asynchronous aggregation.
+
+        A model is stale if it dates from the twin's previous training.
 
         Args:
             merged: the weight and the age in seconds of each merged model
@@ -77,7 +90,9 @@ class AlgorithmRunner:
             self._stale_weight = sum(weight for weight, age in merged if age > half)
 
     def finish_merge(self, received: int) -> None:
-        """Call `after_merge`, unless neither training nor an exchange has changed the model.
+        """Run the algorithms' `after_merge` hooks on the twin's model after aggregation.
+
+        Nothing happens if neither training nor an exchange has changed the model.
 
         Args:
             received: number of peers whose models were merged

@@ -16,13 +16,18 @@ from p2pftl.core.utils.rng import make_generator
 
 
 def count_sampled_twins(fraction: float, twins: int) -> int:
-    """Return `fraction` of the twins, rounded to the nearest whole number but at least 1."""
+    """Compute how many twins client sampling selects in a round.
+
+    This is `fraction` of the twins, rounded to the nearest whole number but at least 1.
+    """
     return max(1, math.floor(fraction * twins + 0.5))
 
 
 @dataclass(frozen=True)
 class ClientSampling:
-    """A uniform sample of twins without replacement, drawn anew for each upload.
+    """Random client sampling, which selects the twins that train for each server aggregation.
+
+    The sample is uniform, without replacement, and drawn anew for each upload.
 
     Attributes:
         candidates: names of the twins that can train, sorted
@@ -37,7 +42,7 @@ class ClientSampling:
 
     @property
     def share(self) -> float:
-        """The fraction of the candidates that are in a sample."""
+        """The fraction of the eligible twins that is selected to train in a round."""
         return self.count / len(self.candidates)
 
     def draw_twins(self, round: int) -> frozenset[str]:

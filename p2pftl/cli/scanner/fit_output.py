@@ -21,14 +21,20 @@ _ROWS = {
 
 
 def name_fitted_kernel(twin: str) -> str:
-    """Return a kernel name for a twin. Kernel names have at most 16 characters and no dots."""
+    """Choose a name for the CT reconstruction kernel that was fitted to a twin's scanner.
+
+    Kernel names have at most 16 characters and no dots.
+    """
     if len(twin) <= 12 and "." not in twin:
         return f"{twin}-fit"
     return f"fit-{zlib.crc32(twin.encode()):08x}"
 
 
 def format_scanner_fit(fit: ScannerFit, twin: str) -> str:
-    """Return the `twins` and `kernels` sections as YAML, with the fit's quality in comments."""
+    """Format fitted CT scanner settings as YAML for a scenario file.
+
+    The text has the sections `twins` and `kernels`, with the fit's quality in comments.
+    """
     comments = [
         f"Fitted to {format_count(fit.image_count, 'image')} of {fit.title}",
         f"{'':12}  measured  simulated",

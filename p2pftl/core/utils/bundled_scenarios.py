@@ -9,7 +9,7 @@ _PACKAGE_FOLDER = Path(__file__).parents[2]
 
 
 def list_bundled_scenarios() -> dict[str, Path]:
-    """Return the file of each bundled scenario by name."""
+    """Map the name of each example scenario installed with p2pftl to its YAML file."""
     folder = _PACKAGE_FOLDER / "share" / "scenarios"  # setup.py copies them into the wheel
     if not folder.is_dir():
         folder = _PACKAGE_FOLDER.parent / "scenarios"  # a checkout
@@ -17,7 +17,9 @@ def list_bundled_scenarios() -> dict[str, Path]:
 
 
 def resolve_scenario_name(path: Path) -> Path:
-    """Return the file for the name of a bundled scenario, and any other path unchanged.
+    """Resolve the name of an example scenario, such as `quickstart`, to its file.
+
+    Any other path is returned unchanged.
 
     A name is also left unchanged if the working folder has a scenario of that name, so that an
     example is never run in place of the user's own file.

@@ -24,7 +24,7 @@ ROUNDS_TITLE = "rounds"  # the activity for which the live view has a bar of its
 
 @dataclass(frozen=True)
 class Progress:
-    """A snapshot of one activity, which can be sent to another process.
+    """A snapshot of a long-running task's progress, which can be sent to another process.
 
     Attributes:
         total: number of items, or 0 if the work cannot be counted
@@ -47,7 +47,7 @@ _title_prefix = ContextVar("title_prefix", default="")
 
 
 class Activity:
-    """Work in progress, such as the training steps of one round."""
+    """A progress counter for a long-running task, such as the training steps of one round."""
 
     def __init__(self, title: str, now: Callable[[], float] = time.monotonic) -> None:
         self._title = title
@@ -73,7 +73,10 @@ class Activity:
         self.update(self._done + count, self._total)
 
     def measure_progress(self) -> Progress:
-        """Return the present state, with the time left at the mean speed so far."""
+        """Return a snapshot of this task's progress, with an estimate of the time left.
+
+        The estimate assumes the mean speed so far.
+        """
         now = self._now()
         seconds_left = None
         if (count := self._done - self._done_before) > 0:
@@ -85,7 +88,10 @@ class Activity:
 
 @contextmanager
 def track_activity(title: str) -> Iterator[Activity]:
-    """Report a task, such as "writing the report", as running during a `with` block or a call."""
+    """Show a task in the progress display while a `with` block or decorated function runs.
+
+    `title` names the task, as in "writing the report".
+    """
     activity = Activity(_title_prefix.get() + title)
     _activities.append(activity)
     try:
@@ -104,7 +110,10 @@ def track_items(title: str, items: Collection[Item]) -> Iterator[Item]:
 
 @contextmanager
 def label_activities(name: str) -> Iterator[None]:
-    """Put a twin's name before the titles of the activities that begin in the `with` block."""
+    """Prefix progress titles with a twin's name for the duration of a `with` block.
+
+    This affects only the activities that begin in the block.
+    """
     token = _title_prefix.set(f"{name}: ")
     try:
         yield
@@ -114,7 +123,10 @@ def label_activities(name: str) -> Iterator[None]:
 
 @contextmanager
 def add_progress_source(source: ProgressSource) -> Iterator[None]:
-    """Include further activities, such as those of Ray actors, in `list_progress`."""
+    """Show tasks of other processes, such as Ray actors, in this process's progress display.
+
+    `list_progress` includes the activities of `source` during the `with` block.
+    """
     _sources.append(source)
     try:
         yield
@@ -123,20 +135,23 @@ def add_progress_source(source: ProgressSource) -> Iterator[None]:
 
 
 def list_progress() -> list[Progress]:
-    """Return the progress of all present activities, each before those nested in it."""
+    """Return the progress of all running tasks, with outer tasks before nested ones."""
     own = [activity.measure_progress() for activity in _activities.copy()]
     return own + [progress for source in _sources.copy() for progress in source()]
 
 
 def select_activities_to_show(activities: Sequence[Progress]) -> list[Progress]:
-    """Choose at most two tasks to display: the outermost with a counter, and the innermost."""
+    """Choose at most two running tasks to show in the progress display.
+
+    These are the outermost task with a counter, and the innermost task.
+    """
     lasting = [one for one in activities if one.seconds >= MIN_ACTIVITY_SECONDS]
     counted = [one for one in lasting[:-1] if one.done < one.total]
     return counted[:1] + lasting[-1:]
 
 
 def format_progress(progress: Progress) -> str:
-    """Format an activity, for example as "extracting features 128/900, 1:20 left"."""
+    """Format a task's progress as text, such as "extracting features 128/900, 1:20 left"."""
     count = f" {progress.done}/{progress.total}" if progress.total else ""
     if progress.seconds_left is None:
         return f"{progress.title}{count}, {format_wall_time(progress.seconds)} so far"

@@ -23,12 +23,17 @@ BOX_TABLE_COLUMNS = "file,left,top,right,bottom"
 
 
 def has_box_columns(columns: Sequence[str]) -> bool:
-    """Return whether a table holds annotated boxes. Predicted boxes also have a score."""
+    """Return whether a table's columns describe ground-truth bounding boxes.
+
+    A table of predicted boxes also has a score, and does not count.
+    """
     return {*EDGES} <= {*columns} and "score" not in columns
 
 
 def read_box_table(name: str, root: str) -> dict[BoxKey, AnnotatedImage]:
-    """Read a table of boxes, and return the slices that have a box or an `error`.
+    """Read the bounding boxes of DICOM slices from a CSV table.
+
+    Only the slices that have a box or an `error` are returned.
 
     See docs/how-to/detect.md for the columns. The `file` of each result is the table.
 

@@ -56,7 +56,7 @@ class PartitionTable(PatientSplit):
     def assign_patients(
         self, patients: Patients, twins: Sequence[str], classes: int, seed: int
     ) -> dict[str, list[str]]:
-        """Return the patients of each twin, for cross-validation on the table's partition.
+        """Assign patients to twins as the partition table lists them, for cross-validation.
 
         Raises:
             DataError: E306 or E334 if the table does not fit the data, or has unused images
@@ -76,7 +76,9 @@ class PartitionTable(PatientSplit):
         twins: Sequence[str],
         left_out: Sequence[str],
     ) -> dict[str, Shard]:
-        """Return the shard of each twin and left-out site, exactly as the table lists them.
+        """Read each site's training, validation and test sets from the partition table.
+
+        There is one shard for each twin and each left-out site, exactly as the table lists it.
 
         Raises:
             DataError: E306 if the table divides a patient, E334 if it does not fit the data
@@ -110,7 +112,7 @@ class PartitionTable(PatientSplit):
         return shards
 
     def _read_lines(self, samples: Sequence[Sample], twins: Sequence[str]) -> dict[Sample, _Line]:
-        """Find the line of each sample, and check that the table and the data match."""
+        """Find each sample's line in the partition table, and check that table and data match."""
         table = read_table(self.path)
         table.require_columns(("file", "twin", "split"), ",".join(COLUMNS))
         table.check_aliases(("file", "split"))
@@ -158,7 +160,7 @@ class PartitionTable(PatientSplit):
 
 
 def format_partition(catalogue: Catalogue, shards: Mapping[str, Shard]) -> str:
-    """Return the CSV table that gives the twin and the split of every image in the catalogue."""
+    """Format a CSV table that lists the twin and the split of every image in the data set."""
     places: dict[Sample, tuple[str, str]] = {}
     for twin, shard in shards.items():
         places |= dict.fromkeys(shard.train, (twin, "train"))
@@ -176,7 +178,10 @@ def format_partition(catalogue: Catalogue, shards: Mapping[str, Shard]) -> str:
 
 
 def _name_label(catalogue: Catalogue, sample: Sample, twin: str) -> str:
-    """Return the name of a sample's class, or "" if the sample has target values instead."""
+    """Return a sample's class name for the partition table.
+
+    A sample that has target values instead of a class gets "".
+    """
     if sample.targets:
         return ""
     return catalogue.classes_by_twin.get(twin, catalogue.classes)[sample.label]

@@ -84,7 +84,9 @@ def draw_validation_patients(
 
 
 def draw_fold(sites: Mapping[str, ShuffledPatients], folds: int, number: int) -> list[str]:
-    """Return the patients of fold `number`, counted from 1. Each patient is in exactly one fold.
+    """Select the test patients of one stratified cross-validation fold.
+
+    `number` counts from 1. Each patient is in exactly one fold.
 
     The first fold takes 1/k of the patients, the second 1/(k - 1) of the rest, and so on.
     """
@@ -113,7 +115,9 @@ def _select_patients(
     shortfall: dict[Hashable, float],
     required: Collection[Hashable] = (),
 ) -> list[str]:
-    """Select `count` patients in the proportions of `mix`, by the largest remainder method.
+    """Select a stratified sample of one site's patients.
+
+    `count` patients are selected in the proportions of `mix`, by the largest remainder method.
 
     Args:
         mix: number of the site's patients in each class
@@ -150,12 +154,18 @@ def _select_patients(
 
 
 def _count_held_out(patients: int, fraction: float) -> int:
-    """Round `fraction` of the patients, holding out at least one and keeping at least one."""
+    """Compute how many of a site's patients to hold out from training.
+
+    This rounds `fraction` of the patients, holding out at least one and keeping at least one.
+    """
     return min(max(round(fraction * patients), 1), patients - 1)
 
 
 def _find_largest_sites(mixes: Mapping[str, Counter[Hashable]]) -> dict[Hashable, str]:
-    """Map each class with two or more patients to the site that has most of them."""
+    """Find the site with the most patients of each class.
+
+    Classes with fewer than two patients in total are left out.
+    """
     totals = sum(mixes.values(), Counter[Hashable]())
     return {
         label: max((mix[label], site) for site, mix in mixes.items())[1]

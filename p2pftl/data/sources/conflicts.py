@@ -26,7 +26,9 @@ _DOUBTFUL_LABEL = SkipReason(
 def drop_undeclared_classes(
     items: Sequence[ListedItem], source: SiteSource, notes: WarningCollector, unit: Unit
 ) -> list[ListedItem]:
-    """Drop the items whose class the scenario does not declare, recording error E333 for each.
+    """Drop the data items whose label is not among the scenario's declared classes.
+
+    The error E333 is recorded for each.
 
     Raises:
         DataError: E333 for such items, if `source.refuses_undeclared_classes` is set
@@ -55,10 +57,12 @@ def drop_conflicting_copies(
     same_patient: bool,
     within_patients: bool,
 ) -> list[ListedItem]:
-    """Return the usable items, recording error E305 for identical images with conflicting data.
+    """Drop duplicate images whose labels, splits or patients contradict each other.
 
     If the labels differ, none can be trusted. All copies are then dropped, with the other images
     of their manifest rows. Otherwise one copy stays, in training if possible.
+
+    Each conflict is recorded as the error E305.
 
     Args:
         same_patient: whether the manifest must name the same patient for all copies
@@ -88,7 +92,11 @@ def drop_conflicting_copies(
 def keep_one_split_per_patient(
     items: Sequence[ListedItem], notes: WarningCollector, unit: Unit
 ) -> list[ListedItem]:
-    """Keep each patient in only their first split of train, val and test, recording error E306."""
+    """Drop the images that would put one patient in several data splits.
+
+    A patient stays in their first split of train, val and test. The error E306 is recorded for each
+    dropped item.
+    """
     firsts: dict[str, ListedItem] = {}
     for item in sorted(items, key=_rank_part):
         firsts.setdefault(item.patient, item)
@@ -113,7 +121,7 @@ def _rank_part(item: ListedItem) -> int:
 
 
 def _list_differences(first: ListedItem, copy: ListedItem, same_patient: bool) -> str:
-    """Name the properties in which two copies differ, such as "class and split"."""
+    """Name what differs between two entries of the same image, such as "class and split"."""
     differs = {
         "class": first.class_name != copy.class_name,
         "target value": first.row.targets != copy.row.targets,

@@ -38,7 +38,7 @@ _PRIVATE = (
 def group_near_copies(
     catalogue: Catalogue, signatures: Sequence[bytes], source: SiteSource
 ) -> Catalogue:
-    """Merge patients who share a near-duplicate image, and return the catalogue and warnings.
+    """Merge patients who share a near-duplicate image, to limit leakage between splits.
 
     Copies that the data put into different parts keep their patient keys. They are linked in
     `Catalogue.copy_groups`, for folds. Under differential privacy, where one patient must not
@@ -47,6 +47,9 @@ def group_near_copies(
 
     Args:
         signatures: result of `compute_signature` or `compute_volume_signature` for each sample
+
+    Returns:
+        The updated catalogue, with warnings in its notes.
     """
     samples = catalogue.samples
     pairs, correlations = _search_with_cache(_Search(signatures, number_patients(samples)), source)
@@ -83,7 +86,10 @@ def group_near_copies(
 
 
 def _rename_patients(samples: Sequence[Sample], keys: Sequence[str]) -> tuple[Sample, ...]:
-    """Give the samples new patient keys. A sample with no split follows its copy to "train"."""
+    """Give samples the keys of their merged patients.
+
+    A sample with no split follows its copy to "train".
+    """
     keyed = [*zip(samples, keys, strict=True)]
     parts = {key: sample.split for sample, key in keyed if sample.split}
     renamed = []
@@ -95,7 +101,10 @@ def _rename_patients(samples: Sequence[Sample], keys: Sequence[str]) -> tuple[Sa
 
 
 class _Search(NamedTuple):
-    """The input of one search for near copies, as an item of the decode cache."""
+    """The image fingerprints and patient numbers to search for near duplicates.
+
+    One search is one item of the decode cache.
+    """
 
     signatures: Sequence[bytes]
     patients: Rows
@@ -129,13 +138,19 @@ def _are_equal(values: Sequence[str | tuple[str, str]], pairs: Rows) -> npt.NDAr
 
 
 def _connect_pairs(ends: Sequence[str]) -> dict[str, str]:
-    """Map each key to one key of its connected group. `ends` lists the pairs one after another."""
+    """Find the connected components of a graph whose edges are pairs of keys.
+
+    `ends` lists the pairs one after another. Each key is mapped to one key of its component.
+    """
     links = (k // 2 + 1 for k in range(len(ends)))
     return dict(zip(ends, merge_linked_patient_keys(ends, links), strict=True))
 
 
 def _count_copies(pairs: Rows) -> int:
-    """Count the images in `pairs`, except one original of each connected group."""
+    """Count the redundant images among pairs of near duplicates.
+
+    One image of each connected group is the original, and does not count.
+    """
     return sum(key != root for key, root in _connect_pairs([*map(str, pairs.flat)]).items())
 
 
@@ -170,7 +185,9 @@ def _merge_patients(samples: Sequence[Sample], copies: NearCopies) -> list[str]:
 
 
 def _limit_group_size(patients: int) -> int:
-    """Return how many of the `patients` of one class and site may form one group.
+    """Return the maximum number of patients that near duplicates may merge into one group.
+
+    `patients` is the number of patients of one class and site.
 
     The share falls from a half of very few patients, over a fifth, to a twentieth of many.
     """
@@ -180,7 +197,7 @@ def _limit_group_size(patients: int) -> int:
 def _count_leaks_between_parts(
     samples: Sequence[Sample], pairs: Rows, unit: str
 ) -> list[DataWarning]:
-    """Count the held-out images that have a near-duplicate in another of the given splits."""
+    """Warn of test and validation images that have a near duplicate in another split."""
     leaked: dict[str, set[int]] = {"test": set(), "val": set()}
     for pair in pairs.tolist():
         rows = {samples[row].split: row for row in pair}

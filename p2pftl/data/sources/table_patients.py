@@ -39,7 +39,9 @@ def unify_patient_ids(
     dicom_ids: Collection[str] = (),
     sites: Sequence[str] = (),
 ) -> None:
-    """Give all spellings of an id one patient key, and separate ids that restart at each site.
+    """Decide which patient ids of a table mean the same person, and give them one key.
+
+    Spellings such as 7 and 007 are merged. Ids that restart at each site are kept apart.
 
     `ListedItem.names` keeps the spelling of the table, because a live site's records hold hashes
     of these names.
@@ -84,7 +86,10 @@ def unify_patient_ids(
 
 
 def unify_sample_patients(samples: Sequence[Sample]) -> list[Sample]:
-    """Apply the rules of `unify_patient_ids` to a table's lines, without reading their images."""
+    """Merge different spellings of patient ids in a list of samples, without reading images.
+
+    The rules are those of `unify_patient_ids`.
+    """
     keys = [_normalize_patient(sample.patient) for sample in samples]
     sites = [sample.site for sample in samples]
     if _count_shared_ids(keys, sites) and _numbering_restarts(keys, sites):
@@ -101,7 +106,11 @@ def _normalize_patient(patient: str) -> str:
 
 
 def _refuse_patient_alias(notes: WarningCollector) -> None:
-    """Raise E306 if the patient column was guessed, since privacy accounting depends on it."""
+    """Refuse a guessed patient column, since differential privacy needs reliable patient ids.
+
+    Raises:
+        DataError: E306 if the patient column was recognised by an alias
+    """
     for finding in notes.findings:
         if isinstance(finding, PatientAliasWarning):
             problem = f"{finding.problem}, but differential privacy must not rely on a guess"
@@ -110,13 +119,18 @@ def _refuse_patient_alias(notes: WarningCollector) -> None:
 
 
 def _count_shared_ids(ids: Iterable[str], values: Iterable[str]) -> int:
-    """Count the ids that occur with several non-empty values."""
+    """Count the patient ids that occur with more than one site, scanner or spelling.
+
+    `values` holds that property for each id. Empty values do not count.
+    """
     counts = Counter(key for key, value in {*zip(ids, values, strict=True)} if value)
     return sum(count > 1 for count in counts.values())
 
 
 def _numbering_restarts(ids: Sequence[str], sites: Sequence[str]) -> bool:
-    """Return whether patient ids restart at each site: two sites share half of their lowest ids.
+    """Return whether each site seems to number its patients from the start.
+
+    This is assumed if two sites share half of their lowest ids.
 
     The ids of patients who visited two sites are fewer, and scattered over the whole range.
     """

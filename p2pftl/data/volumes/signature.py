@@ -14,7 +14,9 @@ _BLUR_VOXELS = 1.5
 
 
 def compute_volume_signature(voxels: Array, affine: Affine | None = None) -> bytes:
-    """Return a volume's fingerprint for near-duplicate search, at any size, spacing and scale.
+    """Compute a 3D volume's fingerprint for near-duplicate search.
+
+    The fingerprint does not depend on size, spacing and intensity scale.
 
     The volume is cropped to the body, because different heads look alike in a wide field of view.
     Its texture is then averaged over the axial slices, so that the slice thickness does not matter.
@@ -40,7 +42,10 @@ def compute_volume_signature(voxels: Array, affine: Affine | None = None) -> byt
 
 
 def _find_body_threshold(voxels: Array) -> float:
-    """Return the value halfway between the means of body and background (isodata threshold)."""
+    """Find the intensity threshold that separates the body from the background in a volume.
+
+    This is the isodata threshold, halfway between the means of body and background.
+    """
     every_few = tuple(slice(None, None, max(1, side // _SIDE)) for side in voxels.shape)
     values = voxels[every_few].astype(np.float64).clip(_AIR_HU)
     threshold = values.mean()
@@ -63,9 +68,11 @@ def _count_body_voxels(voxels: Array, threshold: float) -> tuple[Array, Array, A
 
 
 def _make_crop_matrix(counts: Array) -> Array:
-    """Return the matrix [_SIDE, N] that resamples an axis around its body voxels `counts` [N].
+    """Build the matrix that crops one axis of a volume to the body and resamples it.
 
     Unlike a bounding box, the mean and standard deviation hardly change with noise or resampling.
+
+    `counts` [N] holds the body voxels at each index. The matrix has the shape [_SIDE, N].
     """
     indices = np.arange(len(counts))
     centre = np.average(indices, weights=counts)
@@ -76,14 +83,17 @@ def _make_crop_matrix(counts: Array) -> Array:
 
 
 def _make_gaussian_matrix(places: Array, length: int, sigma: float) -> Array:
-    """Return the matrix [P, length] of Gaussian means around the fractional indices `places`."""
+    """Build a matrix that resamples a 1D signal with Gaussian smoothing.
+
+    The matrix [P, length] gives the Gaussian means around the fractional indices `places`.
+    """
     distances = np.subtract.outer(places, np.arange(length)) / sigma
     weights = np.exp(-0.5 * distances**2).round(6)  # subnormal numbers would slow the products
     return np.asarray(weights / weights.sum(axis=1, keepdims=True), np.float32)
 
 
 def _orient_axially(cube: Array, affine: Affine) -> Array:
-    """Flip and reorder the axes, so that they point to the patient's head, back and left."""
+    """Reorient a volume so that its axes point to the patient's head, back and left."""
     from nibabel.orientations import apply_orientation, io_orientation
 
     upright = apply_orientation(cube, io_orientation(affine))  # type: ignore[no-untyped-call]

@@ -13,7 +13,9 @@ from p2pftl.topology.incidents import Incident
 
 
 def convert_policy_objects(value: Any, classes: dict[str, Any]) -> Any:
-    """Replace each policy in nested settings by its name and keys, as in a scenario file.
+    """Convert policy objects passed to the Python API into plain scenario settings.
+
+    Each policy in the nested settings is replaced by its name and keys, as in a scenario file.
 
     A policy class stands for the policy with its defaults.
 
@@ -60,7 +62,10 @@ def _is_policy(value: object) -> bool:
 
 
 def _name_policy(cls: type, classes: dict[str, Any]) -> dict[str, str]:
-    """Return the key that selects a policy class, or {} for a section such as `TrainingConfig`."""
+    """Return the scenario setting that selects a policy class, such as {"use": NAME}.
+
+    A class that is a section of the scenario, such as `TrainingConfig`, gives {}.
+    """
     key = "kind" if Incident in cls.__mro__ else "use"
     for interface in INTERFACES:
         for name, target in list_policies(interface).items():

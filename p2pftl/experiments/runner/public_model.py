@@ -25,7 +25,11 @@ from p2pftl.simulation.worker import ModelQuery
 
 
 def choose_twin_for_public_model(plan: Plan, state: RunState, twins: Collection[str]) -> str | None:
-    """Return the twin whose secure sum has most contributors, or None without a public model."""
+    """Choose the twin from which to save the run's differentially private, publishable model.
+
+    Returns:
+        The twin whose secure sum has most contributors, or None if the run has no public model.
+    """
     if not plan.scenario.releases_private_statistics or plan.scenario.models != "all":
         return None
     totals = state.records.totals
@@ -41,7 +45,9 @@ def save_public_model(
     card: Mapping[str, object],
     frozen: FrozenWeights,
 ) -> None:
-    """Save the model fitted to the summed noisy statistics of `twin` in the run's model folder.
+    """Save the publishable model that is fitted only to differentially private statistics.
+
+    The statistics are the noisy sum that `twin` holds. The file goes in the run's model folder.
 
     Args:
         card: the result of `describe_public_model`
@@ -58,7 +64,11 @@ def save_public_model(
 def _build_public_model(
     policy: TaskPolicy, shape: DataShape, task: Task, vector: Vector, data: CurrentData
 ) -> tuple[Vector, object]:
-    """Return the public model's parameters, and its predictions for the synthetic probe images."""
+    """Build the publishable model's parameters from differentially private statistics.
+
+    Returns:
+        The parameters, and the model's predictions for the synthetic probe images.
+    """
     learner = cast(PrivateLdaLearner, task)
     public = learner.build_public_model_vector(learner.split_vector(vector)[1])
     return public, record_probe_predictions(policy, shape, task, public)

@@ -35,7 +35,10 @@ class LinearTimeModel:
 
     @classmethod
     def from_timings(cls, small: tuple[int, float], large: tuple[int, float]) -> LinearTimeModel:
-        """Fit a line through two pairs of images and seconds, without negative costs."""
+        """Fit run time as a linear function of the number of images, from two measurements.
+
+        Each measurement is a pair of images and seconds. Neither fitted cost is negative.
+        """
         images, seconds = large
         per_image = seconds / images if images else 0.0
         if images > small[0]:
@@ -50,7 +53,9 @@ class LinearTimeModel:
 
 @dataclass(frozen=True)
 class RoundCosts:
-    """The costs of one twin's round once the features of frozen layers are cached.
+    """The measured time that one twin needs for training and evaluation in a round.
+
+    The times apply once the features of frozen layers are cached.
 
     Attributes:
         feature_seconds: time to compute these features for one image, 0 if none are cached
@@ -62,7 +67,10 @@ class RoundCosts:
 
 
 class TimingTrial:
-    """A short benchmark of the largest twin that trains on one batch and scores a few images."""
+    """A short benchmark of training and evaluation, used to predict how long a run will take.
+
+    The largest twin trains on one batch and scores a few images.
+    """
 
     def __init__(self, plan: Plan) -> None:
         prepare_torch()
@@ -80,7 +88,10 @@ class TimingTrial:
         self._scenario = replace(self._factory.scenario, feature_cache=memory_only)
 
     def measure_round(self, round: int) -> RoundCosts:
-        """Measure the costs of training and evaluation with the layers that `round` trains."""
+        """Measure how long training and evaluation take in a given round.
+
+        The trial trains the same layers as `round` does.
+        """
         task = self._build_task(steps=1)
         # The first call also allocates memory and fills the feature cache, so it is not timed.
         vector = self._train(task, task.initial_parameters(), round).vector
@@ -93,7 +104,11 @@ class TimingTrial:
     def _measure_evaluation(
         self, task: Task, vector: Vector, round: int
     ) -> tuple[LinearTimeModel, float]:
-        """Return the cost of scoring, and the seconds for the cached features of one image."""
+        """Measure how long evaluation and feature extraction take per image.
+
+        Returns:
+            The cost of scoring, and the seconds for the cached features of one image.
+        """
 
         def time_scoring(split: str) -> tuple[int, float]:
             score = partial(task.score, vector, split, CurrentData(), round)
@@ -113,7 +128,11 @@ class TimingTrial:
         return LinearTimeModel.from_timings(small, large), feature_seconds
 
     def _time_training(self, vector: Vector, round: int, steps: int) -> tuple[int, float]:
-        """Return the number of images in `steps` training steps, and the seconds they take."""
+        """Measure how long a given number of training steps takes.
+
+        Returns:
+            The number of images in these steps, and the seconds.
+        """
         training = replace(self._scenario.training, steps=steps)
         training_plan = self._plan.transfer.plan(round, self._plan.layout)
         images = samples_seen(training, training_plan, len(self._cohorts["train"]))
@@ -140,7 +159,10 @@ class TimingTrial:
 
 
 def _prepare_trial_shard(plan: Plan, name: str) -> Shard:
-    """Choose the images of a trial, and render them if they are synthetic."""
+    """Choose a few of a twin's images for the timing benchmark.
+
+    Synthetic images are also rendered.
+    """
     scenario = plan.scenario
     source = scenario.data.source
     shard = plan.shards[name]

@@ -29,7 +29,9 @@ RENDERED_PER_CORE = 4  # synthetic studies whose rendering is timed
 
 
 def describe_wall_time(plan: Plan, source: Plan | None, cores: int, actor_seconds: float) -> str:
-    """Run a timing trial, and describe the estimated wall time on Ray. This imports torch.
+    """Estimate from a short benchmark how long a run will take, and describe it in one line.
+
+    The estimate is for a run on Ray. This function imports torch.
 
     Args:
         source: the plan of a source task that runs first
@@ -53,13 +55,19 @@ def describe_wall_time(plan: Plan, source: Plan | None, cores: int, actor_second
 def extrapolate_to_full_run(
     plan: Plan, costs: Sequence[RoundCosts], cores: int
 ) -> dict[str, float]:
-    """Return the wall seconds of each part of a run, given the measured costs of each round."""
+    """Estimate the seconds that a whole run spends on training, evaluation and other work.
+
+    `costs` holds the measured costs of each round. The result has the wall time of each part.
+    """
     scenario = plan.scenario
     workers = plan.assign_worker_processes(cores).workers
     parallel = min(cores, len(workers)) if plan.compute_device == "cpu" else 1
 
     def estimate_seconds_per_core(work: Mapping[str, float]) -> float:
-        """Return each core's share of the twins' work, or that of the busiest actor if larger."""
+        """Estimate the wall time of the twins' work when it is spread over the CPU cores.
+
+        This is each core's share of the work, or the work of the busiest actor if that is larger.
+        """
         loads = [sum(work.get(name, 0.0) for name in names) for names in workers]
         return max(sum(loads) / parallel, *loads)
 
@@ -109,7 +117,10 @@ def _sum_twin_seconds(
 
 
 def _estimate_stage(plan: Plan, cores: int) -> dict[str, float]:
-    """Time the first round, and the last if it trains other layers, and extrapolate the rest."""
+    """Estimate the duration of one training run by timing one or two sample rounds.
+
+    The first round is timed, and also the last if it trains other layers.
+    """
     from p2pftl.experiments.runner.timing_trial import TimingTrial  # imports torch
 
     rendering = _estimate_rendering(plan, cores) if plan.catalogue.synthetic else 0.0
@@ -122,7 +133,10 @@ def _estimate_stage(plan: Plan, cores: int) -> dict[str, float]:
 
 
 def _estimate_rendering(plan: Plan, cores: int) -> float:
-    """Render a few synthetic studies that are not cached, and return the time for the rest."""
+    """Estimate how long it will take to generate the synthetic CT studies not yet cached.
+
+    A few of them are rendered and timed.
+    """
     times: list[float] = []
     missing_share = 0.0
 

@@ -18,7 +18,10 @@ MISSPELLING_SIMILARITY = 0.87  # `after_train` reaches it, but not a helper such
 
 
 def find_algorithm_conflicts(scenario: Any) -> Iterator[Conflict]:
-    """Yield the conflicts of the scenario's algorithm, if it has one."""
+    """Yield the conflicts between a scenario's local training algorithm and other settings.
+
+    Mistakes in the algorithm's class are included. Without an algorithm, nothing is yielded.
+    """
     algorithm = scenario.algorithm
     if algorithm is None:
         return
@@ -45,14 +48,20 @@ def find_algorithm_conflicts(scenario: Any) -> Iterator[Conflict]:
 
 
 def _sends_single_tensors(algorithm: LocalAlgorithm) -> bool:
-    """Return whether an algorithm sends a value with a shape of its own, such as a count."""
+    """Return whether an algorithm sends a tensor that is not shaped like the parameters.
+
+    Such a value, for example a count, declares a shape of its own.
+    """
     return _is_valid_declaration(algorithm.sends) and any(
         value.shape is not None for value in algorithm.sends.values()
     )
 
 
 def _find_definition_errors(algorithm: LocalAlgorithm) -> Iterator[tuple[str, str]]:
-    """Yield the problem and the fix for each mistake in an algorithm's class."""
+    """Yield mistakes in a custom training algorithm's class, such as misspelt hook names.
+
+    Each mistake is a pair of problem and fix.
+    """
     unused = [hook for hook in HOOKS if not algorithm.overrides(hook)]
     for member in dir(algorithm):
         if member not in HOOKS and not member.startswith("_"):

@@ -96,6 +96,6 @@ class DriftCorrection(LocalAlgorithm):
 
 
 def _compute_retention(context: AlgorithmContext, round: int) -> float:
-    """Return the fraction of the stored drift that is left at the start of `round`."""
+    """Compute the decay factor of the stored client drift estimate at the start of a round."""
     age: int = round - context.state.get("round", 0)
     return RETAINED ** max(0, age)

@@ -10,7 +10,9 @@ from p2pftl.learning.algorithms.interfaces import LocalAlgorithm
 
 @dataclass(frozen=True)
 class FedProx(LocalAlgorithm):
-    """Add the gradient of mu/2 ||parameters - start||^2 in each step.
+    """FedProx, which penalises the distance from the weights at the start of the round.
+
+    Each step adds the gradient of mu/2 ||parameters - start||^2.
 
     The term keeps twins with different data from drifting far apart within a round. See Li et al.
     2020, eq. 2, https://arxiv.org/abs/1812.06127.

@@ -21,7 +21,9 @@ from p2pftl.learning.networks.embedding_hook import EmbeddingHook
 
 
 class TrainingHooks:
-    """The algorithms of one local training or merge, each with its context.
+    """A dispatcher that calls the hooks of algorithms such as FedProx from a training loop.
+
+    It serves one local training or merge, and holds a context for each algorithm.
 
     FedProx keeps no state, so every training with `training.proximal` includes it, also outside a
     twin.
@@ -45,11 +47,17 @@ class TrainingHooks:
     def for_network(
         cls, network: Any, training_config: TrainingConfig, key: tuple[int, str, int]
     ) -> TrainingHooks:
-        """Return hooks for a training that keeps no state and sends nothing except the model."""
+        """Create training hooks for a plain network, with no state kept between rounds.
+
+        Such a training sends nothing except the model.
+        """
         return cls(Workspace(network), training_config, key)
 
     def add_algorithm(self, algorithm: LocalAlgorithm, **fields: Any) -> AlgorithmContext:
-        """Register an algorithm, and return its new context, which has the given fields."""
+        """Register a training algorithm so that its hooks are called, and return its context.
+
+        `fields` sets further attributes of the new context.
+        """
         _, twin, round = self._key
         context = AlgorithmContext(self.workspace, twin, round, self._training_config, **fields)
         self._algorithms.append((algorithm, context))
@@ -59,7 +67,9 @@ class TrainingHooks:
     def attach_to_training(
         self, start: Vector, trained: tuple[str, ...], steps: int, objective: TrainingData | None
     ) -> Iterator[None]:
-        """Call `before_training`, and record embeddings during the steps if they are needed.
+        """Prepare the registered algorithms for the local training inside a `with` block.
+
+        This calls `before_training`, and records embeddings during the steps if they are needed.
 
         Args:
             objective: the batches and the loss, or None to hide the data, as under DP-SGD
@@ -78,7 +88,7 @@ class TrainingHooks:
             yield
 
     def record_batch(self, batch: Batch, outputs: Tensor) -> None:
-        """Pass the batch that the network has just processed to the algorithms' contexts."""
+        """Make the current batch and the network's outputs available to the algorithms' hooks."""
         for _, context in self._algorithms:
             context.batch = batch
             context.outputs = outputs
@@ -86,7 +96,7 @@ class TrainingHooks:
                 context.embeddings = self._embedding_hook.embeddings
 
     def compute_loss(self, loss: Tensor) -> Tensor:
-        """Return the loss with the terms of all algorithms.
+        """Add the extra loss terms of all registered algorithms to the task's loss.
 
         Raises:
             ScenarioError: E140 if an algorithm does not return a scalar with gradients
@@ -101,7 +111,10 @@ class TrainingHooks:
         return loss
 
     def call_hook(self, name: str) -> None:
-        """Call the named hook of every algorithm, without gradients."""
+        """Call one hook, such as `before_step`, on every registered training algorithm.
+
+        The hooks run without gradients.
+        """
         for algorithm, context in self._algorithms:
             if algorithm.overrides(name):
                 with torch.no_grad():

@@ -16,12 +16,18 @@ from p2pftl.learning.networks.flat_module import FlatModule
 
 
 def make_algorithm_error(problem: str, fix: str) -> ScenarioError:
-    """Return the error E140 for an algorithm that misuses its context."""
+    """Build the error for a custom training algorithm that uses the hook API wrongly.
+
+    Its code is E140.
+    """
     return ScenarioError(codes.USER_CODE_FAILED, problem, where="algorithm", fix=fix)
 
 
 def split_vector(vector: Vector, layout: ParameterLayout) -> dict[str, Tensor]:
-    """Return named tensors that share their memory with a writable vector."""
+    """Split a flat parameter vector into named tensors that share its memory.
+
+    The vector must be writable.
+    """
     tensors = {}
     for name, shape, (start, stop) in zip(layout.names, layout.shapes, layout.spans, strict=True):
         stored = vector[start:stop].reshape([shape[axis] for axis in layout.axes(shape)])
@@ -30,7 +36,10 @@ def split_vector(vector: Vector, layout: ParameterLayout) -> dict[str, Tensor]:
 
 
 def split_weights(vector: Vector, network: FlatModule) -> dict[str, Tensor]:
-    """Return a model's vector as named tensors with the network's device and data types."""
+    """Convert a flat parameter vector to a state dict on the network's device.
+
+    The tensors have the network's data types.
+    """
     weights = split_vector(vector, network.layout)
     for name, dtype in network.layout.integer_buffers:
         weights[name] = weights[name].round().to(getattr(torch, dtype))
@@ -38,7 +47,7 @@ def split_weights(vector: Vector, network: FlatModule) -> dict[str, Tensor]:
 
 
 def write_tensors(tensors: Mapping[str, Any], vector: Vector, layout: ParameterLayout) -> None:
-    """Copy named tensors to their places in a vector.
+    """Copy named tensors into a flat parameter vector.
 
     Raises:
         ScenarioError: E140 if the layout has no tensor of that name and shape
@@ -55,7 +64,9 @@ def write_tensors(tensors: Mapping[str, Any], vector: Vector, layout: ParameterL
 
 
 def export_state(value: Any, network: FlatModule) -> Any:
-    """Replace the tensors in nested containers by arrays, which may share their memory.
+    """Convert the tensors in a training algorithm's state to NumPy arrays for a checkpoint.
+
+    Containers may be nested. An array may share its tensor's memory.
 
     The arrays have the vector's element order. Memory formats, and with them rounding, are
     therefore the same with and without a restart.
@@ -86,7 +97,10 @@ def export_state(value: Any, network: FlatModule) -> Any:
 
 
 def import_state(value: Any, network: FlatModule) -> Any:
-    """Convert the result of `export_state` back to nested containers of new tensors."""
+    """Convert the NumPy arrays in a training algorithm's saved state back to tensors.
+
+    This reverses `export_state`. The tensors have their own memory.
+    """
     if isinstance(value, np.ndarray):
         return _view_as_tensor(value.copy(), network.layout).to(network.device)
     if isinstance(value, Mapping):
@@ -97,6 +111,6 @@ def import_state(value: Any, network: FlatModule) -> Any:
 
 
 def _view_as_tensor(stored: Vector, layout: ParameterLayout) -> Tensor:
-    """Return a tensor with the usual axes for an array whose axes are in storage order."""
+    """View an array from the flat parameter vector as a tensor in PyTorch's axis order."""
     axes = layout.axes(stored.shape)
     return torch.from_numpy(stored.transpose(sorted(axes, key=axes.__getitem__)))

@@ -27,7 +27,10 @@ Penalty = Callable[[Mapping[str, Tensor]], Tensor]
 
 
 class TrainingData(Protocol):
-    """The part of the training loop's `Objective` that algorithms use."""
+    """The interface through which training algorithms get batches, outputs and the loss.
+
+    It is a part of the training loop's `Objective`.
+    """
 
     def __len__(self) -> int: ...
 
@@ -39,7 +42,9 @@ class TrainingData(Protocol):
 
 
 class Workspace:
-    """The network and data of one local training or merge. `AlgorithmContext` documents their use.
+    """The network and training data on which an algorithm's hooks operate.
+
+    A workspace serves one local training or merge. `AlgorithmContext` documents its use.
 
     Args:
         use_model: see `Learner.use_model`
@@ -66,18 +71,26 @@ class Workspace:
         ]
 
     def select_parameters(self, names: Iterable[str]) -> None:
-        """Set `parameters` to the named tensors, leaving out the buffers."""
+        """Choose by name which of the network's parameters the algorithm hooks see.
+
+        This sets `parameters`. Names of buffers are skipped.
+        """
         known = self.network.parameters
         self.parameters = {name: known[name] for name in names if name in known}
 
     def load_vector(self, vector: Vector) -> None:
-        """Load a model outside the training loop, and let its parameters have gradients."""
+        """Load a flat parameter vector into the network, and enable the parameters' gradients.
+
+        This is for hooks that run outside the training loop.
+        """
         self.network.load(vector)
         for parameter in self.parameters.values():
             parameter.requires_grad_()
 
     def relink_flat_parameter_views(self) -> None:
-        """Move values that a hook assigned to `.data` or `.grad` back into the flat tensors.
+        """Reattach parameters to the network's flat storage after a hook has replaced them.
+
+        Values that were assigned to `.data` or `.grad` are copied into the flat tensors.
 
         Such assignments, and `zero_grad()`, would otherwise detach a parameter from the vector.
         """

@@ -34,19 +34,25 @@ MIN_PATIENTS = 3  # the correlation of two points is always 1 or -1
 
 
 class PeerScores(NamedTuple):
-    """A peer's scores for local samples [N, outputs], and the peer's patient count per class."""
+    """The predictions of a peer's linear head on this site's samples.
+
+    `scores` has the shape [N, outputs]. `patients` is the peer's patient count per class.
+    """
 
     scores: Floats
     patients: Floats
 
 
 def has_enough_data_to_weight_peers(rows: SiteRows) -> bool:
-    """Return whether a site has enough patients, with differing targets, to weight its peers."""
+    """Return whether a site has enough patients to judge how useful its peers are.
+
+    The patients must also differ in their targets.
+    """
     return len(np.unique(rows.patients)) >= MIN_PATIENTS and bool(np.ptp(rows.targets, 0).any())
 
 
 def compute_peer_weights(rows: SiteRows, own_scores: Floats, peers: Sequence[PeerScores]) -> Floats:
-    """Return a weight from 0 to 1 for each peer.
+    """Weight each peer from 0 to 1 by how well its head predicts this site's patients.
 
     Args:
         rows: the site's rows, which satisfy `has_enough_data_to_weight_peers`
@@ -74,7 +80,9 @@ def compute_peer_weights(rows: SiteRows, own_scores: Floats, peers: Sequence[Pee
 
 
 def _discount_sampling_error(shortfall: Floats, patients: Floats) -> Floats:
-    """Shrink each peer's deficit in correlation, so that one standard error counts as no deficit.
+    """Discount the part of a peer's worse performance that sampling error could explain.
+
+    A deficit in correlation of one standard error counts as no deficit.
 
     The best of several noisy correlations is too high. Without this correction, a small site would
     lower the weights of peers that are just like it.
@@ -84,7 +92,11 @@ def _discount_sampling_error(shortfall: Floats, patients: Floats) -> Floats:
 
 
 def _compare_class_pairs(rows: SiteRows, scores: Floats, patients: Floats) -> tuple[Floats, Floats]:
-    """Return the correlations and the effective numbers of patients, [pairs, sites] each."""
+    """Measure how well each site's head separates each pair of classes on local patients.
+
+    Returns:
+        The correlations and the effective numbers of patients, [pairs, sites] each.
+    """
     labels = rows.labels[rows.case_rows]
     correlations = []
     sizes = []
@@ -100,10 +112,12 @@ def _compare_class_pairs(rows: SiteRows, scores: Floats, patients: Floats) -> tu
 
 
 def _correlate_values(predictions: Floats, values: Floats) -> Floats:
-    """Correlate predictions [sites, cases] with values [cases], penalising another unit.
+    """Correlate each site's regression predictions with the true values, penalising bias.
 
     The spread of the predictions is measured around the true mean, so an offset lowers the result.
     So does a spread that exceeds that of the values.
+
+    `predictions` has the shape [sites, cases], and `values` has the shape [cases].
     """
     centred = predictions - values.mean()
     spread = np.sqrt(np.square(centred).mean(1))

@@ -25,14 +25,20 @@ FLAWLESS_LOSS = 0.01
 
 
 class PoolingChoice(NamedTuple):
-    """The chosen slice pooling (mean or key slices), and both losses if they were compared."""
+    """The choice between averaging a study's slices and using only its most suspicious ones.
+
+    The latter are the key slices. `losses` holds the losses of both rules if they were compared.
+    """
 
     uses_key_slices: bool = False
     losses: tuple[float, ...] = ()
 
 
 def compare_pooling_rules(mean: Sequence[Vector], key_slices: Sequence[Vector]) -> PoolingChoice:
-    """Choose mean or key-slice pooling, using sites that scored equally many studies with both.
+    """Choose by held-out loss between averaging all slices and using only suspicious ones.
+
+    The latter are the key slices. Only sites that scored equally many studies with both rules
+    count.
 
     Args:
         mean: each site's result of `sum_log_losses` for the head of the study means

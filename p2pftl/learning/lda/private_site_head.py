@@ -30,7 +30,9 @@ from p2pftl.learning.lda.site_rows import SiteRows, compute_held_out_scores
 def fit_private_site_head(
     local: LocalData, penalty: Penalty, shared: LinearHead, peer: LinearHead
 ) -> SiteHead:
-    """Add the weighted shared head to the site's own head, both scaled to unit variance.
+    """Personalise a site's classifier by adding the differentially private shared head.
+
+    Both heads are scaled to unit variance, and the shared one is weighted.
 
     Args:
         shared: head of the sum of all releases
@@ -64,19 +66,27 @@ def fit_private_site_head(
 
 
 def standardise_head(head: LinearHead, rows: SiteRows) -> LinearHead:
-    """Scale a noisy head to logits of unit variance on a site's samples, and correct its bias."""
+    """Rescale a noisy linear head so that its logits have unit variance on a site's samples.
+
+    The bias is corrected too.
+    """
     spread = _measure_spread(head, rows)
     return _centre_between_classes((head[0] / spread, head[1] / spread), rows)
 
 
 def _measure_spread(head: LinearHead, rows: SiteRows) -> float:
-    """Return the standard deviation of a head's logits, or 1 if they do not vary."""
+    """Measure the standard deviation of a linear head's logits on a site's samples.
+
+    The result is 1 if the logits do not vary.
+    """
     variance = rows.apply_head(head).var(0).mean() if len(rows.labels) else 0.0
     return math.sqrt(variance) or 1.0
 
 
 def _centre_between_classes(head: LinearHead, rows: SiteRows) -> LinearHead:
-    """Recompute the bias from the site's class means, if the site has all classes.
+    """Reset a linear head's bias so that its decision boundary lies between the class means.
+
+    The means are the site's own. If the site lacks a class, the head stays unchanged.
 
     Strong noise can shift the shared head's bias so far that it always predicts one class.
     """

@@ -37,47 +37,68 @@ CONSTANT_LABEL_LOGIT = 7.0  # for a label that all training images have, or that
 
 @dataclass(frozen=True)
 class StatisticsFormat:
-    """The layout of a site's statistics vector (record): one block for each ridge problem."""
+    """The layout of the class statistics that a site shares for fitting a linear head.
+
+    The statistics vector (record) has one block for each ridge problem.
+    """
 
     kind: TargetKind
     outputs: int
 
     @property
     def blocks(self) -> int:
-        """The number of ridge problems: one per label in multilabel tasks, otherwise one."""
+        """The number of separate regressions: one per label in multilabel tasks, otherwise one."""
         return self.outputs if self.kind == "labels" else 1
 
     @property
     def classes(self) -> int:
-        """The number of classes in each ridge problem."""
+        """The number of classes in each of the ridge regressions that make up the head."""
         return {"classes": self.outputs, "labels": 2, "values": REGRESSION}[self.kind]
 
     @property
     def loss_shape(self) -> tuple[int, int, int]:
-        """The shape of the results of `sum_log_losses` for all blocks."""
+        """The shape of the array of held-out losses that a site shares for calibration.
+
+        It holds the result of `sum_log_losses` for each block.
+        """
         return self.blocks, self.classes, 1 + len(INVERSE_TEMPERATURES)
 
     def get_block_shapes(self, width: int) -> tuple[tuple[int, ...], ...]:
-        """Return the shapes of one ridge problem's statistics, for embeddings of this width."""
+        """Return the array shapes of the class statistics for a given embedding width.
+
+        The shapes are those of one ridge problem.
+        """
         return get_statistics_shapes(self.classes, width + 1 if self.kind == "values" else width)
 
     def split_statistics_into_blocks(self, record: Vector) -> list[Vector]:
-        """Split a statistics vector into one view for each ridge problem."""
+        """Split a vector of class statistics into one part per label of a multilabel task.
+
+        Other tasks have a single part. The parts (blocks) are views.
+        """
         return np.split(record, self.blocks)
 
     def combine_blocks_by_pooling_rule(
         self, means: Vector, key_slices: Vector, uses_key_slices: Sequence[bool]
     ) -> Vector:
-        """Combine statistics vectors, taking each block from that of its chosen pooling rule."""
+        """Select for each label the class statistics of its chosen slice pooling method.
+
+        A block comes from `key_slices` where `uses_key_slices` is set, and otherwise from `means`.
+        """
         return np.where(np.repeat(uses_key_slices, len(means) // self.blocks), key_slices, means)
 
     def count_images(self, record: Vector) -> float:
-        """Return the number of images in the largest block of a statistics vector."""
+        """Count the images that a vector of class statistics summarises.
+
+        With several blocks, this is the count of the largest one.
+        """
         blocks = self.split_statistics_into_blocks(record)
         return max(float(get_class_counts(block, self.classes).sum()) for block in blocks)
 
     def list_block_labels(self, images: Cohort) -> list[Labels]:
-        """Return the class of each image [N] in each ridge problem, or `UNKNOWN`."""
+        """Return the images' class indices, with one array per label in multilabel tasks.
+
+        Each array has the shape [N], and holds `UNKNOWN` for a missing target.
+        """
         if self.kind == "classes":
             return [images.labels]
         targets = images.targets.reshape(len(images), self.outputs).T
@@ -85,14 +106,19 @@ class StatisticsFormat:
         return list(np.where(np.isfinite(targets), classes, UNKNOWN).astype(np.int64))
 
     def fit_heads(self, record: Vector, penalty: Penalty) -> list[LinearHead | None]:
-        """Fit a linear head to each block of statistics, or None to a block without a solution."""
+        """Fit linear heads to class statistics by ridge regression.
+
+        There is one head for each block, or None for a block without a solution.
+        """
         blocks = self.split_statistics_into_blocks(record)
         return [Ridge(block, self.classes, penalty).fit_head() for block in blocks]
 
     def join_heads(self, heads: Sequence[LinearHead | None]) -> LinearHead | None:
-        """Join the heads of the blocks into the network's last layer, or None if all are None.
+        """Stack the linear heads of the separate labels into the network's last layer.
 
         A label without a head gets the probability one half.
+
+        A task with one block keeps its head. The result is None if all heads are None.
         """
         first = next(filter(None, heads), None)
         if first is None or self.kind != "labels":

@@ -63,7 +63,9 @@ class Penalty:
 
 @dataclass(frozen=True, eq=False)
 class Ridge:
-    """A ridge regression problem. The twins of a process share the solutions of equal problems.
+    """A ridge regression that fits a linear head from summed class statistics.
+
+    The twins of a process share the solutions of equal problems.
 
     Attributes:
         statistics: sums over images, see `class_statistics`
@@ -81,7 +83,7 @@ class Ridge:
 
     @cached_property
     def cache_key(self) -> tuple[object, ...]:
-        """A small value that identifies the problem."""
+        """A hashable key under which this ridge regression's solution is cached."""
         variances = None if self.variances is None else self.variances.tobytes()
         digest = self.digest or hashlib.sha256(self.statistics.tobytes()).digest()
         return digest, self.classes, self.penalty, variances
@@ -93,18 +95,28 @@ class Ridge:
         return isinstance(other, Ridge) and self.cache_key == other.cache_key
 
     def solve(self) -> RidgeSolution | None:
-        """Return the solution, or None if the statistics are empty or cannot stem from images."""
+        """Solve the ridge regression, reusing a cached solution if there is one.
+
+        Returns:
+            The solution, or None if the statistics are empty or cannot stem from images.
+        """
         if not (get_class_counts(self.statistics, self.classes) > 0).any():
             return None
         return memoize_result(self.cache_key, _try_solving, self)
 
     def fit_head(self) -> LinearHead | None:
-        """Return the head that outputs logits or the value, or None if there is no solution."""
+        """Solve the ridge regression, and return the weight and bias of the linear head.
+
+        The head outputs logits or the regression value. Without a solution, the result is None.
+        """
         solution = self.solve()
         return solution.head if solution else None
 
     def whiten_embeddings(self, embeddings: Floats) -> Floats:
-        """Map embeddings [N, width] to Z [N, width + 1], such that Z Z^T is the hat matrix."""
+        """Whiten embeddings with the regularised covariance, for leave-one-out predictions.
+
+        Embeddings [N, width] are mapped to Z [N, width + 1], such that Z Z^T is the hat matrix.
+        """
         from scipy.linalg import solve_triangular
 
         solution, lower = _factorise_and_solve(self)
@@ -116,7 +128,9 @@ class Ridge:
 
 @dataclass(frozen=True, eq=False)
 class RidgeSolution:
-    """A solved ridge regression, which gives both target estimates and the head's outputs.
+    """The coefficients of a solved ridge regression, and their conversion to logits.
+
+    It gives both target estimates (scores) and the head's outputs.
 
     Attributes:
         coefficients: W, [width, outputs]
@@ -138,23 +152,31 @@ class RidgeSolution:
 
     @property
     def head(self) -> LinearHead:
-        """The linear layer from embeddings to outputs."""
+        """The weight and bias of the linear layer that maps embeddings to logits or values."""
         weight = (self.coefficients @ self.output_map).T
         return weight, self.output_bias - weight @ self.mean
 
     def compute_scores(self, embeddings: Floats) -> Floats:
-        """Estimate the targets [N, outputs] from embeddings [N, width]."""
+        """Predict the ridge regression's targets from embeddings.
+
+        Embeddings [N, width] give scores [N, outputs].
+        """
         return embeddings @ self.coefficients + (self.target_mean - self.mean @ self.coefficients)
 
     def convert_to_outputs(self, scores: Floats) -> Floats:
-        """Convert scores [N, outputs] to the head's logits or values."""
+        """Convert raw ridge regression predictions to class logits or regression values.
+
+        Both have the shape [N, outputs].
+        """
         return (scores - self.target_mean) @ self.output_map + self.output_bias
 
 
 def fit_linear_discriminant(
     statistics: Vector, classes: int, shrink: float | None, towards: ShrinkageTarget = "identity"
 ) -> LinearHead:
-    """Fit a classifier with equal class priors. See `Penalty` for `shrink` and `towards`.
+    """Fit a linear discriminant analysis (LDA) classifier from summed class statistics.
+
+    The class priors are equal. See `Penalty` for `shrink` and `towards`.
 
     A class without images is never predicted.
 
@@ -165,13 +187,19 @@ def fit_linear_discriminant(
 
 
 def apply_temperature(head: LinearHead, temperature: float) -> LinearHead:
-    """Divide a head's logits by `temperature`. An absent class stays absent."""
+    """Apply temperature scaling to the weight and bias of a linear head.
+
+    The logits are divided by `temperature`. An absent class stays absent.
+    """
     weight, bias = head
     return weight / temperature, np.where(bias == ABSENT_CLASS_BIAS, bias, bias / temperature)
 
 
 def replace_head(vector: Vector, head: LinearHead | None, layout: ParameterLayout) -> Vector:
-    """Return the parameters with `head` as the last layer of `layout`, or unchanged for None."""
+    """Return a flat parameter vector with its last layer replaced by a linear head.
+
+    If `head` is None, the vector is returned unchanged.
+    """
     if head is None:
         return vector
     parts = vector[: layout.spans[-2][0]], head[0].ravel(), head[1], vector[layout.size :]
@@ -190,7 +218,11 @@ def _try_solving(ridge: Ridge) -> RidgeSolution | None:
 
 @lru_cache(maxsize=2)  # a factor takes 19 MB at a width of 1,536
 def _factorise_and_solve(ridge: Ridge) -> tuple[RidgeSolution, Floats]:
-    """Return the solution and the lower Cholesky factor of the penalised S_xx."""
+    """Solve a ridge regression by Cholesky factorisation.
+
+    Returns:
+        The solution, and the lower Cholesky factor of the penalised S_xx.
+    """
     from scipy.linalg import cho_solve
 
     # Centre the sums.
@@ -226,7 +258,11 @@ def _factorise_and_solve(ridge: Ridge) -> tuple[RidgeSolution, Floats]:
 def _compute_penalty(
     ridge: Ridge, variances: Floats, between_classes: Floats, mean: Floats, images: float
 ) -> tuple[float, Floats]:
-    """Return the ridge penalty as an equivalent number of images, and its diagonal per image."""
+    """Compute the regularisation that a ridge regression adds to the covariance diagonal.
+
+    Returns:
+        The strength as an equivalent number of images, and the diagonal per image.
+    """
     penalty = ridge.penalty
     width = len(mean)
     if penalty.shrink is not None:
@@ -246,7 +282,10 @@ def _compute_penalty(
 
 
 def _factorise(matrix: Floats, rounding: float) -> Floats:
-    """Return the lower Cholesky factor, allowing eigenvalues to be too low by `rounding`."""
+    """Compute a matrix's lower Cholesky factor, adding jitter if the first attempt fails.
+
+    Eigenvalues may be too low by `rounding`.
+    """
     from scipy.linalg import cholesky
 
     try:

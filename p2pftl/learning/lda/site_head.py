@@ -41,7 +41,9 @@ MIN_CALIBRATION_PATIENTS = 5  # in each of two classes
 
 @dataclass(frozen=True, eq=False)
 class PeerStatistics:
-    """A peer's class statistics, for all ridge problems or for one of them.
+    """The class statistics that one peer has shared for fitting a linear head.
+
+    They cover all ridge problems, or only one of them.
 
     Attributes:
         digest: a hash of the statistics, or empty bytes if none is known
@@ -55,7 +57,10 @@ class PeerStatistics:
     includes_site: bool = False
 
     def select_block(self, record_format: StatisticsFormat, number: int) -> PeerStatistics:
-        """Return the statistics of one ridge problem."""
+        """Return the part of a peer's class statistics that belongs to one label.
+
+        Tasks other than multilabel have only the block 0.
+        """
         digest = self.digest + number.to_bytes(4) if self.digest else b""
         block = record_format.split_statistics_into_blocks(self.statistics)[number]
         return replace(self, statistics=block, digest=digest)
@@ -63,7 +68,9 @@ class PeerStatistics:
 
 @dataclass(frozen=True, eq=False)
 class SiteHead:
-    """A site's personalised head for one ridge problem, fitted with weighted peer statistics.
+    """A site's personalised linear head, with the weight that it gave each peer.
+
+    It solves one ridge problem.
 
     Attributes:
         head: the uncalibrated head, or None if the site keeps the shared head
@@ -80,7 +87,10 @@ class SiteHead:
 
 @dataclass(frozen=True, eq=False)
 class LocalData:
-    """A site's training and validation samples, and the statistics of those marked `is_fitted`."""
+    """A site's training and validation embeddings, with their class statistics.
+
+    The statistics cover the training samples that are marked in `is_fitted`.
+    """
 
     train: SiteRows
     validation: SiteRows
@@ -88,13 +98,17 @@ class LocalData:
     statistics: Vector
 
     def select_evaluation_rows(self) -> tuple[SiteRows, RowMask]:
-        """Return the training samples used to evaluate heads, and which of them are also fitted."""
+        """Select the training samples on which a site compares its own and its peers' heads.
+
+        Returns:
+            The samples, and a mask of those that are also fitted.
+        """
         mask = self.train.mask_evaluation_rows()
         return self.train.select_rows(mask), self.is_fitted[mask]
 
 
 def fit_site_head(local: LocalData, shared: Ridge, peers: Mapping[str, PeerStatistics]) -> SiteHead:
-    """Weight the peers, and fit a ridge head to the local plus the weighted peer statistics."""
+    """Fit a site's personalised linear head to its own and its peers' weighted statistics."""
     weights, patients = _weigh_records(local, shared, peers)
     # The site counts once, also if a peer's statistics already include it.
     own_factor = 1 - sum(weights[name] for name, peer in peers.items() if peer.includes_site)
@@ -120,7 +134,11 @@ def fit_site_head(local: LocalData, shared: Ridge, peers: Mapping[str, PeerStati
 def _weigh_records(
     local: LocalData, shared: Ridge, peers: Mapping[str, PeerStatistics]
 ) -> tuple[dict[str, float], int]:
-    """Return each peer's weight, and the number of patients on which the weights are based."""
+    """Weight each peer by how well a head fitted to its statistics predicts local patients.
+
+    Returns:
+        Each peer's weight, and the number of patients on which the weights are based.
+    """
     if any(peer.includes_site for peer in peers.values()):
         rows = local.validation.select_rows(local.validation.mask_evaluation_rows())
         is_fitted = np.zeros(len(rows.labels), np.bool_)
@@ -147,14 +165,19 @@ def _weigh_records(
 
 
 def can_calibrate(rows: SiteRows) -> bool:
-    """Return whether two classes have enough patients to choose a temperature."""
+    """Return whether a site has enough patients for temperature scaling.
+
+    Two classes must each have `MIN_CALIBRATION_PATIENTS`.
+    """
     return bool((rows.count_patients() >= MIN_CALIBRATION_PATIENTS).sum() >= 2)
 
 
 def calibrate_locally(
     head: LinearHead | None, validation: SiteRows, *held_out: tuple[SiteRows, Floats]
 ) -> float:
-    """Choose a head's softmax temperature on a site's own patients. It is 1 in regression.
+    """Choose a linear head's softmax temperature on a site's own patients.
+
+    In regression, the temperature is 1.
 
     Args:
         held_out: training rows and their held-out logits, which add to the validation rows

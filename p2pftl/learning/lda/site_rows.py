@@ -56,16 +56,19 @@ class SiteRows:
 
     @property
     def targets(self) -> Floats:
-        """The one-hot classes or the values, [N, outputs]. Valid only for known rows."""
+        """The ridge regression's targets: one-hot classes or continuous values.
+
+        The shape is [N, outputs]. The targets are valid only for known rows.
+        """
         return np.eye(self.classes)[self.labels] if self.values is None else self.values
 
     @property
     def case_rows(self) -> Labels:
-        """The index of one row of each labelled case, such as a series or a single image."""
+        """The index of one representative row per labelled case (a series or a single image)."""
         return self.bags.first_rows if self.bags else np.arange(len(self.labels))
 
     def select_rows(self, mask: RowMask) -> SiteRows:
-        """Return only the rows in `mask`."""
+        """Return the subset of the site's samples that a boolean mask selects."""
         if mask.all():
             return self
         return replace(
@@ -79,7 +82,10 @@ class SiteRows:
         )
 
     def average_bags(self) -> SiteRows:
-        """Return one row for each bag, with the mean embedding of its images."""
+        """Average the embeddings of images that share a label, such as the slices of a study.
+
+        The result has one row for each bag.
+        """
         if not self.bags:
             return self
         first = self.bags.first_rows
@@ -88,17 +94,26 @@ class SiteRows:
         return SiteRows(means, self.labels[first], self.patients[first], None, self.classes, values)
 
     def weigh_key_slices(self, is_key: RowMask) -> SiteRows:
-        """Return the rows with the weights of `compute_slice_weights`."""
+        """Attach sample weights for fitting a head to the most suspicious slices of each study.
+
+        `is_key` marks these key slices. See `compute_slice_weights`.
+        """
         if not self.bags:
             return self
         return replace(self, weights=compute_slice_weights(is_key, self.labels, self.bags))
 
     def get_fitting_sample_weights(self, is_fitted: RowMask) -> Floats:
-        """Return each row's sample weight in the statistics of the rows marked `is_fitted`."""
+        """Return the weight with which each sample enters the ridge regression.
+
+        Rows that are not marked in `is_fitted` get 0.
+        """
         return is_fitted * (np.ones(len(is_fitted)) if self.weights is None else self.weights)
 
     def compute_statistics(self, mask: RowMask) -> Vector:
-        """Compute the class statistics of the rows in `mask` that have a known target."""
+        """Compute the feature sums, outer products and class counts of the selected samples.
+
+        Only the rows in `mask` that have a known target count.
+        """
         rows = self.embeddings if self.values is None else np.hstack((self.embeddings, self.values))
         known = mask & (self.labels != UNKNOWN)
         return compute_class_statistics(rows, self.labels, self.classes, known, self.weights)
@@ -113,7 +128,11 @@ class SiteRows:
         return np.asarray(np.isfinite(self.embeddings).all(1) & (self.labels != UNKNOWN))
 
     def mask_local_training_rows(self, penalty: Penalty) -> RowMask:
-        """Return a mask of the rows that the site fits on its own: usable rows and key slices."""
+        """Select the samples to which a site fits a head when it has no help from peers.
+
+        Returns:
+            A mask of the usable rows. In bags, only the key slices are marked.
+        """
         mask = self.mask_usable_rows()
         if not (self.bags and (usable := self.select_rows(mask)).bags):
             return mask
@@ -127,7 +146,11 @@ class SiteRows:
         return mask
 
     def mask_evaluation_rows(self, among: RowMask | bool = True) -> RowMask:
-        """Return a mask of the usable rows of up to `MAX_SCORED_PATIENTS` patients per class."""
+        """Select the samples of a limited number of patients per class, for evaluating heads.
+
+        Returns:
+            A mask of the usable rows of up to `MAX_SCORED_PATIENTS` patients per class.
+        """
         usable = self.mask_usable_rows() & among
         chosen = []
         for label in range(self.classes):
@@ -137,18 +160,28 @@ class SiteRows:
         return usable & np.isin(self.patients, chosen)
 
     def apply_head(self, head: LinearHead | None) -> Floats:
-        """Return the outputs [N, outputs] of a head, or zeros for None."""
+        """Apply a linear head to the site's embeddings.
+
+        Returns:
+            The outputs [N, outputs], or zeros if `head` is None.
+        """
         if head is None:
             return np.zeros((len(self.labels), self.classes))
         with np.errstate(all="ignore"):
             return self.embeddings @ head[0].T + head[1]
 
     def pool_outputs_per_case(self, outputs: Floats) -> Floats:
-        """Pool the outputs of the rows into one row for each labelled case."""
+        """Pool per-image outputs into one prediction for each labelled series or study.
+
+        Images with labels of their own keep their outputs.
+        """
         return self.bags.pool(outputs) if self.bags else outputs
 
     def pool_offset_corrected_logits(self, logits: Floats) -> Floats:
-        """Pool logits as a saved model does, with offsets that are measured on these rows."""
+        """Pool per-slice logits into study-level logits in the same way as a saved model.
+
+        The logit offsets are measured on these rows.
+        """
         if not self.bags:
             return logits
         offsets = measure_logit_offsets(logits, self.labels, self.bags)
@@ -158,7 +191,7 @@ class SiteRows:
 def compute_held_out_scores(
     ridge: Ridge, rows: SiteRows, is_fitted: RowMask, weight: float = 1.0
 ) -> Floats:
-    """Score each patient's rows as if the ridge had been fitted without that patient.
+    """Compute a ridge regression's leave-one-patient-out predictions in closed form.
 
     With the hat matrix H and the residuals e, a patient's held-out residuals are exactly
     (I - H_pp)^-1 e_p, for a fixed penalty. Only the blocks H_pp are formed.
@@ -195,7 +228,10 @@ def compute_held_out_scores(
 def compute_held_out_logits(
     ridge: Ridge, rows: SiteRows, is_fitted: RowMask, weight: float = 1.0
 ) -> Floats:
-    """Return leave-one-patient-out logits. A class that only that patient has counts as absent."""
+    """Compute a linear head's leave-one-patient-out logits in closed form.
+
+    A class that only the held-out patient has counts as absent.
+    """
     solution = ridge.solve()
     assert solution is not None
     logits = solution.convert_to_outputs(compute_held_out_scores(ridge, rows, is_fitted, weight))
@@ -207,7 +243,10 @@ def compute_held_out_logits(
 
 
 def _compute_influence(points: Floats, residuals: Floats) -> Floats:
-    """Return Z^T (I - Z Z^T)^-1 e for one patient, through the smaller of two equal systems."""
+    """Compute how much one patient's samples change the ridge regression's coefficients.
+
+    This is Z^T (I - Z Z^T)^-1 e, computed through the smaller of two equal systems.
+    """
     count, width = points.shape
     if count <= width:
         return points.T @ np.linalg.solve(np.eye(count) - points @ points.T, residuals)

@@ -27,10 +27,13 @@ WRONG_VARIANCE = "the variance of the noise is not the agreed one"
 
 
 def explain_invalid_sum(total: Floats, classes: int, axes: int, variances: Iterable[float]) -> str:
-    """Return why honest sites cannot have produced a sum of noisy statistics, or "" if they can.
+    """Check that a sum of differentially private class statistics is plausible.
 
     Args:
         variances: the noise variances that the members' releases can add up to
+
+    Returns:
+        The reason why honest sites cannot have produced the sum, or "" if they can.
     """
     if not np.isfinite(total).all():
         return "its values are not finite"
@@ -41,19 +44,32 @@ def explain_invalid_sum(total: Floats, classes: int, axes: int, variances: Itera
 
 
 def explain_invalid_histogram(total: Floats, variances: Iterable[float]) -> str:
-    """Return why noisy counts, followed by their noise variance, are impossible, or else ""."""
+    """Check that a differentially private histogram of test scores is plausible.
+
+    `total` holds the noisy counts, followed by their noise variance.
+
+    Returns:
+        The reason why the histogram is impossible, or "" if it is possible.
+    """
     if not is_expected_noise_variance(total[-1], variances):
         return WRONG_VARIANCE
     return "" if total.min() >= -MAX_Z_SCORE * math.sqrt(total[-1]) else "a count is negative"
 
 
 def is_expected_noise_variance(variance: float, agreed: Iterable[float]) -> bool:
-    """Return whether a sum's noise variance equals one of the agreed values, up to rounding."""
+    """Return whether a sum's privacy noise has one of the variances that the sites agreed on.
+
+    Rounding errors are tolerated.
+    """
     return any(math.isclose(variance, one, rel_tol=1e-3) for one in agreed)
 
 
 def compute_z_scores(total: Floats, classes: int, axes: int) -> dict[str, float]:
-    """Measure how far a noisy sum violates each constraint, in standard deviations of its noise."""
+    """Measure how far noisy class statistics deviate from what real data can produce.
+
+    Returns:
+        The violation of each constraint, in standard deviations of the noise.
+    """
     sums, products, counts = unpack_noisy_statistics(total, classes, axes)
     noise = math.sqrt(total[-1]) + ROUNDING * np.abs(counts).max()
     sum_noise = noise / math.sqrt(SUM_SHARE)

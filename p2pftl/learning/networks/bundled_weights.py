@@ -8,7 +8,10 @@ from pathlib import Path
 
 @dataclass(frozen=True)
 class BundledWeights:
-    """A safetensors file in the package with the weights of a backbone, without a head."""
+    """A file of pretrained backbone weights that is installed with p2pftl.
+
+    It is a safetensors file, without a head.
+    """
 
     backbone: str
     file: Path
@@ -23,7 +26,9 @@ BUNDLED_WEIGHTS = {
 
 
 def resolve_bundled_weights(weights: str) -> str:
-    """Return the path for the name of bundled weights, and any other value unchanged.
+    """Resolve the name of pretrained weights installed with p2pftl to their file path.
+
+    Any other value is returned unchanged.
 
     Scenarios keep the name, because the path differs between installations and cluster machines.
     """

@@ -45,7 +45,9 @@ from p2pftl.learning.training_loop import use_isolated_random_state
 
 
 class AlgorithmSession:
-    """The algorithms of a twin, with their state as tensors, for one training or merge.
+    """One execution of a twin's algorithm hooks, around a local training or after a merge.
+
+    The session holds the algorithms' state as tensors.
 
     Args:
         algorithms: the algorithms. Only the first may send values or set personal weights.
@@ -97,10 +99,13 @@ class AlgorithmSession:
     def finish_training(
         self, result: LocalTrainingResult, sampled_share: float
     ) -> LocalTrainingResult:
-        """Call `after_training`, and return the result with the outgoing values and the new state.
+        """Run the algorithms' `after_training` hooks, and collect the values that they send.
 
         Args:
             sampled_share: the share of the twins that the server samples in a round
+
+        Returns:
+            The result, with the outgoing values and the algorithms' new state.
 
         Raises:
             ScenarioError: E128 if training ignored the hooks, E140 if the context was misused
@@ -133,7 +138,11 @@ class AlgorithmSession:
         return replace(result, vector=vector, algorithm_state=state)
 
     def finish_merge(self) -> tuple[Vector | None, AlgorithmState]:
-        """Call `after_merge`, and return the new vector (None if unchanged) and the new state."""
+        """Run the algorithms' `after_merge` hooks on the aggregated model.
+
+        Returns:
+            The new vector, or None if it is unchanged, and the algorithms' new state.
+        """
         self.hooks.workspace.select_parameters(self._shared)
         self._call_with_model("after_merge", self._vector)
         model = self._network.get_parameter_vector_view()
@@ -153,7 +162,7 @@ class AlgorithmSession:
         )
 
     def _call_with_model(self, hook: str, vector: Vector) -> None:
-        """Load the model in `vector`, and call a hook with reproducible random numbers."""
+        """Load parameters into the network, and run one algorithm hook with a fixed random seed."""
         network = self._network
         seed = derive_seed(self._learner.seed, hook, self._learner.name, self._round)
         self.hooks.workspace.load_vector(vector[: network.layout.size])
@@ -193,7 +202,10 @@ class AlgorithmSession:
         return received
 
     def _name_outgoing_tensors(self) -> dict[str, Tensor]:
-        """Check `context.outgoing` against its declaration, and name its tensors for the layout."""
+        """Validate the extra values that an algorithm sends, and flatten them to named tensors.
+
+        `context.outgoing` must match its declaration. The names are those of the layout.
+        """
         outgoing = self._contexts[0].outgoing
         declared = self._algorithm.sends
         if outgoing.keys() != declared.keys():
@@ -217,7 +229,9 @@ class AlgorithmSession:
         return tensors
 
     def _include_unsampled_twins(self, outgoing: Vector, sampled_share: float) -> None:
-        """Adjust sent values so that their mean over the sampled twins equals that over all twins.
+        """Correct an algorithm's sent values, such as control variates, for client sampling.
+
+        Their mean over the sampled twins then equals that over all twins.
 
         Each twin sends the old mean plus S/N times the change of its own value. The server then
         needs no state, and can be one that sees only a secure sum.
@@ -235,7 +249,7 @@ class AlgorithmSession:
 
 @dataclass(frozen=True)
 class _AddPenalty(LocalAlgorithm):
-    """Add a function of the parameters to the loss."""
+    """A training algorithm that adds a given penalty on the parameters to the loss."""
 
     penalty: Penalty
 

@@ -32,7 +32,9 @@ LUNA16_RATES = (0.125, 0.25, 0.5, 1.0, 2.0, 4.0, 8.0)  # false positives per sca
 
 @dataclass(frozen=True)
 class ScanMatches:
-    """The true and false positives in S scans, stored as C changes along a falling threshold.
+    """A detector's true and false positives in whole CT scans, at every score threshold.
+
+    The counts of S scans are stored as C changes along a falling threshold.
 
     Attributes:
         rows: the images of each scan
@@ -57,12 +59,19 @@ class ScanMatches:
         )
 
     def find_threshold(self, rate: float) -> float:
-        """Return the score at which the false positives first exceed `rate` per scan, or 0."""
+        """Find the detection threshold that allows a given number of false positives per scan.
+
+        Returns:
+            The score at which the false positives first exceed `rate` per scan, or 0.
+        """
         is_too_many = self.counts.false_positives > rate * len(self.rows)
         return float(self.counts.scores[is_too_many].max(initial=0))
 
     def count_by_scan(self, thresholds: Floats | float) -> tuple[Floats, Floats]:
-        """Return the hits [S] and false positives [S] above one threshold, or one for each scan."""
+        """Count a detector's true and false positives in each CT scan at a score threshold.
+
+        `thresholds` is one value, or one for each scan. Both results have the shape [S].
+        """
         count = len(self.rows)
         is_reported = self.scores > np.broadcast_to(thresholds, count)[self.scans]
         hits = np.bincount(self.scans, self.hit_changes * is_reported, count)
@@ -71,7 +80,10 @@ class ScanMatches:
 
 
 class _Spheres(NamedTuple):
-    """The lesions or the ignored regions of a scan, with centres [n, 3] and radii [n] in mm."""
+    """The annotated lesions or ignored regions of a CT scan, modelled as spheres.
+
+    Centres [n, 3] and radii [n] are in mm.
+    """
 
     centres: Floats
     radii: Floats
@@ -92,7 +104,10 @@ class _Spheres(NamedTuple):
 
 
 def match_scans(detections: Detections, truth: BoxCohort) -> ScanMatches | None:
-    """Match findings to lesions in the whole scans of `truth`, or return None if it has none."""
+    """Match a detector's findings to the annotated lesions of whole CT scans.
+
+    The result is None if `truth` has no whole scans.
+    """
     if not (scans := truth.find_whole_scans()):
         return None
     lesion_counts = []
@@ -117,7 +132,10 @@ def match_scans(detections: Detections, truth: BoxCohort) -> ScanMatches | None:
 def _sweep_threshold(
     boxes: SeriesBoxes, scores: Floats, lesions: _Spheres, ignored: _Spheres
 ) -> Iterator[tuple[float, int, int]]:
-    """Yield the score and the changes in hits and false positives, as each box is added."""
+    """Track a scan's true and false positives as the detection threshold is lowered.
+
+    As each box is added, this yields its score and the changes in both counts, if there are any.
+    """
     from scipy.cluster.hierarchy import DisjointSet
 
     neighbours = defaultdict(set)

@@ -30,13 +30,16 @@ PREFIX = "outgoing."
 
 
 def parse_sent_value_name(name: str) -> tuple[str, str]:
-    """Split "outgoing.KEY.PARAMETER" into key and parameter, which is "" for a single tensor."""
+    """Split a tensor name of the form "outgoing.KEY.PARAMETER" into key and parameter.
+
+    The parameter is "" for a value that is a single tensor.
+    """
     key, _, parameter = name.removeprefix(PREFIX).partition(".")
     return key, parameter
 
 
 def build_sent_values_layout(algorithm: LocalAlgorithm, model: ParameterLayout) -> ParameterLayout:
-    """Return the layout of the values that an algorithm sends beside a model."""
+    """Build the vector layout of the extra tensors that an algorithm sends with the model."""
     parameters = {
         name: shape
         for name, shape, kind in zip(model.names, model.shapes, model.kinds, strict=True)
@@ -58,7 +61,10 @@ def build_sent_values_layout(algorithm: LocalAlgorithm, model: ParameterLayout) 
 
 @dataclass(frozen=True)
 class SentValuesExtension(ParameterExtension):
-    """An extension that appends the values in `LocalAlgorithm.sends` to the parameter vector."""
+    """An extension of the parameter vector by extra values, such as control variates.
+
+    The values are those that an algorithm declares in `LocalAlgorithm.sends`.
+    """
 
     algorithm: LocalAlgorithm
     prefix = PREFIX
@@ -67,7 +73,10 @@ class SentValuesExtension(ParameterExtension):
         return build_sent_values_layout(self.algorithm, layout)
 
     def extend_plan(self, plan: TrainingPlan, layout: ParameterLayout, round: int) -> TrainingPlan:
-        """Share the values, except for the tensors that belong to private parameters."""
+        """Add an algorithm's extra values to the tensors that are sent to peers in a round.
+
+        Tensors that belong to private parameters are left out.
+        """
         allowed = {"", *plan.shared}
         sent = (name for name in layout.extra_names if parse_sent_value_name(name)[1] in allowed)
         return replace(plan, shared=(*plan.shared, *sent))
@@ -82,7 +91,10 @@ class SentValuesExtension(ParameterExtension):
 
 
 class SentValuesLearner(ExtendedLearner[SentValuesExtension]):
-    """A learner for any task that trains and scores the model, and passes the sent values on."""
+    """A learner whose parameter vector also carries an algorithm's extra values.
+
+    It trains and scores the model of any task, and passes the sent values on.
+    """
 
     def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:
         return self.base.score(self.split_vector(vector)[0], split, data, round)
@@ -102,7 +114,10 @@ class SentValuesLearner(ExtendedLearner[SentValuesExtension]):
 
 
 class _PostprocessingLearner(SentValuesLearner):
-    """A `SentValuesLearner` for a task that post-processes the merged model."""
+    """A learner that carries an algorithm's extra values and post-processes merged models.
+
+    It takes the place of `SentValuesLearner` for a `PostprocessingTask`.
+    """
 
     def finish_round(
         self, vector: Vector, round: int, data: CurrentData, *, is_last: bool

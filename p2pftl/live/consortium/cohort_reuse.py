@@ -15,7 +15,12 @@ from p2pftl.live.pacs.training_data import check_source
 
 
 def reuse_cohort(earlier: str, target: SiteExperiment) -> list[str]:
-    """Let `target` use the files and studies of the experiment named `earlier`, and return notes.
+    """Let a new experiment use the patient data that an earlier experiment used at this site.
+
+    `earlier` is the name of the earlier experiment.
+
+    Returns:
+        Notes for the operator.
 
     Raises:
         P2pftlError: E613 if there is nothing to reuse, or any error of `find_experiment` or

@@ -38,7 +38,7 @@ _COHORT_KEYS = ("classes", "targets", *(key.name for key in fields(IntakeRules))
 
 @dataclass(frozen=True)
 class SiteExperiment:
-    """An experiment that a site has joined or has been proposed.
+    """A federated experiment that a hospital has joined or has been invited to.
 
     Attributes:
         site: the site, whose store shows this experiment
@@ -53,7 +53,7 @@ class SiteExperiment:
     def from_terms(
         cls, site: Site, terms: Terms, proposal: FederationFile | None = None
     ) -> SiteExperiment:
-        """Return the experiment with these terms at a site."""
+        """Create a site's view of the experiment that the given terms describe."""
         return cls(replace(site, experiment=terms.experiment_key), terms, proposal)
 
     @property
@@ -61,7 +61,9 @@ class SiteExperiment:
         return DecisionStore(self.site.folder, self.terms.experiment_key).is_declined
 
     def load_source(self) -> DataSource:
-        """Load the settings that select and label studies. No code of a proposal runs.
+        """Load the experiment's settings for selecting and labelling studies.
+
+        No code of a proposal runs.
 
         Raises:
             P2pftlError: E641 for a proposal without a valid built-in DICOM source, or any error of
@@ -80,7 +82,7 @@ class SiteExperiment:
         return source
 
     def describe_cohort(self) -> Iterator[str]:
-        """Yield a line for each twin that says which data it has for this experiment."""
+        """Describe which data each of the site's twins has for this experiment, one line each."""
         locations = list_data_locations(self.site)
         for name, twin in self.site.config.twins.items():
             if name in locations:
@@ -99,9 +101,11 @@ def list_joined_experiments(site: Site) -> list[SiteExperiment]:
 
 
 def find_experiment(site: Site, name: str | None) -> SiteExperiment:
-    """Return the experiment with this name or run folder name (NAME-ID).
+    """Look up one of a site's joined or proposed experiments by name.
 
     Without a name, this is the experiment that was joined last, unless another one is proposed.
+
+    The name of the run folder (NAME-ID) is accepted too.
 
     Raises:
         UsageError: E643 if the site has joined none, E613 unless exactly one experiment fits
@@ -147,7 +151,10 @@ def _format_choice(experiment: SiteExperiment, pending: Terms | None) -> str:
 
 
 def select_experiment(site: Site, name: str | None = None) -> Site:
-    """Return the site with the store of a named experiment, by default the one joined last."""
+    """Return the site, set up to access the stored studies of one experiment.
+
+    Without a name, this is the experiment that was joined last.
+    """
     if name is not None:
         return find_experiment(site, name).site
     joined = list_joined_experiments(site)

@@ -25,7 +25,10 @@ from p2pftl.live.site_run import FINISHED_FILE
 
 
 def propose_later_end_date(file: FederationFile, site: Site, days: int) -> date:
-    """Propose to run an experiment until `days` from today, and return that date.
+    """Propose to the participating sites that an experiment run until a later date.
+
+    Returns:
+        The proposed end date, which is `days` from today.
 
     Raises:
         UsageError: E642 if the site is not the organiser, E613 if it cannot be prolonged so
@@ -53,7 +56,10 @@ def propose_later_end_date(file: FederationFile, site: Site, days: int) -> date:
 
 
 def find_pending_end_date_proposal(site: Site, terms: Terms) -> Prolongation | None:
-    """Return the proposed later end date that awaits the operator's decision, if any.
+    """Find a proposal to extend an experiment that the site's operator has yet to answer.
+
+    Returns:
+        The proposal, or None if there is none.
 
     Raises:
         P2pftlError: E641 if the stored proposal is damaged
@@ -80,7 +86,11 @@ def _open_proposals(site: Site, terms: Terms) -> ProposalStore:
 
 
 def _check_is_new_date(site: Site, terms: Terms, present: Terms, ends: date) -> None:
-    """Raise E613 if an end date is already proposed or already agreed."""
+    """Check that an experiment's new end date is not already proposed or agreed.
+
+    Raises:
+        UsageError: E613 if it is
+    """
     pending = find_pending_end_date_proposal(site, terms)
     if pending and pending.ends == ends:
         problem = f"the prolongation of {terms.name} until {ends} is already proposed"
@@ -107,7 +117,11 @@ def _check_can_prolong(site: Site, terms: Terms, ends: date) -> None:
 
 
 def check_label_file(site: Site, terms: Terms) -> None:
-    """Raise E640 if a resumed experiment would replace its labels by those of another table."""
+    """Check that a resumed experiment still reads its labels from the same table.
+
+    Raises:
+        UsageError: E640 if the labels would be replaced by those of another table
+    """
     if not (site.config.pacs and site.config.pacs.labels):
         return
     sql = """SELECT label_file FROM experiments

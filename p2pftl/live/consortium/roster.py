@@ -21,9 +21,12 @@ from p2pftl.live.organiser import find_organiser_key, sign_member_list
 
 
 def decline_experiment(experiment: SiteExperiment) -> list[str]:
-    """Record that the site declines an experiment, and return the members that could be told.
+    """Withdraw this site from an experiment, and notify the other sites.
 
     Only sites with confirmed cards are contacted. The site's node repeats an undelivered notice.
+
+    Returns:
+        The names of the sites that could be told.
     """
     site = experiment.site
     terms = experiment.terms
@@ -40,7 +43,9 @@ def decline_experiment(experiment: SiteExperiment) -> list[str]:
 
 
 def close_roster(file: FederationFile, site: Site, late: Collection[str]) -> None:
-    """Let secure aggregation continue without the sites `late` (see `preview_roster_closing`).
+    """Let secure aggregation continue without the sites that it is still waiting for.
+
+    `late` names these sites, as `preview_roster_closing` returned them.
 
     Raises:
         UsageError: E613 if other sites are awaited by now, or any error of the preview

@@ -47,7 +47,10 @@ from p2pftl.scenario.schema import Scenario
 
 @dataclass(frozen=True)
 class CohortSealPreview:
-    """A cohort that the operator has yet to freeze (seal), with descriptive tables and notes."""
+    """A summary of a site's patients and their privacy cost, for the operator to approve.
+
+    It holds the cohort that is yet to be frozen (sealed), with descriptive tables and notes.
+    """
 
     seal: Seal
     classes: Table
@@ -56,7 +59,9 @@ class CohortSealPreview:
 
 
 def preview_cohort_to_seal(experiment: SiteExperiment, *, is_continuous: bool) -> CohortSealPreview:
-    """List an experiment's current patients, without freezing the cohort or spending any budget.
+    """Summarise the patients whose statistics a site would share, and their privacy cost.
+
+    This neither freezes the cohort nor spends any budget.
 
     Raises:
         P2pftlError: E643 before approval, E613 if the cohort cannot be sealed now, or any error of
@@ -102,7 +107,10 @@ def _check_can_seal(experiment: SiteExperiment, *, is_continuous: bool) -> None:
 
 
 def _list_obstacles(experiment: SiteExperiment) -> Iterator[tuple[str, str]]:
-    """Yield (problem, fix) for each reason why an approved experiment's cohort cannot be sealed."""
+    """Yield the reasons why a site cannot yet finalise its patient cohort for an experiment.
+
+    Each reason is a pair of problem and fix. The experiment must be approved.
+    """
     site = experiment.site
     terms = experiment.terms
     if experiment.is_declined:
@@ -127,7 +135,11 @@ def _list_obstacles(experiment: SiteExperiment) -> Iterator[tuple[str, str]]:
 def _list_received_cohort(
     scenario: Scenario, site: Site, name: str
 ) -> tuple[Federation, frozenset[bytes]]:
-    """Return the usable studies that a twin has received, and the digests of their series."""
+    """List the usable studies that a twin has received from its scanner or PACS.
+
+    Returns:
+        The studies, and the digests of their series.
+    """
     scenario = use_received_studies(scenario, site, name)
     with closing(site.open_store()) as store:
         needs_ids = needs_patient_ids(site, name, scenario)
@@ -164,7 +176,10 @@ def _count_patients(samples: Sequence[Sample], label: int) -> int:
 
 
 def _tabulate_costs(experiment: SiteExperiment, cohorts: Mapping[str, Federation]) -> Table:
-    """Return one row for each group of a twin's released patients with equal privacy charges."""
+    """Build a table of the privacy budget that patients have spent and are about to spend.
+
+    There is one row for each group of a twin's released patients with equal privacy charges.
+    """
     site = experiment.site
     rows: Counter[tuple[str, ...]] = Counter()
     for name, cohort in cohorts.items():

@@ -39,14 +39,17 @@ class Seal(StrictModel):
 
 
 class DeclinedExperiment(StrictModel):
-    """The fingerprint of an experiment that the site has declined, and the members to tell."""
+    """A record that this site has declined an experiment, with the other sites to notify.
+
+    The experiment is identified by its fingerprint.
+    """
 
     fingerprint: Key
     cards: tuple[SiteCard, ...]
 
 
 class DecisionStore:
-    """Reads and writes the operator's decisions about one experiment.
+    """The files that hold a site operator's decisions about one experiment.
 
     Reading raises E640 for a damaged file, and writing raises E509 if the disk is full.
     """
@@ -60,23 +63,37 @@ class DecisionStore:
         return self._locate("declined").exists()
 
     def record_decline(self, declined: DeclinedExperiment) -> None:
-        """Record that the site releases nothing more for the experiment. This is final."""
+        """Record permanently that this site has withdrawn from the experiment.
+
+        The site releases nothing more for it.
+        """
         self._write("declined", declined)
 
     def read_cohort_seal(self) -> Seal | None:
-        """Return the operator's latest approval of the cohort (seal), or None if there is none."""
+        """Read which patient data the operator last approved for sharing statistics.
+
+        Returns:
+            The latest seal, or None if there is none.
+        """
         return _read_record(self._locate("seal"), Seal)
 
     def record_cohort_seal(self, seal: Seal) -> None:
-        """Store the operator's approval of the cohort (seal), replacing any earlier one."""
+        """Save which patient data the operator has approved for sharing statistics.
+
+        This replaces any earlier seal.
+        """
         self._write("seal", seal)
 
     def read_extended_end_date(self) -> Prolongation | None:
-        """Return the latest prolongation that the operator has approved, or None."""
+        """Read the experiment's extended end date, if the operator has approved one.
+
+        Returns:
+            The latest approved prolongation, or None.
+        """
         return _read_record(self._locate("prolonged"), Prolongation)
 
     def record_extended_end_date(self, prolongation: Prolongation) -> None:
-        """Record that the operator has approved a later end date."""
+        """Record that the operator has approved a later end date for the experiment."""
         self._write("prolonged", prolongation)
 
     def _locate(self, suffix: str) -> Path:

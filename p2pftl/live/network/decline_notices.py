@@ -20,7 +20,13 @@ REPEAT_SECONDS = 10.0
 
 
 async def send_decline_notices(site: Site, declined: DeclinedExperiment) -> list[str]:
-    """Send the notice to each other member with a URL, and return the sites that accepted it."""
+    """Notify the other sites that this site has declined an experiment.
+
+    Only sites with a URL are contacted.
+
+    Returns:
+        The sites that accepted the notice.
+    """
     name = site.config.name
     notice = Signed.sign(DeclineNotice(site=name), site.keys.signing, declined.fingerprint)
     body = Swap(statuses={}, members_version=0, declines={name: notice}).model_dump_json().encode()
@@ -43,7 +49,10 @@ async def send_decline_notices(site: Site, declined: DeclinedExperiment) -> list
 
 
 async def send_decline_notices_forever(site: Site) -> None:
-    """Repeat the notice for each declined experiment until a member has accepted it."""
+    """Keep notifying other sites of the experiments that this site has declined.
+
+    Each notice is repeated until one site has accepted it.
+    """
     delivered: set[bytes] = set()
     while True:
         for declined in list_declined_experiments(site.folder):

@@ -37,12 +37,14 @@ REASON_TEXTS: dict[WaitReason, str] = {
 
 
 def format_awaited_sites(awaited: Mapping[str, WaitReason]) -> str:
-    """List sites with the reason why each is awaited, such as "west (absent)"."""
+    """Format the sites that aggregation is waiting for, with reasons, as in "west (absent)"."""
     return ", ".join(f"{site} ({REASON_TEXTS[reason]})" for site, reason in awaited.items())
 
 
 class SecureSumWaitStatus(StrictModel):
-    """The reasons why the next sharing of class statistics is waiting, as one node sees them.
+    """The reasons why the next aggregation of class statistics is waiting.
+
+    They are given as one node sees them.
 
     Attributes:
         awaited: why each site holds the release up
@@ -66,7 +68,10 @@ class SecureSumWaitStatus(StrictModel):
         return bool(self.awaited or self.missing_sites)
 
     def list_advice(self, own: str) -> Iterator[tuple[str, str, str]]:
-        """Yield (situation, advice, command) for the operator of the site `own`."""
+        """Yield advice for a site's operator on how to unblock a waiting aggregation.
+
+        Each item is (situation, advice, command). `own` is the name of the operator's site.
+        """
         if self.is_idle:
             return
         others = dict(self.awaited)
@@ -109,13 +114,16 @@ class SecureSumWaitStatus(StrictModel):
             yield f"{subject} waits for {names}", advice, CLOSE_ROSTER
 
     def format_lines(self, own: str) -> list[str]:
-        """Return `list_advice` as lines for a terminal."""
+        """Format the advice on a waiting aggregation as lines for the terminal."""
         rows = self.list_advice(own)
         return [f"{title}. {advice} {command}".strip() for title, advice, command in rows]
 
 
 def get_secure_sum_wait_status(presence: PresenceTracker) -> SecureSumWaitStatus:
-    """Return why the next sharing of class statistics is waiting, or else an empty status."""
+    """Determine which sites the next aggregation of class statistics is waiting for.
+
+    The status is empty if nothing is waiting.
+    """
     outline = presence.outline
     releases = _list_releases(presence)
     has_sum = any(release.sums for release in releases.values())
@@ -164,7 +172,10 @@ def _list_releases(presence: PresenceTracker) -> dict[str, StatisticsSharingStat
 
 
 def _find_wait_for_seals(presence: PresenceTracker) -> SecureSumWaitStatus:
-    """Return the awaited sites if each site shares noisy statistics alone, with no secure sum."""
+    """Find the sites that are not ready to share statistics, when no secure sum is used.
+
+    Each site then shares its noisy statistics alone.
+    """
     awaited: dict[str, WaitReason] = {}
     for card in presence.list_awaited_cards():
         reason = _explain_site(presence, card)
@@ -183,7 +194,10 @@ def _was_unsealed(presence: PresenceTracker, card: SiteCard) -> bool:
 
 
 def _explain_site(presence: PresenceTracker, card: SiteCard) -> WaitReason | None:
-    """Return why a site cannot contribute now, or None if it can."""
+    """Return why a site cannot contribute to the aggregation now, such as being offline.
+
+    The result is None if the site can contribute.
+    """
     board = presence.board
     if card.site not in board.members.cards:
         return "unconfirmed"
@@ -206,7 +220,10 @@ def _explain_site(presence: PresenceTracker, card: SiteCard) -> WaitReason | Non
 
 
 def _find_broken_links(presence: PresenceTracker, cards: list[SiteCard]) -> list[str]:
-    """Return the absent sites that cut the twins of `cards` off from each other."""
+    """Find the offline sites whose absence disconnects the network of participating twins.
+
+    The participating twins are those of `cards`.
+    """
     needed = {name for card in cards for name in card.seats}
     running = presence.find_running()
     reached = set(sorted(needed)[:1])
@@ -223,7 +240,9 @@ def _find_broken_links(presence: PresenceTracker, cards: list[SiteCard]) -> list
 
 @dataclass(frozen=True)
 class StatisticsSharingProgress:
-    """A twin's progress in sharing class statistics, as its host reports it between rounds.
+    """A twin's progress in sharing its class statistics with the other sites.
+
+    The twin's host reports it between rounds.
 
     Attributes:
         needs_round: whether the twin's model still lacks a total, see `needs_another_round`
@@ -236,7 +255,7 @@ class StatisticsSharingProgress:
 
 
 class SecureSumScheduler:
-    """A scheduler that lets a twin run a round only if that could advance its secure sum.
+    """A scheduler that starts a twin's rounds only when secure aggregation could succeed.
 
     Attempts that fail for no visible reason are repeated after pauses that double.
     """
@@ -251,7 +270,10 @@ class SecureSumScheduler:
     def may_start_round(
         self, now: float, completed: int, progress: StatisticsSharingProgress
     ) -> bool:
-        """Return whether the twin's next round may start, in a federation without cycles."""
+        """Return whether a twin may start its next round, or must wait for other sites.
+
+        This applies to a federation without cycles.
+        """
         presence = self._presence
         is_unsealed = progress.status.cohort in ("unsealed", "outdated")
         if not presence.outline.secure_sum:
@@ -270,7 +292,10 @@ class SecureSumScheduler:
         return is_due
 
     def should_give_up(self, progress: StatisticsSharingProgress) -> bool:
-        """Return whether others have finished, so the twin can no longer obtain a secure sum."""
+        """Return whether a twin should stop waiting for secure aggregation.
+
+        That is so if others have finished, and the twin can no longer obtain a secure sum.
+        """
         presence = self._presence
         if progress.status.sums or not self._has_asked_finished_twins:
             return False
@@ -281,7 +306,10 @@ class SecureSumScheduler:
         return are_all_done or not progress.status.open_sum
 
     def should_resume_rounds(self, now: float, progress: StatisticsSharingProgress) -> bool:
-        """Return whether an idle twin should run more rounds to complete or fetch a secure sum."""
+        """Return whether an idle twin should run more rounds to finish secure aggregation.
+
+        The twin may complete a sum, or fetch one that others already have.
+        """
         presence = self._presence
         own = progress.status
         if not presence.outline.secure_sum:

@@ -29,7 +29,9 @@ INSERT INTO matches SELECT series, key, fits, heir() FROM old_instances;
 def migrate_site_wide_cohort(
     database: sqlite3.Connection, folder: Path, schema: str, heir: str
 ) -> None:
-    """Assign the cohort and models of an old-format study store to the experiment `heir`.
+    """Upgrade a site's study database from version 0.3.0 to the per-experiment format.
+
+    The cohort and the models are assigned to the experiment `heir`.
 
     A current store is left unchanged. After a crash, the next call completes the migration.
 
@@ -60,7 +62,7 @@ def _move_models(models: Path, heir: str) -> None:
 
 
 def _copy_tables(database: sqlite3.Connection, schema: str, heir: str) -> None:
-    """Rebuild the changed tables in one transaction."""
+    """Copy the tables of an old study database to the current schema, in one transaction."""
     existing = {name for (name,) in database.execute("SELECT name FROM sqlite_master")}
     keyed = [table for table in _KEYED_TABLES if table in existing]
     changed = ["series", "instances", *keyed]

@@ -16,7 +16,11 @@ _IDENTITY_COLUMNS = {keyword.lower(): keyword for keyword in DETAIL_KEYWORDS}
 
 
 def pseudonymize_details(store: StudyStore, details: Mapping[str, str]) -> dict[str, str]:
-    """Return a keyed hash of each value that is not empty, by DICOM keyword."""
+    """Replace identifying DICOM values, such as the patient's name, by keyed hashes.
+
+    Returns:
+        The hash of each value that is not empty, by DICOM keyword.
+    """
     pseudonyms = {}
     for keyword, value in details.items():
         if keyword == "PatientID" and value:
@@ -27,7 +31,7 @@ def pseudonymize_details(store: StudyStore, details: Mapping[str, str]) -> dict[
 
 
 def find_identity_columns(table: Table) -> dict[str, str]:
-    """Map each column that names a patient or an order to its DICOM keyword."""
+    """Map the table columns that identify a patient or an order to their DICOM keywords."""
     keywords = {}
     for column in table.columns:
         if is_alias(column, "patient"):
@@ -38,7 +42,7 @@ def find_identity_columns(table: Table) -> dict[str, str]:
 
 
 def normalise_identity(keyword: str, value: str) -> str:
-    """Remove differences of notation, as between "Doe, Jane" and "DOE^JANE"."""
+    """Normalise a patient identifier for comparison, so "Doe, Jane" equals "DOE^JANE"."""
     match keyword:
         case "PatientName":
             return " ".join(sorted(re.findall(r"\w+", value.partition("=")[0].casefold())))

@@ -10,7 +10,10 @@ from p2pftl.live.pacs.store import StudyStore
 
 
 def record_pull_problems(store: StudyStore, file: str, problems: Iterable[str]) -> None:
-    """Replace the counts for the table named `file`. `problems` has one text per failed line."""
+    """Record how many lines of a cohort table could not be fetched from the PACS, and why.
+
+    This replaces the counts for the table named `file`. `problems` has one text per failed line.
+    """
     with store.transaction():
         sql = "DELETE FROM pull_problems WHERE file = ? AND experiment = this_experiment()"
         store.query(sql, file)
@@ -20,7 +23,10 @@ def record_pull_problems(store: StudyStore, file: str, problems: Iterable[str]) 
 
 
 def describe_pull_problems(store: StudyStore) -> list[str]:
-    """Return a line for each table and problem of the experiment's pulls."""
+    """Describe the studies that could not be fetched from the PACS for this experiment.
+
+    There is one line for each table and problem.
+    """
     sql = """SELECT file, problem, lines FROM pull_problems
         WHERE experiment = this_experiment() ORDER BY file, lines DESC"""
     return [

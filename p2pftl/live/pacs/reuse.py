@@ -22,10 +22,15 @@ WHERE study = ? AND experiment = ?"""
 
 
 def reuse_received_studies(store: StudyStore, earlier: str, source: DicomSource) -> list[str]:
-    """Add the cohort of the experiment `earlier` to the store's, and return notes for the operator.
+    """Add the stored DICOM studies and labels of an earlier experiment to the current one.
 
     The series are selected again by `source`. Labels come last, so that a running twin does not
     start on a part of the cohort. Calling this again completes an interrupted call.
+
+    The current experiment is the one that `store` was opened for.
+
+    Returns:
+        Notes for the operator.
 
     Raises:
         UsageError: E613 if `data.series` needs texts that de-identification has removed
@@ -53,7 +58,11 @@ def _reads_description(rules: IntakeRules) -> bool:
 
 
 def _check_text_conditions(rules: IntakeRules, old_rules: IntakeRules) -> None:
-    """Raise E613 if changed series rules need descriptions that the stored images lack."""
+    """Check that new series selection rules can be applied to de-identified images.
+
+    Raises:
+        UsageError: E613 if changed rules need descriptions that the stored images lack
+    """
     conditions = replace(rules.series, pick="all"), rules.kernels
     old_conditions = replace(old_rules.series, pick="all"), old_rules.kernels
     if _reads_description(rules) and conditions != old_conditions:
@@ -63,7 +72,7 @@ def _check_text_conditions(rules: IntakeRules, old_rules: IntakeRules) -> None:
 
 
 def _select_study(store: StudyStore, study: str, earlier: str, rules: IntakeRules) -> None:
-    """Add a study's series to the cohort, and record which match this experiment's rules."""
+    """Add one stored study to this experiment, and record which series meet its criteria."""
     # Reading headers is slow, so it happens before the index is locked.
     matches = list(_match_stored_images(store, study, earlier, rules))
     with store.transaction():
@@ -87,7 +96,10 @@ def _select_study(store: StudyStore, study: str, earlier: str, rules: IntakeRule
 def _match_stored_images(
     store: StudyStore, study: str, earlier: str, rules: IntakeRules
 ) -> Iterator[tuple[str, bool]]:
-    """Yield the key of each de-identified image of a study, and whether it meets the rules."""
+    """Check each stored image of a study against an experiment's series selection rules.
+
+    This yields the key of each de-identified image, and whether it meets the rules.
+    """
     without_texts = replace(rules, series=replace(rules.series, description=None, phase=None))
     for twin, series, instance, fitted in store.query(_IMAGES, study, earlier):
         try:
@@ -99,7 +111,11 @@ def _match_stored_images(
 
 
 def _copy_labels(store: StudyStore, earlier: str, source: DicomSource) -> list[str]:
-    """Copy the labels that fit this experiment, and return a note that counts the others."""
+    """Copy an earlier experiment's labels that fit this experiment's classes or targets.
+
+    Returns:
+        A note that counts the other labels, if there are any.
+    """
     store.query(
         "INSERT OR IGNORE INTO label_details SELECT key, keyword, pseudonym, this_experiment()"
         " FROM label_details WHERE experiment = ? AND key NOT IN (SELECT key FROM own_labels)",
@@ -117,7 +133,11 @@ def _copy_labels(store: StudyStore, earlier: str, source: DicomSource) -> list[s
 
 
 def _convert_label(cells: dict[str, str], source: DicomSource) -> dict[str, str]:
-    """Return the label values that `source` reads, or {} if there are none."""
+    """Reduce a stored label to the classes or targets that the new experiment uses.
+
+    Returns:
+        The label values that `source` reads, or {} if there are none.
+    """
     if source.targets:
         values = {name: cells.get(name, "") for name in source.targets}
         return values if any(values.values()) else {}
@@ -127,7 +147,10 @@ def _convert_label(cells: dict[str, str], source: DicomSource) -> dict[str, str]
 def _copy_masks(
     store: StudyStore, earlier: str, rules: IntakeRules, old_rules: IntakeRules | None
 ) -> list[str]:
-    """Copy the masks, unless de-identification has removed names that this experiment needs."""
+    """Copy an earlier experiment's segmentation masks to this experiment.
+
+    Nothing is copied if de-identification has removed names that this experiment needs.
+    """
     if old_rules and not rules.structures.items() <= old_rules.structures.items():
         return ["the masks were stored for other structures: pull or send them again"]
     store.query(

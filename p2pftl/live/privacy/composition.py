@@ -34,12 +34,20 @@ class ReleaseCost(NamedTuple):
 
 
 def read_release_costs(ledger: Transaction) -> dict[str, ReleaseCost]:
-    """Return the cost of every release in the ledger, by its name."""
+    """Read the (epsilon, delta) cost of every data release from the privacy ledger.
+
+    Returns:
+        The costs by the name of the release.
+    """
     return {name: ReleaseCost(*cost) for name, *cost in ledger.query(_COSTS)}
 
 
 def read_patient_costs(ledger: Transaction, *, without: str = "") -> dict[int, list[ReleaseCost]]:
-    """Return the costs charged to each patient number, except for the release `without`."""
+    """Read the (epsilon, delta) costs charged to each patient from the privacy ledger.
+
+    Returns:
+        The costs by patient number, except for those of the release `without`.
+    """
     costs = read_release_costs(ledger)
     charged = defaultdict(list)
     sql = "SELECT patient, release FROM charges WHERE release != ?"
@@ -49,7 +57,10 @@ def read_patient_costs(ledger: Transaction, *, without: str = "") -> dict[int, l
 
 
 def compose_epsilon(costs: Sequence[ReleaseCost], delta: float) -> float:
-    """Return the total epsilon of releases at a total `delta`, or inf if there is no guarantee."""
+    """Compose the privacy costs of several data releases into one epsilon at a given delta.
+
+    The result is inf if there is no guarantee.
+    """
     gaussian = sorted((cost.epsilon, cost.delta) for cost in costs if cost.is_gaussian)
     others = [cost for cost in costs if not cost.is_gaussian]
     basic = _add_epsilons(costs, delta)
@@ -61,20 +72,26 @@ def compose_epsilon(costs: Sequence[ReleaseCost], delta: float) -> float:
 
 
 def fits_budget(costs: Sequence[ReleaseCost], epsilon: float, delta: float) -> bool:
-    """Return whether releases are (epsilon, delta)-differentially private together."""
+    """Return whether several data releases together stay within an (epsilon, delta) budget."""
     limit = epsilon * ROUNDING
     # The plain sum is tried first, because Opacus takes seconds to import.
     return _add_epsilons(costs, delta) <= limit or compose_epsilon(costs, delta) <= limit
 
 
 def find_reporting_delta(costs: Sequence[ReleaseCost]) -> float:
-    """Return the delta at which to report a composed epsilon, for comparison with its parts."""
+    """Choose the delta at which to report the total epsilon of several data releases.
+
+    At this delta, the composed epsilon can be compared with its parts.
+    """
     gaussian = max((cost.delta for cost in costs if cost.is_gaussian), default=0.0)
     return gaussian + math.fsum(cost.delta for cost in costs if not cost.is_gaussian)
 
 
 def _add_epsilons(costs: Sequence[ReleaseCost], delta: float) -> float:
-    """Return the epsilon of basic composition, or inf if the deltas exceed `delta`."""
+    """Sum the epsilons of several data releases (basic composition).
+
+    The result is inf if their deltas exceed `delta`.
+    """
     if math.fsum(cost.delta for cost in costs) > delta * ROUNDING:
         return math.inf
     return math.fsum(cost.epsilon for cost in costs)

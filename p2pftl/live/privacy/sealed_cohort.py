@@ -25,7 +25,9 @@ SealState = Literal["unsealed", "outdated", "ready"]
 
 @dataclass
 class CohortSealTracker:
-    """A tracker of the cohort that the operator has approved (sealed) for one running twin.
+    """A tracker of which patient data the operator has approved for one running twin.
+
+    An approval is called a seal.
 
     Attributes:
         at_start: the seal from before the node read its files
@@ -52,28 +54,37 @@ class CohortSealTracker:
 
     @property
     def has_changed(self) -> bool:
-        """Whether the operator has sealed a new cohort that the next round will use."""
+        """Whether the operator has approved a new patient cohort that the next round will use."""
         return self.state == "ready" and self.latest != self.in_use
 
     def refresh(self) -> None:
-        """Reload the operator's cohort approval (seal) from disk. Call this between rounds."""
+        """Reload the operator's approval of the patient cohort from disk.
+
+        Call this between rounds.
+        """
         self.latest = self.decisions.read_cohort_seal()
 
     def begin_round(self) -> None:
-        """Start using the latest sealed cohort, once the twin has loaded its data."""
+        """Switch to the most recently approved patient cohort at the start of a round.
+
+        This takes effect only once the twin has loaded that cohort's data.
+        """
         self.in_use = self.latest if self.state == "ready" else None
 
     def allows_release(self) -> bool:
-        """Return whether the data of the current round may be released now."""
+        """Return whether the operator permits sharing statistics of the current round's data."""
         return self.in_use is not None and not self.decisions.is_declined
 
     def is_current(self) -> bool:
-        """Return whether the current round uses the most recently sealed cohort."""
+        """Return whether the current round uses the most recently approved patient cohort."""
         return self.in_use is not None and self.in_use == self.decisions.read_cohort_seal()
 
 
 def get_sealed_data_hashes(seal: Seal | None, twin: str) -> frozenset[bytes] | None:
-    """Return the hashes of a twin's data that the operator has approved, or None if all are."""
+    """Return the hashes of the samples that the operator has approved for a twin to use.
+
+    The result is None if all samples are approved, including later ones.
+    """
     if seal is None or twin not in seal.digests:
         return frozenset()
     return None if seal.is_continuous else seal.digests[twin]
@@ -92,7 +103,9 @@ def hash_samples(site: Site, catalogue: Catalogue) -> list[bytes]:
 def keep_sealed_samples(
     site: Site, twin: str, catalogue: Catalogue, shard: Shard
 ) -> tuple[Catalogue, Shard]:
-    """Remove the images that were added to a folder or table after its cohort was sealed.
+    """Remove the images that were added or changed after the operator approved the cohort.
+
+    This applies to a twin that reads a folder or table.
 
     Raises:
         UsageError: E640 if none of the sealed images is left

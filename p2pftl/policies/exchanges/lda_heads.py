@@ -20,7 +20,10 @@ HeadRule = Literal["best", "shared"]
 
 
 class SharedHead(NamedTuple):
-    """The heads fitted to all twins' statistics, with their temperatures, hash and learner."""
+    """The linear heads fitted to all twins' statistics, with their calibration temperatures.
+
+    It also holds a hash of their inputs, and the learner that fitted them.
+    """
 
     heads: Sequence[LinearHead | None]
     temperatures: Sequence[float]
@@ -36,7 +39,9 @@ class SharedHead(NamedTuple):
 def install_shared_head(
     twin: Twin, learner: LdaLearner, total: Vector | None, temperatures: Sequence[float] = ()
 ) -> SharedHead:
-    """Give a twin the head fitted to the summed statistics, or to its own if `total` is None.
+    """Fit a linear head to the federation's summed statistics, and put it in a twin's model.
+
+    If `total` is None, the head is fitted to the twin's own statistics.
 
     Args:
         temperatures: the federation's temperature for each block. Without them, the twin
@@ -66,7 +71,10 @@ def install_site_head(
     shared: SharedHead,
     list_peers: Callable[[], Mapping[str, PeerStatistics]],
 ) -> None:
-    """Replace the shared head by one fitted with weighted peers, at the end of a training cycle."""
+    """Replace a twin's shared linear head by a personalised one that weights its peers.
+
+    This happens at the end of a training cycle.
+    """
     learner = shared.learner
     number = twin.get_round().number
     if rule == "shared" or twin.settings.partners.chooses_none:
@@ -92,6 +100,9 @@ def install_site_head(
 
 
 def _average_weight(blocks: Sequence[SiteHead], peer: str) -> float:
-    """Average a peer's weight over the labels on which it was judged. Without any, it is 1."""
+    """Average the weight that a site gave one peer over the labels of a task.
+
+    Only labels on which the peer was judged count. Without any, the weight is 1.
+    """
     weights = [block.weights[peer] for block in blocks if block.patients and peer in block.weights]
     return round(fmean(weights), 3) if weights else 1.0

@@ -25,7 +25,9 @@ from p2pftl.twin.twin import Twin
 
 @dataclass(frozen=True)
 class SliceSelector:
-    """The heads that select key slices, which are part of a twin's checkpoint.
+    """The linear heads that pick the most suspicious (key) slices of each CT study.
+
+    They are part of a twin's checkpoint.
 
     Attributes:
         heads: the head of each block whose shared statistics have at least two classes
@@ -38,7 +40,10 @@ class SliceSelector:
     studies: int = 0
 
     def advance(self, twin: Twin, means: Vector, key_slices: Vector) -> SliceSelector:
-        """Return the next round's slice selector, given both pooling rules' summed statistics."""
+        """Refit the heads that pick each study's most suspicious slices, for the next round.
+
+        `means` and `key_slices` are the summed statistics of the two pooling rules.
+        """
         learner = cast(LdaLearner, twin.task)
         studies = zlib.crc32(means.data)
         passes = self.passes if studies == self.studies else 0
@@ -57,7 +62,10 @@ class SliceSelector:
 
 
 def report_pooling_choices(twin: Twin, now: float, choices: Sequence[PoolingChoice]) -> None:
-    """Report whether a twin chose mean or key-slice pooling, for each block of its statistics."""
+    """Log whether a twin averages all slices of a study or uses only the suspicious ones.
+
+    One event is emitted for each block of its statistics.
+    """
     learner = cast(LdaLearner, twin.task)
     data = twin.get_data()
     names = (learner.base.cohort("train", data) or learner.base.cohort("test", data)).target_names

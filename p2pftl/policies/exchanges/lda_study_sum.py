@@ -47,7 +47,10 @@ VETO_RANGE = 2.0 ** (52 - FRACTION_BITS)  # a larger float64 would not hide the 
 
 
 class SummedStudyStatistics(NamedTuple):
-    """A secure sum's result in parts; `losses` is [rules, blocks, classes, 1 + temperatures]."""
+    """The securely summed statistics and losses of both ways to pool a study's slices.
+
+    `losses` has the shape [rules, blocks, classes, 1 + temperatures].
+    """
 
     means: Vector
     key_slices: Vector
@@ -55,7 +58,10 @@ class SummedStudyStatistics(NamedTuple):
     is_vetoed: bool
 
     def choose_pooling(self) -> list[PoolingChoice]:
-        """Choose mean or key-slice pooling per block. Equal losses mean no site could score."""
+        """Choose for each label whether to average all slices or use only the suspicious ones.
+
+        There is one choice per block. Equal losses mean that no site could score.
+        """
         return [
             PoolingChoice()
             if self.is_vetoed or np.array_equal(mean, key_slices)
@@ -115,10 +121,12 @@ class StudyStatisticsInput(ClassStatisticsInput):
         return True
 
     def _extend_losses_to_batch(self, losses: Values, means: Values) -> Values:
-        """Scale both rules' losses to all studies of the batch. Unscored classes count as guesses.
+        """Extrapolate held-out losses to all studies that a twin contributes to a secure sum.
 
         Otherwise the difference from the class counts would show the size of a site that has scored
         only some of its studies, or none.
+
+        This applies to both pooling rules. Unscored classes count as guesses.
         """
         record_format = self.learner.record_format
         blocks = record_format.split_statistics_into_blocks(means.astype(np.float32))
@@ -140,7 +148,10 @@ class StudyStatisticsInput(ClassStatisticsInput):
         return [parts.means] if parts.is_vetoed else [parts.means, parts.key_slices]
 
     def _add_usable_totals(self, totals: Sequence[Total]) -> SummedStudyStatistics:
-        """Add up the secure sums that are neither vetoed nor invalid, or else return zeros."""
+        """Add up the valid results of the secure aggregations so far.
+
+        Vetoed and invalid sums are skipped. If none is left, the result holds zeros.
+        """
         values = np.zeros(self.get_vector_length(0), np.float32)
         for total in totals:
             is_vetoed = self._split_total(total.values).is_vetoed
@@ -185,6 +196,9 @@ class StudyStatisticsInput(ClassStatisticsInput):
 
 
 def _draw_veto(length: int, twins: int) -> Values:
-    """Draw large secret random numbers that spoil part of a secure sum without overflowing it."""
+    """Draw large secret random numbers that make part of a secure sum unreadable.
+
+    They are small enough not to overflow the sum.
+    """
     integers = np.frombuffer(secrets.token_bytes(8 * length), np.int64)
     return integers / 2.0**63 * min(VETO_RANGE, MAX_TOTAL / (2 * twins))

@@ -53,7 +53,9 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class LdaLearner(ExtendedLearner[LdaSettings]):
-    """Learner that computes class statistics and optionally trains the layers below the head.
+    """A learner that fits a linear head in closed form from shared class statistics.
+
+    It can also train the layers below the head.
 
     The parameter vector is [model | class statistics], and the statistics are merged over the
     twins. Evaluation uses the head fitted to the statistics. If labels belong to bags, each bag
@@ -73,17 +75,20 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
 
     @property
     def fits_key_slices(self) -> tuple[bool, ...]:
-        """Whether each head is fitted to key slices rather than to mean study embeddings."""
+        """Whether each head is fitted to a study's most suspicious slices instead of their mean."""
         return (False,) * self.record_format.blocks
 
     @property
     def record_format(self) -> StatisticsFormat:
-        """The format of the twin's statistics."""
+        """The layout of the vector of class statistics that this twin shares."""
         return self.policy.get_statistics_format(self.base.layout)
 
     @property
     def epsilon(self) -> float | None:
-        """The per-patient epsilon of sharing class statistics, or None if they get no noise."""
+        """The differential privacy epsilon per patient of sharing the class statistics.
+
+        It is None if the statistics get no noise.
+        """
         return None
 
     def get_settings(self, data: CurrentData) -> LdaSettings:
@@ -92,13 +97,19 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         return replace(self.policy, has_studies=True) if has_bags else self.policy
 
     def split_vector(self, vector: Vector) -> tuple[Vector, Vector]:
-        """Return the model's parameters and the statistics, without the choice of pooling."""
+        """Split a parameter vector into the model's parameters and the class statistics.
+
+        The choice of pooling at its end is dropped.
+        """
         if self.policy.compares_pooling:
             vector = vector[: -self.record_format.blocks]
         return super().split_vector(vector)
 
     def replace_statistics(self, vector: Vector, total: Vector) -> Vector:
-        """Return `vector` with the summed statistics `total`, and this learner's pooling."""
+        """Return a parameter vector with its class statistics replaced by the summed ones.
+
+        The vector also gets this learner's choice of pooling.
+        """
         choice = self.fits_key_slices if self.policy.compares_pooling else ()
         return np.concatenate((self.split_vector(vector)[0], total, choice), dtype=np.float32)
 
@@ -107,7 +118,9 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
     def read_rows(
         self, vector: Vector, split: str, round: int, data: CurrentData, mask: RowMask | None = None
     ) -> list[SiteRows]:
-        """Return a split's embeddings and targets, possibly empty, for each ridge problem.
+        """Return the embeddings and targets of a data split, as input for fitting linear heads.
+
+        There is one item, possibly without rows, for each ridge problem.
 
         All statistics, peer weights and temperatures are computed from these rows.
 
@@ -124,7 +137,10 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
     def read_images(
         self, vector: Vector, split: str, round: int, data: CurrentData
     ) -> list[SiteRows]:
-        """Return the embedding and target of each image of a split, for each ridge problem."""
+        """Compute the embedding of every image in a data split, and pair it with its target.
+
+        There is one item for each ridge problem.
+        """
         images = self.base.cohort(split, data)
         embeddings = np.empty((0, get_last_weight_shape(self.base.layout)[1]))
         if len(images):
@@ -143,7 +159,10 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         ]
 
     def read_local_data(self, vector: Vector, round: int, data: CurrentData) -> list[LocalData]:
-        """Return each ridge problem's samples and statistics, including unshared images."""
+        """Collect a twin's embeddings and class statistics for fitting a head of its own.
+
+        There is one item for each ridge problem. Unshared images are included.
+        """
         images = self.read_images(vector, "train", round, data)
         is_finite = np.asarray(np.isfinite(images[0].embeddings).all(1))
         train = [block.select_rows(is_finite).average_bags() for block in images]
@@ -157,7 +176,7 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         ]
 
     def _sum_rows(self, vector: Vector, round: int, data: CurrentData, mask: RowMask) -> Vector:
-        """Return the class statistics of the training images in `mask`."""
+        """Compute the class statistics of the selected training images."""
         images = self.read_images(vector, "train", round, data)
         blocks = (block.select_rows(mask).average_bags() for block in images)
         return np.concatenate([rows.compute_statistics(rows.labels != UNKNOWN) for rows in blocks])
@@ -165,14 +184,20 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
     def _sum_frozen_rows(
         self, vector: Vector, round: int, data: CurrentData, mask: RowMask
     ) -> Vector:
-        """Return the class statistics of frozen features, cached while the images stay the same."""
+        """Compute the class statistics of selected images under a frozen backbone, with caching.
+
+        The result is reused while the images stay the same.
+        """
         compute = partial(self._sum_rows, vector, round, data, mask)
         return self._get_or_compute("sums", self.base.cohort("train", data), [mask], compute)
 
     # ------------------------------------------------------------------ training and scoring
 
     def find_bags(self, vector: Vector, split: str, data: CurrentData, round: int) -> Bags | None:
-        """Return the bags of a split with the pooling of the head in `vector`, if it has bags."""
+        """Return how a data split's slices are grouped into studies and pooled for prediction.
+
+        The pooling is that of the head in `vector`. The result is None if the split has no bags.
+        """
         bags = self.base.cohort(split, data).bags
         return (
             replace(bags, pooling=self._find_pooling(bags, vector, data, round)) if bags else None
@@ -184,7 +209,11 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
     def apply_chosen_pooling(
         self, vector: Vector, split: str, data: CurrentData, round: int
     ) -> CurrentData:
-        """Return `data` with the head's slice pooling applied to one split, ready for scoring."""
+        """Set up a data split to pool its slices in the way that the current head was fitted for.
+
+        Returns:
+            A version of `data` that is ready for scoring.
+        """
         if not (bags := self.find_bags(vector, split, data, round)):
             return data
         cohort = replace(self.base.cohort(split, data), bags=bags)
@@ -197,7 +226,7 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         return self.base.score(self.extract_model(vector, data), split, data, round)
 
     def _measure_training_loss(self, vector: Vector, round: int, data: CurrentData) -> float:
-        """Return the task's loss of the head in use on the training images."""
+        """Compute the current model's loss on the twin's training images."""
         if self.policy.kind == "classes":
             return float(self.score(vector, "train", data, round)["loss"])
         from p2pftl.learning.tasks.image_network import compute_case_predictions  # imports torch
@@ -223,11 +252,17 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         return logits.new_tensor(bags.pool(logits.numpy())), images.labels[bags.first_rows]
 
     def compute_outputs(self, vector: Vector, images: Tensor) -> list[Tensor]:
-        """Return the logits for a batch of images, using the LDA head of the planned settings."""
+        """Compute the logits for a batch of images with the fitted LDA head.
+
+        The head is fitted with the planned settings.
+        """
         return self.base.compute_outputs(self.extract_model(vector, CurrentData()), images)
 
     def extract_model(self, vector: Vector, data: CurrentData) -> Vector:
-        """Return the parameters of the model alone, with the head in use."""
+        """Extract the model's parameters, with the fitted head, from the twin's full vector.
+
+        The statistics are left out.
+        """
         return self.get_settings(data).set_head(*self.split_vector(vector), self.base.layout)
 
     def train_locally(
@@ -273,7 +308,11 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
     def choose_local_pooling_learner(
         self, vector: Vector, round: int, data: CurrentData
     ) -> LdaLearner:
-        """Return the learner with the slice pooling that works best on the twin's own patients."""
+        """Choose the way of pooling a study's slices that works best on the twin's own patients.
+
+        Returns:
+            The learner that uses this pooling.
+        """
         return self
 
     # ------------------------------------------------------------------ values that are sent
@@ -305,7 +344,11 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
     def _read_sent_rows(
         self, vector: Vector, round: int, data: CurrentData, is_sent: RowMask
     ) -> list[tuple[SiteRows, RowMask]]:
-        """Return each ridge problem's rows of shared images, and which are in the statistics."""
+        """Return the embeddings and targets of the training images whose statistics are shared.
+
+        Returns:
+            For each ridge problem, the rows and a mask of those that are in the statistics.
+        """
         blocks = self.read_rows(vector, "train", round, data, is_sent)
         return [(rows, rows.labels != UNKNOWN) for rows in blocks]
 
@@ -329,7 +372,9 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         weight: float,
         batch: RowMask | None = None,
     ) -> Vector:
-        """Return the shared head's leave-one-patient-out log losses on the shared patients.
+        """Compute the shared head's leave-one-patient-out log losses on this twin's patients.
+
+        Only the patients whose statistics are shared are scored.
 
         Args:
             total: statistics of all twins
@@ -353,7 +398,10 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         return self._get_or_compute("losses", images, [total, is_sent], measure_blocks)
 
     def measure_local_losses(self, vector: Vector, round: int, data: CurrentData) -> Vector:
-        """Return the local head's leave-one-patient-out log losses, which are never sent."""
+        """Compute the leave-one-patient-out log losses of a head fitted to local data only.
+
+        These losses are never sent.
+        """
         losses = [
             self._measure_block_losses(local.train, local.is_fitted, local.statistics, 1.0, data)
             for local in self.read_local_data(vector, round, data)
@@ -388,10 +436,13 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         return self._sum_rows(vector, round, data, rows).astype(np.float64)
 
     def explain_invalid_sum(self, total: Vector, noise_shares: Iterable[float]) -> str:
-        """Return why summed statistics cannot come from real patients, or "" if they can.
+        """Check that the aggregated class statistics could come from real patients.
 
         Args:
             noise_shares: the possible sums of the members' `noise_share`
+
+        Returns:
+            The reason why they cannot, or "" if they can.
         """
         classes = self.record_format.classes
         blocks = self.record_format.split_statistics_into_blocks(total)
@@ -400,7 +451,10 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         return "a count or the variance of a feature is negative"
 
     def make_validation_rules(self, max_samples: Mapping[str, int], data: CurrentData) -> Checks:
-        """Build the validation rules for received statistics, given each twin's image limit."""
+        """Build the plausibility checks for class statistics received from peers.
+
+        `max_samples` is each twin's image limit.
+        """
         policy = self.get_settings(data)
         outputs = self.record_format.outputs
         return Checks(
@@ -418,7 +472,7 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
     def fit_shared_heads(
         self, vector: Vector, round: int, data: CurrentData
     ) -> list[LinearHead | None]:
-        """Fit uncalibrated heads to the merged statistics in `vector`."""
+        """Fit uncalibrated linear heads to the class statistics aggregated from all twins."""
         return self.record_format.fit_heads(
             self.split_vector(vector)[1], self.get_settings(data).merged_penalty
         )
@@ -434,7 +488,9 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
     def fit_site_heads(
         self, vector: Vector, round: int, data: CurrentData, peers: Mapping[str, PeerStatistics]
     ) -> list[SiteHead]:
-        """Weight the peers and fit the twin's heads, unless statistics and images are unchanged.
+        """Fit the twin's personalised linear heads, weighting each peer by its usefulness.
+
+        The result is reused while the statistics and the images are unchanged.
 
         Args:
             vector: the model with the shared head, and the sum of all records
@@ -459,9 +515,10 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
     def subtract_own_statistics(
         self, vector: Vector, round: int, data: CurrentData, released: RowMask
     ) -> PeerStatistics:
-        """Return the summed statistics as one peer, minus the twin's own contribution if possible.
+        """Subtract this twin's contribution from the aggregated class statistics.
 
-        That is impossible if the released patients' images or labels have changed.
+        The result describes all other twins as one peer. Subtracting is impossible if the released
+        patients' images or labels have changed. The result then still includes this twin.
         """
         total = self.split_vector(vector)[1]
         if not released.any():
@@ -477,7 +534,11 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
     def write_heads_to_vector(
         self, vector: Vector, heads: Sequence[LinearHead | None], temperatures: Sequence[float]
     ) -> Vector:
-        """Return `vector` with the calibrated heads of all blocks as the model's last layer."""
+        """Calibrate the fitted linear heads, and write them into the model's last layer.
+
+        Returns:
+            A version of `vector` with the heads of all blocks.
+        """
         calibrated = [
             apply_temperature(head, temperature) if head else None
             for head, temperature in zip(heads, temperatures, strict=True)
@@ -491,7 +552,9 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
     def compare_heads(
         self, vector: Vector, split: str, round: int, data: CurrentData
     ) -> dict[str, Floats]:
-        """Return the logits [cases, classes] of the shared head and of the local head.
+        """Compute a data split's logits under the federated head and under a local-only head.
+
+        Both have the shape [cases, classes].
 
         The shared head is uncalibrated, because the learner does not know its temperature. The
         result is empty if there is no shared head, or if the features are not frozen.
@@ -517,7 +580,7 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
     def _choose_compared_learners(
         self, vector: Vector, round: int, data: CurrentData
     ) -> tuple[LdaLearner, LdaLearner]:
-        """Return the learners of the shared head and of the local head."""
+        """Return the learners that fit the federated head and the local-only head."""
         return self, self
 
     def _is_frozen(self, round: int) -> bool:

@@ -66,7 +66,10 @@ class PrivateLdaLearner(LdaLearner):
         optimizer_state: OptimizerState | None,
         teachers: Sequence[Teacher] = (),
     ) -> LocalTrainingResult:
-        """Cache the embeddings and report the loss. The head changes only in a merge."""
+        """Compute the embeddings and the training loss, without changing the model.
+
+        The embeddings are cached. The head changes only in a merge.
+        """
         self.privacy.plan_release()  # import Opacus now, not while peers wait for a reply
         loss = float(self.score(vector, "train", data, round)["loss"])
         return LocalTrainingResult(vector, loss, 0, 0, 0.0)
@@ -86,7 +89,10 @@ class PrivateLdaLearner(LdaLearner):
     def release_test_scores(
         self, total: Vector, round: int, data: CurrentData, rows: RowMask, noise_share: float
     ) -> Floats:
-        """Return a noisy histogram of the public model's scores, followed by the noise variance.
+        """Build a differentially private histogram of the shared model's scores on test patients.
+
+        The model is the public one, which depends only on `total`. The noise variance follows the
+        counts in the result.
 
         Args:
             total: the sum of all releases of class statistics
@@ -112,7 +118,10 @@ class PrivateLdaLearner(LdaLearner):
         return private.make_release(clipped, noise, generator)
 
     def list_noise_variances(self, noise_shares: Iterable[float]) -> list[float]:
-        """Convert multiples of one release's noise variance to variances."""
+        """Compute the privacy noise variances that an aggregated sum may legitimately have.
+
+        `noise_shares` gives them as multiples of one release's noise variance.
+        """
         return [share * self.privacy.plan_release()[0] ** 2 for share in noise_shares]
 
     def explain_invalid_sum(self, total: Vector, noise_shares: Iterable[float]) -> str:
@@ -140,7 +149,10 @@ class PrivateLdaLearner(LdaLearner):
         return [self._fit_noisy_head(self.split_vector(vector)[1], fitted)]
 
     def _fit_noisy_head(self, total: Vector, rows: SiteRows) -> LinearHead | None:
-        """Fit a head to summed noisy statistics and scale it to local samples, or return None."""
+        """Fit a linear head to differentially private statistics, and rescale it on local data.
+
+        The result is None if the statistics are empty or the head is not finite.
+        """
         assert self.projection is not None
         if not total.any():
             return None
@@ -152,13 +164,19 @@ class PrivateLdaLearner(LdaLearner):
         return head if np.isfinite(head[0]).all() else None
 
     def fit_public_head(self, total: Vector) -> LinearHead:
-        """Fit a head to summed noisy statistics, without reading the twin's images."""
+        """Fit a publishable linear head from differentially private statistics alone.
+
+        The twin's images are not read.
+        """
         assert self.projection is not None
         classes = self.record_format.classes
         return private.fit_public_head(total.astype(np.float64), classes, self.projection)
 
     def build_public_model_vector(self, total: Vector) -> Vector:
-        """Return the initial parameters with a head fitted to the noisy statistics `total`."""
+        """Build the parameters of a model that depends only on differentially private statistics.
+
+        These are the initial parameters, with a head that is fitted to the noisy `total`.
+        """
         initial = np.concatenate((self.base.initial_parameters(), total))
         return replace_head(initial, self.fit_public_head(total), self.base.layout)
 

@@ -68,7 +68,10 @@ class LdaSettings(ParameterExtension):
 
     @property
     def secure_sum_includes_key_slices(self) -> bool:
-        """Whether a secure sum has room for key slices. All members must agree on its length."""
+        """Whether secure aggregation also sums statistics of each study's most suspicious slices.
+
+        All members must agree on this, because it sets the length of the sum.
+        """
         return self.compares_pooling and (self.has_studies or self.is_live)
 
     def count_masked_values(self, shared: int, layout: ParameterLayout) -> int:
@@ -82,21 +85,25 @@ class LdaSettings(ParameterExtension):
 
     @property
     def penalty(self) -> Penalty:
-        """The ridge penalty for a sum of statistics."""
+        """The ridge penalty for fitting a head to summed class statistics."""
         factor = STUDY_PENALTY_FACTOR if self.has_studies else 1.0
         return Penalty(self.shrink, self.towards, self.covariates, factor)
 
     @property
     def merged_penalty(self) -> Penalty:
-        """The ridge penalty for the merged statistics that a twin holds, which may be a mean."""
+        """The ridge penalty for a twin's aggregated statistics, adjusted if they are an average."""
         return replace(self.penalty, factor=self.penalty.factor / self.averaged_twins)
 
     def read_pooling_choices(self, vector: Vector, blocks: int = 1) -> tuple[bool, ...]:
-        """Return whether each block's head in a parameter vector was fitted to key slices."""
+        """Read from a parameter vector which heads use only a study's most suspicious slices.
+
+        Returns:
+            For each block, whether its head was fitted to key slices.
+        """
         return tuple(self.compares_pooling and bool(value) for value in vector[-blocks:])
 
     def get_statistics_format(self, layout: ParameterLayout) -> StatisticsFormat:
-        """Return the format of the statistics for a model with this layout."""
+        """Return the layout of the class statistics for a model's last layer and task type."""
         return StatisticsFormat(self.kind, get_last_weight_shape(layout)[0])
 
     def set_head(self, model: Vector, statistics: Vector, layout: ParameterLayout) -> Vector:

@@ -33,7 +33,9 @@ from p2pftl.policies.knowledge.lda_learner import LdaLearner
 
 @dataclass(frozen=True)
 class KeySliceLearner(LdaLearner):
-    """A learner that separates key slices of positive studies from all slices of negative ones.
+    """An LDA learner that is fitted to the most suspicious (key) slices of positive studies.
+
+    It separates them from all slices of negative studies.
 
     Attributes:
         selectors: by block, the head that selects the key slices. For other blocks, one is fitted
@@ -49,7 +51,10 @@ class KeySliceLearner(LdaLearner):
         return tuple(k not in self.averaged for k in range(self.record_format.blocks))
 
     def apply_choices(self, uses_key_slices: Sequence[bool]) -> KeySliceLearner:
-        """Return the learner that fits only the chosen blocks to key slices."""
+        """Return a learner that uses suspicious slices for some labels and study means for others.
+
+        `uses_key_slices` holds the choice for each block.
+        """
         averaged = tuple(k for k, is_used in enumerate(uses_key_slices) if not is_used)
         return replace(self, averaged=averaged) if averaged else self
 
@@ -92,7 +97,10 @@ class KeySliceLearner(LdaLearner):
     def _release_key_slices(
         self, blocks: Sequence[SiteRows], data: CurrentData, is_sent: RowMask
     ) -> list[RowMask]:
-        """Select key slices among the shared images, as far as the privacy ledger allows."""
+        """Select the most suspicious slices of each study for the statistics that are shared.
+
+        The selection is among the shared images, as far as the privacy ledger allows.
+        """
         images = self.base.cohort("train", data)
         masks = self._mask_key_slices(blocks, data)
         if not (images.bags and is_sent.any()):
@@ -126,17 +134,20 @@ class KeySliceLearner(LdaLearner):
 
 @dataclass(frozen=True)
 class StudyLdaLearner(LdaLearner):
-    """A learner that fits mean study embeddings, and scores with the pooling in its vector."""
+    """An LDA learner that is fitted to the mean slice embedding of each study.
+
+    It scores with the pooling that is stored in its parameter vector.
+    """
 
     def can_use_key_slices(self, data: CurrentData) -> bool:
-        """Return whether the current labels belong to studies that can have key slices."""
+        """Return whether labels cover whole studies, so that suspicious slices can be selected."""
         bags = self.base.cohort("train", data).bags or self.base.cohort("test", data).bags
         return bags is not None and bags.pooling.share < 1
 
     def make_key_slice_learner(
         self, selectors: Mapping[int, LinearHead] | None = None
     ) -> KeySliceLearner:
-        """Return a learner for the same twin that fits key slices instead of study means."""
+        """Create a learner for this twin that uses suspicious slices instead of study means."""
         return KeySliceLearner(
             self.base,
             self.policy,
@@ -193,7 +204,10 @@ class StudyLdaLearner(LdaLearner):
 
 
 def _unite_key_slices(blocks: Sequence[SiteRows], masks: Sequence[RowMask]) -> RowMask:
-    """Return a mask of the key slices of any label of a study. A study without any stays whole."""
+    """Mark the slices that were selected as suspicious for any label of a multilabel task.
+
+    A study without any key slice stays whole.
+    """
     bags = next(rows.bags for rows in blocks if rows.bags)
     is_key = np.zeros(len(bags.keys), np.bool_)
     for rows, mask in zip(blocks, masks, strict=True):
@@ -203,7 +217,10 @@ def _unite_key_slices(blocks: Sequence[SiteRows], masks: Sequence[RowMask]) -> R
 
 
 def _measure_label_offset(rows: SiteRows, logits: Floats) -> float:
-    """Return `measure_logit_offsets` for one label, given its logits [slices]."""
+    """Measure the logit offset that is used to pool one label's slices into a study score.
+
+    This is `measure_logit_offsets` for one label, given its logits [slices].
+    """
     assert rows.bags is not None
     both_classes = np.column_stack((np.zeros(len(logits)), logits))
     offsets = measure_logit_offsets(both_classes, rows.labels, rows.bags)

@@ -27,7 +27,10 @@ UNCLEAR = "no clear difference"
 
 
 def choose_decimals(value: float, metric: Metric) -> int:
-    """Return the number of decimals for a score. Counts and large values need fewer than three."""
+    """Choose how many decimals to show for a metric's value.
+
+    Counts and large values need fewer than three.
+    """
     if isinstance(value, int):
         return 0
     if abs(value) >= 10:
@@ -48,7 +51,10 @@ def format_value(value: float | None, metric: Metric = SHARE, sign: str = "") ->
 
 
 def format_confidence_limits(interval: Interval, metric: Metric = SHARE, sign: str = "") -> str:
-    """Format confidence limits without their unit, or return "" if there are none."""
+    """Format the limits of a confidence interval as "LOW to HIGH".
+
+    The unit is left out. The result is "" if there are no limits.
+    """
     if not interval or interval[1] is None:
         return ""
     return " to ".join(format_value(end, metric, sign).split()[0] for end in interval[1:])
@@ -63,7 +69,11 @@ def format_estimate(interval: Interval, metric: Metric = SHARE, sign: str = "") 
 
 
 def classify_difference(difference: Sequence[Any], metric: Metric) -> str:
-    """Return "better" or "worse" if a difference's interval excludes 0, else "same" or UNCLEAR."""
+    """Judge from its confidence interval whether a score difference is a real change.
+
+    Returns:
+        "better" or "worse" if the interval excludes 0, else "same" or `UNCLEAR`.
+    """
     value, low, high = difference
     if not value and low is None:
         return "same"
@@ -73,7 +83,10 @@ def classify_difference(difference: Sequence[Any], metric: Metric) -> str:
 
 
 def format_gain_title(baseline: str, metric: Metric) -> str:
-    """Return the title of a difference to a baseline. For error metrics, negative is better."""
+    """Return the caption for a run's difference from a baseline, such as local training.
+
+    For error metrics, negative is better, so the difference is not called a gain.
+    """
     if metric.higher_is_better:
         return GAIN_TITLES[baseline]
     return f"difference from {BASELINE_TITLES[baseline]}"
@@ -113,7 +126,7 @@ def list_headline_lines(headline: Headline, state: RunState) -> Iterator[str]:
 
 
 def list_other_test_scores(summary: SummaryDict) -> Iterator[str]:
-    """Yield the scores on test sets other than the main one, such as a backdoor test set."""
+    """Yield text lines with the scores on additional test sets, such as a backdoor test set."""
     headline = read_headline_score(summary)
     for metric in read_metrics(summary).leading_on_all_tests:
         value = summary["mean"].get(metric.key)
@@ -122,7 +135,10 @@ def list_other_test_scores(summary: SummaryDict) -> Iterator[str]:
 
 
 def describe_gain_over_baseline(headline: Headline, baseline: str) -> str:
-    """Compare the main score with a baseline in one sentence, or return "" if there is none."""
+    """Describe in one sentence how a run's main score compares with a baseline.
+
+    The result is "" if there is no such baseline.
+    """
     if not (gain := headline.gains.get(baseline)):
         return ""
     title = BASELINE_TITLES[baseline]

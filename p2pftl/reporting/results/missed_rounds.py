@@ -39,7 +39,7 @@ class MissedRounds:
         self._rounds = 0
 
     def apply_event(self, event: events.Event) -> None:
-        """Update the counts with the next event."""
+        """Update the record of missed training rounds with one event from the run's log."""
         match event:
             case events.MessageSent() if self._is_awaited(event):
                 self._add_message(event)
@@ -71,7 +71,10 @@ class MissedRounds:
                 self._rounds = event.rounds
 
     def count_by_twin(self, rounds: int) -> MissedCounts:
-        """Return the counts of the honest twins that missed any of the first `rounds` rounds."""
+        """Count the training rounds that each honest twin missed, by cause.
+
+        Only the first `rounds` rounds count. Twins that missed none are left out.
+        """
         facts = self._facts
         sums_statistics = facts.secure_aggregation and facts.policies.get("exchange") == "records"
         if facts.live is not None and sums_statistics:  # this sum waits, and leaves nobody out
@@ -88,7 +91,10 @@ class MissedRounds:
         self._causes[twin].setdefault(round, cause)
 
     def _is_awaited(self, message: events.MessageSent) -> bool:
-        """Return whether a message has a known arrival time and belongs in its round's merge."""
+        """Return whether a sent model's receiver waits for it before aggregating that round.
+
+        Only messages with a known arrival time count.
+        """
         policies = self._facts.policies
         if self._facts.live is not None or message.twin == CLOUD or "exchange" in policies:
             return False
@@ -126,7 +132,10 @@ class MissedRounds:
         self._add(message.twin, message.round, absence or deadline)
 
     def _add_merge(self, merge: events.Merged) -> None:
-        """Count the twins missing from a merge, in runs whose message events do not show this."""
+        """Record a missed round for each twin whose model was absent from an aggregation.
+
+        This applies only to runs whose message events do not show the absence.
+        """
         exchange = self._facts.policies.get("exchange")
         if not (self._facts.has_partners and (exchange or self._facts.live is not None)):
             return
@@ -157,7 +166,11 @@ class MissedRounds:
                 self._causes[twin][round] = incident["kind"]
 
     def _find_absence(self, name: str, start: float, stop: float) -> str:
-        """Return the kind of an incident that kept a participant away in a period, or ""."""
+        """Find why a twin or the server was offline during a period, such as a crash or outage.
+
+        Returns:
+            The kind of the incident, or "" if there was none.
+        """
         incidents = self._facts.incidents
         return next((one["kind"] for one in incidents if _is_absent(one, name, start, stop)), "")
 
@@ -171,7 +184,10 @@ def _is_absent(incident: IncidentInfo, name: str, start: float, stop: float) -> 
 
 
 def describe_missed_rounds(*runs: MissedCounts) -> str:
-    """Describe the missed rounds of some runs together, or return "" if there are none."""
+    """Describe in one line which twins missed training rounds, and why.
+
+    The counts of all `runs` are added up. The result is "" if no round was missed.
+    """
     totals: defaultdict[str, Counter[str]] = defaultdict(Counter)
     for run in runs:
         for twin, causes in run.items():

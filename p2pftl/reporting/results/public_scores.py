@@ -13,9 +13,11 @@ from p2pftl.reporting.results.suspicion import abbreviate_names
 
 
 def summarize_public_scores(state: RunState, twin: str | None = None) -> dict[str, Any] | None:
-    """Return the public model's test result from `twin` or any twin, or None if none is planned.
+    """Summarise the differentially private test AUROC of the run's publishable model.
 
     `auroc` is [value, lower limit, upper limit], or None for the given `reason`.
+
+    The result is that of `twin`, or by default of any twin. It is None if no such test is planned.
     """
     privacy = state.facts.privacy
     if not (privacy and "test_patients" in privacy.get("release", ())):
@@ -43,7 +45,7 @@ def summarize_public_scores(state: RunState, twin: str | None = None) -> dict[st
 
 
 def describe_public_scores(evaluation: Mapping[str, Any]) -> str:
-    """Describe the public model's test result in one line."""
+    """Format the differentially private test AUROC of the publishable model as one line."""
     if evaluation["auroc"] is None:
         return f"no AUROC, because {evaluation['reason']}"
     value, low, high = evaluation["auroc"]

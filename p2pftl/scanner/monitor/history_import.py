@@ -36,7 +36,7 @@ MIN_SCANS_FOR_MEDIAN = 3
 
 @dataclass(frozen=True)
 class ProtocolImport:
-    """The result of an import for one protocol.
+    """The result of importing earlier quality assurance (QA) scans of one scan protocol.
 
     Attributes:
         verdicts: the verdict of each newly imported scan, oldest first
@@ -52,7 +52,10 @@ class ProtocolImport:
 
 @dataclass(frozen=True)
 class HistoryImport:
-    """The result of an import for one twin. `protocols` is keyed by the name of the chart."""
+    """The result of importing a scanner's quality assurance (QA) history into its twin.
+
+    `protocols` is keyed by the name of the chart.
+    """
 
     twin: str
     protocols: dict[str, ProtocolImport]
@@ -70,7 +73,9 @@ def import_history(
     policy: QaPolicy | None = None,
     site: SitePhantomRule = NO_SITE_RULE,
 ) -> HistoryImport:
-    """Add a table of earlier QA results to a twin in `out`. An error leaves the twin unchanged.
+    """Import a table of a scanner's earlier quality assurance (QA) results into its twin.
+
+    The twin is in the folder `out`. An error leaves it unchanged.
 
     Args:
         now: present time, POSIX seconds
@@ -125,7 +130,10 @@ def _identify_twin(ingest: DicomIngest, name: str, scan: WaterScan | None, now: 
 
 
 def _list_logged_readings(log: DeviceLog, *kinds: str) -> list[DatedReading]:
-    """Return the water phantom scans among the log entries of the given kinds."""
+    """List the water phantom measurements in a scanner's device log.
+
+    Only log entries of the given kinds are read.
+    """
     readings = []
     for fact in (entry.fact for entry in log.entries):
         if fact.kind in kinds and "limits" in fact.data:
@@ -136,13 +144,19 @@ def _list_logged_readings(log: DeviceLog, *kinds: str) -> list[DatedReading]:
 
 
 def _find_only_protocol(log: DeviceLog) -> QaProtocol | None:
-    """Return the twin's water phantom protocol, or None if it has none or several."""
+    """Find the scan protocol that all logged water phantom scans of a scanner share.
+
+    The result is None if there is no protocol, or more than one.
+    """
     protocols = {scan.protocol for scan in _list_logged_readings(log, "qa", "past_qa")}
     return protocols.pop() if len(protocols) == 1 else None
 
 
 def _select_new_rows(table: QaTable, log: DeviceLog) -> QaTable:
-    """Drop the rows that are repeated, already logged, or not older than the twin's own scans."""
+    """Select the rows of a QA history table that still need to be imported.
+
+    Rows are dropped if they are repeated, already logged, or not older than the twin's own scans.
+    """
     starts: dict[str, float] = {}  # protocol -> start of the day of the twin's first own scan
     for scan in _list_logged_readings(log, "qa"):
         starts.setdefault(scan.protocol.label, scan.t - scan.t % SECONDS_PER_DAY)
@@ -177,7 +191,10 @@ def _select_new_rows(table: QaTable, log: DeviceLog) -> QaTable:
 def _record_table(
     log: DeviceLog, table: QaTable, policy: QaPolicy, names: Sequence[str | None], now: float
 ) -> dict[str, ProtocolImport]:
-    """Log the rows of a table, and update the baseline of every protocol with imported scans."""
+    """Write a table's phantom scans and service visits to the scanner's device log.
+
+    The baseline of every protocol with imported scans is updated.
+    """
     for t, service in table.services:
         log.append_event("past_service", t, "manual", service)
     scans = (*_list_logged_readings(log, "past_qa"), *table.readings)
@@ -193,7 +210,10 @@ def _record_table(
 def _record_protocol(
     log: DeviceLog, label: str, new: Sequence[DatedReading], policy: QaPolicy, now: float
 ) -> ProtocolImport:
-    """Log the new scans of one protocol, and the baseline that follows from all its scans."""
+    """Log the imported phantom scans of one scan protocol, and recompute its QA baseline.
+
+    The baseline follows from all scans of the protocol.
+    """
     own, imported = (
         [scan for scan in _list_logged_readings(log, kind) if scan.protocol.label == label]
         for kind in ("qa", "past_qa")
@@ -225,11 +245,14 @@ def _record_protocol(
 def _replay_scans(
     scans: Sequence[DatedReading], resets: Sequence[float], policy: QaPolicy
 ) -> tuple[list[tuple[DatedReading, QaVerdict]], PhantomBaseline]:
-    """Check scans against the limits in order of time. Return the verdicts and the last baseline.
+    """Check past phantom scans against the QA limits in chronological order.
 
     Args:
         resets: times of the services after which a new baseline starts. A scan with the same time
             counts as earlier, because its result may have been the reason for the service.
+
+    Returns:
+        The verdict of each scan, and the last baseline.
     """
     starts = sorted(resets)
     periods: list[list[DatedReading]] = [[] for _ in range(len(starts) + 1)]
@@ -243,7 +266,13 @@ def _replay_scans(
 def _replay_period(
     scans: Sequence[DatedReading], policy: QaPolicy
 ) -> tuple[list[tuple[DatedReading, QaVerdict]], PhantomBaseline]:
-    """Check the sorted scans between two resets. Return their verdicts and their baseline."""
+    """Check the phantom scans between two baseline resets against the QA limits.
+
+    The scans must be sorted by time.
+
+    Returns:
+        The verdict of each scan, and their baseline.
+    """
     # Until a scan has passed, compare the noise with that of a typical early scan. Otherwise a
     # typing error in the first row would become the baseline, and all later rows would fail.
     early = sorted((scan.reading for scan in scans[: policy.charts.days]), key=lambda one: one.sd)
@@ -266,7 +295,10 @@ def _replay_period(
 
 
 def _build_log_data(scan: DatedReading, verdict: QaVerdict, policy: QaPolicy) -> dict[str, Any]:
-    """Build the data of a `past_qa` entry, which has the fields of a `qa` entry."""
+    """Build the device log entry for one imported phantom scan.
+
+    The entry's kind is `past_qa`, and it has the fields of a `qa` entry.
+    """
     verdict = replace(verdict, reasons=(*verdict.reasons, "imported"))
     values = verdicts.build_qa_log_values(scan.reading, verdict, scan.t, None)
     return {
@@ -281,7 +313,7 @@ def _build_log_data(scan: DatedReading, verdict: QaVerdict, policy: QaPolicy) ->
 def _compare_with_baseline(
     scan: DatedReading, protocols: dict[str, ProtocolImport]
 ) -> Iterator[str]:
-    """Yield a note if a DICOM scan does not fit the imported baseline.
+    """Warn if the latest phantom scan disagrees with the imported QA baseline.
 
     The table's values come from other software, which may measure other regions.
     """

@@ -61,9 +61,11 @@ def assign_slices_to_phantom_modules(
 
 
 def measure_distance_from_water(hu: float, air_hu: float) -> float:
-    """Return how far a CT number is from water, in HU. `air_hu` is NaN if no air is in view.
+    """Measure how far a CT number is from that of water, in HU.
 
     A calibration offset shifts the air too, and does not count as a different material.
+
+    `air_hu` is NaN if no air is in view.
     """
     if math.isnan(air_hu):
         return abs(hu)
@@ -109,7 +111,11 @@ def _get_outer_hu(image: MeasuredSlice) -> float:
 def _select_by_distance(
     module: str, images: list[MeasuredSlice], stack: Sequence[MeasuredSlice]
 ) -> list[MeasuredSlice]:
-    """Keep the slices at the module's known distance from the inserts, if those were scanned."""
+    """Select the slices that lie where a phantom's uniformity module is expected.
+
+    The module has a known distance from the inserts. If those were not scanned, all slices are
+    kept.
+    """
     landmark, nearest, furthest = _MODULE_DISTANCES[module]
     positions = [other.get("z") for other in stack if other["kind"] == landmark]
     if not positions or not _has_positions(stack):
@@ -119,13 +125,19 @@ def _select_by_distance(
 
 
 def _has_positions(stack: Sequence[MeasuredSlice]) -> bool:
-    """Return whether all slices have a position, and not all the same one."""
+    """Return whether the slices of a series have usable positions along the scan axis.
+
+    All slices must have a position, and not all the same one.
+    """
     positions = {image.get("z") for image in stack}
     return None not in positions and len(positions) > 1
 
 
 def _select_one_material(module: str, images: list[MeasuredSlice]) -> list[MeasuredSlice]:
-    """Group uniform slices by their CT number, and return the group of the uniformity module."""
+    """Select the slices whose CT number matches the material of a phantom's uniformity module.
+
+    The uniform slices are grouped by their CT number, and one group is returned.
+    """
     groups: list[list[MeasuredSlice]] = []
     for image in sorted(images, key=_get_outer_hu):
         if not groups or _get_outer_hu(image) - _get_outer_hu(groups[-1][-1]) > SAME_MATERIAL_HU:
@@ -142,7 +154,10 @@ def _select_one_material(module: str, images: list[MeasuredSlice]) -> list[Measu
 def _drop_border_slices(
     images: list[MeasuredSlice], stack: Sequence[MeasuredSlice]
 ) -> list[MeasuredSlice]:
-    """Drop the slices that touch another module (partial volume), unless no others remain."""
+    """Drop the slices at the border between two phantom modules (partial volume effect).
+
+    If no others would remain, all slices are kept.
+    """
     if not images or not _has_positions(stack):
         return images
     foreign = {other["z"] for other in stack} - {image["z"] for image in images}

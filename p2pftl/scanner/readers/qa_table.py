@@ -50,7 +50,10 @@ _PROTOCOL_LABEL = re.compile(r"(\d+) kV, ([^,]+), (\d+(?:\.\d+)?) mm, water ([1-
 
 @dataclass(frozen=True)
 class DatedReading:
-    """The values of one water phantom scan at time `t` (POSIX seconds). Missing values are NaN."""
+    """The measurements of one water phantom scan, with its time and scan protocol.
+
+    `t` is in POSIX seconds. Missing values are NaN.
+    """
 
     t: float
     protocol: QaProtocol
@@ -59,7 +62,7 @@ class DatedReading:
 
 @dataclass
 class QaTable:
-    """The content of a table of earlier QA results.
+    """The phantom measurements and service visits read from a scanner's QA history table.
 
     Attributes:
         services: time in POSIX seconds, and the data of a `maintained` log entry
@@ -88,7 +91,9 @@ class TargetScanner:
 
 
 def read_qa_table(path: Path, subject: TargetScanner, now: float) -> QaTable:
-    """Read one scanner's rows. A row holds a phantom scan, a service or both.
+    """Read one scanner's phantom measurements and service visits from a CSV table.
+
+    A row holds a phantom scan, a service or both.
 
     Raises:
         DataError: E334 with the first invalid line and the number of others; others as `read_table`
@@ -145,7 +150,10 @@ def _standardize_columns(table: Table) -> Table:
 
 
 def _select_scanner_rows(table: Table, subject: TargetScanner) -> list[_Row]:
-    """Return the rows that name the twin, or all rows if the table is about a single scanner."""
+    """Select the rows of a QA history table that belong to one scanner.
+
+    These are the rows that name the twin, or all rows if the table is about a single scanner.
+    """
     rows = [_Row(table, number, cells) for number, cells in table.lines]
     names = {row.get_text("scanner").casefold() for row in rows} - {""}
     if len(names) <= 1 and names.isdisjoint(map(str.casefold, subject.other_names)):
@@ -159,7 +167,10 @@ def _select_scanner_rows(table: Table, subject: TargetScanner) -> list[_Row]:
 
 @dataclass(frozen=True)
 class _Row:
-    """One line of the table. Its `read` methods raise E334 for an invalid cell."""
+    """One line of a scanner's QA history table, with methods that parse its cells.
+
+    The `read` methods raise E334 for an invalid cell.
+    """
 
     table: Table
     number: int
@@ -173,7 +184,10 @@ class _Row:
         return " ".join(self.cells.get(column, "").split())
 
     def read_time(self, now: float) -> float:
-        """Return POSIX seconds. As in DICOM headers, a time without an offset counts as UTC."""
+        """Parse the row's date and time as a POSIX timestamp.
+
+        As in DICOM headers, a time without an offset counts as UTC.
+        """
         text = f"{self.get_text('date')} {self.get_text('time')}".strip()
         text = re.sub(r"^(\d\d?)\.(\d\d?)\.(\d{4})", r"\3-\2-\1", text)
         text = re.sub(r"^(\d{4})/(\d\d?)/", r"\1-\2-", text)
@@ -207,7 +221,10 @@ class _Row:
         )
 
     def read_protocol(self, subject: TargetScanner) -> QaProtocol:
-        """Return the scanner's phantom protocol, updated with the settings in this row."""
+        """Read the scan settings, such as tube voltage and kernel, of the row's phantom scan.
+
+        Settings that the row does not give come from the scanner's phantom protocol.
+        """
         protocol = subject.protocol
         kernel = self.get_text("kernel")
         label = self.get_text("protocol")

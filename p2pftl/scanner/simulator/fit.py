@@ -80,7 +80,10 @@ class ScannerFit:
 
     @property
     def matches(self) -> bool:
-        """Whether the simulated noise and MTF50 are within `TOLERANCE` of the measured values."""
+        """Whether the simulated scanner's noise and sharpness are close to the real scanner's.
+
+        Noise and MTF50 must be within `TOLERANCE` of the measured values.
+        """
         ratios = (self.simulated[name] / self.measured[name] for name in ("sd", "mtf50"))
         return all(abs(ratio - 1) <= TOLERANCE for ratio in ratios)
 
@@ -125,7 +128,11 @@ def _measure_slice_for_fit(
 
 
 def _measure_mtf(view: PhantomView) -> Pixels:
-    """Return the modulation transfer at `FREQUENCIES`, or NaN if the rim is not in view."""
+    """Measure image sharpness (the modulation transfer function) at a water phantom's rim.
+
+    Returns:
+        The values at `FREQUENCIES`, or NaN if the rim is not in view.
+    """
     rim = np.where(view.free_rim, view.hu, np.nan)
     curve = water_phantom.measure_edge_mtf(rim, view.position, view.pixel_mm)
     if curve is None:
@@ -134,7 +141,11 @@ def _measure_mtf(view: PhantomView) -> Pixels:
 
 
 def _read_settings(scan: WaterScan) -> tuple[AcquisitionSettings, list[str]]:
-    """Return the settings that need no fitting, and a note for each that had to be assumed."""
+    """Read acquisition settings, such as tube voltage and pitch, from a water phantom scan.
+
+    Returns:
+        The settings that need no fitting, and a note for each that had to be assumed.
+    """
     header = scan.headers[0]
     loads = [mas for mas in map(_read_mas, scan.headers) if mas]
     if loads and max(loads) > (1 + TOLERANCE) * min(loads):
@@ -167,7 +178,10 @@ def _read_settings(scan: WaterScan) -> tuple[AcquisitionSettings, list[str]]:
 
 
 def _read_mas(header: AcquisitionParameters) -> float | None:
-    """Return the tube load per rotation in mA s, or None if the header does not give it."""
+    """Read the tube current-time product (mAs) per rotation from a scan's header.
+
+    The result is None if the header does not give it.
+    """
     if mas := header.get("config.mas"):
         return float(mas)
     if effective := header.get("config.mas_effective"):
@@ -185,7 +199,11 @@ def _check_range(name: str, value: float, lowest: float, highest: float) -> None
 
 
 def _fit_kernel(settings: AcquisitionSettings, scan: WaterScan, name: str) -> AcquisitionSettings:
-    """Return the settings with a kernel that blurs the rim of the phantom as in the real scan."""
+    """Fit the simulated reconstruction kernel to the sharpness of a real phantom scan.
+
+    Returns:
+        The settings with a kernel that blurs the rim of the phantom as in the real scan.
+    """
     group = _choose_kernel_group(scan)
     target = np.median([image["mtf"] for image in scan.slices], axis=0)
     mtf = target
@@ -198,7 +216,10 @@ def _fit_kernel(settings: AcquisitionSettings, scan: WaterScan, name: str) -> Ac
 
 
 def _choose_kernel_group(scan: WaterScan) -> BuiltInKernel:
-    """Return the group of the header's kernel, or the group with the most similar MTF50."""
+    """Choose the built-in reconstruction kernel type that best matches a real scan.
+
+    This is the group of the header's kernel, or else the group with the most similar MTF50.
+    """
     for group in BUILT_IN_KERNELS:
         if group == scan.protocol.kernel_group:
             return group
@@ -207,7 +228,10 @@ def _choose_kernel_group(scan: WaterScan) -> BuiltInKernel:
 
 
 def _build_kernel(group: BuiltInKernel, mtf: Pixels) -> Kernel:
-    """Build a valid kernel from the modulation transfer at `FREQUENCIES`."""
+    """Build a simulated reconstruction kernel from a modulation transfer function (MTF).
+
+    `mtf` holds the values at `FREQUENCIES`. They are limited so that the kernel is valid.
+    """
     points: list[tuple[float, float]] = []
     for frequency, value in zip(FREQUENCIES, mtf, strict=True):
         if value < MTF_FLOOR:
@@ -218,7 +242,7 @@ def _build_kernel(group: BuiltInKernel, mtf: Pixels) -> Kernel:
 
 
 def _fit_dose_and_offset(settings: AcquisitionSettings, scan: WaterScan) -> AcquisitionSettings:
-    """Return the settings that give the noise and the CT number of the real scan."""
+    """Fit the simulated dose and HU offset to the noise and CT number of a real phantom scan."""
     # Quantum noise falls with the root of the dose, and electronic noise with the dose itself.
     # This step converges for any mixture of both.
     protocol = PhantomProtocol.from_scanner(settings)
@@ -235,7 +259,10 @@ def _fit_dose_and_offset(settings: AcquisitionSettings, scan: WaterScan) -> Acqu
 def _simulate_views(
     settings: AcquisitionSettings, count: int, purpose: str = "fit"
 ) -> list[PhantomView]:
-    """Simulate the daily phantom scan of a twin. Each `purpose` has its own fixed noise."""
+    """Simulate water phantom images with the given scanner settings.
+
+    The scan is a twin's daily phantom scan. Each `purpose` has its own fixed noise.
+    """
     protocol = PhantomProtocol.from_scanner(settings)
     condition = HardwareCondition(offset=settings.hu_offset)
     generator = make_generator(0, purpose)

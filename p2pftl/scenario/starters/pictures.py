@@ -53,7 +53,7 @@ MIN_DETECTOR_SIZE = 96  # pixels; images are not downscaled further, even for la
 
 @dataclass(frozen=True)
 class LayoutHints:
-    """The facts that the user or a trained model gives about a data folder.
+    """Hints on how to read a data folder, given by the user or taken from a trained model.
 
     Attributes:
         labels: the table, COCO file or folder of annotation files to use
@@ -69,7 +69,10 @@ class LayoutHints:
 
     @property
     def table(self) -> Path | None:
-        """The path `labels` if it names a table, else None."""
+        """The path of the label table that the user named, if the labels are in a table.
+
+        Otherwise it is None.
+        """
         return self.labels if self.labels and self.labels.suffix.lower() in TABLE_SUFFIXES else None
 
     @property
@@ -79,7 +82,9 @@ class LayoutHints:
 
 
 def describe_pictures(root: Path, files: Sequence[Path], hints: LayoutHints) -> RecognisedData:
-    """Detect the layout of an image folder in the same way as its data source, and describe it.
+    """Detect how an image folder is labelled, and summarise it for a new scenario file.
+
+    The layout is detected in the same way as by the folder's data source.
 
     Raises:
         DataError: E335 for an ambiguous layout; E3xx for unusable labels or boxes
@@ -122,7 +127,11 @@ def _decode_sample(images: Sequence[Path]) -> list[ImageMetadata]:
 
 
 def _choose_window(sample: Sequence[ImageMetadata]) -> dict[str, object]:
-    """Return a `window` setting for the value range of 16-bit images, or {} for 8-bit."""
+    """Choose an intensity window that covers the values of 16-bit images.
+
+    Returns:
+        The setting `window`, or {} for 8-bit images.
+    """
     ranges = [image.deep_range for image in sample if image.deep_range]
     if not ranges:
         return {}
@@ -131,7 +140,10 @@ def _choose_window(sample: Sequence[ImageMetadata]) -> dict[str, object]:
 
 
 def _describe_origins(origins: Sequence[Sample], has_patients: bool) -> str:
-    """Return the end of the description: the number of patients, and the given splits."""
+    """Describe a data set's number of patients and the sizes of its predefined splits.
+
+    The text is the end of the data set's description.
+    """
     text = ""
     if has_patients:
         text += f", of {format_count(len({one.patient for one in origins}), 'patient')}"
@@ -144,7 +156,10 @@ def _describe_origins(origins: Sequence[Sample], has_patients: bool) -> str:
 def _describe_labels(
     folder: ImageFolder, labels: ImageLabels, hints: LayoutHints
 ) -> RecognisedData:
-    """Describe images that are labelled by tables or class folders, or that have no labels."""
+    """Summarise an image classification data set for a new scenario file.
+
+    The images are labelled by tables or class folders, or have no labels.
+    """
     rows = labels.manifest.rows
     classes = len({simplify_spelling(row.label) for row in rows})
     left_out = summarize_exclusion_reasons(labels.left_out)
@@ -209,7 +224,11 @@ def _describe_unlabelled(folder: ImageFolder) -> RecognisedData:
 
 
 def _check_for_class_table(reader: TableReader) -> None:
-    """Raise E335 if a folder with boxes also has a table that gives each image one class."""
+    """Check that a detection data set could not also be meant for classification.
+
+    Raises:
+        DataError: E335 if the folder also has a table that gives each image one class
+    """
     for table in reader.find_label_tables():
         files = {cells["file"] for _, cells in table.lines}
         classes = {cells["label"] for _, cells in table.lines}
@@ -226,7 +245,7 @@ def _check_for_class_table(reader: TableReader) -> None:
 def _describe_boxes(
     folder: ImageFolder, boxes: BoxAnnotations, sample: Sequence[ImageMetadata]
 ) -> RecognisedData:
-    """Choose the classes and the image size for a detection data set."""
+    """Summarise a detection data set, and choose its classes and input size for a scenario."""
     typical_size = max((image.size for image in sample), default=(1024, 1024))
     images, sides, faults = _measure_boxes(folder, boxes, typical_size)
     origins = _list_box_origins(images)
@@ -284,7 +303,11 @@ def _list_box_origins(images: Sequence[AnnotatedImage]) -> list[Sample]:
 def _measure_boxes(
     folder: ImageFolder, boxes: BoxAnnotations, typical_size: tuple[int, int]
 ) -> tuple[list[AnnotatedImage], dict[str, list[float]], list[SkipReason]]:
-    """Return the usable images, the relative sides of each category's boxes, and the faults.
+    """Validate the bounding boxes of a detection data set, and measure their sizes.
+
+    Returns:
+        The usable images, the box sizes by category, and the reasons why images were skipped. A
+        size is the square root of the fraction of the image that the box covers.
 
     Raises:
         DataError: the faults, if they affect most images with boxes; E333 if there is no box

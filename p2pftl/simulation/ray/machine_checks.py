@@ -42,7 +42,9 @@ _FIXES = {
 def check_machines(
     actors: ActorRegistry, state_folder: Path, build_twin: Callable[[], None] | None
 ) -> None:
-    """Check that the machines share the run folder, and that idle machines can build a twin.
+    """Check that every cluster machine can access the run folder, images and weights.
+
+    For images and weights, the idle machines build a twin.
 
     The other machines reveal missing images or weights when they build their own twins.
 
@@ -75,7 +77,10 @@ def check_machines(
 
 
 def name_machine_in_error(error: P2pftlError, actors: ActorRegistry, number: int) -> P2pftlError:
-    """Add an actor's address to an error about files, if the cluster has several machines."""
+    """Add the affected cluster machine's address to an error about inaccessible files.
+
+    With a single machine, the error is returned unchanged.
+    """
     if error.code not in _FIXES or len(actors.cluster.machines()) == 1:
         return error
     problem = f"{error.problem} on the machine {actors.get_actor_location(number).address}"
@@ -96,7 +101,13 @@ def _run_check(actors: ActorRegistry, number: int, check: Callable[[], None]) ->
 
 
 def _check_marker(marker: Path) -> None:
-    """Raise E623 unless this process sees the driver's new file, and can write beside it."""
+    """Check that this cluster machine can read and write the shared run folder.
+
+    `marker` is a file that the driver has just created there.
+
+    Raises:
+        UsageError: E623 if the marker cannot be read, or its folder cannot be written
+    """
     if not (os.access(marker, os.R_OK) and os.access(marker.parent, os.W_OK)):
         problem = "the run folder is not shared or not writable"
         raise UsageError(codes.RUN_FOLDER_NOT_SHARED, problem, where="--out")

@@ -37,7 +37,10 @@ _YOLO_LINE = re.compile(r"\d+(\.0*)?(\s+[-+.\deE]+){4,}")
 
 
 def read_voc_boxes(folder: ImageFolder, files: Sequence[Path]) -> BoxAnnotations | None:
-    """Read the Pascal VOC files among `files`, or return None if they have no box of an image.
+    """Read the bounding boxes of a folder's images from Pascal VOC files.
+
+    Returns:
+        The boxes, or None if no XML file among `files` has a box of an image.
 
     Raises:
         DataError: E335 if files and images do not match one to one
@@ -62,10 +65,13 @@ def read_voc_boxes(folder: ImageFolder, files: Sequence[Path]) -> BoxAnnotations
 
 
 def read_yolo_boxes(folder: ImageFolder, files: Sequence[Path]) -> BoxAnnotations | None:
-    """Read the YOLO label files among `files`, or return None if they have no box of an image.
+    """Read the bounding boxes of a folder's images from YOLO label files.
 
     A line is `class x_centre y_centre width height`, in fractions of the image's sides. A polygon
     becomes its bounding box, and keypoints are ignored.
+
+    Returns:
+        The boxes, or None if no text file among `files` has a box of an image.
 
     Raises:
         DataError: E333 if classes count from 1 or boxes are given by corners; E335
@@ -96,7 +102,10 @@ def read_yolo_boxes(folder: ImageFolder, files: Sequence[Path]) -> BoxAnnotation
 
 
 def _declares_keypoints(folder: ImageFolder, files: Sequence[Path]) -> bool:
-    """Return whether data.yaml describes a pose data set, whose lines look like polygons."""
+    """Return whether a YOLO data.yaml describes a pose (keypoint) data set.
+
+    The label lines of such a data set look like polygons.
+    """
     settings = (file for file in files if file.suffix.lower() in (".yaml", ".yml"))
     return any(re.search(r"(?m)^kpt_shape\s*:", _read_text(file, folder)) for file in settings)
 
@@ -104,7 +113,13 @@ def _declares_keypoints(folder: ImageFolder, files: Sequence[Path]) -> bool:
 def _check_yolo_conventions(
     rows: Sequence[Sequence[float]], names: Mapping[int, str], where: str
 ) -> None:
-    """Raise E333 for a mistake that affects all lines, though single lines look valid."""
+    """Check that YOLO labels count classes from 0 and give boxes by centre and size.
+
+    These mistakes affect all lines, though single lines look valid.
+
+    Raises:
+        DataError: E333 if classes count from 1 or boxes are given by corners
+    """
     if names and {row[0] for row in rows} == {number + 1 for number in names}:
         problem = "the YOLO files count their classes from 1, so every box would get a wrong name"
         fix = "count classes from 0, or add a first name to data.yaml or classes.txt"
@@ -134,7 +149,10 @@ def _read_lines(path: Path, folder: ImageFolder) -> list[str]:
 
 
 def _parse_yolo_numbers(line: str) -> list[float]:
-    """Return the class number and coordinates of a line, or [] for any other text."""
+    """Parse one line of a YOLO label file into its class number and coordinates.
+
+    Any other text gives [].
+    """
     if _YOLO_LINE.fullmatch(line):
         with suppress(ValueError):
             return [*map(float, line.split())]
@@ -164,7 +182,11 @@ def _parse_yolo_line(line: str, names: Mapping[int, str], where: str) -> Box:
 
 
 def _read_yolo_names(folder: ImageFolder, files: Sequence[Path]) -> dict[int, str]:
-    """Return the class names by number from data.yaml, classes.txt or obj.names, if any."""
+    """Read the YOLO class names from data.yaml, classes.txt or obj.names.
+
+    Returns:
+        The names by class number, or {} if no file names them.
+    """
     lists = []
     for file in files:
         if not _NAMES_FILE.fullmatch(file.name):
@@ -196,7 +218,10 @@ def _match_to_images(
     read: Mapping[Path, AnnotatedImage],
     categories: Sequence[str],
 ) -> BoxAnnotations | None:
-    """Give each image the annotation of the same name, and the split that a list names."""
+    """Match each Pascal VOC or YOLO annotation file to the image of the same name.
+
+    Lists such as train.txt then give the images their splits.
+    """
     splits = folder.find_splits_of_files([*{path.parent / "_" for path in read}])
     matched: dict[Path, AnnotatedImage] = {}
     files = []
@@ -241,10 +266,13 @@ def _match_to_images(
 def _add_images_without_findings(
     folder: ImageFolder, matched: Mapping[Path, AnnotatedImage]
 ) -> list[AnnotatedImage]:
-    """Return all images of the folders that have annotations, in path order.
+    """Add the images that have no annotation file, as images without bounding boxes.
 
     Annotation tools write no file for an image without a finding. A folder without any annotation
     is unlabelled, as the test set of a competition is.
+
+    Returns:
+        All images of the folders that have annotations, in path order.
     """
     annotated = {folder.images[file] for file in matched}
     images = []
@@ -256,7 +284,10 @@ def _add_images_without_findings(
 
 
 def _apply_split_lists(folder: ImageFolder, images: list[AnnotatedImage]) -> list[AnnotatedImage]:
-    """Apply train.txt, val.txt and test.txt. With a training list, unlisted images are dropped."""
+    """Assign images to data splits as train.txt, val.txt and test.txt list them.
+
+    With a training list, unlisted images are dropped.
+    """
     # The other folders of Pascal VOC's ImageSets are for other tasks, such as segmentation.
     texts = [file for file in folder.list_files(".txt") if not re.search(r"\d", file.stem)]
     texts = [file for file in texts if file.parent.name == "Main"] or texts

@@ -28,7 +28,9 @@ def read_box_annotations(
     notes: WarningCollector,
     classes: Sequence[str] = (),
 ) -> BoxAnnotations | None:
-    """Read the boxes of a folder's images, or return None if there are none.
+    """Read the bounding boxes of a folder's images from COCO, Pascal VOC or YOLO files.
+
+    The result is None if there are no boxes.
 
     Args:
         annotations: a COCO file, a folder of annotation files, or None to search `folder`
@@ -60,7 +62,7 @@ def read_box_annotations(
 
 
 def list_unannotated(folder: ImageFolder, boxes: BoxAnnotations) -> list[SkipReason]:
-    """Return the reason for each image file of the folder that `boxes` leaves out."""
+    """List why images of a folder are missing from its box annotations, one reason per file."""
     used = {image.file for image in boxes.images}
     reasons = {**dict.fromkeys(folder.images, _NOT_ANNOTATED), **folder.left_out}
     return [reason for file, reason in reasons.items() if file not in used]
@@ -88,7 +90,10 @@ def _read_coco_sets(folder: ImageFolder, files: Sequence[Path]) -> list[BoxAnnot
 
 
 def _join_if_disjoint(sets: list[BoxAnnotations]) -> list[BoxAnnotations]:
-    """Join COCO files unless they share an image. Categories are matched by name, not by id."""
+    """Merge the annotations of several COCO files, unless they share an image.
+
+    Categories are matched by name, not by id.
+    """
     counts = Counter(file for one in sets for file in {image.file for image in one.images})
     if len(sets) < 2 or max(counts.values()) > 1:
         return sets
@@ -103,7 +108,7 @@ def _join_if_disjoint(sets: list[BoxAnnotations]) -> list[BoxAnnotations]:
 
 
 def _have_same_boxes(first: BoxAnnotations, second: BoxAnnotations) -> bool:
-    """Return whether two sets are exports of the same boxes.
+    """Return whether two sets of annotations are exports of the same bounding boxes.
 
     Formats round coordinates differently, so only the categories are compared between formats.
     """
@@ -119,7 +124,10 @@ def _have_same_boxes(first: BoxAnnotations, second: BoxAnnotations) -> bool:
 
 
 def _clean_boxes(boxes: BoxAnnotations, classes: Sequence[str]) -> BoxAnnotations:
-    """Give each category one spelling, and drop repeated boxes, which no detector could find."""
+    """Unify the spelling of category names, and drop duplicate bounding boxes.
+
+    No detector could find a repeated box.
+    """
     names = [box.category for image in boxes.images for box in image.boxes]
     unified, warnings = unify_spellings(names, [""] * len(names), classes, "boxes")
     spellings = dict(zip(names, unified, strict=True))
@@ -137,7 +145,10 @@ def _clean_boxes(boxes: BoxAnnotations, classes: Sequence[str]) -> BoxAnnotation
 def _add_origins(
     folder: ImageFolder, boxes: BoxAnnotations, notes: WarningCollector
 ) -> BoxAnnotations:
-    """Complete the images' splits from their folders, and their patients and sites from a table."""
+    """Fill in the missing patient, site, scanner and split of annotated images.
+
+    Splits come from the images' folders or a table, and the other values from a table.
+    """
     names_patients = any(image.patient for image in boxes.images)
     # A table that turns up must not regroup the patients of a privacy ledger.
     origins = {}

@@ -35,7 +35,10 @@ _NUMBERED_BATCH = re.compile(r"(?i)(.*[ _-])?(part|batch|fold)[ _-]*\d+")
 
 @dataclass(frozen=True)
 class FolderLabel:
-    """The labels read from the folders above an image. A missing folder level gives ""."""
+    """The class, split, scanner and patient that an image's folder path names.
+
+    A missing folder level gives "".
+    """
 
     label: str
     split: str
@@ -61,7 +64,10 @@ class ClassFolders:
         return Counter(one.label for one in self.labels.values())
 
     def look_like_patient_folders(self) -> bool:
-        """Return whether the class folders are so many and so small that they may be patients."""
+        """Return whether the supposed class folders may really be one folder per patient.
+
+        This is suspected if the folders are many and small.
+        """
         sizes = self.count_images()
         places = {(one.label, one.split, one.scanner) for one in self.labels.values()}
         if len(places) >= 2 * len(sizes):  # a patient is in only one split and at one site
@@ -78,7 +84,7 @@ def read_class_folders(
     *,
     find_patients: bool = True,
 ) -> ClassFolders:
-    """Label the images by their folders.
+    """Label the images of a data set by the names of the folders that contain them.
 
     Args:
         levels: the meaning of the folder levels, or None to infer it
@@ -115,7 +121,10 @@ def read_class_folders(
 def _drop_general_folders(
     folder: ImageFolder, examples: Mapping[FolderNames, Path], declared: Collection[str]
 ) -> dict[FolderNames, FolderNames]:
-    """Remove names such as `train` and `images` from each path, and drop unlabelled folders."""
+    """Remove uninformative folder names, such as `train` and `images`, from image paths.
+
+    Folders of unlabelled images are dropped entirely.
+    """
     untested = {
         name
         for names, image in examples.items()
@@ -136,7 +145,10 @@ def _drop_general_folders(
 def _count_wrappers(
     paths: Collection[FolderNames], levels: FolderLevels | None, declared: Collection[str]
 ) -> int:
-    """Count the top folders that contain all images, except a sole class or scanner folder."""
+    """Count the outer folder levels that only wrap the data set and carry no label.
+
+    Such a folder contains all images. A sole class or scanner folder does not count.
+    """
     roles = (levels or "class").split("/")
     limits = [count_wrapper_folders(paths), max(map(len, paths), default=0) - len(roles)]
     for path in paths:
@@ -162,7 +174,11 @@ def _infer_levels(
 
 
 def _ask_about_levels(paths: Collection[FolderNames], roles: list[str]) -> str:
-    """Return a question for the user if recurring subfolder names could be the real classes."""
+    """Build a question for the user if it is unclear which folder level names the classes.
+
+    That is the case if subfolder names recur, and so could be the real classes. Otherwise the
+    result is "".
+    """
     level = roles.index("class")
     pairs = {(path[level], path[level + 1].lower()) for path in paths if len(path) > level + 1}
     inner = Counter(name for _, name in pairs if not _NUMBERED_PATIENT.fullmatch(name))

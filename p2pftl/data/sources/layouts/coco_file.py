@@ -33,7 +33,7 @@ BBOX_FIX = "write bbox as [left, top, width, height] in pixels"
 
 
 def has_coco_boxes(path: Path, where: str) -> bool:
-    """Return whether a JSON file is meant to be a COCO file with boxes, even if it is damaged."""
+    """Return whether a JSON file looks like COCO box annotations, even if it is damaged."""
     text = read_annotation_bytes(path, where, JSON_CAP)
     return all(key in text for key in (b'"annotations"', b'"image_id"', b'"bbox"'))
 
@@ -84,7 +84,10 @@ def _parse_id(value: object) -> str:
 
 
 def _parse_categories(document: Mapping[str, Any]) -> dict[str, str]:
-    """Return the category names by id, without the unused parent category that Roboflow adds."""
+    """Map the category ids of a COCO file to their names.
+
+    The unused parent category that Roboflow adds is left out.
+    """
     used = {_parse_id(entry.get("category_id")) for entry in document["annotations"]}
     parents = {entry.get("supercategory") for entry in document["categories"]}
     names = {}
@@ -109,7 +112,10 @@ def _parse_image(
     names: Mapping[str, str],
     where: str,
 ) -> AnnotatedImage:
-    """Convert an image entry and its annotations. A fault becomes the image's `error`."""
+    """Parse one image entry of a COCO file together with its bounding boxes.
+
+    An invalid value is not raised, but becomes the image's `error`.
+    """
     file = Path(str(entry["file_name"]).replace("\\", "/"))
     if ".." in file.parts or file.is_absolute():
         problem = "file_name is an absolute path, or leads out of the data folder"
@@ -136,13 +142,16 @@ def _parse_image(
 
 
 def _parse_text(value: object) -> str:
-    """Return a value as text, or "" for null and for the NaN that pandas writes."""
+    """Convert an optional JSON value to text, treating null and NaN as empty.
+
+    pandas writes NaN for a missing value.
+    """
     is_nan = isinstance(value, float) and np.isnan(value)
     return "" if value is None or is_nan else str(value).strip()
 
 
 def _mark_repeated_images(images: Sequence[AnnotatedImage]) -> list[AnnotatedImage]:
-    """Give an error to the entries that name the same file, but have different boxes."""
+    """Mark COCO image entries as invalid if they name the same file with different boxes."""
     versions = {(image.file, frozenset(image.boxes)) for image in images if not image.error}
     counts = Counter(file for file, _ in versions)
     problem = "the same file_name is in several entries, with different boxes"
@@ -159,7 +168,10 @@ def _mark_repeated_images(images: Sequence[AnnotatedImage]) -> list[AnnotatedIma
 def _locate_image(
     image: AnnotatedImage, folder: ImageFolder, near: Path, split: str
 ) -> AnnotatedImage:
-    """Complete an image's path. A missing file is reported later, when it is opened."""
+    """Find the file of a COCO image entry in the data folder.
+
+    A missing file is reported later, when it is opened.
+    """
     found = folder.find_images(str(image.file), near, split)
     if len(found) > 1 and image.split:
         found = folder.find_images(str(image.file), near, image.split)
@@ -176,7 +188,14 @@ def _locate_image(
 def _check_for_corners(
     images: Sequence[AnnotatedImage], stated_areas: Sequence[Sequence[float]], where: str
 ) -> tuple[DataWarning, ...]:
-    """Raise E333 if COCO boxes hold corners instead of x, y, width, height, or warn if unsure."""
+    """Check that COCO boxes are given as x, y, width, height rather than by their corners.
+
+    Returns:
+        A warning if both readings are plausible.
+
+    Raises:
+        DataError: E333 if the boxes are plausible only as corners
+    """
     suspects = []
     for image, own_areas in zip(images, stated_areas, strict=True):
         width, height = image.size or (np.inf, np.inf)

@@ -34,7 +34,9 @@ FolderNames = tuple[str, ...]
 
 @dataclass(frozen=True, repr=False)
 class ImageFolder:
-    """The contents of a data folder. No image has been decoded yet.
+    """A listing of the images and other files in a data folder.
+
+    No image has been decoded yet.
 
     Attributes:
         files: all files, in natural path order
@@ -51,16 +53,22 @@ class ImageFolder:
 
     @cached_property
     def split_folders(self) -> dict[str, str]:
-        """The split ("train", "val" or "test") of each folder name that stands for one."""
+        """A map from folder names, such as `Training`, to "train", "val" or "test"."""
         names = {name for names in self.images.values() for name in names}
         return map_names_to_splits(names, compare_names=not self.independent_patients)
 
     def get_split(self, image: Path) -> str:
-        """Return the split that the folders above an image name, or ""."""
+        """Return an image's data split (train, val or test) according to its folder path.
+
+        The result is "" if no folder names a split.
+        """
         return self._splits.get(self.images.get(image, ()), "")
 
     def find_splits_of_files(self, files: Sequence[Path]) -> dict[Path, str]:
-        """Return the split of each annotation file, from its name or its folders, or ""."""
+        """Infer each annotation file's data split (train, val or test) from its path.
+
+        A file gets "" if neither its name nor its folders name a split.
+        """
         folders = list_parent_folder_names(self.root, files)
         splits = map_names_to_splits(name for file in files for name in (file.stem, *folders[file]))
         names = {file: (file.stem, *reversed(folders[file])) for file in files}
@@ -71,7 +79,9 @@ class ImageFolder:
         return [file for file in self.files if file.suffix.lower() in suffixes]
 
     def find_images(self, name: str, near: Path, split: str = "") -> list[Path]:
-        """Return the images that `name` can refer to. More than one means that it is ambiguous.
+        """Find the image files that a file name in a table or annotation can refer to.
+
+        More than one result means that the name is ambiguous.
 
         Args:
             name: a relative path, which may lack its first folders and its extension
@@ -106,7 +116,10 @@ class ImageFolder:
 
     @cached_property
     def _by_stem(self) -> dict[tuple[FolderNames, str], list[Path]]:
-        """The images by stem alone, and by the name of their folder and stem."""
+        """An index of the image files by their name without the extension.
+
+        Each image is listed by its stem alone, and by the name of its folder and its stem.
+        """
         index = defaultdict(list)
         for image, names in self.images.items():
             for folder in {(), names[-1:]}:
@@ -122,7 +135,10 @@ class ImageFolder:
         return index
 
     def _simplify_folders(self, names: FolderNames) -> FolderNames:
-        """Drop folder names such as `images` and `labels`, in which parallel folders differ."""
+        """Remove generic folder names such as `images` and `labels` from a path.
+
+        Parallel folders differ only in these names.
+        """
         return tuple(
             name
             for name in names
@@ -137,7 +153,9 @@ def list_image_folder(
     independent_patients: bool = False,
     files: Sequence[Path] | None = None,
 ) -> ImageFolder:
-    """List a folder or zip file, and set aside masks and a nested copy of the data set.
+    """List the images in a data folder or zip file.
+
+    Segmentation masks and a nested copy of the data set are set aside.
 
     Args:
         classes: the declared class names, if any
@@ -170,7 +188,10 @@ def is_image(path: Path) -> bool:
 
 
 def normalise_path(path: str | Path) -> Path:
-    """Expand `~` and collapse `..`, as in the paths of an `ImageFolder`."""
+    """Normalise a file path by expanding `~` and collapsing `..`.
+
+    The paths of an `ImageFolder` have this form.
+    """
     return Path(os.path.normpath(Path(path).expanduser()))
 
 
@@ -216,7 +237,10 @@ def count_wrapper_folders(folders: Iterable[FolderNames]) -> int:
 
 
 def _find_nested_copy(images: Mapping[Path, FolderNames], depth: int) -> Path | None:
-    """Return the subfolder that repeats all other images, as in many downloads from Kaggle."""
+    """Find a subfolder that holds a second copy of the whole data set, if there is one.
+
+    Many downloads from Kaggle have such a copy.
+    """
     by_top: dict[str, dict[FolderNames, Path]] = defaultdict(dict)
     for file, names in images.items():
         if len(names) > depth:
@@ -241,7 +265,7 @@ def _have_same_bytes(first: Path, second: Path) -> bool:
 
 
 def _simplify_stem(stem: str) -> str:
-    """Remove the leading zeros of a number, which spreadsheets drop."""
+    """Remove the leading zeros from a numeric file name, as spreadsheets do."""
     return stem.lstrip("0") if stem.isdecimal() else stem
 
 

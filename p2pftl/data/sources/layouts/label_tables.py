@@ -34,7 +34,7 @@ _ORIGIN_COLUMNS = frozenset({"patient", "site", "scanner", "split"})
 
 @dataclass(frozen=True)
 class TableReader:
-    """A reader of the tables that describe a folder's images.
+    """A reader of the CSV tables that give labels and patients for a folder's images.
 
     Attributes:
         notes, targets, at_site, further: see `read_manifest`
@@ -47,7 +47,10 @@ class TableReader:
     further: Columns = NO_COLUMNS
 
     def read_table(self, name: str) -> Table:
-        """Read a table. If it has a 0/1 column for each class, as in ISIC, add a column `label`."""
+        """Read a label table, converting one-hot class columns to a single column `label`.
+
+        ISIC, for example, has a 0/1 column for each class.
+        """
         table = read_table(name, allow_ragged=True)
         known = {"", "file", *_ORIGIN_COLUMNS}.union(*table.aliases.values())
         classes = [column for column in table.columns if column not in known]
@@ -62,7 +65,7 @@ class TableReader:
         return replace(table, columns=(*table.columns, "label"), lines=tuple(lines))
 
     def find_label_tables(self) -> list[Table]:
-        """Return the tables that name images of the folder and have labels or the targets."""
+        """Find the CSV tables in the data folder that give labels or targets for its images."""
         wanted = [name.lower() for name in self.targets] or ["label"]
         return [
             table
@@ -94,9 +97,12 @@ class TableReader:
     def join_tables(
         self, tables: Sequence[Table], *, has_labels: bool = True
     ) -> tuple[Sequence[Table], Manifest]:
-        """Read tables of different images as one, and return the tables used and their rows.
+        """Combine label tables that describe different images into one list of rows.
 
         Of several tables for the same images, `labels.csv` or `manifest.csv` is used.
+
+        Returns:
+            The tables that were used, and their rows.
 
         Raises:
             DataError: E335 if the choice is not clear; the errors of `read_manifest`
@@ -116,7 +122,9 @@ class TableReader:
         )
 
     def read_rows(self, table: Table, split: str = "", *, has_labels: bool = True) -> Manifest:
-        """Parse a table, and complete the paths that lack their folders or extension.
+        """Parse the rows of a label table, and match each row to an image file.
+
+        Paths that lack their folders or extension are completed.
 
         Without a column `split`, a row has the table's `split`, or else that of its folders. A
         path that matches no image is kept, and is reported when the file is opened.
@@ -169,7 +177,10 @@ class TableReader:
         return replace(manifest, rows=tuple(rows.values()))
 
     def _concatenate_tables(self, tables: Sequence[Table], has_labels: bool) -> Manifest:
-        """Read tables as one. If there are several, a name such as test.csv gives the split."""
+        """Concatenate the rows of several label tables.
+
+        If there is more than one table, a name such as test.csv gives the split.
+        """
         paths = [Path(table.name) for table in tables]
         splits = self.folder.find_splits_of_files(paths) if len(tables) > 1 else {}
         parts = [
@@ -184,7 +195,7 @@ class TableReader:
         )
 
     def _map_folders_to_images(self) -> dict[Path, Path]:
-        """Map every folder that holds images to one of them."""
+        """Map every folder that holds images to one example image inside it."""
         examples = {names: image for image, names in self.folder.images.items()}
         return {parent: image for image in examples.values() for parent in image.parents}
 
@@ -209,16 +220,22 @@ class TableReader:
 
 
 def list_tables(files: Sequence[Path]) -> list[Path]:
-    """Return the CSV and TSV files, the shallowest first, except those that hold predictions."""
+    """List the CSV and TSV files that could hold labels, the least deeply nested first.
+
+    Files that hold predictions are left out.
+    """
     tables = [file for file in files if file.suffix.lower() in TABLE_SUFFIXES]
     tables = [file for file in tables if not _OUTPUT_NAME.search(file.stem)]
     return sorted(tables, key=lambda file: len(file.parts))[:MAX_TABLES]
 
 
 def list_files_in_table(table: Path) -> list[Path] | None:
-    """List the files that a table names, or return None if some must be searched for.
+    """List the image files that a label table names.
 
     This avoids listing the table's whole folder, which may hold many unrelated files.
+
+    Returns:
+        The files, or None if some must be searched for.
     """
     files = []
     for _, cells in read_table(str(table), allow_ragged=True).lines:

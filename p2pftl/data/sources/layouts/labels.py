@@ -34,7 +34,7 @@ _NO_CLASS = SkipReason(codes.INVALID_LABEL, "left out: not in a class folder")
 
 @dataclass(frozen=True, repr=False)
 class ImageLabels:
-    """The labels of a folder's images, in the same form for every layout.
+    """The labels of a folder's images, whether they come from tables or from class folders.
 
     Attributes:
         manifest: one row for each image, or for each folder whose images share a label. There are
@@ -58,10 +58,12 @@ def read_image_labels(
     *,
     find_patients: bool = True,
 ) -> ImageLabels:
-    """Read the labels of the images in `reader.folder`.
+    """Read the labels of a folder's images from CSV tables or from class folder names.
 
     If neither `manifest` nor `levels` is given, the folder's tables are used, or else its class
     folders.
+
+    The images are those of `reader.folder`.
 
     Args:
         classes: the declared class names, if any
@@ -110,7 +112,7 @@ def read_image_labels(
 
 
 def make_ambiguous_folders_error(question: str, folder: ImageFolder) -> DataError:
-    """Build the error that asks the user what the folders mean."""
+    """Build the error that asks the user to clarify an ambiguous folder structure."""
     fix = (
         "answer by `p2pftl new --folders LEVELS` or data.folders, such as class, scanner/class or"
         " patient/class, or add labels.csv with the columns file,label"
@@ -134,7 +136,10 @@ def _label_by_tables(folder: ImageFolder, manifest: Manifest, tables: list[Path]
 
 
 def _add_origins(rows: Sequence[ManifestRow], reader: TableReader) -> list[ManifestRow]:
-    """Add the patients and sites of a table without labels, if the folder has one."""
+    """Add patients, sites and splits from a CSV table to images labelled by class folders.
+
+    The rows stay unchanged if the data folder has no such table.
+    """
     origins = reader.read_patients_sites_and_splits()
     if origins:
         problem = "have no line in the table of patients, sites or splits"
@@ -151,7 +156,10 @@ def _add_origins(rows: Sequence[ManifestRow], reader: TableReader) -> list[Manif
 
 
 def _list_folder_rows(by_folder: ClassFolders, folder: ImageFolder) -> list[ManifestRow]:
-    """Return a row for each image, or for each patient folder inside a class folder."""
+    """Convert the labels that class folders give into the rows of a label table.
+
+    There is a row for each image, or for each patient folder inside a class folder.
+    """
     has_folder_rows = by_folder.levels.endswith("patient")
     root = str(folder.root)
     rows: dict[Path, ManifestRow] = {}
@@ -198,7 +206,11 @@ def _repeats_folders(manifest: Manifest, by_folder: ClassFolders) -> bool:
 
 
 def _check_table_agrees(manifest: Manifest, by_folder: ClassFolders, folder: ImageFolder) -> None:
-    """Raise E335 if a table has the classes of the folders, but gives some images another one."""
+    """Check that a label table and the class folders agree on each image's class.
+
+    Raises:
+        DataError: E335 if the table has the folders' classes, but gives some images another one
+    """
     labels = by_folder.labels
     pairs = [(row.label, labels[row.file].label) for row in manifest.rows if row.file in labels]
     differing = sum(in_table != in_folder for in_table, in_folder in pairs)

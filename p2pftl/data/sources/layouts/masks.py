@@ -38,7 +38,9 @@ _CERTAIN_FOLDER = re.compile(r"(?i).*(masks|segmentations|ground[ _-]?truths?)")
 def find_masks(
     folders: Mapping[Path, Sequence[str]], classes: Collection[str], *, by_name_only: bool
 ) -> set[Path]:
-    """Return the image files that are masks: `NAME_mask.png`, `masks/NAME.png` and the like.
+    """Find the image files that are segmentation masks, such as `NAME_mask.png`.
+
+    Masks in a folder of their own, such as `masks/NAME.png`, are found too.
 
     Files with the same mark in their names are masks if at least half of them match an image, or
     if they have only a few pixel values. A mask whose image is missing is therefore found too,
@@ -82,14 +84,21 @@ def find_masks(
 
 
 def _look_like_masks(files: Iterable[Path], images: Iterable[Path]) -> bool:
-    """Return whether a sample of `files` has few values, unlike a sample of `images`."""
+    """Return whether files look like segmentation masks, judging by their few pixel values.
+
+    A sample of `files` must have few values, unlike a sample of `images`.
+    """
     if not all(map(_has_few_values, islice(files, SAMPLED_MASKS))):
         return False
     return not all(map(_has_few_values, islice(images, SAMPLED_MASKS)))
 
 
 def _find_mask_folder(names: Sequence[str], classes: Collection[str]) -> str:
-    """Return the deepest folder name that suggests masks, or "" if `images` lies below it."""
+    """Find the folder in a path whose name suggests that it holds segmentation masks.
+
+    Returns:
+        The deepest such name, or "" if there is none or `images` lies below it.
+    """
     for name in reversed(names):
         if is_image_folder_name(name):
             break
@@ -100,7 +109,10 @@ def _find_mask_folder(names: Sequence[str], classes: Collection[str]) -> str:
 
 
 def _find_masks_by_content(stems: Mapping[Path, str]) -> set[Path]:
-    """Find masks that are named after a structure, such as `7_tumour.png` beside `7.png`."""
+    """Find segmentation masks with names like `7_tumour.png` by checking their pixel values.
+
+    Such a mask is named after a structure, and lies beside its image `7.png`.
+    """
     images = {stem: file for file, stem in stems.items()}
     pairs: dict[str, list[tuple[Path, Path]]] = defaultdict(list)
     for file, stem in stems.items():
@@ -116,7 +128,10 @@ def _find_masks_by_content(stems: Mapping[Path, str]) -> set[Path]:
 
 
 def _has_few_values(path: Path) -> bool:
-    """Return whether an image has as few values as a mask. An unreadable image has not."""
+    """Return whether an image has so few distinct pixel values that it could be a mask.
+
+    An unreadable image gives False.
+    """
     with (
         suppress(Exception),
         warnings.catch_warnings(action="ignore"),

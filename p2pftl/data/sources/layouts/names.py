@@ -14,13 +14,20 @@ _FILLER_WORD = re.compile(r"data|set|dataset|input|part|split|all|obj|instances|
 
 
 def split_words(name: str) -> list[str]:
-    """Split a name into lower-case words without digits: `lungMasks_2` gives "lung" and "masks"."""
+    """Split a file or folder name into lower-case words, ignoring digits.
+
+    For example, `lungMasks_2` gives "lung" and "masks".
+    """
     spaced = re.sub(r"(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", " ", name)
     return re.findall(r"[^\W\d_]+", spaced.lower())
 
 
 def find_matching_word(name: str, pattern: re.Pattern[str]) -> str:
-    """Find the first word of a name that matches a regex, and return its first group or ""."""
+    """Find the first word of a file or folder name that matches a regular expression.
+
+    Returns:
+        The first group of the match, or "" if no word matches.
+    """
     matches = filter(None, map(pattern.fullmatch, split_words(name)))
     return next((match[1] for match in matches), "")
 
@@ -32,14 +39,14 @@ def is_image_folder_name(name: str) -> bool:
 
 
 def list_distinctive_words(name: str) -> tuple[str, ...]:
-    """Return the words of a name, except general ones such as `train`, `images` or `labels`."""
+    """Return the words of a folder name, except generic ones such as `train` or `images`."""
     general = (SPLIT_WORD, MASK_WORD, _IMAGE_WORD, _FILLER_WORD)
     words = split_words(name)
     return tuple(word for word in words if not any(one.fullmatch(word) for one in general))
 
 
 def map_names_to_splits(names: Iterable[str], *, compare_names: bool = True) -> dict[str, str]:
-    """Map the names that stand for a split to "train", "val" or "test".
+    """Map folder or file names that denote a data split to "train", "val" or "test".
 
     `Training` and `val2017` always do. With `compare_names`, `xray_test` does so beside
     `xray_train`. A class such as `test positive` has no such counterpart.

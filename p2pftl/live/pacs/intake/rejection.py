@@ -23,7 +23,10 @@ _REJECTION_TITLES = (
 
 
 def is_rejection_note(document: DicomElements) -> bool:
-    """Return whether a Key Object Selection document recalls the objects that it names."""
+    """Return whether a DICOM document is a rejection note, by which a PACS recalls images.
+
+    `document` is a Key Object Selection document.
+    """
     return any(
         title.get_text("CodingSchemeDesignator") == "DCM"
         and title.get_text("CodeValue") in _REJECTION_TITLES
@@ -32,7 +35,10 @@ def is_rejection_note(document: DicomElements) -> bool:
 
 
 def list_rejected_uids(note: DicomElements) -> set[str]:
-    """Return the SOPInstanceUIDs in a rejection note's content and evidence."""
+    """List the SOPInstanceUIDs of the DICOM objects that a PACS rejection note recalls.
+
+    Both the note's content and its evidence are read.
+    """
     parents = list(note.get_sequence_items("ContentSequence"))
     for study in note.get_sequence_items("CurrentRequestedProcedureEvidenceSequence"):
         parents += study.get_sequence_items("ReferencedSeriesSequence")
@@ -44,9 +50,11 @@ def list_rejected_uids(note: DicomElements) -> set[str]:
 
 
 def delete_rejected_objects(store: StudyStore, instances: Set[str]) -> None:
-    """Delete images and masks from all experiments, and keep them from being stored again.
+    """Delete the images and masks that the PACS has recalled, and block their return.
 
     Call this inside a transaction. `instances` holds pseudonymous SOPInstanceUIDs.
+
+    The deletion applies to all experiments.
     """
     affected = set()
     masks = 0
@@ -65,7 +73,10 @@ def delete_rejected_objects(store: StudyStore, instances: Set[str]) -> None:
 
 
 def _update_series(store: StudyStore, series: str) -> None:
-    """Void the results of a series that has lost images, and reopen or delete the series."""
+    """Invalidate the predictions for a DICOM series from which images were recalled.
+
+    The series is reopened, or deleted if it has no image left.
+    """
     if sent := store.query("SELECT 1 FROM answers WHERE series = ? AND state = 'sent'", series):
         store.count_outcome("rejected_answer", len(sent))
     # The void rows stay, so that a result for replacement images gets another UID.
@@ -82,7 +93,7 @@ def _update_series(store: StudyStore, series: str) -> None:
 
 
 def _delete_masks(store: StudyStore, condition: str, value: str) -> int:
-    """Delete the masks that match an SQL condition, and return their number."""
+    """Delete the stored segmentation masks that match an SQL condition, and count them."""
     rows = store.query(f"DELETE FROM masks WHERE {condition} RETURNING key", value)
     for (key,) in rows:
         store.query("DELETE FROM mask_times WHERE key = ?", key)

@@ -20,7 +20,10 @@ from p2pftl.live.pacs.store import StudyStore
 
 @dataclass(frozen=True)
 class IntakeRules:
-    """The keys of an experiment's section `data` that apply before de-identification."""
+    """An experiment's rules for which incoming DICOM images and masks to accept.
+
+    These are the keys of its section `data` that apply before de-identification.
+    """
 
     series: SeriesChoice
     kernels: dict[str, KernelGroup]
@@ -30,14 +33,17 @@ class IntakeRules:
 
     @classmethod
     def from_source(cls, source: DicomSource) -> IntakeRules:
-        """Return the rules of a data source."""
+        """Extract the rules for accepting incoming DICOM images from a data source's settings."""
         rules = cls(source.series or SeriesChoice(), dict(source.kernels), source.assume_hu)
         if not isinstance(source, Volumes):
             return rules
         return replace(rules, structures=source.structures, automatic_masks=source.automatic_masks)
 
     def matches_image(self, slices: Sequence[SliceHeader]) -> bool:
-        """Return whether the frames of one image meet the conditions of `data.series`."""
+        """Return whether a DICOM image meets the experiment's criteria for selecting series.
+
+        `slices` holds the frames of the image. The criteria are those of `data.series`.
+        """
         if added := find_user_defined_kernel(slices[0].kernel_text, self.kernels):
             slices = [replace(own, kernel=added[0], kernel_group=added[1]) for own in slices]
         return self.series.find_exclusion_reasons([slices]) == [None]
@@ -47,7 +53,10 @@ _JSON = TypeAdapter(IntakeRules)
 
 
 def save_intake_rules(store: StudyStore, source: DicomSource) -> None:
-    """Record the rules of the store's experiment."""
+    """Save an experiment's rules for accepting DICOM images in the site's database.
+
+    The experiment is the one that `store` was opened for.
+    """
     store.query(
         "INSERT INTO experiments (key, rules) VALUES (this_experiment(), ?1)"
         " ON CONFLICT DO UPDATE SET rules = ?1 WHERE rules IS NOT ?1",
@@ -56,6 +65,9 @@ def save_intake_rules(store: StudyStore, source: DicomSource) -> None:
 
 
 def read_intake_rules(store: StudyStore, experiment: str) -> IntakeRules | None:
-    """Return an experiment's rules, or None if they were never recorded."""
+    """Read an experiment's rules for accepting DICOM images from the site's database.
+
+    The result is None if they were never recorded.
+    """
     rows = store.query("SELECT rules FROM experiments WHERE key = ? AND rules NOT NULL", experiment)
     return _JSON.validate_json(rows[0][0]) if rows else None

@@ -46,7 +46,7 @@ class Gain:
 
 @dataclass(frozen=True)
 class Headline:
-    """The main result of a run.
+    """A run's main test score, with its confidence interval and its gains over baselines.
 
     Attributes:
         metric: the metric that the run is judged by
@@ -69,7 +69,10 @@ class Headline:
         return self.score[0] if self.score else None
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the `headline` entry of summary.json."""
+        """Convert the run's main result to a dictionary for summary.json.
+
+        It becomes the entry `headline`.
+        """
         return asdict(self)
 
 
@@ -116,7 +119,7 @@ def make_within_site_metric(metric: Metric) -> Metric:
 def select_headline_predictions(
     run: EvaluatedRun, baselines: Mapping[str, EvaluatedRun]
 ) -> tuple[EvaluatedRun, dict[str, EvaluatedRun]]:
-    """Reduce a run and its baselines to the predictions that the main score is based on.
+    """Select the test predictions from which a run's and its baselines' main scores are computed.
 
     All test results of the report, such as curves and subgroups, use the same selection. If no
     local baseline was run, the closed-form heads that the twins fitted alone take its place.
@@ -136,7 +139,10 @@ def select_headline_predictions(
 
 
 def compute_headline_score(run: EvaluatedRun, baselines: Mapping[str, EvaluatedRun]) -> Headline:
-    """Compute a run's main score from the result of `select_headline_predictions`."""
+    """Compute a run's main test score and its gains over the baselines.
+
+    The arguments are the result of `select_headline_predictions`.
+    """
     test = run.predictions.test
     metric = run.state.metrics.leading
     if metric.test != "left_out":
@@ -172,13 +178,19 @@ def _build_headline(
 
 
 def _list_tested_sites(run: EvaluatedRun) -> list[str]:
-    """Return the sites that have test cases and a tested model, which excludes attackers' sites."""
+    """List the sites that have both test cases and an evaluated model.
+
+    This excludes attackers' sites.
+    """
     tested = run.predictions.tested_twins
     return [site for site in dict.fromkeys(run.predictions.test.sites) if site in tested]
 
 
 def _can_score_within_sites(run: EvaluatedRun) -> bool:
-    """Return whether the sites at which the metric is defined represent the test set."""
+    """Return whether the test set allows scoring each site's model on its own patients.
+
+    The sites at which the metric is defined must represent the test set.
+    """
     tested = _list_tested_sites(run)
     owners = run.predictions.test.owners
     if {*owners} - {*tested} or (run.predictions.test.lead == "all" and not owners):
@@ -202,7 +214,10 @@ def _can_score_within_sites(run: EvaluatedRun) -> bool:
 
 
 def _estimate_score(run: EvaluatedRun, metric: Metric) -> Estimate | None:
-    """Estimate a metric from the most detailed test results that the task provides."""
+    """Estimate a run's test metric, with a confidence interval where possible.
+
+    This uses the most detailed test results that the task provides.
+    """
     predictions, state = run
     test = predictions.test
     scores = {

@@ -26,7 +26,9 @@ from p2pftl.reporting.results.evaluation.predictions import (
 
 @dataclass(frozen=True)
 class HeldOutSet:
-    """Metadata of the N test images of a run, in test set order.
+    """The patient, site and subgroup of each test image of a run.
+
+    The N images are in test set order.
 
     Attributes:
         flow: content of the `evaluation.flow` entry of summary.json
@@ -65,7 +67,10 @@ class HeldOutSet:
     is_within_sites: bool = field(default=False, kw_only=True)
 
     def assign_to_site_twins(self, rows: Integers) -> HeldOutSet:
-        """Return the images in `rows`, each tested only by the twin of its site."""
+        """Return a subset of the test set in which each image is tested only by its site's twin.
+
+        `rows` selects the images.
+        """
         sites = [self.sites[row] for row in rows]
         return replace(
             self,
@@ -125,7 +130,9 @@ class RunPredictionSet:
         return {*self.twins, *self.detectors, *self.at_sites}
 
     def restrict_to_own_sites(self, sites: Sequence[str]) -> RunPredictionSet:
-        """Keep the twins of `sites`, each with its predictions for its own site's images only.
+        """Restrict each twin's predictions to the test images of its own site.
+
+        Only the twins of `sites` are kept.
 
         `sites` is empty if no tested site has a twin, as in pooled training or at a site that was
         left out. All predictions are then kept.
@@ -148,7 +155,10 @@ class RunPredictionSet:
         return restricted
 
     def with_local_heads(self) -> RunPredictionSet | None:
-        """Return the predictions of the closed-form heads that the twins fitted alone, if any."""
+        """Return the test predictions of the linear heads that twins fitted to local data only.
+
+        The result is None if the twins have no closed-form heads.
+        """
         if not any(twin.heads for twin in self.twins.values()):
             return None
         twins = {}
@@ -171,7 +181,7 @@ class RunPredictionSet:
     def add_twin_predictions(
         self, twin: str, predictions: TwinPredictions | DetectorPredictions
     ) -> None:
-        """Store the predictions of a twin."""
+        """Add one twin's test predictions, from a classifier or a detector, to this set."""
         if isinstance(predictions, DetectorPredictions):
             self.detectors[twin] = predictions
         else:
@@ -193,7 +203,10 @@ class RunPredictionSet:
         ]
 
     def combine_class_predictions(self) -> ScoredPredictions | None:
-        """Combine the twins' class predictions, or return None if any test image has none."""
+        """Combine the twins' class predictions into one object from which metrics are computed.
+
+        The result is None if any test image has no prediction.
+        """
         names = list(dict.fromkeys(self.test.owners)) or list(self.twins)
         if not names or not self.twins.keys() >= set(names):
             return None
