@@ -65,7 +65,7 @@ def test_histogram_without_noise_gives_auroc_of_binned_scores() -> None:
         (0.85, 500, 1.7, 0.5, 10),  # all scores are in one bin
     ],
 )
-def test_interval_of_noisy_histogram_covers_true_auroc(
+def test_auroc_confidence_interval_from_noisy_histogram_covers_true_auroc(
     auroc: float, patients: int, noise: float, prevalence: float, shift: float
 ) -> None:
     _, low, high = estimate_many(auroc, patients, noise, prevalence, shift).T
@@ -73,7 +73,7 @@ def test_interval_of_noisy_histogram_covers_true_auroc(
 
 
 @pytest.mark.parametrize(("noise", "prevalence"), [(1.7, 0.5), (4.6, 0.5), (1.7, 0.1)])
-def test_needed_test_patients_give_small_bias_and_margin_of_ten_points(
+def test_recommended_test_set_size_gives_dp_auroc_small_bias_and_ten_point_margin(
     noise: float, prevalence: float
 ) -> None:
     patients = count_needed_test_patients(noise, prevalence)
@@ -82,5 +82,5 @@ def test_needed_test_patients_give_small_bias_and_margin_of_ten_points(
     assert np.median(high - low) == pytest.approx(0.2, abs=0.02)
 
 
-def test_class_hidden_by_noise_gives_no_auroc() -> None:
+def test_noisy_score_histogram_without_positive_patients_rarely_gives_auroc() -> None:
     assert len(estimate_many(0.85, 200, 1.7, prevalence=0)) < 25

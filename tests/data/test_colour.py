@@ -22,7 +22,7 @@ def test_colour_folder_is_detected_and_read_exactly(tmp_path: Path) -> None:
     np.testing.assert_allclose(found * 255, images[[0, 2, 1, 3]].transpose(0, 3, 1, 2), atol=1e-4)
 
 
-def test_colour_archive_is_detected_and_resized_by_channel(tmp_path: Path) -> None:
+def test_colour_npz_file_is_detected_and_resized_per_channel(tmp_path: Path) -> None:
     images = make_colour_images(4)
     np.savez(tmp_path / "a.npz", train_images=images, train_labels=np.arange(4) % 2)
     source = Npz(str(tmp_path / "a.npz"), size=16)
@@ -56,7 +56,7 @@ def test_small_coloured_objects_on_black_count_as_colour(tmp_path: Path) -> None
     assert Images(write_class_folders(tmp_path, images)).list_samples({}, 0).is_colour
 
 
-def test_colour_false_gives_a_note_and_keeps_the_identities_of_images(tmp_path: Path) -> None:
+def test_reading_colour_images_as_grey_warns_and_keeps_image_identities(tmp_path: Path) -> None:
     folder = write_class_folders(tmp_path, make_colour_images(4))
     grey = Images(folder, colour=False).list_samples({}, 0)
     colour = Images(folder, colour=True).list_samples({}, 0)
@@ -66,7 +66,9 @@ def test_colour_false_gives_a_note_and_keeps_the_identities_of_images(tmp_path: 
     assert grey.checksum != colour.checksum
 
 
-def test_grey_domain_beside_a_colour_domain_gets_equal_channels(tmp_path: Path) -> None:
+def test_grey_data_set_combined_with_colour_data_set_gets_three_equal_channels(
+    tmp_path: Path,
+) -> None:
     images = make_colour_images(4)
     skin = Images(write_class_folders(tmp_path / "skin", images))
     chest = Images(write_class_folders(tmp_path / "chest", images[..., 0]))

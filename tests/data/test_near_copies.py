@@ -48,7 +48,7 @@ def list_images(
     return Images(manifest=table(root, text), size=16, **keys).list_samples({}, 0)
 
 
-def test_search_finds_exactly_the_edited_copies_among_many_images() -> None:
+def test_near_duplicate_search_finds_exactly_the_edited_copies_of_images() -> None:
     images = [draw_texture(k) for k in range(3 * LEAF_SIZE)]
     copies = [
         compress(images[0]),
@@ -61,7 +61,7 @@ def test_search_finds_exactly_the_edited_copies_among_many_images() -> None:
     assert pairs.tolist() == [[k, len(images) + k] for k in range(4)]
 
 
-def test_near_copies_stay_together_in_simulated_and_live_splits(tmp_path: Path) -> None:
+def test_near_duplicate_images_share_a_split_in_simulation_and_deployment(tmp_path: Path) -> None:
     catalogue = list_images(tmp_path, DOUBLED)
     assert [note[:14] for note in catalogue.notes] == ["E305 20 of 40 "]
     at_site = list_images(tmp_path, DOUBLED, at_site=True)
@@ -72,26 +72,34 @@ def test_near_copies_stay_together_in_simulated_and_live_splits(tmp_path: Path) 
             assert 2 * len({int(Path(s.file).stem) % 20 for s in part}) == len(part) > 0
 
 
-def test_near_copies_in_given_test_set_are_only_counted(tmp_path: Path) -> None:
+def test_near_duplicates_in_predefined_test_set_are_reported_but_not_regrouped(
+    tmp_path: Path,
+) -> None:
     catalogue = list_images(tmp_path, DOUBLED[:25], "x,test")
     assert count_patients(catalogue) == 25
     assert [note.startswith("E305 5 of 5 test ") for note in catalogue.notes] == [True]
 
 
-def test_near_copies_at_two_sites_are_one_patient_with_a_note(tmp_path: Path) -> None:
+def test_near_duplicate_images_at_two_sites_count_as_one_patient_with_a_warning(
+    tmp_path: Path,
+) -> None:
     catalogue = list_images(tmp_path, DOUBLED[:25], "y,")
     assert count_patients(catalogue) == 20
     assert catalogue.notes[-1].startswith("E305 10 of 25 ")
 
 
-def test_look_alike_images_do_not_merge_but_their_copies_do(tmp_path: Path) -> None:
+def test_near_duplicate_search_groups_true_copies_but_not_merely_similar_images(
+    tmp_path: Path,
+) -> None:
     alike = [(0.85 * draw_texture(99) + 0.15 * one).astype(np.uint8) for one in ORIGINALS]
     catalogue = list_images(tmp_path, [*alike, alike[0] ^ 1, alike[1] ^ 1])
     assert number_patients(catalogue.samples).tolist() == [*range(20), 0, 1]
     assert "too many" in catalogue.notes[-1]
 
 
-def test_added_near_copies_do_not_affect_other_patients_under_privacy(tmp_path: Path) -> None:
+def test_adding_near_duplicates_under_dp_leaves_split_of_other_patients_unchanged(
+    tmp_path: Path,
+) -> None:
     results = []
     for images in (ORIGINALS, DOUBLED):
         catalogue = list_images(tmp_path, images, at_site=True, independent_patients=True)
@@ -102,7 +110,7 @@ def test_added_near_copies_do_not_affect_other_patients_under_privacy(tmp_path: 
     assert results[0] == results[1]
 
 
-def test_npz_test_images_with_a_near_copy_in_training_are_counted(tmp_path: Path) -> None:
+def test_npz_test_images_with_near_duplicate_in_training_set_are_reported(tmp_path: Path) -> None:
     labels = np.arange(10) % 2
     path = tmp_path / "a.npz"
     np.savez(
@@ -116,7 +124,9 @@ def test_npz_test_images_with_a_near_copy_in_training_are_counted(tmp_path: Path
     assert note.startswith("E305 3 of 10 test images ")
 
 
-def test_near_copies_in_given_parts_share_a_fold_in_each_domain(tmp_path: Path) -> None:
+def test_near_duplicates_across_predefined_splits_share_a_cross_validation_fold(
+    tmp_path: Path,
+) -> None:
     labels = np.arange(20) % 3
     path = tmp_path / "a.npz"
     parts: Any = {"train_images": ORIGINALS, "test_images": DOUBLED[20:]}
@@ -138,7 +148,9 @@ def test_near_copies_in_given_parts_share_a_fold_in_each_domain(tmp_path: Path) 
     assert sorted(tested) == np.flatnonzero(labels).tolist()
 
 
-def test_lossy_dicom_copy_links_patients_but_an_empty_slice_does_not(tmp_path: Path) -> None:
+def test_near_duplicate_dicom_slices_merge_their_patients_unless_slices_are_empty(
+    tmp_path: Path,
+) -> None:
     slices = [one.astype(np.int16) for one in DOUBLED]
     slices = [*slices[:8], slices[20], slices[9] - 1000, slices[29] - 1000]
     text = "file,label\n"

@@ -11,7 +11,7 @@ from p2pftl.data.sources import copy_groups
 from p2pftl.data.sources.npz import Npz
 
 
-def test_near_copy_search_is_repeated_only_if_images_change(
+def test_near_duplicate_search_is_cached_until_images_change(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     count = copy_groups.MIN_CACHED_IMAGES

@@ -73,7 +73,7 @@ def count_patients(samples: Sequence[Sample], classes: int = 2) -> np.ndarray:
 @pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(SITES, st.floats(0.1, 0.4), st.floats(0.1, 0.3), st.integers(0, 10**6))
-def test_test_and_training_sets_have_site_class_mix_within_one_patient(
+def test_stratified_split_keeps_each_sites_class_proportions_within_one_patient(
     sites: list[list[int]], test: float, validation: float, seed: int
 ) -> None:
     catalogue = add_near_copies(make_catalogue(sites, seed), (), "", seed)
@@ -96,7 +96,7 @@ def test_test_and_training_sets_have_site_class_mix_within_one_patient(
 )
 @settings(max_examples=10, deadline=None)
 @given(sites=SITES, split=st.sampled_from([BySite(), Iid()]), seed=st.integers(0, 10**6))
-def test_near_copy_at_any_site_is_never_on_both_sides_of_a_drawn_split(
+def test_random_split_never_separates_near_duplicates_even_across_sites(
     part: str, fold: Fold | None, sites: list[list[int]], split: BySite | Iid, seed: int
 ) -> None:
     twins = name_twins(sites)
@@ -109,7 +109,7 @@ def test_near_copy_at_any_site_is_never_on_both_sides_of_a_drawn_split(
 
 @settings(max_examples=15, deadline=None)
 @given(SITES, st.integers(2, 6), st.integers(0, 10**6))
-def test_folds_divide_every_class_of_every_site_evenly(
+def test_cross_validation_folds_divide_every_class_of_every_site_evenly(
     sites: list[list[int]], folds: int, seed: int
 ) -> None:
     catalogue = make_catalogue(sites, seed)
@@ -134,7 +134,7 @@ def test_sites_with_opposite_prevalence_keep_their_rare_class_for_training() -> 
     assert count_patients(shard.train).tolist() == [6, 58]
 
 
-def test_many_small_sites_together_give_rare_class_its_share_of_the_test_set() -> None:
+def test_rare_class_is_proportionally_represented_in_test_set_of_many_small_sites() -> None:
     sites = [[1, 4]] * 20
     shards = split_into_shards(make_catalogue(sites), name_twins(sites), BySite(), 0.2, 0.2, 1)
     assert count_patients(shards["s00"].test).tolist() == [4, 16]
@@ -155,14 +155,14 @@ def test_iid_split_still_stratifies_test_set_by_real_site() -> None:
         assert count_patients([one for one in test if one.site == "s00"]).tolist() == [2, 18]
 
 
-def test_given_test_set_needs_no_site() -> None:
+def test_split_by_site_accepts_predefined_test_images_without_a_site() -> None:
     catalogue = make_catalogue([[10, 10], [10, 10]])
     test = tuple(Sample("test", k, k % 2, f"t{k}", split="test") for k in range(8))
     catalogue = replace(catalogue, samples=(*catalogue.samples, *test))
     assert split_into_shards(catalogue, ["x", "y"], BySite(), 0.2, 0.2, 1)["x"].test == test
 
 
-def test_sites_together_give_rare_class_its_share_of_validation() -> None:
+def test_rare_class_is_proportionally_represented_in_validation_sets_across_sites() -> None:
     sites = [[5, 45]] * 10
     shards = split_into_shards(make_catalogue(sites), name_twins(sites), BySite(), 0.2, 0.1, 1)
     validation = [sample for shard in shards.values() for sample in shard.validation]

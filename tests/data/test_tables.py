@@ -34,27 +34,31 @@ def list_images(root: Path, columns: str, lines: Sequence[str], **keys: Any) -> 
         "id|path|image|label|class|mrn|site|mm\n1|a.png|a|0|x|p|1|1.5\n2|b.png|b|1|x|q|1|NULL",
     ],
 )
-def test_table_dialects_give_the_same_rows(tmp_path: Path, text: str) -> None:
+def test_label_tables_in_different_csv_dialects_give_the_same_rows(
+    tmp_path: Path, text: str
+) -> None:
     name = table(tmp_path, text)
     rows = [(r.file.name, r.label, r.patient, r.site) for r in read_manifest(name, None).rows]
     assert rows == [("a.png", "0", "p", "1"), ("b.png", "1", "q", "1")]
     assert [row.targets for row in read_manifest(name, None, ["mm"]).rows] == [(1.5,), (None,)]
 
 
-def test_truth_values_equal_numbers_in_labels_and_targets(tmp_path: Path) -> None:
+def test_true_and_false_in_label_table_are_read_as_one_and_zero(tmp_path: Path) -> None:
     lines = ["1", "1.0", "TRUE", "0", "False"]
     assert [s.label for s in list_images(tmp_path, "label", lines).samples] == [1, 1, 1, 0, 0]
     samples = list_images(tmp_path, "ill", lines, targets=("ill",)).samples
     assert [s.targets[0] for s in samples] == [1, 1, 1, 0, 0]
 
 
-def test_na_is_neither_a_class_nor_a_patient(tmp_path: Path) -> None:
+def test_label_table_rows_with_na_as_class_or_patient_are_skipped(tmp_path: Path) -> None:
     lines = ["None,1", "mild,2", "NA,3", "mild,NA"]
     catalogue = list_images(tmp_path, "label,patient", lines, broken="skip")
     assert [catalogue.classes[s.label] for s in catalogue.samples] == ["None", "mild"]
 
 
-def test_disagreeing_alias_columns_are_an_error(tmp_path: Path) -> None:
+def test_synonymous_label_table_columns_with_conflicting_values_are_an_error(
+    tmp_path: Path,
+) -> None:
     columns = "label,hospital,centre"
     error = catch_image_error(lambda: list_images(tmp_path, columns, ["a,x,1", "b,x,2"]), "E334")
     assert "centre and hospital" in error.problem
@@ -70,13 +74,15 @@ def test_disagreeing_alias_columns_are_an_error(tmp_path: Path) -> None:
         ("1,x 2,x 3,x 4,x 3,y 4,y", [0, 1, 2, 3, 2, 3]),
     ],
 )
-def test_patient_ids_are_grouped_as_meant(tmp_path: Path, cells: str, patients: list[int]) -> None:
+def test_differently_formatted_patient_ids_are_grouped_into_the_right_patients(
+    tmp_path: Path, cells: str, patients: list[int]
+) -> None:
     lines = [f"{k % 2},{cell}" for k, cell in enumerate(cells.split())]
     catalogue = list_images(tmp_path, "label,patient,site", lines)
     assert number_patients(catalogue.samples).tolist() == patients
 
 
-def test_private_site_keeps_patient_ids_as_written(tmp_path: Path) -> None:
+def test_patient_ids_are_not_normalised_under_differential_privacy(tmp_path: Path) -> None:
     lines = ["a,007,x", "b,8,x", "a,7.0,y", "b,8,y"]
     catalogue = list_images(tmp_path, "label,patient,site", lines, independent_patients=True)
     assert number_patients(catalogue.samples).tolist() == [0, 1, 2, 1]

@@ -37,7 +37,9 @@ class Annealed(nn.Module):
     ids=str,
 )
 @pytest.mark.slow_after_first
-def test_each_twin_saves_its_own_step_count(settings: dict[str, str], tmp_path: Path) -> None:
+def test_each_twin_saves_its_own_integer_buffers_such_as_batch_norm_counter(
+    settings: dict[str, str], tmp_path: Path
+) -> None:
     _, clients = read_inputs(write_textbook_scenario(tmp_path))
     (tmp_path / "annealed.py").write_text(write_module({"Annealed": Annealed}))
     model = {"use": "annealed:Annealed", "mean": [0], "std": [1]}

@@ -58,7 +58,9 @@ def weigh_peers(own: SiteRows, **peers: SiteRows) -> SiteHead:
 
 
 @ALL_TASKS
-def test_ridge_on_sums_matches_ridge_on_the_rows_with_known_targets(classes: int) -> None:
+def test_ridge_from_sufficient_statistics_equals_ridge_fitted_on_labelled_samples(
+    classes: int,
+) -> None:
     rows = draw_rows(classes)
     rows.labels[:50] = UNKNOWN
     solution = Ridge(sum_rows(rows), classes, Penalty(covariates=2, factor=3)).solve()
@@ -71,7 +73,7 @@ def test_ridge_on_sums_matches_ridge_on_the_rows_with_known_targets(classes: int
 
 @ALL_TASKS
 @pytest.mark.parametrize("images_per_patient", [2, 40])
-def test_held_out_scores_match_refitting_without_the_patient(
+def test_leave_one_patient_out_ridge_scores_match_refitting_without_the_patient(
     classes: int, images_per_patient: int
 ) -> None:
     rows = replace(draw_rows(classes), patients=np.arange(200) % (200 // images_per_patient))
@@ -85,7 +87,7 @@ def test_held_out_scores_match_refitting_without_the_patient(
         )
 
 
-def test_weighing_peers_of_a_large_site_needs_no_square_matrix_of_images() -> None:
+def test_computing_peer_weights_for_a_large_site_uses_little_memory() -> None:
     rows = replace(draw_rows(2, count=20_000), patients=np.arange(20_000) % 5)
     tracemalloc.start()
     weigh_peers(rows, peer=draw_rows(2, 1))
@@ -94,7 +96,7 @@ def test_weighing_peers_of_a_large_site_needs_no_square_matrix_of_images() -> No
     assert peak < 50e6  # the hat matrix of one patient would take 128 MB
 
 
-def test_equal_problems_share_one_solution() -> None:
+def test_identical_ridge_problems_reuse_cached_solution() -> None:
     statistics = sum_rows(draw_rows(2))
     first = Ridge(statistics, 2, Penalty()).solve()
     for factor in (2, 3, 4):
@@ -103,7 +105,7 @@ def test_equal_problems_share_one_solution() -> None:
     assert Ridge(statistics.copy(), 2, Penalty()).solve() is first
 
 
-def test_two_class_weight_follows_the_documented_formula() -> None:
+def test_peer_weights_for_binary_classification_follow_documented_formula() -> None:
     rows = replace(draw_rows(2, count=36), labels=np.arange(36) % 2, patients=np.arange(36))
     noise = np.outer(np.arange(36) // 2 % 2, [-1, 1]) * 3**0.5  # halves the correlation
     patients = np.array([[50, 50], [8, 8], [2, 2], [9, 0]], float)
@@ -112,7 +114,7 @@ def test_two_class_weight_follows_the_documented_formula() -> None:
 
 
 @ALL_TASKS
-def test_reversed_peer_has_no_effect_on_the_site_head(classes: int) -> None:
+def test_peer_with_flipped_labels_gets_zero_weight_in_personalised_classifier(classes: int) -> None:
     own, alike, other = (draw_rows(classes, seed) for seed in range(3))
     result = weigh_peers(own, alike=alike, reversed=reverse_targets(other))
     assert result.weights["reversed"] == 0
@@ -123,14 +125,16 @@ def test_reversed_peer_has_no_effect_on_the_site_head(classes: int) -> None:
     )
 
 
-def test_peer_is_judged_only_on_the_classes_that_both_sites_have() -> None:
+def test_peer_weight_depends_only_on_classes_that_both_sites_have() -> None:
     own, peer = (draw_rows(4, seed, 400) for seed in range(2))
     result = weigh_peers(own.select_rows(own.labels < 3), peer=peer.select_rows(peer.labels > 0))
     assert result.weights["peer"] > 0.8
 
 
 @pytest.mark.parametrize(("scale", "offset"), [(10, 0), (1, 3)])
-def test_regression_peer_with_another_unit_is_ignored(scale: float, offset: float) -> None:
+def test_regression_peer_with_rescaled_or_shifted_targets_gets_zero_weight(
+    scale: float, offset: float
+) -> None:
     peer = draw_rows(REGRESSION, 1)
     peer = replace(peer, values=scale * peer.values + offset)
     assert weigh_peers(draw_rows(REGRESSION), peer=peer).weights == {"peer": 0}
@@ -139,14 +143,14 @@ def test_regression_peer_with_another_unit_is_ignored(scale: float, offset: floa
 @pytest.mark.parametrize(
     "change", [{"labels": np.zeros(200, int)}, {"patients": np.arange(200) % 2}]
 )
-def test_site_with_one_class_or_two_patients_keeps_the_shared_head(
+def test_site_with_one_class_or_two_patients_does_not_personalise_its_classifier(
     change: dict[str, np.ndarray],
 ) -> None:
     result = weigh_peers(replace(draw_rows(2), **change), peer=reverse_targets(draw_rows(2, 1)))
     assert (result.head, result.weights, result.patients) == (None, {"peer": 1}, 0)
 
 
-def test_total_that_includes_the_site_is_judged_on_validation_patients() -> None:
+def test_weight_of_aggregate_containing_sites_own_data_is_chosen_on_validation_set() -> None:
     own = draw_rows(2)
     total = sum_rows(own) + sum_rows(reverse_targets(draw_rows(2, 1, 1000)))
     peers = {"all": PeerStatistics(total, includes_site=True)}
@@ -155,7 +159,7 @@ def test_total_that_includes_the_site_is_judged_on_validation_patients() -> None
     np.testing.assert_allclose(result.head[0], Ridge(sum_rows(own), 2, Penalty()).fit_head()[0])
 
 
-def test_private_site_head_ignores_scale_and_bias_of_the_noisy_head() -> None:
+def test_personalised_classifier_is_invariant_to_scale_and_bias_of_shared_dp_head() -> None:
     local = make_local_data(draw_rows(2))
     plain = Ridge(sum_rows(draw_rows(2, 1)), 2, Penalty()).fit_head()
     distorted = 1e3 * plain[0], np.array([1e4, -1e4])
@@ -182,7 +186,7 @@ def check_records(records: dict[str, Vector], checks: Checks) -> StatisticsCheck
     return validate_and_detect_poisoning(records, hashes, checks, "name")
 
 
-def test_checks_refuse_impossible_and_name_reversed_regression_records() -> None:
+def test_impossible_regression_statistics_are_refused_and_flipped_ones_flagged() -> None:
     records = {f"honest {k}": sum_rows(draw_rows(REGRESSION, k)) for k in range(3)}
     rows = draw_rows(REGRESSION, 9, 400)
     records["reversed"] = sum_rows(reverse_targets(rows))
@@ -194,7 +198,7 @@ def test_checks_refuse_impossible_and_name_reversed_regression_records() -> None
     assert result.suspects == ("reversed",)
 
 
-def test_checks_cover_every_label_and_accept_a_label_that_a_site_lacks() -> None:
+def test_multilabel_statistics_are_checked_per_label_and_may_lack_a_label() -> None:
     records = {f"honest {k}": np.tile(sum_rows(draw_rows(2, k)), 2) for k in range(3)}
     rows = draw_rows(2, 9, 400)
     block = sum_rows(rows)
@@ -210,7 +214,9 @@ def test_checks_cover_every_label_and_accept_a_label_that_a_site_lacks() -> None
 
 
 @pytest.mark.parametrize("attackers", [(), ("ct-03",), ("ct-03", "ct-31")])
-def test_attackers_are_the_only_suspects_among_forty_sites(attackers: tuple[str, ...]) -> None:
+def test_poisoning_detection_flags_exactly_the_attackers_among_forty_sites(
+    attackers: tuple[str, ...],
+) -> None:
     generator = np.random.default_rng(0)
     labels = np.arange(60) % 2
     records = {}

@@ -19,7 +19,9 @@ def replace_with_colour_images(folder: Path) -> None:
         Image.fromarray(image).save(file)
 
 
-def test_site_with_colour_images_refuses_a_scenario_that_does_not_choose(tmp_path: Path) -> None:
+def test_site_with_colour_images_refuses_config_without_explicit_colour_setting(
+    tmp_path: Path,
+) -> None:
     single_site.init(tmp_path, "--allow-non-private")
     replace_with_colour_images(tmp_path)
     result = single_site.join(tmp_path)
@@ -28,7 +30,7 @@ def test_site_with_colour_images_refuses_a_scenario_that_does_not_choose(tmp_pat
 
 
 @pytest.mark.parametrize("has_colour_images", [False, True])
-def test_site_trains_the_declared_colour_network_whatever_its_images(
+def test_colour_setting_gives_three_channel_network_even_at_site_with_grey_images(
     tmp_path: Path, has_colour_images: bool
 ) -> None:
     single_site.init(tmp_path, "--allow-non-private")

@@ -52,7 +52,7 @@ def download(tmp_path: Path) -> Path:
     return tmp_path / "covidqu"
 
 
-def test_documented_command_turns_masks_of_download_into_boxes(
+def test_documented_command_converts_covid_xray_masks_into_boxes(
     download: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -77,7 +77,7 @@ def test_documented_command_turns_masks_of_download_into_boxes(
 @pytest.mark.parametrize(
     ("fault", "code"), [("no download", "E301"), ("no mask", "E301"), ("second time", "E510")]
 )
-def test_radiograph_builder_reports_fault_in_one_line_and_writes_nothing(
+def test_radiograph_data_set_builder_reports_error_in_one_line_and_writes_nothing(
     fault: str, code: str, download: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     out = tmp_path / "data"
@@ -125,7 +125,7 @@ def test_detector_comparison_averages_local_models_and_pairs_seeds() -> None:
         ("detection/nodules.yaml", "luna_boxes/coco.json"),
     ],
 )
-def test_detection_study_has_settings_of_unedited_starter(
+def test_detection_benchmarks_use_same_settings_as_generated_default_config(
     scenario: str, boxes: str, real_data: Path, tmp_path: Path
 ) -> None:
     labels = real_data / boxes

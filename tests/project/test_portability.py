@@ -12,7 +12,7 @@ from p2pftl.core.utils import resources
 from p2pftl.data.cache.entry_file import create_temporary_memmap
 
 
-def test_core_count_without_affinity_and_cgroups_is_that_of_the_machine(
+def test_core_count_falls_back_to_cpu_count_without_affinity_and_cgroups(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.delattr(os, "sched_getaffinity", raising=False)

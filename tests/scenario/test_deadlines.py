@@ -45,7 +45,7 @@ METHODS: dict[str, dict[str, Any]] = {
 
 @pytest.mark.parametrize("delay", keep_fast(DELAYS, "slow twin"))
 @pytest.mark.parametrize("method", keep_fast(METHODS, "fedavg"))
-def test_delays_do_not_change_models_under_default_deadlines(
+def test_slow_twins_or_links_do_not_change_models_under_default_round_deadlines(
     tmp_path: Path, method: str, delay: str
 ) -> None:
     keys = {
@@ -62,7 +62,7 @@ def test_delays_do_not_change_models_under_default_deadlines(
 
 
 @pytest.mark.slow
-def test_default_deadline_covers_studies_that_arrive_later(tmp_path: Path) -> None:
+def test_default_round_deadline_drops_no_twin_whose_data_set_grows(tmp_path: Path) -> None:
     data = {"use": "synthetic_ct", "patients": 16, "slices": 1, "size": 128}
     arrivals = {"rate": 40, "start": 0.3, "keep": 5}
     file = write_textbook_scenario(
@@ -76,7 +76,9 @@ def test_default_deadline_covers_studies_that_arrive_later(tmp_path: Path) -> No
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["fedavg", "gossip", "gossip_exact"])
-def test_short_deadline_is_predicted_and_counted_for_slow_twin(tmp_path: Path, method: str) -> None:
+def test_short_round_deadline_warns_in_advance_and_counts_rounds_slow_twin_missed(
+    tmp_path: Path, method: str
+) -> None:
     key = "cloud.deadline" if method == "fedavg" else "pace.deadline"
     topology = {"use": "complete", "twins": 4}
     file = write_textbook_scenario(
@@ -93,14 +95,16 @@ def test_short_deadline_is_predicted_and_counted_for_slow_twin(tmp_path: Path, m
 
 
 @pytest.mark.slow
-def test_comparison_counts_missed_rounds(tmp_path: Path) -> None:
+def test_comparison_of_runs_reports_rounds_that_a_slow_twin_missed(tmp_path: Path) -> None:
     variants = {"patient": {}, "hasty": {"cloud": {"deadline": 100}}}
     file = write_textbook_scenario(tmp_path, variants=variants, seeds=[1], **STRAGGLER)
     result = CliRunner().invoke(app, ["compare", str(file), "--out", str(tmp_path / "out")])
     assert "hasty, ct-02 missed 3 rounds (cloud.deadline)" in " ".join(result.output.split())
 
 
-def test_live_run_keeps_wall_clock_deadlines(tmp_path: Path) -> None:
+def test_real_deployment_uses_fixed_round_deadlines_instead_of_simulated_ones(
+    tmp_path: Path,
+) -> None:
     plan = compile_plan(
         load_scenario(write_textbook_scenario(tmp_path, method="hybrid", **STRAGGLER))
     )
@@ -113,7 +117,9 @@ def test_live_run_keeps_wall_clock_deadlines(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["fedavg", "gossip", "gossip_lda"])
-def test_rounds_missed_in_an_outage_are_attributed_to_it(tmp_path: Path, method: str) -> None:
+def test_rounds_missed_during_twin_outage_are_attributed_to_the_outage(
+    tmp_path: Path, method: str
+) -> None:
     outage = {"kind": "outage", "twin": "ct-02", "at": 0.1, "until": 150}
     topology = {"use": "complete", "twins": 4}
     file = write_textbook_scenario(

@@ -90,7 +90,7 @@ def list_ignored_options(file: Path, interface: str, policy: str) -> Iterator[st
             yield f"{key} of {policy}"
 
 
-def test_every_option_of_the_registered_policies_is_changed() -> None:
+def test_every_plugin_option_is_covered_by_ignored_option_check_or_exempt() -> None:
     for interface in INTERFACES:
         for policy in list_policies(interface):
             covered = {*OPTIONS.get((interface, policy), ()), *EXEMPT.get((interface, policy), ())}
@@ -98,7 +98,7 @@ def test_every_option_of_the_registered_policies_is_changed() -> None:
 
 
 @pytest.mark.parametrize(("rounds", "expected"), [(5, True), (6, False)])
-def test_clustered_run_that_ends_before_the_first_split_gives_a_note(
+def test_clustered_run_too_short_to_form_clusters_warns_that_clustering_is_ignored(
     tmp_path: Path, rounds: int, expected: bool
 ) -> None:
     file = write_textbook_scenario(tmp_path, method="clustered", rounds=rounds)
@@ -108,7 +108,9 @@ def test_clustered_run_that_ends_before_the_first_split_gives_a_note(
 @pytest.mark.slow
 @pytest.mark.nightly
 @pytest.mark.parametrize("method", METHODS)
-def test_changed_policy_option_changes_the_run_or_gives_a_note(tmp_path: Path, method: str) -> None:
+def test_every_plugin_option_affects_the_run_or_is_reported_as_ignored(
+    tmp_path: Path, method: str
+) -> None:
     topology = {"use": "complete", "twins": 5}
     file = write_textbook_scenario(
         tmp_path, method=method, topology=topology, rounds=2, evaluate={"every": 2}

@@ -84,12 +84,12 @@ EXEMPT = {
 }
 
 
-def test_every_key_of_the_schema_is_changed_or_exempt() -> None:
+def test_every_config_key_is_covered_by_ignored_setting_check_or_exempt() -> None:
     nested = [f"{name}.{key}" for name, section in SECTIONS.items() for key in list_keys(section)]
     assert {*list_keys(Scenario), *nested} == {*CHANGES, *" ".join(EXEMPT.values()).split()}
 
 
-def test_distillation_under_a_server_gives_a_note(tmp_path: Path) -> None:
+def test_distillation_setting_with_central_server_is_reported_as_ignored(tmp_path: Path) -> None:
     file = write_textbook_scenario(tmp_path, knowledge="distil")
     result = run_locally(file, "--no-report", out=tmp_path / "run")
     assert "note knowledge has no effect" in result.out + result.err
@@ -98,7 +98,7 @@ def test_distillation_under_a_server_gives_a_note(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.nightly
 @pytest.mark.parametrize("method", METHODS)
-def test_changed_key_gives_a_note_exactly_if_the_run_stays_the_same(
+def test_config_key_is_reported_as_ignored_exactly_if_it_does_not_affect_the_run(
     tmp_path: Path, method: str
 ) -> None:
     # Mixing rules differ only if the twins have different numbers of neighbours.

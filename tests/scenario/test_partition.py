@@ -55,7 +55,9 @@ def build_from_table(scenario: Path, table: str, *settings: str) -> Federation:
 
 
 @pytest.mark.parametrize("source", SOURCES)
-def test_data_seed_replaces_run_seed_for_the_partition(tmp_path: Path, source: str) -> None:
+def test_data_seed_overrides_run_seed_for_partitioning_data_among_twins(
+    tmp_path: Path, source: str
+) -> None:
     scenario = write_scenario(tmp_path, source)
     expected = build(scenario, "seed=0").shards
     assert build(scenario, "seed=2", "data.seed=0").shards == expected
@@ -63,7 +65,9 @@ def test_data_seed_replaces_run_seed_for_the_partition(tmp_path: Path, source: s
 
 
 @pytest.mark.parametrize("source", SOURCES)
-def test_exported_partition_reads_back_to_equal_shards(tmp_path: Path, source: str) -> None:
+def test_exported_data_partition_reloads_to_same_twin_data_sets(
+    tmp_path: Path, source: str
+) -> None:
     scenario = write_scenario(tmp_path, source)
     drawn = build(scenario, "data.left_out_sites=[far]")
     read = build_from_table(scenario, drawn.tabulate_partition(), "data.left_out_sites=[far]")
@@ -71,14 +75,16 @@ def test_exported_partition_reads_back_to_equal_shards(tmp_path: Path, source: s
     assert read.left_out_shards == drawn.left_out_shards
 
 
-def test_partition_table_holds_after_data_move_and_seed_changes(tmp_path: Path) -> None:
+def test_saved_data_partition_survives_moving_the_data_and_changing_the_seed(
+    tmp_path: Path,
+) -> None:
     table = build(write_scenario(tmp_path / "old", "images")).tabulate_partition()
     shutil.move(tmp_path / "old", tmp_path / "new")
     moved = build_from_table(tmp_path / "new" / "scenario.yaml", table, "seed=9")
     assert moved.tabulate_partition() == table
 
 
-def test_folds_keep_the_twins_of_a_partition_table(tmp_path: Path) -> None:
+def test_cross_validation_keeps_twin_assignment_of_saved_data_partition(tmp_path: Path) -> None:
     scenario = write_scenario(tmp_path, "images")
     table = build(scenario).tabulate_partition()
     folded = build_from_table(scenario, table, "data.folds=3").tabulate_partition()
@@ -98,7 +104,7 @@ def test_folds_keep_the_twins_of_a_partition_table(tmp_path: Path) -> None:
     ],
     ids=["divided patient", "split", "twin", "label", "unknown image", "missing image"],
 )
-def test_partition_table_that_does_not_fit_the_data_is_refused(
+def test_saved_data_partition_that_does_not_match_the_data_is_refused(
     tmp_path: Path, pattern: str, replacement: str, code: str
 ) -> None:
     scenario = write_scenario(tmp_path, "images")
@@ -108,7 +114,9 @@ def test_partition_table_that_does_not_fit_the_data_is_refused(
 
 
 @pytest.mark.slow
-def test_plan_writes_private_partition_file_and_never_overwrites_it(tmp_path: Path) -> None:
+def test_plan_command_writes_owner_only_partition_file_and_never_overwrites_it(
+    tmp_path: Path,
+) -> None:
     scenario = write_scenario(tmp_path, "images")
     file = tmp_path / "partition.csv"
     command = ["plan", str(scenario), "--partition", str(file)]

@@ -13,7 +13,7 @@ from p2pftl.scenario.starters.template import write_starter_scenario
 
 
 @pytest.mark.parametrize(("side", "size"), [(64, 112), (112, 112), (113, None)])
-def test_starter_sets_model_size_only_for_small_pictures(
+def test_generated_config_sets_model_input_size_only_for_small_images(
     tmp_path: Path, side: int, size: int | None
 ) -> None:
     for number, pixels in enumerate(

@@ -31,7 +31,7 @@ def run_with_incidents(folder: Path, method: str, *incidents: dict[str, Any]) ->
         ["fedavg", "gossip", "gossip_exact", "hybrid", "def_kt", "clustered", "local"], "gossip"
     ),
 )
-def test_absent_twins_sit_out_the_same_rounds_under_every_method(
+def test_scheduled_twin_absences_hit_the_same_rounds_under_every_method(
     tmp_path: Path, method: str
 ) -> None:
     join = {"kind": "join", "twin": "ct-01", "at": 2, "unit": "rounds"}
@@ -51,7 +51,7 @@ def test_absent_twins_sit_out_the_same_rounds_under_every_method(
     }
 
 
-def test_random_absences_remove_the_same_number_from_each_mean(tmp_path: Path) -> None:
+def test_random_twin_dropout_removes_same_number_of_twins_in_each_round(tmp_path: Path) -> None:
     absences = {"kind": "absences", "share": 0.5, "length": 1, "until": 5, "unit": "rounds"}
     means = run_with_incidents(tmp_path, "fedavg", absences).of(events.CloudMerged)
     assert [len(mean.twins) for mean in means] == [2, 2, 2, 2, 4]
@@ -66,7 +66,7 @@ def test_random_absences_remove_the_same_number_from_each_mean(tmp_path: Path) -
         ("fedavg", {"kind": "outage", "twin": "cloud"}, 4),
     ],
 )
-def test_network_fault_loses_the_messages_of_its_rounds(
+def test_simulated_network_fault_drops_messages_only_in_its_scheduled_rounds(
     tmp_path: Path, method: str, incident: dict[str, Any], per_round: int
 ) -> None:
     sent = run_with_incidents(tmp_path, method, incident | ROUNDS_2_AND_3).of(events.MessageSent)
@@ -77,7 +77,9 @@ def test_network_fault_loses_the_messages_of_its_rounds(
 
 
 @pytest.mark.slow
-def test_slowdowns_apply_only_in_their_rounds(tmp_path: Path) -> None:
+def test_simulated_twin_and_link_slowdowns_apply_only_in_their_scheduled_rounds(
+    tmp_path: Path,
+) -> None:
     scanner = {**OUTAGE, "kind": "slow_scanner", "factor": 3}
     link = {"kind": "slow_link", "link": LINK, "factor": 3, **ROUNDS_2_AND_3}
     result = run_with_incidents(tmp_path, "gossip", scanner, link)
@@ -89,6 +91,8 @@ def test_slowdowns_apply_only_in_their_rounds(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("times", [{"at": 0}, {"at": 1.5}, {"until": 2}])
-def test_impossible_rounds_are_refused(tmp_path: Path, times: dict[str, float]) -> None:
+def test_simulated_outage_with_invalid_round_numbers_is_refused(
+    tmp_path: Path, times: dict[str, float]
+) -> None:
     with pytest.raises(ScenarioError, match=r"E121.* round"):
         load_scenario(write_textbook_scenario(tmp_path, incidents=[OUTAGE | times]))

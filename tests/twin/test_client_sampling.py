@@ -18,18 +18,22 @@ from tests.support.textbook import run_scenario, write_textbook_scenario
 HALF = {"fraction": 0.5}
 
 
-def test_sampling_is_refused_when_last_sample_would_not_upload(tmp_path: Path) -> None:
+def test_client_sampling_is_refused_if_last_sampled_twins_would_never_upload(
+    tmp_path: Path,
+) -> None:
     with pytest.raises(ScenarioError, match=r"E128.*cloud\.every"):
         load_scenario(write_textbook_scenario(tmp_path, rounds=5, cloud={**HALF, "every": 3}))
 
 
-def test_every_twin_is_sampled_equally_often() -> None:
+def test_client_sampling_selects_every_twin_equally_often() -> None:
     sampling = ClientSampling(tuple("abcde"), count=2, every=1, seed=1)
     counts = Counter(name for round in range(1000) for name in sampling.draw_twins(round))
     assert dict(counts) == pytest.approx(dict.fromkeys("abcde", 400), abs=50)
 
 
-def test_only_sampled_twins_train_and_cost_is_as_predicted(tmp_path: Path) -> None:
+def test_only_sampled_twins_train_and_traffic_and_duration_match_prediction(
+    tmp_path: Path,
+) -> None:
     result = run_scenario(write_textbook_scenario(tmp_path, cloud=HALF, rounds=5, fine_tune=1))
     trainings = Counter(event.round for event in result.of(events.TrainingFinished))
     assert trainings == {0: 2, 1: 2, 2: 2, 3: 2, 4: 4}
@@ -41,7 +45,7 @@ def test_only_sampled_twins_train_and_cost_is_as_predicted(tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-def test_twin_spends_privacy_only_when_sampled(tmp_path: Path) -> None:
+def test_twin_spends_privacy_budget_only_in_rounds_in_which_it_is_sampled(tmp_path: Path) -> None:
     result = run_scenario(write_textbook_scenario(tmp_path, cloud=HALF, privacy={"epsilon": 8}))
     sampled = {(twin, mean.round) for mean in result.of(events.CloudMerged) for twin in mean.twins}
     assert {(spent.twin, spent.round) for spent in result.of(events.PrivacySpent)} == sampled
@@ -56,7 +60,7 @@ def test_twin_spends_privacy_only_when_sampled(tmp_path: Path) -> None:
         {"secure_aggregation": {"k": 3}},
     ],
 )
-def test_sampling_is_refused_where_more_twins_are_needed(
+def test_client_sampling_is_refused_with_methods_that_need_more_twins(
     tmp_path: Path, keys: dict[str, Any]
 ) -> None:
     with pytest.raises(ScenarioError, match=r"E128.*cloud\.fraction"):

@@ -53,5 +53,7 @@ def test_command_prints_warnings_once_after_library_configures_logging(configura
 
 
 @pytest.mark.slow
-def test_private_run_and_export_leave_logging_of_program_unchanged(tmp_path: Path) -> None:
+def test_dp_run_and_model_export_leave_callers_logging_configuration_unchanged(
+    tmp_path: Path,
+) -> None:
     subprocess.run([sys.executable, "-c", PROGRAM], cwd=tmp_path, check=True)

@@ -71,13 +71,15 @@ def test_faulty_box_table_is_refused_without_quoting_cells(
     assert "Smith" not in str(caught.value)
 
 
-def test_skipped_box_does_not_leave_its_slice_as_background(tmp_path: Path) -> None:
+def test_skipping_invalid_box_drops_its_whole_dicom_slice(tmp_path: Path) -> None:
     source = write_source(tmp_path, f"{HEADER}\nUID.dcm,1,2,,12\nUID.dcm,1,2,9,12")
     assert len(read_all(replace(source, broken="skip", at_site=True))) == 2
 
 
 @pytest.mark.parametrize("is_turned", [False, True])
-def test_resampled_boxes_keep_their_patient_coordinates(tmp_path: Path, is_turned: bool) -> None:
+def test_boxes_keep_their_physical_position_when_dicom_slices_are_resized(
+    tmp_path: Path, is_turned: bool
+) -> None:
     series = scan_spheres(1, PLANTED, 12)
     if is_turned:
         for data in series:

@@ -22,19 +22,25 @@ def write_noise(folder: Path, names: Iterable[str], levels: int = 256) -> None:
         Image.fromarray(generator.integers(0, levels, (16, 16), np.uint8)).save(folder / name)
 
 
-def test_masks_are_found_by_content_if_names_do_not_pair(tmp_path: Path) -> None:
+def test_segmentation_masks_with_unpaired_names_are_recognised_by_their_pixels(
+    tmp_path: Path,
+) -> None:
     write_noise(tmp_path, (f"{name}/{k}_ct.png" for name in CLASSES for k in range(5)))
     write_noise(tmp_path, (f"{name}/{k}_mask.png" for name in CLASSES for k in range(5)), 2)
     assert len(Images(str(tmp_path)).list_samples({}, 0).samples) == 10
 
 
-def test_class_with_mask_like_name_and_numbered_files_is_kept(tmp_path: Path) -> None:
+def test_class_folder_with_mask_like_name_is_not_mistaken_for_segmentation_masks(
+    tmp_path: Path,
+) -> None:
     classes = ("band_neutrophil", "lymphocyte", "seg_neutrophil")
     write_noise(tmp_path, (f"{name}/{k}.png" for name in classes for k in range(5)))
     assert Images(str(tmp_path)).list_samples({}, 0).classes == classes
 
 
-def test_stray_picture_does_not_hide_patient_folders(tmp_path: Path) -> None:
+def test_stray_image_beside_patient_folders_does_not_break_grouping_by_patient(
+    tmp_path: Path,
+) -> None:
     names = [f"{CLASSES[k % 2]}/patient{k}/{n}.png" for k in range(10) for n in range(3)]
     write_noise(tmp_path, [*names, "ill/overview.png"])
     assert len({one.patient for one in Images(str(tmp_path)).list_samples({}, 0).samples}) == 10
@@ -47,7 +53,7 @@ def test_patient_ids_that_differ_in_case_are_one_patient(tmp_path: Path) -> None
     assert len({one.patient for one in Images(str(tmp_path)).list_samples({}, 0).samples}) == 4
 
 
-def test_site_without_test_images_gets_a_note(tmp_path: Path) -> None:
+def test_site_without_test_images_gets_a_warning(tmp_path: Path) -> None:
     parts = ("site_a/train", "site_a/test", "site_b/train")
     write_noise(
         tmp_path / "data", (f"{part}/{CLASSES[k % 2]}/{k}.png" for part in parts for k in range(8))

@@ -49,7 +49,7 @@ def write_data(root: Path, more_lines: str) -> str:
         ("{k}.png,{other},SECRET{k},train", "E334", "different values", "345"),
     ],
 )
-def test_faults_are_counted_listed_privately_and_skippable(
+def test_invalid_label_rows_are_counted_listed_in_owner_only_file_and_skippable(
     tmp_path: Path, line: str, code: str, words: str, kept: str
 ) -> None:
     manifest = write_data(tmp_path, line)
@@ -69,7 +69,7 @@ def test_faults_are_counted_listed_privately_and_skippable(
     assert "SECRET" not in note
 
 
-def test_faults_of_different_kinds_share_one_error(tmp_path: Path) -> None:
+def test_different_kinds_of_invalid_label_rows_are_reported_in_one_error(tmp_path: Path) -> None:
     lines = "SECRET-new{k}.png,,x,train\ngone{k}.png,a,x,train\nSECRET-copy{k}.png,a,y{k},test"
     source = Images(manifest=write_data(tmp_path, lines))
     error = catch_image_error(lambda: source.list_samples({}, 0), "E333")
@@ -78,7 +78,7 @@ def test_faults_of_different_kinds_share_one_error(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("label", ["", "b,surplus"])
-def test_file_of_skipped_line_does_not_inherit_label_of_its_folder(
+def test_image_with_invalid_csv_row_is_dropped_instead_of_labelled_by_its_folder(
     tmp_path: Path, label: str
 ) -> None:
     (tmp_path / "x").mkdir()
@@ -99,12 +99,14 @@ def count_faults_and_kept_samples(source, code: str) -> tuple[int, int]:
 
 
 @pytest.mark.parametrize("line", ["SECRET-new{k}.png,a", "SECRET-new{k}.png,a,Doe, J,train"])
-def test_ragged_lines_are_listed_and_skippable(tmp_path: Path, line: str) -> None:
+def test_csv_rows_with_wrong_column_count_are_listed_and_skippable(
+    tmp_path: Path, line: str
+) -> None:
     source = Images(manifest=write_data(tmp_path, line))
     assert count_faults_and_kept_samples(source, "E334") == (3, 6)
 
 
-def test_open_quote_that_swallows_lines_cannot_be_skipped(tmp_path: Path) -> None:
+def test_unclosed_csv_quote_is_an_error_even_when_skipping_invalid_rows(tmp_path: Path) -> None:
     source = Images(manifest=write_data(tmp_path, 'SECRET-new{k}.png,"a,x'), broken="skip")
     catch_image_error(lambda: source.list_samples({}, 0), "E334")
 
@@ -129,7 +131,7 @@ def write_volumes(root: Path, header: str, sound_line: str, faulty_line: str) ->
         ("copy{k}.nii", "E334", 4),
     ],
 )
-def test_faults_of_labelled_volumes_are_listed_and_skippable(
+def test_invalid_rows_in_volume_label_table_are_listed_and_skippable(
     tmp_path: Path, line: str, code: str, kept: int
 ) -> None:
     source = LabelledVolumes(write_volumes(tmp_path, "file,label", "{k},{label}", line))
@@ -139,7 +141,7 @@ def test_faults_of_labelled_volumes_are_listed_and_skippable(
 @pytest.mark.parametrize(
     ("cells", "code"), [("mask.nii,lung", "E333"), ("gone.nii,", "E301"), ("mask.nii", "E334")]
 )
-def test_faults_of_volumes_with_masks_are_listed_and_skippable(
+def test_invalid_rows_in_segmentation_volume_table_are_listed_and_skippable(
     tmp_path: Path, cells: str, code: str
 ) -> None:
     header = "image,mask,structures"

@@ -62,14 +62,14 @@ def test_faulty_coco_entries_affect_only_their_images(tmp_path, key, changes):
 
 
 @pytest.mark.parametrize("changes", [{"width": 0, "height": None}, {"patient": float("nan")}])
-def test_missing_values_of_coco_images_count_as_not_given(tmp_path, changes):
+def test_zero_size_or_nan_patient_in_coco_image_entry_is_treated_as_absent(tmp_path, changes):
     layouts.clean_coco(tmp_path, PICTURES)
     expected = list_boxes(tmp_path)
     edit_coco(tmp_path, "images", changes)
     assert list_boxes(tmp_path) == expected
 
 
-def test_coco_boxes_of_unlisted_images_are_skippable_faults(tmp_path):
+def test_coco_boxes_with_unknown_image_id_raise_error_unless_skipped(tmp_path):
     layouts.clean_coco(tmp_path, PICTURES)
     edit_coco(tmp_path, "annotations", {"image_id": 99})
     with pytest.raises(DataError, match=r"E333.*image_id"):
@@ -77,7 +77,7 @@ def test_coco_boxes_of_unlisted_images_are_skippable_faults(tmp_path):
     assert "image_id" in list_boxes(tmp_path, broken="skip")[1]
 
 
-def test_coco_corners_are_recognised_despite_two_empty_boxes(tmp_path):
+def test_coco_boxes_in_corner_format_are_refused_even_if_some_boxes_are_empty(tmp_path):
     pictures = [
         replace(one, boxes=[(name, x, y, x + w, y + h) for name, x, y, w, h in one.boxes])
         for one in PICTURES
@@ -97,7 +97,7 @@ def test_coco_corners_are_recognised_despite_two_empty_boxes(tmp_path):
         ("nodule", "Nodule"),
     ],
 )
-def test_voc_dialects_give_same_boxes(tmp_path, pattern, replacement):
+def test_pascal_voc_format_variants_give_same_boxes(tmp_path, pattern, replacement):
     layouts.voc_beside_images(tmp_path, PICTURES)
     expected = list_boxes(tmp_path)[0]
     edit_files(tmp_path.glob("test/*.xml"), pattern, replacement)
@@ -106,7 +106,7 @@ def test_voc_dialects_give_same_boxes(tmp_path, pattern, replacement):
     )
 
 
-def test_voc_object_keeps_all_of_its_boxes(tmp_path):
+def test_pascal_voc_object_with_several_boxes_keeps_them_all(tmp_path):
     layouts.voc_beside_images(tmp_path, PICTURES[4:5])
     edit_files(tmp_path.rglob("*.xml"), "</object><object><name>nodule</name>", "")
     ((names, _),) = list_boxes(tmp_path)[0]
@@ -114,13 +114,13 @@ def test_voc_object_keeps_all_of_its_boxes(tmp_path):
 
 
 @pytest.mark.parametrize(("old", "new"), [("bndbox", "robndbox"), ("annotation|object", "roi")])
-def test_xml_without_readable_box_is_not_an_image_without_findings(tmp_path, old, new):
+def test_unreadable_pascal_voc_boxes_make_image_invalid_instead_of_background(tmp_path, old, new):
     layouts.voc_beside_images(tmp_path, PICTURES)
     edit_files(tmp_path.glob("test/[34].xml"), old, new)
     assert_two_images_are_faulty(tmp_path)
 
 
-def test_images_in_two_split_lists_are_skippable_faults(tmp_path):
+def test_images_in_two_yolo_split_lists_raise_error_unless_skipped(tmp_path):
     layouts.darknet(tmp_path, PICTURES)
     edit_files([tmp_path / "train.txt"], r"\Z", "\n2.png\n3.png")
     assert_two_images_are_faulty(tmp_path)
@@ -138,7 +138,7 @@ def test_yolo_classes_counted_from_one_are_refused_instead_of_shifted(tmp_path):
         list_boxes(tmp_path, broken="skip")
 
 
-def test_yolo_corners_are_refused(tmp_path):
+def test_yolo_boxes_in_corner_format_are_refused(tmp_path):
     layouts.yolo_images_first(tmp_path, PICTURES)
     edit_files(tmp_path.rglob("*.txt"), " .*", " 0.1 0.2 0.5 0.6")
     with pytest.raises(DataError, match=r"E333.*right, bottom"):

@@ -42,7 +42,7 @@ def list_with_copies(root: Path, copies: int = 3, **keys: Any) -> Catalogue:
     return LabelledVolumes(str(root / "labels.csv"), slices=8, size=16, **keys).list_samples({}, 0)
 
 
-def test_search_finds_exactly_the_edited_copies_among_volumes_with_one_outline() -> None:
+def test_near_duplicate_search_finds_only_edited_copies_among_similar_volumes() -> None:
     copies = [
         add_noise(ORIGINALS[0]),
         ORIGINALS[1].repeat(2, axis=1).repeat(2, axis=2),
@@ -55,13 +55,15 @@ def test_search_finds_exactly_the_edited_copies_among_volumes_with_one_outline()
     assert pairs.tolist() == [[k, 8 + k] for k in range(5)]
 
 
-def test_copies_in_other_formats_count_as_the_same_patient_with_a_note(tmp_path: Path) -> None:
+def test_volume_copied_to_another_format_counts_as_same_patient_with_a_warning(
+    tmp_path: Path,
+) -> None:
     catalogue = list_with_copies(tmp_path)
     assert number_patients(catalogue.samples).tolist() == [*range(8), 0, 1, 2]
     assert catalogue.notes[0].startswith("E305 3 of 11 volumes are near copies")
 
 
-def test_near_copy_with_a_mask_counts_as_the_same_patient(tmp_path: Path) -> None:
+def test_near_duplicate_segmentation_volumes_count_as_one_patient(tmp_path: Path) -> None:
     for number, hu in enumerate([*ORIGINALS[:3], add_noise(ORIGINALS[1])]):
         write_nifti(tmp_path / f"{number}/ct.nii", hu)
         write_nifti(tmp_path / f"{number}/liver.nii", (hu > 0).astype(np.int16))
@@ -69,7 +71,7 @@ def test_near_copy_with_a_mask_counts_as_the_same_patient(tmp_path: Path) -> Non
     assert number_patients(catalogue.samples).tolist() == [0, 1, 2, 1]
 
 
-def test_near_copy_in_3d_archive_counts_as_the_same_patient(tmp_path: Path) -> None:
+def test_near_duplicate_volumes_in_npz_file_count_as_one_patient(tmp_path: Path) -> None:
     volumes = np.array([*ORIGINALS, add_noise(ORIGINALS[2])]) // 5 + 220
     path = tmp_path / "a.npz"
     np.savez(path, train_images=volumes.astype(np.uint8), train_labels=np.arange(9) % 2)
@@ -77,7 +79,7 @@ def test_near_copy_in_3d_archive_counts_as_the_same_patient(tmp_path: Path) -> N
     assert number_patients(catalogue.samples).tolist() == [*range(8), 2]
 
 
-def test_live_site_keeps_near_copies_of_volumes_in_one_part(tmp_path: Path) -> None:
+def test_deployed_site_keeps_near_duplicate_volumes_in_the_same_split(tmp_path: Path) -> None:
     catalogue = list_with_copies(tmp_path, at_site=True)
     for key in (b"a", b"b", b"c"):
         shard = split_site(catalogue, key, 0.3, 0.2, {})[0]
@@ -85,7 +87,9 @@ def test_live_site_keeps_near_copies_of_volumes_in_one_part(tmp_path: Path) -> N
         assert parts[8:] == parts[:3]
 
 
-def test_added_copies_of_volumes_do_not_affect_other_patients_under_privacy(tmp_path: Path) -> None:
+def test_adding_duplicate_volumes_under_dp_leaves_split_of_other_patients_unchanged(
+    tmp_path: Path,
+) -> None:
     results = []
     for copies in (0, 3):
         catalogue = list_with_copies(tmp_path, copies, at_site=True, independent_patients=True)

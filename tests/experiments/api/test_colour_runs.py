@@ -60,7 +60,7 @@ def test_grey_model_converts_colour_arrays_as_it_converts_files(tmp_path: Path) 
 
 
 @pytest.mark.slow
-def test_own_network_gets_normalised_colour_tensors_unchanged(tmp_path: Path) -> None:
+def test_user_supplied_network_gets_normalised_colour_tensors_unchanged(tmp_path: Path) -> None:
     mean = torch.tensor([0.6, 0.5, 0.3])[:, None, None]
     images = (torch.tensor(make_colour_images(80)).permute(0, 3, 1, 2) / 255 - mean) / 0.2
     labels = torch.arange(80) % 2
@@ -112,14 +112,14 @@ def test_network_with_one_input_channel_is_refused_for_colour_images(tmp_path: P
 
 
 @pytest.mark.slow
-def test_private_run_does_not_choose_colour_from_the_patients(tmp_path: Path) -> None:
+def test_dp_run_on_colour_images_requires_explicit_colour_setting(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError) as raised:
         run_on_colour_folder(tmp_path, method="gossip_lda", privacy={"epsilon": 8})
     assert raised.value.where == "data.colour"
 
 
 @pytest.mark.parametrize(("before", "after"), [(1, 3), (3, 1)])
-def test_weights_for_other_channels_keep_the_outputs_for_grey_images(
+def test_converting_weights_between_grey_and_rgb_keeps_outputs_for_grey_images(
     tmp_path: Path, before: int, after: int
 ) -> None:
     source = build_model(ModelSpec(image_channels=before), 2, seed=1).to_module()

@@ -32,7 +32,7 @@ def run_with(test: object, out: Path) -> p2pftl.Run:
     ],
     ids=["common", "by site"],
 )
-def test_given_test_set_replaces_the_drawn_one(
+def test_user_supplied_test_set_replaces_random_test_split(
     tmp_path: Path, test: object, is_within_sites: bool
 ) -> None:
     run = run_with(test, tmp_path / "run")

@@ -25,7 +25,9 @@ from tests.support.experiments.trained_models import SMALL_DETECTOR, train, writ
 
 
 @pytest.mark.slow
-def test_picture_detector_with_hu_window_predicts_and_scores_series(tmp_path: Path) -> None:
+def test_detector_trained_on_2d_images_with_hu_window_handles_whole_ct_scans(
+    tmp_path: Path,
+) -> None:
     data = write_coco(tmp_path) | {"hu_window": [-300, 1400]}
     run = train(tmp_path / "run", data, task=SMALL_DETECTOR)
     model = load_model(run.path / "models/ct-01.safetensors")
@@ -53,7 +55,7 @@ def test_picture_detector_with_hu_window_predicts_and_scores_series(tmp_path: Pa
     assert "Whole scans" in render_evaluation_report(document)
 
 
-def test_evaluating_picture_detector_on_series_asks_for_hu_window(
+def test_evaluating_png_trained_detector_on_ct_scans_asks_for_hu_window(
     detector: p2pftl.Run, tmp_path: Path
 ) -> None:
     table = write_box_table(tmp_path, [scan_spheres(1, PLANTED[:1], 4)])
@@ -62,7 +64,9 @@ def test_evaluating_picture_detector_on_series_asks_for_hu_window(
 
 
 @pytest.mark.slow
-def test_starter_learns_from_series_and_chooses_threshold_on_scans(tmp_path: Path) -> None:
+def test_generated_detection_config_learns_from_ct_scans_and_sets_per_scan_threshold(
+    tmp_path: Path,
+) -> None:
     spheres = np.random.default_rng(0).uniform((-18, 22, -90, 12), (52, 92, -50, 18), (10, 4))
     write_box_table(tmp_path / "ct", [scan_spheres(k, [one], 16) for k, one in enumerate(spheres)])
     starter = write_starter_scenario(str(tmp_path / "scans"), data=tmp_path / "ct")

@@ -41,7 +41,7 @@ def run_private(folder: Path, data_seed: int, count: int, **changes: Any) -> Pat
 
 @pytest.mark.slow
 @pytest.mark.parametrize("secure_aggregation", [{}, None])
-def test_public_model_file_is_identical_for_other_patients_with_same_total(
+def test_published_dp_model_depends_on_patients_only_through_noisy_aggregate(
     secure_aggregation: object, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The second run has other images in every split, but sends the releases of the first."""
@@ -69,7 +69,7 @@ def test_public_model_file_is_identical_for_other_patients_with_same_total(
 
 
 @pytest.mark.slow
-def test_exported_public_model_states_guarantee_and_predicts_new_images(tmp_path: Path) -> None:
+def test_exported_dp_model_states_privacy_guarantee_and_predicts_new_images(tmp_path: Path) -> None:
     run = run_private(tmp_path, 1, 200, secure_aggregation={})
     result = nodes.p2pftl(
         tmp_path, "export", run, "--public", "--format=safetensors", "--out=paper"
@@ -87,7 +87,9 @@ def test_exported_public_model_states_guarantee_and_predicts_new_images(tmp_path
     assert np.mean([Path(row[0]).parent.name in row[1:] for row in rows[1:]]) > 0.8
 
 
-def test_public_export_never_falls_back_to_model_of_a_site(tmp_path: Path) -> None:
+def test_export_of_missing_public_model_fails_instead_of_using_a_sites_model(
+    tmp_path: Path,
+) -> None:
     (tmp_path / "models").mkdir()
     (tmp_path / "models/ct-01.safetensors").touch()
     for path in (".", "models/ct-01.safetensors"):
@@ -97,7 +99,7 @@ def test_public_export_never_falls_back_to_model_of_a_site(tmp_path: Path) -> No
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("test_share", "warns"), [(0.1, True), (0.4, False)])
-def test_private_auroc_is_in_card_and_plan_warns_of_few_test_patients(
+def test_dp_auroc_is_in_model_card_and_planning_warns_of_small_test_set(
     test_share: float, warns: bool, tmp_path: Path
 ) -> None:
     data = {"use": "images", "path": "data", "size": 32, "test": test_share}
@@ -124,7 +126,7 @@ def test_private_auroc_is_in_card_and_plan_warns_of_few_test_patients(
         {"privacy": {"epsilon": 3, "evaluate": True, "unit": "image"}},
     ],
 )
-def test_private_auroc_is_refused_where_it_cannot_be_measured(
+def test_dp_auroc_evaluation_is_refused_with_incompatible_settings(
     changes: dict[str, Any], tmp_path: Path
 ) -> None:
     valid = {"privacy": {"epsilon": 3, "evaluate": True}, "secure_aggregation": {}}

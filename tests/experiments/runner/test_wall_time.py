@@ -13,14 +13,14 @@ from tests.support.scenario.scenario_files import write
 SCENARIOS = Path(__file__).parents[3] / "scenarios"
 
 
-def test_call_cost_separates_fixed_time_from_time_per_image() -> None:
+def test_run_time_model_separates_fixed_time_from_time_per_image() -> None:
     assert LinearTimeModel.from_timings((8, 5.0), (40, 21.0)) == LinearTimeModel(1.0, 0.5)
     assert LinearTimeModel.from_timings((8, 4.0), (8, 4.0)) == LinearTimeModel(0.0, 0.5)
     assert LinearTimeModel.from_timings((0, 2.0), (0, 2.0)) == LinearTimeModel(2.0, 0.0)
 
 
 @pytest.mark.parametrize(("cores", "twins_per_core"), [(1, 4), (2, 2), (16, 1)])
-def test_estimate_counts_steps_evaluations_baseline_and_cores(
+def test_run_time_estimate_accounts_for_steps_evaluations_baseline_and_cores(
     tmp_path: Path, cores: int, twins_per_core: int
 ) -> None:
     settings = {"training": {"steps": 3, "batch": 1}, "evaluate": {"every": 4}}
@@ -34,7 +34,7 @@ def test_estimate_counts_steps_evaluations_baseline_and_cores(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["detection", "multilabel", "regression", "segmentation"])
-def test_timing_trial_trains_and_scores_each_task(name: str) -> None:
+def test_run_time_benchmark_measures_training_and_evaluation_for_each_task(name: str) -> None:
     plan = compile_plan(load_scenario(SCENARIOS / f"{name}.yaml", []))
     costs = TimingTrial(plan).measure_round(0)
     assert costs.training.predict_seconds(100) > 0

@@ -56,7 +56,9 @@ def play_round(twin: Any) -> None:
 
 
 @pytest.mark.parametrize("algorithm", EXAMPLES)
-def test_twin_restored_after_crash_trains_the_same_model(algorithm: str, tmp_path: Path) -> None:
+def test_twin_with_stateful_algorithm_trains_same_model_after_crash_recovery(
+    algorithm: str, tmp_path: Path
+) -> None:
     scenario = write_textbook_scenario(tmp_path, algorithm=algorithm)
     original = build_twin(scenario)
     play_round(original)
@@ -70,7 +72,7 @@ def test_twin_restored_after_crash_trains_the_same_model(algorithm: str, tmp_pat
 
 @pytest.mark.slow
 @pytest.mark.parametrize("algorithm", EXAMPLES)
-def test_resumed_run_equals_uninterrupted_run(
+def test_resumed_run_with_custom_algorithm_equals_uninterrupted_run(
     algorithm: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     scenario = write_textbook_scenario(tmp_path, algorithm=algorithm, method="gossip", rounds=5)
@@ -89,7 +91,7 @@ def test_resumed_run_equals_uninterrupted_run(
 
 
 @pytest.mark.parametrize("method", ["fedavg", "gossip"])
-def test_messages_hold_declared_values_but_nothing_private(
+def test_custom_algorithm_sends_declared_values_but_no_local_state_or_personal_head(
     method: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     scenario = write_algorithm(
@@ -118,7 +120,7 @@ def test_messages_hold_declared_values_but_nothing_private(
     assert sent & {111, 222, 333, 444} == {444}
 
 
-def test_algorithm_cannot_opt_out_of_the_refusal_under_dp_sgd(tmp_path: Path) -> None:
+def test_custom_algorithm_cannot_bypass_its_ban_under_dp_sgd(tmp_path: Path) -> None:
     lines = "requires = ()", "def find_conflicts(self, s): return ()", "def after_step(s, c): pass"
     with pytest.raises(ScenarioError) as raised:
         load_scenario(write_algorithm(tmp_path, *lines, privacy={"epsilon": 8}))
@@ -129,13 +131,15 @@ def test_algorithm_cannot_opt_out_of_the_refusal_under_dp_sgd(tmp_path: Path) ->
     "changes",
     [{"method": "gossip_lda"}, {"method": "def_kt"}, {"method": "gossip", "aggregator": "median"}],
 )
-def test_method_that_cannot_run_the_algorithm_is_refused(changes: Any, tmp_path: Path) -> None:
+def test_custom_algorithm_is_refused_with_incompatible_federated_method(
+    changes: Any, tmp_path: Path
+) -> None:
     with pytest.raises(ScenarioError) as raised:
         load_scenario(write_textbook_scenario(tmp_path, algorithm="feddyn:FedDyn", **changes))
     assert raised.value.code == codes.CONFLICTING_SETTINGS
 
 
-def test_baselines_do_not_inherit_the_algorithm(tmp_path: Path) -> None:
+def test_baseline_methods_do_not_inherit_custom_training_algorithm(tmp_path: Path) -> None:
     scenario = write_textbook_scenario(tmp_path, algorithm="moon:Moon")
     for method in ("fedavg", "fedprox", "gossip", "local"):
         assert load_scenario(scenario, method=method).algorithm is None
@@ -163,7 +167,7 @@ SENDS_PAIR = "sends = {'pair': SentValue('two numbers', (2,))}"
         (["def after_merge(self, context): list(context.iterate_batches())"], "not available"),
     ],
 )
-def test_mistake_in_algorithm_gets_a_clear_error(
+def test_mistake_in_custom_training_algorithm_gets_a_clear_error(
     lines: list[str], hint: str, tmp_path: Path
 ) -> None:
     with pytest.raises(P2pftlError, match=hint) as raised:
@@ -172,17 +176,21 @@ def test_mistake_in_algorithm_gets_a_clear_error(
 
 
 @pytest.mark.parametrize("codec", ["half", "int8"])
-def test_lossy_codec_is_refused_for_sent_value_with_own_shape(codec: str, tmp_path: Path) -> None:
+def test_lossy_compression_is_refused_if_algorithm_sends_custom_shaped_tensor(
+    codec: str, tmp_path: Path
+) -> None:
     with pytest.raises(ScenarioError, match=r"E128.*codec"):
         load_scenario(write_algorithm(tmp_path, SENDS_PAIR, AFTER + "pass", codec=codec))
 
 
-def test_assignment_to_context_parameters_raises_instead_of_being_lost(tmp_path: Path) -> None:
+def test_assigning_to_parameter_dict_in_algorithm_hook_raises_type_error(tmp_path: Path) -> None:
     with pytest.raises(TypeError):
         play_round(build_twin(write_algorithm(tmp_path, AFTER + "context.parameters['w'] = 0")))
 
 
-def test_zero_grad_and_assignments_to_grad_and_data_work_as_in_pytorch(tmp_path: Path) -> None:
+def test_zero_grad_and_assigning_grad_or_data_in_algorithm_hooks_work_as_in_pytorch(
+    tmp_path: Path,
+) -> None:
     scenario = write_algorithm(
         tmp_path / "mine",
         "def before_step(self, context):",
@@ -215,7 +223,9 @@ class ClassCounts(LocalAlgorithm):
 
 
 @pytest.mark.slow
-def test_python_api_runs_policy_objects_and_records_them(tmp_path: Path) -> None:
+def test_python_api_accepts_objects_as_settings_and_saves_them_in_run_config(
+    tmp_path: Path,
+) -> None:
     scenario = write_textbook_scenario(tmp_path)
     crash = Crash("ct-02", 6.0, 0.5)
     p2pftl.run(

@@ -157,7 +157,9 @@ CASES: dict[str, tuple[dict[str, Any], Callable[..., list[Weights]]]] = {
 
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.slow_after_first
-def test_run_equals_plain_pytorch_loop_after_three_rounds(case: str, tmp_path: Path) -> None:
+def test_federated_algorithms_equal_reference_pytorch_loops_after_three_rounds(
+    case: str, tmp_path: Path
+) -> None:
     settings, run_reference = CASES[case]
     scenario = write_textbook_scenario(tmp_path, **settings)
     start, clients = read_inputs(scenario)
@@ -169,7 +171,9 @@ def test_run_equals_plain_pytorch_loop_after_three_rounds(case: str, tmp_path: P
 
 
 @pytest.mark.parametrize("case", ["scaffold", "feddyn"])
-def test_server_state_covers_twins_that_are_not_sampled(case: str, tmp_path: Path) -> None:
+def test_scaffold_and_feddyn_match_reference_for_twin_left_out_of_sampling(
+    case: str, tmp_path: Path
+) -> None:
     settings, run_reference = CASES[case]
     schedule = [(0, 1), (1, 2), (0, 3), (1, 3)]
     scenario = write_textbook_scenario(tmp_path, **settings)
@@ -200,7 +204,9 @@ def test_server_state_covers_twins_that_are_not_sampled(case: str, tmp_path: Pat
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", ["scaffold", "feddyn"])
-def test_run_with_sampling_equals_plain_pytorch_loop(case: str, tmp_path: Path) -> None:
+def test_scaffold_and_feddyn_with_client_sampling_equal_reference_pytorch_loops(
+    case: str, tmp_path: Path
+) -> None:
     settings, run_reference = CASES[case]
     scenario = write_textbook_scenario(tmp_path, **settings, cloud={"fraction": 0.5})
     start, clients = read_inputs(scenario)

@@ -45,7 +45,7 @@ def test_compact_network_loads_bundled_weights_by_name(embedding: Embedding) -> 
             np.testing.assert_array_equal(state[name], tensor)
 
 
-def test_pinned_model_keeps_name_and_has_hash_from_model_card() -> None:
+def test_bundled_weights_keep_their_name_and_match_hash_in_model_card() -> None:
     pinned = pin_model(ModelSpec(weights=NAME))
     assert pinned.weights == NAME
     assert f"`{pinned.sha256}`" in (ROOT / "docs/reference/model-card.md").read_text()

@@ -23,7 +23,9 @@ def sum_patients(patients: int, offset: float = 0.0, *, swapped: bool = False) -
 @pytest.mark.parametrize("patients", [0, 3, 2000])
 @pytest.mark.parametrize("offset", [0.0, 1e6])
 @pytest.mark.parametrize("noise", [0.3, 20.0])
-def test_honest_totals_are_accepted(patients: int, offset: float, noise: float) -> None:
+def test_plausibility_check_accepts_honest_dp_sums_of_class_statistics(
+    patients: int, offset: float, noise: float
+) -> None:
     clipped = sum_patients(patients, offset)
     generator = np.random.default_rng(2)
     for _ in range(50):
@@ -42,13 +44,15 @@ def test_honest_totals_are_accepted(patients: int, offset: float, noise: float) 
         (5, np.nan, "finite"),
     ],
 )
-def test_each_kind_of_damage_makes_total_impossible(index: int, change: float, word: str) -> None:
+def test_plausibility_check_names_each_corruption_of_dp_class_statistics(
+    index: int, change: float, word: str
+) -> None:
     total = make_release(sum_patients(360), 2.0, np.random.default_rng(2))
     total[index] += change
     assert word in explain_invalid_sum(total, 2, AXES, [4.0])
 
 
-def test_swapped_labels_are_not_detected() -> None:
+def test_plausibility_check_of_dp_class_statistics_misses_swapped_labels() -> None:
     clipped = sum_patients(240) + sum_patients(120, swapped=True)
     total = make_release(clipped, 2.0, np.random.default_rng(2))
     assert not explain_invalid_sum(total, 2, AXES, [4.0])

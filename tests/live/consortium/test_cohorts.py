@@ -23,7 +23,9 @@ def run_site_command(folder: Path, *words: str) -> Result:
 
 
 @pytest.mark.parametrize("remedy", ["reuse", "other folder", "reuse after upgrade"])
-def test_next_experiment_reads_earlier_folder_only_after_reuse(tmp_path: Path, remedy: str) -> None:
+def test_new_experiment_needs_permission_to_reuse_data_folder_of_earlier_one(
+    tmp_path: Path, remedy: str
+) -> None:
     init(tmp_path, "--allow-non-private")
     run(tmp_path)
     if remedy == "reuse after upgrade":
@@ -41,7 +43,7 @@ def test_next_experiment_reads_earlier_folder_only_after_reuse(tmp_path: Path, r
     assert run_site_command(tmp_path, "check", "lung.federation").exit_code == 0
 
 
-def test_unrelated_federation_cannot_start_on_earlier_folder(tmp_path: Path) -> None:
+def test_new_federation_cannot_start_on_data_folder_of_unrelated_experiment(tmp_path: Path) -> None:
     init(tmp_path, "--allow-non-private")
     run(tmp_path)
     head = read_fingerprint(federate(tmp_path, sites="north", topology=ALONE, name="head"))
@@ -50,7 +52,9 @@ def test_unrelated_federation_cannot_start_on_earlier_folder(tmp_path: Path) -> 
     assert read_error(result).startswith(codes.INVALID_SITE)
 
 
-def test_pull_for_proposal_fills_only_its_cohort_and_runs_none_of_its_code(tmp_path: Path) -> None:
+def test_pacs_download_for_unapproved_experiment_is_isolated_and_runs_no_custom_code(
+    tmp_path: Path,
+) -> None:
     init(tmp_path, "--allow-non-private")
     data = {"use": "dicom", "classes": ["a", "b"], "size": 16}
     archive = FakeArchive(None)

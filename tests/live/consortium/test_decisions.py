@@ -80,7 +80,7 @@ def read_end_at_south(folder: Path) -> date:
     return read_end_date(folder / "south/site", get_present(folder, "south").terms)
 
 
-def test_later_end_date_applies_only_after_operator_approves(joined: Path) -> None:
+def test_experiment_extension_applies_only_after_site_operator_approves(joined: Path) -> None:
     terms = get_present(joined, "south").terms
     assert read_error(prolong(joined, 200, site="south")).startswith(codes.NOT_A_MEMBER)
     assert read_error(prolong(joined, 10)).startswith(codes.INVALID_OPTIONS)
@@ -96,7 +96,7 @@ def test_later_end_date_applies_only_after_operator_approves(joined: Path) -> No
 
 
 @pytest.mark.slow
-def test_prolonging_resumes_replaced_experiment_without_removed_member(joined: Path) -> None:
+def test_extending_superseded_experiment_resumes_it_without_removed_site(joined: Path) -> None:
     approve_everywhere(joined, propose(joined))
     p2pftl(joined, "federate", "--update=lung.federation", "--remove=west", "--site=north/site")
     for name in ("lung", "next", "lung"):
@@ -108,7 +108,7 @@ def test_prolonging_resumes_replaced_experiment_without_removed_member(joined: P
         assert set(present.load_members().cards) == {"north", "south"}
 
 
-def test_declined_proposal_cannot_be_approved_but_the_next_one_can(joined: Path) -> None:
+def test_declined_experiment_proposal_cannot_be_approved_but_the_next_one_can(joined: Path) -> None:
     fingerprint = propose(joined)
     deliver_proposal(joined)
     assert p2pftl(joined / "south", "site", "decline", "--experiment=next").exit_code == 0
@@ -116,14 +116,16 @@ def test_declined_proposal_cannot_be_approved_but_the_next_one_can(joined: Path)
     approve_everywhere(joined, propose(joined))
 
 
-def test_site_that_declined_model_exchange_starts_no_twin(joined: Path) -> None:
+def test_site_that_declined_experiment_does_not_start_its_twin(joined: Path) -> None:
     assert p2pftl(joined / "south", "site", "decline", "--yes").exit_code == 0
     options = "--executor=local", "--time-limit=20s"
     assert p2pftl(joined / "south", "run", "../lung.federation", *options).exit_code == 0
     assert not list(joined.glob("south/site/lung-*/outbox"))
 
 
-def test_member_cannot_decline_for_another_site_or_close_roster(tmp_path: Path) -> None:
+def test_site_cannot_forge_another_sites_opt_out_or_exclude_it_from_aggregation(
+    tmp_path: Path,
+) -> None:
     sites = Sites.create(tmp_path, ["north", "south", "west"])
     board = sites.make_transport("north").board
 
@@ -142,14 +144,16 @@ def test_member_cannot_decline_for_another_site_or_close_roster(tmp_path: Path) 
     assert is_accepted("west", FINGERPRINT)
 
 
-def test_decline_in_script_needs_yes_or_experiment_name(joined: Path) -> None:
+def test_declining_experiment_from_script_requires_yes_flag_or_experiment_name(
+    joined: Path,
+) -> None:
     result = p2pftl(joined / "south", "site", "decline", typed="yes")
     assert read_error(result).startswith(codes.NO_CONSENT)
     assert not get_present(joined, "south").decisions.is_declined
 
 
 @pytest.mark.usefixtures("terminal")
-def test_decline_on_terminal_asks_even_for_named_experiment(joined: Path) -> None:
+def test_declining_experiment_on_terminal_asks_for_confirmation_even_if_named(joined: Path) -> None:
     for typed in ("no", "yes"):
         result = p2pftl(joined / "south", "site", "decline", "--experiment=lung", typed=typed)
         assert "experiment lung" in result.stderr
@@ -157,7 +161,9 @@ def test_decline_on_terminal_asks_even_for_named_experiment(joined: Path) -> Non
 
 
 @pytest.mark.parametrize("option", ["--experiment=lung", "--yes"])
-def test_decline_refuses_only_pending_prolongation(joined: Path, option: str) -> None:
+def test_declining_proposed_extension_keeps_site_in_current_experiment(
+    joined: Path, option: str
+) -> None:
     south = joined / "south"
     agreed = read_end_at_south(joined)
     prolong(joined, 180)
@@ -171,7 +177,7 @@ def test_decline_refuses_only_pending_prolongation(joined: Path, option: str) ->
     approve_everywhere(joined, read_fingerprint(prolong(joined, 181)))
 
 
-def test_proposed_or_approved_end_date_is_not_proposed_again(joined: Path) -> None:
+def test_proposing_same_experiment_end_date_twice_is_refused(joined: Path) -> None:
     fingerprint = read_fingerprint(prolong(joined, 180))
     assert read_error(prolong(joined, 180)).startswith(codes.INVALID_OPTIONS)
     approve_everywhere(joined, fingerprint)
@@ -179,7 +185,7 @@ def test_proposed_or_approved_end_date_is_not_proposed_again(joined: Path) -> No
     assert not get_store(joined, "north").is_pending()
 
 
-def test_declined_proposal_is_no_longer_called_proposed(joined: Path) -> None:
+def test_error_message_describes_declined_experiment_as_declined_not_proposed(joined: Path) -> None:
     propose(joined)
     deliver_proposal(joined)
     p2pftl(joined / "south", "site", "decline", "--experiment=next")
@@ -209,7 +215,7 @@ def test_site_is_not_told_to_approve_experiment_that_it_declined(joined: Path) -
 
 
 @pytest.mark.usefixtures("terminal")
-def test_roster_closes_only_without_the_confirmed_sites(
+def test_organiser_excludes_absent_sites_from_aggregation_only_as_confirmed(
     joined: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def try_closing(typed: str) -> tuple[str, ...]:
@@ -230,7 +236,9 @@ def test_roster_closes_only_without_the_confirmed_sites(
     assert try_closing("yes") == ("west",)
 
 
-def test_approval_warns_only_if_open_sum_needs_this_site(sites_folder: Path) -> None:
+def test_approving_new_experiment_warns_only_if_ongoing_aggregation_needs_the_site(
+    sites_folder: Path,
+) -> None:
     make(sites_folder, live={"new_studies": 20})
     agree(sites_folder, "north")
     propose(sites_folder)
@@ -244,7 +252,9 @@ def test_approval_warns_only_if_open_sum_needs_this_site(sites_folder: Path) -> 
         assert ("open sum" in shown) == ("ct-01" in roster)
 
 
-def test_approval_counts_series_that_will_stay_unanswered(sites_folder: Path) -> None:
+def test_approving_new_experiment_reports_scans_still_awaiting_a_prediction(
+    sites_folder: Path,
+) -> None:
     pacs = {"callers": ["PACS"], "answers": {"to": "PACS@127.0.0.1:104"}}
     edit(sites_folder, twins={"ct-01": {"scanner": {"station": "CT01"}}}, pacs=pacs)
     p2pftl(sites_folder / "north", "site", "card")

@@ -70,7 +70,7 @@ def test_new_experiment_starts_without_series_labels_or_model(site: Path) -> Non
         assert list_labels(bench.store) == []
 
 
-def test_model_answers_only_series_that_its_own_experiment_selects(site: Path) -> None:
+def test_model_predicts_only_on_scans_selected_by_its_own_experiment(site: Path) -> None:
     with open_bench(site, HEAD, experiment="head", answers=ANSWERS) as bench:
         bench.receive(make_series("C", 2, BodyPartExamined="HEAD")[:2])
         bench.work()
@@ -84,7 +84,7 @@ def test_model_answers_only_series_that_its_own_experiment_selects(site: Path) -
 @pytest.mark.parametrize(
     ("file", "labels"), [("labels.csv", ["Lung nodule"]), ("heads.csv", ["Lung nodule", "healthy"])]
 )
-def test_lines_left_in_label_table_do_not_label_next_experiment(
+def test_old_rows_in_label_table_do_not_label_scans_of_next_experiment(
     site: Path, file: str, labels: list[str]
 ) -> None:
     with open_bench(site, HEAD, experiment="head", labels=site / file) as bench:
@@ -96,7 +96,7 @@ def test_lines_left_in_label_table_do_not_label_next_experiment(
         assert any("site reuse" in line for line in bench.lines) == (file == "labels.csv")
 
 
-def test_reused_cohort_is_selected_again_and_not_answered(site: Path) -> None:
+def test_scans_reused_in_new_experiment_are_refiltered_and_get_no_predictions(site: Path) -> None:
     table = site / "labels.csv"
     with open_bench(site, HEAD, experiment="head", labels=table, answers=ANSWERS) as bench:
         assert reuse_received_studies(bench.store, "chest", HEAD) == []
@@ -107,7 +107,9 @@ def test_reused_cohort_is_selected_again_and_not_answered(site: Path) -> None:
         assert list_labels(store) == ["healthy"]
 
 
-def test_reuse_leaves_out_other_classes_and_refuses_new_text_conditions(site: Path) -> None:
+def test_reusing_scans_drops_labels_of_unknown_classes_and_refuses_new_text_filters(
+    site: Path,
+) -> None:
     with closing(StudyStore(site, KEY, "next")) as store:
         venous = replace(SOURCE, series=SeriesChoice(phase="venous"))
         with pytest.raises(P2pftlError, match=codes.INVALID_OPTIONS):
@@ -117,7 +119,7 @@ def test_reuse_leaves_out_other_classes_and_refuses_new_text_conditions(site: Pa
 
 
 @pytest.mark.parametrize(("pattern", "reused"), [("liver", 1), ("liver|lesion", 0)])
-def test_masks_are_reused_only_on_request_and_for_same_structures(
+def test_segmentation_masks_carry_to_new_experiment_only_on_request_for_same_organs(
     tmp_path: Path, pattern: str, reused: int
 ) -> None:
     images = make_series()
@@ -134,7 +136,7 @@ def test_masks_are_reused_only_on_request_and_for_same_structures(
         assert len(select_series(bench.store, TWIN, by_mask=True)) == reused
 
 
-def test_withdrawal_reaches_all_experiments(site: Path) -> None:
+def test_patient_withdrawal_deletes_their_labels_from_all_experiments(site: Path) -> None:
     with closing(StudyStore(site, KEY, "next")) as store:
         reuse_received_studies(store, "chest", CHEST)
         for patient in "AB":
@@ -144,7 +146,7 @@ def test_withdrawal_reaches_all_experiments(site: Path) -> None:
 
 
 @pytest.mark.parametrize(("joined", "heir"), [(["one"], "one"), (["one", "two"], UNASSIGNED)])
-def test_old_store_is_kept_and_assigned_only_if_its_experiment_is_certain(
+def test_database_migration_keeps_scans_and_assigns_experiment_only_if_unambiguous(
     tmp_path: Path, joined: list[str], heir: str
 ) -> None:
     site = create_site(tmp_path, {"name": "north", "url": "https://north"})

@@ -47,7 +47,7 @@ START_PULL = "INSERT INTO requests VALUES ('series', 'study', 0, this_experiment
         pytest.param({TWIN: LOADED}, True, False, id="declined during the round"),
     ],
 )
-def test_ledger_releases_no_patient_without_seal_or_after_decline(
+def test_privacy_ledger_blocks_patients_if_cohort_unapproved_or_experiment_declined(
     tmp_path: Path, sealed: dict[str, frozenset[bytes]] | None, is_declined: bool, is_released: bool
 ) -> None:
     site = create_site(tmp_path / "site", {"name": "north", "via": ["south"], "twins": {TWIN: {}}})
@@ -68,7 +68,7 @@ def test_ledger_releases_no_patient_without_seal_or_after_decline(
     assert ledger.charge_privacy_budget(cohort, np.ones(2, np.bool_), b"") == is_released
 
 
-def test_series_that_arrive_or_change_after_seal_stay_out(tmp_path: Path) -> None:
+def test_scans_added_or_relabelled_after_cohort_approval_are_excluded(tmp_path: Path) -> None:
     with closing(StudyStore(tmp_path, KEY)) as store, closing(StudyStore(tmp_path, KEY)) as own:
         link = LiveScannerLink(TWIN, own, read_keys, 1, by_mask=False, batch_patients=2)
         add_series(store, 1, 2, 3)
@@ -85,7 +85,7 @@ def test_series_that_arrive_or_change_after_seal_stay_out(tmp_path: Path) -> Non
         assert len(run_cycle(link)) == 5
 
 
-def test_continuous_release_forms_no_batch_during_pull(tmp_path: Path) -> None:
+def test_continuous_learning_waits_until_pacs_download_finishes(tmp_path: Path) -> None:
     with closing(StudyStore(tmp_path, KEY)) as store, closing(StudyStore(tmp_path, KEY)) as own:
         link = LiveScannerLink(TWIN, own, read_keys, 1, by_mask=False, batch_patients=20)
         store.query(START_PULL)
@@ -97,7 +97,7 @@ def test_continuous_release_forms_no_batch_during_pull(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_seal_is_refused_for_empty_cohort_and_during_pull(tmp_path: Path) -> None:
+def test_cohort_approval_is_refused_if_empty_or_during_pacs_download(tmp_path: Path) -> None:
     init(tmp_path)
     write_pictures(tmp_path / "public", 0, learnable=True, count=100)
     pacs = {"callers": ["PACS"], "listen": f"127.0.0.1:{find_free_port()}"}
@@ -116,7 +116,9 @@ def test_seal_is_refused_for_empty_cohort_and_during_pull(tmp_path: Path) -> Non
 
 
 @pytest.mark.slow
-def test_seal_shows_exactly_the_patients_who_are_then_charged(tmp_path: Path) -> None:
+def test_cohort_approval_counts_exactly_the_patients_whose_privacy_budget_is_spent(
+    tmp_path: Path,
+) -> None:
     north = tmp_path / "north"
     init(tmp_path, "--files-per-patient=1", count=15)
     write_pictures(tmp_path / "public", 0, learnable=True, count=100)
@@ -140,7 +142,7 @@ def test_seal_shows_exactly_the_patients_who_are_then_charged(tmp_path: Path) ->
 
 
 @pytest.mark.slow
-def test_experiment_prolonged_after_its_end_keeps_its_head_at_no_cost(
+def test_extending_ended_experiment_keeps_classifier_and_spends_no_privacy_budget(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     north = tmp_path / "north"
@@ -162,7 +164,7 @@ def test_experiment_prolonged_after_its_end_keeps_its_head_at_no_cost(
     assert "spent up to 3 at" in describe_budget(experiment.site)
 
 
-def test_repeated_pull_replaces_only_the_problems_of_its_own_table(tmp_path: Path) -> None:
+def test_repeated_pacs_download_clears_only_errors_of_its_own_patient_list(tmp_path: Path) -> None:
     with closing(StudyStore(tmp_path, KEY)) as store:
         record_pull_problems(store, "first.csv", ["not found"])
         record_pull_problems(store, "second.csv", ["not found"])

@@ -73,7 +73,7 @@ def make_labelled_series(case: str) -> list[tuple[list[Dataset], str]]:
 
 @pytest.mark.slow_after_first
 @pytest.mark.parametrize("case", EXTRA_SERIES)
-def test_removing_any_patient_changes_private_release_by_at_most_one(
+def test_removing_any_patient_changes_dp_statistics_by_at_most_the_sensitivity(
     tmp_path: Path, case: str
 ) -> None:
     max_samples = 36 if case == "long study" else 1000
@@ -132,7 +132,7 @@ PATIENT = st.tuples(
 
 
 @given(st.dictionaries(st.integers(0, 99), PATIENT, min_size=2, max_size=9), st.binary(max_size=4))
-def test_private_split_bounds_each_patients_effect_and_leaks_no_image(
+def test_dp_data_split_bounds_each_patients_effect_and_keeps_splits_disjoint(
     patients: dict[int, tuple[set[int], int, str]], key: bytes
 ) -> None:
     def release(without: int | None) -> np.ndarray:
@@ -150,13 +150,13 @@ def test_private_split_bounds_each_patients_effect_and_leaks_no_image(
         assert np.linalg.norm(complete - release(without=patient)) <= SENSITIVITY
 
 
-def test_private_split_counts_exact_copy_of_patient_once() -> None:
+def test_dp_data_split_counts_exact_duplicate_of_patient_once() -> None:
     catalogue = make_catalogue({1: ({1, 2}, 0, ""), 2: ({1, 2}, 0, "")})
     shard, _ = split_site_independently(catalogue, b"key", 0.0, 0.0, {})
     assert len(shard.train) == 2
 
 
-def test_private_split_never_tests_on_previously_trained_image() -> None:
+def test_dp_data_split_never_tests_on_image_used_in_earlier_training() -> None:
     _, record = split_site_independently(make_catalogue({1: ({1}, 0, "")}), b"key", 0.0, 0.0, {})
     later = make_catalogue({1: ({2}, 0, ""), 2: ({1}, 0, ""), 3: ({3}, 0, "")})
     shard, _ = split_site_independently(later, b"key", 1.0, 0.0, record)
@@ -164,7 +164,7 @@ def test_private_split_never_tests_on_previously_trained_image() -> None:
     assert [sample.patient for sample in shard.test] == ["3"]
 
 
-def test_ledger_keeps_patient_eligible_when_third_patient_links_to_released_one(
+def test_privacy_ledger_keeps_patient_usable_despite_indirect_link_to_used_patient(
     tmp_path: Path,
 ) -> None:
     def make_cohort(*rows: tuple[int, bytes]) -> Cohort:
@@ -203,7 +203,7 @@ def list_private_samples(folder: Path, data: dict[str, object], **files: str) ->
     return list_site_samples(scenario.data.source, 0)
 
 
-def test_private_volume_is_skipped_regardless_of_scale_of_other_volumes(tmp_path: Path) -> None:
+def test_hounsfield_scale_check_under_dp_judges_each_volume_independently(tmp_path: Path) -> None:
     voxels = np.random.default_rng(0).integers(-100, 200, (24, 24, 12), np.int16)
     voxels[:8] = -1000
     volumes = {"hu": voxels, "shifted": voxels + 1024, "other": voxels.clip(0)}
@@ -222,7 +222,7 @@ def test_private_volume_is_skipped_regardless_of_scale_of_other_volumes(tmp_path
 
 
 @pytest.mark.parametrize("grouping", ["block", "files_per_patient", "manifest"])
-def test_private_patients_who_share_an_image_stay_separate(tmp_path: Path, grouping: str) -> None:
+def test_patients_who_share_an_image_are_not_merged_under_dp(tmp_path: Path, grouping: str) -> None:
     root = tmp_path / "images"
     (root / "a").mkdir(parents=True)
     lines = ["file,label,patient"]

@@ -54,23 +54,27 @@ def read_advice(
     )
 
 
-def test_no_advice_is_given_while_no_site_has_new_patients(tmp_path: Path) -> None:
+def test_aggregation_status_gives_no_advice_while_no_site_has_new_patients(tmp_path: Path) -> None:
     assert not read_advice(tmp_path, [EMPTY] * 4, absent=("west",))
 
 
-def test_wait_after_first_sum_names_next_sum_and_does_not_suggest_declining(tmp_path: Path) -> None:
+def test_status_in_later_aggregation_names_awaited_site_without_suggesting_opt_out(
+    tmp_path: Path,
+) -> None:
     advice = read_advice(tmp_path, [EMPTY, READY, READY, READY])
     assert "next sum waits for north" in advice
     assert "decline" not in advice
 
 
-def test_absent_site_is_marked_if_it_has_sealed(tmp_path: Path) -> None:
+def test_aggregation_status_shows_whether_absent_site_has_approved_its_cohort(
+    tmp_path: Path,
+) -> None:
     advice = read_advice(tmp_path, [READY, READY, UNSEALED, READY], absent=("east", "west"))
     assert "east (absent), west (absent, but has sealed" in advice
 
 
 @pytest.mark.parametrize("state", ["alone", "waiting", "idle"])
-def test_cut_off_site_reports_wait_without_calling_it_free(
+def test_disconnected_site_reports_waiting_without_claiming_zero_privacy_cost(
     tmp_path: Path, state: TwinState
 ) -> None:
     own = READY.model_copy(update={"state": state})
@@ -79,5 +83,7 @@ def test_cut_off_site_reports_wait_without_calling_it_free(
     assert "costs no budget" not in advice
 
 
-def test_too_few_sites_are_reported_even_without_new_patients(tmp_path: Path) -> None:
+def test_too_few_sites_for_aggregation_are_reported_even_without_new_patients(
+    tmp_path: Path,
+) -> None:
     assert "Too few sites" in read_advice(tmp_path, [EMPTY] * 4, declined=("south", "west"))

@@ -24,7 +24,7 @@ PATIENT_IDS = ("ANONYMOUS", "ANONYMOUS", "", *(f"P{number}" for number in range(
 @pytest.mark.slow
 @pytest.mark.parametrize("origin", ["scanner", "table"])
 @pytest.mark.parametrize("is_declared", [False, True])
-def test_studies_without_patient_id_stay_out_of_private_release_unless_declared(
+def test_scans_without_patient_id_are_excluded_under_dp_unless_declared_distinct(
     tmp_path: Path, origin: str, is_declared: bool
 ) -> None:
     images = [make_series(study=k, PatientID=name)[2] for k, name in enumerate(PATIENT_IDS)]

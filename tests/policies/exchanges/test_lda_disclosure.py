@@ -30,7 +30,7 @@ def draw_growing_studies(name: str, round: int) -> Cohort:
 
 @pytest.mark.parametrize("secure_aggregation", [None, SecureAggregation()])
 @pytest.mark.slow
-def test_peer_weights_change_no_statistics_losses_or_traffic(
+def test_personalised_peer_weights_do_not_affect_what_sites_send(
     tmp_path: Path, secure_aggregation: Any
 ) -> None:
     """Every round ends a cycle, so a site head could select the next round's key slices."""
@@ -68,14 +68,14 @@ def release_targets(ledger: SimulatedLedger, targets: np.ndarray) -> np.ndarray:
     ("odd", "count", "is_sent"),
     [([1, 0], 2, False), ([1, 0], 3, True), ([1, np.nan], 9, False), ([1, np.nan], 10, True)],
 )
-def test_subtracting_two_labels_cannot_isolate_a_few_patients(
+def test_patients_are_withheld_if_differencing_label_statistics_would_expose_them(
     odd: list[float], count: int, is_sent: bool
 ) -> None:
     targets = np.array([[0, 0], [1, 1]] * 15 + [odd] * count, float)
     assert release_targets(SimulatedLedger(), targets).tolist() == [True] * 30 + [is_sent] * count
 
 
-def test_corrected_value_removes_a_whole_group_from_the_next_record() -> None:
+def test_correcting_one_target_withholds_whole_patient_group_from_next_statistics() -> None:
     ledger = SimulatedLedger()
     values = np.linspace(2, 9, 40)[:, None]
     assert release_targets(ledger, values).all()
@@ -85,6 +85,6 @@ def test_corrected_value_removes_a_whole_group_from_the_next_record() -> None:
     assert is_sent.sum() == 30
 
 
-def test_only_patient_with_a_nonzero_value_is_withheld() -> None:
+def test_only_patient_with_nonzero_target_is_withheld_from_shared_statistics() -> None:
     values = np.append(np.zeros(20), 350.0)[:, None]
     assert release_targets(SimulatedLedger(), values).tolist() == [True] * 20 + [False]

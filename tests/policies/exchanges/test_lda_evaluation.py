@@ -122,7 +122,7 @@ def charges(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 
 @pytest.mark.parametrize("consenting", [NAMES, NAMES[2:], ()])
-def test_histogram_counts_and_charges_only_consenting_sites_and_has_full_noise(
+def test_dp_score_histogram_uses_only_consenting_sites_but_keeps_full_noise(
     consenting: tuple[str, ...], charges: list[int], tmp_path: Path
 ) -> None:
     outcome = simulate(replace(make_sites(5), consenting=consenting), tmp_path)
@@ -141,7 +141,7 @@ def test_histogram_counts_and_charges_only_consenting_sites_and_has_full_noise(
     assert len(charges) == PATIENTS * (4 + len(consenting))
 
 
-def test_messages_do_not_show_whether_sites_have_test_patients(tmp_path: Path) -> None:
+def test_message_sizes_do_not_reveal_whether_sites_have_test_patients(tmp_path: Path) -> None:
     def list_messages(test_patients: int) -> list[object]:
         conduct(replace(make_sites(), test_patients=test_patients), wire := Wire(), tmp_path)
         messages: list[Any] = wire.messages
@@ -150,7 +150,7 @@ def test_messages_do_not_show_whether_sites_have_test_patients(tmp_path: Path) -
     assert list_messages(0) == list_messages(PATIENTS)
 
 
-def test_histogram_is_not_sent_unless_ledger_has_charged_it(
+def test_score_histogram_is_not_sent_unless_privacy_budget_was_charged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def count_large_messages() -> int:
@@ -172,7 +172,7 @@ def test_histogram_is_not_sent_unless_ledger_has_charged_it(
 @pytest.mark.parametrize("step", range(12))
 @pytest.mark.parametrize("twin", ["ct-01", "ct-04"])
 @pytest.mark.slow_after_first
-def test_crash_during_either_sum_releases_each_patient_once(
+def test_crash_during_secure_aggregation_spends_each_patients_privacy_budget_once(
     step: int, twin: str, charges: list[int], tmp_path: Path
 ) -> None:
     undisturbed = simulate(make_sites(), tmp_path / "undisturbed")
@@ -185,7 +185,7 @@ def test_crash_during_either_sum_releases_each_patient_once(
 
 
 @pytest.mark.parametrize("attack", ["withholds", "alters"])
-def test_root_that_withholds_or_alters_first_total_cannot_unmask_second_sum(
+def test_aggregator_that_withholds_or_alters_first_secure_sum_cannot_unmask_second(
     attack: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise the statistics of ct-04 would be readable, with only its share of the noise."""
@@ -209,7 +209,7 @@ def test_root_that_withholds_or_alters_first_total_cannot_unmask_second_sum(
 
 
 @pytest.mark.parametrize("method", ["compute_batch", "release_test_scores"])
-def test_garbage_in_either_sum_gives_no_scores(
+def test_corrupted_secure_aggregation_input_gives_no_dp_evaluation_scores(
     method: str, charges: list[int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     compute = getattr(PrivateLdaLearner, method)
@@ -228,7 +228,7 @@ def test_garbage_in_either_sum_gives_no_scores(
 
 
 @pytest.mark.slow
-def test_resumed_evaluation_matches_uninterrupted_run(tmp_path: Path) -> None:
+def test_resumed_dp_evaluation_matches_uninterrupted_run(tmp_path: Path) -> None:
     run = make_sites(3)
     resumed = simulate_with_restarts(run, tmp_path / "resumed", 12)
     assert resumed.digest == simulate(run, tmp_path / "whole").digest

@@ -57,14 +57,16 @@ def test_site_with_flipped_labels_ignores_its_peers_and_saves_its_own_head(
 
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.slow
-def test_sites_do_not_credit_peers_for_memorising_their_patients(tmp_path: Path, mode: str) -> None:
+def test_peers_get_low_weights_when_images_carry_no_class_signal(tmp_path: Path, mode: str) -> None:
     sites = run_sites(write_sites(tmp_path, signal=0), **MODES[mode])["peer_weights"]
     assert np.mean([[*site["weights"].values()] for site in sites.values()]) < 0.5
 
 
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.slow
-def test_alike_sites_give_each_other_high_weights(tmp_path: Path, mode: str) -> None:
+def test_sites_with_similar_data_give_each_other_high_peer_weights(
+    tmp_path: Path, mode: str
+) -> None:
     sites = run_sites(write_sites(tmp_path), **MODES[mode])["peer_weights"]
     assert np.min([[*site["weights"].values()] for site in sites.values()]) > 0.7
 
@@ -72,7 +74,7 @@ def test_alike_sites_give_each_other_high_weights(tmp_path: Path, mode: str) -> 
 @pytest.mark.parametrize("mode", ["records", "secure sum"])
 @pytest.mark.parametrize("task", ["multilabel", "regression"])
 @pytest.mark.slow
-def test_labels_and_values_are_learnt_despite_gaps_and_a_flipped_site(
+def test_multilabel_and_regression_learn_despite_missing_targets_and_flipped_site(
     tmp_path: Path, task: str, mode: str
 ) -> None:
     table = write_sites(tmp_path, flipped="west")
@@ -97,7 +99,7 @@ def test_labels_and_values_are_learnt_despite_gaps_and_a_flipped_site(
 )
 @pytest.mark.slow
 @pytest.mark.nightly_after_first
-def test_live_run_of_labels_or_values_matches_the_simulation(
+def test_networked_multilabel_or_regression_run_matches_simulation(
     tmp_path: Path, task: str, mode: str
 ) -> None:
     table = write_sites(tmp_path, flipped="west", patients=30)
@@ -111,7 +113,7 @@ def test_live_run_of_labels_or_values_matches_the_simulation(
     assert live["evaluation"]["benefit"] == simulated["evaluation"]["benefit"]
 
 
-def test_event_log_with_a_head_choice_of_version_0_3_can_be_read(tmp_path: Path) -> None:
+def test_reading_old_event_log_skips_obsolete_event_type(tmp_path: Path) -> None:
     fields = {"t": 0, "twin": "west", "round": 0, "patients": 9}
     old = 0.0, "HeadChosen", fields | {"head": "own"}
     new = 1.0, "PeersWeighted", fields | {"weights": {}, "is_personalised": False}
@@ -134,14 +136,14 @@ def add_targets(table: Path, task: str) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("task", ["multilabel", "regression"])
-def test_privacy_is_refused_for_labels_and_values(tmp_path: Path, task: str) -> None:
+def test_dp_with_lda_is_refused_for_multilabel_and_regression(tmp_path: Path, task: str) -> None:
     table = write_sites(tmp_path, patients=4)
     with pytest.raises(ScenarioError, match="only for classification"):
         run_sites(table, **add_targets(table, task), privacy={"epsilon": 3})
 
 
 @pytest.mark.slow
-def test_averaged_statistics_give_the_same_head_as_their_sum(tmp_path: Path) -> None:
+def test_averaging_and_summing_lda_statistics_give_same_predictions(tmp_path: Path) -> None:
     methods: dict[str, dict[str, Any]] = {
         "gossip_lda": {"exchange": {"head": "shared"}},
         "gossip_exact": {"transfer": "head", "knowledge": "lda"},
@@ -158,7 +160,7 @@ def test_averaged_statistics_give_the_same_head_as_their_sum(tmp_path: Path) -> 
 
 
 @pytest.mark.slow
-def test_forcing_shared_lda_head_gives_all_twins_same_model(tmp_path: Path) -> None:
+def test_disabling_lda_personalisation_gives_all_twins_same_model(tmp_path: Path) -> None:
     summary = run_sites(write_sites(tmp_path, flipped="west"), exchange={"head": "shared"})
     assert len({twin["model"] for twin in summary["twins"].values()}) == 1
     assert summary["evaluation"]["benefit"]["sites"]["west"]["used"][0] < 0.2
@@ -173,7 +175,7 @@ def test_local_lda_head_is_calibrated_despite_few_validation_patients(tmp_path: 
     assert ill - normal > 0.3
 
 
-def test_model_card_warns_if_local_head_was_selected_earlier() -> None:
+def test_model_card_warns_if_classifier_was_personalised_in_an_earlier_round() -> None:
     state = RunState()
     for twin, is_own in (("west", True), ("west", False), ("east", False)):
         state.apply_event(
@@ -185,7 +187,7 @@ def test_model_card_warns_if_local_head_was_selected_earlier() -> None:
     assert [card["caveats"] for card in cards.values()] == [[], [BEST_STAYS_AT_SITE]]
 
 
-def test_compared_heads_of_three_classes_score_like_runs_that_use_them(tmp_path: Path) -> None:
+def test_reported_local_and_shared_classifier_scores_match_separate_runs(tmp_path: Path) -> None:
     table = write_sites(tmp_path, signal=10, patients=36)
     header, *lines = table.read_text().splitlines()
     lines[::3] = [re.sub(",(ill|normal),", ",other,", line) for line in lines[::3]]

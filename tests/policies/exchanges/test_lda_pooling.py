@@ -47,7 +47,7 @@ SETTINGS: dict[str, dict[str, Any]] = {
 @pytest.mark.parametrize("is_sparse", [True, False])
 @pytest.mark.parametrize("setting", SETTINGS)
 @pytest.mark.slow_after_first
-def test_all_sites_choose_key_slices_only_for_a_sparse_finding(
+def test_sites_choose_top_slice_pooling_over_mean_only_for_lesions_in_few_slices(
     tmp_path: Path, setting: str, is_sparse: bool
 ) -> None:
     run = make_study_sites(draw_studies(is_sparse=is_sparse), **SETTINGS[setting])
@@ -60,7 +60,7 @@ def test_all_sites_choose_key_slices_only_for_a_sparse_finding(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("secure_aggregation", [None, SecureAggregation()])
-def test_resumed_run_selects_the_same_key_slices_and_rule(
+def test_resumed_run_with_slice_pooling_choice_equals_uninterrupted_run(
     tmp_path: Path, secure_aggregation: Any
 ) -> None:
     run = make_study_sites(draw_studies(is_sparse=True), secure_aggregation=secure_aggregation)
@@ -69,7 +69,7 @@ def test_resumed_run_selects_the_same_key_slices_and_rule(
 
 
 @pytest.mark.parametrize("secure_aggregation", [None, SecureAggregation()])
-def test_head_is_the_ridge_of_study_means_with_a_reduced_penalty(
+def test_mean_pooled_classifier_equals_ridge_on_scan_means_with_reduced_penalty(
     tmp_path: Path, secure_aggregation: Any
 ) -> None:
     studies = draw_studies(is_sparse=False)
@@ -85,7 +85,7 @@ def test_head_is_the_ridge_of_study_means_with_a_reduced_penalty(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("factor", "is_refused"), [(0.8, False), (0.1, True), (10, True)])
-def test_study_means_may_be_shorter_than_at_other_sites_but_not_of_another_scale(
+def test_site_is_excluded_only_if_its_embedding_scale_differs_greatly_from_peers(
     tmp_path: Path, factor: float, is_refused: bool
 ) -> None:
     studies = draw_studies(is_sparse=False)
@@ -94,7 +94,7 @@ def test_study_means_may_be_shorter_than_at_other_sites_but_not_of_another_scale
     assert ("ct-01" in merge.excluded) == is_refused
 
 
-def test_pooling_choice_ignores_sites_with_invalid_or_missing_losses() -> None:
+def test_slice_pooling_choice_ignores_sites_with_invalid_or_missing_losses() -> None:
     low = np.array([[10, 3], [10, 3]], np.float32)
     high = np.array([[10, 5], [10, 5]], np.float32)
     forged = np.array([[10, -99], [10, -99]], np.float32)
@@ -104,11 +104,11 @@ def test_pooling_choice_ignores_sites_with_invalid_or_missing_losses() -> None:
     assert not compare_pooling_rules([low], [low]).uses_key_slices
 
 
-def test_key_slices_are_chosen_if_neither_rule_makes_errors() -> None:
+def test_top_slice_pooling_is_preferred_to_mean_pooling_if_both_have_zero_loss() -> None:
     flawless = np.array([[10, 0], [10, 0]], np.float32)
     assert compare_pooling_rules([flawless], [flawless]).uses_key_slices
 
 
-def test_consent_text_mentions_single_slices_only_if_key_slices_can_be_sent() -> None:
+def test_consent_text_mentions_single_slices_only_if_top_slice_pooling_is_possible() -> None:
     assert "single slices" in STUDY_POLICY.disclosure
     assert "single slices" not in replace(STUDY_POLICY, compares_pooling=False).disclosure

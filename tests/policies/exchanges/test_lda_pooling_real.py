@@ -124,7 +124,7 @@ def draw_covid_studies(data: Path, generator: np.random.Generator) -> Iterator[S
     [(draw_nodule_studies, 300), (draw_covid_studies, 80), (draw_contrast_studies, 80)],
 )
 @pytest.mark.parametrize(("secure_aggregation", "margin"), [(None, 2), (SecureAggregation(), 4.5)])
-def test_federated_pooling_choice_is_close_to_the_better_rule(
+def test_federated_slice_pooling_choice_nearly_matches_best_pooling_on_real_images(
     real_data: Path,
     tmp_path: Path,
     draw_studies: Any,

@@ -68,7 +68,7 @@ def assert_near_better_rule(scores: list[float], train: list[Study], test: list[
 
 @pytest.mark.slow
 @pytest.mark.parametrize("finding", ["sparse", "diffuse"])
-def test_choice_behind_secure_sum_is_within_two_points_of_the_better_rule(
+def test_slice_pooling_choice_under_secure_aggregation_nearly_matches_best_pooling(
     tmp_path: Path, finding: str
 ) -> None:
     train = draw_studies([finding])
@@ -83,7 +83,7 @@ def test_choice_behind_secure_sum_is_within_two_points_of_the_better_rule(
 @pytest.mark.parametrize("settings", [{}, SECURE], ids=["plain", "secure_sum"])
 @pytest.mark.parametrize("min_patients", [1, 10])
 @pytest.mark.parametrize("second", ["sparse", "diffuse"])
-def test_choice_for_each_label_is_within_two_points_of_the_better_rule(
+def test_slice_pooling_choice_per_label_nearly_matches_best_pooling(
     tmp_path: Path, settings: dict[str, Any], min_patients: int, second: str
 ) -> None:
     splits = draw_studies(["sparse", second]), draw_studies(["sparse", second], 1000, seed=1)
@@ -98,7 +98,7 @@ def test_choice_for_each_label_is_within_two_points_of_the_better_rule(
         assert_near_better_rule(scores, train, test)
 
 
-def test_local_baseline_chooses_a_rule_for_each_label() -> None:
+def test_local_baseline_chooses_slice_pooling_separately_for_each_label() -> None:
     policy = replace(STUDY_POLICY, kind="labels", stores_head=False)
     task: Any = make_study_sites(draw_studies(["sparse", "diffuse"]), policy=policy)("ct-01").task
     data = CurrentData()
@@ -139,7 +139,7 @@ def read_class_sums(total: Any) -> list[Any]:
     ],
     ids=str,
 )
-def test_dropout_neither_shows_in_a_difference_nor_splits_the_choice(
+def test_twin_dropout_leaks_no_statistics_and_sites_still_agree_on_slice_pooling(
     tmp_path: Path, totals: list[Any], incident: Any
 ) -> None:
     settings: dict[str, Any] = {"rounds": 6, "link": Link(latency=0.1), "incidents": [incident]}
@@ -156,7 +156,7 @@ def test_dropout_neither_shows_in_a_difference_nor_splits_the_choice(
 
 
 @pytest.mark.parametrize("single_classes", [(0, 1), (1,)])
-def test_sites_with_single_images_do_not_expose_the_only_site_with_studies(
+def test_secure_aggregation_hides_slice_statistics_of_only_site_with_3d_scans(
     single_classes: tuple[int, ...], tmp_path: Path, totals: list[Any]
 ) -> None:
     studies = draw_studies(["sparse"], 80)
@@ -176,7 +176,7 @@ def test_sites_with_single_images_do_not_expose_the_only_site_with_studies(
     assert outcome.of(events.RecordsMerged)[-1].used == 4
 
 
-def test_site_with_one_class_does_not_cancel_between_the_parts_of_a_total(
+def test_differencing_aggregated_statistics_does_not_cancel_out_single_class_site(
     tmp_path: Path, totals: list[Any]
 ) -> None:
     studies = sorted(draw_studies(["sparse"], 400), key=lambda study: study.label)
@@ -193,7 +193,7 @@ def join_arrived_studies(studies: list[Study], round: int) -> Cohort:
 
 
 @pytest.mark.slow
-def test_later_batches_select_key_slices_with_the_earlier_totals(
+def test_top_slices_of_new_scans_are_selected_with_earlier_aggregated_statistics(
     tmp_path: Path, totals: list[Any]
 ) -> None:
     studies = draw_studies(["sparse"])
@@ -209,7 +209,7 @@ def test_later_batches_select_key_slices_with_the_earlier_totals(
 
 
 @pytest.mark.parametrize(("min_patients", "is_exposed"), [(1, True), (10, False)])
-def test_subtracting_two_labels_does_not_show_the_study_whose_key_slices_differ(
+def test_minimum_group_size_stops_label_differencing_from_exposing_a_scans_slices(
     min_patients: int, is_exposed: bool
 ) -> None:
     studies = [Study(slices, [label, label]) for slices, label in draw_studies(["sparse"], 120)]

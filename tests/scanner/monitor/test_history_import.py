@@ -46,7 +46,7 @@ def scan_phantom(folder: Path, day: int, **change: Any) -> DeviceState:
         ({"mas": 80}, "fail", "quarantined"),
     ],
 )
-def test_first_own_scan_is_judged_against_imported_baseline(
+def test_first_phantom_scan_is_judged_against_imported_qa_baseline(
     tmp_path: Path, change: dict[str, float], status: str, lifecycle: str
 ) -> None:
     import_text(tmp_path, TABLE)
@@ -54,20 +54,22 @@ def test_first_own_scan_is_judged_against_imported_baseline(
     assert (state.get("qa.status"), state.lifecycle) == (status, lifecycle)
 
 
-def test_baseline_excludes_old_tube_and_failures_without_quarantine(tmp_path: Path) -> None:
+def test_imported_qa_baseline_ignores_old_tube_and_failed_scans_without_quarantine(
+    tmp_path: Path,
+) -> None:
     import_text(tmp_path, TABLE + "2024-01-09,12,6,\n2024-01-05,2,9,Tube replace\n")
     assert read_baselines(tmp_path) == [(3, 0.3, 6)]
     state = scan_phantom(tmp_path, 0)
     assert (state.quarantine, len(state.maintenance)) == ((), 1)
 
 
-def test_typing_error_in_first_row_does_not_become_baseline(tmp_path: Path) -> None:
+def test_typo_in_first_imported_qa_row_does_not_become_baseline(tmp_path: Path) -> None:
     (result,) = import_text(tmp_path, TABLE + "2024/01/09,0,60,\n").protocols.values()
     assert [verdict.status for verdict in result.verdicts] == ["fail", "pass", "pass", "pass"]
     assert read_baselines(tmp_path) == [(3, 0.3, 6)]
 
 
-def test_own_scan_at_time_of_last_imported_row_activates_twin(tmp_path: Path) -> None:
+def test_phantom_scan_at_time_of_last_imported_qa_row_marks_scanner_active(tmp_path: Path) -> None:
     files = phantom(tmp_path / "in", 0, size=256)
     header = read_latest_water_scan(files).headers[0]
     assert header.t is not None
@@ -75,7 +77,7 @@ def test_own_scan_at_time_of_last_imported_row_activates_twin(tmp_path: Path) ->
     assert scan_phantom(tmp_path, 0).lifecycle == "active"
 
 
-def test_second_import_adds_only_new_rows_and_updates_baseline(tmp_path: Path) -> None:
+def test_second_qa_history_import_adds_only_new_rows_and_updates_baseline(tmp_path: Path) -> None:
     import_text(tmp_path, TABLE)
     longer = TABLE + "2024-01-11,,,detector\n"
     import_text(tmp_path, longer, phantom=None)
@@ -87,7 +89,7 @@ def test_second_import_adds_only_new_rows_and_updates_baseline(tmp_path: Path) -
 
 @pytest.mark.parametrize(("own_scans", "is_imported"), [(1, True), (3, False)])
 @pytest.mark.slow_after_first
-def test_import_replaces_only_incomplete_baseline(
+def test_qa_history_import_replaces_existing_baseline_only_if_incomplete(
     tmp_path: Path, own_scans: int, is_imported: bool
 ) -> None:
     for day in range(own_scans):
@@ -97,7 +99,7 @@ def test_import_replaces_only_incomplete_baseline(
     assert scan_phantom(tmp_path, 3).lifecycle == "active"
 
 
-def test_import_does_not_end_quarantine(tmp_path: Path) -> None:
+def test_qa_history_import_does_not_end_scanner_quarantine(tmp_path: Path) -> None:
     scan_phantom(tmp_path, 0, offset=9)
     import_text(tmp_path, TABLE + "2024-01-01,,,baseline\n2024-02-03,0,6,water_cal\n")
     state = load_twin_log(tmp_path / "out", "siemens-1").state
@@ -105,7 +107,7 @@ def test_import_does_not_end_quarantine(tmp_path: Path) -> None:
     assert state.failed_protocols
 
 
-def test_spreadsheet_export_is_split_by_scanner_and_protocol(tmp_path: Path) -> None:
+def test_imported_qa_spreadsheet_is_split_by_scanner_and_protocol(tmp_path: Path) -> None:
     text = (
         "Scanner;Date;Time;kV;Water (HU);Noise\n"
         "siemens-1;5.1.2024;7:30;120;-0,5;3,5\n"
@@ -132,7 +134,7 @@ def test_spreadsheet_export_is_split_by_scanner_and_protocol(tmp_path: Path) -> 
     ],
 )
 @pytest.mark.slow_after_first
-def test_invalid_row_is_located_and_nothing_is_imported(
+def test_invalid_qa_history_row_is_reported_by_line_and_nothing_is_imported(
     tmp_path: Path, row: str, message: str
 ) -> None:
     with pytest.raises(DataError, match=f"E334.*qa.csv:5.*{message}"):
@@ -141,7 +143,7 @@ def test_invalid_row_is_located_and_nothing_is_imported(
         assert not ingest.logs
 
 
-def test_named_twin_accepts_only_its_own_scanner(tmp_path: Path) -> None:
+def test_twin_named_in_qa_import_accepts_only_scans_of_its_own_scanner(tmp_path: Path) -> None:
     import_text(tmp_path, TABLE, name="siemens-2")
     other = tmp_path / "other.dcm"
     Drawing(96).water().write(other, DeviceSerialNumber="other")

@@ -41,7 +41,7 @@ def measure_noise_at_half_dose(scanner: AcquisitionSettings, seed: int) -> float
         AcquisitionSettings("TOSHIBA", "standard", mas=300, slice_mm=8, phantom_mm=320),
     ],
 )
-def test_fit_recovers_known_settings_and_predicts_half_dose(
+def test_scanner_simulator_fit_recovers_settings_and_predicts_noise_at_half_dose(
     tmp_path: Path, true: AcquisitionSettings
 ) -> None:
     protocol = PhantomProtocol.from_scanner(true)
@@ -66,7 +66,9 @@ def test_fit_recovers_known_settings_and_predicts_half_dose(
 
 
 @pytest.mark.slow
-def test_fit_notes_pixels_that_are_too_coarse_for_kernel(tmp_path: Path) -> None:
+def test_scanner_simulator_fit_warns_of_pixels_too_coarse_for_reconstruction_kernel(
+    tmp_path: Path,
+) -> None:
     true = AcquisitionSettings("GE", "bone", mas=300, slice_mm=5)
     protocol = replace(PhantomProtocol.from_scanner(true), size=320, fov_mm=256)
     (hu,) = scan_water_phantom(protocol, np.random.default_rng(1))
@@ -78,7 +80,7 @@ def test_fit_notes_pixels_that_are_too_coarse_for_kernel(tmp_path: Path) -> None
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("image", "measure"), [("imgA.dcm", "image"), ("imgB.dcm", "sampled")])
-def test_twin_in_scenario_reproduces_real_slice(
+def test_fitted_scanner_simulator_reproduces_noise_and_resolution_of_real_scan(
     tmp_path: Path, real_data: Path, image: str, measure: str
 ) -> None:
     file = real_data / "ge_daily_qa" / image
@@ -109,7 +111,7 @@ def test_twin_in_scenario_reproduces_real_slice(
     ],
 )
 @pytest.mark.slow_after_first
-def test_fit_refuses_unsuitable_scan(
+def test_scanner_simulator_fit_refuses_unsuitable_phantom_scan(
     tmp_path: Path, drawing: Drawing, headers: list[dict], message: str
 ) -> None:
     for number, header in enumerate(headers, 1):

@@ -95,7 +95,7 @@ def run_and_evaluate(name, suffix=""):
 
 
 @pytest.mark.parametrize("layout", ALL_LAYOUTS)
-def test_starter_for_dirty_layout_loads_same_cohorts_as_clean_table(layout):
+def test_messy_data_set_layout_loads_same_data_as_clean_label_table(layout):
     write_dirty_and_clean(layout, PICTURES)
     assert load_cohorts(DATA) == load_cohorts(Path("clean"))
     # A hand-written scenario that names only the folder reads it in the same way.
@@ -107,7 +107,7 @@ def test_starter_for_dirty_layout_loads_same_cohorts_as_clean_table(layout):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("layout", ALL_LAYOUTS)
-def test_zipped_real_radiographs_load_same_cohorts_as_clean_table(layout, radiographs):
+def test_zipped_real_radiographs_load_same_data_as_clean_label_table(layout, radiographs):
     write_dirty_and_clean(layout, radiographs)
     archive = Path(shutil.make_archive("download", "zip", DATA))
     assert load_cohorts(archive) == load_cohorts(Path("clean"))
@@ -116,7 +116,9 @@ def test_zipped_real_radiographs_load_same_cohorts_as_clean_table(layout, radiog
 @pytest.mark.slow
 @pytest.mark.nightly_after_first
 @pytest.mark.parametrize("layout", ALL_LAYOUTS)
-def test_new_run_and_evaluate_give_same_figures_as_clean_table(layout, radiographs):
+def test_training_on_messy_data_set_layout_gives_same_scores_as_clean_label_table(
+    layout, radiographs
+):
     write_dirty_and_clean(layout, radiographs)
     assert run_and_evaluate("data") == run_and_evaluate("clean")
 
@@ -132,7 +134,9 @@ def test_new_run_and_evaluate_give_same_figures_as_clean_table(layout, radiograp
     ],
     ids=["spreadsheet", "R", "pandas"],
 )
-def test_exported_table_gives_same_figures_as_clean_table(header, line, radiographs):
+def test_training_on_messy_csv_export_gives_same_scores_as_clean_label_table(
+    header, line, radiographs
+):
     dirty = [header, line.format(n=99, file="preview.png", label="NA", id=1, site="a"), "cut off"]
     clean = ["file,label,patient,site"]
     for n, picture in enumerate(radiographs):
@@ -146,7 +150,7 @@ def test_exported_table_gives_same_figures_as_clean_table(header, line, radiogra
     assert run_and_evaluate("data", ".yaml") == run_and_evaluate("clean", ".yaml")
 
 
-def test_new_counts_masks_and_starter_skips_damaged_image():
+def test_generated_config_reports_mask_files_and_skips_damaged_image():
     layouts.busi(DATA, PICTURES)
     write_file(next(DATA.rglob("*(3).png")), b"cut")
     next(DATA.rglob("*(5).png")).unlink()  # its masks remain
@@ -157,7 +161,7 @@ def test_new_counts_masks_and_starter_skips_damaged_image():
 @pytest.mark.parametrize(
     "classes", [("with_mask", "without_mask"), ("test positive", "test negative")]
 )
-def test_class_names_with_mask_or_split_words_stay_classes(classes):
+def test_class_folders_with_mask_or_test_in_their_names_are_still_read_as_classes(classes):
     pictures = [replace(one, label=classes[k % 2]) for k, one in enumerate(PICTURES)]
     write_images(DATA, pictures, "{label}/{label}_{n}.png")
     catalogue = build_starter().catalogue
@@ -178,7 +182,7 @@ def test_patient_folder_in_two_classes_is_one_patient():
 
 
 @pytest.mark.parametrize("layout", [layouts.covid_radiography, layouts.darknet])
-def test_table_without_labels_gives_patients_to_folders_and_boxes(layout):
+def test_metadata_table_adds_patient_ids_to_class_folder_and_detection_data_sets(layout):
     layout(DATA, PICTURES)
     write_file(DATA / "meta.csv", "file,patient\n" + "\n".join(f"{n},p{n // 2}" for n in range(36)))
     assert len({sample.patient for sample in build_starter().catalogue.samples}) == 18
@@ -192,14 +196,14 @@ def test_one_hot_columns_are_read_as_classes():
     assert [catalogue.classes[sample.label] for sample in catalogue.samples] == ["mel", "nv"] * 18
 
 
-def test_damaged_labels_csv_is_not_passed_over_for_class_folders():
+def test_damaged_labels_csv_raises_error_instead_of_falling_back_to_class_folders():
     layouts.covid_radiography(DATA, PICTURES)
     write_file(DATA / "labels.csv", "file,label\n0,a\n1,b,c\n")
     with pytest.raises(DataError, match="E334"):
         build_starter()
 
 
-def test_private_site_reads_image_alike_with_and_without_other_patients():
+def test_image_label_and_patient_under_dp_do_not_depend_on_other_patients_files():
     source = Images(
         "data", classes=("benign", "malignant"), at_site=True, independent_patients=True
     )
@@ -212,7 +216,7 @@ def test_private_site_reads_image_alike_with_and_without_other_patients():
     assert (alone.samples, alone.identities) == (together.samples[:1], together.identities[:1])
 
 
-def test_missing_file_is_not_replaced_by_namesake_in_other_split():
+def test_missing_image_is_not_replaced_by_file_of_same_name_in_other_split():
     layouts.roboflow_coco(DATA, PICTURES)
     (DATA / "Testing/8.png").unlink()
     with pytest.raises(DataError, match="E301"):
@@ -220,7 +224,7 @@ def test_missing_file_is_not_replaced_by_namesake_in_other_split():
 
 
 @pytest.mark.parametrize("rival", ["table", "coco", "boxes and table", "folders"])
-def test_two_sets_of_labels_raise_question_that_labels_option_answers(rival):
+def test_conflicting_label_sources_raise_error_that_labels_option_resolves(rival):
     write_images(DATA, PICTURES, "{label}/{n}.png")
     changed = [replace(PICTURES[0], label="malignant", boxes=()), *PICTURES[1:]]
     if rival == "coco":
@@ -238,7 +242,7 @@ def test_two_sets_of_labels_raise_question_that_labels_option_answers(rival):
     assert catalogue.classes[catalogue.samples[0].label] in ("malignant", "nothing")
 
 
-def test_table_id_that_matches_several_images_raises_question():
+def test_label_table_id_matching_several_images_raises_ambiguity_error():
     write_images(DATA, PICTURES[:18], "left/{n}.png")
     write_images(DATA, PICTURES[18:], "right/{n}.png")
     write_lines(DATA, PICTURES[:18], "labels.csv", "{n},{label}", "file,label")
@@ -246,7 +250,7 @@ def test_table_id_that_matches_several_images_raises_question():
         build_starter()
 
 
-def test_image_counts_for_all_box_classes_and_is_labelled_by_rarest():
+def test_image_with_several_box_classes_counts_for_each_and_is_labelled_by_rarest():
     layouts.clean_coco(DATA, PICTURES)
     source = CocoBoxes("data")
     catalogue = source.list_samples({}, 0)
@@ -254,7 +258,7 @@ def test_image_counts_for_all_box_classes_and_is_labelled_by_rarest():
     assert sum(sample.label == 2 for sample in catalogue.samples) == 18
 
 
-def test_private_site_labels_image_regardless_of_other_patients():
+def test_class_of_detection_image_under_dp_does_not_depend_on_other_patients():
     source = CocoBoxes("data", classes=("lung", "nodule"), independent_patients=True)
     both = PICTURES[4]
     labels = set()
@@ -264,7 +268,7 @@ def test_private_site_labels_image_regardless_of_other_patients():
     assert len(labels) == 1
 
 
-def test_rare_small_class_gets_anchor_even_if_few_examples_are_read(monkeypatch):
+def test_detector_anchors_cover_rare_small_objects_even_if_few_images_are_sampled(monkeypatch):
     monkeypatch.setattr("p2pftl.scenario.federation.MAX_EXAMPLES", 2)
     lungs = (("lung", 2, 5, 35, 50), ("lung", 41, 5, 35, 50)) * 3
     layouts.clean_coco(DATA, [replace(one, boxes=lungs + one.boxes[1:]) for one in PICTURES])
@@ -290,7 +294,7 @@ def test_normalised_or_corner_coordinates_in_coco_are_refused(convert, word):
 
 
 @pytest.mark.parametrize("line", ["0 40 30 8 8", "2 .5 .5 .1 .1", "0 .5 .5 .1", "0 .5 .5 0 .1"])
-def test_bad_yolo_lines_are_refused_or_skipped_together(line):
+def test_invalid_yolo_annotations_raise_error_unless_their_images_are_skipped(line):
     layouts.darknet(DATA, PICTURES)
     for number in (3, 9, 20):
         write_file(DATA / f"obj/{number}.txt", line)
@@ -299,7 +303,7 @@ def test_bad_yolo_lines_are_refused_or_skipped_together(line):
     assert len(CocoBoxes("data", broken="skip").list_samples({}, 0).samples) == 33
 
 
-def test_detection_starter_does_not_test_on_copy_of_training_image():
+def test_generated_detection_config_does_not_test_on_copy_of_training_image():
     layouts.darknet(DATA, PICTURES)
     write_file(DATA / "obj/0.png", PICTURES[8].content)
     assert sum(sample.split == "test" for sample in build_starter().catalogue.samples) == 7
@@ -308,7 +312,9 @@ def test_detection_starter_does_not_test_on_copy_of_training_image():
 @pytest.mark.parametrize(
     ("images", "box_side", "rounds"), [(36, 0.6, 20), (400, 0.6, 11), (400, 0.1, 20)]
 )
-def test_detection_starter_is_shorter_for_many_images_with_large_boxes(images, box_side, rounds):
+def test_generated_detection_config_has_fewer_rounds_for_many_images_with_big_boxes(
+    images, box_side, rounds
+):
     for number in range(images):
         write_file(DATA / f"{number}.png", PICTURES[0].content)
         write_file(DATA / f"{number}.txt", f"0 .5 .5 {box_side} {box_side}")
@@ -334,7 +340,7 @@ def test_real_zero_based_voc_files_give_same_boxes_and_patients_as_coco(real_dat
     assert found[0] == found[1]
 
 
-def test_starter_for_real_dicom_with_voc_files_is_detector(real_data):
+def test_dicom_folder_with_pascal_voc_files_generates_detection_config(real_data):
     starter = write_starter_scenario("mine", data=real_data / "dicom_ct")
     assert "37 Pascal VOC files" in starter.found
     assert load_scenario(starter.path, SMALL).data.source.has_boxes
@@ -350,7 +356,7 @@ def write_sites_with_external_hospital(own_test_split):
 
 
 @pytest.mark.parametrize(("own_test_split", "tested"), [("test", 4), ("train", 3)])
-def test_hospital_with_only_test_images_is_scored_apart(own_test_split, tested):
+def test_hospital_with_only_test_images_is_evaluated_as_external_site(own_test_split, tested):
     write_sites_with_external_hospital(own_test_split)
     federation = build_starter()
     shards = {**federation.shards, **federation.left_out_shards}
@@ -359,7 +365,7 @@ def test_hospital_with_only_test_images_is_scored_apart(own_test_split, tested):
     assert not any(note.startswith("E303") for note in federation.data_notes)
 
 
-def test_hospital_with_only_test_images_never_trains_or_joins_a_twin_unnoticed():
+def test_hospital_without_training_data_gives_error_as_twin_and_warning_if_not_held_out():
     write_sites_with_external_hospital("test")
     path = write_starter_scenario("mine", data=DATA).path
     joined = load_scenario(path, (*SMALL, "data.left_out_sites=[]", "evaluate.lead=all"))
@@ -369,7 +375,7 @@ def test_hospital_with_only_test_images_never_trains_or_joins_a_twin_unnoticed()
         build_federation(load_scenario(path, swapped))
 
 
-def test_starter_has_twin_for_each_hospital_whose_ids_start_anew():
+def test_generated_config_keeps_hospitals_with_overlapping_patient_ids_separate():
     write_images(DATA, PICTURES, "{n}.png")
     lines = [f"{n}.png,{n % 2},{'abc'[n // 12]},{n % 12}" for n in range(36)]
     write_file(DATA / "labels.csv", "\n".join(["file,label,hospital,patient_id", *lines]))

@@ -58,7 +58,9 @@ def test_scaffold_equals_fedavg_in_first_round_only(tmp_path: Path, task: str) -
 @pytest.mark.slow
 @pytest.mark.parametrize("task", ["regression", "multilabel-head", "segmentation", "detection"])
 @pytest.mark.nightly_after_first
-def test_example_algorithms_change_the_model_of_every_task(tmp_path: Path, task: str) -> None:
+def test_feddyn_ditto_and_moon_give_other_weights_than_plain_training_across_tasks(
+    tmp_path: Path, task: str
+) -> None:
     plain = read_weights(train(tmp_path / "plain", task))
     has_trained_embeddings = task in ("regression", "segmentation")
     for name in ("FedDyn", "Ditto", "Moon") if has_trained_embeddings else ("FedDyn", "Ditto"):

@@ -40,7 +40,7 @@ def score_model_files(scenario, models):
 
 
 @pytest.mark.parametrize("method", METHODS)
-def test_terminal_summary_report_api_and_compare_show_same_headline(tmp_path, method):
+def test_terminal_summary_report_api_and_comparison_show_same_main_score(tmp_path, method):
     table = write_sites(tmp_path, signal=9, flipped="west", patients=70)
     table.write_text("\n".join(table.read_text().splitlines()[:-14]))  # sites of unequal size
     settings = describe_scenario(table) | METHODS[method] | {"evaluate": {"threshold": 0.4}}
@@ -88,7 +88,9 @@ def test_terminal_summary_report_api_and_compare_show_same_headline(tmp_path, me
 
 
 @pytest.mark.parametrize(("task", "metric"), [("regression", "mae"), ("multilabel", "auroc")])
-def test_headline_of_other_tasks_is_weighted_mean_of_own_site_scores(tmp_path, task, metric):
+def test_main_regression_or_multilabel_score_is_weighted_mean_of_site_scores(
+    tmp_path, task, metric
+):
     table = write_sites(tmp_path, signal=6, flipped="west", patients=40)
     text = table.read_text().replace(",ill,", ",1,").replace(",normal,", ",0,")
     table.write_text("\n".join(text.replace("label", "ill").splitlines()[:-10]))

@@ -79,7 +79,7 @@ def test_froc_per_scan_and_mean_sensitivity_match_hand_computed_values() -> None
     assert (scans["found"][0], scans["false_positives"][0]) == (0.4, 0.75)
 
 
-def test_boxes_below_threshold_do_not_join_false_positives() -> None:
+def test_detections_below_threshold_do_not_merge_neighbouring_false_positives() -> None:
     detections = make_boxes(1, (0, 10, 30, 0.9), (0, 12, 30, 0.1), (0, 14, 30, 0.8))
     matches = match_scans(detections, make_scans(1))
     assert [matches.count_by_scan(limit)[1][0] for limit in (0.85, 0.5, 0.05)] == [1, 2, 1]
@@ -94,11 +94,13 @@ def test_scans_without_lesions_or_detections_have_no_sensitivity() -> None:
     ("rows", "is_whole"),
     [([*range(9), *range(10, 20)], True), (range(9), False), ([*range(8), 18, 19], False)],
 )
-def test_selected_slices_are_not_scored_as_whole_scan(rows: list[int], is_whole: bool) -> None:
+def test_scan_missing_many_slices_is_excluded_from_per_scan_metrics(
+    rows: list[int], is_whole: bool
+) -> None:
     assert bool(make_scans(1, (0, 10)).select(rows).find_whole_scans()) == is_whole
 
 
-def test_scan_threshold_needs_only_best_slice_of_each_lesion() -> None:
+def test_per_scan_detection_threshold_uses_best_scoring_slice_of_each_lesion() -> None:
     entries = [(4, 10, 0.2), (5, 10, 0.9), (6, 10, 0.2), (15, 40, 0.5)]
     detections = make_boxes(10, *((scan, *entry) for scan in range(10) for entry in entries))
     counts = match_scans(detections, make_scans(10, *((scan, 10) for scan in range(10)))).counts

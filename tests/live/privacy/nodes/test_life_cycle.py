@@ -85,7 +85,9 @@ def check_only_answers(site: PrivateSite, pacs: OrthancPacs, wanted: str, other:
     assert not pacs.list_series(ignored.uid)
 
 
-def test_chest_then_head_then_prolonged_chest_charges_each_patient_once(tmp_path: Path) -> None:
+def test_switching_between_experiments_spends_each_patients_privacy_budget_once(
+    tmp_path: Path,
+) -> None:
     sites = [PrivateSite(tmp_path / name, f"ct-0{k}", f"CT0{k}") for k, name in enumerate(NAMES, 1)]
     north, _, _, west = sites
     with ExitStack() as stack:

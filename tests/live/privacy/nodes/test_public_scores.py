@@ -18,7 +18,7 @@ pytestmark = pytest.mark.nightly
 PATIENTS = 50
 
 
-def test_received_test_patients_are_charged_once_and_documented_export_works(
+def test_dp_evaluation_spends_test_patients_budget_once_and_model_can_be_exported(
     sites: list[PrivateSite],
 ) -> None:
     for site in sites:

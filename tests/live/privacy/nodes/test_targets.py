@@ -73,7 +73,9 @@ def collect_answers(sites: Sequence[PrivateSite], *settings: str) -> list[tuple[
         ]
 
 
-def test_pacs_site_reports_label_that_only_its_peer_has(sites: list[PrivateSite]) -> None:
+def test_site_sends_pacs_predictions_for_label_learnt_only_from_its_peer(
+    sites: list[PrivateSite],
+) -> None:
     settings = "task=multilabel", "data.targets=[contrast, native]", "topology.twins=2"
     answers = collect_answers(sites[:2], *settings)
     for name in ("contrast", "native"):
@@ -81,14 +83,16 @@ def test_pacs_site_reports_label_that_only_its_peer_has(sites: list[PrivateSite]
         assert sum(is_right) >= 8
 
 
-def test_pacs_site_reports_value_in_its_unit_after_secure_sum(sites: list[PrivateSite]) -> None:
+def test_regression_after_secure_aggregation_sends_pacs_values_in_original_unit(
+    sites: list[PrivateSite],
+) -> None:
     task = "task={use: regression, mean: 30, deviation: 50}"
     answers = collect_answers(sites, task, "data.targets=[dose]", "secure_aggregation={}")
     errors = [abs(values["dose"] - DOSES[label]) for label, values in answers]
     assert sum(errors) / len(errors) < 20  # a constant answer is off by 40
 
 
-def test_pacs_sites_compare_pooling_rules_of_each_label_after_secure_sum(
+def test_deployed_sites_agree_on_slice_pooling_per_label_under_secure_aggregation(
     sites: list[PrivateSite],
 ) -> None:
     settings = "task=multilabel", "data.targets=[contrast, native]", "secure_aggregation={}"

@@ -94,7 +94,7 @@ def check_one_sum(sites: Sequence[PrivateSite], payers: Sequence[PrivateSite]) -
         assert released.count_images(site.twin).total() == site.count_booked() == patients
 
 
-def test_sum_has_all_sites_after_one_is_off_for_a_weekend_at_each_stage(
+def test_secure_aggregation_includes_all_sites_despite_long_outage_at_each_stage(
     four_sites: list[PrivateSite], federation: Federation
 ) -> None:
     *others, west = four_sites
@@ -116,7 +116,7 @@ def test_sum_has_all_sites_after_one_is_off_for_a_weekend_at_each_stage(
     assert {site.list_events(events.RecordsMerged)[-1].used for site in four_sites} == {4}
 
 
-def test_sum_of_test_scores_waits_for_site_that_is_off_at_each_stage(
+def test_secure_aggregation_of_test_scores_waits_for_site_offline_at_each_stage(
     four_sites: list[PrivateSite], tmp_path: Path
 ) -> None:
     federation = create_federation(tmp_path, evaluate=True)
@@ -143,7 +143,7 @@ def test_sum_of_test_scores_waits_for_site_that_is_off_at_each_stage(
     assert len({next(site.folder.glob(public_model)).read_bytes() for site in four_sites}) == 1
 
 
-def test_site_that_declines_an_open_sum_pays_nothing_and_wastes_no_budget_of_others(
+def test_site_opting_out_during_secure_aggregation_wastes_no_privacy_budget(
     four_sites: list[PrivateSite], federation: Federation
 ) -> None:
     *others, west = four_sites
@@ -155,7 +155,7 @@ def test_site_that_declines_an_open_sum_pays_nothing_and_wastes_no_budget_of_oth
     check_one_sum(four_sites, payers=others)
 
 
-def test_sum_waits_for_missing_seal_until_organiser_closes_roster(
+def test_secure_aggregation_waits_for_unready_site_until_organiser_excludes_it(
     four_sites: list[PrivateSite], federation: Federation
 ) -> None:
     north, south, east, west = four_sites
@@ -174,7 +174,7 @@ def test_sum_waits_for_missing_seal_until_organiser_closes_roster(
     check_one_sum(four_sites, payers=[north, south, east])
 
 
-def test_removing_member_of_open_sum_ends_it_without_second_release(
+def test_removing_site_during_secure_aggregation_aborts_without_resending_data(
     four_sites: list[PrivateSite], federation: Federation
 ) -> None:
     *others, west = four_sites

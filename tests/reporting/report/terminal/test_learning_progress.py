@@ -52,7 +52,7 @@ def finish_round(live: LiveDisplay, number: int, accuracy: float | None) -> None
 
 
 @pytest.mark.parametrize("width", [60, 80, 120])
-def test_table_and_log_show_from_how_many_sites_each_twin_has_learnt(width: int) -> None:
+def test_progress_display_shows_from_how_many_sites_each_twin_has_learnt(width: int) -> None:
     live = start_display(exchange="records")
     for sites in (1, 2, 2, 3):
         merge_records(live, "ct-01", sites)
@@ -63,7 +63,7 @@ def test_table_and_log_show_from_how_many_sites_each_twin_has_learnt(width: int)
     assert "3 of 3 sites (ct-02: 1)" in describe_run_progress(live.run_state)
 
 
-def test_table_counts_no_sites_when_twins_average_models() -> None:
+def test_progress_display_omits_site_count_when_twins_average_models() -> None:
     assert "learnt from" not in "\n".join(screen(start_display(), 120, 24))
 
 

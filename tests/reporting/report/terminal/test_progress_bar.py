@@ -36,7 +36,7 @@ def show_progress_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(progress_bar, name, 0.005)
 
 
-def test_time_left_ignores_items_that_were_cached() -> None:
+def test_remaining_time_estimate_ignores_cached_items() -> None:
     clock = [0.0]
     activity = Activity("studies", lambda: clock[0])
     activity.update(50, 100)
@@ -47,7 +47,7 @@ def test_time_left_ignores_items_that_were_cached() -> None:
     assert activity.measure_progress().seconds_left == 79.0
 
 
-def test_activity_ends_when_its_loop_fails() -> None:
+def test_progress_bar_is_removed_when_its_loop_raises() -> None:
     before = len(list_progress())
     with suppress(ValueError):
         for _ in track_items("failing", [1, 2]):
@@ -57,7 +57,7 @@ def test_activity_ends_when_its_loop_fails() -> None:
 
 
 @pytest.mark.parametrize("options", [[], ["--quiet"]])
-def test_silent_command_reports_on_stderr_unless_quiet(options: list[str]) -> None:
+def test_slow_command_shows_progress_on_stderr_unless_quiet(options: list[str]) -> None:
     app = typer.Typer(cls=ErrorHandlingGroup, callback=lambda: None)
 
     @app.command()
@@ -72,7 +72,9 @@ def test_silent_command_reports_on_stderr_unless_quiet(options: list[str]) -> No
     assert ("ct-01: steps 1/4" in result.stderr) == (not options)
 
 
-def test_terminal_line_is_erased_before_other_output(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_progress_line_is_erased_before_other_terminal_output(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     terminal = FakeTerminal()
     monkeypatch.setattr(sys, "stderr", terminal)
     with progress_bar.show_progress(), track_activity("waiting"):

@@ -46,19 +46,19 @@ def make_run(twins=("north", "south"), labels=LABELS, lead="auto"):
         pytest.param({"labels": LABELS * 0}, ("accuracy", "all", 0.5), id="one class"),
     ],
 )
-def test_headline_is_scored_within_sites_where_possible(changes, expected):
+def test_main_test_score_is_computed_within_each_site_where_possible(changes, expected):
     headline = compute_headline_score(*select_headline_predictions(make_run(**changes), {}))
     assert (headline.metric.key, headline.scope, headline.value) == expected
 
 
-def test_gain_is_undefined_if_baseline_lacks_site_of_run():
+def test_gain_over_baseline_is_undefined_if_baseline_lacks_a_site():
     baselines = {"local": make_run(["north"]), "transfer": make_run()}
     gains = compute_headline_score(*select_headline_predictions(make_run(), baselines)).gains
     assert gains["local"] is None
     assert gains["transfer"].difference[0] == 0
 
 
-def test_segmented_case_gets_score_of_its_sites_twin():
+def test_dice_score_of_each_case_comes_from_model_of_its_own_site():
     scores = {
         "north": {"dice_by_patient": {"liver": [0.9, 0.1, 0.1]}},
         "south": {"dice_by_patient": {"liver": [0.2, 0.7, 0.2]}},
