@@ -105,7 +105,8 @@ class TrainingHooks:
             loss = algorithm.compute_loss(context, loss)
             if not (isinstance(loss, Tensor) and loss.numel() == 1 and loss.requires_grad):
                 problem = "compute_loss must return a scalar tensor that has gradients"
-                raise make_algorithm_error(problem, "end it with `return loss + term`")
+                fix = "make compute_loss return the total loss, as in `return loss + penalty`"
+                raise make_algorithm_error(problem, fix)
             if algorithm.overrides("compute_loss"):
                 self.workspace.relink_flat_parameter_views()
         return loss

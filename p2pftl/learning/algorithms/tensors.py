@@ -58,8 +58,9 @@ def write_tensors(tensors: Mapping[str, Any], vector: Vector, layout: ParameterL
             raise make_algorithm_error(f"there is no tensor {name}", suggest_name(name, places))
         tensor = torch.as_tensor(value).detach()
         if tensor.shape != places[name].shape:
-            problem = f"{name} has the shape {tuple(tensor.shape)}"
-            raise make_algorithm_error(problem, f"give it the shape {tuple(places[name].shape)}")
+            problem = f"the tensor {name} has the shape {tuple(tensor.shape)}"
+            fix = f"give the tensor {name} the expected shape {tuple(places[name].shape)}"
+            raise make_algorithm_error(problem, fix)
         places[name].copy_(tensor)
 
 

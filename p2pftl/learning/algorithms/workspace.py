@@ -159,5 +159,6 @@ class Workspace:
     def _get_objective(self) -> TrainingData:
         if self.objective is None:
             problem = "the training data are not available in after_merge"
-            raise make_algorithm_error(problem, "use them in before_training or after_training")
+            fix = "read the training data in the before_training or after_training hook"
+            raise make_algorithm_error(problem, fix)
         return self.objective

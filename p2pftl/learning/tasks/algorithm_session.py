@@ -210,7 +210,11 @@ class AlgorithmSession:
         declared = self._algorithm.sends
         if outgoing.keys() != declared.keys():
             problem = f"context.outgoing has {list(outgoing)}, but `sends` has {list(declared)}"
-            raise make_algorithm_error(problem, "set exactly the declared values in after_training")
+            fix = (
+                "in the after_training hook, fill context.outgoing with exactly the keys that are"
+                " declared in the algorithm's `sends`"
+            )
+            raise make_algorithm_error(problem, fix)
         trained = self.hooks.workspace.parameters.keys()
         tensors: dict[str, Any] = {}
         for key, value in outgoing.items():

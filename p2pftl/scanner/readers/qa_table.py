@@ -259,7 +259,8 @@ class _Row:
         kind = self.get_text("service").lower().replace(" ", "_")
         if kind not in SERVICE_KINDS:
             raise self._make_error(
-                "unknown kind of service", f"allowed: {', '.join(SERVICE_KINDS)}"
+                "the service column names an unknown kind of scanner maintenance",
+                f"write one of {', '.join(SERVICE_KINDS)}",
             )
         texts = {column: self.get_text(column) for column in ("by", "part", "note")}
         return {"kind": kind, **texts, "downtime_h": self._read_number("hours", default=0.0)}

@@ -242,8 +242,8 @@ def _match_to_images(
     if unclear:
         raise DataError(
             codes.AMBIGUOUS_LAYOUT,
-            f"{unclear} of {len(read)} {file_format} files match several images, or the image of"
-            " another file, so images and annotations cannot be paired",
+            f"{unclear} of {len(read)} {file_format} annotation files are ambiguous: each matches"
+            " several images, or the same image as another annotation file",
             where=str(folder.root),
             fix="put each file beside its image, or name one folder of annotations by"
             " `p2pftl new --labels FOLDER` or data.annotations",

@@ -169,8 +169,9 @@ class TableReader:
         if unclear:
             raise DataError(
                 codes.AMBIGUOUS_LAYOUT,
-                f"{len(unclear)} of {len(manifest.rows)} lines match several images, or the image"
-                " of another line: which images are meant?",
+                f"{len(unclear)} of {len(manifest.rows)} lines of the label table are ambiguous:"
+                " each matches several image files, or the same image as another line. Which"
+                " files are meant?",
                 where=unclear[0],
                 fix="write each path with its folders and extension",
             )
