@@ -23,21 +23,27 @@ from p2pftl.learning.networks.model_file import read_model_file
 from p2pftl.policies.knowledge.regmean import RegMeanLearner
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
+from studies.grid import LEARNING_RATES, Grid, summarize_search
 from studies.measure import run_variant
 from studies.study import Results
 from studies.tables import Row, write_table
 from studies.universal.tasks import TASKS, divide_patients, write_images
 
-SPLITS = (1, 2)  # the learning rates were chosen with split 0
+SPLITS = (1, 2)  # the members' learning rate was chosen with split 0
 SCENARIO = "members.yaml"
-VARIANTS = ("merged", "local", "mean", "masked")
+BASELINES = {
+    "mean": Grid("training.lr", LEARNING_RATES, 0.003),
+    "masked": Grid("training.lr", LEARNING_RATES, 0.0003),
+}
 SMALL = "small site"
 MEMBER = "member"
-SHRINK = {SMALL: 0.9, MEMBER: 0.3}
+PLACES = (SMALL, MEMBER)
 FEW_LABELS = 5
 SMALL_SITES = 10
 Scores = dict[tuple[int, str], Estimate | None]
 """AUROC by split and task."""
+Models = dict[str, Vector]
+"""The parameters of the encoder that each task is judged with."""
 
 
 @dataclass(frozen=True)
@@ -66,30 +72,70 @@ class Domain:
         classes = int(labels.max()) + 1
         for rows in self.list_training_rows(place):
             statistics = compute_class_statistics(features[rows], labels[rows], classes)
-            weight, bias = fit_linear_discriminant(statistics, classes, SHRINK[place], "diagonal")
+            weight, bias = fit_linear_discriminant(statistics, classes, None, "diagonal")
             logits.append(features[test] @ weight.T + bias)
         return estimate_mean_auroc(np.stack(logits), labels[test], self.cohort.get_patients()[test])
 
 
+@dataclass(frozen=True)
+class Split:
+    """One division of the patients: the folder of its tables and runs, its images and members."""
+
+    seed: int
+    folder: Path
+    domains: Mapping[str, Domain]
+    members: Mapping[str, RegMeanLearner]
+
+    @classmethod
+    def prepare(cls, scenarios: Path, out: Path, seed: int) -> Split:
+        folder = out / f"split-{seed}"
+        domains = write_split(out / "data", folder, seed)
+        shutil.copy(scenarios / SCENARIO, folder)
+        return cls(seed, folder, domains, build_members(folder, seed))
+
+    def train(self, variant: str, rate: float | None = None) -> Models:
+        """Return the encoders of a variant. A `rate` replaces its learning rate."""
+        run = self.folder / variant
+        keys = {}
+        if rate is not None:
+            run = self.folder / f"{variant}-{rate}"
+            keys[BASELINES[variant].key] = rate
+        run_variant(self.folder / SCENARIO, variant, self.seed, run, **keys)
+        return {name: read_encoder(run, member) for name, member in self.members.items()}
+
+    def judge(self, models: Models) -> dict[str, Scores]:
+        """Return the AUROC of each task's encoder, for each of PLACES."""
+        scores: dict[str, Scores] = {place: {} for place in PLACES}
+        for name, domain in self.domains.items():
+            features = self.members[name].base.embed_images(models[name], domain.cohort, 0)
+            for place in PLACES:
+                scores[place][self.seed, name] = domain.judge(features, place)
+        return scores
+
+    def tune(self, baseline: str) -> dict[float, float]:
+        """Return a baseline's mean AUROC at small sites, for each rate that the search tries."""
+
+        def score(rate: float) -> float:
+            return _average(self.judge(self.train(baseline, rate))[SMALL]).value
+
+        return BASELINES[baseline].search(score)
+
+
 def measure(scenarios: Path, out: Path, repeats: int) -> Results:
     """Return the AUROC of each encoder at small sites and at members, for `repeats` of SPLITS."""
-    scores: dict[str, dict[str, Scores]] = {place: defaultdict(dict) for place in SHRINK}
-    for split in SPLITS[:repeats]:
-        folder = out / f"split-{split}"
-        domains = write_split(out / "data", folder, split)
-        shutil.copy(scenarios / SCENARIO, folder)
-        for variant in VARIANTS:
-            run_variant(folder / SCENARIO, variant, split, folder / variant)
-        members = build_members(folder, split)
-        for encoder, models in list_encoders(folder, members).items():
-            for name, domain in domains.items():
-                features = members[name].base.embed_images(models[name], domain.cohort, 0)
-                for place, own in scores.items():
-                    own[encoder][split, name] = domain.judge(features, place)
-    return {
+    splits = [Split.prepare(scenarios, out, seed) for seed in SPLITS[:repeats]]
+    tuning = {name: summarize_search(splits[0].tune(name)) for name in BASELINES}
+    rates = {name: search["best"] for name, search in tuning.items()}
+    scores: dict[str, dict[str, Scores]] = {place: defaultdict(dict) for place in PLACES}
+    for split in splits:
+        for encoder, models in list_encoders(split, rates).items():
+            for place, own in split.judge(models).items():
+                scores[place][encoder] |= own
+    summaries = {
         place: {encoder: _summarize(own, encoder) for encoder in own}
         for place, own in scores.items()
     }
+    return {**summaries, "tuning": tuning}
 
 
 def write_split(data: Path, folder: Path, seed: int) -> dict[str, Domain]:
@@ -131,16 +177,17 @@ def read_encoder(run: Path, member: RegMeanLearner) -> Vector:
     (file,) = [file for file in files if file.stem == task.name] or files
     saved = read_model_file(file)[1]
     shared = {name: saved[name] for name in task.training_plan(0).shared}
-    return task.layout.flatten(task.layout.unflatten(task.start) | shared)
+    encoder = task.layout.flatten(task.layout.unflatten(task.start) | shared)
+    assert not np.array_equal(encoder, task.start), f"{run} has trained other layers"
+    return encoder
 
 
-def list_encoders(
-    folder: Path, members: Mapping[str, RegMeanLearner]
-) -> dict[str, dict[str, Vector]]:
-    """Return the model that each task is judged with, for each row of the table."""
+def list_encoders(split: Split, rates: Mapping[str, float]) -> dict[str, Models]:
+    """Return the encoders of each row of the table. `rates` are those of the baselines."""
+    members = split.members
     encoders = {"frozen": {name: member.base.start for name, member in members.items()}}
-    for variant in VARIANTS:
-        encoders[variant] = {n: read_encoder(folder / variant, members[n]) for n in members}
+    for variant in ("merged", "local", *BASELINES):
+        encoders[variant] = split.train(variant, rates.get(variant))
     # Eight runs with `data.left_out` would train the same local models again.
     sent = {
         n: members[n].append_gram_matrices(encoders["local"][n], 0, CurrentData()) for n in members

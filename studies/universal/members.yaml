@@ -16,15 +16,16 @@ data:
     pneumonia: {use: images, manifest: pneumonia.csv, size: 64}
     organs: {use: images, manifest: organs.csv, size: 64}
     region: {use: images, manifest: region.csv, size: 64}
-model: {use: timm/resnet18.a1_in1k, size: 64, embedding: all, levels: 4}
+model: {use: timm/resnet18.a1_in1k, size: 64, levels: 4}   # so that masked trains the third stage too
 task: universal
 method: gossip_universal
 transfer: {use: shared_blocks, blocks: 2}
 training: {optimizer: adam, lr: 0.003, batch: 24, steps: 40}
 previews: false
 
+# The study tunes training.lr for the baselines mean and masked.
 variants:
   merged: {}
   local: {method: local}
   mean: {method: fedavg}
-  masked: {method: pooled, knowledge: null, exchange: null, task: masked_images, training: {lr: 0.0003, steps: 320}}
+  masked: {method: pooled, knowledge: null, exchange: null, task: masked_images, training: {steps: 320}}
