@@ -90,9 +90,10 @@ def test_node_trains_on_late_labels_and_sends_report_per_study_to_orthanc(
 
     learnt, tested = tap.list_learnt(), tap.get_held_out("test")
     held_out = tested | tap.get_held_out("validation")
+    # The second round of each cycle selects the key slices again, from the same images.
     assert {round: {*images} for round, images in learnt} == {
-        0: hash_images(early) - held_out,
-        2: hash_images(studies) - held_out,
+        **dict.fromkeys((0, 1), hash_images(early) - held_out),
+        **dict.fromkeys((2, 3), hash_images(studies) - held_out),
     }
     assert hash_images(late) - held_out
     test_patients = [study for study in studies if hash_images([study]) & tested]
