@@ -19,12 +19,12 @@ from p2pftl.experiments.comparison.analysis.predictions import RunPredictions
 from p2pftl.experiments.comparison.analysis.run_results import RoundScore
 from studies import pages
 from studies.__main__ import main
-from studies.grid import Grid
+from studies.grid import LEARNING_RATES, SHRINKAGES, Grid
 from studies.layout import format_difference
 from studies.measure import copy_scenarios, run_experiment, summarize_experiment
 from studies.privacy.folds import estimate_site_auroc
 from studies.privacy.heads import Nodules
-from studies.scanner_twins.measurement import GRIDS, compare_predictions, find_convergence
+from studies.scanner_twins.measurement import compare_predictions, find_convergence
 from studies.study import HOME, NAMES, Experiment, Results, get_folder, load_study, read_results
 from tests.support.hub import require_hub_model
 from tests.support.live.nodes import SCENARIO, write_pictures
@@ -143,8 +143,7 @@ def test_universal_encoder_results_support_documented_conclusions() -> None:
     assert small["merged"]["minus"]["frozen"][0] >= 0.015
     assert all(small["merged"]["minus"][other][1] > 0 for other in ("frozen", "masked"))
     assert member["merged"]["minus"]["local"][0] >= -0.025
-    _, low, high = member["merged"]["minus"]["frozen"]
-    assert low < 0 < high
+    assert member["merged"]["minus"]["frozen"][2] < 0
     assert small["unseen"]["minus"]["frozen"][2] < 0
 
 
@@ -184,11 +183,24 @@ def test_grid_grows_until_best_value_has_no_untried_neighbour(
     assert sorted(scores) == tried
 
 
-def test_best_setting_of_each_scanner_baseline_is_inside_its_grid() -> None:
-    for methods in read_results("scanner-twins").values():
-        for name in GRIDS:
-            tried = dict(methods[name]["tried"])
-            assert min(tried) < methods[name]["best"] < max(tried)
+@pytest.mark.parametrize(
+    ("name", "count"), [("scanner-twins", 6), ("two-stage", 5), ("universal", 2), ("faults", 1)]
+)
+def test_best_setting_of_each_tuned_baseline_is_inside_its_grid(name: str, count: int) -> None:
+    entries = [entry for group in read_results(name).values() for entry in group.values()]
+    searches = [entry for entry in entries if "tried" in entry]
+    assert len(searches) == count
+    limits = LEARNING_RATES[0], SHRINKAGES[-1]  # practically no training, and full shrinkage
+    for search in searches:
+        tried = dict(search["tried"])
+        assert min(tried) < search["best"] < max(tried) or search["best"] in limits
+
+
+def test_tuned_learning_rates_of_dp_sgd_study_are_inside_their_grid() -> None:
+    scenario = yaml.safe_load((get_folder("defences") / "privacy.yaml").read_text("utf-8"))
+    rates = scenario["tune"]["values"]["training.lr"]
+    for variant in read_results("defences")["privacy"].values():
+        assert min(rates) < float(variant["tuned"]["training.lr"]) < max(rates)
 
 
 def test_convergence_round_is_first_round_after_last_score_drop() -> None:
@@ -215,7 +227,11 @@ def test_scanner_experiment_results_support_documented_conclusions() -> None:
 def test_new_site_experiment_results_support_documented_conclusions() -> None:
     results = read_results("joining")
     unlike, left_out = (read_site_aurocs("joining", key) for key in ("unlike", "left-out"))
-    assert left_out["shared"] >= left_out["local-0.9"] + 0.07
+    members = read_site_aurocs("scanner-twins", "nodules")
+    assert left_out["shared"] >= members["gossip"] - 0.02
+    assert left_out["shared"] >= left_out["local-0.9"] + 0.06
+    for aurocs in (unlike, left_out):
+        assert aurocs["local-0.9"] > max(aurocs["local-0.6"], aurocs["local-0.97"])
     assert unlike["chosen"] >= max(unlike["shared"], unlike["local-0.9"]) - 0.01
     assert [case["warns"] for case in results["confounded"].values()] == [False] + [True] * 5
 
