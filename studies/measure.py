@@ -14,6 +14,7 @@ import numpy as np
 import p2pftl
 from p2pftl.core.utils.terminal_text import print_text
 from p2pftl.errors import UsageError, codes
+from p2pftl.experiments.api.scenarios import resolve_scenario_arguments
 from p2pftl.experiments.comparison.analysis.run_results import RunResult, collect_run_result
 from p2pftl.experiments.comparison.analysis.statistics import (
     SeedEstimate,
@@ -29,7 +30,12 @@ from p2pftl.experiments.comparison.compare import (
 from p2pftl.experiments.comparison.output.figures import combine_curves
 from p2pftl.experiments.comparison.output.progress_view import ComparisonProgress
 from p2pftl.experiments.comparison.output.result_files import SUMMARY_CSV
+from p2pftl.experiments.runner.run_folder import SCENARIO_FILE
 from p2pftl.reporting.results.finished_run import load_run
+from p2pftl.scenario.load import load_scenario
+from p2pftl.scenario.pretraining import pin_pretrained_model
+from p2pftl.scenario.schema import Scenario
+from p2pftl.scenario.serialize import dump_scenario
 from studies.study import HOME, Experiment, Variants, get_folder
 
 FINISHED = ("done", "degraded")
@@ -84,13 +90,26 @@ def compare_variants(
 
 
 def run_variant(scenario: Path, variant: str, seed: int, out: Path, **keys: Any) -> None:
-    """Run one variant with these `keys` changed, unless the folder `out` holds a finished run."""
-    if (out / "summary.json").exists() and p2pftl.open(out).summary["status"] in FINISHED:
+    """Run one variant with these `keys` changed, unless `out` holds a finished run of it."""
+    settings = {f"variants.{variant}.{key}": value for key, value in keys.items()}
+    settings["seed"] = seed
+    with resolve_scenario_arguments(scenario, settings, {}, "local") as provided:
+        planned = load_scenario(*provided, variant=variant)
+    if _has_finished(planned, out):
         return
     print(f"{scenario.stem}: {variant}, seed {seed}", flush=True)
     options: dict[str, Any] = {"out": out, "quiet": True, "force": True, "report": False}
-    settings = {f"variants.{variant}.{key}": value for key, value in keys.items()}
-    p2pftl.run(scenario, variant=variant, seed=seed, **options, **settings)
+    p2pftl.run(scenario, variant=variant, **options, **settings)
+
+
+def _has_finished(scenario: Scenario, out: Path) -> bool:
+    """Return whether the folder `out` holds a finished run of exactly this scenario."""
+    if not (out / "summary.json").exists():
+        return False
+    saved = (out / SCENARIO_FILE).read_text("utf-8")
+    if saved != dump_scenario(pin_pretrained_model(scenario)):
+        return False
+    return p2pftl.open(out).summary["status"] in FINISHED
 
 
 def summarize_experiment(experiment: Experiment, out: Path) -> Variants:

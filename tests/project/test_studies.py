@@ -21,7 +21,7 @@ from studies import pages
 from studies.__main__ import main
 from studies.grid import LEARNING_RATES, SHRINKAGES, Grid
 from studies.layout import format_difference
-from studies.measure import copy_scenarios, run_experiment, summarize_experiment
+from studies.measure import copy_scenarios, run_experiment, run_variant, summarize_experiment
 from studies.privacy.folds import estimate_site_auroc
 from studies.privacy.heads import Nodules
 from studies.scanner_twins.measurement import compare_predictions, find_convergence
@@ -105,6 +105,24 @@ def test_experiment_summary_matches_runs_and_rejects_missing_run(tmp_path: Path)
     table.write_text(re.sub(r"local,2,.*\n", "", table.read_text()))
     with pytest.raises(UsageError, match="E618"):
         summarize_experiment(experiment, out)
+
+
+@pytest.mark.slow
+def test_finished_variant_is_run_again_only_if_its_scenario_changed(tmp_path: Path) -> None:
+    write_pictures(tmp_path / "pictures", 1, learnable=True, count=20)
+    scenario = SCENARIO | {"variants": {"local": {"method": "local"}}}
+    scenario["data"] = scenario["data"] | {"path": str(tmp_path / "pictures")}
+    file = tmp_path / "s.yaml"
+    summary = tmp_path / "out" / "summary.json"
+
+    def run(rounds: int) -> int:
+        file.write_text(yaml.safe_dump(scenario | {"rounds": rounds}))
+        run_variant(file, "local", 3, summary.parent, **{"training.lr": 1e-5})
+        return summary.stat().st_mtime_ns
+
+    first = run(rounds=1)
+    assert run(rounds=1) == first
+    assert run(rounds=2) != first
 
 
 @pytest.mark.nightly
