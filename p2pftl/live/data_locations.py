@@ -1,11 +1,13 @@
 """Keep an experiment from reading the folders and tables that were meant for another one.
 
 `site.yaml` names one location for each twin. The file consents/EXPERIMENT.data lists the locations
-that an experiment has run on, or was given by `p2pftl site reuse`.
+that an experiment has run on, or was given by `p2pftl site reuse`. The file holds only their
+hashes, because a folder can be named after a patient or a ward.
 """
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 from collections.abc import Set
@@ -39,13 +41,13 @@ def check_data_locations(site: Site, terms: Terms) -> None:
     Raises:
         UsageError: E640 if a twin would do so without `p2pftl site reuse`
     """
-    granted = _read_locations(site, terms)
-    owners: dict[str, Terms] = {}  # the latest experiment that used each location
+    granted = _read_hashes(site, terms)
+    owners: dict[str, Terms] = {}  # the latest experiment that used each location, by its hash
     for consent in list_consents(site):
-        owners |= dict.fromkeys(_read_locations(site, consent.terms) - granted, consent.terms)
+        owners |= dict.fromkeys(_read_hashes(site, consent.terms) - granted, consent.terms)
     for twin, location in list_data_locations(site).items():
-        if location in owners and not _is_repetition(terms, owners[location]):
-            owner = owners[location]
+        owner = owners.get(_hash_location(location))
+        if owner and not _is_repetition(terms, owner):
             problem = f"{twin} would read {location}, the data of the experiment {owner.name}"
             fix = (
                 f"give twins.{twin} the data for {terms.name}, or keep them with p2pftl site reuse"
@@ -60,8 +62,7 @@ def record_data_locations(site: Site, terms: Terms) -> None:
 
     These are the locations in `site.yaml`.
     """
-    locations = _read_locations(site, terms).union(list_data_locations(site).values())
-    _write_locations(site, terms, locations)
+    _write_hashes(site, terms, _read_hashes(site, terms) | _hash_current_locations(site))
 
 
 def reuse_data_locations(site: Site, earlier: Terms, terms: Terms) -> dict[str, str]:
@@ -70,9 +71,11 @@ def reuse_data_locations(site: Site, earlier: Terms, terms: Terms) -> dict[str, 
     Returns:
         Those of the locations that are in use, by twin.
     """
-    old = _read_locations(site, earlier)
-    reused = {twin: path for twin, path in list_data_locations(site).items() if path in old}
-    _write_locations(site, terms, _read_locations(site, terms).union(reused.values()))
+    old = _read_hashes(site, earlier)
+    current = list_data_locations(site)
+    reused = {twin: path for twin, path in current.items() if _hash_location(path) in old}
+    hashes = {_hash_location(path) for path in reused.values()}
+    _write_hashes(site, terms, _read_hashes(site, terms) | hashes)
     return reused
 
 
@@ -85,13 +88,21 @@ def _is_repetition(terms: Terms, earlier: Terms) -> bool:
     return is_alike and terms.sequel is None
 
 
-def _read_locations(site: Site, terms: Terms) -> set[str]:
+def _hash_location(location: str) -> str:
+    return hashlib.sha256(os.fsencode(location)).hexdigest()
+
+
+def _hash_current_locations(site: Site) -> set[str]:
+    return {_hash_location(location) for location in list_data_locations(site).values()}
+
+
+def _read_hashes(site: Site, terms: Terms) -> set[str]:
     file = _locate_record(site, terms)
     if not file.exists():
         if not (site.folder / terms.folder_name / EVENTS_FILE).exists():
             return set()
         # Version 0.3.0 kept no record. Assume that its run has read the present locations.
-        _write_locations(site, terms, set(list_data_locations(site).values()))
+        _write_hashes(site, terms, _hash_current_locations(site))
     try:
         return set(json.loads(file.read_bytes()))
     except (OSError, ValueError, TypeError):
@@ -100,9 +111,9 @@ def _read_locations(site: Site, terms: Terms) -> set[str]:
         raise UsageError(codes.INVALID_SITE, problem, where=str(file), fix=fix) from None
 
 
-def _write_locations(site: Site, terms: Terms, locations: Set[str]) -> None:
+def _write_hashes(site: Site, terms: Terms, hashes: Set[str]) -> None:
     with translate_disk_errors("the record of the experiment's data"):
-        write_atomically(_locate_record(site, terms), json.dumps(sorted(locations)), durable=True)
+        write_atomically(_locate_record(site, terms), json.dumps(sorted(hashes)), durable=True)
 
 
 def _locate_record(site: Site, terms: Terms) -> Path:
