@@ -61,7 +61,8 @@ def check_end(run: Watched, number: int, sent: float, patience: float = PATIENCE
     assert "Traceback" not in run.said or "import" in run.said.split("Traceback")[1], (
         "before its first line runs, Python answers"
     )
-    if "report" not in run.said:
+    # A traceback from the imports can name a module such as p2pftl.reporting.
+    if "report" not in run.said.partition("Traceback")[0]:
         assert not run.out.exists()
     else:
         check_folder(run)
