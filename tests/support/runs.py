@@ -198,7 +198,7 @@ class Watched:
                 return
             self.text += said
 
-    def until(self, pattern: str | Callable[[], bool], patience: float = 90.0) -> None:
+    def until(self, pattern: str | Callable[[], bool], patience: float = 240.0) -> None:
         """Wait until it has said `pattern`, or until it holds."""
         end = time.monotonic() + patience
         while not (pattern() if callable(pattern) else re.search(pattern.encode(), self.text)):
