@@ -321,7 +321,8 @@ def load_first_grid_point(file: Path, settings: Sequence[str], axes: Sequence[st
     """
     first_point = next(product(*map(parse_grid_axis, axes)))
     changes = _drop_method(format_grid_settings(first_point))
-    return load_scenario(file, ["variants={}", *settings, *changes])
+    # The variants are removed last, because a setting may change one key of a variant's policy.
+    return load_scenario(file, [*settings, *changes, "variants={}"])
 
 
 def _drop_method(changes: Sequence[str]) -> list[str]:

@@ -18,6 +18,7 @@ from p2pftl.experiments.comparison.run_matrix import (
     load_variants,
     select_variants,
 )
+from p2pftl.policies.server.clustered import ClusteredFL
 from p2pftl.scenario.load import load_scenario
 from tests.support.experiments.comparison_scenario import TINY
 
@@ -225,3 +226,13 @@ def test_clearing_comparison_run_folder_keeps_user_files(tiny: Path, tmp_path: P
     cell.prepare_folder()
     assert [entry.name for entry in cell.folder.iterdir()] == ["notes.txt"]
     assert cell.scenario_file.read_text(encoding="utf-8") == cell.scenario_text
+
+
+def test_setting_changes_one_key_of_policy_that_variant_names(tiny: Path) -> None:
+    variant = "{method: clustered, cloud: {use: clustered, gamma: 0}}"
+    tiny.write_text(TINY.replace("{rounds: 5}", variant), encoding="utf-8")
+    settings = ["variants.more.cloud.after=20", "seeds=[7]"]
+    assert choose_seeds(tiny, settings, None) == [7]
+    cloud = load_variants(tiny, settings)[-1].scenario.cloud
+    assert cloud is not None
+    assert cloud.coordinator == ClusteredFL(after=20, gamma=0)
