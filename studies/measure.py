@@ -7,6 +7,7 @@ import json
 import shutil
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 import numpy as np
@@ -36,6 +37,7 @@ from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.pretraining import pin_pretrained_model
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_scenario
+from studies.grid import Grid, summarize_search
 from studies.study import HOME, Experiment, Variants, get_folder
 
 FINISHED = ("done", "degraded")
@@ -100,6 +102,28 @@ def run_variant(scenario: Path, variant: str, seed: int, out: Path, **keys: Any)
     print(f"{scenario.stem}: {variant}, seed {seed}", flush=True)
     options: dict[str, Any] = {"out": out, "quiet": True, "force": True, "report": False}
     p2pftl.run(scenario, variant=variant, **options, **settings)
+
+
+def tune_variant(
+    scenario: Path, variant: str, grid: Grid, metric: str, seeds: Sequence[int], out: Path
+) -> dict[str, Any]:
+    """Search the grid for a variant's highest test score, averaged over the twins and `seeds`.
+
+    The runs are kept in `out/VALUE/seed-SEED`.
+
+    Returns:
+        The `tried` values with their scores, and the `best` value.
+    """
+
+    def score(value: float) -> float:
+        scores = []
+        for seed in seeds:
+            folder = out / str(value) / f"seed-{seed}"
+            run_variant(scenario, variant, seed, folder, **{grid.key: value})
+            scores.append(p2pftl.open(folder).summary["mean"][metric])
+        return fmean(scores)
+
+    return summarize_search(grid.search(score))
 
 
 def _has_finished(scenario: Scenario, out: Path) -> bool:

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
-from statistics import fmean
 from typing import Any
 
-import p2pftl
 from p2pftl.experiments.comparison.output.charts import VariantCurves
 from p2pftl.reporting.report.figures.figure import Chart
 from p2pftl.reporting.results.table import Table
-from studies.grid import LEARNING_RATES, Grid, summarize_search
+from studies.grid import LEARNING_RATES, Grid
 from studies.layout import format_interval, to_percent
-from studies.measure import run_experiment, run_variant
+from studies.measure import run_experiment, tune_variant
 from studies.study import Experiment, Results, Study
 
 EXPERIMENT = Experiment("real.yaml", ["accuracy"], "fedavg")
@@ -35,16 +33,8 @@ FAULTS = {
 def measure(scenarios: Path, out: Path, repeats: int) -> Results:
     """Tune the learning rate of the trained heads, and run every variant with `repeats` seeds."""
     seeds = [*range(1, repeats + 1)]
-
-    def score(rate: float) -> float:
-        accuracies = []
-        for seed in seeds[:TUNING_SEEDS]:
-            folder = out / f"rate-{rate}" / f"seed-{seed}"
-            run_variant(scenarios / EXPERIMENT.file, "fedavg", seed, folder, **{GRID.key: rate})
-            accuracies.append(p2pftl.open(folder).summary["mean"]["accuracy"])
-        return fmean(accuracies)
-
-    search = summarize_search(GRID.search(score))
+    file = scenarios / EXPERIMENT.file
+    search = tune_variant(file, "fedavg", GRID, "accuracy", seeds[:TUNING_SEEDS], out / "tuning")
     tuned = replace(EXPERIMENT, settings=[f"seeds={seeds}", f"{GRID.key}={search['best']}"])
     return {"real": run_experiment(tuned, scenarios, out / "real"), "tuning": {"fedavg": search}}
 
