@@ -31,6 +31,12 @@ def format_difference(estimate: Mapping[str, Any]) -> str:
     return f"{mean} ({low} to {high}){verdict}"
 
 
+def format_search(search: Mapping[str, Any]) -> tuple[str, str]:
+    """Format the tried values of a tuned setting with their scores, and the chosen value."""
+    tried = ", ".join(f"{value:g} ({100 * score:.1f})" for value, score in search["tried"])
+    return tried, f"{search['best']:g}"
+
+
 def tabulate_scores(variants: Variants, names: Titles, metrics: Titles) -> Table:
     """Tabulate the first metric with interval and difference, and the means of the others."""
     lead, *others = metrics

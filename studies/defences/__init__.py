@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 from p2pftl.reporting.report.figures.figure import Chart
 from p2pftl.reporting.results.table import Table
-from studies.layout import chart_means, format_interval, tabulate_scores
-from studies.study import Experiment, Results, Study
+from studies.grid import Grid
+from studies.layout import chart_means, format_interval, format_search, tabulate_scores
+from studies.measure import run_experiment, tune_variant
+from studies.study import Experiment, Results, Study, Variants
 
 DEFENCES = {
     "unprotected": "plain mean",
@@ -19,6 +23,27 @@ ATTACKS = {
 HONEST = ",".join(f"ct-0{number}" for number in range(2, 9))
 BUDGETS = {"plain": "no privacy", "epsilon-8": "epsilon 8", "epsilon-1": "epsilon 1"}
 METRICS = {"accuracy": "accuracy", "auroc": "AUROC"}
+GRID = Grid("training.lr", (0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0), 0.2)
+TUNING_SEEDS = 3
+
+
+def measure(scenarios: Path, out: Path, repeats: int) -> Results:
+    """Tune each defence's learning rate without an attacker, and run every attack with it."""
+    seeds = [*range(1, repeats + 1)]
+    file = scenarios / "attacks.yaml"
+    searches = {
+        name: tune_variant(file, name, GRID, "accuracy", seeds[:TUNING_SEEDS], out / "rates" / name)
+        for name in DEFENCES
+    }
+    rates = [f"variants.{name}.{GRID.key}={search['best']}" for name, search in searches.items()]
+    results: dict[str, Variants] = {"tuning": searches}
+    for name, attacks in ATTACKS.items():
+        settings = [f"seeds={seeds}", f"attacks={attacks}", *rates]
+        experiment = Experiment(
+            file.name, ["accuracy"], "gossip", settings, twins=HONEST, variants=",".join(DEFENCES)
+        )
+        results[name] = run_experiment(experiment, scenarios, out / name)
+    return results
 
 
 def build_tables(results: Results) -> dict[str, Table]:
@@ -26,7 +51,9 @@ def build_tables(results: Results) -> dict[str, Table]:
         [attack, *(format_interval(results[attack][name]["accuracy"]) for name in DEFENCES)]
         for attack in ATTACKS
     ]
+    searches = [[title, *format_search(results["tuning"][key])] for key, title in DEFENCES.items()]
     return {
+        "tuning": Table(["method", "learning rates (accuracy)", ">chosen"], searches),
         "attacks": Table(["attack", *DEFENCES.values()], rows),
         "privacy": tabulate_scores(results["privacy"], BUDGETS, METRICS),
     }
@@ -40,11 +67,8 @@ def build_panels(results: Results) -> list[Chart]:
 
 
 STUDY = Study(
-    {
-        name: Experiment("attacks.yaml", ["accuracy"], "gossip", [f"attacks={text}"], twins=HONEST)
-        for name, text in ATTACKS.items()
-    }
-    | {"privacy": Experiment("privacy.yaml", [*METRICS], "plain")},
+    {"privacy": Experiment("privacy.yaml", [*METRICS], "plain")},
     build_tables,
     build_panels,
+    measure,
 )

@@ -1,4 +1,5 @@
-# Pneumonia on real chest radiographs: eight twins with label skew. The study sets `attacks`.
+# Pneumonia on real chest radiographs: eight twins with label skew. The study sets `attacks`, and
+# tunes `training.lr`.
 name: attacks
 seeds: [1, 2, 3, 4, 5]
 rounds: 20
