@@ -60,6 +60,11 @@ def _group_by_image(entries: Sequence[Mapping[str, Any]], images: int) -> list[n
     return [table[image_ids == image] for image in range(images)]
 
 
+def score_detectors(runs: Sequence[Detectors]) -> dict[str, Any]:
+    """Return the `METRICS` of one method, given the detectors of each seed."""
+    return compare_detectors({"method": runs}, "method")["method"]
+
+
 def compare_detectors(
     methods: Mapping[str, Sequence[Detectors]], baseline: str
 ) -> dict[str, dict[str, Any]]:

@@ -7,11 +7,10 @@ from statistics import fmean
 
 from p2pftl.reporting.report.figures.figure import Chart
 from p2pftl.reporting.results.table import Table
-from studies.layout import chart_means, format_interval, tabulate_scores
+from studies.layout import chart_means, format_interval, format_mean
 from studies.study import Results, Study, Variants
 
 VENDORS = ("GE", "Siemens", "Philips", "Toshiba")
-TITLES = {"pooled": "pooled", "gossip": "gossip"} | {name: f"{name} alone" for name in VENDORS}
 METRICS = {
     "map_50": "AP@0.5",
     "map_30": "AP@0.3",
@@ -29,13 +28,20 @@ def measure(scenarios: Path, out: Path, repeats: int) -> Results:
     return measurement.measure(scenarios, out, repeats)
 
 
-def tabulate_vendors(results: Results) -> Table:
+def tabulate_slices(groups: Variants) -> Table:
+    """Tabulate the scores on all test slices, and on those of each vendor."""
+    lead, *others = METRICS
     rows = [
-        [name, own[name]["findings"], *(format_interval(one["map_50"]) for one in own.values())]
-        for name, own in results.items()
-        if name in VENDORS
+        [
+            name,
+            scores["findings"],
+            format_interval(scores[lead]),
+            *(format_mean(scores[metric]) for metric in others),
+        ]
+        for name, scores in groups.items()
     ]
-    return Table(["test slices of", ">nodules", "alone", "gossip", "pooled"], rows)
+    headings = [f">{METRICS[metric]}" for metric in others]
+    return Table(["test slices", ">nodules", METRICS[lead], *headings], rows)
 
 
 def tabulate_scans(seeds: Variants) -> Table:
@@ -57,17 +63,13 @@ def tabulate_scans(seeds: Variants) -> Table:
 
 
 def build_tables(results: Results) -> dict[str, Table]:
-    return {
-        "nodules": tabulate_scores(results["nodules"], TITLES, METRICS),
-        "vendors": tabulate_vendors(results),
-        "scans": tabulate_scans(results["scans"]),
-    }
+    return {"slices": tabulate_slices(results["slices"]), "scans": tabulate_scans(results["scans"])}
 
 
 def build_panels(results: Results) -> list[Chart]:
-    return [
-        chart_means(results["nodules"], TITLES, k, METRICS[k]) for k in ("map_50", "sensitivity")
-    ]
+    titles = {name: name for name in results["slices"]}
+    metrics = "map_50", "sensitivity"
+    return [chart_means(results["slices"], titles, key, METRICS[key]) for key in metrics]
 
 
 STUDY = Study({}, build_tables, build_panels, measure)

@@ -17,28 +17,26 @@ from p2pftl.experiments.validation.labelled_data import list_labelled_data
 from p2pftl.experiments.validation.scorers import PredictionScorer
 from p2pftl.learning.tasks.scan_metrics import LUNA16_RATES, match_scans
 from studies.detection import VENDORS
-from studies.detectors import TEST_FILE, compare_detectors, find_detections, read_detectors
+from studies.detectors import TEST_FILE, find_detections, read_detectors, score_detectors
 from studies.measure import run_variant
-from studies.study import Results
+from studies.study import Results, Variants
 from studies.tables import write_table
 
-SEEDS = (1, 2, 3)  # of gossip; the other methods have only the first
+SEEDS = (1, 2, 3)
 TEST_EVERY = 5  # patients
 MIN_READERS = 3  # LUNA16 ignores nodules that fewer readers have marked
 
 
 def measure(scenarios: Path, out: Path, repeats: int) -> Results:
-    """Run what is missing, and return the results on slices, by vendor and on scans."""
+    """Run what is missing, and return the results on slices (of the first seed) and on scans."""
     scans = scenarios / "scans.yaml"
     scan_patients = _write_scan_boxes(out / "data/lidc_series/nodules.csv", scenarios / "scans.csv")
     _write_split(out / "data/luna_boxes/coco.json", scenarios / "nodules.json", scan_patients)
-    runs = out / "nodules"
-    seeds = SEEDS[:repeats]
-    for method, method_seeds in {"gossip": seeds, "pooled": seeds[:1], "local": seeds[:1]}.items():
-        for seed in method_seeds:
-            run_variant(scenarios / "nodules.yaml", method, seed, runs / method / f"seed-{seed}")
-    by_seed = {str(seed): _score_on_scans(runs / f"gossip/seed-{seed}", scans) for seed in seeds}
-    return {**_compare_on_slices(runs), "scans": by_seed}
+    runs = {seed: out / f"nodules/gossip/seed-{seed}" for seed in SEEDS[:repeats]}
+    for seed, run in runs.items():
+        run_variant(scenarios / "nodules.yaml", "gossip", seed, run)
+    by_seed = {str(seed): _score_on_scans(run, scans) for seed, run in runs.items()}
+    return {"slices": _score_on_slices(runs[SEEDS[0]]), "scans": by_seed}
 
 
 def _write_scan_boxes(source: Path, target: Path) -> set[str]:
@@ -64,24 +62,16 @@ def _write_split(source: Path, target: Path, scan_patients: Collection[str]) -> 
     target.write_text(json.dumps(content | {"images": [*images.values()], "annotations": boxes}))
 
 
-def _compare_on_slices(runs: Path) -> Results:
-    """Compare the methods' first seed on all test slices, and on those of each vendor."""
-    local = runs / "local/seed-1"
-    models = {name: read_detectors(runs / name / "seed-1") for name in ("pooled", "gossip")}
-    models |= {vendor: read_detectors(local, vendor) for vendor in VENDORS}
-    results = {
-        "nodules": compare_detectors({name: [own] for name, own in models.items()}, "pooled")
-    }
-    images = json.loads((find_detections(local) / TEST_FILE).read_text())["images"]
+def _score_on_slices(run: Path) -> Variants:
+    """Score a run's common model on all test slices, and on those of each vendor."""
+    (model,) = read_detectors(run)
+    images = json.loads((find_detections(run) / TEST_FILE).read_text())["images"]
+    groups = {"all": model}
     for vendor in VENDORS:
         is_own = np.array([image["site"] == vendor for image in images])
         if is_own.any():
-            selected = {
-                name: [[model.select(is_own) for model in models[name]]]
-                for name in (vendor, "gossip", "pooled")
-            }
-            results[vendor] = compare_detectors(selected, vendor)
-    return results
+            groups[vendor] = model.select(is_own)
+    return {name: score_detectors([[group]]) for name, group in groups.items()}
 
 
 def _score_on_scans(run: Path, scans: Path) -> dict[str, float]:

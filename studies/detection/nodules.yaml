@@ -24,5 +24,3 @@ models: all
 
 variants:
   gossip: {}
-  pooled: {method: pooled}
-  local: {method: local}
