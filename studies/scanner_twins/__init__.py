@@ -7,7 +7,7 @@ from pathlib import Path
 from p2pftl.reporting.report.figures.figure import Chart
 from p2pftl.reporting.report.figures.rows import ScoreChart
 from p2pftl.reporting.results.table import Table
-from studies.layout import format_difference, format_interval, tabulate_scores
+from studies.layout import format_difference, format_interval, format_search, tabulate_scores
 from studies.study import Results, Study, Variants
 
 METHODS = {
@@ -51,8 +51,7 @@ def tabulate_tuning(results: Results) -> Table:
     for key, methods in results.items():
         for name, own in methods.items():
             if "tried" in own:
-                tried = [f"{value:g} ({100 * auroc:.1f})" for value, auroc in own["tried"]]
-                rows.append([key, METHODS[name], ", ".join(tried), f"{own['best']:g}"])
+                rows.append([key, METHODS[name], *format_search(own)])
     return Table(["data", "method", "values (AUROC)", ">chosen"], rows)
 
 

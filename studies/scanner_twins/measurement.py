@@ -35,9 +35,11 @@ BASELINE = "gossip"
 WITH_DIAMETER = "with-diameter"
 CLASS_METRICS = ("accuracy", "precision", "recall", "f1")
 CONVERGED_WITHIN = 0.01  # of the final AUROC
+FIRST_SPLITS = (2, 6, 20, 60, 200)  # rounds before clustered FL may split; 200 means never
 GRIDS = {
     "local": Grid("knowledge.shrink", SHRINKAGES, 0.9),
     "fedavg": Grid("training.lr", LEARNING_RATES, 0.01),
+    "clustered": Grid("cloud.after", FIRST_SPLITS, 20),  # the value of Sattler et al. 2020
     "scratch": Grid("training.lr", LEARNING_RATES, 0.003),
 }
 
@@ -73,11 +75,15 @@ class CrossValidation:
         compare_variants(experiment, self.file.parent, self.folder)
         return [self._read_dealing(seed) for seed in seeds]
 
+    def with_setting(self, key: str, value: float) -> CrossValidation:
+        """Return a copy that also overrides `key`."""
+        return replace(self, settings=(*self.settings, f"{key}={value}"))
+
     def tune(self, grid: Grid) -> dict[float, float]:
         """Return the first dealing's AUROC within sites for each value that the search tries."""
 
         def score(value: float) -> float:
-            (result,) = replace(self, settings=(f"{grid.key}={value}",)).run(1)
+            (result,) = self.with_setting(grid.key, value).run(1)
             return _estimate([_get_predictions(result)], SITE_AUROC).mean
 
         return grid.search(score)
@@ -110,12 +116,12 @@ def _compare_methods(file: Path, out: Path, folds: int, dealings: int) -> Varian
     }
     details: dict[str, dict[str, Any]] = {name: {} for name in methods}
 
-    # Tune the baselines. Clustered FL is FedAvg until it splits, so it gets the same rate.
+    # Tune the baselines.
     for name, grid in GRIDS.items():
+        if name == "clustered":  # the same as FedAvg until it splits, so it gets the same rate
+            methods[name] = replace(methods[name], settings=methods["fedavg"].settings)
         details[name] = summarize_search(methods[name].tune(grid))
-        best = details[name]["best"]
-        methods[name] = replace(methods[name], settings=(f"{grid.key}={best}",))
-    methods["clustered"] = replace(methods["clustered"], settings=methods["fedavg"].settings)
+        methods[name] = methods[name].with_setting(grid.key, details[name]["best"])
 
     # Run all dealings, and compare the predictions.
     predictions = {}

@@ -11,7 +11,8 @@ method: gossip_lda
 links: {latency: 0.1, bandwidth: 5.0e6}
 training: {seconds_per_sample: 0.005}
 
-# The study tunes knowledge.shrink for local, and training.lr for the trained baselines.
+# The study tunes knowledge.shrink for local, training.lr for the trained baselines, and
+# cloud.after for clustered FL.
 variants:
   gossip: {}
   pooled: {method: pooled, knowledge: {use: lda}}
@@ -24,7 +25,10 @@ variants:
     training: {loss: balanced}
     evaluate: {every: 3}
     stop: {metric: loss, patience: 3, min_delta: 0.001}
-  clustered: {<<: *head, method: clustered}
+  clustered:
+    <<: *head
+    method: clustered
+    cloud: {use: clustered, gamma: 0}   # the default test for noise would prevent every split
   scratch:
     <<: *head
     transfer: full
