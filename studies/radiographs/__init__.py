@@ -6,7 +6,7 @@ from pathlib import Path
 
 from p2pftl.reporting.report.figures.figure import Chart
 from p2pftl.reporting.results.table import Table
-from studies.layout import chart_means, format_interval, tabulate_scores
+from studies.layout import chart_means, format_interval, format_search, tabulate_scores
 from studies.study import Results, Study
 
 METHODS = {
@@ -16,6 +16,7 @@ METHODS = {
     "pooled": "pooled",
     "single": "gossip, one stage",
 }
+TUNED = ("local", "fedavg", "pooled")  # gossip keeps the starter's learning rate
 STARTER = {
     "starter": "the starter's detector",
     "classifier": "classifier with the median box",
@@ -40,19 +41,19 @@ def measure(scenarios: Path, out: Path, repeats: int) -> Results:
 
 
 def build_tables(results: Results) -> dict[str, Table]:
-    tables = {}
-    for name in LABEL_SETS:
-        tables[name] = tabulate_scores(results[name], STARTER, METRICS)
-        tables[f"{name}-methods"] = tabulate_scores(results[f"{name}-methods"], METHODS, METRICS)
-    rows = [[title, format_interval(results["shortcut"][key])] for key, title in INPUTS.items()]
-    return tables | {"shortcut": Table(["the classifier sees", "accuracy"], rows)}
+    methods = results["methods"]
+    searches = [[METHODS[name], *format_search(methods[name])] for name in TUNED]
+    inputs = [[title, format_interval(results["shortcut"][key])] for key, title in INPUTS.items()]
+    return {
+        **{name: tabulate_scores(results[name], STARTER, METRICS) for name in LABEL_SETS},
+        "methods": tabulate_scores(methods, METHODS, METRICS),
+        "tuning": Table(["method", "learning rates (mAP@0.5)", ">chosen"], searches),
+        "shortcut": Table(["the classifier sees", "accuracy"], inputs),
+    }
 
 
 def build_panels(results: Results) -> list[Chart]:
-    return [
-        chart_means(results[f"{name}-methods"], METHODS, "map_50", f"mAP@0.5 on the {name}")
-        for name in LABEL_SETS
-    ]
+    return [chart_means(results["methods"], METHODS, key, title) for key, title in METRICS.items()]
 
 
 STUDY = Study({}, build_tables, build_panels, measure)

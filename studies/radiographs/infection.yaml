@@ -26,9 +26,3 @@ save_predictions: true
 seeds: [1, 2, 3]
 variants:
   starter: {}
-  # To save time, the methods are compared with as many steps, but smaller images and batches.
-  gossip: &short {data: {size: 64}, training: {epochs: 1, batch: 6}}
-  single: {<<: *short, task: {use: detection, stages: 1}}
-  local: {<<: *short, method: local}
-  pooled: {<<: *short, method: pooled}
-  fedavg: {<<: *short, method: fedavg}

@@ -16,13 +16,15 @@ from p2pftl.core.intervals import estimate_proportion
 from p2pftl.reporting.results.evaluation.detections import ScoredDetections
 from p2pftl.scenario.federation import POOLED_TWIN, build_federation
 from p2pftl.scenario.load import load_scenario
-from studies.detectors import compare_detectors, read_detectors
-from studies.measure import compare_variants
-from studies.radiographs import LABEL_SETS, METHODS
+from studies.detectors import Detectors, compare_detectors, read_detectors
+from studies.grid import Grid
+from studies.measure import compare_variants, run_variant, tune_variant
+from studies.radiographs import LABEL_SETS, METHODS, TUNED
 from studies.study import Experiment, Results, Variants
 from studies.tables import Row, read_manifest, write_table
 
 SEEDS = (1, 2, 3)
+GRID = Grid("training.lr", (0.00006, 0.0002, 0.0006, 0.002, 0.006, 0.02, 0.06), 0.002)
 SHOWN_BY = {"infection": "covid"}  # the diagnosis of the images that have a box of this class
 IN_EITHER_LUNG = ("infection",)  # a single median box would lie between the lungs
 
@@ -43,20 +45,33 @@ def measure(scenarios: Path, out: Path, repeats: int) -> Results:
     results = {"shortcut": _measure_accuracies(probabilities, manifest)}
     seeds = [*SEEDS[:repeats]]
     for name in LABEL_SETS:
-        experiment = Experiment(f"{name}.yaml", [], "gossip", [f"seeds={seeds}"])
+        settings = [f"seeds={seeds}"]
+        experiment = Experiment(f"{name}.yaml", [], "starter", settings, variants="starter")
         compare_variants(experiment, scenarios, out / name, in_process=False)
-        runs = {
-            variant: [read_detectors(out / name / variant / f"seed-{seed}") for seed in seeds]
-            for variant in ("starter", *METHODS)
-        }
-        starter = runs.pop("starter")
+        starter = [read_detectors(out / name / f"starter/seed-{seed}") for seed in seeds]
         boxes = predict_median_boxes(
             scenarios / experiment.file, starter[0][0], probabilities["whole"]
         )
         baselines = {key: [[baseline]] * len(seeds) for key, baseline in boxes.items()}
         results[name] = compare_detectors({"starter": starter, **baselines}, "starter")
-        results[f"{name}-methods"] = compare_detectors(runs, "gossip")
+    results["methods"] = compare_methods(scenarios / "diagnosis.yaml", seeds, out / "methods")
     return results
+
+
+def compare_methods(scenario: Path, seeds: Sequence[int], out: Path) -> Variants:
+    """Tune the learning rate of each baseline on the first seed, and compare all methods."""
+    searches = {
+        name: tune_variant(scenario, name, GRID, "map_50", seeds[:1], out / name) for name in TUNED
+    }
+    runs: dict[str, list[Detectors]] = {name: [] for name in METHODS}
+    for name in METHODS:
+        rate = searches[name]["best"] if name in TUNED else GRID.start
+        for seed in seeds:
+            folder = out / name / str(rate) / f"seed-{seed}"
+            run_variant(scenario, name, seed, folder, **{GRID.key: rate})
+            runs[name].append(read_detectors(folder))
+    compared = compare_detectors(runs, "gossip")
+    return {name: searches.get(name, {}) | scores for name, scores in compared.items()}
 
 
 def _write_blanked_images(folder: Path, manifest: Sequence[Row], target: Path) -> Path:

@@ -144,7 +144,10 @@ def test_detection_results_support_documented_conclusions() -> None:
         starter = radiographs[name]["starter"]["map_50"]
         assert len(starter["seeds"]) == 3
         assert starter["mean"][0] >= least
-        assert radiographs[f"{name}-methods"]["local"]["map_50"]["difference"][2] < 0
+    methods = radiographs["methods"]
+    verdicts = {name: own["map_50"].get("verdict") for name, own in methods.items()}
+    assert verdicts.pop("local") == "worse"
+    assert {*verdicts.values()} == {None, "undecided"}
     for scores in read_results("detection")["scans"].values():
         assert scores["found"] == scores["nodules"] == 7
         assert scores["false_positives"] <= 40

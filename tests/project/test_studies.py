@@ -203,7 +203,14 @@ def test_grid_grows_until_best_value_has_no_untried_neighbour(
 
 @pytest.mark.parametrize(
     ("name", "count"),
-    [("scanner-twins", 8), ("two-stage", 5), ("universal", 2), ("faults", 1), ("defences", 3)],
+    [
+        ("scanner-twins", 8),
+        ("two-stage", 5),
+        ("universal", 2),
+        ("faults", 1),
+        ("defences", 3),
+        ("radiographs", 3),
+    ],
 )
 def test_best_setting_of_each_tuned_baseline_is_inside_its_grid(name: str, count: int) -> None:
     entries = [entry for group in read_results(name).values() for entry in group.values()]
