@@ -273,6 +273,7 @@ def _check_privacy_figures(results: Results) -> None:
 
 def _shorten(scenario: str) -> str:
     scenario = re.sub(r"\b(rounds|epochs|steps): \d+", r"\1: 1", scenario)
-    scenario = scenario.replace("warmup: 1, ", "").replace("size: 352", "size: 64")
-    scenario = re.sub(r"size: (224|96)", "size: 32", scenario)
+    scenario = scenario.replace("warmup: 1, ", "")
+    smallest = 64 if "task: detection" in scenario else 32
+    scenario = re.sub(r"size: (352|224|96)", f"size: {smallest}", scenario)
     return scenario.replace("patients: 120", "patients: 24").replace("slices: 2", "slices: 1")
