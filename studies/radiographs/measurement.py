@@ -18,9 +18,9 @@ from p2pftl.scenario.federation import POOLED_TWIN, build_federation
 from p2pftl.scenario.load import load_scenario
 from studies.detectors import Detectors, compare_detectors, read_detectors
 from studies.grid import Grid
-from studies.measure import compare_variants, run_variant, tune_variant
+from studies.measure import run_variant, tune_variant
 from studies.radiographs import LABEL_SETS, METHODS, TUNED
-from studies.study import Experiment, Results, Variants
+from studies.study import Results, Variants
 from studies.tables import Row, read_manifest, write_table
 
 SEEDS = (1, 2, 3)
@@ -45,13 +45,9 @@ def measure(scenarios: Path, out: Path, repeats: int) -> Results:
     results = {"shortcut": _measure_accuracies(probabilities, manifest)}
     seeds = [*SEEDS[:repeats]]
     for name in LABEL_SETS:
-        settings = [f"seeds={seeds}"]
-        experiment = Experiment(f"{name}.yaml", [], "starter", settings, variants="starter")
-        compare_variants(experiment, scenarios, out / name, in_process=False)
-        starter = [read_detectors(out / name / f"starter/seed-{seed}") for seed in seeds]
-        boxes = predict_median_boxes(
-            scenarios / experiment.file, starter[0][0], probabilities["whole"]
-        )
+        scenario = scenarios / f"{name}.yaml"
+        starter = _train_detectors(scenario, "starter", seeds, out / name / "starter")
+        boxes = predict_median_boxes(scenario, starter[0][0], probabilities["whole"])
         baselines = {key: [[baseline]] * len(seeds) for key, baseline in boxes.items()}
         results[name] = compare_detectors({"starter": starter, **baselines}, "starter")
     results["methods"] = compare_methods(scenarios / "diagnosis.yaml", seeds, out / "methods")
@@ -63,15 +59,25 @@ def compare_methods(scenario: Path, seeds: Sequence[int], out: Path) -> Variants
     searches = {
         name: tune_variant(scenario, name, GRID, "map_50", seeds[:1], out / name) for name in TUNED
     }
-    runs: dict[str, list[Detectors]] = {name: [] for name in METHODS}
+    runs = {}
     for name in METHODS:
         rate = searches[name]["best"] if name in TUNED else GRID.start
-        for seed in seeds:
-            folder = out / name / str(rate) / f"seed-{seed}"
-            run_variant(scenario, name, seed, folder, **{GRID.key: rate})
-            runs[name].append(read_detectors(folder))
+        folder = out / name / str(rate)
+        runs[name] = _train_detectors(scenario, name, seeds, folder, **{GRID.key: rate})
     compared = compare_detectors(runs, "gossip")
     return {name: searches.get(name, {}) | scores for name, scores in compared.items()}
+
+
+def _train_detectors(
+    scenario: Path, variant: str, seeds: Sequence[int], out: Path, **keys: Any
+) -> list[Detectors]:
+    """Run a variant with these `keys` changed, and return the detectors of each seed."""
+    runs = []
+    for seed in seeds:
+        folder = out / f"seed-{seed}"
+        run_variant(scenario, variant, seed, folder, **keys)
+        runs.append(read_detectors(folder))
+    return runs
 
 
 def _write_blanked_images(folder: Path, manifest: Sequence[Row], target: Path) -> Path:
