@@ -61,13 +61,8 @@ def run_experiment(experiment: Experiment, scenarios: Path, out: Path) -> Varian
     return summarize_experiment(experiment, out)
 
 
-def compare_variants(
-    experiment: Experiment, scenarios: Path, out: Path, *, in_process: bool = True
-) -> None:
+def compare_variants(experiment: Experiment, scenarios: Path, out: Path) -> None:
     """Run what is missing in the comparison folder `out`.
-
-    Args:
-        in_process: False for a process on each core, which pays for long runs
 
     Raises:
         P2pftlError: if data are missing or a run fails
@@ -82,7 +77,7 @@ def compare_variants(
         folds=experiment.folds,
         variants=experiment.variants,
         out=out,
-        in_process=in_process,
+        in_process=True,
     )
     # A baseline that stays at chance ends degraded, and that is a result.
     outcome = run_comparison(options, ComparisonProgress)
