@@ -163,7 +163,7 @@ class Ratio:
     """The ratio of two mean differences, with its confidence interval.
 
     Attributes:
-        share: the ratio; None if the denominator is not positive, or if its interval includes 0
+        share: the ratio; None unless the denominator is shown to be positive
         interval: 95 % interval; None without a share, or if the estimates have no variance
     """
 
@@ -177,6 +177,9 @@ def compute_ratio(part: SeedEstimate, whole: SeedEstimate) -> Ratio:
     The interval contains every r for which the interval of part - r * whole contains 0.
     """
     if whole.mean <= NEGLIGIBLE:
+        return Ratio(None)
+    if whole.seed_count == 1 and whole.interval is None:
+        # The denominator may be mere noise, and dividing by it would give any ratio.
         return Ratio(None)
     share = part.mean / whole.mean
     # with r = share + x: (x * whole.mean)^2 <= the squared half width of rest - x * whole

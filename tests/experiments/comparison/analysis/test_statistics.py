@@ -83,8 +83,12 @@ def test_ratio_confidence_limits_match_paired_t_test_rejection_boundary() -> Non
 
 def test_ratio_interval_requires_significantly_positive_denominator() -> None:
     assert compute_ratio(estimate(0.1), estimate(-0.1)) == Ratio(None)
-    assert compute_ratio(estimate(0.1), estimate(0.2)) == Ratio(0.5)
+    assert compute_ratio(estimate(0.1, 0.1), estimate(0.2, 0.2)) == Ratio(0.5)
     assert compute_ratio(estimate(0.1, 0.1, 0.1), estimate(0.1, 0.2, 0.3)) == Ratio(None)
+
+
+def test_ratio_is_undefined_for_one_seed_without_interval_over_patients() -> None:
+    assert compute_ratio(estimate(0.02), estimate(0.001)) == Ratio(None)
 
 
 def test_comparison_verdict_follows_significance_and_metric_direction() -> None:
