@@ -1,4 +1,4 @@
-from p2pftl.cli.main import main
+from p2pftl.__main__ import main
 
 if __name__ == "__main__":
     main()

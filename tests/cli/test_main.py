@@ -285,6 +285,12 @@ def test_launcher_script_runs_from_another_directory(tmp_path: Path) -> None:
     )
 
 
+def test_interrupt_during_imports_exits_with_130_and_no_traceback(tmp_path: Path) -> None:
+    (tmp_path / "typer.py").write_text("import signal\nsignal.raise_signal(signal.SIGINT)\n")
+    result = run_in_new_process("--version", env=QUIET | {"PYTHONPATH": str(tmp_path)})
+    assert (result.returncode, result.stderr) == (130, "")
+
+
 def test_help_and_validate_load_neither_torch_nor_ray(scenario: Path) -> None:
     script = (
         "import sys; from typer.testing import CliRunner; from p2pftl.cli.main import app; run ="
