@@ -32,7 +32,9 @@ from p2pftl.learning.training_loop import use_isolated_random_state
 class ReconstructionNetwork(GroupedNetwork):
     """Reconstructs images [B, C, H, W] with a linear head on the backbone's last feature map.
 
-    The tensors are named as in the classifier, so either network can initialise the other.
+    That map is the deepest one that a classifier with the same `model` reads, so no layer is
+    trained that the classifier would ignore. The tensors are named as in the classifier, so either
+    network can initialise the other.
 
     Attributes:
         lacks_weights: whether `model.weights` is still to be loaded
@@ -40,7 +42,7 @@ class ReconstructionNetwork(GroupedNetwork):
 
     def __init__(self, data: DataShape) -> None:
         super().__init__()
-        spec = replace(data.model, embedding="all")
+        spec = data.model
         example = torch.zeros(1, data.channels, *[data.size] * 2)
         classifier: PretrainedNetwork | StagedNetwork
         if isinstance(spec, PretrainedSpec):
@@ -48,7 +50,7 @@ class ReconstructionNetwork(GroupedNetwork):
                 classifier, self.lacks_weights = build_pretrained_network(spec, 1)
                 _, channels, _, side = classifier.eval().compute_last_feature_map(example).shape
         else:
-            classifier = build_backbone(spec, 1)
+            classifier = build_backbone(replace(spec, embedding="all"), 1)
             self.lacks_weights = True
             _, channels, _, side = classifier.eval().compute_last_feature_map(example).shape
         self.groups = classifier.groups

@@ -101,6 +101,9 @@ class UniversalEncoder(Classification):
 class MaskedImages(NetworkTask):
     """Train the backbone without labels, by masked image modelling (SimMIM, Xie et al. 2022).
 
+    A pretrained network is trained up to the deepest stage that its default embedding reads. Set
+    `model.levels` for another depth.
+
     Attributes:
         unit: side length of a masked square, in pixels
         ratio: fraction of the squares that are masked

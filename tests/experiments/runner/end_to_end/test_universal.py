@@ -314,6 +314,18 @@ def test_masked_image_model_learns_to_reconstruct_hidden_pixels(make: Make) -> N
     assert task.policy.score(lambda masked: masked, task.cohorts["test"])["gain"] < 0.1
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("levels", [None, 5])
+def test_masked_image_model_ends_with_the_same_block_as_the_classifier(
+    make: Make, tmp_path: Path, levels: int | None
+) -> None:
+    model = provide_network("test_resnet", tmp_path) | {"levels": levels}
+    for changes in ({}, MASKED):
+        layout = compile_plan(load_scenario(make(model=model, **changes))).layout
+        last_block = layout.names_in_groups(layout.depth - 2)[0]
+        assert last_block.startswith("backbone.layer4" if levels else "backbone.layer3")
+
+
 def test_scenario_with_domains_round_trips_through_yaml(make: Make, tmp_path: Path) -> None:
     scenario = load_scenario(make())
     (tmp_path / "again.yaml").write_text(dump_scenario(scenario))
