@@ -93,6 +93,13 @@ def test_site_files_per_patient_setting_overrides_organiser_setting(tmp_path: Pa
     assert [int(sample.patient[1:]) for sample in catalogue.samples] == sorted([1, 2, 3, 4] * 3)
 
 
+def test_site_check_warns_when_keyed_hash_draws_no_test_patient(tmp_path: Path) -> None:
+    init(tmp_path, "--files-per-patient=1")
+    result = join(tmp_path, **PRIVATE, data=SCENARIO["data"] | {"test": 1e-9})
+    assert result.exit_code == 0, result.output
+    assert re.search(f"note .*{codes.TOO_FEW_PATIENTS} no test patients", result.output)
+
+
 def test_privacy_check_counts_exhausted_patients_and_fails_when_none_remain(tmp_path: Path) -> None:
     init(tmp_path, "--files-per-patient=1")
     assert join(tmp_path, "site", "service", **PRIVATE).exit_code == 0
