@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import socket
 import ssl
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -205,6 +206,29 @@ def test_gateway_limits_connections_per_member(sites: Sites) -> None:
                 writer.transport.abort()
 
     asyncio.run(check())
+
+
+def test_stopped_gateway_closes_connection_whose_peer_never_confirms_tls_shutdown(
+    sites: Sites,
+) -> None:
+    tls = make_tls_context(
+        sites.by_name["b"].identity_file, sites.get_card("a").certificate, is_server=False
+    )
+
+    def read_until_tls_shutdown() -> ssl.SSLSocket:
+        plain = socket.create_connection(sites.by_name["a"].config.bind_address, timeout=10)
+        connection = tls.wrap_socket(plain)
+        connection.sendall(b"GET /messages HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
+        while connection.recv(4096):
+            pass
+        return connection
+
+    async def serve_one_request() -> ssl.SSLSocket:
+        async with sites.serve("a"):
+            return await asyncio.to_thread(read_until_tls_shutdown)
+
+    with asyncio.run(serve_one_request()) as connection:
+        assert socket.socket.recv(connection, 1) == b""  # the end of the TCP stream below TLS
 
 
 def test_relay_cannot_forge_or_replay_site_status(sites: Sites) -> None:

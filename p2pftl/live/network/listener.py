@@ -14,7 +14,7 @@ import errno
 import socket
 import ssl
 from collections import defaultdict
-from collections.abc import Coroutine
+from collections.abc import Collection, Coroutine
 from contextlib import suppress
 
 from aiohttp import web
@@ -24,6 +24,7 @@ from p2pftl.live.network.transport_state import STALL_SECONDS
 
 MAX_CONNECTIONS_PER_SITE = 32
 ACCEPT_PAUSE_SECONDS = 0.1
+CLOSING_SECONDS = 1.0
 
 
 class Listener:
@@ -37,6 +38,7 @@ class Listener:
         self._server = server
         self._tls = tls
         self._ports: list[socket.socket] = []
+        self._connections: list[socket.socket] = []  # in any stage, or in the TLS shutdown
         self._tasks: set[asyncio.Task[None]] = set()
         self._silent = UnauthenticatedConnections()
         self._shaking_hands = UnauthenticatedConnections()
@@ -75,6 +77,10 @@ class Listener:
         for port in self._ports:
             port.close()
 
+    async def close_connections(self) -> None:
+        """End all accepted connections, without waiting for the clients."""
+        await close_sockets(self._connections)
+
     def _start(self, work: Coroutine[None, None, None]) -> None:
         task = asyncio.create_task(work)
         self._tasks.add(task)
@@ -89,6 +95,7 @@ class Listener:
                 await asyncio.sleep(ACCEPT_PAUSE_SECONDS)
                 continue
             connection.setblocking(False)
+            self._connections = [*list_open_sockets(self._connections), connection]
             self._start(self._admit(connection, address[0]))
             await asyncio.sleep(0)
 
@@ -128,6 +135,25 @@ class Listener:
             if handler.transport:  # it may have paused reading
                 abort_transport(handler.transport)
         self._admitted[certificate] = dict(held[-MAX_CONNECTIONS_PER_SITE:])
+
+
+def list_open_sockets(sockets: Collection[socket.socket]) -> list[socket.socket]:
+    """Return the sockets that are not closed yet."""
+    return [connection for connection in sockets if connection.fileno() >= 0]
+
+
+async def close_sockets(sockets: Collection[socket.socket]) -> None:
+    """Shut down sockets, and wait up to `CLOSING_SECONDS` until their transports have closed them.
+
+    aiohttp stops tracking a connection once it starts closing it. TLS then waits up to 30 s for the
+    peer's confirmation, so the connection could outlive the event loop.
+    """
+    for connection in sockets:
+        shut_down_socket(connection)
+    with suppress(TimeoutError):
+        async with asyncio.timeout(CLOSING_SECONDS):
+            while list_open_sockets(sockets):
+                await asyncio.sleep(0.001)
 
 
 def abort_transport(transport: asyncio.Transport) -> None:

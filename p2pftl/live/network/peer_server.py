@@ -115,7 +115,9 @@ class PeerServer:
         transports = [connection.transport for connection in connections]
         await self._runner.cleanup()
         for transport in filter(None, transports):
-            abort_transport(transport)  # else TLS waits 30 s for a peer that may be gone
+            abort_transport(transport)  # it may have paused reading, and miss the shutdown below
+        if self._listener:
+            await self._listener.close_connections()
 
     def trust_members(self) -> None:
         """Trust the current members' certificates. Removed members are rejected per request."""

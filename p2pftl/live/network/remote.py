@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import re
 import socket
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any
@@ -19,7 +18,7 @@ from p2pftl.live.membership.cards import SiteCard
 from p2pftl.live.membership.certificates import make_tls_context
 from p2pftl.live.membership.proposals import ProposalStore
 from p2pftl.live.membership.records import RELEASE, format_fingerprint
-from p2pftl.live.network.listener import MAX_CONNECTIONS_PER_SITE
+from p2pftl.live.network.listener import MAX_CONNECTIONS_PER_SITE, close_sockets, list_open_sockets
 from p2pftl.live.network.status import MAX_SWAP_BYTES
 from p2pftl.live.network.transport_state import (
     FEDERATION_HEADER,
@@ -27,7 +26,6 @@ from p2pftl.live.network.transport_state import (
     describe_federation,
 )
 
-CLOSING_SECONDS = 1.0
 _NOT_A_MEMBER = (
     "the remote site does not accept this site, which was removed or is not confirmed there yet"
 )
@@ -73,10 +71,7 @@ class SiteHttpClient:
         self._fingerprint = fingerprint
         self._has_proxy = bool(proxy)
         tls = make_tls_context(identity, card.certificate, is_server=False)
-        # aiohttp stops tracking a connection once it starts closing it, e.g. after a cancelled
-        # request. TLS then waits up to 30 s for the peer, possibly outliving the event loop.
-        # Tracking the sockets lets `close` end them.
-        self._sockets: list[socket.socket] = []
+        self._sockets: list[socket.socket] = []  # includes those that aiohttp no longer tracks
         self._session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(ssl=tls, socket_factory=self._open_socket),
             headers={FEDERATION_HEADER: describe_federation(fingerprint)},
@@ -88,12 +83,7 @@ class SiteHttpClient:
     async def close(self) -> None:
         """Close all connections, without waiting for the other site."""
         await self._session.close()
-        for connection in self._sockets:
-            shut_down_socket(connection)
-        with suppress(TimeoutError):
-            async with asyncio.timeout(CLOSING_SECONDS):
-                while self._list_open_sockets():  # their transports close them
-                    await asyncio.sleep(0.001)
+        await close_sockets(self._sockets)
 
     @asynccontextmanager
     async def open_request(
@@ -132,13 +122,10 @@ class SiteHttpClient:
 
     def _open_socket(self, address: aiohttp.AddrInfoType) -> socket.socket:
         """Create a socket, and close the oldest sockets if too many are open to this site."""
-        self._sockets = [*self._list_open_sockets(), socket.socket(*address[:3])]
+        self._sockets = [*list_open_sockets(self._sockets), socket.socket(*address[:3])]
         for connection in self._sockets[:-MAX_CONNECTIONS_PER_SITE]:
             shut_down_socket(connection)
         return self._sockets[-1]
-
-    def _list_open_sockets(self) -> list[socket.socket]:
-        return [connection for connection in self._sockets if connection.fileno() >= 0]
 
     def _explain_reply(self, reply: aiohttp.ClientResponse) -> str:
         theirs = reply.headers.get(FEDERATION_HEADER, "")
