@@ -19,9 +19,13 @@ FORBIDDEN_TEXT = {
     r"(?i)\bliars?\b": "write attacker or Byzantine node",
 }
 MAY_PRINT = (  # the command line, the displays that it passes, and what they print with
-    "cli/", "reporting/report/terminal/", "core/utils/logs.py", "core/utils/terminal_text.py",
+    "__main__.py",
+    "cli/",
+    "reporting/report/terminal/",
+    "core/utils/logs.py",
+    "core/utils/terminal_text.py",
     "simulation/ray/actor_log.py",  # Ray writes the output of an actor to its log
-)  # fmt: skip
+)
 CORE = ("experiments", "live", "scenario", "twin")
 MAY_NAME_POLICIES = ("methods.py", "robustness.py")  # the presets; the limits of robust rules
 METHOD_PARTS = (
