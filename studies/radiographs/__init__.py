@@ -16,7 +16,7 @@ METHODS = {
     "pooled": "pooled",
     "single": "gossip, one stage",
 }
-TUNED = ("local", "fedavg", "pooled")  # gossip keeps the starter's learning rate
+TUNED = ("local", "fedavg", "pooled", "single")  # gossip keeps the starter's learning rate
 STARTER = {
     "starter": "the starter's detector",
     "classifier": "classifier with the median box",

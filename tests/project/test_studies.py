@@ -209,7 +209,7 @@ def test_grid_grows_until_best_value_has_no_untried_neighbour(
         ("universal", 2),
         ("faults", 1),
         ("defences", 3),
-        ("radiographs", 3),
+        ("radiographs", 4),
     ],
 )
 def test_best_setting_of_each_tuned_baseline_is_inside_its_grid(name: str, count: int) -> None:
