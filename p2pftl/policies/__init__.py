@@ -1,7 +1,7 @@
 """Public policy interfaces, their argument and return types, and the built-in policies.
 
 To write a policy, import its base class from here: `from p2pftl.policies import Aggregator`. The
-submodules contain the built-in policies. For example, `server` has the cloud's strategies and
+submodules contain the built-in policies. For example, `cloud` has the cloud's strategies and
 `knowledge` has the knowledge transfer methods.
 
 May import `twin` and the packages below it.
@@ -80,7 +80,7 @@ _EXPORTS = {
         "WeightedUpdate",
     ],
     "twin.io": ["Receipt"],
-    "twin.plain_exchange": ["PlainExchange"],
+    "twin.gossip": ["PlainExchange"],
     "twin.transport.mailbox": ["ReceivedUpdate"],
     "twin.transport.messages": ["MessageHeader"],
     "twin.twin": ["Twin"],

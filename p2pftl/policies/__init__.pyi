@@ -68,6 +68,7 @@ from p2pftl.twin.cloud_interfaces import CoordinatorReply as CoordinatorReply
 from p2pftl.twin.cloud_interfaces import Upload as Upload
 from p2pftl.twin.exchange_policy import ExchangeCost as ExchangeCost
 from p2pftl.twin.exchange_policy import ExchangePolicy as ExchangePolicy
+from p2pftl.twin.gossip import PlainExchange as PlainExchange
 from p2pftl.twin.interfaces import Aggregator as Aggregator
 from p2pftl.twin.interfaces import Codec as Codec
 from p2pftl.twin.interfaces import DecodedPayload as DecodedPayload
@@ -80,7 +81,6 @@ from p2pftl.twin.interfaces import RawCodec as RawCodec
 from p2pftl.twin.interfaces import SharedModel as SharedModel
 from p2pftl.twin.interfaces import WeightedUpdate as WeightedUpdate
 from p2pftl.twin.io import Receipt as Receipt
-from p2pftl.twin.plain_exchange import PlainExchange as PlainExchange
 from p2pftl.twin.transport.mailbox import ReceivedUpdate as ReceivedUpdate
 from p2pftl.twin.transport.messages import MessageHeader as MessageHeader
 from p2pftl.twin.twin import Twin as Twin

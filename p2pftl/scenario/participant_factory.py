@@ -45,8 +45,8 @@ from p2pftl.scenario.schema import Scenario
 from p2pftl.topology.graph import CLOUD
 from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.twin.cloud import Cloud
+from p2pftl.twin.gossip import PlainExchange
 from p2pftl.twin.io import Peer
-from p2pftl.twin.plain_exchange import PlainExchange
 from p2pftl.twin.privacy_budget import PrivacyBudget
 from p2pftl.twin.secure_aggregation.cloud import CloudSecureSum, SecureCloud
 from p2pftl.twin.security.keys import KeyStore

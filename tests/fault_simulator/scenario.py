@@ -14,6 +14,8 @@ from p2pftl.core.utils.rng import make_generator
 from p2pftl.learning.algorithms.drift_correction import DriftCorrection
 from p2pftl.learning.config import CLASSIFICATION_METRICS
 from p2pftl.policies.aggregators import PushSum, WeightedMean
+from p2pftl.policies.cloud.clustered import ClusteredFL
+from p2pftl.policies.cloud.fedavg import FedAvg
 from p2pftl.policies.codecs import Dense, Half, Int8
 from p2pftl.policies.exchanges.tree import SpanningTree
 from p2pftl.policies.mixing import Metropolis, Uniform
@@ -24,8 +26,6 @@ from p2pftl.policies.partners import (
     NoPartners,
     RandomNeighbours,
 )
-from p2pftl.policies.server.clustered import ClusteredFL
-from p2pftl.policies.server.fedavg import FedAvg
 from p2pftl.scenario.sections import StopSection
 from p2pftl.topology import topologies
 from p2pftl.topology.graph import CLOUD, Topology

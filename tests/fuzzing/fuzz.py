@@ -17,10 +17,10 @@ from p2pftl.core import events
 from p2pftl.core.params import ParameterLayout, Vector
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.core.utils.state_codec import pack_state
+from p2pftl.policies.cloud.fedavg import FedAvg
+from p2pftl.policies.cloud.optimizers import FedAdam, FedAvgM
 from p2pftl.policies.mixing import Similarity
 from p2pftl.policies.pace import Synchronous
-from p2pftl.policies.server.fedavg import FedAvg
-from p2pftl.policies.server.optimizers import FedAdam, FedAvgM
 from p2pftl.simulation.event_queue import MessageInTransit
 from p2pftl.simulation.held_events import build_incident_events
 from p2pftl.simulation.local import LocalExecutor

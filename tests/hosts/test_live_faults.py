@@ -56,7 +56,7 @@ def test_live_sites_finish_after_twenty_process_kills(net: Network) -> None:
             site.node.wait()
             site.start(executors[site])
         else:
-            (actor,) = (one for one in processes if one.name().startswith("ray::TwinActor"))
+            (actor,) = (one for one in processes if one.name().startswith("ray::LiveTwin"))
             actor.kill()
         delays.append(measure_return(site, witness, revivals))
         print(f"kill {kill + 1} at {site.name}: back after {delays[-1]}, round {witness.round}")

@@ -12,8 +12,8 @@ from p2pftl.core.params import Vector
 from p2pftl.core.plugins.registry import find_policy
 from p2pftl.policies import robust
 from p2pftl.policies.aggregators import WeightedMean
-from p2pftl.policies.server.fedavg import FedAvg
-from p2pftl.policies.server.robust import RobustCloud
+from p2pftl.policies.cloud.fedavg import FedAvg
+from p2pftl.policies.cloud.robust import RobustCloud
 from p2pftl.twin.cloud_interfaces import Upload
 from p2pftl.twin.interfaces import Aggregator, SharedModel, WeightedUpdate
 from tests.support.toys import LAYOUT

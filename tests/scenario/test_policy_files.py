@@ -220,7 +220,7 @@ def test_custom_policy_missing_abstract_method_is_rejected(
     ("section", "base", "field"),
     [
         ("data", "p2pftl.scanner.synthetic.sources.thorax:SyntheticCT", "fold"),
-        ("cloud", "p2pftl.policies.server.fedavg:FedAvg", "every"),
+        ("cloud", "p2pftl.policies.cloud.fedavg:FedAvg", "every"),
         ("aggregator", "p2pftl.policies.aggregators:WeightedMean", "use"),
     ],
 )

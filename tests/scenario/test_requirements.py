@@ -16,7 +16,7 @@ POLICIES = """
 from dataclasses import dataclass
 from p2pftl.core.plugins.requirements import Conflict, Requires
 from p2pftl.policies.aggregators import WeightedMean
-from p2pftl.policies.server.fedavg import FedAvg
+from p2pftl.policies.cloud.fedavg import FedAvg
 
 NEEDS_SGD = (Requires("training.optimizer", "sgd", "it reads SGD steps"),)
 

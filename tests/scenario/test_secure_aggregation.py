@@ -12,7 +12,7 @@ import pytest
 from p2pftl.core.errors import ScenarioError
 from p2pftl.core.events import MessageSent, RunPlanned, SecureSumAborted, SecureSumCompleted
 from p2pftl.experiments.runner.exchange_check import ExchangeCheck
-from p2pftl.policies.server.fedavg import FedAvg
+from p2pftl.policies.cloud.fedavg import FedAvg
 from p2pftl.scenario.checks import find_conflicts
 from p2pftl.scenario.load import load_scenario
 from tests.support.runs import finished, run_locally, write_scenario

@@ -15,7 +15,7 @@ from p2pftl.policies.exchanges.tree import SpanningTree
 from p2pftl.policies.pace import Asynchronous, Synchronous
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.worker import Worker
-from p2pftl.twin.plain_exchange import PlainExchange
+from p2pftl.twin.gossip import PlainExchange
 from p2pftl.twin.twin import Twin
 from tests.support.policies.own_policies import OneWay
 from tests.support.runs import keep_fast

@@ -28,12 +28,12 @@ from p2pftl.learning.interfaces import (
     RoundWorkload,
 )
 from p2pftl.policies.aggregators import WeightedMean
+from p2pftl.policies.cloud.fedavg import FedAvg
 from p2pftl.policies.codecs import Dense
 from p2pftl.policies.mixing import Metropolis
 from p2pftl.policies.pace import Synchronous
 from p2pftl.policies.partners import AllNeighbours
 from p2pftl.policies.robust import RobustAggregator
-from p2pftl.policies.server.fedavg import FedAvg
 from p2pftl.reporting.results.event_log import EventDigest
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.event_queue import MessageInTransit
@@ -50,8 +50,8 @@ from p2pftl.topology.topologies import Ring
 from p2pftl.twin.cloud import Cloud
 from p2pftl.twin.cloud_interfaces import Coordinator
 from p2pftl.twin.exchange_policy import ExchangePolicy
+from p2pftl.twin.gossip import PlainExchange
 from p2pftl.twin.io import Peer
-from p2pftl.twin.plain_exchange import PlainExchange
 from p2pftl.twin.secure_aggregation.cloud import CloudSecureSum, SecureCloud
 from p2pftl.twin.security.keys import KeyRing, KeyStore
 from p2pftl.twin.settings import CloudSettings, ProtocolSettings

@@ -16,10 +16,10 @@ from p2pftl.core import events
 from p2pftl.core.errors import CheckpointError
 from p2pftl.core.params import ParameterLayout
 from p2pftl.core.plugins.registry import find_policy, list_policies
+from p2pftl.policies.cloud.clustered import ClusteredFL
+from p2pftl.policies.cloud.fedavg import FedAvg
 from p2pftl.policies.pace import Asynchronous, Synchronous
 from p2pftl.policies.partners import AllNeighbours, NoPartners
-from p2pftl.policies.server.clustered import ClusteredFL
-from p2pftl.policies.server.fedavg import FedAvg
 from p2pftl.simulation.event_queue import MessageInTransit
 from p2pftl.simulation.local import LocalExecutor
 from p2pftl.topology.graph import CLOUD

@@ -18,7 +18,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class TwinActor(Host):
+class LiveTwinActor(Host):
     """A `Host` that runs as a Ray actor. It ignores Ctrl-C, which the node handles."""
 
     def __init__(self, name: str) -> None:
@@ -34,7 +34,7 @@ class TwinActor(Host):
 
 
 class RayHost:
-    """Handle of a `TwinActor`, which the dashboard shows under the twin's name."""
+    """Handle of a `LiveTwinActor`, which the dashboard shows under the twin's name."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -62,4 +62,4 @@ class RayHost:
         title = self._name if self._starts == 1 else f"{self._name} #{self._starts}"
         # Two threads, so that a twin takes messages while it trains.
         options = {"name": title, "num_cpus": 0, "max_concurrency": 2}
-        self._actor: Any = ray.remote(TwinActor).options(**options).remote(self._name)
+        self._actor: Any = ray.remote(LiveTwinActor).options(**options).remote(self._name)

@@ -15,7 +15,7 @@ from p2pftl.core.params import Vector, gather_ranges
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.policies.attacks.interfaces import Attack, AttackerView, ScriptedAttack, list_attackers
-from p2pftl.policies.server.similarity import mask_tensor_kinds
+from p2pftl.policies.cloud.similarity import mask_tensor_kinds
 from p2pftl.twin.checkpoint import EMPTY_VECTOR
 from p2pftl.twin.merging import align_update_to_shared_parameters
 from p2pftl.twin.transport.mailbox import ReceivedUpdate

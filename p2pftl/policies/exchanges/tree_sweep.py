@@ -70,6 +70,7 @@ from p2pftl.core import codes, events
 from p2pftl.core.errors import MessageError
 from p2pftl.core.params import Ranges, Vector, gather_ranges
 from p2pftl.learning.interfaces import CurrentData
+from p2pftl.policies.cloud.similarity import mask_tensor_kinds
 from p2pftl.policies.exchanges import tree_parts as tree
 from p2pftl.policies.exchanges.tree_parts import (
     NO_WAVE,
@@ -78,7 +79,6 @@ from p2pftl.policies.exchanges.tree_parts import (
     TreeStatus,
     Wave,
 )
-from p2pftl.policies.server.similarity import mask_tensor_kinds
 from p2pftl.twin import io
 from p2pftl.twin.messaging import RoundState, make_round_header_template
 from p2pftl.twin.transport.mailbox import ReceivedUpdate

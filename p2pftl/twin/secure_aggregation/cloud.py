@@ -33,7 +33,7 @@ from p2pftl.twin import io
 from p2pftl.twin.checkpoint import CloudCheckpoint, PeerCheckpoint
 from p2pftl.twin.cloud import Cloud
 from p2pftl.twin.cloud_interfaces import Upload
-from p2pftl.twin.plain_exchange import PlainExchange
+from p2pftl.twin.gossip import PlainExchange
 from p2pftl.twin.secure_aggregation import wire
 from p2pftl.twin.secure_aggregation.contributor import (
     CONTRIBUTOR_TYPES,

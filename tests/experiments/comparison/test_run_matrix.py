@@ -18,7 +18,7 @@ from p2pftl.experiments.comparison.run_matrix import (
     load_variants,
     select_variants,
 )
-from p2pftl.policies.server.clustered import ClusteredFL
+from p2pftl.policies.cloud.clustered import ClusteredFL
 from p2pftl.scenario.load import load_scenario
 from tests.support.experiments.comparison_scenario import TINY
 

@@ -18,8 +18,8 @@ from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError, ScenarioError
 from p2pftl.core.events import RoundDone
 from p2pftl.policies import AlgorithmContext, LocalAlgorithm, SentValue, TrainingConfig
+from p2pftl.policies.cloud.optimizers import FedAvgM
 from p2pftl.policies.codecs import Dense
-from p2pftl.policies.server.optimizers import FedAvgM
 from p2pftl.reporting.report.terminal.console_log import QuietDisplay
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan

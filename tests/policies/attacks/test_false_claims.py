@@ -12,8 +12,8 @@ import pytest
 from p2pftl.core import events
 from p2pftl.policies.aggregators import PushSum
 from p2pftl.policies.attacks.interfaces import Attack
+from p2pftl.policies.cloud.robust import RobustCloud
 from p2pftl.policies.partners import NoPartners
-from p2pftl.policies.server.robust import RobustCloud
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
 from p2pftl.twin.cloud_interfaces import Upload

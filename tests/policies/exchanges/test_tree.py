@@ -14,12 +14,12 @@ import pytest
 from p2pftl.core import codes, events
 from p2pftl.core.params import ParameterLayout, Vector
 from p2pftl.learning.interfaces import CurrentData, RoundWorkload
+from p2pftl.policies.cloud.fedavg import average_uploads
 from p2pftl.policies.exchanges import tree_parts as tree
 from p2pftl.policies.exchanges.tree import SpanningTree
 from p2pftl.policies.exchanges.tree_parts import PartialMean
 from p2pftl.policies.pace import Synchronous
 from p2pftl.policies.partners import NoPartners
-from p2pftl.policies.server.fedavg import average_uploads
 from p2pftl.topology import topologies
 from p2pftl.topology.incidents import Crash, Leave, Outage, Partition
 from p2pftl.topology.links import Link

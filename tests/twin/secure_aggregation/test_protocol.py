@@ -10,10 +10,10 @@ import numpy as np
 import pytest
 
 from p2pftl.core import events
+from p2pftl.policies.cloud.optimizers import FedAvgM
 from p2pftl.policies.exchanges.tree import SpanningTree
 from p2pftl.policies.pace import Synchronous
 from p2pftl.policies.partners import NoPartners
-from p2pftl.policies.server.optimizers import FedAvgM
 from p2pftl.topology.incidents import Crash, Leave, Outage
 from p2pftl.topology.links import Link
 from p2pftl.topology.topologies import Exponential, Line, Star

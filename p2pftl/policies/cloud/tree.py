@@ -8,8 +8,8 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 
 from p2pftl.core.params import ParameterLayout, Vector, gather_ranges, scatter_ranges
-from p2pftl.policies.server.fedavg import average_uploads
-from p2pftl.policies.server.similarity import compute_dot_product
+from p2pftl.policies.cloud.fedavg import average_uploads
+from p2pftl.policies.cloud.similarity import compute_dot_product
 from p2pftl.twin.cloud_interfaces import CoordinatorMemory, Upload
 
 

@@ -24,8 +24,8 @@ import numpy.typing as npt
 from annotated_types import Ge, Gt, Lt
 
 from p2pftl.core.params import ParameterLayout, Vector, gather_ranges
-from p2pftl.policies.server.fedavg import average_uploads
-from p2pftl.policies.server.similarity import mask_trainable_elements
+from p2pftl.policies.cloud.fedavg import average_uploads
+from p2pftl.policies.cloud.similarity import mask_trainable_elements
 from p2pftl.twin.cloud_interfaces import Coordinator, CoordinatorMemory, CoordinatorReply, Upload
 
 Moments = tuple[npt.NDArray[np.floating], ...]

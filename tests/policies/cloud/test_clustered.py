@@ -10,10 +10,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from p2pftl.policies.cloud.clustered import ClusteredFL
+from p2pftl.policies.cloud.fedavg import FedAvg
+from p2pftl.policies.cloud.similarity import bisect_by_similarity, compute_cosine_similarities
 from p2pftl.policies.partners import NoPartners
-from p2pftl.policies.server.clustered import ClusteredFL
-from p2pftl.policies.server.fedavg import FedAvg
-from p2pftl.policies.server.similarity import bisect_by_similarity, compute_cosine_similarities
 from p2pftl.topology.graph import CLOUD
 from p2pftl.topology.incidents import Crash
 from p2pftl.topology.topologies import Ring

@@ -24,7 +24,7 @@ import numpy.typing as npt
 from annotated_types import Ge, Gt, Interval
 
 from p2pftl.core.params import ParameterLayout, Vector, weighted_sum
-from p2pftl.policies.server.similarity import (
+from p2pftl.policies.cloud.similarity import (
     Linkage,
     bisect_by_similarity,
     compute_cosine_similarities,
@@ -32,7 +32,7 @@ from p2pftl.policies.server.similarity import (
     mask_trainable_elements,
     normalize_vector,
 )
-from p2pftl.policies.server.tree import ClusterTree
+from p2pftl.policies.cloud.tree import ClusterTree
 from p2pftl.twin.cloud_interfaces import Coordinator, CoordinatorMemory, CoordinatorReply, Upload
 
 EPS1 = 0.2

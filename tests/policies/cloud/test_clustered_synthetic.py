@@ -9,8 +9,8 @@ from p2pftl.data.cohort import Cohort
 from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.learning.transfer import Head
-from p2pftl.policies.server.clustered import ClusteredFL
-from p2pftl.policies.server.fedavg import FedAvg
+from p2pftl.policies.cloud.clustered import ClusteredFL
+from p2pftl.policies.cloud.fedavg import FedAvg
 from p2pftl.twin.cloud_interfaces import Coordinator, CoordinatorMemory, Upload
 from tests.support.learning.classifiers import fit_model, score_model
 from tests.support.policies.planted_clusters import (

@@ -7,7 +7,7 @@ import numpy as np
 from p2pftl.core.params import ParameterLayout
 from p2pftl.learning.lda.class_statistics import compute_class_statistics, get_statistics_shapes
 from p2pftl.learning.lda.ridge import fit_linear_discriminant
-from p2pftl.policies.server.fedavg import FedAvg
+from p2pftl.policies.cloud.fedavg import FedAvg
 from p2pftl.twin.cloud_interfaces import Upload
 
 CLASSES, WIDTH = 3, 4

@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from p2pftl.core.params import ParameterLayout, Vector
-from p2pftl.policies.server.fedavg import FedAvg
-from p2pftl.policies.server.optimizers import FedAdam, FedAvgM
+from p2pftl.policies.cloud.fedavg import FedAvg
+from p2pftl.policies.cloud.optimizers import FedAdam, FedAvgM
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.topology.graph import CLOUD

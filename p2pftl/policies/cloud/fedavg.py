@@ -15,7 +15,7 @@ from typing import ClassVar
 import numpy as np
 
 from p2pftl.core.params import ParameterLayout, Vector, gather_ranges
-from p2pftl.policies.server.similarity import mask_tensor_kinds
+from p2pftl.policies.cloud.similarity import mask_tensor_kinds
 from p2pftl.twin.cloud_interfaces import Coordinator, CoordinatorMemory, CoordinatorReply, Upload
 
 
