@@ -42,7 +42,7 @@ from examples.hospital.sites import HospitalSite, federate, run_command
 from p2pftl.data.dicom.folder import FolderReader
 from p2pftl.experiments.inference.prediction import predict_files
 from p2pftl.experiments.inference.trained_model import load_model
-from p2pftl.live.pacs.model_files import locate_model
+from p2pftl.hospital.pacs.model_files import locate_model
 from p2pftl.scanner.synthetic.dicom_write import make_uid
 
 STATION = "CT01"

@@ -19,10 +19,10 @@ import yaml
 from examples.hospital.network import HOST, Address, end_process, find_free_port
 from examples.hospital.pacs import TITLE
 from p2pftl.core.utils.atomic_write import write_atomically
-from p2pftl.live.consortium.experiments import select_experiment
-from p2pftl.live.membership.site import SITE_FILE, open_site
-from p2pftl.live.pacs.overview import SiteOverview, read_overview
-from p2pftl.live.site_page import PAGE_FILE
+from p2pftl.hospital.consortium.experiments import select_experiment
+from p2pftl.hospital.membership.site import SITE_FILE, open_site
+from p2pftl.hospital.pacs.overview import SiteOverview, read_overview
+from p2pftl.hospital.site_page import PAGE_FILE
 from p2pftl.reporting.results.table import Table
 
 SCENARIO = Path(__file__).with_name("scenario.yaml")

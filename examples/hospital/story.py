@@ -12,7 +12,7 @@ from examples.hospital.network import wait_until
 from examples.hospital.pacs import Pacs
 from examples.hospital.scanners import SimulatedCt, Study
 from examples.hospital.sites import SCENARIO, HospitalSite
-from p2pftl.live.pacs.overview import TwinOverview
+from p2pftl.hospital.pacs.overview import TwinOverview
 from p2pftl.scanner.qa.verdicts import QaPolicy
 from p2pftl.scanner.synthetic.hardware_condition import HardwareCondition
 

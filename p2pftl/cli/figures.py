@@ -74,7 +74,7 @@ def figures(
 
 def _list_figures(folder: Path) -> dict[str, Figure]:
     """Return the figures of a run, a comparison or a folder of twins."""
-    from p2pftl.cli.scanner.monitor import load_scanner_records
+    from p2pftl.cli.hospital.scanner.monitor import load_scanner_records
     from p2pftl.reporting.report.figures import list_figures
     from p2pftl.reporting.report.figures.devices import list_monitoring_figures
     from p2pftl.reporting.results.event_log import EVENTS_FILE

@@ -17,8 +17,14 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import typer
 
 from p2pftl import __version__
-from p2pftl.cli import audit, cache, compare, doctor, figures, models, node, participation, site
+from p2pftl.cli import audit, cache, compare, doctor, figures, models
 from p2pftl.cli.errors import ErrorHandlingGroup, close_stdout, flush_stdout
+from p2pftl.cli.hospital import node, participation, site
+from p2pftl.cli.hospital.pacs import models as pacs_models
+from p2pftl.cli.hospital.pacs.pull import pull
+from p2pftl.cli.hospital.pacs.study import study
+from p2pftl.cli.hospital.pacs.withdraw import withdraw
+from p2pftl.cli.hospital.scanner import commands as twin
 from p2pftl.cli.options import (
     ADVANCED,
     Executor,
@@ -33,11 +39,6 @@ from p2pftl.cli.options import (
     option,
 )
 from p2pftl.cli.outcomes import report_outcome
-from p2pftl.cli.pacs import models as pacs_models
-from p2pftl.cli.pacs.pull import pull
-from p2pftl.cli.pacs.study import study
-from p2pftl.cli.pacs.withdraw import withdraw
-from p2pftl.cli.scanner import commands as twin
 from p2pftl.cli.verbosity import Verbose
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError, describe_os_error
@@ -206,7 +207,7 @@ def run(
     if not quiet:
         _print_policy_files(scenario)
     if live:
-        from p2pftl.live.rehearsal import run_live_rehearsal
+        from p2pftl.hospital.rehearsal import run_live_rehearsal
 
         view = choose_display(quiet)
         outcome = run_live_rehearsal(
@@ -385,7 +386,7 @@ def report(
 
     if images:
         from p2pftl.experiments.inference.cases import write_example_predictions
-        from p2pftl.live.site_plan import reload_twin_data
+        from p2pftl.hospital.site_plan import reload_twin_data
 
         print_text(
             f"page {write_example_predictions(folder, reload_twin_data)}"

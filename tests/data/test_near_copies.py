@@ -12,12 +12,12 @@ from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cohort import Catalogue, number_patients
 from p2pftl.data.holdout.folds import Fold
 from p2pftl.data.holdout.shards import split_into_shards
-from p2pftl.data.holdout.site import split_site, split_site_independently
 from p2pftl.data.near_copies import LEAF_SIZE, compute_signature, find_near_copies
 from p2pftl.data.sources.domains import Domain, Domains
 from p2pftl.data.sources.images import Images
 from p2pftl.data.sources.npz import Npz
 from p2pftl.data.split import Iid
+from p2pftl.hospital.holdout import split_site, split_site_independently
 from tests.support.data.dicom_folders import count_patients, list_folder, write_table
 from tests.support.data.hospital import make_slice, save
 from tests.support.data.image_folders import levels, table

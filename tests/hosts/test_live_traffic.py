@@ -17,8 +17,8 @@ import numpy as np
 import pydicom
 import pytest
 
-from p2pftl.live.membership.federation_file import read_federation
-from p2pftl.live.network.spool import MessageId
+from p2pftl.hospital.membership.federation_file import read_federation
+from p2pftl.hospital.network.spool import MessageId
 from p2pftl.twin.security.encryption import MessageCipher
 from p2pftl.twin.security.key_files import KeyFolder
 from p2pftl.twin.transport.messages import Message

@@ -11,6 +11,7 @@ from safetensors.numpy import load_file, save_file
 import p2pftl
 from p2pftl.experiments.comparison.bounds import make_reference_variant
 from p2pftl.experiments.comparison.methods import load_methods
+from p2pftl.hospital.live_scenario import make_live_participant_factory, make_scenario_summary
 from p2pftl.learning.config import CLASSIFICATION_METRICS, ModelSpec
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.networks.build import build_model
@@ -21,7 +22,6 @@ from p2pftl.learning.standardisation import (
     compute_scaling,
     find_standardised_head,
 )
-from p2pftl.live.live_scenario import make_live_participant_factory, make_scenario_summary
 from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.reporting.results.validation import diagnose_convergence
 from p2pftl.scenario.load import load_scenario

@@ -26,7 +26,7 @@ MAY_PRINT = (  # the command line, the displays that it passes, and what they pr
     "core/utils/terminal_text.py",
     "simulation/ray/actor_log.py",  # Ray writes the output of an actor to its log
 )
-CORE = ("experiments", "live", "scenario", "twin")
+CORE = ("experiments", "hospital", "scenario", "twin")
 MAY_NAME_POLICIES = ("methods.py", "robustness.py")  # the presets; the limits of robust rules
 METHOD_PARTS = (
     "aggregator", "attack", "cloud", "codec", "exchange", "knowledge", "mixing", "pace",

@@ -28,9 +28,9 @@ from p2pftl.cli.main import app
 from p2pftl.core import codes
 from p2pftl.core.events import EVENT_TYPES, Event
 from p2pftl.core.plugins import registry
-from p2pftl.live.membership.site import create_site
+from p2pftl.hospital.membership.site import create_site
 from p2pftl.scenario.load import load_scenario
-from tests.support.live.nodes import SCENARIO, write_pictures
+from tests.support.hospital.nodes import SCENARIO, write_pictures
 from tests.support.project.markdown import ROOT, blocks, commands, rows, section, text_of
 
 PAGES = (
@@ -51,8 +51,8 @@ RUN_ELSEWHERE = {
     "docs/tutorials/three-hospitals.md": "tests/project/test_docs_live.py",
     "docs/how-to/node.md": "tests/project/test_docs_live.py",
     "docs/how-to/pacs.md": "tests/project/test_docs_live.py",
-    "docs/how-to/experiments.md": "tests/live/privacy/nodes/test_life_cycle.py",
-    "docs/how-to/publish.md": "tests/live/privacy/nodes/test_public_scores.py",
+    "docs/how-to/experiments.md": "tests/hospital/privacy/nodes/test_life_cycle.py",
+    "docs/how-to/publish.md": "tests/hospital/privacy/nodes/test_public_scores.py",
     "docs/how-to/pull.md": "tests/project/test_docs_live.py",
     "docs/how-to/lidc.md": "tests/project/test_lidc.py",
     "docs/how-to/radiographs.md": "tests/project/test_detection_studies.py",

@@ -22,13 +22,13 @@ from examples.hospital.sites import HospitalSite, federate
 from p2pftl.cli.main import app
 from p2pftl.core import codes
 from p2pftl.experiments.runner.model_card import STAYS_AT_SITE
-from p2pftl.live.consortium.experiments import select_experiment
-from p2pftl.live.membership.site import open_site
-from p2pftl.live.pacs.model_files import locate_model, read_required_model_card
+from p2pftl.hospital.consortium.experiments import select_experiment
+from p2pftl.hospital.membership.site import open_site
+from p2pftl.hospital.pacs.model_files import locate_model, read_required_model_card
+from tests.support.hospital.archives import FakeArchive, serve_dimse
+from tests.support.hospital.nodes import find_free_port, p2pftl, read_fingerprint, write_pictures
+from tests.support.hospital.pacs_studies import make_series
 from tests.support.hub import require_hub_model
-from tests.support.live.archives import FakeArchive, serve_dimse
-from tests.support.live.nodes import find_free_port, p2pftl, read_fingerprint, write_pictures
-from tests.support.live.pacs_studies import make_series
 from tests.support.project.markdown import blocks, commands
 
 pytestmark = pytest.mark.nightly

@@ -26,8 +26,8 @@ from studies.privacy.folds import estimate_site_auroc
 from studies.privacy.heads import Nodules
 from studies.scanner_twins.measurement import compare_predictions, find_convergence
 from studies.study import HOME, NAMES, Experiment, Results, get_folder, load_study, read_results
+from tests.support.hospital.nodes import SCENARIO, write_pictures
 from tests.support.hub import require_hub_model
-from tests.support.live.nodes import SCENARIO, write_pictures
 
 each_study = pytest.mark.parametrize("name", NAMES)
 

@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 
 from p2pftl.cli.main import app
 from p2pftl.core import events
-from p2pftl.live.live_scenario import make_live_participant_factory, make_scenario_summary
+from p2pftl.hospital.live_scenario import make_live_participant_factory, make_scenario_summary
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.twin.security.keys import KeyStore

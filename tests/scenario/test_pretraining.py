@@ -16,7 +16,7 @@ from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.pretraining import pin_pretrained_model
 from p2pftl.scenario.serialize import dump_scenario
 from tests.support import hub
-from tests.support.live.nodes import write_pictures
+from tests.support.hospital.nodes import write_pictures
 from tests.support.runs import run_in_new_process, write_scenario
 
 COMMIT = "c0ffee" + "0" * 34

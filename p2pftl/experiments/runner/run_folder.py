@@ -27,7 +27,7 @@ from p2pftl.reporting.results.finished_run import LOCAL_BASELINE_FOLDER as LOCAL
 from p2pftl.reporting.results.finished_run import NO_TRANSFER_FOLDER
 from p2pftl.reporting.results.profiles import PROFILES_FILE
 from p2pftl.reporting.results.scanners import device_logs
-from p2pftl.scanner.monitor.ingest_store import STORE_FILE
+from p2pftl.scanner.state.text_view import STORE_FILE
 
 SCENARIO_FILE = "scenario.yaml"
 CASES_FILE = "cases.html"

@@ -15,6 +15,8 @@ import numpy as np
 
 from p2pftl.scanner.state.log import DeviceLog
 
+PHANTOM_PROTOCOL = "QA phantom"
+
 
 @dataclass(frozen=True)
 class ExamDose:

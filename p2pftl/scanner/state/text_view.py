@@ -17,6 +17,7 @@ from p2pftl.scanner.state.schema import FEATURES, PRIVATE_PATHS, STATE_SCHEMA, T
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY
 
 DEVICE_LOG_SUFFIX = ".device.jsonl"
+STORE_FILE = "sync.sqlite"  # the database beside the logs of real scanners
 SIGNIFICANT_DIGITS = 4
 
 

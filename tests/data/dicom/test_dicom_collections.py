@@ -26,7 +26,7 @@ from p2pftl.data.dicom.dicom_file import begins_like_dicom
 from p2pftl.data.dicom.elements import silence_pydicom
 from p2pftl.data.dicom.pixels import read_hounsfield
 from p2pftl.data.dicom.slice_file import parse_headers
-from p2pftl.scanner.monitor.external_phantoms import check_phantom_files
+from p2pftl.hospital.monitor.external_phantoms import check_phantom_files
 
 PACKAGES = ("pydicom", "data_store", "pynetdicom", "nibabel")  # data_store is pydicom-data
 DOWNLOADS = os.environ.get("P2PFTL_DICOM_FILES")

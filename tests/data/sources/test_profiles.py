@@ -14,7 +14,7 @@ from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.images import Images
 from p2pftl.data.sources.profiles import DataProfile, count_patients, measure_histograms
 from tests.support.data.hospital import draw_slice, make_slice, save
-from tests.support.live.nodes import write_pictures
+from tests.support.hospital.nodes import write_pictures
 
 
 @pytest.fixture(scope="module")

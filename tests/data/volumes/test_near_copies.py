@@ -6,12 +6,12 @@ from typing import Any
 import numpy as np
 
 from p2pftl.data.cohort import Catalogue, number_patients
-from p2pftl.data.holdout.site import split_site, split_site_independently
 from p2pftl.data.near_copies import find_near_copies
 from p2pftl.data.sources.labelled_volumes import LabelledVolumes
 from p2pftl.data.sources.npz import Npz
 from p2pftl.data.sources.volumes import Volumes
 from p2pftl.data.volumes.signature import compute_volume_signature
+from p2pftl.hospital.holdout import split_site, split_site_independently
 from tests.support.data.ct_volume import write_nifti, write_series
 
 

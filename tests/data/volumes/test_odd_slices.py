@@ -11,7 +11,7 @@ from pydicom.dataset import Dataset
 from pydicom.uid import generate_uid
 
 from p2pftl.data.volumes.volume_finder import VolumeFinder
-from tests.support.live.pacs_studies import encode, make_series, open_bench
+from tests.support.hospital.pacs_studies import encode, make_series, open_bench
 
 OVERVIEW = {"ImageOrientationPatient": [1, 0, 0, 0, 0, -1], "ImagePositionPatient": [0, -900, 0]}
 

@@ -18,7 +18,7 @@ from p2pftl.data.sources.boxes import DicomBoxes
 from p2pftl.experiments.inference.cases import DetectionPageWriter, write_example_predictions
 from p2pftl.experiments.inference.prediction import predict_files
 from p2pftl.experiments.inference.trained_model import TrainedModel, load_model
-from p2pftl.live.pacs.answers import compose
+from p2pftl.hospital.pacs.answers import compose
 from tests.support.data.nodules import PIXEL_MM, PLANTED, save_series, scan_spheres, write_annotated
 from tests.support.experiments.report_regions import read_regions
 

@@ -15,7 +15,7 @@ from p2pftl.core.errors import ScenarioError
 from p2pftl.experiments.runner.model_card import SEEDED_NOISE, STAYS_AT_SITE
 from p2pftl.learning.networks.model_file import read_model_file
 from p2pftl.policies.knowledge.lda_private import PrivateLdaLearner
-from tests.support.live import nodes
+from tests.support.hospital import nodes
 
 PUBLIC_MODEL = "models/public/consortium.safetensors"
 

@@ -23,7 +23,7 @@ from p2pftl.reporting.report.pages.verdict import assess_run
 from p2pftl.reporting.results.event_log import read_events
 from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.reporting.results.run_state import RunState
-from tests.support.live.nodes import p2pftl as run_command
+from tests.support.hospital.nodes import p2pftl as run_command
 from tests.support.policies.striped_sites import describe_scenario, run_sites, write_sites
 
 MODES = {

@@ -13,9 +13,9 @@ import torch
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cohort import Shard
 from p2pftl.data.dicom.kernels import parse_kernel, parse_vendor
+from p2pftl.hospital.simulator.fleet import simulate_fleet
 from p2pftl.scanner.qa import water_phantom
 from p2pftl.scanner.qa.protocol import PhantomProtocol
-from p2pftl.scanner.simulator.fleet import simulate_fleet
 from p2pftl.scanner.synthetic.acquisition import simulate_acquisition
 from p2pftl.scanner.synthetic.dicom_write import (
     VENDOR_PROFILES,

@@ -6,10 +6,10 @@ import asyncio
 import sys
 from pathlib import Path
 
-from p2pftl.live.admission import validate_and_ask_consent
-from p2pftl.live.membership.site import open_site
-from p2pftl.live.node.driver import RunClock
-from p2pftl.live.node.node import Node
+from p2pftl.hospital.admission import validate_and_ask_consent
+from p2pftl.hospital.membership.site import open_site
+from p2pftl.hospital.node.driver import RunClock
+from p2pftl.hospital.node.node import Node
 
 
 def main(fingerprint: str, message_bytes: str) -> None:

@@ -12,10 +12,10 @@ from pathlib import Path
 
 import numpy as np
 
+from p2pftl.hospital.qa.limits import LimitRule, QaProtocol, SitePolicy
+from p2pftl.hospital.qa.protocol_charts import PhantomScan, record_phantom_scan
 from p2pftl.scanner.qa import lifecycle
 from p2pftl.scanner.qa.lifecycle import LifecycleTransition
-from p2pftl.scanner.qa.limits import LimitRule, QaProtocol, SitePolicy
-from p2pftl.scanner.qa.protocol_charts import PhantomScan, record_phantom_scan
 from p2pftl.scanner.state.exam_doses import ExamDose
 from p2pftl.scanner.state.log import DeviceLog
 from p2pftl.scanner.state.text_view import DEVICE_LOG_SUFFIX

@@ -13,7 +13,7 @@ from typing import Any
 from pydicom.dataset import Dataset, FileDataset, FileMetaDataset
 from pydicom.uid import ExplicitVRLittleEndian
 
-from p2pftl.scanner.monitor.ingest import DicomIngest, IngestResult
+from p2pftl.hospital.monitor.ingest import DicomIngest, IngestResult
 from p2pftl.scanner.state.device_state import DeviceState
 from p2pftl.scanner.state.log import load_device_log
 from p2pftl.scanner.state.text_view import DEVICE_LOG_SUFFIX

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from p2pftl.scanner.qa.limits import QaProtocol
-from p2pftl.scanner.qa.protocol_charts import PhantomScan, record_phantom_scan
+from p2pftl.hospital.qa.limits import QaProtocol
+from p2pftl.hospital.qa.protocol_charts import PhantomScan, record_phantom_scan
 from p2pftl.scanner.state.log import DeviceLog
 from tests.support.scanner.phantom_files import QUICK, at
 

@@ -8,12 +8,12 @@ from pathlib import Path
 from typing import Any
 
 from p2pftl.core.utils.rng import make_generator
-from p2pftl.scanner.monitor.ingest import DicomIngest
-from p2pftl.scanner.monitor.phantoms import check_pending_phantom_scans
+from p2pftl.hospital.monitor.ingest import DicomIngest
+from p2pftl.hospital.monitor.phantoms import check_pending_phantom_scans
+from p2pftl.hospital.readers.headers import SitePhantomRule
 from p2pftl.scanner.qa import water_phantom
 from p2pftl.scanner.qa.protocol import PhantomProtocol
 from p2pftl.scanner.qa.verdicts import QaPolicy
-from p2pftl.scanner.readers.headers import SitePhantomRule
 from p2pftl.scanner.state.device_state import DeviceState
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY
 from p2pftl.scanner.synthetic.dicom_write import DicomStudy, create_ct_slice

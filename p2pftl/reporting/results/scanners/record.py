@@ -13,12 +13,12 @@ from p2pftl.reporting.results.scanners.device_history import (
     DeviceHistory,
     LoggedPhantomScan,
 )
-from p2pftl.scanner.monitor.alarms import Alarm, find_alarms
+from p2pftl.scanner.header_text import HASH_PREFIX, describe_model
+from p2pftl.scanner.qa.alarms import Alarm, find_alarms
 from p2pftl.scanner.qa.charts import ChartPolicy
 from p2pftl.scanner.qa.update import record_overdue_phantom
 from p2pftl.scanner.qa.verdicts import QaLimits, QaPolicy
-from p2pftl.scanner.readers.header_text import HASH_PREFIX, describe_model
-from p2pftl.scanner.state.exam_doses import ExamDose, read_exam_doses
+from p2pftl.scanner.state.exam_doses import PHANTOM_PROTOCOL, ExamDose, read_exam_doses
 from p2pftl.scanner.state.log import DeviceLog
 from p2pftl.scanner.state.text_view import LogCalendar
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY
@@ -156,10 +156,6 @@ class ScannerRecord:
     @property
     def patient_exams(self) -> list[ExamDose]:
         """The scanner's exams excluding phantom scans, oldest first."""
-        if not self.exams:
-            return []  # avoid the slow import of pydicom when writing a run report
-        from p2pftl.scanner.monitor.exams import PHANTOM_PROTOCOL
-
         return [exam for exam in self.exams if exam.protocol != PHANTOM_PROTOCOL]
 
     @property

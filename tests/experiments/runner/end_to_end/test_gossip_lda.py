@@ -15,7 +15,7 @@ from p2pftl.core.errors import ScenarioError
 from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.reporting.results.own_prior import summarize_site_prior_scores
 from p2pftl.scenario.load import load_scenario
-from tests.support.live.nodes import write_pictures
+from tests.support.hospital.nodes import write_pictures
 from tests.support.runs import CliResult, run_locally, write_scenario
 
 SCENARIO: dict[str, Any] = {

@@ -19,10 +19,10 @@ from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError
 from p2pftl.experiments.inference.export import export_model
 from p2pftl.experiments.inference.trained_model import load_model
+from p2pftl.hospital.live_scenario import load_scenario_from_dict
 from p2pftl.learning.networks.model_file import encode_card, read_model_file
-from p2pftl.live.live_scenario import load_scenario_from_dict
 from tests.support import hub
-from tests.support.live import nodes
+from tests.support.hospital import nodes
 from tests.support.runs import CliResult, keep_fast, run_locally, write_scenario
 
 SLICES = {"use": "synthetic_slices", "patients": 10, "slices": 8, "size": 32}

@@ -1,0 +1,89 @@
+"""Define `site seal` and `site decline`, by which an operator decides to take part in a sum."""
+
+from typing import Annotated
+
+import typer
+
+from p2pftl.cli.hospital import prompts
+from p2pftl.cli.hospital.site import DEFAULT_FOLDER, ExperimentName, SiteFolder, print_table
+from p2pftl.core.utils.progress import track_activity
+from p2pftl.core.utils.terminal_text import print_text
+
+
+@track_activity("listing the cohort")
+def seal(
+    folder: SiteFolder = DEFAULT_FOLDER,
+    experiment: ExperimentName = None,
+    continuous: Annotated[
+        bool, typer.Option("--continuous", help="Also release later patients, in batches.")
+    ] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Seal without a prompt.")] = False,
+) -> int:
+    """Show this site's patients and their privacy cost, and fix them as the cohort to share."""
+    from p2pftl.hospital.consortium.experiments import find_experiment
+    from p2pftl.hospital.consortium.sealing import preview_cohort_to_seal
+    from p2pftl.hospital.membership.decisions import DecisionStore
+    from p2pftl.hospital.membership.site import open_site
+
+    target = find_experiment(open_site(folder), experiment)
+    name = target.terms.name
+    preview = preview_cohort_to_seal(target, is_continuous=continuous)
+    print_table(preview.classes)
+    print_text("")
+    print_table(preview.costs)
+    for note in preview.notes:
+        print_text(f"note {note}")
+    if not yes:
+        action = f"release these patients for {name}"
+        prompts.require_confirmation(action, "the cohort was not sealed")
+    DecisionStore(target.site.folder, target.site.experiment).record_cohort_seal(preview.seal)
+    later = "follow in batches, at the same cost" if continuous else "stay out until the next seal"
+    print_text(f"sealed the cohort of {name}; later patients {later}")
+    print_text("while the node runs, p2pftl site status shows who is awaited")
+    return 0
+
+
+@track_activity("declining")
+def decline(
+    folder: SiteFolder = DEFAULT_FOLDER,
+    experiment: ExperimentName = None,
+    yes: Annotated[bool, typer.Option("--yes", help="Decline without a prompt.")] = False,
+) -> int:
+    """Take no further part in an experiment, so that the others go on. This is final.
+
+    If a prolongation of the experiment is proposed, only the prolongation is refused.
+    """
+    from p2pftl.hospital.consortium.experiments import find_experiment
+    from p2pftl.hospital.consortium.prolongation import (
+        find_pending_end_date_proposal,
+        refuse_later_end_date,
+    )
+    from p2pftl.hospital.consortium.roster import decline_experiment
+    from p2pftl.hospital.membership.decisions import read_end_date
+    from p2pftl.hospital.membership.site import open_site
+
+    target = find_experiment(open_site(folder), experiment)
+    name = target.terms.name
+    is_confirmed = yes or (experiment is not None and not prompts.has_terminal())
+    if not target.proposal and (later := find_pending_end_date_proposal(target.site, target.terms)):
+        subject = f"the prolongation of {name} until {later.ends}"
+        if not is_confirmed:
+            prompts.require_confirmation(f"refuse only {subject}", f"{subject} was not refused")
+        refuse_later_end_date(target.site, target.terms, later)
+        ends = read_end_date(target.site.folder, target.terms)
+        print_text(f"refused only {subject}; this site keeps the end date {ends}")
+        print_text(f"this site is still a member of {name}, and the others still count on it")
+        print_text(f"to leave {name} itself, run this command again")
+        return 0
+    if not is_confirmed:
+        action = f"decline the experiment {name}, which cannot be undone"
+        prompts.require_confirmation(action, f"{name} was not declined")
+    told = decline_experiment(target)
+    print_text(f"declined {name}; no further patient is released or charged for it")
+    if told:
+        print_text(f"told {', '.join(told)}, who will pass it on")
+    else:
+        print_text("no member has been told yet; keep this site's node running, and it tells them")
+    if target.terms.outline.has_private_sum and not target.proposal:
+        print_text("keep the node running: it passes messages on, and completes a sum that is open")
+    return 0

@@ -1,0 +1,78 @@
+"""Format and save the result of `p2pftl twin fit` as a part of a scenario file."""
+
+from __future__ import annotations
+
+import zlib
+from pathlib import Path
+
+import yaml
+
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError, describe_os_error
+from p2pftl.hospital.simulator.fit import TOLERANCE, ScannerFit
+from p2pftl.reporting.results.formatting import format_count
+
+_ROWS = {
+    "mean": ("water, HU", 1),
+    "sd": ("noise, HU", 2),
+    "mtf50": ("MTF50, 1/mm", 3),
+    "nps_f": ("NPS, 1/mm", 3),
+}
+
+
+def name_fitted_kernel(twin: str) -> str:
+    """Choose a name for the CT reconstruction kernel that was fitted to a twin's scanner.
+
+    Kernel names have at most 16 characters and no dots.
+    """
+    if len(twin) <= 12 and "." not in twin:
+        return f"{twin}-fit"
+    return f"fit-{zlib.crc32(twin.encode()):08x}"
+
+
+def format_scanner_fit(fit: ScannerFit, twin: str) -> str:
+    """Format fitted CT scanner settings as YAML for a scenario file.
+
+    The text has the sections `twins` and `kernels`, with the fit's quality in comments.
+    """
+    comments = [
+        f"Fitted to {format_count(fit.image_count, 'image')} of {fit.title}",
+        f"{'':12}  measured  simulated",
+    ]
+    for name, (title, digits) in _ROWS.items():
+        measured = fit.measured[name]
+        simulated = fit.simulated[name]
+        row = f"{title:12}  {measured:z8.{digits}f}  {simulated:z9.{digits}f}"
+        if name != "mean":
+            row += f"  {100 * (simulated / measured - 1):+z3.0f} %"
+        comments.append(row)
+    comments += fit.notes
+    if not fit.matches:
+        comments.append(f"POOR FIT: noise or MTF50 differs by more than {100 * TOLERANCE:g} %.")
+    entry = fit.settings.describe()
+    del entry["speed"]
+    kernels = {
+        name: {"group": kernel.group, "mtf": [list(point) for point in kernel.mtf]}
+        for name, kernel in fit.settings.kernels.items()
+    }
+    text = "".join(f"# {line}\n" for line in comments)
+    text += yaml.safe_dump({"twins": {twin: entry}}, sort_keys=False)
+    return text + yaml.safe_dump({"kernels": kernels}, default_flow_style=None)
+
+
+def save_scanner_fit(text: str, path: Path) -> None:
+    """Write the fitted scanner settings to a new YAML file.
+
+    Raises:
+        UsageError: E601 if the file exists, E510 if it cannot be written
+    """
+    fix = "choose another --out"
+    try:
+        with path.open("x", encoding="utf-8") as file:
+            file.write(text)
+    except FileExistsError:
+        problem = "the output file already exists"
+        raise UsageError(codes.OUTPUT_EXISTS, problem, where=path.name, fix=fix) from None
+    except OSError as failure:
+        problem = f"the output file cannot be written ({describe_os_error(failure)})"
+        raise UsageError(codes.OUTPUT_NOT_WRITABLE, problem, where=path.name, fix=fix) from None

@@ -1,0 +1,228 @@
+"""Show an experiment's cohort with its privacy cost, and seal it (`p2pftl site seal`)."""
+
+from __future__ import annotations
+
+import math
+import tempfile
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
+from p2pftl.core.utils.terminal_text import format_count
+from p2pftl.data.cohort import Sample
+from p2pftl.hospital.admission import find_run_folder
+from p2pftl.hospital.consortium.experiments import SiteExperiment
+from p2pftl.hospital.data_locations import check_data_locations
+from p2pftl.hospital.membership.decisions import Seal
+from p2pftl.hospital.membership.site import Site
+from p2pftl.hospital.pacs.pull_problems import describe_pull_problems
+from p2pftl.hospital.pacs.training_data import has_unfinished_pull, select_series
+from p2pftl.hospital.privacy.budget import plan_statistics_privacy_cost
+from p2pftl.hospital.privacy.composition import (
+    ReleaseCost,
+    compose_epsilon,
+    fits_budget,
+    read_release_costs,
+)
+from p2pftl.hospital.privacy.ledger_file import open_transaction
+from p2pftl.hospital.privacy.patients import find_privacy_charges, needs_patient_ids
+from p2pftl.hospital.privacy.sealed_cohort import hash_samples
+from p2pftl.hospital.privacy.twin_ledger import TrainingPatients
+from p2pftl.hospital.received import list_received_studies, use_received_studies
+from p2pftl.hospital.site_plan import (
+    build_site_federation,
+    load_site_scenario,
+    load_twin_data,
+    read_extracted_terms,
+)
+from p2pftl.hospital.site_run import is_federation_over
+from p2pftl.reporting.results.table import Table
+from p2pftl.scenario.federation import Federation
+from p2pftl.scenario.schema import Scenario
+
+
+@dataclass(frozen=True)
+class CohortSealPreview:
+    """A summary of a site's patients and their privacy cost, for the operator to approve.
+
+    It holds the cohort that is yet to be frozen (sealed), with descriptive tables and notes.
+    """
+
+    seal: Seal
+    classes: Table
+    costs: Table
+    notes: Sequence[str]
+
+
+def preview_cohort_to_seal(experiment: SiteExperiment, *, is_continuous: bool) -> CohortSealPreview:
+    """Summarise the patients whose statistics a site would share, and their privacy cost.
+
+    This neither freezes the cohort nor spends any budget.
+
+    Raises:
+        P2pftlError: E643 before approval, E613 if the cohort cannot be sealed now, or any error of
+            reading the data
+    """
+    site = experiment.site
+    _check_can_seal(experiment, is_continuous=is_continuous)
+    check_data_locations(site, experiment.terms)
+    values, path = read_extracted_terms(find_run_folder(site, experiment.terms))
+    cohorts = {}
+    digests = {}
+    for name, twin in site.config.twins.items():
+        if twin.learns_from_scanner:
+            scenario = load_site_scenario(values, path)
+            cohorts[name], digests[name] = _list_received_cohort(scenario, site, name)
+        else:
+            cohorts[name] = load_twin_data(values, path, site, name, keep=False, obeys_seal=False)
+            digests[name] = frozenset(hash_samples(site, cohorts[name].catalogue))
+    notes = [f"{name}: {note}" for name, one in cohorts.items() for note in one.catalogue.notes]
+    if site.config.pacs:
+        with closing(site.open_store()) as store:
+            notes += describe_pull_problems(store)
+    if not (is_continuous or any(one.shards[name].train for name, one in cohorts.items())):
+        problem = "; ".join([f"{experiment.terms.name} has no training patients here", *notes])
+        fix = "fill the cohort with p2pftl site pull or site reuse, or run p2pftl site decline"
+        raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
+    seal = Seal(digests=digests, is_continuous=is_continuous)
+    return CohortSealPreview(
+        seal, _tabulate_classes(cohorts), _tabulate_costs(experiment, cohorts), notes
+    )
+
+
+def _check_can_seal(experiment: SiteExperiment, *, is_continuous: bool) -> None:
+    name = experiment.terms.name
+    if experiment.proposal and not experiment.is_declined:
+        problem = f"{name} is only proposed"
+        raise UsageError(codes.NO_CONSENT, problem, fix="run p2pftl site approve first")
+    for problem, fix in _list_obstacles(experiment):
+        raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
+    if is_continuous and not experiment.terms.outline.new_studies:
+        problem = f"{name} releases one batch only, because it does not set live.new_studies"
+        raise UsageError(codes.INVALID_OPTIONS, problem, fix="leave out --continuous")
+
+
+def _list_obstacles(experiment: SiteExperiment) -> Iterator[tuple[str, str]]:
+    """Yield the reasons why a site cannot yet finalise its patient cohort for an experiment.
+
+    Each reason is a pair of problem and fix. The experiment must be approved.
+    """
+    site = experiment.site
+    terms = experiment.terms
+    if experiment.is_declined:
+        yield f"this site has declined {terms.name}", "ask the organiser for a new experiment"
+    if not (terms.outline.has_private_statistics and site.config.twins):
+        yield f"{terms.name} releases no private statistics of this site", "it needs no seal"
+    if is_federation_over(site, terms):
+        yield f"{terms.name} is over", "ask the organiser to prolong it, or for a new experiment"
+    if site.config.pacs:
+        with closing(site.open_store()) as store:
+            is_pulling = has_unfinished_pull(store)
+        if is_pulling:
+            fix = "wait for p2pftl site pull, or run it again if it was interrupted"
+            yield f"a pull for {terms.name} has not finished", fix
+    with open_transaction(site, verify=True) as ledger:
+        has_released = terms.experiment_key in read_release_costs(ledger)
+    if has_released and not terms.outline.new_studies:
+        fix = "further patients need a new experiment"
+        yield f"this site has already released its one batch for {terms.name}", fix
+
+
+def _list_received_cohort(
+    scenario: Scenario, site: Site, name: str
+) -> tuple[Federation, frozenset[bytes]]:
+    """List the usable studies that a twin has received from its scanner or PACS.
+
+    Returns:
+        The studies, and the digests of their series.
+    """
+    scenario = use_received_studies(scenario, site, name)
+    with closing(site.open_store()) as store:
+        needs_ids = needs_patient_ids(site, name, scenario)
+        series = select_series(store, name, by_mask=False, needs_patient_ids=needs_ids)
+        sql = "SELECT study FROM cohort WHERE twin = ? AND state != 'unselected'"
+        unusable = {row[0] for row in store.query(sql, name)} - {one.study for one in series}
+        # The running twin lists its series through a temporary table too, so use another one.
+        with tempfile.TemporaryDirectory(dir=store.folder) as folder:
+            table = str(Path(folder, "cohort.csv"))
+            source = replace(scenario.data.source, manifest=table)  # type: ignore[type-var]
+            scenario = replace(scenario, data=replace(scenario.data, source=source))
+            studies = list_received_studies(scenario, site, name, series, keep=False)
+    notes = list(studies.notes)
+    if unusable:
+        reasons = "no label, no PatientID, missing slices or a quarantine"
+        notes.append(f"studies left out for {reasons}: {len(unusable):,}")
+    catalogue = replace(studies.catalogue, notes=tuple(notes))
+    cohort = build_site_federation(scenario, catalogue, {name: studies.shard})
+    return cohort, frozenset(one.digest for one in series)
+
+
+def _tabulate_classes(cohorts: Mapping[str, Federation]) -> Table:
+    rows = []
+    for name, cohort in cohorts.items():
+        shard = cohort.shards[name]
+        for label, title in enumerate(cohort.catalogue.classes):
+            parts = shard.train, shard.validation, shard.test
+            rows.append((name, title, *(_count_patients(part, label) for part in parts)))
+    return Table(("twin", "class", ">training patients", ">validation", ">test"), rows)
+
+
+def _count_patients(samples: Sequence[Sample], label: int) -> int:
+    return len({sample.patient for sample in samples if sample.label == label})
+
+
+def _tabulate_costs(experiment: SiteExperiment, cohorts: Mapping[str, Federation]) -> Table:
+    """Build a table of the privacy budget that patients have spent and are about to spend.
+
+    There is one row for each group of a twin's released patients with equal privacy charges.
+    """
+    site = experiment.site
+    rows: Counter[tuple[str, ...]] = Counter()
+    for name, cohort in cohorts.items():
+        charge = plan_statistics_privacy_cost(cohort, experiment.terms.fingerprint)
+        cost = ReleaseCost(charge.epsilon, charge.delta, is_gaussian=charge.delta > 0)
+        shard = cohort.shards[name]
+        charges_test = cohort.scenario.releases_test_scores and site.config.limits.share_scores
+        if charges_test:
+            shard = replace(shard, train=shard.train + shard.test)
+        training = TrainingPatients.from_shard(cohort.catalogue, shard)
+        with open_transaction(site) as ledger:
+            costs = read_release_costs(ledger)
+            charges = find_privacy_charges(ledger, site.secret, training.keys, training.identities)
+        for releases, count in Counter(map(frozenset, charges.values())).items():
+            due = None if charge.federation in releases else cost
+            rows[name, *_describe_payment(site, [costs[one] for one in releases], due)] += count
+    limits = site.config.limits
+    caption = (
+        f"A release has epsilon {cost.epsilon:g} at delta {cost.delta:g}. The table counts at the"
+        f" budget's delta {limits.max_delta:g}, where the same noise gives a lower epsilon."
+    )
+    payers = ">training and test" if charges_test else ">training"
+    headings = "twin", payers, ">each has spent", ">will pay", ">then has left"
+    lines = [
+        (name, format_count(count, "patient"), *cells)
+        for (name, *cells), count in sorted(rows.items())
+    ]
+    return Table(headings, lines, caption)
+
+
+def _describe_payment(
+    site: Site, spent: Sequence[ReleaseCost], due: ReleaseCost | None
+) -> tuple[str, str, str]:
+    """Format the epsilon that a patient has spent, will pay, and then has left."""
+    budget = site.config.limits.epsilon_budget
+    delta = site.config.limits.max_delta
+    before = after = compose_epsilon(spent, delta)
+    if due is None:
+        payment = "0 (has paid)"
+    elif not fits_budget([*spent, due], budget, delta):
+        payment = "0 (left out)"
+    else:
+        after = compose_epsilon([*spent, due], delta)
+        payment = f"{after - before:.2f}" if math.isfinite(after) else "all"
+    left = f"{max(0.0, budget - after):.2f} of {budget:g}" if math.isfinite(budget) else "no limit"
+    return f"{before:.2f}" if math.isfinite(before) else "all", payment, left

@@ -1,0 +1,65 @@
+"""Run a host as an actor on the site's private Ray cluster."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Callable
+from typing import Any, Concatenate, ParamSpec, TypeVar
+
+import ray
+from ray.exceptions import RayError
+
+from p2pftl.core.errors import P2pftlError
+from p2pftl.core.utils.resources import reduce_garbage_collection
+from p2pftl.hospital.node.host import Host, HostDied, HostOutputs, raise_if_error
+from p2pftl.simulation.ray.actor_log import log_events, open_actor_log
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class LiveTwinActor(Host):
+    """A `Host` that runs as a Ray actor. It ignores Ctrl-C, which the node handles."""
+
+    def __init__(self, name: str) -> None:
+        signal.signal(signal.SIGINT, signal.SIG_IGN)
+        reduce_garbage_collection()
+        open_actor_log()
+        super().__init__(name)
+
+    def flush(self) -> HostOutputs:
+        step = super().flush()
+        log_events(self.name, step.events)
+        return step
+
+
+class RayHost:
+    """Handle of a `LiveTwinActor`, which the dashboard shows under the twin's name."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._starts = 0
+        self._start_actor()
+
+    async def call(
+        self, method: Callable[Concatenate[Host, P], T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T:
+        try:
+            result: T | P2pftlError = await self._actor.call.remote(
+                method.__name__, *args, **kwargs
+            )
+        except RayError:
+            raise HostDied from None
+        return raise_if_error(result)
+
+    def restart_host(self) -> None:
+        ray.kill(self._actor)
+        self._start_actor()
+
+    def _start_actor(self) -> None:
+        self._starts += 1
+        # Ray frees the name of a dead actor only later.
+        title = self._name if self._starts == 1 else f"{self._name} #{self._starts}"
+        # Two threads, so that a twin takes messages while it trains.
+        options = {"name": title, "num_cpus": 0, "max_concurrency": 2}
+        self._actor: Any = ray.remote(LiveTwinActor).options(**options).remote(self._name)

@@ -1,0 +1,331 @@
+"""Work out from the statuses whom a sum of class statistics waits for, and when to try it.
+
+The protocol itself makes no roster without an awaited site (`ProtocolSettings.awaited`). This
+module only keeps a twin from running rounds that cannot succeed, and explains the wait to the
+operator. A false status can therefore delay a sum, but cannot change who is in it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Literal
+
+from pydantic import Field
+
+from p2pftl.hospital.membership.cards import SiteCard
+from p2pftl.hospital.membership.records import StrictModel
+from p2pftl.hospital.network.status import StatisticsSharingStatus
+from p2pftl.hospital.node.presence import RUNNING, PresenceTracker
+
+MAX_RETRY_SECONDS = 900.0
+CLOSE_ROSTER = "p2pftl federate --update FILE --close-roster"
+
+WaitReason = Literal[
+    "unconfirmed", "absent", "sealed", "busy", "unsealed", "outdated", "empty", "link"
+]
+REASON_TEXTS: dict[WaitReason, str] = {
+    "unconfirmed": "its card is not confirmed here",
+    "absent": "absent",
+    "sealed": "absent, but has sealed its cohort",
+    "busy": "preparing its data",
+    "unsealed": "has not sealed its cohort",
+    "outdated": "must restart its node",
+    "empty": "has no new patients to release",
+    "link": "absent, and the topology needs it to pass messages on",
+}
+
+
+def format_awaited_sites(awaited: Mapping[str, WaitReason]) -> str:
+    """Format the sites that aggregation is waiting for, with reasons, as in "west (absent)"."""
+    return ", ".join(f"{site} ({REASON_TEXTS[reason]})" for site, reason in awaited.items())
+
+
+class SecureSumWaitStatus(StrictModel):
+    """The reasons why the next aggregation of class statistics is waiting.
+
+    They are given as one node sees them.
+
+    Attributes:
+        awaited: why each site holds the release up
+        is_open: whether members have already masked their values, and so have paid
+        missing_sites: how many more sites a secure sum needs than are left
+        is_idle: whether no operator needs to act, because the latest total is still spreading or
+            no site has patients for a further sum
+        follows_sum: whether an earlier sum is complete
+        is_cut_off: whether no other site is online, so that their statuses may be outdated
+    """
+
+    awaited: dict[str, WaitReason] = Field(default_factory=dict)
+    is_open: bool = False
+    missing_sites: int = 0
+    is_idle: bool = False
+    follows_sum: bool = False
+    is_cut_off: bool = False
+
+    @property
+    def is_blocked(self) -> bool:
+        return bool(self.awaited or self.missing_sites)
+
+    def list_advice(self, own: str) -> Iterator[tuple[str, str, str]]:
+        """Yield advice for a site's operator on how to unblock a waiting aggregation.
+
+        Each item is (situation, advice, command). `own` is the name of the operator's site.
+        """
+        if self.is_idle:
+            return
+        others = dict(self.awaited)
+        if others.get(own) == "unsealed":
+            del others[own]
+            advice = "Nothing is released so far. When the cohort is complete, run:"
+            yield "This site's cohort is not sealed", advice, "p2pftl site seal"
+        elif others.get(own) == "outdated":
+            del others[own]
+            yield "The sealed files are not those that the node has read", "Restart the node.", ""
+        names = format_awaited_sites(others)
+        subject = "The next sum" if self.follows_sum else "The sum"
+        if self.missing_sites:
+            advice = "The organiser can add a site with:"
+            command = "p2pftl federate --update FILE --add CARD"
+            yield "Too few sites are left for a secure sum", advice, command
+        elif others and self.is_open:
+            advice = (
+                "It completes at no further cost when they are back. If that may be after the end"
+                " date, the organiser can run:"
+            )
+            yield f"The open sum waits for {names}", advice, "p2pftl federate --prolong FILE"
+        elif others and self.is_cut_off:
+            advice = (
+                "This site hears no other member, and cannot tell whether any has already paid."
+                " Keep the node running: the sum goes on when contact is back."
+            )
+            yield f"{subject} waits for {names}", advice, ""
+        elif others and self.follows_sum:
+            advice = (
+                "Waiting costs no budget, and the models stay in use. If these sites will add no"
+                " more patients, the organiser can go on without them:"
+            )
+            yield f"{subject} waits for {names}", advice, CLOSE_ROSTER
+        elif others:
+            advice = (
+                "Waiting costs no budget. A site can leave with p2pftl site decline, or the"
+                " organiser can go on without it:"
+            )
+            yield f"{subject} waits for {names}", advice, CLOSE_ROSTER
+
+    def format_lines(self, own: str) -> list[str]:
+        """Format the advice on a waiting aggregation as lines for the terminal."""
+        rows = self.list_advice(own)
+        return [f"{title}. {advice} {command}".strip() for title, advice, command in rows]
+
+
+def get_secure_sum_wait_status(presence: PresenceTracker) -> SecureSumWaitStatus:
+    """Determine which sites the next aggregation of class statistics is waiting for.
+
+    The status is empty if nothing is waiting.
+    """
+    outline = presence.outline
+    releases = _list_releases(presence)
+    has_sum = any(release.sums for release in releases.values())
+    if not releases or (has_sum and not outline.rounds_per_cycle):
+        return SecureSumWaitStatus()
+    if not outline.secure_sum:
+        return _find_wait_for_seals(presence)
+    running = presence.find_running()
+    roster = {name for twin in running & releases.keys() for name in releases[twin].open_sum}
+    cards = presence.list_awaited_cards()
+    if roster:
+        cards = [card for card in presence.board.members.listed.cards if roster & card.seats.keys()]
+    awaited = {card.site: reason for card in cards if (reason := _explain_site(presence, card))}
+    if roster:
+        awaited = {site: reason for site, reason in awaited.items() if reason != "empty"}
+    # A twin knows whether it has new patients only after a roll call, and so when it idles again.
+    # An absent site can keep the twin from getting that far.
+    settled = running if "absent" in awaited.values() else presence.find_running(("idle", "alone"))
+    has_patients = any(releases[name].cohort == "ready" for name in settled & releases.keys())
+    is_spreading = len({releases[name].sums for name in running & releases.keys()}) > 1
+    if outline.has_private_statistics and not roster:
+        for card in cards:
+            if awaited.get(card.site) == "absent" and _was_ready(releases, card):
+                awaited[card.site] = "sealed"
+    missing_sites = 0 if roster else max(0, outline.secure_sum - len(cards))
+    is_idle = is_spreading or (has_sum and not (roster or has_patients))
+    board = presence.board
+    return SecureSumWaitStatus(
+        awaited=awaited or dict.fromkeys(_find_broken_links(presence, cards), "link"),
+        is_open=bool(roster),
+        missing_sites=missing_sites,
+        is_idle=is_idle and not missing_sites,
+        follows_sum=has_sum,
+        is_cut_off=not any(map(board.is_online, board.members.cards.keys() - {board.site})),
+    )
+
+
+def _was_ready(releases: Mapping[str, StatisticsSharingStatus], card: SiteCard) -> bool:
+    return all(name in releases and releases[name].cohort == "ready" for name in card.seats)
+
+
+def _list_releases(presence: PresenceTracker) -> dict[str, StatisticsSharingStatus]:
+    board = presence.board
+    twins = {name: board.get_twin_status(name) for name in board.members.confirmed_participants}
+    return {name: twin.release for name, twin in twins.items() if twin and twin.release}
+
+
+def _find_wait_for_seals(presence: PresenceTracker) -> SecureSumWaitStatus:
+    """Find the sites that are not ready to share statistics, when no secure sum is used.
+
+    Each site then shares its noisy statistics alone.
+    """
+    awaited: dict[str, WaitReason] = {}
+    for card in presence.list_awaited_cards():
+        reason = _explain_site(presence, card)
+        # Fixed rounds would be over before a late seal, but cycles take it up.
+        is_needed = card.site == presence.board.site or not presence.outline.rounds_per_cycle
+        if is_needed and reason and reason not in ("absent", "unconfirmed"):
+            awaited[card.site] = reason
+        elif is_needed and reason == "absent" and _was_unsealed(presence, card):
+            awaited[card.site] = "absent"
+    return SecureSumWaitStatus(awaited=awaited)
+
+
+def _was_unsealed(presence: PresenceTracker, card: SiteCard) -> bool:
+    releases = _list_releases(presence)
+    return any(releases[name].cohort != "ready" for name in releases.keys() & card.seats.keys())
+
+
+def _explain_site(presence: PresenceTracker, card: SiteCard) -> WaitReason | None:
+    """Return why a site cannot contribute to the aggregation now, such as being offline.
+
+    The result is None if the site can contribute.
+    """
+    board = presence.board
+    if card.site not in board.members.cards:
+        return "unconfirmed"
+    if not board.is_online(card.site):
+        return "absent"
+    own = board.get_status(board.site)
+    own_round = max((twin.round for twin in own.twins.values()), default=0) if own else 0
+    cohorts = set()
+    for twin in map(board.get_twin_status, card.seats):
+        if not (twin and twin.release and twin.state in (*RUNNING, "done")):
+            return "busy"
+        if twin.state == "training" and twin.round < own_round:  # the others have tried without it
+            return "busy"
+        cohorts.add(twin.release.cohort)
+    if "unsealed" in cohorts:
+        return "unsealed"
+    if "outdated" in cohorts:
+        return "outdated"
+    return None if "ready" in cohorts else "empty"
+
+
+def _find_broken_links(presence: PresenceTracker, cards: list[SiteCard]) -> list[str]:
+    """Find the offline sites whose absence disconnects the network of participating twins.
+
+    The participating twins are those of `cards`.
+    """
+    needed = {name for card in cards for name in card.seats}
+    running = presence.find_running()
+    reached = set(sorted(needed)[:1])
+    while True:
+        neighbours = {one for name in reached for one in presence.outline.receivers.get(name, ())}
+        if neighbours & running <= reached:
+            break
+        reached |= neighbours & running
+    if needed & running <= reached:
+        return []
+    owners = map(presence.board.members.find_hosting_site, neighbours - running)
+    return sorted({card.site for card in owners if card})
+
+
+@dataclass(frozen=True)
+class StatisticsSharingProgress:
+    """A twin's progress in sharing its class statistics with the other sites.
+
+    The twin's host reports it between rounds.
+
+    Attributes:
+        needs_round: whether the twin's model still lacks a total, see `needs_another_round`
+        is_called: whether a neighbour waits for the twin in a round of the sum
+    """
+
+    status: StatisticsSharingStatus
+    needs_round: bool = False
+    is_called: bool = False
+
+
+class SecureSumScheduler:
+    """A scheduler that starts a twin's rounds only when secure aggregation could succeed.
+
+    Attempts that fail for no visible reason are repeated after pauses that double.
+    """
+
+    def __init__(self, name: str, presence: PresenceTracker) -> None:
+        self._name = name
+        self._presence = presence
+        self._pause = 0.0
+        self._retry_at = 0.0
+        self._has_asked_finished_twins = False
+
+    def may_start_round(
+        self, now: float, completed: int, progress: StatisticsSharingProgress
+    ) -> bool:
+        """Return whether a twin may start its next round, or must wait for other sites.
+
+        This applies to a federation without cycles.
+        """
+        presence = self._presence
+        is_unsealed = progress.status.cohort in ("unsealed", "outdated")
+        if not presence.outline.secure_sum:
+            return completed > 0 or not get_secure_sum_wait_status(presence).is_blocked
+        if progress.status.sums or not progress.needs_round:
+            return True
+        if is_unsealed and self._name in presence.find_awaited_twins():
+            return False
+        if progress.is_called:
+            return True
+        is_over = bool(presence.find_finished_twins() & presence.find_awaited_twins())
+        is_due = self._is_retry_due(
+            now, is_over or not get_secure_sum_wait_status(presence).is_blocked
+        )
+        self._has_asked_finished_twins |= is_due and is_over
+        return is_due
+
+    def should_give_up(self, progress: StatisticsSharingProgress) -> bool:
+        """Return whether a twin should stop waiting for secure aggregation.
+
+        That is so if others have finished, and the twin can no longer obtain a secure sum.
+        """
+        presence = self._presence
+        if progress.status.sums or not self._has_asked_finished_twins:
+            return False
+        awaited = presence.find_awaited_twins()
+        are_all_done = awaited - {self._name} <= presence.find_finished_twins()
+        if any(release.sums for release in _list_releases(presence).values()):
+            return are_all_done and self._name not in awaited  # they stay only for awaited twins
+        return are_all_done or not progress.status.open_sum
+
+    def should_resume_rounds(self, now: float, progress: StatisticsSharingProgress) -> bool:
+        """Return whether an idle twin should run more rounds to finish secure aggregation.
+
+        The twin may complete a sum, or fetch one that others already have.
+        """
+        presence = self._presence
+        own = progress.status
+        if not presence.outline.secure_sum:
+            return False
+        releases = _list_releases(presence)
+        running = presence.find_running() & releases.keys()
+        is_behind = any(releases[name].sums > own.sums for name in running)
+        has_value = own.cohort == "ready" or bool(own.open_sum)
+        can_sum = has_value and not get_secure_sum_wait_status(presence).is_blocked
+        return self._is_retry_due(now, is_behind or can_sum)
+
+    def _is_retry_due(self, now: float, is_promising: bool) -> bool:
+        if not is_promising:
+            self._pause = self._retry_at = 0.0
+        if not is_promising or now < self._retry_at:
+            return False
+        self._pause = min(max(1.0, 2 * self._pause), MAX_RETRY_SECONDS)
+        self._retry_at = now + self._pause
+        return True

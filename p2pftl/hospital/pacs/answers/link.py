@@ -1,0 +1,159 @@
+"""Open DICOM associations (connections) to a PACS, to send results or fetch studies."""
+
+from __future__ import annotations
+
+import logging
+import socket
+import ssl
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from typing import TYPE_CHECKING, Any
+
+from pydicom.uid import ComprehensiveSRStorage, ImplicitVRLittleEndian, SegmentationStorage
+
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
+from p2pftl.core.utils.optional import require_extra
+from p2pftl.hospital.pacs.receiver.receive import VERIFICATION
+from p2pftl.hospital.pacs.settings import DicomTls, PacsSettings, parse_dicom_address
+
+if TYPE_CHECKING:
+    from pynetdicom.association import Association
+
+CONNECT_TIMEOUT_S = 10.0
+REPLY_TIMEOUT_S = 60.0
+ANSWER_CLASSES = {"SR": ComprehensiveSRStorage, "SEG": SegmentationStorage}
+
+
+class _ClosingTlsSocket(ssl.SSLSocket):
+    """A TLS socket that always closes on shutdown.
+
+    pynetdicom leaves a socket open if its shutdown fails.
+    """
+
+    def shutdown(self, how: int) -> None:
+        with self:
+            super().shutdown(how)
+
+
+class PacsLink:
+    """A client that opens one DICOM association at a time with a PACS.
+
+    Args:
+        title: AE title of this node
+        name: AE@HOST:PORT of the PACS
+        classes: UIDs of the SOP classes to propose
+
+    Raises:
+        UsageError: E614 without the extra `pacs`, E640 if the files for TLS cannot be used
+    """
+
+    def __init__(self, title: str, name: str, tls: DicomTls | None, classes: Sequence[str]) -> None:
+        require_extra("pacs", "calling a PACS", code=codes.DICOMNET_EXTRA_MISSING)
+        destination = parse_dicom_address(name)
+        assert destination is not None
+        self.name = name
+        self._title = title
+        self._destination = destination
+        self._classes = classes
+        self._context = tls.make_context(is_server=False) if tls else None
+        if self._context:
+            self._context.sslsocket_class = _ClosingTlsSocket
+            # `trusted` may be the PACS's own certificate, without the authority that signed it
+            self._context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        self._association: Association | None = None
+        self._is_rejected = False
+
+    @classmethod
+    def for_result_destination(cls, settings: PacsSettings) -> PacsLink:
+        """Create the link to the PACS that receives results (`pacs.answers.to`)."""
+        assert settings.answers is not None
+        classes = VERIFICATION, *ANSWER_CLASSES.values()
+        return cls(settings.title, settings.answers.to, settings.answers.tls, classes)
+
+    @contextmanager
+    def open_association(self) -> Iterator[Association]:
+        """Open a DICOM association with the PACS for the duration of a `with` block.
+
+        If the PACS accepts none of the proposed SOP classes, the association is not established.
+
+        Raises:
+            UsageError: E646 if the PACS cannot be reached or rejects this node
+        """
+        with ExitStack() as stack:
+            try:
+                association = self._request(stack)
+            except (OSError, UnicodeError):
+                raise self.make_error("cannot be reached", "check the PACS's host name") from None
+            stack.callback(association.release)
+            if self._is_rejected:
+                fix = (
+                    f"let the PACS accept the AE title {self._title}, and check the PACS's own"
+                    " AE title in site.yaml"
+                )
+                raise self.make_error("rejects this node", fix)
+            if not (association.is_established or association.rejected_contexts):
+                fix = "check the PACS's address"
+                if self._context:
+                    fix += " and the certificates"
+                raise self.make_error("cannot be reached", fix)
+            yield association
+
+    def shut_down_connection(self) -> None:
+        """Shut down the connection from another thread, unblocking any wait for a reply."""
+        transport = self._association.dul.socket if self._association else None
+        if connection := transport.socket if transport else None:
+            with suppress(OSError):
+                socket.socket.shutdown(connection, socket.SHUT_RDWR)  # below TLS, which is in use
+
+    def make_error(self, problem: str, fix: str = "") -> UsageError:
+        """Create an E646 error whose message is the PACS's address followed by `problem`."""
+        return UsageError(codes.SITE_CHECK_FAILED, f"{self.name} {problem}", fix=fix)
+
+    def _request(self, stack: ExitStack) -> Association:
+        """Request an association, and register its socket with `stack` for closing."""
+        from pynetdicom import AE, evt
+        from pynetdicom.pdu import A_ASSOCIATE_RJ
+
+        def remember(event: Any) -> None:
+            if self._association is not event.assoc:  # the request is about to be sent
+                self._association = event.assoc
+                stack.callback(event.assoc.dul.socket.socket.close)
+
+        def set_timeouts(event: Any) -> None:
+            # pynetdicom's timeouts do not interrupt a write to a PACS that has stopped reading.
+            event.assoc.dul.socket.socket.settimeout(REPLY_TIMEOUT_S)
+            # Without TCP_NODELAY, each request waits 40 ms between its command and its data set.
+            event.assoc.dul.socket.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
+        def record_rejection(event: Any) -> None:
+            # pynetdicom mistakes a very early rejection for a failure to connect.
+            self._is_rejected |= isinstance(event.pdu, A_ASSOCIATE_RJ)
+
+        self._is_rejected = False
+        logger = logging.getLogger("pynetdicom")  # silenced: its log lines contain patient data
+        logger.propagate = False
+        logger.handlers = [logging.NullHandler()]
+        entity = AE(self._title)
+        (title, host, port) = self._destination
+        entity.connection_timeout = entity.acse_timeout = CONNECT_TIMEOUT_S
+        entity.dimse_timeout = entity.network_timeout = REPLY_TIMEOUT_S
+        for sop_class in self._classes:
+            # The results are encoded in this transfer syntax.
+            entity.add_requested_context(sop_class, ImplicitVRLittleEndian)
+        return entity.associate(
+            host,
+            port,
+            ae_title=title,
+            tls_args=(self._context, host) if self._context else None,
+            evt_handlers=[
+                (evt.EVT_ACSE_SENT, remember),
+                (evt.EVT_CONN_OPEN, set_timeouts),
+                (evt.EVT_PDU_RECV, record_rejection),
+            ],
+        )
+
+
+def list_accepted_sop_classes(association: Association) -> set[str]:
+    """Return the UIDs of the SOP classes that the PACS has accepted."""
+    return {str(context.abstract_syntax) for context in association.accepted_contexts}

@@ -1,0 +1,105 @@
+"""A DICOM server that filters out idle connections before they reach pynetdicom.
+
+pynetdicom spends milliseconds and two threads on each connection, so a flood of idle connections
+would stall it. Requires the `pacs` extra.
+"""
+
+from __future__ import annotations
+
+import socket
+import ssl
+import struct
+import time
+from collections.abc import Callable
+from socketserver import BaseServer
+from typing import Any
+
+from pynetdicom.transport import ThreadedAssociationServer
+
+from p2pftl.hospital.connections import UnauthenticatedConnections
+
+ASSOCIATE_REQUEST = 0x01
+MAX_REQUEST_BYTES = 2**20  # four times the size of 128 contexts with all transfer syntaxes
+MAX_PEEKED_BYTES = 2**15  # must fit into the receive buffer of the socket
+POLL_SECONDS = 0.5
+_PDU_HEAD = struct.Struct(">BxL")  # type and length, PS3.8 table 9-11
+
+
+class HandshakeGuardServer(ThreadedAssociationServer):
+    """A server that passes a connection to pynetdicom only once the client has sent data.
+
+    With TLS, the client must complete the handshake. Without TLS, it must send an association
+    request.
+
+    Args:
+        note_failed_handshake: called with the caller's IP address
+    """
+
+    request_queue_size = socket.SOMAXCONN
+
+    def __init__(
+        self, *arguments: Any, note_failed_handshake: Callable[[str], None], **options: Any
+    ) -> None:
+        self._note_failed_handshake = note_failed_handshake
+        self._silent = UnauthenticatedConnections()
+        self._serviced_at = 0.0
+        super().__init__(*arguments, **options)
+
+    def get_request(self) -> tuple[socket.socket, Any]:
+        """Accept a connection but defer the TLS handshake, which could block the listener."""
+        assert self.socket is not None
+        connection, address = self.socket.accept()
+        if self.ssl_context:
+            connection = self.ssl_context.wrap_socket(
+                connection, server_side=True, do_handshake_on_connect=False
+            )
+        self._silent.add(connection, address[0])
+        return connection, address
+
+    def process_request_thread(self, request: Any, client_address: Any) -> None:
+        has_spoken = _wait_for_caller(request, self.ae.acse_timeout)
+        if self._silent.release(request) and has_spoken:
+            super().process_request_thread(request, client_address)
+            return
+        request.close()
+        if self.ssl_context:
+            self._note_failed_handshake(client_address[0])
+
+    def service_actions(self) -> None:
+        """Rate-limit pynetdicom's garbage collection, which pauses all threads."""
+        if time.monotonic() - self._serviced_at >= POLL_SECONDS:
+            self._serviced_at = time.monotonic()
+            super().service_actions()
+
+    def shutdown(self) -> None:
+        """Stop listening. The inherited method fails for a server from `AE.make_server`."""
+        BaseServer.shutdown(self)
+        self._silent.shut_down_all()
+        self.server_close()
+
+
+def _wait_for_caller(connection: socket.socket, seconds: float | None) -> bool:
+    """Return whether the client completes the TLS handshake or, without TLS, sends a request."""
+    try:
+        connection.settimeout(seconds)
+        if isinstance(connection, ssl.SSLSocket):
+            connection.do_handshake()
+        else:
+            kind, length = _PDU_HEAD.unpack(_peek(connection, _PDU_HEAD.size))
+            if kind != ASSOCIATE_REQUEST or length > MAX_REQUEST_BYTES:
+                return False
+            _peek(connection, min(_PDU_HEAD.size + length, MAX_PEEKED_BYTES))
+        connection.settimeout(None)
+    except OSError:
+        return False
+    return True
+
+
+def _peek(connection: socket.socket, size: int) -> bytes:
+    """Wait for the first `size` bytes of a connection and return them without consuming them."""
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size)
+    data = connection.recv(size, socket.MSG_PEEK)
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
+    if len(data) < size:
+        raise ConnectionAbortedError
+    return data

@@ -1,0 +1,276 @@
+"""Store the site's privacy ledger twice, so that a lost file or old backup cannot reset it.
+
+    SITE/privacy/ledger.sqlite                    the ledger
+    SITE/keys/site/has-ledger                     marker that reveals a deleted ledger
+    $XDG_STATE_HOME/p2pftl/KEY/ledger.sqlite      the copy; KEY is the site's first public key
+
+Every transaction is committed to the ledger and then to the copy, with a serial number and a random
+token. Before each transaction, the file that is behind is replaced by the other. That is the ledger
+after a restore, and the copy after a crash or on a new machine.
+
+For example, a site is restored from a backup taken at transaction 5, while the copy is at
+transaction 8. If both files have the same token for transaction 5, the copy replaces the ledger.
+Otherwise their histories have diverged, and E511 is raised.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import hmac
+import logging
+import os
+import sqlite3
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+from typing import Any
+
+from p2pftl.core import codes
+from p2pftl.core.errors import CheckpointError, UsageError
+from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
+from p2pftl.hospital.membership.site import Site
+
+logger = logging.getLogger(__name__)
+
+LEDGER_FOLDER = "privacy"
+LEDGER_FILE = "ledger.sqlite"
+MARKER_FILE = "has-ledger"
+STATE_VARIABLE = "XDG_STATE_HOME"
+
+_SCHEMA = """
+CREATE TABLE history (serial INTEGER PRIMARY KEY, token BLOB NOT NULL);  -- 0 names the site
+CREATE TABLE marks (                 -- keyed hashes of the names and images of a patient
+    mark BLOB PRIMARY KEY, patient INTEGER NOT NULL
+) WITHOUT ROWID;
+CREATE INDEX marks_by_patient ON marks (patient);
+CREATE TABLE releases (
+    name TEXT PRIMARY KEY,
+    epsilon REAL NOT NULL,           -- for each of its patients; infinite without noise
+    delta REAL NOT NULL,
+    mechanism TEXT NOT NULL DEFAULT '',  -- sampling rate and noise of DP-SGD
+    steps INTEGER NOT NULL DEFAULT 0
+);
+CREATE TABLE charges (
+    patient INTEGER NOT NULL, release TEXT NOT NULL, PRIMARY KEY (patient, release)
+) WITHOUT ROWID;
+CREATE TABLE members (               -- of the groups in statistics without noise
+    part INTEGER NOT NULL, patient INTEGER NOT NULL, images TEXT NOT NULL, labels TEXT NOT NULL
+);
+CREATE INDEX members_by_patient ON members (patient);
+CREATE TABLE states (twin TEXT PRIMARY KEY, state BLOB NOT NULL);  -- "FINGERPRINT TWIN"
+"""
+
+
+class Transaction:
+    """A transaction on the ledger and its copy. Changes are discarded unless committed."""
+
+    def __init__(self, ledger: sqlite3.Connection, copy: sqlite3.Connection) -> None:
+        self._ledger = ledger
+        self._copy = copy
+        self._writes: list[tuple[str, list[Sequence[object]]]] = []
+
+    def query(self, sql: str, *values: object) -> list[Any]:
+        """Run a read-only SQL query and return its rows."""
+        return self._ledger.execute(sql, values).fetchall()
+
+    def write(self, sql: str, rows: Iterable[Sequence[object]]) -> None:
+        """Run a modifying SQL statement once for each row of parameters."""
+        values = list(rows)
+        if self._ledger.executemany(sql, values).rowcount > 0:
+            self._writes.append((sql, values))
+
+    def commit(self) -> None:
+        """Make the changes durable, in the ledger and then in its copy."""
+        if not self._writes:
+            return
+        self.write("INSERT INTO history (token) VALUES (?)", [(os.urandom(16),)])
+        for sql, values in self._writes:
+            self._copy.executemany(sql, values)
+        self._ledger.commit()
+        self._copy.commit()
+        self._writes.clear()
+
+
+def get_xdg_state_home() -> Path:
+    """Return $XDG_STATE_HOME, else ~/.local/state."""
+    chosen = os.environ.get(STATE_VARIABLE, "")
+    return Path(chosen if os.path.isabs(chosen) else os.path.expanduser("~/.local/state"))
+
+
+def make_ledger_backup_folder(site: Site) -> Path:
+    """Create and return the folder for the backup copy of the privacy ledger.
+
+    Raises:
+        UsageError: E640 if it lies in the site's folder or cannot be created
+    """
+    folder = _find_copy_folder(site)
+    fix = f"set {STATE_VARIABLE} to a folder of this user outside the site's folder"
+    if folder.resolve().is_relative_to(site.folder.resolve()):
+        problem = (
+            "the copy of the privacy ledger is in the site folder, so a restore would reset it"
+        )
+        fix += "; p2pftl site service prints a suitable systemd unit"
+        raise UsageError(codes.INVALID_SITE, problem, where=str(folder), fix=fix)
+    try:
+        make_private_folder(folder)
+    except OSError:
+        problem = "the copy of the privacy ledger cannot be written"
+        raise UsageError(codes.INVALID_SITE, problem, where=str(folder), fix=fix) from None
+    return folder
+
+
+def has_ledger(site: Site) -> bool:
+    """Return whether the site has ever had a ledger."""
+    files = _find_ledger(site), _find_marker(site), _find_copy_folder(site) / LEDGER_FILE
+    return any(map(os.path.lexists, files)) or _has_old_accounts(site)
+
+
+@contextmanager
+def open_transaction(site: Site, *, verify: bool = False) -> Iterator[Transaction]:
+    """Lock the ledger, synchronise it with its backup copy, and yield a transaction.
+
+    Args:
+        verify: whether to run SQLite's integrity check on both files, which takes longer
+
+    Raises:
+        P2pftlError: E511 if the ledger or its copy is missing, damaged or replaced, E510 if they
+            cannot be written, or any error of `make_ledger_backup_folder`
+    """
+    ledger = _find_ledger(site)
+    if _has_old_accounts(site):  # ignoring them would give the patients their budget back
+        problem = "the folder has privacy accounts of p2pftl 0.2.0, which this version cannot read"
+        fix = "import them with `p2pftl site check` of version 0.3.0, then remove the .json files"
+        raise _refuse(ledger.parent, problem, fix)
+    copy = make_ledger_backup_folder(site) / LEDGER_FILE
+    with _translate_errors(ledger, copy), ExitStack() as stack:
+        # The second lock is for a copied site folder, which shares only the ledger's copy.
+        for path in (site.secret_file, copy.parent):
+            descriptor = os.open(path, os.O_RDONLY)
+            stack.callback(os.close, descriptor)
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        _synchronise(site, ledger, copy, verify)
+        databases = [stack.enter_context(_connect(file)) for file in (ledger, copy)]
+        for database in databases:  # a commit must survive a power failure that follows at once
+            database.execute("PRAGMA synchronous = EXTRA")
+        yield Transaction(*databases)
+
+
+def _has_old_accounts(site: Site) -> bool:
+    """Return whether the site has privacy accounts in the JSON format of version 0.2.0."""
+    return any((site.folder / LEDGER_FOLDER).glob("*.json"))
+
+
+def _find_ledger(site: Site) -> Path:
+    return site.folder / LEDGER_FOLDER / LEDGER_FILE
+
+
+def _find_marker(site: Site) -> Path:
+    return site.identity_file.with_name(MARKER_FILE)
+
+
+def _find_copy_folder(site: Site) -> Path:
+    return get_xdg_state_home() / "p2pftl" / site.original_keys.derive_public_keys().signing.hex()
+
+
+def _synchronise(site: Site, ledger: Path, copy: Path, verify: bool) -> None:
+    """Create the ledger if needed, and update whichever of ledger and copy is behind."""
+    owner = hmac.digest(site.secret, b"ledger", "sha256")
+    if not has_ledger(site):
+        with closing(sqlite3.connect(":memory:")) as new:
+            new.executescript(_SCHEMA)
+            new.execute("INSERT INTO history VALUES (0, ?)", (owner,))
+            new.commit()
+            _replace_file(ledger, new)
+    own = _read_last_write(ledger, owner, verify)
+    other = _read_last_write(copy, owner, verify)
+    # A backup taken before the ledger was created has neither file, and may adopt the copy.
+    is_older_than_ledgers = not ledger.exists() and not _find_marker(site).exists()
+    if own is None and not (other and is_older_than_ledgers):
+        problem = "the privacy ledger is missing, damaged or from another site"
+        fix = f"copy {copy} to this place" if other else "restore it from the newest backup"
+        raise _refuse(ledger, problem, fix)
+    if other is None and copy.exists():
+        problem = "the copy of the privacy ledger is damaged or from another site"
+        raise _refuse(
+            copy, problem, "remove the copy, unless the site was just restored from a backup"
+        )
+    if own != other:
+        if (own or ()) > (other or ()):
+            _update_older(newer=ledger, older=copy, last_write=other or ())
+        else:
+            _update_older(newer=copy, older=ledger, last_write=own or ())
+    if not _find_marker(site).exists():
+        write_atomically(_find_marker(site), b"", durable=True)
+
+
+def _read_last_write(file: Path, owner: bytes, verify: bool) -> tuple[int, bytes] | None:
+    """Return the serial number and token of a ledger file's last transaction.
+
+    Returns None if the file is missing, damaged or does not belong to `owner`.
+    """
+    if not file.is_file():
+        return None
+    with _connect(file) as database:
+        try:
+            first = database.execute("SELECT token FROM history WHERE serial = 0").fetchone()
+            last = database.execute("SELECT max(serial), token FROM history").fetchone()
+            size = "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size"
+            is_whole = database.execute(size).fetchone()[0] <= file.stat().st_size
+            if verify:
+                is_whole &= database.execute("PRAGMA quick_check").fetchone() == ("ok",)
+        except sqlite3.DatabaseError as error:
+            if _is_damage(error):
+                return None
+            raise
+    return last if is_whole and first == (owner,) else None
+
+
+def _update_older(newer: Path, older: Path, last_write: tuple[object, ...]) -> None:
+    """Overwrite the older ledger file with the newer one, unless their histories diverged."""
+    with _connect(newer) as database:
+        shared = "SELECT 1 FROM history WHERE serial = ? AND token = ?"
+        if last_write and not database.execute(shared, last_write).fetchone():
+            problem = f"this ledger and {newer} each hold releases that the other lacks"
+            fix = "the site ran in two places; copy one over the other, and lower max_epsilon"
+            raise _refuse(older, problem, f"{fix} by the epsilon of the overwritten releases")
+        _replace_file(older, database)
+    logger.info("the privacy ledger %s was brought up to date from %s", older, newer)
+
+
+def _replace_file(file: Path, source: sqlite3.Connection) -> None:
+    make_private_folder(file.parent)
+    Path(f"{file}-journal").unlink(missing_ok=True)  # it would be rolled back into the new file
+    write_atomically(file, source.serialize(), mode=0o600, durable=True)
+
+
+def _connect(file: Path) -> closing[sqlite3.Connection]:
+    return closing(sqlite3.connect(file))
+
+
+def _is_damage(error: Exception) -> bool:
+    # SQLite reports a missing table as SQLITE_ERROR.
+    kinds = sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR
+    return isinstance(error, sqlite3.Error) and error.sqlite_errorcode & 0xFF in kinds
+
+
+def _refuse(file: Path, problem: str, fix: str) -> CheckpointError:
+    return CheckpointError(codes.DAMAGED_PRIVACY_BUDGET, problem, where=str(file), fix=fix)
+
+
+@contextmanager
+def _translate_errors(ledger: Path, copy: Path) -> Iterator[None]:
+    try:
+        yield
+    except (OSError, sqlite3.DatabaseError) as error:
+        if _is_damage(error):
+            problem = "the privacy ledger or its copy is damaged"
+            raise _refuse(
+                ledger, problem, "p2pftl site status shows which file is damaged"
+            ) from None
+        # Do not raise E509 (disk full): the node would wait and retry, but a twin cannot resume a
+        # half-processed input.
+        problem = f"the privacy ledger or its copy {copy} cannot be written"
+        fix = "free some space, check the permissions, and run the same command again"
+        raise CheckpointError(
+            codes.OUTPUT_NOT_WRITABLE, problem, where=str(ledger), fix=fix
+        ) from None

@@ -1,4 +1,0 @@
-"""A site's node, which runs the twins in real time and records and displays their progress.
-
-May import `live.membership`, `live.network`, `pacs` and the packages below it.
-"""

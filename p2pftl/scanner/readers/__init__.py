@@ -1,4 +1,0 @@
-"""Read configuration and dose of a scanner from DICOM headers and dose reports.
-
-The readers interpret the elements parsed by `data.dicom`. May import `data` and `core`.
-"""

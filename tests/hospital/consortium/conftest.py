@@ -1,0 +1,3 @@
+from tests.support.hospital.unfederated_sites import sites_folder, template
+
+__all__ = ["sites_folder", "template"]

@@ -1,0 +1,186 @@
+"""Four private sites with folders, of which one is off for a long time, is late or declines."""
+
+from __future__ import annotations
+
+import json
+import signal
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from examples.hospital.sites import Federation
+from p2pftl.core import codes, events
+from tests.support.hospital.federations import join_and_seal, make_private
+from tests.support.hospital.nodes import (
+    federate,
+    find_free_port,
+    p2pftl,
+    read_error,
+    read_fingerprint,
+    write_pictures,
+)
+from tests.support.hospital.privacy_sites import PrivateSite, get_shared_heads
+from tests.support.hospital.releases import check_releases
+from tests.support.hospital.watched import KILL_FILE
+
+pytestmark = [pytest.mark.nightly, pytest.mark.usefixtures("watched_nodes")]
+
+NAMES = "north", "south", "east", "west"
+DEADLINE = 4
+WEEKEND = 4 * DEADLINE  # longer than the deadlines of all rounds together
+CLOSE_ROSTER = "federate", "--update=../lung.federation", "--close-roster"
+
+
+@pytest.fixture
+def four_sites(tmp_path: Path) -> Iterator[list[PrivateSite]]:
+    sites = [PrivateSite(tmp_path / name, f"ct-0{k}", "") for k, name in enumerate(NAMES, 1)]
+    with ExitStack() as stack:
+        for number, site in enumerate(sites, 1):
+            stack.callback(site.running.close)
+            write_pictures(site.home / "ct", number, learnable=True, count=20)
+            place = "--via=north" if number > 1 else f"--url=https://127.0.0.1:{find_free_port()}"
+            options = f"--twin={site.twin}=ct", "--files-per-patient=1", place
+            site.run("site", "init", site.home.name, *options)
+        yield sites
+
+
+@pytest.fixture
+def federation(four_sites: list[PrivateSite], tmp_path: Path) -> Federation:
+    return create_federation(tmp_path)
+
+
+def create_federation(tmp_path: Path, **privacy: object) -> Federation:
+    private = make_private(tmp_path)
+    private["privacy"] |= privacy
+    write_pictures(tmp_path / "public", 0, learnable=True, count=100)
+    made = federate(
+        tmp_path,
+        sites=" ".join(NAMES),
+        rounds=3,
+        secure_aggregation={},
+        topology={"use": "complete", "twins": 4},
+        pace={"use": "synchronous", "deadline": DEADLINE},
+        **private,
+    )
+    return Federation(tmp_path / "lung.federation", read_fingerprint(made))
+
+
+def seal_and_start(sites: Sequence[PrivateSite], federation: Federation) -> None:
+    for site in sites:
+        join_and_seal(site.home, federation.file, federation.fingerprint)
+    for site in sites:
+        site.start(federation)
+
+
+def cut_power(site: PrivateSite, federation: Federation, moment: str) -> None:
+    """Run a site's node until a moment of the sum, and leave it off for a weekend."""
+    (site.home / KILL_FILE).write_text(json.dumps([moment, 0]))
+    site.start(federation)
+    assert site.wait_for_exit() == -signal.SIGKILL
+    (site.home / KILL_FILE).unlink()
+    time.sleep(WEEKEND)
+
+
+def check_one_sum(sites: Sequence[PrivateSite], payers: Sequence[PrivateSite]) -> None:
+    """Assert that all end with one total, which has each training patient of the `payers` once."""
+    assert [site.wait_for_exit() for site in sites] == [0] * len(sites)
+    released = check_releases(sites)
+    assert len(released.totals) == len(get_shared_heads(sites)) == 1
+    for site in sites:
+        patients = site.list_events(events.TwinReady)[0].train if site in payers else 0
+        assert released.count_images(site.twin).total() == site.count_booked() == patients
+
+
+def test_secure_aggregation_includes_all_sites_despite_long_outage_at_each_stage(
+    four_sites: list[PrivateSite], federation: Federation
+) -> None:
+    *others, west = four_sites
+    north = others[0]
+    join_and_seal(west.home, federation.file, federation.fingerprint)
+    seal_and_start(others, federation)
+    for moment in ("embedded", "roll call"):
+        cut_power(west, federation, moment)
+        north.wait_for_status("west (absent", "--close-roster")
+        assert [site.count_booked() for site in four_sites] == [0] * 4
+    for moment in ("masked", "booked", "answered"):
+        cut_power(west, federation, moment)
+        north.wait_for_status("open sum", "west (absent)")
+        assert read_error(p2pftl(north.home, *CLOSE_ROSTER)).startswith(codes.INVALID_OPTIONS)
+    cut_power(west, federation, "total")
+    west.start(federation)
+    check_one_sum(four_sites, payers=four_sites)
+    assert [len(site.list_events(events.SecureSumCompleted)) for site in four_sites] == [1] * 4
+    assert {site.list_events(events.RecordsMerged)[-1].used for site in four_sites} == {4}
+
+
+def test_secure_aggregation_of_test_scores_waits_for_site_offline_at_each_stage(
+    four_sites: list[PrivateSite], tmp_path: Path
+) -> None:
+    federation = create_federation(tmp_path, evaluate=True)
+    for site in four_sites:
+        file = site.folder / "site.yaml"
+        file.write_text(file.read_text().replace("share_scores: false", "share_scores: true"))
+    *others, west = four_sites
+    join_and_seal(west.home, federation.file, federation.fingerprint)
+    seal_and_start(others, federation)
+    public_model = "lung-*/models/public/consortium.safetensors"
+    for moment in ("total", "masked", "booked", "total"):  # the first total is of the statistics
+        cut_power(west, federation, moment)
+        assert list(others[0].folder.glob(public_model))
+    west.start(federation)
+
+    assert [site.wait_for_exit() for site in four_sites] == [0] * 4
+    released = check_releases(four_sites)
+    assert [len(roster.names) for roster in released.totals] == [4, 4]
+    for site in four_sites:
+        ready = site.list_events(events.TwinReady)[0]
+        patients = ready.train + ready.test
+        assert released.count_images(site.twin).total() == site.count_booked() == patients
+        assert len(site.list_events(events.ScoresSummed)[-1].members) == 4
+    assert len({next(site.folder.glob(public_model)).read_bytes() for site in four_sites}) == 1
+
+
+def test_site_opting_out_during_secure_aggregation_wastes_no_privacy_budget(
+    four_sites: list[PrivateSite], federation: Federation
+) -> None:
+    *others, west = four_sites
+    join_and_seal(west.home, federation.file, federation.fingerprint)
+    seal_and_start(others, federation)
+    cut_power(west, federation, "masked")
+    west.run("site", "decline", "--yes")
+    west.start(federation)
+    check_one_sum(four_sites, payers=others)
+
+
+def test_secure_aggregation_waits_for_unready_site_until_organiser_excludes_it(
+    four_sites: list[PrivateSite], federation: Federation
+) -> None:
+    north, south, east, west = four_sites
+    seal_and_start([north, south], federation)
+    east.start(federation)
+    west.start(federation)
+    north.wait_for_status("east (has not sealed", "west (has not sealed")
+    west.wait_for_status("p2pftl site seal")
+    assert read_error(p2pftl(north.home, *CLOSE_ROSTER)).startswith(codes.INVALID_OPTIONS)
+    east.run("site", "seal", "--yes")
+    time.sleep(WEEKEND)
+    north.wait_for_status("waits for west")
+    assert [site.count_booked() for site in four_sites] == [0] * 4
+    assert read_error(p2pftl(south.home, *CLOSE_ROSTER)).startswith(codes.NOT_A_MEMBER)
+    north.run(*CLOSE_ROSTER)
+    check_one_sum(four_sites, payers=[north, south, east])
+
+
+def test_removing_site_during_secure_aggregation_aborts_without_resending_data(
+    four_sites: list[PrivateSite], federation: Federation
+) -> None:
+    *others, west = four_sites
+    join_and_seal(west.home, federation.file, federation.fingerprint)
+    seal_and_start(others, federation)
+    cut_power(west, federation, "masked")
+    others[0].run("federate", "--update", federation.file, "--remove=west")
+    assert [site.wait_for_exit() for site in others] == [3] * 3
+    assert [len(list(site.list_seen("masked"))) for site in others] == [1] * 3

@@ -1,0 +1,94 @@
+"""Test what the operator is told about a sum that cannot go on."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from p2pftl.hospital.membership.federation_file import ScenarioSummary
+from p2pftl.hospital.network.status import (
+    StatisticsSharingStatus,
+    StatusBoard,
+    TwinState,
+    TwinStatus,
+)
+from p2pftl.hospital.node.presence import PresenceTracker
+from p2pftl.hospital.node.sum_waiting import get_secure_sum_wait_status
+from tests.support.hospital.nodes import Sites
+
+NAMES = "north", "south", "east", "west"
+READY = TwinStatus(state="idle", release=StatisticsSharingStatus(cohort="ready", sums=1))
+EMPTY = TwinStatus(state="idle", release=StatisticsSharingStatus(cohort="empty", sums=1))
+UNSEALED = TwinStatus(state="idle", release=StatisticsSharingStatus(cohort="unsealed", sums=1))
+OUTLINE = ScenarioSummary(
+    rounds=2,
+    receivers=dict.fromkeys(NAMES, NAMES),
+    shared=1,
+    deadline=60,
+    start_with=None,
+    new_studies=1,
+    secure_sum=3,
+    has_private_statistics=True,
+)
+
+
+def read_advice(
+    folder: Path,
+    twins: list[TwinStatus],
+    absent: tuple[str, ...] = (),
+    declined: tuple[str, ...] = (),
+) -> str:
+    """Return the advice at north, once it has heard one status of each site in `NAMES`."""
+    sites = Sites.create(folder, NAMES)
+    north, *others = (
+        StatusBoard(
+            name, sites.by_name[name].keys.signing, sites.list_members(), 60, {name: twin}.copy
+        )
+        for name, twin in zip(NAMES, twins, strict=True)
+    )
+    for board in others:
+        if board.site in declined:
+            board.announce_decline()
+        swap = board.build_status_exchange(1)
+        if board.site in absent:
+            swap.statuses[board.site] = swap.statuses[board.site].model_copy(update={"age": 99.0})
+        north.merge_status_exchange(swap)
+    return " ".join(
+        get_secure_sum_wait_status(PresenceTracker(north, OUTLINE)).format_lines("north")
+    )
+
+
+def test_aggregation_status_gives_no_advice_while_no_site_has_new_patients(tmp_path: Path) -> None:
+    assert not read_advice(tmp_path, [EMPTY] * 4, absent=("west",))
+
+
+def test_status_in_later_aggregation_names_awaited_site_without_suggesting_opt_out(
+    tmp_path: Path,
+) -> None:
+    advice = read_advice(tmp_path, [EMPTY, READY, READY, READY])
+    assert "next sum waits for north" in advice
+    assert "decline" not in advice
+
+
+def test_aggregation_status_shows_whether_absent_site_has_approved_its_cohort(
+    tmp_path: Path,
+) -> None:
+    advice = read_advice(tmp_path, [READY, READY, UNSEALED, READY], absent=("east", "west"))
+    assert "east (absent), west (absent, but has sealed" in advice
+
+
+@pytest.mark.parametrize("state", ["alone", "waiting", "idle"])
+def test_disconnected_site_reports_waiting_without_claiming_zero_privacy_cost(
+    tmp_path: Path, state: TwinState
+) -> None:
+    own = READY.model_copy(update={"state": state})
+    advice = read_advice(tmp_path, [own, READY, READY, READY], absent=NAMES[1:])
+    assert "waits for south" in advice
+    assert "costs no budget" not in advice
+
+
+def test_too_few_sites_for_aggregation_are_reported_even_without_new_patients(
+    tmp_path: Path,
+) -> None:
+    assert "Too few sites" in read_advice(tmp_path, [EMPTY] * 4, declined=("south", "west"))

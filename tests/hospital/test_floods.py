@@ -1,0 +1,172 @@
+"""Silent connections and slow requests neither end a node nor shut out its members."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import gc
+import socket
+import urllib.request
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import psutil
+import pytest
+
+from p2pftl.hospital.connections import MAX_WAITING_CONNECTIONS, UnauthenticatedConnections
+from p2pftl.hospital.membership.certificates import make_tls_context
+from p2pftl.hospital.network import listener
+from p2pftl.hospital.network.listener import MAX_CONNECTIONS_PER_SITE
+from p2pftl.hospital.node.view import serve_metrics
+from tests.support.floods import BRIEF_SECONDS, count_open, flood, wait_briefly
+from tests.support.hospital.nodes import Sites
+from tests.support.hospital.peer_requests import ask, make_head
+
+FLOOD = MAX_WAITING_CONNECTIONS + 100
+TLS_BEGINNING = b"\x16\x03\x01\x02\x00\x01"
+
+
+@pytest.fixture
+def sites(tmp_path: Path) -> Sites:
+    return Sites.create(tmp_path, ["a", "b", "c"])
+
+
+@pytest.fixture
+def port(sites: Sites) -> int:
+    return sites.by_name["a"].config.bind_address[1]
+
+
+@pytest.fixture(autouse=True)
+def _expect_silence(
+    capfd: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
+) -> Iterator[None]:
+    yield
+    gc.collect()  # asyncio reports the error of a task only then
+    assert not capfd.readouterr().err
+    assert not [one for one in caplog.get_records("call") if one.levelname != "DEBUG"]
+
+
+async def wait(holds: Callable[[], object]) -> None:
+    await asyncio.to_thread(wait_briefly, holds)
+
+
+@pytest.mark.parametrize("greeting", [b"", TLS_BEGINNING], ids=["silent", "half a handshake"])
+def test_gateway_caps_unauthenticated_connections_and_still_serves_members(
+    sites: Sites, port: int, greeting: bytes
+) -> None:
+    async def check() -> None:
+        async with sites.serve("a"), sites.dial("b", "a") as old, sites.dial("c", "a") as new:
+            assert await ask(old, "POST", "/probe") == b"0"
+            with flood(port, FLOOD, greeting) as held:
+                await wait(lambda: count_open(held) == MAX_WAITING_CONNECTIONS)
+                assert await ask(old, "POST", "/probe") == await ask(new, "POST", "/probe") == b"0"
+
+    asyncio.run(check())
+
+
+@pytest.mark.parametrize(
+    ("first", "greeting", "source"),
+    [
+        (TLS_BEGINNING, b"", "127.0.0.1"),
+        (TLS_BEGINNING, TLS_BEGINNING, "127.0.0.2"),
+        (b"", b"", "127.0.0.2"),
+    ],
+)
+def test_gateway_keeps_slow_tls_handshake_during_connection_flood(
+    sites: Sites, port: int, first: bytes, greeting: bytes, source: str
+) -> None:
+    async def check() -> None:
+        async with sites.serve("a"):
+            with flood(port, 1, first) as slow, flood(port, FLOOD, greeting, source) as held:
+                await wait(lambda: count_open(held) <= MAX_WAITING_CONNECTIONS)
+                assert count_open(slow) == 1
+
+    asyncio.run(check())
+
+
+@pytest.mark.parametrize("greeting", [b"", TLS_BEGINNING], ids=["silent", "half a handshake"])
+def test_gateway_closes_stalled_connection(
+    sites: Sites, port: int, greeting: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(listener, "STALL_SECONDS", 0.1)
+
+    async def check() -> None:
+        async with sites.serve("a"):
+            with flood(port, 1, greeting) as held:
+                await wait(lambda: not count_open(held))
+
+    asyncio.run(check())
+
+
+@pytest.mark.parametrize(
+    ("line", "header", "body"),
+    [
+        ("POST /probe", "Content-Length: 9", b"x"),
+        ("POST /probe", "Connection: close", b""),
+        ("GET /messages", "Content-Length: 9000000", bytes(1 << 20)),
+    ],
+    ids=["slow body", "no end of TLS", "unread body"],
+)
+@pytest.mark.slow_after_first
+def test_gateway_limits_file_descriptors_per_member(
+    sites: Sites, port: int, line: str, header: str, body: bytes
+) -> None:
+    count, process = MAX_CONNECTIONS_PER_SITE + 20, psutil.Process()
+    identity, trusted = sites.by_name["b"].identity_file, sites.get_card("a").certificate
+    tls = make_tls_context(identity, trusted, is_server=False)
+
+    def hold(stack: ExitStack, request: bytes) -> None:
+        for _ in range(count):
+            connection = socket.create_connection(("127.0.0.1", port), BRIEF_SECONDS)
+            stack.enter_context(tls.wrap_socket(connection)).sendall(request)
+
+    async def check() -> None:
+        async with sites.serve("a") as state, sites.dial("c", "a") as other:
+            before = process.num_fds()
+            with ExitStack() as stack:
+                await asyncio.to_thread(hold, stack, make_head(state, line, header) + body)
+                await wait(lambda: process.num_fds() - before <= count + MAX_CONNECTIONS_PER_SITE)
+                assert await ask(other, "POST", "/probe") == b"0"
+
+    asyncio.run(check())
+
+
+def test_gateway_recovers_from_file_descriptor_exhaustion(
+    sites: Sites, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail_once(self: socket.socket) -> None:
+        monkeypatch.undo()
+        raise OSError(errno.EMFILE, "too many open files")
+
+    async def check() -> None:
+        async with sites.serve("a"), sites.dial("b", "a") as member:
+            monkeypatch.setattr(socket.socket, "accept", fail_once)
+            assert await ask(member, "POST", "/probe") == b"0"
+
+    asyncio.run(check())
+
+
+def test_connection_limit_treats_ipv6_subnet_as_one_client() -> None:
+    waiting = UnauthenticatedConnections(2)
+    with ExitStack() as stack:
+        pairs = [[*map(stack.enter_context, socket.socketpair())] for _ in range(3)]
+        for (own, _), address in zip(
+            pairs, ("2001:db8:1::1", "fe80::1%lo", "fe80::2"), strict=True
+        ):
+            waiting.add(own, address)
+        assert [count_open([other]) for _, other in pairs] == [1, 0, 1]
+
+
+@pytest.mark.parametrize("greeting", [b"", b"GET /metr"], ids=["silent", "half a request"])
+@pytest.mark.slow_after_first
+def test_metrics_endpoint_stays_available_during_connection_flood(greeting: bytes) -> None:
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with (
+        serve_metrics(0, lambda: None) as url,
+        flood(urlsplit(url).port, FLOOD, greeting) as held,
+    ):
+        wait_briefly(lambda: count_open(held) == MAX_WAITING_CONNECTIONS)
+        with opener.open(url, timeout=BRIEF_SECONDS) as reply:
+            assert b"p2pftl_site_present" in reply.read()

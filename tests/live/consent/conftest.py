@@ -1,5 +1,0 @@
-from __future__ import annotations
-
-from tests.support.live.unfederated_sites import sites_folder, template
-
-__all__ = ["sites_folder", "template"]  # fixtures

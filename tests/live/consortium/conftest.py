@@ -1,3 +1,0 @@
-from tests.support.live.unfederated_sites import sites_folder, template
-
-__all__ = ["sites_folder", "template"]

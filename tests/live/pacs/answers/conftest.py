@@ -1,5 +1,0 @@
-"""Fixtures: trained models, and a site's store."""
-
-from tests.support.live.answering import logged_store, trained
-
-__all__ = ["logged_store", "trained"]

@@ -1,1 +1,0 @@
-"""Shared helpers for the tests in tests/live."""
