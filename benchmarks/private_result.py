@@ -17,9 +17,9 @@ import numpy as np
 
 from p2pftl.core.score_histogram import build_score_histogram, estimate_histogram_auroc
 from p2pftl.experiments.runner.restored_plan import restore_plan
-from p2pftl.learning.lda import private_statistics as private
+from p2pftl.gossip_lda.private import statistics as private
+from p2pftl.gossip_lda.private.checks import MAX_Z_SCORE, compute_z_scores
 from p2pftl.learning.lda.projection import Floats, Projection
-from p2pftl.learning.lda.total_checks import MAX_Z_SCORE, compute_z_scores
 from p2pftl.learning.privacy.settings import Privacy
 from studies.privacy.heads import CLASSES, Nodules, compute_scores
 from studies.privacy.measurement import embed_nodules

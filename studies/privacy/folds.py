@@ -16,7 +16,7 @@ from p2pftl.core.intervals import (
     estimate_auroc,
 )
 from p2pftl.core.utils.rng import make_generator
-from p2pftl.learning.lda.private_statistics import unproject_head
+from p2pftl.gossip_lda.private.statistics import unproject_head
 from p2pftl.learning.lda.projection import Floats, Projection
 from p2pftl.learning.lda.ridge import LinearHead
 from p2pftl.learning.lda.site_rows import Labels

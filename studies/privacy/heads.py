@@ -10,16 +10,16 @@ from functools import partial
 import numpy as np
 
 from p2pftl.core.params import Vector
-from p2pftl.learning.lda import private_statistics as private
+from p2pftl.gossip_lda.heads import LocalData
+from p2pftl.gossip_lda.policy import LdaHead
+from p2pftl.gossip_lda.private import statistics as private
+from p2pftl.gossip_lda.private.heads import fit_private_site_head
 from p2pftl.learning.lda.class_statistics import compute_class_statistics
-from p2pftl.learning.lda.private_site_head import fit_private_site_head
 from p2pftl.learning.lda.projection import Floats, Projection
 from p2pftl.learning.lda.ridge import LinearHead, Penalty, fit_linear_discriminant
-from p2pftl.learning.lda.site_head import LocalData
 from p2pftl.learning.lda.site_rows import Labels, SiteRows
 from p2pftl.learning.privacy.ledger import RowMask
 from p2pftl.learning.privacy.settings import Privacy
-from p2pftl.policies.knowledge.lda import LdaHead
 from p2pftl.twin.secure_aggregation import masking
 from p2pftl.twin.security.keys import KeyStore
 

@@ -15,9 +15,9 @@ from p2pftl.data.cohort import number_patients
 from p2pftl.experiments.audit.run_audit import audit_run
 from p2pftl.experiments.runner.restored_plan import restore_plan
 from p2pftl.experiments.runner.run_folder import STATE_FOLDER
+from p2pftl.gossip_lda.private.statistics import project_to_sphere
 from p2pftl.learning.distillation.losses import compute_embeddings
 from p2pftl.learning.feature_cache import CachedFeatures
-from p2pftl.learning.lda.private_statistics import project_to_sphere
 from p2pftl.learning.lda.projection import Floats, Projection
 from p2pftl.learning.tasks.network_learner import NO_CACHE
 from p2pftl.scenario.plan import Plan

@@ -10,19 +10,19 @@ import numpy as np
 import pytest
 
 from p2pftl.core.params import Vector
-from p2pftl.learning.lda.class_statistics import REGRESSION, compute_class_statistics
-from p2pftl.learning.lda.peer_weights import PeerScores, compute_peer_weights
-from p2pftl.learning.lda.private_site_head import fit_private_site_head
-from p2pftl.learning.lda.record_format import StatisticsFormat
-from p2pftl.learning.lda.ridge import Penalty, Ridge
-from p2pftl.learning.lda.site_head import LocalData, PeerStatistics, SiteHead, fit_site_head
-from p2pftl.learning.lda.site_rows import UNKNOWN, SiteRows, compute_held_out_scores
-from p2pftl.learning.lda.statistics_checks import (
+from p2pftl.gossip_lda.checks import (
     Checks,
     StatisticsCheckResult,
     find_suspects,
     validate_and_detect_poisoning,
 )
+from p2pftl.gossip_lda.heads import LocalData, PeerStatistics, SiteHead, fit_site_head
+from p2pftl.gossip_lda.peer_weights import PeerScores, compute_peer_weights
+from p2pftl.gossip_lda.private.heads import fit_private_site_head
+from p2pftl.gossip_lda.record_format import StatisticsFormat
+from p2pftl.learning.lda.class_statistics import REGRESSION, compute_class_statistics
+from p2pftl.learning.lda.ridge import Penalty, Ridge
+from p2pftl.learning.lda.site_rows import UNKNOWN, SiteRows, compute_held_out_scores
 
 WIDTH = 12
 ALL_TASKS = pytest.mark.parametrize("classes", [REGRESSION, 2, 4])

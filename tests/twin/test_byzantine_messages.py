@@ -13,11 +13,11 @@ import pytest
 from p2pftl.core import events
 from p2pftl.core.errors import MessageError
 from p2pftl.core.params import ParameterLayout
+from p2pftl.gossip_lda.policy import LdaHead
 from p2pftl.learning.interfaces import TrainingDiverged
 from p2pftl.policies.aggregators import PushSum
 from p2pftl.policies.cloud.fedavg import FedAvg
 from p2pftl.policies.codecs import Dense
-from p2pftl.policies.knowledge.lda import LdaHead
 from p2pftl.policies.pace import Synchronous
 from p2pftl.topology.graph import CLOUD
 from p2pftl.topology.incidents import Outage, Partition

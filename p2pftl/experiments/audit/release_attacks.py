@@ -26,9 +26,9 @@ from p2pftl.core.utils.rng import make_generator
 from p2pftl.experiments.audit.leverage import compute_log_leverage, compute_whitening_matrix
 from p2pftl.experiments.audit.senders import AuditedTwin, Patients
 from p2pftl.experiments.audit.statistics import AttackScores, Scores
+from p2pftl.gossip_lda.private.estimator import PrivateLdaLearner
 from p2pftl.learning.lda.projection import Floats
 from p2pftl.learning.privacy.ledger import RowMask
-from p2pftl.policies.knowledge.lda_private import PrivateLdaLearner
 from p2pftl.scenario.plan import Plan
 from p2pftl.twin.secure_aggregation.masking import Roster, compute_noise_share, count_colluders
 from p2pftl.twin.security.keys import KeyStore

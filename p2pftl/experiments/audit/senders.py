@@ -12,13 +12,13 @@ import numpy.typing as npt
 from p2pftl.core.params import Vector
 from p2pftl.data.cohort import Cohort, number_patients
 from p2pftl.experiments.audit.leverage import compute_log_leverage, compute_reference_whitening
+from p2pftl.gossip_lda.learner import LdaLearner
+from p2pftl.gossip_lda.private.estimator import PrivateLdaLearner
+from p2pftl.gossip_lda.private.statistics import project_to_sphere, unpack_noisy_statistics
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.lda.class_statistics import unpack_statistics
-from p2pftl.learning.lda.private_statistics import project_to_sphere, unpack_noisy_statistics
 from p2pftl.learning.lda.projection import Floats
 from p2pftl.learning.privacy.ledger import RowMask, SimulatedLedger
-from p2pftl.policies.knowledge.lda_learner import LdaLearner
-from p2pftl.policies.knowledge.lda_private import PrivateLdaLearner
 from p2pftl.scenario.plan import Plan
 
 Patients = npt.NDArray[np.int64]

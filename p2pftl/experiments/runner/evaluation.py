@@ -18,6 +18,7 @@ from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.core.utils.progress import track_activity
 from p2pftl.data.cohort import Cohort, Sample, number_patients, stack_targets
 from p2pftl.data.columns import name_subgroups
+from p2pftl.gossip_lda.learner import LdaLearner
 from p2pftl.learning.interfaces import CurrentData, WrappingLearner
 from p2pftl.learning.lda.class_statistics import compute_class_statistics
 from p2pftl.learning.lda.ridge import fit_linear_discriminant
@@ -29,7 +30,6 @@ from p2pftl.learning.tasks.box_metrics import (
 from p2pftl.learning.tasks.estimates import PredictedCases
 from p2pftl.learning.tasks.network_task import NetworkTask
 from p2pftl.learning.thresholds import Threshold, ThresholdRule
-from p2pftl.policies.knowledge.lda_learner import LdaLearner
 from p2pftl.reporting.results.evaluation.detections import DetectorPredictions, ScoredDetections
 from p2pftl.reporting.results.evaluation.prediction_set import (
     HeldOutSet,

@@ -18,6 +18,8 @@ from p2pftl.core.params import Ranges, Vector, gather_ranges
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.core.utils.progress import track_activity
 from p2pftl.experiments.runner.evaluation import describe_pooling, describe_threshold
+from p2pftl.gossip_lda.learner import LdaLearner
+from p2pftl.gossip_lda.settings import LdaSettings
 from p2pftl.learning.distillation.extension import has_extra_parameters, strip_extra_layout
 from p2pftl.learning.interfaces import CurrentData, Task
 from p2pftl.learning.networks.model_file import (
@@ -33,8 +35,6 @@ from p2pftl.learning.tasks.out_of_distribution import compute_ood_reference
 from p2pftl.learning.tasks.probes import record_probe_predictions
 from p2pftl.learning.thresholds import ThresholdRule
 from p2pftl.policies.attacks.interfaces import list_attackers
-from p2pftl.policies.knowledge.lda_learner import LdaLearner
-from p2pftl.policies.knowledge.lda_settings import LdaSettings
 from p2pftl.reporting.results.formatting import format_bytes
 from p2pftl.scenario.plan import Plan
 from p2pftl.simulation.checkpoint_store import DISK_FULL

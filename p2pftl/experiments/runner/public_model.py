@@ -14,10 +14,10 @@ from typing import cast
 from p2pftl.core.params import Vector
 from p2pftl.experiments.runner.final_models import FrozenWeights, save_whole_model
 from p2pftl.experiments.runner.run_folder import PUBLIC_MODEL_FILE
+from p2pftl.gossip_lda.private.estimator import PrivateLdaLearner
 from p2pftl.learning.interfaces import CurrentData, Task
 from p2pftl.learning.tasks.interfaces import DataShape, TaskPolicy
 from p2pftl.learning.tasks.probes import record_probe_predictions
-from p2pftl.policies.knowledge.lda_private import PrivateLdaLearner
 from p2pftl.reporting.results.run_state import RunState
 from p2pftl.scenario.plan import Plan
 from p2pftl.simulation.interfaces import ModelSource

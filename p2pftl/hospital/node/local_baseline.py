@@ -11,9 +11,9 @@ from p2pftl.core.errors import CheckpointError
 from p2pftl.core.params import Vector
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.core.utils.state_codec import pack_state, unpack_state
+from p2pftl.gossip_lda.learner import LdaLearner
 from p2pftl.learning.interfaces import OptimizerState, Task, TrainingDiverged, WrappingLearner
 from p2pftl.learning.privacy.ledger import SimulatedLedger
-from p2pftl.policies.knowledge.lda_learner import LdaLearner
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 from p2pftl.simulation.worker import ModelQuery
 from p2pftl.twin.twin import Twin

@@ -1,4 +1,4 @@
-"""The closed-form head: sums over images, their ridge solution, peer weights and checks.
+"""A general ridge solver: sums over images, their closed-form head and its held-out scores.
 
 May import the modules of `learning`, but no task.
 """

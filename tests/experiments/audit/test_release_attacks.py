@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from p2pftl.experiments.audit import release_attacks
-from p2pftl.learning.lda import private_statistics
+from p2pftl.gossip_lda.private import statistics as private_statistics
 from p2pftl.learning.lda.projection import Projection
 from tests.support.experiments.lda_audit import audit_lda
 from tests.support.private_data import write_private_scenario

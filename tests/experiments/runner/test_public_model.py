@@ -13,8 +13,8 @@ import p2pftl
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
 from p2pftl.experiments.runner.model_card import SEEDED_NOISE, STAYS_AT_SITE
+from p2pftl.gossip_lda.private.estimator import PrivateLdaLearner
 from p2pftl.learning.networks.model_file import read_model_file
-from p2pftl.policies.knowledge.lda_private import PrivateLdaLearner
 from tests.support.hospital import nodes
 
 PUBLIC_MODEL = "models/public/consortium.safetensors"

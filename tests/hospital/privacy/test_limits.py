@@ -15,12 +15,12 @@ import pytest
 from p2pftl.core import codes, events
 from p2pftl.core.errors import UsageError
 from p2pftl.data.cohort import Cohort, number_patients
+from p2pftl.gossip_lda.exchange import Records
+from p2pftl.gossip_lda.policy import LdaHead
 from p2pftl.hospital.admission import validate_and_ask_consent
 from p2pftl.hospital.membership.site import open_site
 from p2pftl.hospital.privacy.budget import check_budget, describe_budget, make_ledger_opener
 from p2pftl.hospital.site_plan import read_site_data
-from p2pftl.policies.exchanges.gossip_lda import Records
-from p2pftl.policies.knowledge.lda import LdaHead
 from p2pftl.reporting.results.event_log import read_events
 from tests.support.hospital.nodes import SCENARIO, p2pftl, read_error
 from tests.support.hospital.single_site import PRIVATE, edit, init, join, run
@@ -159,7 +159,7 @@ def test_deleting_run_or_moving_data_does_not_restore_privacy_budget(tmp_path: P
 def test_statistics_of_two_federations_do_not_isolate_withdrawn_patient(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from p2pftl.policies.exchanges.record_store import RecordStore
+    from p2pftl.gossip_lda.record_store import RecordStore
 
     counts, publish = [], RecordStore.sign_and_store
 

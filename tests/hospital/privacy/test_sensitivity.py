@@ -22,6 +22,7 @@ from pydicom.dataset import Dataset
 from p2pftl.core.errors import DataError
 from p2pftl.data.cohort import Catalogue, Cohort, Sample
 from p2pftl.data.patients import make_sample_identity
+from p2pftl.gossip_lda.private.statistics import sum_clipped_statistics
 from p2pftl.hospital.holdout import list_site_samples, split_site_independently
 from p2pftl.hospital.membership.site import create_site
 from p2pftl.hospital.pacs.training_data import LabelledSeries, select_series
@@ -29,7 +30,6 @@ from p2pftl.hospital.privacy.patients import group_files_into_patients
 from p2pftl.hospital.privacy.twin_ledger import PrivacyCharge, TrainingPatients, TwinLedger
 from p2pftl.hospital.received import list_received_studies, use_received_studies
 from p2pftl.hospital.site_plan import load_site_scenario
-from p2pftl.learning.lda.private_statistics import sum_clipped_statistics
 from tests.support.hospital.pacs_studies import TWIN, make_series, open_bench
 
 AXES = 32

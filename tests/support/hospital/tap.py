@@ -18,7 +18,7 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Any
 
-LEARN = "p2pftl.policies.knowledge.lda_learner:LdaLearner.compute_own_statistics"
+LEARN = "p2pftl.gossip_lda.learner:LdaLearner.compute_own_statistics"
 READ = "p2pftl.scenario.participant_factory:ParticipantFactory.read_cohorts"
 ENCRYPT = "p2pftl.twin.security.encryption:MessageCipher.encrypt"
 KILL_FILE, ARMED_FILE = "kill.json", "armed"

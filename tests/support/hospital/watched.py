@@ -75,9 +75,9 @@ def watch() -> list[tuple[str, Callable[..., Any]]]:
         return function(cipher, message, receiver)
 
     return [
-        ("p2pftl.policies.exchanges.lda_batches:compute_batch", compute),
+        ("p2pftl.gossip_lda.secure_sum:compute_batch", compute),
         (
-            "p2pftl.policies.knowledge.lda_private:PrivateLdaLearner.release_test_scores",
+            "p2pftl.gossip_lda.private.estimator:PrivateLdaLearner.release_test_scores",
             release_scores,
         ),
         (MOMENTS["masked"], mask),

@@ -13,16 +13,16 @@ from p2pftl.core import events
 from p2pftl.core.params import ParameterLayout, Vector
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.cohort import Cohort
+from p2pftl.gossip_lda.exchange import Records
+from p2pftl.gossip_lda.key_slices.estimator import StudyLdaLearner
+from p2pftl.gossip_lda.learner import LdaLearner
+from p2pftl.gossip_lda.policy import LdaHead
 from p2pftl.learning.config import ModelSpec, TrainingConfig
 from p2pftl.learning.distillation.extension import extend_layout
 from p2pftl.learning.interfaces import CurrentData, LocalTrainingResult, RoundWorkload
 from p2pftl.learning.lda.class_statistics import compute_class_statistics
 from p2pftl.learning.lda.ridge import fit_linear_discriminant
 from p2pftl.learning.transfer import Head, TrainingPlan
-from p2pftl.policies.exchanges.gossip_lda import Records
-from p2pftl.policies.knowledge.lda import LdaHead
-from p2pftl.policies.knowledge.lda_learner import LdaLearner
-from p2pftl.policies.knowledge.lda_studies import StudyLdaLearner
 from p2pftl.policies.pace import Synchronous
 from p2pftl.twin.twin import Twin
 from p2pftl.twin.twin_parts import AttackHooks

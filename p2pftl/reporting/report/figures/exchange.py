@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from p2pftl.learning.lda.site_head import ALL_PEERS
+from p2pftl.gossip_lda.heads import ALL_PEERS
 from p2pftl.reporting.report.figures.figure import Charts
 from p2pftl.reporting.report.figures.pairs import MatrixChart, NetworkChart
 from p2pftl.reporting.report.figures.rows import MAX_ROWS, BarChart, TimelineChart, TimelineSpan

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from statistics import fmean
 
 from p2pftl.core.metrics import Metric
-from p2pftl.learning.lda.site_head import OWN, SHARED
+from p2pftl.gossip_lda.heads import OWN, SHARED
 from p2pftl.reporting.report.headline_text import (
     classify_difference,
     format_confidence_limits,

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 import numpy as np
 
 from p2pftl.core.intervals import Estimate, estimate_mean_auroc
-from p2pftl.learning.lda.site_head import OWN, SHARED
+from p2pftl.gossip_lda.heads import OWN, SHARED
 from p2pftl.reporting.results.evaluation.prediction_set import RunPredictionSet
 from p2pftl.reporting.results.evaluation.predictions import list_intervals
 

@@ -13,7 +13,7 @@ from p2pftl.core.intervals import (
     Floats,
     Integers,
 )
-from p2pftl.learning.lda.site_head import OWN
+from p2pftl.gossip_lda.heads import OWN
 from p2pftl.learning.thresholds import DEFAULT_THRESHOLD, Threshold
 from p2pftl.reporting.results.evaluation.detections import (
     DetectorPredictions,

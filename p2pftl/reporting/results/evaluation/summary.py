@@ -15,7 +15,7 @@ from p2pftl.core.intervals import (
     DIGITS,
     Floats,
 )
-from p2pftl.learning.lda.site_head import SHARED
+from p2pftl.gossip_lda.heads import SHARED
 from p2pftl.learning.thresholds import DEFAULT_THRESHOLD
 from p2pftl.reporting.results.evaluation.benefit import (
     summarize_federation_benefit,

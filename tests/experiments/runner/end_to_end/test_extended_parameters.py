@@ -15,13 +15,13 @@ import pytest
 
 from p2pftl.core import events
 from p2pftl.core.errors import ScenarioError
+from p2pftl.gossip_lda.learner import LdaLearner
+from p2pftl.gossip_lda.policy import LdaHead
 from p2pftl.learning.config import ModelSpec
 from p2pftl.learning.distillation.extension import extend_layout
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full, Transfer
-from p2pftl.policies.knowledge.lda import LdaHead
-from p2pftl.policies.knowledge.lda_learner import LdaLearner
 from p2pftl.policies.partners import AllNeighbours, NoPartners
 from p2pftl.scenario.load import load_scenario
 from p2pftl.topology.incidents import Crash

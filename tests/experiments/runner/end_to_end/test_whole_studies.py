@@ -17,7 +17,7 @@ from p2pftl.experiments.inference.prediction import predict_files
 from p2pftl.experiments.inference.scoring import score_model
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.experiments.runner.restored_plan import restore_plan
-from p2pftl.policies.knowledge.lda import LdaHead
+from p2pftl.gossip_lda.policy import LdaHead
 from tests.support.data.hospital import make_slice, save
 from tests.support.experiments.whole_studies import (
     STUDIES,

@@ -11,18 +11,18 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from p2pftl.core.params import Vector, weighted_sum
+from p2pftl.gossip_lda.peer_weights import (
+    PeerScores,
+    compute_peer_weights,
+    has_enough_data_to_weight_peers,
+)
+from p2pftl.gossip_lda.record_format import StatisticsFormat
 from p2pftl.learning.lda.class_statistics import (
     choose_temperature,
     get_class_counts,
     sum_log_losses,
 )
-from p2pftl.learning.lda.peer_weights import (
-    PeerScores,
-    compute_peer_weights,
-    has_enough_data_to_weight_peers,
-)
 from p2pftl.learning.lda.projection import Floats
-from p2pftl.learning.lda.record_format import StatisticsFormat
 from p2pftl.learning.lda.ridge import LinearHead, Ridge
 from p2pftl.learning.lda.site_rows import (
     SiteRows,

@@ -18,15 +18,15 @@ import numpy.typing as npt
 
 from p2pftl.core import events
 from p2pftl.core.params import Vector, count_elements, weighted_sum
-from p2pftl.learning.lda.site_head import ALL_PEERS, PeerStatistics
-from p2pftl.learning.privacy.ledger import RowMask
-from p2pftl.policies.exchanges.lda_heads import (
+from p2pftl.gossip_lda.heads import ALL_PEERS, PeerStatistics
+from p2pftl.gossip_lda.install_heads import (
     HeadRule,
     SharedHead,
     install_shared_head,
     install_site_head,
 )
-from p2pftl.policies.knowledge.lda_learner import LdaLearner
+from p2pftl.gossip_lda.learner import LdaLearner
+from p2pftl.learning.privacy.ledger import RowMask
 from p2pftl.twin.secure_aggregation.contributor import SecureSumInput, Total
 from p2pftl.twin.secure_aggregation.masking import (
     Roster,

@@ -28,10 +28,10 @@ import numpy as np
 
 from p2pftl.core import events
 from p2pftl.core.score_histogram import BINS
-from p2pftl.learning.lda.total_checks import explain_invalid_histogram
+from p2pftl.gossip_lda.private.checks import explain_invalid_histogram
+from p2pftl.gossip_lda.private.estimator import PrivateLdaLearner
+from p2pftl.gossip_lda.secure_sum import ClassStatisticsInput, record_release
 from p2pftl.learning.privacy.settings import RELEASED_TEST
-from p2pftl.policies.exchanges.lda_batches import ClassStatisticsInput, record_release
-from p2pftl.policies.knowledge.lda_private import PrivateLdaLearner
 from p2pftl.twin.secure_aggregation.contributor import ContributorState, Total
 from p2pftl.twin.secure_aggregation.masking import Values, list_possible_noise_totals
 from p2pftl.twin.secure_aggregation.tree import TreeSum

@@ -14,16 +14,16 @@ from p2pftl.core import events
 from p2pftl.core.score_histogram import build_score_histogram
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.cohort import Cohort
+from p2pftl.gossip_lda.exchange import Records
+from p2pftl.gossip_lda.policy import LdaHead
+from p2pftl.gossip_lda.private.estimator import PrivateLdaLearner
+from p2pftl.gossip_lda.private.statistics import fit_public_head
+from p2pftl.gossip_lda.private_evaluation import StatisticsAndScoresInput
 from p2pftl.learning.config import ModelSpec
 from p2pftl.learning.distillation.extension import extend_layout
-from p2pftl.learning.lda.private_statistics import fit_public_head
 from p2pftl.learning.lda.projection import Projection
 from p2pftl.learning.privacy.ledger import SimulatedLedger
 from p2pftl.learning.privacy.settings import RELEASED_TEST, Privacy
-from p2pftl.policies.exchanges.gossip_lda import Records
-from p2pftl.policies.exchanges.lda_evaluation import StatisticsAndScoresInput
-from p2pftl.policies.knowledge.lda import LdaHead
-from p2pftl.policies.knowledge.lda_private import PrivateLdaLearner
 from p2pftl.policies.pace import Synchronous
 from p2pftl.topology.incidents import Crash
 from p2pftl.topology.links import Link

@@ -11,9 +11,9 @@ import numpy as np
 
 from p2pftl.core import events
 from p2pftl.core.params import Vector
+from p2pftl.gossip_lda.heads import PeerStatistics, SiteHead, calibrate_locally
+from p2pftl.gossip_lda.learner import LdaLearner
 from p2pftl.learning.lda.ridge import LinearHead
-from p2pftl.learning.lda.site_head import PeerStatistics, SiteHead, calibrate_locally
-from p2pftl.policies.knowledge.lda_learner import LdaLearner
 from p2pftl.twin.twin import Twin
 
 HeadRule = Literal["best", "shared"]

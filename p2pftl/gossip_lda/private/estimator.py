@@ -12,26 +12,22 @@ from p2pftl.core.params import Vector
 from p2pftl.core.score_histogram import BINS, build_score_histogram
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.cohort import Cohort
+from p2pftl.gossip_lda.heads import ALL_PEERS, PeerStatistics, SiteHead
+from p2pftl.gossip_lda.learner import LdaLearner
+from p2pftl.gossip_lda.private import statistics as private
+from p2pftl.gossip_lda.private.checks import explain_invalid_sum
+from p2pftl.gossip_lda.private.heads import fit_private_site_head, standardise_head
 from p2pftl.learning.interfaces import (
     CurrentData,
     LocalTrainingResult,
     OptimizerState,
     Teacher,
 )
-from p2pftl.learning.lda import private_statistics as private
-from p2pftl.learning.lda.private_site_head import fit_private_site_head, standardise_head
 from p2pftl.learning.lda.projection import Floats, Projection
 from p2pftl.learning.lda.ridge import LinearHead, replace_head
-from p2pftl.learning.lda.site_head import (
-    ALL_PEERS,
-    PeerStatistics,
-    SiteHead,
-)
 from p2pftl.learning.lda.site_rows import SiteRows
-from p2pftl.learning.lda.total_checks import explain_invalid_sum
 from p2pftl.learning.privacy.ledger import RowMask
 from p2pftl.learning.privacy.settings import RELEASED_TEST, Privacy
-from p2pftl.policies.knowledge.lda_learner import LdaLearner
 
 
 @dataclass(frozen=True)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from p2pftl.learning.lda.private_statistics import make_release, sum_clipped_statistics
+from p2pftl.gossip_lda.private.checks import explain_invalid_sum
+from p2pftl.gossip_lda.private.statistics import make_release, sum_clipped_statistics
 from p2pftl.learning.lda.projection import Floats
-from p2pftl.learning.lda.total_checks import explain_invalid_sum
 
 AXES = 32
 

@@ -25,7 +25,7 @@ Invariants:
 - All classes have the same prior probability, whatever their image counts.
 - With differential privacy, the shared part of the vector never contains exact statistics.
 
-`p2pftl.learning.lda.ridge` does the algebra, and `p2pftl.policies.exchanges.gossip_lda` distributes
+`p2pftl.learning.lda.ridge` does the algebra, and `p2pftl.gossip_lda.exchange` distributes
 the statistics.
 
 References:
@@ -43,25 +43,25 @@ from typing import TYPE_CHECKING, Any
 
 from p2pftl.core.params import ParameterLayout
 from p2pftl.core.plugins.requirements import Conflict, Requires
+from p2pftl.gossip_lda.key_slices.estimator import StudyLdaLearner
+from p2pftl.gossip_lda.learner import LdaLearner
+from p2pftl.gossip_lda.private.estimator import PrivateLdaLearner
+from p2pftl.gossip_lda.private.statistics import get_noisy_statistics_shapes
+from p2pftl.gossip_lda.record_format import TargetKind
+from p2pftl.gossip_lda.settings import LdaSettings
 from p2pftl.learning.config import ModelSpec
 from p2pftl.learning.distillation.extension import strip_extra_layout
 from p2pftl.learning.distillation.interfaces import require_task
 from p2pftl.learning.lda.class_statistics import (
     get_last_weight_shape,
 )
-from p2pftl.learning.lda.private_statistics import get_noisy_statistics_shapes
 from p2pftl.learning.lda.projection import count_projected_dims
-from p2pftl.learning.lda.record_format import TargetKind
 from p2pftl.learning.privacy.settings import make_privacy_leak_conflict
 from p2pftl.learning.tasks.interfaces import TwinSetup
 from p2pftl.learning.tasks.multilabel.policy import Multilabel
 from p2pftl.learning.tasks.regression.policy import Regression
 from p2pftl.learning.transfer import Phase, TrainingPlan
 from p2pftl.policies.codecs import Dense
-from p2pftl.policies.knowledge.lda_learner import LdaLearner
-from p2pftl.policies.knowledge.lda_private import PrivateLdaLearner
-from p2pftl.policies.knowledge.lda_settings import LdaSettings
-from p2pftl.policies.knowledge.lda_studies import StudyLdaLearner
 
 if TYPE_CHECKING:
     from p2pftl.learning.tasks.classification.task import ClassificationLearner

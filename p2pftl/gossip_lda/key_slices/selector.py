@@ -15,11 +15,11 @@ from typing import cast
 
 from p2pftl.core import events
 from p2pftl.core.params import Vector
+from p2pftl.gossip_lda.key_slices.choice import PoolingChoice
+from p2pftl.gossip_lda.learner import LdaLearner
 from p2pftl.learning.lda.class_statistics import get_class_counts
 from p2pftl.learning.lda.key_slices import PASSES, estimate_slice_statistics
-from p2pftl.learning.lda.pooling_choice import PoolingChoice
 from p2pftl.learning.lda.ridge import LinearHead, Ridge
-from p2pftl.policies.knowledge.lda_learner import LdaLearner
 from p2pftl.twin.twin import Twin
 
 

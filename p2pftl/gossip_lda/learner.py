@@ -14,6 +14,10 @@ import numpy.typing as npt
 from p2pftl.core.params import Vector
 from p2pftl.data.bags import Bags, Pooling
 from p2pftl.data.cohort import Cohort
+from p2pftl.gossip_lda.checks import FIXED_POINT_ROUNDING, Checks, has_valid_scatter
+from p2pftl.gossip_lda.heads import OWN, SHARED, LocalData, PeerStatistics, SiteHead, fit_site_head
+from p2pftl.gossip_lda.record_format import StatisticsFormat
+from p2pftl.gossip_lda.settings import LdaSettings
 from p2pftl.learning.interfaces import (
     CurrentData,
     LocalTrainingResult,
@@ -28,21 +32,10 @@ from p2pftl.learning.lda.class_statistics import (
     sum_log_losses,
 )
 from p2pftl.learning.lda.projection import Floats
-from p2pftl.learning.lda.record_format import StatisticsFormat
 from p2pftl.learning.lda.ridge import LinearHead, Ridge, apply_temperature, replace_head
-from p2pftl.learning.lda.site_head import (
-    OWN,
-    SHARED,
-    LocalData,
-    PeerStatistics,
-    SiteHead,
-    fit_site_head,
-)
 from p2pftl.learning.lda.site_rows import UNKNOWN, SiteRows, compute_held_out_logits
-from p2pftl.learning.lda.statistics_checks import FIXED_POINT_ROUNDING, Checks, has_valid_scatter
 from p2pftl.learning.privacy.ledger import ReleaseLedger, RowMask, SimulatedLedger
 from p2pftl.learning.tasks.extended import ExtendedLearner
-from p2pftl.policies.knowledge.lda_settings import LdaSettings
 
 if TYPE_CHECKING:
     from torch import Tensor

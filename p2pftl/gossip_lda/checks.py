@@ -24,6 +24,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pftl.core.params import Vector
+from p2pftl.gossip_lda.record_format import StatisticsFormat, TargetKind
 from p2pftl.learning.lda.class_statistics import (
     REGRESSION,
     Moments,
@@ -34,7 +35,6 @@ from p2pftl.learning.lda.class_statistics import (
     memoize_result,
     unpack_statistics,
 )
-from p2pftl.learning.lda.record_format import StatisticsFormat, TargetKind
 
 Array = npt.NDArray[np.float64]
 

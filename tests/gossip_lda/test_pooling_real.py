@@ -19,13 +19,13 @@ import pytest
 from PIL import Image
 
 from p2pftl.data.cohort import Cohort
+from p2pftl.gossip_lda.exchange import Records
 from p2pftl.learning.config import PretrainedSpec
 from p2pftl.learning.distillation.losses import compute_embeddings
 from p2pftl.learning.feature_cache import CachedFeatures
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.pretrained.hub import pin_model
 from p2pftl.learning.tasks.network_learner import NO_CACHE
-from p2pftl.policies.exchanges.gossip_lda import Records
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from tests.support.hub import require_hub_model
 from tests.support.policies.study_sites import (

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 
 import numpy as np
 
-from p2pftl.learning.lda.private_statistics import (
+from p2pftl.gossip_lda.private.statistics import (
     COUNT_SHARE,
     PRODUCT_SHARE,
     SUM_SHARE,

@@ -13,8 +13,8 @@ import pytest
 from p2pftl.core import events
 from p2pftl.data.bags import Bags, Pooling
 from p2pftl.data.cohort import Cohort
+from p2pftl.gossip_lda.exchange import Records
 from p2pftl.learning.privacy.ledger import SimulatedLedger
-from p2pftl.policies.exchanges.gossip_lda import Records
 from p2pftl.topology.topologies import Ring
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from tests.support.policies.lda_sites import STUDY_POLICY, draw_site, make_sites

@@ -16,19 +16,19 @@ import numpy as np
 
 from p2pftl.core.params import Vector
 from p2pftl.data.bags import Bags, Floats, Pooling
+from p2pftl.gossip_lda.checks import Checks
+from p2pftl.gossip_lda.heads import LocalData
+from p2pftl.gossip_lda.key_slices.choice import compare_pooling_rules
+from p2pftl.gossip_lda.learner import LdaLearner
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.lda.key_slices import (
     NEGATIVE_STUDY_WEIGHT,
     measure_logit_offsets,
     select_key_slices,
 )
-from p2pftl.learning.lda.pooling_choice import compare_pooling_rules
 from p2pftl.learning.lda.ridge import LinearHead
-from p2pftl.learning.lda.site_head import LocalData
 from p2pftl.learning.lda.site_rows import SiteRows
-from p2pftl.learning.lda.statistics_checks import Checks
 from p2pftl.learning.privacy.ledger import RowMask
-from p2pftl.policies.knowledge.lda_learner import LdaLearner
 
 
 @dataclass(frozen=True)

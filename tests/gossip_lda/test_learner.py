@@ -11,6 +11,8 @@ import torch
 from p2pftl.core.errors import ScenarioError
 from p2pftl.core.params import Vector
 from p2pftl.data.cohort import Cohort
+from p2pftl.gossip_lda.learner import LdaLearner
+from p2pftl.gossip_lda.policy import LdaHead
 from p2pftl.learning.config import ModelSpec, TrainingConfig
 from p2pftl.learning.distillation.extension import extend_layout
 from p2pftl.learning.distillation.losses import compute_embeddings
@@ -26,8 +28,6 @@ from p2pftl.learning.networks.embedding_hook import EmbeddingHook
 from p2pftl.learning.tasks.model_info import check_embeddings
 from p2pftl.learning.torch_setup import prepare_torch
 from p2pftl.learning.transfer import Full, Head
-from p2pftl.policies.knowledge.lda import LdaHead
-from p2pftl.policies.knowledge.lda_learner import LdaLearner
 from tests.support.learning.blobs import blobs
 from tests.support.learning.classifiers import build_classifier, uncached
 from tests.support.policies.lda_model import COHORTS, MODEL, SPEC, START, number

@@ -16,9 +16,9 @@ import pytest
 from PIL import Image
 from safetensors.numpy import save_file
 
+from p2pftl.gossip_lda.private.statistics import unpack_noisy_statistics
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.lda.class_statistics import unpack_statistics
-from p2pftl.learning.lda.private_statistics import unpack_noisy_statistics
 from p2pftl.learning.lda.projection import MAX_AXES, Projection
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario

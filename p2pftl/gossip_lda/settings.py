@@ -9,12 +9,12 @@ from typing import Annotated
 from annotated_types import Ge, Interval
 
 from p2pftl.core.params import ParameterLayout, Vector
+from p2pftl.gossip_lda.record_format import StatisticsFormat, TargetKind
 from p2pftl.learning.distillation.extension import ParameterExtension, strip_extra_layout
 from p2pftl.learning.lda.class_statistics import (
     ShrinkageTarget,
     get_last_weight_shape,
 )
-from p2pftl.learning.lda.record_format import StatisticsFormat, TargetKind
 from p2pftl.learning.lda.ridge import (
     Penalty,
     replace_head,

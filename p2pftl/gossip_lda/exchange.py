@@ -1,7 +1,7 @@
 """Gossip LDA: spread every twin's class statistics, so that all compute the same head.
 
 The class statistics of frozen embeddings add up over twins, and their sum determines a
-closed-form head (see `p2pftl.policies.knowledge.lda`). Fed3R adds such statistics
+closed-form head (see `p2pftl.gossip_lda.policy`). Fed3R adds such statistics
 on a server. Here there is no server, and messages can be lost or repeated, yet every twin must be
 counted exactly once. Twins therefore forward each other's statistics unchanged, and each twin
 computes the sum itself.
@@ -40,7 +40,7 @@ Invariants:
 
 If labels belong to studies, the statistics record sums their means, and a third record sums key
 slices (`lda_key_slices.py`). The calibration records hold the losses of both, and decide between
-them (`p2pftl.learning.lda.pooling_choice`).
+them (`p2pftl.gossip_lda.key_slices.choice`).
 
 With differential privacy, the statistics record is the sum of the twin's noisy releases, and the
 calibration record contains no losses. With secure aggregation there are no records at all: see
@@ -67,18 +67,23 @@ from p2pftl.core import codes, events
 from p2pftl.core.errors import MessageError
 from p2pftl.core.params import Vector, weighted_sum
 from p2pftl.core.plugins.requirements import Conflict, Requires
-from p2pftl.learning.lda.class_statistics import (
-    choose_temperature,
+from p2pftl.gossip_lda.checks import StatisticsCheckResult, validate_and_detect_poisoning
+from p2pftl.gossip_lda.heads import PeerStatistics
+from p2pftl.gossip_lda.install_heads import (
+    HeadRule,
+    SharedHead,
+    install_shared_head,
+    install_site_head,
 )
-from p2pftl.learning.lda.pooling_choice import PoolingChoice, compare_pooling_rules
-from p2pftl.learning.lda.site_head import PeerStatistics
-from p2pftl.learning.lda.statistics_checks import (
-    StatisticsCheckResult,
-    validate_and_detect_poisoning,
-)
-from p2pftl.learning.transfer import Head
-from p2pftl.policies.aggregators import WeightedMean
-from p2pftl.policies.exchanges.lda_batches import (
+from p2pftl.gossip_lda.key_slices.choice import PoolingChoice, compare_pooling_rules
+from p2pftl.gossip_lda.key_slices.estimator import StudyLdaLearner
+from p2pftl.gossip_lda.key_slices.selector import SliceSelector, report_pooling_choices
+from p2pftl.gossip_lda.learner import LdaLearner
+from p2pftl.gossip_lda.policy import LdaHead
+from p2pftl.gossip_lda.private.estimator import PrivateLdaLearner
+from p2pftl.gossip_lda.private_evaluation import StatisticsAndScoresInput
+from p2pftl.gossip_lda.record_store import Key, RecordStore, Stamp, StatisticsRecord
+from p2pftl.gossip_lda.secure_sum import (
     ClassStatisticsInput,
     apply_attacks,
     compute_batch,
@@ -87,21 +92,13 @@ from p2pftl.policies.exchanges.lda_batches import (
     record_release,
     report_validated_sums,
 )
-from p2pftl.policies.exchanges.lda_evaluation import StatisticsAndScoresInput
-from p2pftl.policies.exchanges.lda_heads import (
-    HeadRule,
-    SharedHead,
-    install_shared_head,
-    install_site_head,
+from p2pftl.gossip_lda.study_sum import StudyStatisticsInput
+from p2pftl.learning.lda.class_statistics import (
+    choose_temperature,
 )
-from p2pftl.policies.exchanges.lda_key_slices import SliceSelector, report_pooling_choices
-from p2pftl.policies.exchanges.lda_study_sum import StudyStatisticsInput
-from p2pftl.policies.exchanges.record_store import Key, RecordStore, Stamp, StatisticsRecord
+from p2pftl.learning.transfer import Head
+from p2pftl.policies.aggregators import WeightedMean
 from p2pftl.policies.exchanges.tree_parts import rank_root_candidates
-from p2pftl.policies.knowledge.lda import LdaHead
-from p2pftl.policies.knowledge.lda_learner import LdaLearner
-from p2pftl.policies.knowledge.lda_private import PrivateLdaLearner
-from p2pftl.policies.knowledge.lda_studies import StudyLdaLearner
 from p2pftl.policies.partners import AllNeighbours, NoPartners
 from p2pftl.twin import io
 from p2pftl.twin.checkpoint import EMPTY_VECTOR

@@ -14,15 +14,15 @@ import torch
 
 from p2pftl.core import codes, events
 from p2pftl.data.cohort import Cohort
+from p2pftl.gossip_lda.exchange import RecordExchange, Records
+from p2pftl.gossip_lda.learner import LdaLearner
+from p2pftl.gossip_lda.policy import LdaHead
+from p2pftl.gossip_lda.private import statistics as private
+from p2pftl.gossip_lda.private.estimator import PrivateLdaLearner
 from p2pftl.learning.config import ModelSpec
 from p2pftl.learning.distillation.extension import extend_layout
-from p2pftl.learning.lda import private_statistics as private
 from p2pftl.learning.lda.projection import Projection
 from p2pftl.learning.privacy.settings import Privacy
-from p2pftl.policies.exchanges.gossip_lda import RecordExchange, Records
-from p2pftl.policies.knowledge.lda import LdaHead
-from p2pftl.policies.knowledge.lda_learner import LdaLearner
-from p2pftl.policies.knowledge.lda_private import PrivateLdaLearner
 from p2pftl.policies.pace import Synchronous
 from p2pftl.policies.partners import NoPartners
 from p2pftl.reporting.results.lda_provenance import RecordTracker

@@ -10,7 +10,7 @@ from scipy.special import ndtr
 from scipy.stats import kstest
 from sklearn.metrics import roc_auc_score
 
-from p2pftl.learning.lda import private_statistics as private
+from p2pftl.gossip_lda.private import statistics as private
 from p2pftl.learning.lda.projection import Projection, fit_projection
 from p2pftl.learning.privacy.gaussian import (
     GRID,

@@ -18,6 +18,10 @@ from p2pftl.core.errors import ScenarioError
 from p2pftl.core.params import Vector
 from p2pftl.data.bags import Bags, Pooling
 from p2pftl.data.cohort import Cohort
+from p2pftl.gossip_lda.key_slices.estimator import KeySliceLearner
+from p2pftl.gossip_lda.learner import LdaLearner
+from p2pftl.gossip_lda.policy import LdaHead
+from p2pftl.gossip_lda.private.estimator import PrivateLdaLearner
 from p2pftl.learning.config import ModelSpec, TrainingConfig
 from p2pftl.learning.distillation.extension import extend_layout
 from p2pftl.learning.interfaces import CurrentData
@@ -26,10 +30,6 @@ from p2pftl.learning.lda.key_slices import measure_logit_offsets, select_key_sli
 from p2pftl.learning.lda.projection import Projection
 from p2pftl.learning.privacy.settings import Privacy
 from p2pftl.learning.transfer import Head, Phase
-from p2pftl.policies.knowledge.lda import LdaHead
-from p2pftl.policies.knowledge.lda_learner import LdaLearner
-from p2pftl.policies.knowledge.lda_private import PrivateLdaLearner
-from p2pftl.policies.knowledge.lda_studies import KeySliceLearner
 from tests.support.learning.classifiers import build_classifier, flatten_module
 
 SLICES, SIDE = 20, 4

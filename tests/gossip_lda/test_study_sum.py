@@ -13,11 +13,11 @@ import pytest
 
 from p2pftl.core import events
 from p2pftl.data.cohort import Cohort
+from p2pftl.gossip_lda.exchange import Records
+from p2pftl.gossip_lda.study_sum import StudyStatisticsInput
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.lda.class_statistics import compute_class_statistics, unpack_statistics
 from p2pftl.learning.lda.key_slices import NEGATIVE_STUDY_WEIGHT
-from p2pftl.policies.exchanges.gossip_lda import Records
-from p2pftl.policies.exchanges.lda_study_sum import StudyStatisticsInput
 from p2pftl.topology.incidents import Crash, Leave
 from p2pftl.topology.links import Link
 from p2pftl.twin.security.secure_aggregation import SecureAggregation

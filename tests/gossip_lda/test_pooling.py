@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from p2pftl.core import events
-from p2pftl.learning.lda.pooling_choice import compare_pooling_rules
+from p2pftl.gossip_lda.key_slices.choice import compare_pooling_rules
 from p2pftl.topology.incidents import Crash, Join
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from tests.support.policies.lda_sites import STUDY_POLICY, WIDTH, get_head, get_last

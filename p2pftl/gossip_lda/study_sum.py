@@ -26,18 +26,14 @@ from typing import NamedTuple, cast
 import numpy as np
 
 from p2pftl.core.params import Vector
+from p2pftl.gossip_lda.heads import ALL_PEERS, PeerStatistics
+from p2pftl.gossip_lda.install_heads import HeadRule, SharedHead, install_shared_head
+from p2pftl.gossip_lda.key_slices.choice import PoolingChoice, compare_pooling_rules
+from p2pftl.gossip_lda.key_slices.estimator import KeySliceLearner, StudyLdaLearner
+from p2pftl.gossip_lda.key_slices.selector import SliceSelector, report_pooling_choices
+from p2pftl.gossip_lda.secure_sum import ClassStatisticsInput, apply_attacks, sum_batch_statistics
 from p2pftl.learning.lda.class_statistics import get_class_counts
-from p2pftl.learning.lda.pooling_choice import PoolingChoice, compare_pooling_rules
-from p2pftl.learning.lda.site_head import ALL_PEERS, PeerStatistics
 from p2pftl.learning.lda.site_rows import UNKNOWN
-from p2pftl.policies.exchanges.lda_batches import (
-    ClassStatisticsInput,
-    apply_attacks,
-    sum_batch_statistics,
-)
-from p2pftl.policies.exchanges.lda_heads import HeadRule, SharedHead, install_shared_head
-from p2pftl.policies.exchanges.lda_key_slices import SliceSelector, report_pooling_choices
-from p2pftl.policies.knowledge.lda_studies import KeySliceLearner, StudyLdaLearner
 from p2pftl.twin.secure_aggregation.contributor import Total
 from p2pftl.twin.secure_aggregation.masking import FRACTION_BITS, MAX_TOTAL, Values
 from p2pftl.twin.secure_aggregation.tree import TreeSum

@@ -15,8 +15,8 @@ from p2pftl.core import codes, events
 from p2pftl.core.errors import MessageError
 from p2pftl.core.params import Vector
 from p2pftl.data.cohort import Cohort
-from p2pftl.policies.exchanges.gossip_lda import EQUIVOCATION, RecordExchange, Records
-from p2pftl.policies.exchanges.record_store import HEAD_BYTES, RecordStore
+from p2pftl.gossip_lda.exchange import EQUIVOCATION, RecordExchange, Records
+from p2pftl.gossip_lda.record_store import HEAD_BYTES, RecordStore
 from p2pftl.policies.pace import Synchronous
 from p2pftl.topology.incidents import Absences, Crash, Join, Outage, Partition
 from p2pftl.topology.links import Link

@@ -11,19 +11,13 @@ import math
 
 import numpy as np
 
-from p2pftl.learning.lda.peer_weights import (
+from p2pftl.gossip_lda.heads import ALL_PEERS, LocalData, SiteHead, calibrate_locally, can_calibrate
+from p2pftl.gossip_lda.peer_weights import (
     PeerScores,
     compute_peer_weights,
     has_enough_data_to_weight_peers,
 )
 from p2pftl.learning.lda.ridge import LinearHead, Penalty, Ridge
-from p2pftl.learning.lda.site_head import (
-    ALL_PEERS,
-    LocalData,
-    SiteHead,
-    calibrate_locally,
-    can_calibrate,
-)
 from p2pftl.learning.lda.site_rows import SiteRows, compute_held_out_scores
 
 

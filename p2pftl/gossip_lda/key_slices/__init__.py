@@ -1,0 +1,4 @@
+"""Key slices for labels of whole studies.
+
+May import the rest of `gossip_lda`.
+"""
