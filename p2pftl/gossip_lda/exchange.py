@@ -44,7 +44,7 @@ them (`p2pftl.gossip_lda.key_slices.choice`).
 
 With differential privacy, the statistics record is the sum of the twin's noisy releases, and the
 calibration record contains no losses. With secure aggregation there are no records at all: see
-`lda_batches.py` and `lda_study_sum.py`.
+`secure_sum.py`.
 
 References:
 
@@ -92,7 +92,6 @@ from p2pftl.gossip_lda.secure_sum import (
     record_release,
     report_validated_sums,
 )
-from p2pftl.gossip_lda.study_sum import StudyStatisticsInput
 from p2pftl.learning.lda.class_statistics import (
     choose_temperature,
 )
@@ -198,11 +197,6 @@ class Records(ExchangePolicy):
         if twin.settings.secure_aggregation:
             evaluates = isinstance(twin.task, PrivateLdaLearner) and twin.task.privacy.evaluate
             build_summand = StatisticsAndScoresInput if evaluates else ClassStatisticsInput
-            if (
-                isinstance(twin.task, StudyLdaLearner)
-                and twin.task.policy.secure_sum_includes_key_slices
-            ):
-                build_summand = StudyStatisticsInput
             summand = build_summand(twin, self.head)
             return TreeSum(twin, summand, rank_root_candidates(twin.topology.graph()))
         if isinstance(twin.task, PrivateLdaLearner):

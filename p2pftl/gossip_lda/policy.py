@@ -151,13 +151,12 @@ class LdaHead(LdaSettings):
         has_key_slices = pooling is not None and (
             pooling.share < 1 if kind == "labels" else pooling.negative is not None
         )
-        is_exact = not scenario.privacy
+        is_plain = not (scenario.privacy or scenario.secure_aggregation)
         return replace(
             self,
-            compares_pooling=scenario.sends_statistics_once and is_exact and has_key_slices,
+            compares_pooling=scenario.sends_statistics_once and is_plain and has_key_slices,
             privacy=scenario.privacy if scenario.sends_statistics_once else None,
             kind=kind,
-            is_live=scenario.runs_at_live_site,
             covariates=scenario.model.covariate_width,
             stores_head=scenario.sends_statistics_once,
         )

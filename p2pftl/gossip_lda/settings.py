@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass, field, replace
 from typing import Annotated
 
@@ -10,7 +9,7 @@ from annotated_types import Ge, Interval
 
 from p2pftl.core.params import ParameterLayout, Vector
 from p2pftl.gossip_lda.record_format import StatisticsFormat, TargetKind
-from p2pftl.learning.distillation.extension import ParameterExtension, strip_extra_layout
+from p2pftl.learning.distillation.extension import ParameterExtension
 from p2pftl.learning.lda.class_statistics import (
     ShrinkageTarget,
     get_last_weight_shape,
@@ -50,7 +49,6 @@ class LdaSettings(ParameterExtension):
         compares_pooling: whether key slices may compete with the mean over a study. The parameter
             vector then ends with one value for each block of the record, which is 1 if they have
             won and otherwise 0. Not a scenario key.
-        is_live: whether other sites may label at another level than this one. Not a scenario key.
     """
 
     shrink: Annotated[float, Interval(gt=0, le=1)] | None = None
@@ -64,24 +62,6 @@ class LdaSettings(ParameterExtension):
     averaged_twins: int = field(default=1, metadata={"key": False})
     has_studies: bool = field(default=False, metadata={"key": False})
     compares_pooling: bool = field(default=False, metadata={"key": False})
-    is_live: bool = field(default=False, metadata={"key": False})
-
-    @property
-    def secure_sum_includes_key_slices(self) -> bool:
-        """Whether secure aggregation also sums statistics of each study's most suspicious slices.
-
-        All members must agree on this, because it sets the length of the sum.
-        """
-        return self.compares_pooling and (self.has_studies or self.is_live)
-
-    def count_masked_values(self, shared: int, layout: ParameterLayout) -> int:
-        if not self.compares_pooling:
-            return shared
-        record_format = self.get_statistics_format(strip_extra_layout(layout))
-        record = shared - record_format.blocks  # the choices of pooling are not sent
-        if not self.secure_sum_includes_key_slices:
-            return record
-        return 2 * (record + math.prod(record_format.loss_shape)) + 1  # see `lda_study_sum`
 
     @property
     def penalty(self) -> Penalty:

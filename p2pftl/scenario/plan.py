@@ -296,7 +296,9 @@ class Plan(Federation):
             return ""
         if not scenario.sends_statistics_once:
             return "lda tries key slices only with method: gossip_lda"
-        return "key slices are not tried with privacy"
+        if scenario.privacy:
+            return "key slices are not tried with privacy"
+        return "key slices are not tried behind a secure sum; method: gossip_exact trains on them"
 
     def _count_test_patients(self) -> dict[str, dict[str, int]]:
         """Count the test patients of each twin's site and of each held-out site."""

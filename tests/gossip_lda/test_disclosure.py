@@ -40,7 +40,7 @@ def test_personalised_peer_weights_do_not_affect_what_sites_send(
         "rounds": 8,
         "cycle": 1,
         "studies": studies,
-        "policy": STUDY_POLICY,
+        "policy": replace(STUDY_POLICY, compares_pooling=secure_aggregation is None),
         "secure_aggregation": secure_aggregation,
     }
     weighted, shared = (

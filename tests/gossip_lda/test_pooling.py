@@ -40,7 +40,6 @@ SETTINGS: dict[str, dict[str, Any]] = {
     "crash": {"incidents": [Crash("ct-03", 3.0, 1.0)], "rounds": 5, "round_seconds": 2.0},
     "planned_without_data": {"policy": replace(STUDY_POLICY, has_studies=False)},
     "min_patients": {"policy": replace(STUDY_POLICY, min_patients=10)},
-    "secure_sum": {"secure_aggregation": SecureAggregation(), "rounds": 1},
 }
 
 
@@ -59,11 +58,8 @@ def test_sites_choose_top_slice_pooling_over_mean_only_for_lesions_in_few_slices
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("secure_aggregation", [None, SecureAggregation()])
-def test_resumed_run_with_slice_pooling_choice_equals_uninterrupted_run(
-    tmp_path: Path, secure_aggregation: Any
-) -> None:
-    run = make_study_sites(draw_studies(is_sparse=True), secure_aggregation=secure_aggregation)
+def test_resumed_run_with_slice_pooling_choice_equals_uninterrupted_run(tmp_path: Path) -> None:
+    run = make_study_sites(draw_studies(is_sparse=True))
     resumed = simulate_with_restarts(run, tmp_path / "a", 40)
     assert resumed.digest == simulate(run, tmp_path / "b").digest
 

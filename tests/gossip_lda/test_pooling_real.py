@@ -26,7 +26,6 @@ from p2pftl.learning.feature_cache import CachedFeatures
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.pretrained.hub import pin_model
 from p2pftl.learning.tasks.network_learner import NO_CACHE
-from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from tests.support.hub import require_hub_model
 from tests.support.policies.study_sites import (
     Study,
@@ -123,14 +122,11 @@ def draw_covid_studies(data: Path, generator: np.random.Generator) -> Iterator[S
     ("draw_studies", "count"),
     [(draw_nodule_studies, 300), (draw_covid_studies, 80), (draw_contrast_studies, 80)],
 )
-@pytest.mark.parametrize(("secure_aggregation", "margin"), [(None, 2), (SecureAggregation(), 4.5)])
 def test_federated_slice_pooling_choice_nearly_matches_best_pooling_on_real_images(
     real_data: Path,
     tmp_path: Path,
     draw_studies: Any,
     count: int,
-    secure_aggregation: Any,
-    margin: float,
 ) -> None:
     require_hub_model(BACKBONE)
     scores = []
@@ -138,7 +134,7 @@ def test_federated_slice_pooling_choice_nearly_matches_best_pooling_on_real_imag
         studies = [*draw_studies(real_data, np.random.default_rng(seed))]
         train = studies[:count]
         test = studies[count:]
-        sites = make_study_sites(train, exchange=Records(), secure_aggregation=secure_aggregation)
+        sites = make_study_sites(train, exchange=Records())
         outcome = simulate(sites, tmp_path / str(seed))
         mean = measure_auroc(fit_reference_mean(train), test, uses_key_slices=False)
         key_slices = measure_auroc(fit_reference_key_slices(train), test, uses_key_slices=True)
@@ -146,4 +142,4 @@ def test_federated_slice_pooling_choice_nearly_matches_best_pooling_on_real_imag
         scores.append([mean, key_slices, chosen])
     mean, key_slices, chosen = np.mean(scores, 0)
     print(f"AUROC: mean {mean:.1f}, key slices {key_slices:.1f}, federated choice {chosen:.1f}")
-    assert chosen >= max(mean, key_slices) - margin
+    assert chosen >= max(mean, key_slices) - 2

@@ -138,11 +138,12 @@ def test_study_level_labels_suffice_to_learn_single_slice_finding(
     data: dict[str, Any], tmp_path: Path, variant: str
 ) -> None:
     run = train(tmp_path, data, **VARIANTS[variant])
-    uses_mean = variant in ("private", "trained_body")
+    uses_mean = variant in ("secure_sum", "private", "trained_body")
     assert (run.twin("ct-01").card["pooling"]["share"] == 1) == uses_mean
     planned_rule = restore_plan(run.path).to_plan_info()["data"]["pooling"]
     assert ("dilutes" in planned_rule) == uses_mean
     assert ("privacy" in planned_rule) == (variant == "private")
+    assert ("secure sum" in planned_rule) == (variant == "secure_sum")
     # The mean dilutes a finding in one slice.
     assert read_summary(run)["mean"]["auroc"] >= (0.8 if uses_mean else 0.95)
 
@@ -210,10 +211,7 @@ def test_closed_form_head_averages_slices_for_labels_and_values(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("settings", [{}, SECURE], ids=["plain", "secure_sum"])
-def test_model_file_and_report_keep_the_pooling_rule_of_each_label(
-    tmp_path: Path, settings: dict[str, Any]
-) -> None:
+def test_model_file_and_report_keep_the_pooling_rule_of_each_label(tmp_path: Path) -> None:
     data = write_archive(tmp_path, "ab") | {"targets": ["has_finding", "is_long"]}
     lines = ["StudyInstanceUID,has_finding,is_long"]
     for study in range(2 * STUDIES):
@@ -222,7 +220,7 @@ def test_model_file_and_report_keep_the_pooling_rule_of_each_label(
         write_study(tmp_path / "ct", study, 20, shown | ({17: "finding"} if has_finding else {}))
         lines.append(f"1.2.{study},{has_finding},{is_long}")
     data["manifest"].write_text("\n".join(lines))
-    run = train(tmp_path / "run", data, task="multilabel", save_predictions=None, **settings)
+    run = train(tmp_path / "run", data, task="multilabel", save_predictions=None)
     assert read_summary(run)["twins"]["ct-01"]["test"]["f1"] == 1
     assert run.twin("ct-01").card["pooling"]["averaged"] == [1]
     table = run.twin("ct-01").predict([tmp_path / f"ct/{study}.dcm" for study in range(4)])
