@@ -50,7 +50,10 @@ SEED = 1
 RANK = 8
 LR = 1e-3
 ORDERS = {"contiguous": torch.contiguous_format, "channels-last": torch.channels_last}
-HEADS = {"trained": None, "lda": {"use": "lda", "shrink": 0.5, "towards": "diagonal"}}
+HEADS: dict[str, dict[str, object]] = {
+    "trained": {},
+    "lda": {"method": "gossip_exact", "knowledge": {"use": "lda", "shrink": 0.5}},
+}
 Row = dict[str, Any]
 Way = Callable[[Cohort], object]
 
@@ -232,7 +235,7 @@ class Command:
             "data": {"use": "images", "path": str(self.data.absolute())},
             "model": self.model,
             "transfer": "head",
-            "knowledge": HEADS[head],
+            **HEADS[head],
         }
         file = self.folder / "bench.yaml"
         file.write_text(yaml.safe_dump(scenario))

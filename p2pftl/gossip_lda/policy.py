@@ -73,9 +73,9 @@ class LdaHead(LdaSettings):
 
     Each twin sends its image count and sum of embeddings per class, and the sum of the embeddings'
     outer products. These statistics add up over twins, so the head is not biased towards one twin's
-    frequent classes. `method: gossip_lda` gives every twin the exact sum. If layers below the head
-    are trained, that training uses an ordinary head. It works for classes, several labels and
-    regression.
+    frequent classes. `method: gossip_lda` gives every twin the exact sum. A server or the tree of
+    `gossip_exact` can add the statistics too. The head needs `transfer: head`, and works for
+    classes, several labels and regression.
     """
 
     prefix = "lda."
@@ -123,7 +123,14 @@ class LdaHead(LdaSettings):
         )
 
     def find_conflicts(self, scenario: Any) -> Iterator[Conflict]:
-        if self.kind == "values" and scenario.task.huber and scenario.transfer.trains_only_head:
+        if scenario.uses_gossip and scenario.exchange is None:
+            problem = "lda needs the sum of all twins, but this method averages with neighbours"
+            fix = "use method: gossip_lda, gossip_exact or fedavg, or knowledge: null"
+            yield Conflict("knowledge", problem, fix)
+        if not scenario.transfer.trains_only_head:
+            problem = "lda needs frozen features, but this scenario trains the backbone"
+            yield Conflict("knowledge", problem, "use transfer: head, or knowledge: null")
+        if self.kind == "values" and scenario.task.huber:
             yield Conflict("task.huber", "the closed-form head always minimises the squared error")
         if self.privacy and self.kind != "classes":
             problem = "gossip_lda supports privacy only for classification"

@@ -99,7 +99,7 @@ def _list_unused_keys(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str
         if not scenario.sends_statistics_once:  # that exchange also calibrates a local head
             yield ("exchange",), "the twins send nothing to their neighbours"
     knowledge = scenario.knowledge
-    if knowledge and knowledge.has_closed_form_head and scenario.transfer.trains_only_head:
+    if knowledge and knowledge.has_closed_form_head:
         yield _OPTIMIZER_KEYS, "the head is computed in closed form and nothing is trained"
     if not scenario.trains_linear_probe:
         yield ("transfer.standardise",), "no head is trained on pretrained features"

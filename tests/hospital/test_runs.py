@@ -36,7 +36,7 @@ KINDS: dict[str, dict[str, Any]] = {
     "secure": {"method": "gossip_exact", "secure_aggregation": {}},
     "secure cloud": {"method": "fedavg", "secure_aggregation": {}},
     "secure lda": {"method": "gossip_lda", "secure_aggregation": {}},
-    "lda": {"transfer": "head", "knowledge": "lda"},
+    "lda": {"method": "fedavg", "transfer": "head", "knowledge": "lda"},
     "gossip_lda": {"method": "gossip_lda"},
     "universal": {"task": "universal", "method": "gossip_universal"},
     "robust": {"method": "gossip_robust", "training": {"batch": 4}},

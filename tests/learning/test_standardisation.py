@@ -142,7 +142,9 @@ def test_baselines_of_secure_aggregation_run_skip_feature_standardisation(file, 
         assert find_standardised_head(compile_plan(row.scenario).layout) is None
 
 
-@pytest.mark.parametrize("setting", ["privacy={epsilon: 8}", "model.head=true", "knowledge=lda"])
+@pytest.mark.parametrize(
+    "setting", ["privacy={epsilon: 8}", "model.head=true", "method=gossip_lda"]
+)
 def test_feature_standardisation_is_off_for_dp_pretrained_and_lda_heads(file, setting):
     assert find_standardised_head(compile_plan(load_scenario(file, [setting])).layout) is None
 

@@ -102,7 +102,6 @@ TRAINERS: dict[str, dict[str, Any]] = {
     "adam": {"training": {"optimizer": "adam", "steps": 3}},
     "of torch": {"training": {"optimizer": "rmsprop"}},
     "frozen head": {"transfer": "unfreezing:BodyOnly"},
-    "lda": {"knowledge": "lda"},
     "dp-sgd": {"privacy": {"epsilon": 8, "randomness": "seed"}, "transfer": "head"},
     "volumes": {"task": {"use": "segmentation", "dimensions": 3}, "data": VOLUMES},
 }

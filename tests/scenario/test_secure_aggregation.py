@@ -37,7 +37,10 @@ SECURE: dict[str, Any] = {
         ({"method": "gossip"}, "E128.*secure_aggregation.*gossip_lda, gossip_exact or fedavg"),
         ({"method": "hybrid"}, "E128.*secure_aggregation"),
         ({"method": "clustered"}, "E128.*clustered needs each twin's model"),
-        ({"method": "fedavg", "knowledge": "lda"}, "E128.*knowledge.*several sums"),
+        (
+            {"method": "fedavg", "transfer": "head", "knowledge": "lda"},
+            "E128.*knowledge.*several sums",
+        ),
         ({"method": "fedavg", "codec": "int8"}, "E128.*codec"),
         ({"method": "fedavg", "pace": "asynchronous"}, "E128.*use pace: synchronous"),
         (

@@ -180,7 +180,7 @@ def scenario(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     ("changes", "metric"),
     [
         ({}, "accuracy"),
-        ({"transfer": "head", "knowledge": "lda"}, "auroc"),
+        ({"method": "gossip_lda"}, "auroc"),
         ({"task": "multilabel"}, "auroc"),
         pytest.param({"task": "regression", "rounds": 8}, "r2", marks=pytest.mark.slow),
     ],

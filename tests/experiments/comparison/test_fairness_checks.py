@@ -65,7 +65,7 @@ def test_fairness_check_ignores_differences_in_federation_method(
         ),
         (["links.loss=0.2"], ["has other links"]),
         (
-            ["knowledge=lda", "transfer=head"],
+            ["knowledge=lda", "transfer=head", "exchange=tree"],
             ["has a closed-form head (knowledge: lda)"],
         ),
         (["fine_tune=1"], ["has fine_tune 1 instead of 0"]),

@@ -113,7 +113,7 @@ def test_predict_flags_out_of_distribution_image_with_single_warning(
     "settings",
     [
         {},
-        ALONE | {"knowledge": {"use": "lda", "min_patients": 20}},
+        ALONE | {"method": "gossip_lda", "knowledge": {"min_patients": 20}},
         pytest.param(ALONE | {"privacy": {"epsilon": 8}}, marks=pytest.mark.slow),
     ],
     ids=["few patients", "min_patients", "privacy"],

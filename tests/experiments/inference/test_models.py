@@ -52,7 +52,7 @@ def run(pictures: Path, tmp_path_factory: pytest.TempPathFactory) -> p2pftl.Run:
     "settings",
     [
         {"data.stretch": False},
-        {"model": {"embedding": "all"}, "knowledge": "lda"},
+        {"model": {"embedding": "all"}, "method": "fedavg", "transfer": "head", "knowledge": "lda"},
         {"model": "torchvision.models:squeezenet1_0"},
         {"data.permuted_labels": ["ct-01"]},
     ],

@@ -60,7 +60,7 @@ CASES: dict[str, dict[str, Any]] = {
     "dp-sgd-head": PRIVATE | {"transfer": "head"},
     "dp-sgd-own-network": PRIVATE | OWN,
     **{name: {"knowledge": name} for name in ("mutual", "distil", "scaffold")},
-    "lda": {"knowledge": "lda", "transfer": "head"},
+    "lda": {"method": "fedavg", "knowledge": "lda", "transfer": "head"},
     "gossip_lda": {"method": "gossip_lda"},
     "gossip_exact": {"method": "gossip_exact"},
     "multilabel": MULTILABEL,

@@ -38,7 +38,7 @@ def run_skewed(folder: Path, **changes: Any) -> CliResult:
 @pytest.mark.slow
 def test_local_baseline_of_lda_run_also_uses_lda_head(tmp_path: Path) -> None:
     local_baseline = run_skewed(
-        tmp_path / "local_baseline", knowledge=HEAD, local_baseline=True
+        tmp_path / "local_baseline", method="fedavg", knowledge=HEAD, local_baseline=True
     ).summary["local_baseline"]
     alone = run_skewed(
         tmp_path / "alone", knowledge={**HEAD, "min_images_per_class": 99}, partners="none"
@@ -87,7 +87,7 @@ def test_local_accuracy_estimate_uses_predictions_adjusted_by_site_class_prior(
 def test_local_test_scores_are_same_whether_sliced_from_shared_set_or_recomputed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    changes = {"knowledge": HEAD, "training": {**SKEWED["training"], "own_prior": True}}
+    changes = {"method": "gossip_lda", "training": {**SKEWED["training"], "own_prior": True}}
     among_all = run_skewed(tmp_path / "all", **changes)
     monkeypatch.setattr(Shard, "find_own_test_rows", lambda _: ())
     assert run_skewed(tmp_path / "apart", **changes).digest == among_all.digest

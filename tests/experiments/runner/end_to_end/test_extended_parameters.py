@@ -103,8 +103,9 @@ TINY: dict[str, Any] = {
     "data": {"use": "synthetic_ct", "patients": 16, "slices": 1},
     "training": {"steps": 2, "batch": 4, "lr": 0.05},
 }
+LDA = {"method": "fedavg", "transfer": "head", "knowledge": "lda"}
 WAYS: dict[str, dict[str, Any]] = {
-    "lda": {"knowledge": "lda"},
+    "lda": LDA,
     "scaffold": {"knowledge": "scaffold"},
 }
 
@@ -195,7 +196,10 @@ def test_scaffold_run_on_ray_matches_local_executor(
 @pytest.mark.parametrize(
     ("changes", "says"),
     [
-        ({"knowledge": "lda", "codec": "half"}, "this codec rounds"),
+        (LDA | {"method": "gossip"}, "averages with neighbours"),
+        (LDA | {"method": "hybrid"}, "averages with neighbours"),
+        (LDA | {"transfer": "full"}, "frozen features"),
+        (LDA | {"codec": "half"}, "this codec rounds"),
         ({"knowledge": "scaffold", "training": {"optimizer": "adam"}}, "training.optimizer"),
         ({"knowledge": "scaffold", "cloud": {"use": "fedavg", "every": 2}}, "use every: 1"),
         ({"knowledge": "lda", "aggregator": "keep_own"}, "needs merged updates"),

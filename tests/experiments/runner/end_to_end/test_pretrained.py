@@ -39,7 +39,7 @@ BASE = {
 }
 WAYS: dict[str, dict[str, Any]] = {
     "head": {},
-    "closed-form": {"knowledge": "lda"},
+    "closed-form": {"method": "gossip_lda"},
     "lora": {"transfer": "lora", "local_baseline": True},
     "last-blocks": {"transfer": "last_blocks"},
     "full": {"transfer": "full"},

@@ -165,7 +165,7 @@ VALUES = {"use": "synthetic_slices", "targets": ["affected_lung"]}
         ({"privacy": {"epsilon": 1, "noise": 0.5}}, "E129", "first round"),
         ({"privacy": {"epsilon": 8, "delta": 0.1}}, "E129", "11 patients"),
         ({"knowledge": "scaffold"}, "E165", "algorithm: null"),
-        ({"knowledge": "lda"}, "E165", "knowledge: null"),
+        ({"method": "fedavg", "transfer": "head", "knowledge": "lda"}, "E165", "knowledge: null"),
         ({"training": {"loss": "balanced"}}, "E165", "classes"),
         ({"task": "regression", "data": VALUES}, "E165", "task.mean and task.deviation"),
         ({"stop": {"metric": "loss", "patience": 2}}, "E165", "run ends"),

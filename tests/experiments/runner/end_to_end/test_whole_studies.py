@@ -127,7 +127,7 @@ VARIANTS = {
     "private": SECURE | {"privacy": {"epsilon": 50}},
     "groups_of_patients": {"knowledge": {"use": "lda", "min_patients": 6}},
     "trained_network": {"method": "fedavg", "rounds": 4, "training": ADAM},
-    "trained_body": {"method": "gossip", "knowledge": "lda", "rounds": 3, "training": ADAM},
+    "server": {"method": "fedavg", "transfer": "head", "knowledge": "lda"},
 }
 
 
@@ -138,7 +138,7 @@ def test_study_level_labels_suffice_to_learn_single_slice_finding(
     data: dict[str, Any], tmp_path: Path, variant: str
 ) -> None:
     run = train(tmp_path, data, **VARIANTS[variant])
-    uses_mean = variant in ("secure_sum", "private", "trained_body")
+    uses_mean = variant in ("secure_sum", "private", "server")
     assert (run.twin("ct-01").card["pooling"]["share"] == 1) == uses_mean
     planned_rule = restore_plan(run.path).to_plan_info()["data"]["pooling"]
     assert ("dilutes" in planned_rule) == uses_mean

@@ -41,7 +41,7 @@ def model(classes: list[str], tmp_path_factory: pytest.TempPathFactory) -> Train
         lines.append(f"d/{number},{name}")
     (folder / "t.csv").write_text("\n".join(lines))
     data = {"use": "dicom", "path": folder, "manifest": folder / "t.csv", "classes": classes}
-    run = train(folder / "run", data | {"size": 16, "window": [*WINDOW]}, knowledge="lda").path
+    run = train(folder / "run", data | {"size": 16, "window": [*WINDOW]}, method="gossip_lda").path
     source = load_scenario(run / "scenario.yaml").data.source
     return Trained(run / f"models/{TWIN}.safetensors", source, source.list_samples({}, 0).samples)
 
