@@ -28,7 +28,6 @@ from p2pftl.gossip_lda.record_format import StatisticsFormat, TargetKind
 from p2pftl.learning.lda.class_statistics import (
     REGRESSION,
     Moments,
-    ShrinkageTarget,
     compute_scatter,
     get_class_counts,
     get_shrinkage_target,
@@ -57,7 +56,7 @@ class Checks:
 
     Attributes:
         outputs: number of outputs of the head
-        shrink: see `Penalty`, also for `towards`
+        shrink: see `Penalty`
         is_normalised: whether the network scales each embedding to a mean square of 1
         max_images: maximum image count by site. Sites that are not listed have no limit.
         has_study_means: whether each row is the mean embedding of a study
@@ -65,7 +64,6 @@ class Checks:
 
     outputs: int
     shrink: float | None
-    towards: ShrinkageTarget
     is_normalised: bool
     max_images: Mapping[str, int]
     kind: TargetKind = "classes"
@@ -118,7 +116,7 @@ def validate_and_detect_poisoning(
         blocks = {site: block for site, block in blocks.items() if site not in refused}
         refused |= _check_blocks(blocks, {site: (hashes[site], number) for site in blocks}, checks)
     valid = {site: values for site, values in statistics.items() if site not in refused}
-    key = checks.shrink, checks.towards, *((site, hashes[site]) for site in valid)
+    key = checks.shrink, *((site, hashes[site]) for site in valid)
     found = memoize_result(key, find_suspects, valid, checks) if suspects else ()
     weights = dict.fromkeys(valid, 1.0)
     if suspects == "drop":
@@ -299,14 +297,13 @@ class _LeaveOut:
         if classes == REGRESSION:
             statistics = [_split_at_mean_value(block) for block in statistics]
             classes = 2
-        towards = checks.towards
         # Pool the statistics with capped weights, so that no site dominates the covariance.
         weights = cap_weights(counts).values()
         total = sum(w * s.astype(np.float64) for w, s in zip(weights, statistics, strict=True))
         pooled = unpack_statistics(np.asarray(total), classes)
         within = compute_scatter(pooled)[1] / pooled[2].sum()
         shrink = checks.shrink or len(within) / (len(within) + pooled[2].sum())
-        target = shrink * get_shrinkage_target(np.diag(within), towards) + 1e-12
+        target = shrink * get_shrinkage_target(np.diag(within), "diagonal") + 1e-12
         # Find an orthonormal basis of the subspace, and project each site's statistics onto it.
         width = len(within)
         sums = np.concatenate([s[: classes * width].reshape(classes, width) for s in statistics])

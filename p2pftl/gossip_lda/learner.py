@@ -453,7 +453,6 @@ class LdaLearner(ExtendedLearner[LdaSettings]):
         return Checks(
             outputs,
             policy.shrink,
-            policy.towards,
             self.is_normalised,
             max_samples,
             policy.kind,

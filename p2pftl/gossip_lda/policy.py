@@ -142,14 +142,12 @@ class LdaHead(LdaSettings):
         if self.privacy and self.min_patients > 1:
             leak = "members would learn whether a twin has at least min_patients patients"
             yield make_privacy_leak_conflict("knowledge.min_patients", leak, "leave it out")
-        if self.privacy:
-            for key in ("shrink", "towards"):
-                if getattr(self, key) not in (getattr(LdaHead, key), 0.3):  # an earlier default
-                    problem = (
-                        "with privacy, the shrinkage is derived from the noise level, so it "
-                        "cannot be set by hand"
-                    )
-                    yield Conflict(f"knowledge.{key}", problem)
+        if self.privacy and self.shrink is not None:
+            problem = (
+                "with privacy, the shrinkage is derived from the noise level, so it cannot be set"
+                " by hand"
+            )
+            yield Conflict("knowledge.shrink", problem)
 
     def adapt_to_scenario(self, scenario: Any) -> LdaHead:
         # The organiser of a live federation has no data, so this cannot depend on the labels.

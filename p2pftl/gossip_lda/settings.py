@@ -11,7 +11,6 @@ from p2pftl.core.params import ParameterLayout, Vector
 from p2pftl.gossip_lda.record_format import StatisticsFormat, TargetKind
 from p2pftl.learning.distillation.extension import ParameterExtension
 from p2pftl.learning.lda.class_statistics import (
-    ShrinkageTarget,
     get_last_weight_shape,
 )
 from p2pftl.learning.lda.ridge import (
@@ -28,11 +27,9 @@ class LdaSettings(ParameterExtension):
     """The settings of `LdaHead`, and the penalty and record format that follow from them.
 
     Attributes:
-        shrink: a fixed shrinkage of the covariance matrix, where 1 replaces it entirely by the
-            target `towards`. null uses the ridge penalty, which corresponds to features /
-            (features + images) and hardly penalises covariates.
-        towards: the shrinkage target. `identity` is a multiple of the identity matrix, and
-            `diagonal` is the diagonal of the covariance matrix.
+        shrink: a fixed shrinkage of the covariance matrix, where 1 leaves only its diagonal. null
+            uses the ridge penalty, which corresponds to features / (features + images) and hardly
+            penalises covariates.
         min_patients: minimum number of patients in a twin's statistics, and in the difference
             between two versions of them. Above 1, a class with only one or two patients is also
             withheld. Cannot be combined with `privacy`.
@@ -52,7 +49,6 @@ class LdaSettings(ParameterExtension):
     """
 
     shrink: Annotated[float, Interval(gt=0, le=1)] | None = None
-    towards: ShrinkageTarget = "diagonal"
     min_patients: Annotated[int, Ge(1)] = 1
     min_images_per_class: Annotated[int, Ge(1)] = 1
     privacy: Privacy | None = field(default=None, metadata={"key": False})
@@ -67,7 +63,7 @@ class LdaSettings(ParameterExtension):
     def penalty(self) -> Penalty:
         """The ridge penalty for fitting a head to summed class statistics."""
         factor = STUDY_PENALTY_FACTOR if self.has_studies else 1.0
-        return Penalty(self.shrink, self.towards, self.covariates, factor)
+        return Penalty(self.shrink, covariates=self.covariates, factor=factor)
 
     @property
     def merged_penalty(self) -> Penalty:

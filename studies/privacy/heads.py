@@ -11,7 +11,6 @@ import numpy as np
 
 from p2pftl.core.params import Vector
 from p2pftl.gossip_lda.heads import LocalData
-from p2pftl.gossip_lda.policy import LdaHead
 from p2pftl.gossip_lda.private import statistics as private
 from p2pftl.gossip_lda.private.heads import fit_private_site_head
 from p2pftl.learning.lda.class_statistics import compute_class_statistics
@@ -61,7 +60,7 @@ def compute_scores(head: LinearHead, embeddings: Floats) -> Floats:
 
 
 def fit_exact_head(statistics: Vector, shrink: float | None = None) -> LinearHead:
-    weight, bias = fit_linear_discriminant(statistics, CLASSES, shrink, LdaHead.towards)
+    weight, bias = fit_linear_discriminant(statistics, CLASSES, shrink, "diagonal")
     return weight.astype(np.float64), bias.astype(np.float64)
 
 

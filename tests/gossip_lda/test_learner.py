@@ -50,7 +50,7 @@ def points(
     return centres[labels] + rng.normal(size=(n, width)) @ mix, labels.astype(np.int64)
 
 
-def closed(policy: LdaHead = LdaHead(0.1, "identity")) -> LdaLearner:
+def closed(policy: LdaHead = LdaHead(0.1)) -> LdaLearner:
     """Three classes, of which the blobs are two."""
     task = build_classifier("ct-01", MODEL, START, COHORTS, TRAINING_CONFIG, Full(), 1, 3)
     return LdaLearner(task, policy, extend_layout(MODEL.layout, SPEC, policy))
@@ -148,7 +148,7 @@ def test_lda_head_outputs_discriminant_scores_on_supported_backbones(backbone: s
     width = LdaHead().extra_layout(spec, model.layout).shapes[0][1]
     labels = np.arange(30) % 3
     known = compute_class_statistics(rng.normal(size=(30, width)) + labels[:, None], labels, 3)
-    with_head = LdaHead(0.5, "identity").set_head(start, known, model.layout)
+    with_head = LdaHead(0.5).set_head(start, known, model.layout)
     first = model.layout.spans[-2][0]
     assert with_head[:first].tobytes() == start[:first].tobytes()
     model.load(with_head)
@@ -157,7 +157,7 @@ def test_lda_head_outputs_discriminant_scores_on_supported_backbones(backbone: s
     with torch.no_grad():
         logits = model(torch.rand(2, 1, 64, 64)).numpy()
     tap.close()
-    weight, bias = fit_linear_discriminant(known, 3, 0.5)
+    weight, bias = fit_linear_discriminant(known, 3, 0.5, "diagonal")
     assert np.allclose(logits, tap.embeddings.numpy() @ weight.T + bias, rtol=1e-3, atol=1e-3)
 
 

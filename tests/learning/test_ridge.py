@@ -193,7 +193,7 @@ def test_impossible_regression_statistics_are_refused_and_flipped_ones_flagged()
     records["huge"] = sum_rows(replace(rows, values=1e3 * rows.values))
     records["impossible"] = sum_rows(rows)
     records["impossible"][-2] /= 10  # the embeddings would explain more than the whole variance
-    result = check_records(records, Checks(1, None, "diagonal", False, {}, "values"))
+    result = check_records(records, Checks(1, None, False, {}, "values"))
     assert result.refused.keys() == {"huge", "impossible"}
     assert result.suspects == ("reversed",)
 
@@ -208,7 +208,7 @@ def test_multilabel_statistics_are_checked_per_label_and_may_lack_a_label() -> N
         "reversed": sum_rows(reverse_targets(rows)),
     }
     records |= {name: np.append(block, second) for name, second in seconds.items()}
-    result = check_records(records, Checks(2, None, "diagonal", False, {}, "labels"))
+    result = check_records(records, Checks(2, None, False, {}, "labels"))
     assert result.refused.keys() == {"negative"}
     assert result.suspects == ("reversed",)
 
@@ -224,4 +224,4 @@ def test_poisoning_detection_flags_exactly_the_attackers_among_forty_sites(
         shift = -3.0 if name in attackers else 0.25
         embeddings = generator.normal(size=(60, 96)) + shift * labels[:, None]
         records[name] = compute_class_statistics(embeddings, labels, 2)
-    assert find_suspects(records, Checks(2, None, "diagonal", False, {})) == attackers
+    assert find_suspects(records, Checks(2, None, False, {})) == attackers

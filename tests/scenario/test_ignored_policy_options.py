@@ -42,7 +42,6 @@ OPTIONS: dict[tuple[str, str], dict[str, object]] = {
     ("knowledge", "distil"): {"weight": 0.5, "temperature": 1},
     ("knowledge", "lda"): {
         "shrink": 0.5,
-        "towards": "identity",
         "min_patients": 35,
         "min_images_per_class": 9,
     },

@@ -297,5 +297,5 @@ def test_lda_head_is_unchanged_by_indefinite_or_overflowing_class_statistics(
 ) -> None:
     layout = ParameterLayout(("w", "b"), ((2, 2), (2,)), ("weight", "weight"), (0, 0))
     model, statistics = np.ones(6, np.float32), np.array(values, np.float32)
-    head = LdaHead(0.5, "identity").set_head(model, statistics, layout)
+    head = LdaHead(0.5).set_head(model, statistics, layout)
     assert head is model
