@@ -16,26 +16,24 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Literal
 
 import numpy as np
 import numpy.typing as npt
 
-from p2pftl.core.params import Vector
-from p2pftl.gossip_lda.record_format import StatisticsFormat, TargetKind
+from p2pftl.gossip_lda.record import Record
 from p2pftl.learning.lda.class_statistics import (
     REGRESSION,
     Moments,
     compute_scatter,
-    get_class_counts,
     get_shrinkage_target,
     memoize_result,
-    unpack_statistics,
 )
 
 Array = npt.NDArray[np.float64]
+SuspectRule = Literal["name", "drop"]
 
 ROUNDING = 3e-7  # rounding error of float32 statistics, as a fraction of their trace
 FIXED_POINT_ROUNDING = 1e-6  # bound on the absolute rounding error of each value of a secure sum
@@ -55,24 +53,16 @@ class Checks:
     """Settings for validating received class statistics.
 
     Attributes:
-        outputs: number of outputs of the head
         shrink: see `Penalty`
         is_normalised: whether the network scales each embedding to a mean square of 1
         max_images: maximum image count by site. Sites that are not listed have no limit.
         has_study_means: whether each row is the mean embedding of a study
     """
 
-    outputs: int
     shrink: float | None
     is_normalised: bool
     max_images: Mapping[str, int]
-    kind: TargetKind = "classes"
     has_study_means: bool = False
-
-    @property
-    def record_format(self) -> StatisticsFormat:
-        """The format of the records to validate."""
-        return StatisticsFormat(self.kind, self.outputs)
 
 
 @dataclass(frozen=True)
@@ -93,30 +83,24 @@ class StatisticsCheckResult:
 
 
 def validate_and_detect_poisoning(
-    statistics: Mapping[str, Vector],
-    hashes: Mapping[str, bytes],
-    checks: Checks,
-    suspects: Literal["name", "drop"] | None,
+    records: Mapping[str, Record], checks: Checks, suspects: SuspectRule | None
 ) -> StatisticsCheckResult:
     """Refuse impossible class statistics, and look for poisoned ones among the rest.
 
     Args:
-        hashes: hash of each site's statistics, used as a cache key by all twins in a process
         suspects: "name" only reports suspects. "drop" excludes them and caps the weights of the
             other sites, see `cap_weights`. None skips the search.
     """
-    record_format = checks.record_format
-    counts = {site: record_format.count_images(record) for site, record in statistics.items()}
-    refused = {site: "its counts are impossible" for site, s in statistics.items() if not s.any()}
+    counts = {site: record.count_images() for site, record in records.items()}
+    refused = {site: "its counts are impossible" for site in records if records[site].is_empty}
     for site, count in counts.items():
         if count > checks.max_images.get(site, math.inf):
             refused[site] = "it counts more images than its site has declared"
-    for number in range(record_format.blocks):
-        blocks = _select_blocks(statistics, record_format, number)
-        blocks = {site: block for site, block in blocks.items() if site not in refused}
-        refused |= _check_blocks(blocks, {site: (hashes[site], number) for site in blocks}, checks)
-    valid = {site: values for site, values in statistics.items() if site not in refused}
-    key = checks.shrink, *((site, hashes[site]) for site in valid)
+    for blocks in _list_blocks(records):
+        remaining = {site: block for site, block in blocks.items() if site not in refused}
+        refused |= _check_blocks(remaining, checks)
+    valid = {site: record for site, record in records.items() if site not in refused}
+    key = checks.shrink, *((site, record.digest) for site, record in valid.items())
     found = memoize_result(key, find_suspects, valid, checks) if suspects else ()
     weights = dict.fromkeys(valid, 1.0)
     if suspects == "drop":
@@ -127,33 +111,25 @@ def validate_and_detect_poisoning(
     return StatisticsCheckResult(weights, shares, refused, found)
 
 
-def _select_blocks(
-    records: Mapping[str, Vector], record_format: StatisticsFormat, number: int
-) -> dict[str, Vector]:
-    """Return each site's statistics for one label, except from sites that never annotate it."""
-    blocks = {
-        site: record_format.split_statistics_into_blocks(record)[number]
-        for site, record in records.items()
-    }
-    return {site: block for site, block in blocks.items() if block.any()}
+def _list_blocks(records: Mapping[str, Record]) -> Iterator[dict[str, Record]]:
+    """Yield each label's statistics by site, except from sites that never annotate the label."""
+    for blocks in zip(*(record.blocks for record in records.values()), strict=True):
+        pairs = zip(records, blocks, strict=True)
+        yield {site: block for site, block in pairs if not block.is_empty}
 
 
-def _check_blocks(
-    blocks: Mapping[str, Vector], cache_keys: Mapping[str, tuple[bytes, int]], checks: Checks
-) -> dict[str, str]:
+def _check_blocks(blocks: Mapping[str, Record], checks: Checks) -> dict[str, str]:
     """Return why each site with impossible or implausibly scaled statistics is rejected."""
-    classes = checks.record_format.classes
     refused = {}
     mean_squares = {}
     for site, block in blocks.items():
-        problem, mean_square = memoize_result(cache_keys[site], inspect_statistics, block, classes)
+        problem, mean_square = memoize_result(block.digest, inspect_statistics, block)
         if problem:
             refused[site] = problem
         else:
             mean_squares[site] = mean_square
-    if classes == REGRESSION and len(mean_squares) >= 3:
-        # A block ends with the sum of the squared values and the count.
-        squares = {site: float(blocks[site][-2] / blocks[site][-1]) for site in mean_squares}
+    if len(mean_squares) >= 3 and all(block.classes == REGRESSION for block in blocks.values()):
+        squares = {site: blocks[site].mean_squared_target for site in mean_squares}
         limit = VALUE_RATIO * max(1.0, float(np.median([*squares.values()])))
         extreme = [site for site, square in squares.items() if square > limit]
         refused |= dict.fromkeys(extreme, "its target values are far from those of the other sites")
@@ -163,30 +139,30 @@ def _check_blocks(
     return refused | dict.fromkeys(wrong, "its trace does not fit its count")
 
 
-def inspect_statistics(statistics: Vector, classes: int) -> tuple[str, float]:
+def inspect_statistics(block: Record) -> tuple[str, float]:
     """Check that class statistics are mathematically possible.
 
     Returns:
         The problem ("" if there is none), and the mean square of the embeddings' elements.
     """
-    if not np.isfinite(statistics).all():
+    if not block.is_finite:
         return "its values are not finite", 0.0
-    sums, products, counts = moments = unpack_statistics(statistics, classes)
+    sums, products, counts = moments = block.unpack_moments()
     if (counts < 0).any() or (counts % 1).any() or not counts.any() or sums[counts == 0].any():
         return "its counts are impossible", 0.0
     if not _is_semidefinite(moments):
         return "its scatter matrix is not positive semidefinite", 0.0
-    squares = np.diag(products)[:-1] if classes == REGRESSION else np.diag(products)
+    squares = np.diag(products)[:-1] if block.classes == REGRESSION else np.diag(products)
     return "", float(squares.mean() / counts.sum())
 
 
-def has_valid_scatter(statistics: Vector, classes: int, value_error: float = 0.0) -> bool:
+def has_valid_scatter(block: Record, value_error: float = 0.0) -> bool:
     """Return whether a sum or difference of statistics has no negative counts or variances.
 
     Args:
         value_error: absolute error that each value may have, besides that of float32
     """
-    moments = unpack_statistics(statistics, classes)
+    moments = block.unpack_moments()
     return bool((moments[2] >= 0).all()) and _is_semidefinite(moments, value_error)
 
 
@@ -231,7 +207,7 @@ def cap_weights(counts: Mapping[str, float]) -> dict[str, float]:
     return {site: min(1.0, limit / count) for site, count in counts.items()}
 
 
-def find_suspects(statistics: Mapping[str, Vector], checks: Checks) -> tuple[str, ...]:
+def find_suspects(statistics: Mapping[str, Record], checks: Checks) -> tuple[str, ...]:
     """Return up to two sites whose removal clearly lowers the error on the other sites.
 
     Each other site is left out in turn, and its balanced error follows from its own statistics.
@@ -249,8 +225,7 @@ def find_suspects(statistics: Mapping[str, Vector], checks: Checks) -> tuple[str
     most = min(MAX_SUSPECTS, (len(names) - 2) // 2)
     if most < 1:
         return ()
-    record_format = checks.record_format
-    blocks = (_select_blocks(statistics, record_format, k) for k in range(record_format.blocks))
+    blocks = _list_blocks(statistics)
     tests = [_LeaveOut(sites, checks) for sites in blocks if len(sites) >= MIN_SITES]
 
     def measure_gain(suspects: tuple[str, ...]) -> float:
@@ -269,15 +244,14 @@ def find_suspects(statistics: Mapping[str, Vector], checks: Checks) -> tuple[str
     return best if gains[best] > 0 else ()
 
 
-def _split_at_mean_value(statistics: Vector) -> Vector:
+def _split_at_mean_value(block: Record) -> Record:
     """Convert regression statistics to those of low and high values, assuming normal data."""
-    _, products, (count,) = moments = unpack_statistics(statistics, REGRESSION)
+    _, products, (count,) = moments = block.unpack_moments()
     (mean,), scatter = compute_scatter(moments)
     spread = math.sqrt(max(scatter[-1, -1] / count, 1e-6))
     shift = math.sqrt(2 / math.pi) * scatter[:-1, -1] / count / spread
-    sums = count / 2 * np.append(mean[:-1] - shift, mean[:-1] + shift)
-    upper = products[np.triu_indices(len(shift))]
-    return np.concatenate((sums, upper, [count / 2, count / 2]), dtype=np.float32)
+    sums = count / 2 * np.stack((mean[:-1] - shift, mean[:-1] + shift))
+    return Record.from_moments(sums, products[:-1, :-1], np.full(2, count / 2))
 
 
 class _LeaveOut:
@@ -287,26 +261,23 @@ class _LeaveOut:
     each site. It holds the pooled head, and has far fewer dimensions than an embedding.
     """
 
-    def __init__(self, blocks: Mapping[str, Vector], checks: Checks) -> None:
+    def __init__(self, blocks: Mapping[str, Record], checks: Checks) -> None:
         self._names = sorted(blocks)
         statistics = [blocks[name] for name in self._names]
-        classes = checks.record_format.classes
-        counts = {
-            name: float(get_class_counts(blocks[name], classes).sum()) for name in self._names
-        }
+        classes = statistics[0].classes
+        counts = {name: blocks[name].count_images() for name in self._names}
         if classes == REGRESSION:
             statistics = [_split_at_mean_value(block) for block in statistics]
             classes = 2
         # Pool the statistics with capped weights, so that no site dominates the covariance.
         weights = cap_weights(counts).values()
-        total = sum(w * s.astype(np.float64) for w, s in zip(weights, statistics, strict=True))
-        pooled = unpack_statistics(np.asarray(total), classes)
+        pooled = Record.add(statistics, [*weights]).unpack_moments()
         within = compute_scatter(pooled)[1] / pooled[2].sum()
         shrink = checks.shrink or len(within) / (len(within) + pooled[2].sum())
         target = shrink * get_shrinkage_target(np.diag(within), "diagonal") + 1e-12
         # Find an orthonormal basis of the subspace, and project each site's statistics onto it.
         width = len(within)
-        sums = np.concatenate([s[: classes * width].reshape(classes, width) for s in statistics])
+        sums = np.concatenate([block.get_sums(width) for block in statistics])
         directions = np.linalg.solve((1 - shrink) * within + np.diag(target), sums.T)
         if len(statistics) > MAX_EXAMINED_SITES:
             directions = _reduce_directions(directions * np.repeat([*weights], classes), classes)
@@ -316,8 +287,8 @@ class _LeaveOut:
         self._shrink = shrink
         self._target = (basis.T * target) @ basis
         sites = [
-            _project(unpack_statistics(s, classes), basis, w)
-            for w, s in zip(weights, statistics, strict=True)
+            _project(block.unpack_moments(), basis, weight)
+            for weight, block in zip(weights, statistics, strict=True)
         ]
         self._sums, self._products, self._counts = map(np.stack, zip(*sites, strict=True))
         self._means, self._scatter = map(np.stack, zip(*map(compute_scatter, sites), strict=True))

@@ -1,29 +1,28 @@
-"""Fit a site's head to its own rows and the weighted records of its peers.
+"""Fit heads to records: the shared head, its held-out losses, and a site's personalised head.
 
-Nothing that is computed here leaves the site. This module imports no torch.
+Peer weights and site heads never leave the site. This module needs no twin and imports no torch.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 import numpy as np
 
-from p2pftl.core.params import Vector, weighted_sum
 from p2pftl.gossip_lda.peer_weights import (
     PeerScores,
     compute_peer_weights,
     has_enough_data_to_weight_peers,
 )
-from p2pftl.gossip_lda.record_format import StatisticsFormat
+from p2pftl.gossip_lda.record import Record
 from p2pftl.learning.lda.class_statistics import (
+    INVERSE_TEMPERATURES,
     choose_temperature,
-    get_class_counts,
     sum_log_losses,
 )
 from p2pftl.learning.lda.projection import Floats
-from p2pftl.learning.lda.ridge import LinearHead, Ridge
+from p2pftl.learning.lda.ridge import LinearHead, Penalty, Ridge
 from p2pftl.learning.lda.site_rows import (
     SiteRows,
     compute_held_out_logits,
@@ -31,6 +30,8 @@ from p2pftl.learning.lda.site_rows import (
 )
 from p2pftl.learning.privacy.ledger import RowMask
 
+Heads = Sequence[LinearHead | None]
+"""The head of each block of a record, or None for a block without a solution."""
 SHARED = "shared"
 OWN = "own"
 """Names of the head of all records and of the head of a site's own images, in results."""
@@ -46,24 +47,20 @@ class PeerStatistics:
     They cover all ridge problems, or only one of them.
 
     Attributes:
-        digest: a hash of the statistics, or empty bytes if none is known
         cap: factor on the statistics in the shared head, see `cap_weights`
         includes_site: whether the site's own training patients are part of the statistics
     """
 
-    statistics: Vector
-    digest: bytes = b""
+    record: Record
     cap: float = 1.0
     includes_site: bool = False
 
-    def select_block(self, record_format: StatisticsFormat, number: int) -> PeerStatistics:
+    def select_block(self, number: int) -> PeerStatistics:
         """Return the part of a peer's class statistics that belongs to one label.
 
         Tasks other than multilabel have only the block 0.
         """
-        digest = self.digest + number.to_bytes(4) if self.digest else b""
-        block = record_format.split_statistics_into_blocks(self.statistics)[number]
-        return replace(self, statistics=block, digest=digest)
+        return replace(self, record=self.record.blocks[number])
 
 
 @dataclass(frozen=True, eq=False)
@@ -95,7 +92,7 @@ class LocalData:
     train: SiteRows
     validation: SiteRows
     is_fitted: RowMask
-    statistics: Vector
+    record: Record
 
     def select_evaluation_rows(self) -> tuple[SiteRows, RowMask]:
         """Select the training samples on which a site compares its own and its peers' heads.
@@ -107,20 +104,46 @@ class LocalData:
         return self.train.select_rows(mask), self.is_fitted[mask]
 
 
-def fit_site_head(local: LocalData, shared: Ridge, peers: Mapping[str, PeerStatistics]) -> SiteHead:
-    """Fit a site's personalised linear head to its own and its peers' weighted statistics."""
-    weights, patients = _weigh_records(local, shared, peers)
+def fit_heads(record: Record, penalty: Penalty) -> Heads:
+    """Fit an uncalibrated linear head to each block of a record, by ridge regression."""
+    return [block.make_ridge(penalty).fit_head() for block in record.blocks]
+
+
+def measure_held_out_losses(
+    total: Record, penalty: Penalty, rows: SiteRows, is_fitted: RowMask, weight: float = 1.0
+) -> Floats:
+    """Compute the leave-one-patient-out log losses of one block's head on a site's rows.
+
+    Args:
+        is_fitted: whether each row is included in `total`, where it has the factor `weight`
+
+    Returns:
+        The weighted result of `sum_log_losses`. All values are 0 in regression.
+    """
+    ridge = total.make_ridge(penalty)
+    if rows.values is not None or not ridge.solve():
+        return np.zeros((rows.classes, 1 + len(INVERSE_TEMPERATURES)))
+    mask = rows.mask_evaluation_rows()
+    rows = rows.select_rows(mask)
+    logits = compute_held_out_logits(ridge, rows, is_fitted[mask], weight)
+    pooled = rows.pool_offset_corrected_logits(logits)
+    return weight * sum_log_losses(pooled, rows.labels[rows.case_rows])
+
+
+def fit_site_head(
+    local: LocalData, total: Record, peers: Mapping[str, PeerStatistics], penalty: Penalty
+) -> SiteHead:
+    """Fit a site's personalised head of one block to its own and its peers' weighted statistics."""
+    weights, patients = _weigh_records(local, total.make_ridge(penalty), peers)
     # The site counts once, also if a peer's statistics already include it.
     own_factor = 1 - sum(weights[name] for name, peer in peers.items() if peer.includes_site)
-    total = weighted_sum(
-        [local.statistics, *(peer.statistics for peer in peers.values())],
+    weighted = Record.add(
+        [local.record, *(peer.record for peer in peers.values())],
         [own_factor, *(weights[name] * peer.cap for name, peer in peers.items())],
     )
-    ridge = Ridge(total, shared.classes, shared.penalty)
-    counts = [get_class_counts(one.statistics, one.classes) for one in (ridge, shared)]
-    is_shared = all(weight == 1 for weight in weights.values()) and np.array_equal(
-        counts[0], counts[1]
-    )
+    ridge = weighted.make_ridge(penalty)
+    has_same_images = np.array_equal(weighted.counts, total.counts)
+    is_shared = has_same_images and all(weight == 1 for weight in weights.values())
     if is_shared or (head := ridge.fit_head()) is None:
         return SiteHead(None, weights, patients)
     rows, is_fitted = local.select_evaluation_rows()
@@ -147,19 +170,18 @@ def _weigh_records(
     # One small record estimates the variances poorly, so all solves use those of the federation.
     pooled = shared.solve()
     variances = pooled.variances if pooled else None
-    own = Ridge(local.statistics, shared.classes, shared.penalty, variances)
+    own = local.record.make_ridge(shared.penalty, variances)
     if not (peers and has_enough_data_to_weight_peers(rows) and own.solve()):
         return dict.fromkeys(peers, 1.0), 0
     own_scores = compute_held_out_scores(own, rows, is_fitted)
     # Records count only images, so assume that peers have as many per patient as this site.
-    images = get_class_counts(local.statistics, own.classes).clip(1)
+    images = local.record.counts.clip(1)
     patients_per_image = local.train.count_patients() / images
     scored = []
     for peer in peers.values():
-        solution = replace(own, statistics=peer.statistics, digest=peer.digest).solve()
+        solution = peer.record.make_ridge(shared.penalty, variances).solve()
         scores = solution.compute_scores(rows.embeddings) if solution else rows.apply_head(None)
-        counts = get_class_counts(peer.statistics, own.classes)
-        scored.append(PeerScores(scores, counts * patients_per_image))
+        scored.append(PeerScores(scores, peer.record.counts * patients_per_image))
     weights = compute_peer_weights(rows, own_scores, scored).tolist()
     return dict(zip(peers, weights, strict=True)), len(np.unique(rows.patients))
 

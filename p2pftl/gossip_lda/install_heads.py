@@ -5,15 +5,16 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Mapping, Sequence
 from statistics import fmean, geometric_mean
-from typing import Literal, NamedTuple
+from typing import Literal, NamedTuple, cast
 
 import numpy as np
 
 from p2pftl.core import events
-from p2pftl.core.params import Vector
-from p2pftl.gossip_lda.heads import PeerStatistics, SiteHead, calibrate_locally
+from p2pftl.gossip_lda.estimator import Estimator
+from p2pftl.gossip_lda.heads import Heads, PeerStatistics, SiteHead, calibrate_locally
+from p2pftl.gossip_lda.key_slices.choice import PoolingChoice
 from p2pftl.gossip_lda.learner import LdaLearner
-from p2pftl.learning.lda.ridge import LinearHead
+from p2pftl.gossip_lda.record import Record
 from p2pftl.twin.twin import Twin
 
 HeadRule = Literal["best", "shared"]
@@ -22,13 +23,14 @@ HeadRule = Literal["best", "shared"]
 class SharedHead(NamedTuple):
     """The linear heads fitted to all twins' statistics, with their calibration temperatures.
 
-    It also holds a hash of their inputs, and the learner that fitted them.
+    It also holds their inputs, a hash of these, and the estimator that fitted them.
     """
 
-    heads: Sequence[LinearHead | None]
+    heads: Heads
     temperatures: Sequence[float]
+    total: Record | None
     digest: str
-    learner: LdaLearner
+    estimator: Estimator
 
     @property
     def mean_temperature(self) -> float:
@@ -37,7 +39,7 @@ class SharedHead(NamedTuple):
 
 
 def install_shared_head(
-    twin: Twin, learner: LdaLearner, total: Vector | None, temperatures: Sequence[float] = ()
+    twin: Twin, estimator: Estimator, total: Record | None, temperatures: Sequence[float] = ()
 ) -> SharedHead:
     """Fit a linear head to the federation's summed statistics, and put it in a twin's model.
 
@@ -47,21 +49,21 @@ def install_shared_head(
         temperatures: the federation's temperature for each block. Without them, the twin
             calibrates on its validation patients.
     """
-    number = twin.get_round().number
-    data = twin.get_data()
-    vector = twin.vector
+    learner = cast(LdaLearner, twin.task)
     digest = hashlib.sha256(np.array(temperatures).tobytes())
     if total is None:
-        heads = learner.fit_local_heads(vector, number, data)
+        heads = estimator.fit_local_heads()
+        vector = learner.keep_shared_heads(twin.vector, estimator, shared=())
     else:
-        digest.update(total.data)
-        vector = learner.replace_statistics(vector, total)
-        heads = learner.fit_shared_heads(vector, number, data)
+        digest.update(total.values.data)
+        heads = estimator.fit_shared_heads(total)
+        public = estimator.fit_public_head(total)
+        vector = learner.keep_shared_heads(twin.vector, estimator, heads, public)
     if not temperatures:
-        validation = learner.read_rows(vector, "validation", number, data)
+        validation = estimator.statistics.pool_bags(estimator.statistics.site.validation)
         temperatures = [*map(calibrate_locally, heads, validation)]
-    twin.set_vector(learner.write_heads_to_vector(vector, heads, temperatures))
-    return SharedHead(heads, temperatures, digest.hexdigest()[:16], learner)
+    twin.set_vector(learner.write_heads(vector, heads, temperatures))
+    return SharedHead(heads, temperatures, total, digest.hexdigest()[:16], estimator)
 
 
 def install_site_head(
@@ -75,18 +77,18 @@ def install_site_head(
 
     This happens at the end of a training cycle.
     """
-    learner = shared.learner
+    learner = cast(LdaLearner, twin.task)
     number = twin.get_round().number
-    if rule == "shared" or twin.settings.partners.chooses_none:
+    if shared.total is None or rule == "shared" or twin.settings.partners.chooses_none:
         return
     # A noisy shared head is weak alone, so a private twin does not wait for the cycle to end.
-    if not twin.settings.ends_cycle(number) and learner.epsilon is None:
+    if not twin.settings.ends_cycle(number) and shared.estimator.epsilon is None:
         return
     peers = list_peers()
-    blocks = learner.fit_site_heads(twin.vector, number, twin.get_data(), peers)
+    blocks = shared.estimator.fit_site_heads(shared.total, peers)
     heads = [block.head or shared.heads[k] for k, block in enumerate(blocks)]
     temperatures = [block.temperature or shared.temperatures[k] for k, block in enumerate(blocks)]
-    twin.set_vector(learner.write_heads_to_vector(twin.vector, heads, temperatures))
+    twin.set_vector(learner.write_heads(twin.vector, heads, temperatures))
     twin.emit(
         events.PeersWeighted(
             t=now,
@@ -97,6 +99,29 @@ def install_site_head(
             is_personalised=any(block.head for block in blocks),
         )
     )
+
+
+def report_pooling_choices(twin: Twin, now: float, choices: Sequence[PoolingChoice]) -> None:
+    """Log whether a twin averages all slices of a study or uses only the suspicious ones.
+
+    One event is emitted for each block of its statistics.
+    """
+    learner = cast(LdaLearner, twin.task)
+    data = twin.get_data()
+    names = (learner.base.cohort("train", data) or learner.base.cohort("test", data)).target_names
+    if len(choices) > 1 and not names:  # the twin has no studies left
+        return
+    for k, choice in enumerate(choices):
+        twin.emit(
+            events.PoolingChosen(
+                t=now,
+                twin=twin.name,
+                round=twin.get_round().number,
+                uses_key_slices=choice.uses_key_slices,
+                losses=tuple(round(loss, 3) for loss in choice.losses),
+                label=names[k] if len(choices) > 1 else "",
+            )
+        )
 
 
 def _average_weight(blocks: Sequence[SiteHead], peer: str) -> float:

@@ -1,74 +1,63 @@
-"""Fit the head in closed form, by ridge regression on sums over images.
-
-A head trained by SGD favours the classes that are frequent at its site, and averaging such heads
-does not give the head of the pooled data. A ridge needs only sums over images. Twins can add their
-sums and obtain the head that they would get by pooling the images. For classes, that head is a
-penalised linear discriminant analysis (LDA), which gives the policy its name.
-
-Terms:
-
-- An *embedding* is the feature vector of an image at the input of the head.
-- The *class statistics* are the image count and the sum of embeddings of each class, and the sum of
-  the embeddings' outer products. They are appended to the model's parameter vector.
-- The *shared head* is fitted to all twins' statistics, and the *local head* to one twin's images.
-  The *site head* is fitted to a twin's images and the weighted statistics of its peers.
-- A *bag* is a group of slices with a single label, such as a study. It enters the statistics as
-  its mean embedding. Its highest-scoring *key slices* are a second candidate (`lda_studies`).
-- A *release* is the statistics of a batch of patients, sent under differential privacy or secure
-  aggregation.
-
-Invariants:
-
-- The sum equals the pooled statistics only if all twins use the same frozen feature extractor.
-- Averaging methods hold the mean of the statistics. The penalty is divided by the number of twins,
-  which gives the same head as the sum.
-- All classes have the same prior probability, whatever their image counts.
-- With differential privacy, the shared part of the vector never contains exact statistics.
-
-`p2pftl.learning.lda.ridge` does the algebra, and `p2pftl.gossip_lda.exchange` distributes
-the statistics.
-
-References:
-
-- LDA: Fisher 1936, https://doi.org/10.1111/j.1469-1809.1936.tb02137.x
-- Fed3R: Fani et al. 2024, https://arxiv.org/abs/2406.01116
-- FedCGS: Guan, Zhou and Gu 2025, https://arxiv.org/abs/2503.06962
-"""
+"""The scenario keys, requirements and cost of `knowledge: lda` and `exchange: records`."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+import math
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, cast
 
-from p2pftl.core.params import ParameterLayout
+from annotated_types import Ge, Interval
+
+from p2pftl.core.params import ParameterLayout, TensorKind, Vector
 from p2pftl.core.plugins.requirements import Conflict, Requires
-from p2pftl.gossip_lda.key_slices.estimator import StudyLdaLearner
-from p2pftl.gossip_lda.learner import LdaLearner
-from p2pftl.gossip_lda.private.estimator import PrivateLdaLearner
+from p2pftl.gossip_lda.averaged import MEAN_RECORD, AveragedLdaLearner
+from p2pftl.gossip_lda.checks import SuspectRule
+from p2pftl.gossip_lda.estimator import Estimator
+from p2pftl.gossip_lda.exchange import RecordExchange
+from p2pftl.gossip_lda.install_heads import HeadRule
+from p2pftl.gossip_lda.learner import POOLING, PUBLIC_HEAD, SHARED_HEAD, LdaLearner, get_tensor
+from p2pftl.gossip_lda.private.estimator import PrivateEstimator
+from p2pftl.gossip_lda.private.evaluation import StatisticsAndScoresInput
+from p2pftl.gossip_lda.private.exchange import PrivateRecordExchange
 from p2pftl.gossip_lda.private.statistics import get_noisy_statistics_shapes
-from p2pftl.gossip_lda.record_format import TargetKind
-from p2pftl.gossip_lda.settings import LdaSettings
+from p2pftl.gossip_lda.record import RecordFormat, TargetKind
+from p2pftl.gossip_lda.replication import KINDS
+from p2pftl.gossip_lda.secure_sum import ClassStatisticsInput
+from p2pftl.gossip_lda.statistics import SharingLimits, SiteStatistics
 from p2pftl.learning.config import ModelSpec
-from p2pftl.learning.distillation.extension import strip_extra_layout
+from p2pftl.learning.distillation.extension import ParameterExtension, strip_extra_layout
 from p2pftl.learning.distillation.interfaces import require_task
-from p2pftl.learning.lda.class_statistics import (
-    get_last_weight_shape,
-)
+from p2pftl.learning.lda.class_statistics import get_last_weight_shape
 from p2pftl.learning.lda.projection import count_projected_dims
-from p2pftl.learning.privacy.settings import make_privacy_leak_conflict
+from p2pftl.learning.lda.ridge import Penalty
+from p2pftl.learning.privacy.settings import Privacy, make_privacy_leak_conflict
 from p2pftl.learning.tasks.interfaces import TwinSetup
 from p2pftl.learning.tasks.multilabel.policy import Multilabel
 from p2pftl.learning.tasks.regression.policy import Regression
-from p2pftl.learning.transfer import Phase, TrainingPlan
+from p2pftl.learning.transfer import Head, Phase, TrainingPlan
+from p2pftl.policies.aggregators import WeightedMean
 from p2pftl.policies.codecs import Dense
+from p2pftl.policies.exchanges.tree_parts import rank_root_candidates
+from p2pftl.policies.partners import AllNeighbours, NoPartners
+from p2pftl.twin.exchange_policy import ExchangeCost, ExchangePolicy
+from p2pftl.twin.interfaces import Codec, RawCodec
+from p2pftl.twin.secure_aggregation.tree import TreeSum
+from p2pftl.twin.twin import Twin
+from p2pftl.twin.twin_parts import Exchange
 
 if TYPE_CHECKING:
+    import networkx as nx
+
     from p2pftl.learning.tasks.classification.task import ClassificationLearner
+
+MANY_TWINS = 100
+STUDY_PENALTY_FACTOR = 0.3  # a mean over slices is less noisy than one image
 
 
 @dataclass(frozen=True)
-class LdaHead(LdaSettings):
+class LdaHead(ParameterExtension):
     """Closed-form head: solve a ridge regression on all twins' embedding statistics.
 
     Each twin sends its image count and sum of embeddings per class, and the sum of the embeddings'
@@ -76,7 +65,31 @@ class LdaHead(LdaSettings):
     frequent classes. `method: gossip_lda` gives every twin the exact sum. A server or the tree of
     `gossip_exact` can add the statistics too. The head needs `transfer: head`, and works for
     classes, several labels and regression.
+
+    Attributes:
+        shrink: a fixed shrinkage of the covariance matrix, where 1 leaves only its diagonal. null
+            uses the ridge penalty, which corresponds to features / (features + images) and hardly
+            penalises covariates.
+        min_patients: minimum number of patients in a twin's statistics, and in the difference
+            between two versions of them. Above 1, a class with only one or two patients is also
+            withheld. Cannot be combined with `privacy`.
+        min_images_per_class: minimum number of images that a twin needs of a class to include that
+            class in its statistics. Images that share a label count as one.
+        privacy: differential privacy settings, or None for exact statistics. Not a scenario key.
+        kind: the kind of targets of the task. Not a scenario key.
+        sends_records: whether the exchange carries the statistics. Otherwise they are averaged like
+            parameters. Not a scenario key.
+        compares_pooling: whether key slices may compete with the mean over a study. Not a scenario
+            key.
     """
+
+    shrink: Annotated[float, Interval(gt=0, le=1)] | None = None
+    min_patients: Annotated[int, Ge(1)] = 1
+    min_images_per_class: Annotated[int, Ge(1)] = 1
+    privacy: Privacy | None = field(default=None, metadata={"key": False})
+    kind: TargetKind = field(default="classes", metadata={"key": False})
+    sends_records: bool = field(default=False, metadata={"key": False})
+    compares_pooling: bool = field(default=False, metadata={"key": False})
 
     prefix = "lda."
     uses_embeddings = has_closed_form_head = True
@@ -162,34 +175,33 @@ class LdaHead(LdaSettings):
             compares_pooling=scenario.sends_statistics_once and is_plain and has_key_slices,
             privacy=scenario.privacy if scenario.sends_statistics_once else None,
             kind=kind,
-            covariates=scenario.model.covariate_width,
-            stores_head=scenario.sends_statistics_once,
+            sends_records=scenario.sends_statistics_once,
         )
 
-    def with_study_labels(self) -> LdaHead:
-        return replace(self, has_studies=True)
+    def get_record_format(self, layout: ParameterLayout) -> RecordFormat:
+        """Return the format of the records for a model's last layer."""
+        outputs, width = get_last_weight_shape(strip_extra_layout(layout))
+        if not self.privacy:
+            return RecordFormat(self.kind, outputs, width)
+        shapes = get_noisy_statistics_shapes(outputs, count_projected_dims(width))
+        return RecordFormat(self.kind, outputs, width, sum(map(math.prod, shapes)))
 
-    def with_senders(self, count: int) -> LdaHead:
-        return replace(self, averaged_twins=1 if self.stores_head else count)
+    def count_sent_values(self, shared: int, layout: ParameterLayout) -> int:
+        return self.get_record_format(layout).size
 
     def extra_layout(self, spec: ModelSpec, layout: ParameterLayout) -> ParameterLayout:
-        record_format = self.get_statistics_format(layout)
-        width = get_last_weight_shape(layout)[1]
-        shapes = record_format.get_block_shapes(width)
-        if self.privacy:
-            shapes = get_noisy_statistics_shapes(record_format.classes, count_projected_dims(width))
-        parts = ("sum", "product", "count", "noise")[: len(shapes)]
-        blocks = record_format.blocks
-        prefixes = [f"{self.prefix}{k}." for k in range(blocks)] if blocks > 1 else [self.prefix]
-        names = tuple(prefix + part for prefix in prefixes for part in parts)
-        shapes *= blocks
-        if self.compares_pooling:
-            names += (f"{self.prefix}uses_key_slices",)
-            shapes += ((blocks,),)
-        groups = (layout.depth - 1,) * len(names)
-        return ParameterLayout(
-            names, shapes, tuple("sum" for _ in names), groups, layout.channels_last
-        )
+        record_format = self.get_record_format(layout)
+        head = record_format.outputs, record_format.width + 1  # the last column is the bias
+        shapes = {SHARED_HEAD: head, PUBLIC_HEAD: head, POOLING: (record_format.blocks,)}
+        kinds: tuple[TensorKind, ...] = ("weight",) * len(shapes)
+        if not self.sends_records:
+            shapes[MEAN_RECORD] = (record_format.size,)
+            kinds += ("sum",)
+        groups = (layout.depth - 1,) * len(shapes)
+        return ParameterLayout(tuple(shapes), tuple(shapes.values()), kinds, groups)
+
+    def read_pooling_choices(self, vector: Vector, layout: ParameterLayout) -> tuple[bool, ...]:
+        return tuple(map(bool, get_tensor(vector, layout, POOLING)))
 
     def without_exchange(self) -> LdaHead:
         """Return the policy for a baseline in which twins exchange nothing.
@@ -202,26 +214,141 @@ class LdaHead(LdaSettings):
     def extend_plan(self, plan: TrainingPlan, layout: ParameterLayout, round: int) -> TrainingPlan:
         model = strip_extra_layout(layout)
         head = model.names_in_groups(model.depth - 1)
-        if set(plan.phase.trained) <= set(head):  # the features are frozen
-            return TrainingPlan(Phase(head, epochs=0), layout.extra_names)
-        return replace(plan, shared=(*plan.shared, *layout.extra_names))
+        return TrainingPlan(Phase(head, epochs=0), () if self.sends_records else (MEAN_RECORD,))
 
     def extend_task(
         self, task: ClassificationLearner, layout: ParameterLayout, setup: TwinSetup
     ) -> LdaLearner:
+        model = task, self, layout, self.get_record_format(layout)
+        limits = SharingLimits(self.min_patients, self.min_images_per_class, setup.ledger)
+        make_estimator = partial(self._make_estimator, setup)
+        if self.sends_records:
+            return LdaLearner(*model, limits, make_estimator)
+        return AveragedLdaLearner(*model, limits, make_estimator, setup.senders, setup.exact_rounds)
+
+    def _make_estimator(self, setup: TwinSetup, statistics: SiteStatistics) -> Estimator:
+        spec = setup.data.model
+        # A twin at a PACS is built before its first studies arrive.
+        has_studies = setup.has_study_labels or bool(statistics.site.images.bags)
+        factor = STUDY_PENALTY_FACTOR if has_studies else 1.0
+        penalty = Penalty(self.shrink, covariates=spec.covariate_width, factor=factor)
         if self.privacy:
-            return PrivateLdaLearner(task, self, layout, projection=setup.projection)
-        spec = setup.data.model  # a volume's embedding holds maxima over its slices
+            return PrivateEstimator(
+                setup.name,
+                statistics,
+                penalty,
+                privacy=self.privacy,
+                planned_projection=setup.projection,
+                seed=setup.seed,
+            )
+        # A volume's embedding holds maxima over its slices.
         is_normalised = spec.embedding != "last" and not (spec.volume_slices or spec.covariates)
-        learner = StudyLdaLearner if self.compares_pooling else LdaLearner
-        return learner(
-            task,
-            self,
-            layout,
-            is_normalised=is_normalised,
-            exact_rounds=setup.exact_rounds,
-            ledger=setup.ledger,
+        return Estimator(setup.name, statistics, penalty, is_normalised, has_studies)
+
+
+@dataclass(frozen=True)
+class Records(ExchangePolicy):
+    """Send all class statistics to every twin, so each can fit the head of the pooled data.
+
+    Attributes:
+        suspects: how to treat a suspect site, meaning one whose removal makes the other sites
+            predict each other's data much better. `name` only reports it. `drop` excludes it, and
+            also caps the weight of every site at twice the median number of images. An honest site
+            with an unusual scanner can be a suspect.
+        head: which head each twin uses after training. With `best`, each twin weighs every peer's
+            statistics by how well they predict its own patients. With `shared`, all statistics
+            count fully.
+    """
+
+    suspects: SuspectRule = "name"
+    head: HeadRule = "best"
+
+    filters_updates: ClassVar[bool] = False
+    has_secure_sum: ClassVar[bool] = True
+    releases_once: ClassVar[bool] = True
+    under_attack: ClassVar[str] = (
+        "impossible records are excluded; suspects are left out only with exchange.suspects: drop"
+    )
+    disclosure: ClassVar[str] = (
+        "these statistics, and number and log loss of the held-out images of each class, to all"
+        " members, not only in a sum"
+    )
+    requires: ClassVar[tuple[Requires, ...]] = (
+        Requires(
+            "knowledge",
+            lambda knowledge: isinstance(knowledge, LdaHead),
+            "the records exchange carries the class statistics of an LDA head",
+            "use knowledge: lda",
+        ),
+        Requires(
+            "transfer",
+            lambda transfer: isinstance(transfer, Head),
+            "class statistics of different twins can be added only if the features are frozen",
+            "use transfer: head, or method: gossip_exact to train the network",
+        ),
+        Requires(
+            "pace",
+            lambda pace: pace.lockstep,
+            "twins must wait for each other's class statistics, but this pace never waits",
+            "use pace: synchronous, which still forwards statistics immediately",
+        ),
+        Requires(
+            "partners",
+            lambda partners: isinstance(partners, AllNeighbours | NoPartners),
+            "class statistics reach each twin only once, so fewer partners would only delay them",
+            "use partners: all",
+        ),
+        Requires(
+            "fine_tune", 0, "the LDA head is computed in closed form and cannot be fine-tuned"
+        ),
+        Requires("cloud", None, "the records exchange runs between twins and does not use a cloud"),
+        Requires(
+            "aggregator",
+            WeightedMean(),
+            "the records exchange validates and adds class statistics without an aggregator",
+            "leave it out; see exchange.suspects",
+        ),
+    )
+
+    def list_codecs(self, codec: Codec) -> Mapping[str, Codec]:
+        return dict.fromkeys(("update", *KINDS), RawCodec())
+
+    def find_conflicts(self, scenario: Any) -> Iterator[Conflict]:
+        if self.suspects == "drop" and (scenario.privacy or scenario.secure_aggregation):
+            problem = "suspect sites cannot be detected with privacy or secure aggregation"
+            yield Conflict("exchange.suspects", problem)
+
+    def build(self, twin: Twin, round_trip: Callable[[str], float]) -> Exchange[Any]:
+        privacy = cast(LdaHead, twin.settings.knowledge).privacy
+        if twin.settings.secure_aggregation:
+            evaluates = privacy and privacy.evaluate
+            build_summand = StatisticsAndScoresInput if evaluates else ClassStatisticsInput
+            summand = build_summand(twin, self.head)
+            return TreeSum(twin, summand, rank_root_candidates(twin.topology.graph()))
+        build_exchange = PrivateRecordExchange if privacy else RecordExchange
+        return build_exchange(twin, round_trip, self.suspects, self.head)
+
+    def predict_cost(self, graph: nx.Graph[str], rounds: int, payload_bytes: int) -> ExchangeCost:
+        import networkx as nx
+
+        twins = len(graph)
+        edges = 2 * graph.to_undirected().number_of_edges()
+        parts = [graph.subgraph(part) for part in nx.connected_components(graph.to_undirected())]
+        records = sum(len(part) * (len(part) - 1) for part in parts)
+        hops = max(nx.approximation.diameter(part.to_undirected(), seed=0) for part in parts)
+        description = (
+            f"each twin gets every other twin's record once, and keeps up to"
+            f" {twins * payload_bytes / 1e6:,.1f} MB; a record can reveal a small site's embeddings"
         )
+        advice = (
+            f"with more than {MANY_TWINS} twins, add the statistics along a tree (one record on"
+            " each edge, but no checks of single sites and no calibration): use method:"
+            " gossip_exact with transfer: head and knowledge: lda"
+        )
+        waves = 1 + min(rounds, 2)  # the statistics, the first calibration and the last
+        small = (waves - 1) * records + 2 * edges * (rounds + waves * hops)
+        notes = (advice,) if twins > MANY_TWINS else ()
+        return ExchangeCost(records, small, hops, description, notes)
 
 
 def _get_target_kind(task: Any) -> TargetKind | None:

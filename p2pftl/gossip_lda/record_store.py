@@ -36,22 +36,33 @@ from p2pftl.twin.security.keys import SIGNATURE_BYTES, ParticipantKeys
 
 Key = tuple[str, int]
 """Origin and part of a record."""
-Stamp = tuple[int, bytes]
-"""Version of a record, and the start of its hash."""
+
+
+@dataclass(frozen=True, slots=True)
+class Stamp:
+    """The version of a record, and the first 16 bytes of its hash."""
+
+    version: int
+    digest: bytes = bytes(16)
+
+    def is_news_after(self, known: Stamp) -> bool:
+        """Return whether this stamp is newer than `known`, or conflicts with it."""
+        return self.version >= max(known.version, 1) and self != known
+
 
 _SIGNED = struct.Struct(">IIQ32s")
 _STAMP = struct.Struct(">Q16s")
 HEAD_BYTES = _SIGNED.size + SIGNATURE_BYTES
-NO_STAMP: Stamp = 0, bytes(16)
-_CONFLICT_STAMP: Stamp = 1, bytes(16)  # any proof is as good as another
-_WANTED: Stamp = 1, bytes(16)  # in a request
+NO_STAMP = Stamp(0)
+_CONFLICT_STAMP = Stamp(1)  # any proof is as good as another
+_WANTED = Stamp(1)  # in a request
 _verified_records: WeakValueDictionary[bytes, Bytes] = WeakValueDictionary()
 """Records by header. Without sharing them, 100 twins would hold 47 GB of equal copies."""
 
 
 @dataclass(frozen=True)
-class StatisticsRecord:
-    """A signed, versioned array of statistics in its wire format.
+class SignedRecord:
+    """A signed, versioned array in its wire format.
 
     Attributes:
         signer: the origin's public key at the time of verification
@@ -87,23 +98,23 @@ class RecordStore:
         self._sizes = sizes
         self._context = b"p2pftl record" + context.encode()
         self.conflict = len(sizes)
-        self.records: dict[Key, StatisticsRecord] = {}
+        self.records: dict[Key, SignedRecord] = {}
 
     def sign_and_store(self, part: int, values: Vector, least_version: int) -> bool:
         """Sign and store a new record if the values changed, and return whether it was stored."""
         body = values.astype("<f4", copy=False).tobytes()
         name = self._keys.name
         digest = hashlib.sha256(body).digest()
-        (version, known) = self.get_version_stamp((name, part))
-        if version and digest.startswith(known):
+        held = self.get_version_stamp((name, part))
+        if held.version and digest.startswith(held.digest):
             return False
-        version = max(version + 1, least_version)
+        version = max(held.version + 1, least_version)
         signed = _SIGNED.pack(self._origins.index(name), part, version, digest)
         packed = signed + self._keys.sign(self._context + signed) + body
         return self.add(self.parse_and_verify(np.frombuffer(packed, np.uint8)))
 
-    def parse_and_verify(self, packed: Bytes) -> StatisticsRecord:
-        """Parse and verify a statistics record, or evidence that a twin signed conflicting ones.
+    def parse_and_verify(self, packed: Bytes) -> SignedRecord:
+        """Parse and verify a record, or evidence that a twin signed conflicting ones.
 
         Raises:
             MessageError: E405 if the origin is not a member, E414 if the payload is malformed, E419
@@ -114,49 +125,45 @@ class RecordStore:
         signer = self._keys.ring.public[key[0]].signing
         if hashlib.sha256(body.data).digest() == digest:
             if body.nbytes not in (0, 4 * self._sizes[key[1]]):
-                raise MessageError(
-                    codes.INVALID_PAYLOAD, "the statistics record has the wrong size"
-                )
+                raise MessageError(codes.INVALID_PAYLOAD, "the record has the wrong size")
             shared = _verified_records.setdefault(packed[:HEAD_BYTES].tobytes(), packed)
-            return StatisticsRecord(key, (version, digest[:16]), shared, signer)
+            return SignedRecord(key, Stamp(version, digest[:16]), shared, signer)
         # The body does not match the hash, so it must be the second header of a conflict proof.
         *same, other_digest = self._read_head(body)
         if body.nbytes != HEAD_BYTES or same != [key, version] or other_digest == digest:
             raise MessageError(
                 codes.INVALID_PAYLOAD,
-                "the payload is neither a statistics record nor two conflicting signed headers "
+                "the payload is neither a record nor two conflicting signed headers "
                 "(evidence that a twin published two different records)",
             )
-        return StatisticsRecord((key[0], self.conflict), _CONFLICT_STAMP, packed, signer)
+        return SignedRecord((key[0], self.conflict), _CONFLICT_STAMP, packed, signer)
 
     def _read_head(self, packed: Bytes) -> tuple[Key, int, bytes]:
         head = packed[:HEAD_BYTES].tobytes()
         if len(head) < HEAD_BYTES:
-            raise MessageError(codes.INVALID_PAYLOAD, "the statistics record is truncated")
+            raise MessageError(codes.INVALID_PAYLOAD, "the record is truncated")
         index, part, version, digest = _SIGNED.unpack_from(head)
         if index >= len(self._origins) or part >= self.conflict or not 0 < version < 2**63:
-            raise MessageError(codes.INVALID_PAYLOAD, "the statistics record has an invalid header")
+            raise MessageError(codes.INVALID_PAYLOAD, "the record has an invalid header")
         origin = self._origins[index]
         signed = self._context + head[: _SIGNED.size]
         if not self._keys.has_public_keys(origin):  # not yet, or no longer, in live mode
             raise MessageError(
                 codes.UNKNOWN_SENDER,
-                "the statistics record comes from a twin that is not a member of the federation",
+                "the record comes from a twin that is not a member of the federation",
             )
         if not self._keys.is_signed_by(origin, signed, head[_SIGNED.size :]):
             # The sender may be honest: it may not know yet that the origin's name has a new owner.
-            raise MessageError(
-                codes.INVALID_SIGNATURE, "the statistics record has an invalid signature"
-            )
+            raise MessageError(codes.INVALID_SIGNATURE, "the record has an invalid signature")
         return (origin, part), version, digest
 
-    def add(self, record: StatisticsRecord) -> bool:
+    def add(self, record: SignedRecord) -> bool:
         """Keep a verified record if it is new, and return whether the store has changed."""
         if not self.is_new_or_conflicting(record.key, record.stamp):
             return False
         held = self.records.get(record.key)
         # Two different records have the same version: store the proof of the conflict instead.
-        if held and held.stamp[0] == record.stamp[0]:
+        if held and held.stamp.version == record.stamp.version:
             record = self.parse_and_verify(
                 np.concatenate([r.packed[:HEAD_BYTES] for r in (held, record)])
             )
@@ -167,14 +174,13 @@ class RecordStore:
         """Return whether a record is newer than the stored version, or conflicts with it."""
         if not self._keys.has_public_keys(key[0]) or (key[0], self.conflict) in self.records:
             return False
-        held = self.get_version_stamp(key)
-        return stamp[0] >= max(held[0], 1) and stamp != held
+        return stamp.is_news_after(self.get_version_stamp(key))
 
     def get_version_stamp(self, key: Key) -> Stamp:
         """Return the version and hash of a stored record, or `NO_STAMP` if there is none."""
         return self.records[key].stamp if key in self.records else NO_STAMP
 
-    def select_by_type(self, part: int) -> dict[str, StatisticsRecord]:
+    def select_by_type(self, part: int) -> dict[str, SignedRecord]:
         """Return the stored records of one type, such as calibration, sorted by twin name.
 
         For a twin that signed conflicting records, only the proof of the conflict is available.
@@ -185,6 +191,12 @@ class RecordStore:
             if (origin, part) in self.records
             and (part == self.conflict or (origin, self.conflict) not in self.records)
         }
+
+    def list_missing(self, part: int) -> list[str]:
+        """Return the current members from which the store has neither `part` nor a conflict."""
+        held = self.select_by_type(part).keys() | self.select_by_type(self.conflict).keys()
+        members = filter(self._keys.has_public_keys, self._origins)
+        return [name for name in members if name not in held]
 
     def drop_former_members(self) -> None:
         """Delete the records of twins that were removed or whose signing key has changed."""
@@ -202,7 +214,8 @@ class RecordStore:
             self.get_version_stamp(key) if marked is None else marked.get(key, NO_STAMP)
             for key in self._iterate_keys()
         )
-        return np.frombuffer(b"".join(_STAMP.pack(*stamp) for stamp in stamps), np.uint8)
+        packed = b"".join(_STAMP.pack(stamp.version, stamp.digest) for stamp in stamps)
+        return np.frombuffer(packed, np.uint8)
 
     def read_inventory(self, packed: Bytes) -> dict[Key, Stamp]:
         """Parse a peer's list of offered or requested records into their versions and hashes.
@@ -213,10 +226,10 @@ class RecordStore:
         if packed.nbytes != _STAMP.size * len(self._origins) * (self.conflict + 1):
             raise MessageError(
                 codes.INVALID_PAYLOAD,
-                "the peer's list of the statistics records it holds has the wrong size",
+                "the peer's list of the records it holds has the wrong size",
             )
         stamps = zip(self._iterate_keys(), _STAMP.iter_unpack(packed.data), strict=True)
-        return {key: stamp for key, stamp in stamps if stamp[0]}
+        return {key: Stamp(version, digest) for key, (version, digest) in stamps if version}
 
     def _iterate_keys(self) -> Iterator[Key]:
         return ((origin, part) for origin in self._origins for part in range(self.conflict + 1))

@@ -9,15 +9,14 @@ computed from the sum of all batches.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from functools import partial
-from typing import Any, ClassVar, cast
+from collections.abc import Collection, Iterable
+from typing import ClassVar, cast
 
 import numpy as np
-import numpy.typing as npt
 
 from p2pftl.core import events
-from p2pftl.core.params import Vector, count_elements, weighted_sum
+from p2pftl.core.params import Vector
+from p2pftl.gossip_lda.estimator import Estimator
 from p2pftl.gossip_lda.heads import ALL_PEERS, PeerStatistics
 from p2pftl.gossip_lda.install_heads import (
     HeadRule,
@@ -26,6 +25,7 @@ from p2pftl.gossip_lda.install_heads import (
     install_site_head,
 )
 from p2pftl.gossip_lda.learner import LdaLearner
+from p2pftl.gossip_lda.record import Record
 from p2pftl.learning.privacy.ledger import RowMask
 from p2pftl.twin.secure_aggregation.contributor import SecureSumInput, Total
 from p2pftl.twin.secure_aggregation.masking import (
@@ -50,23 +50,18 @@ class ClassStatisticsInput(SecureSumInput):
         self._problems: dict[Roster, str] = {}  # of each checked total, "" if it is possible
 
     def get_vector_length(self, round: int) -> int:
-        layout = self.learner.layout
-        shared = count_elements(layout.ranges(layout.extra_names))
-        return self.learner.policy.count_masked_values(shared, layout)
+        return self.learner.record_format.size
 
     def has_value(self) -> bool:
         return bool(find_releasable_images(self.twin).any())
 
     def compute_value(self, noise_share: float) -> Values:
         self._rows = find_releasable_images(self.twin)
-        values = self._compute_batch(noise_share)
+        values = compute_batch(self.twin, self._rows, noise_share)
         # Private statistics always fit the fixed-point range. Exact statistics that exceed it come
         # from a network that overflows, so they are replaced by zeros.
         twins = len(self.twin.settings.everyone)
         return values if fits_fixed_point(values, twins) else np.zeros_like(values)
-
-    def _compute_batch(self, noise_share: float) -> Values:
-        return compute_batch(self.twin, self._rows, noise_share)
 
     def record_in_ledger(self, now: float, state: bytes) -> bool:
         return record_release(self.twin, now, self._rows, state)
@@ -79,7 +74,9 @@ class ClassStatisticsInput(SecureSumInput):
         contributors = {name for total in totals for name in total.roster.names}
         totals = self._drop_impossible_totals(now, totals)
         members = {name for total in totals for name in total.roster.names}
-        shared = self._install_shared_head(now, totals)
+        batches = [self.learner.record_format.decode(total.values) for total in totals]
+        summed = Record.add(batches, [1.0] * len(batches)) if batches else None
+        shared = install_shared_head(twin, get_estimator(twin), summed)
         expected = sorted(twin.settings.awaited or twin.settings.everyone)
         known = filter(twin.keys.has_public_keys, expected)
         twin.emit(
@@ -90,23 +87,8 @@ class ClassStatisticsInput(SecureSumInput):
                 suspects=(), dropped=False, is_adapted=True,
             )
         )  # fmt: skip
-        if totals:
-            list_peers = partial(self._list_peers, shared, totals)
-            install_site_head(twin, now, self._head, shared, list_peers)
+        install_site_head_from_total(twin, now, self._head, shared, members)
         return {name: 1 / len(members) for name in sorted(members - {twin.name})}
-
-    def _install_shared_head(self, now: float, totals: Sequence[Total]) -> SharedHead:
-        return install_shared_head(
-            self.twin, self.learner, sum_batch_statistics(totals) if totals else None
-        )
-
-    def _list_peers(self, shared: SharedHead, totals: Sequence[Total]) -> dict[str, PeerStatistics]:
-        is_member = any(self.twin.name in total.roster.names for total in totals)
-        return get_other_twins_statistics(self.twin, shared.learner, is_member=is_member)
-
-    def _list_records(self, total: Total) -> Sequence[Vector]:
-        """Return the class statistics vectors contained in the result of a secure sum."""
-        return [total.values]
 
     def explain_invalid_sum(self, total: Total) -> str:
         """Return why honest twins cannot have produced a secure sum's result, or "" if they can."""
@@ -114,11 +96,8 @@ class ClassStatisticsInput(SecureSumInput):
         roster = total.roster
         if roster not in self._problems:
             shares = list_possible_noise_totals(roster, twin.settings.everyone, twin.keys.ring)
-            problems = (
-                self.learner.explain_invalid_sum(record, shares)
-                for record in self._list_records(total)
-            )
-            self._problems[roster] = next(filter(None, problems), "")
+            record = self.learner.record_format.decode(total.values)
+            self._problems[roster] = get_estimator(twin).explain_invalid_sum(record, shares)
         return self._problems[roster]
 
     def _drop_impossible_totals(self, now: float, totals: tuple[Total, ...]) -> tuple[Total, ...]:
@@ -135,9 +114,9 @@ class ClassStatisticsInput(SecureSumInput):
         return accepted
 
 
-def sum_batch_statistics(totals: Sequence[Total]) -> Vector:
-    """Add up the secure-sum results of one or more batches of patients."""
-    return weighted_sum([one.values for one in totals], [1.0] * len(totals))
+def get_estimator(twin: Twin) -> Estimator:
+    """Return the estimator of a twin's current images."""
+    return cast(LdaLearner, twin.task).get_estimator(twin.get_data())
 
 
 def report_validated_sums(
@@ -161,39 +140,32 @@ def find_releasable_images(twin: Twin) -> RowMask:
     cohort = learner.base.cohort("train", twin.get_data())
     if twin.get_round().sends_nothing or not len(cohort):
         return np.zeros(len(cohort), np.bool_)
-    return learner.select_images_to_release(cohort, twin.ledger.mask_unreleased_images(cohort))
+    unreleased = twin.ledger.mask_unreleased_images(cohort)
+    return get_estimator(twin).select_images_to_release(cohort, unreleased)
 
 
-def get_other_twins_statistics(
-    twin: Twin, learner: LdaLearner, *, is_member: bool
-) -> dict[str, PeerStatistics]:
-    """Return the summed statistics of the other twins, treated as a single peer.
+def install_site_head_from_total(
+    twin: Twin, now: float, rule: HeadRule, shared: SharedHead, members: Collection[str]
+) -> None:
+    """Install the site head, with the sum of all other twins' batches as the only peer.
 
     Args:
-        is_member: whether the twin's own releases are part of the sum that it holds
+        members: the twins whose releases are part of the shared head's total
     """
-    data = twin.get_data()
-    released = twin.ledger.mask_released_images(learner.base.cohort("train", data)) & is_member
-    number = twin.get_round().number
-    return {ALL_PEERS: learner.subtract_own_statistics(twin.vector, number, data, released)}
+
+    def list_peers() -> dict[str, PeerStatistics]:
+        assert shared.total is not None
+        images = shared.estimator.statistics.site.images
+        released = twin.ledger.mask_released_images(images) & (twin.name in members)
+        return {ALL_PEERS: shared.estimator.subtract_own_statistics(shared.total, released)}
+
+    install_site_head(twin, now, rule, shared, list_peers)
 
 
 def compute_batch(twin: Twin, rows: RowMask, noise_share: float) -> Values:
     """Compute the class statistics to release for the training images `rows`."""
-    learner = cast(LdaLearner, twin.task)
-    number = twin.get_round().number
-    values = learner.compute_batch(twin.vector, number, twin.get_data(), rows, noise_share)
-    return np.asarray(apply_attacks(twin, values), np.float64)
-
-
-def apply_attacks(twin: Twin, record: npt.NDArray[Any]) -> Vector:
-    """Return the statistics as forged by a simulated attacker, or unchanged for an honest twin."""
-    learner = cast(LdaLearner, twin.task)
-    if not learner.policy.compares_pooling:
-        return twin.attack_hooks.forge_outgoing_model(record)
-    # An attack expects all shared values, which end with the choices of pooling.
-    shared = np.pad(record, (0, learner.record_format.blocks))
-    return twin.attack_hooks.forge_outgoing_model(shared)[: len(record)]
+    values = get_estimator(twin).compute_batch(rows, twin.get_round().number, noise_share)
+    return np.asarray(twin.attack_hooks.forge_statistics(values), np.float64)
 
 
 def record_release(
@@ -210,7 +182,7 @@ def record_release(
     ):
         return False
     # Batches have no patient in common, so their epsilons do not add up.
-    if learner.epsilon is not None:
+    if (epsilon := get_estimator(twin).epsilon) is not None:
         number = twin.get_round().number
         twin.emit(
             events.PrivacySpent(
@@ -218,7 +190,7 @@ def record_release(
                 twin=twin.name,
                 round=number,
                 steps=1,
-                epsilon=learner.epsilon,
+                epsilon=epsilon,
                 exhausted=False,
             )
         )

@@ -135,13 +135,11 @@ def make_scenario_summary(plan: Plan) -> ScenarioSummary:
         deadline = scenario.cloud.build_settings().deadline
     secure = scenario.secure_aggregation
     values = max(count_elements(plan.layout.ranges(tensors)) for tensors in shared)
-    if secure and settings.knowledge:
-        values = settings.knowledge.count_masked_values(values, plan.layout)
     sends = scenario.algorithm.sends if scenario.algorithm else {}
     return ScenarioSummary(
         rounds=scenario.rounds,
         receivers={name: tuple(sorted(others)) for name, others in receivers.items()},
-        shared=values,
+        shared=settings.count_sent_values(values, plan.layout),
         deadline=float(deadline),
         start_with=scenario.live.start_with,
         task=get_policy_name(scenario.task),

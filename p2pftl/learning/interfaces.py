@@ -171,18 +171,6 @@ class PostprocessingTask(Protocol):
         ...
 
 
-@runtime_checkable
-class WrappingLearner(Protocol):
-    """A learner that wraps another and appends a knowledge policy's parameters to its vector."""
-
-    @property
-    def base(self) -> Task: ...
-
-    def split_vector(self, vector: Vector) -> tuple[Vector, Vector]:
-        """Split a vector into the wrapped learner's parameters and the policy's parameters."""
-        ...
-
-
 class TrainingDiverged(P2pftlError):
     """Local training ended with a loss or parameters that are not finite (E340)."""
 

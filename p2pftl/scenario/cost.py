@@ -80,12 +80,9 @@ def predict_cost(federation: Federation, layout: ParameterLayout) -> PredictedCo
 
 
 def count_sent_values(federation: Federation, layout: ParameterLayout, round: int) -> int:
-    """Count the values in a twin's message: the shared parameters, or its input to a secure sum."""
-    shared = count_shared_parameters(federation, layout, round)
-    settings = federation.settings
-    if settings.secure_aggregation and settings.knowledge:
-        return settings.knowledge.count_masked_values(shared, layout)
-    return shared
+    """Count the values in a twin's message: the shared parameters, or its statistics."""
+    shared = count_elements(layout.ranges(federation.transfer.plan(round, layout).shared))
+    return federation.settings.count_sent_values(shared, layout)
 
 
 def _predict_exchange_cost(
@@ -180,7 +177,7 @@ def measure_message_size(
         seq=settings.rounds,
         codec=type(codec).__name__,
         layout=layout.digest,
-        ranges=shared,
+        ranges=shared or ((0, layout.size),),
         samples=len(federation.shards[first].train) if first in federation.shards else 1,
         mass=1.0,
         degree=1,
@@ -225,11 +222,6 @@ def predict_training_time(
     settings = federation.settings
     seconds = samples * settings.seconds_per_sample * settings.relative_training_cost(teachers=0)
     return seconds / federation.scanners[name].speed
-
-
-def count_shared_parameters(federation: Federation, layout: ParameterLayout, round: int) -> int:
-    """Count the parameter values that a twin shares in a given round."""
-    return count_elements(layout.ranges(federation.transfer.plan(round, layout).shared))
 
 
 def _predict_sampled_training(

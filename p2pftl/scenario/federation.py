@@ -245,12 +245,6 @@ class Federation:
         cloud = self.scenario.cloud
         studies = scenario.arrivals.keep if scenario.arrivals else 1  # of each patient
         sampling = self._plan_sampling()
-        senders = sampling.count if sampling else len({*self.topology.names} - self.held_out_twins)
-        knowledge = scenario.knowledge
-        if knowledge and scenario.exchanges_models:
-            knowledge = knowledge.with_senders(senders)
-        if knowledge and self.catalogue.label_unit != "image":
-            knowledge = knowledge.with_study_labels()
         return ProtocolSettings(
             run=f"{scenario.name}-{derive_seed(scenario.seed, 'run', scenario.name, bits=32):08x}",
             seed=scenario.seed,
@@ -261,7 +255,7 @@ class Federation:
             mixing=scenario.mixing,
             pace=scenario.pace,
             partners=scenario.partners,
-            knowledge=knowledge,
+            knowledge=scenario.knowledge,
             update_filter=scenario.update_filter and not scenario.secure_aggregation,
             cloud=cloud.build_settings() if cloud else None,
             evaluate=scenario.evaluate.every,

@@ -50,7 +50,7 @@ References:
 - `def_kt`: Li, Li and Varshney 2021, "Decentralized Federated Learning via Mutual Knowledge
   Transfer"
 
-`gossip_lda` and `gossip_exact` are explained in `policies.exchanges`.
+`gossip_lda` is explained in `p2pftl.gossip_lda`, and `gossip_exact` in `policies.exchanges`.
 """
 
 from __future__ import annotations

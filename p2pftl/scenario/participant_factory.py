@@ -83,7 +83,7 @@ class ParticipantFactory:
         held_out_twins: twins that receive models, but neither train nor send
         target_scale: mean and standard deviation of the first target of all training images
         privacy: noise and steps of each twin, empty without DP-SGD
-        projection: see `TwinSetup`
+        projection: see `TwinSetup`, also for `has_study_labels`
         round_trip: maximum round-trip time of a small message, in seconds, or None to derive it
             from the simulated links
         open_ledger: opens a twin's privacy ledger at a live site. None uses an in-memory ledger.
@@ -107,6 +107,7 @@ class ParticipantFactory:
     target_scale: tuple[float, float] = (0.0, 1.0)
     privacy: Mapping[str, TwinPrivacy] = field(default_factory=dict)
     projection: Projection | None = None
+    has_study_labels: bool = False
     round_trip: float | None = None
     open_ledger: Callable[[str], ReleaseLedger] | None = None
     identities: Mapping[Sample, SampleIdentity] = field(default_factory=dict, repr=False)
@@ -305,6 +306,7 @@ class ParticipantFactory:
         """Build the learner that trains and evaluates a twin's model. This requires torch."""
         scenario = self.scenario
         is_exact = scenario.exchange is not None and scenario.exchange.is_exact_mean
+        senders = self.settings.twins - self.held_out_twins
         setup = TwinSetup(
             name=name,
             data=DataShape(self.class_names, self.source.size, scenario.model, scenario.transfer),
@@ -324,6 +326,8 @@ class ParticipantFactory:
             extra_metrics=scenario.extra_metrics,
             own_test_rows=self._find_own_test_rows(name) if "own_test" in cohorts else (),
             exact_rounds=self.settings.rounds - self.settings.fine_tune if is_exact else 0,
+            senders=len(senders) if scenario.exchanges_models else 1,
+            has_study_labels=self.has_study_labels,
             ledger=ledger or SimulatedLedger(),
             projection=self.projection,
         )

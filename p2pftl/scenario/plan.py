@@ -33,7 +33,7 @@ from p2pftl.learning.tasks.model_info import NetworkInfo, inspect_network
 from p2pftl.policies.attacks.script import describe_attacks
 from p2pftl.policies.partners import NoPartners
 from p2pftl.scanner.simulator.section import describe_devices, list_faults_without_image_effect
-from p2pftl.scenario.cost import SAMPLED_ROUNDS, count_shared_parameters, predict_cost
+from p2pftl.scenario.cost import SAMPLED_ROUNDS, count_sent_values, predict_cost
 from p2pftl.scenario.deadlines import DeadlinePlanner
 from p2pftl.scenario.federation import Federation, build_federation, drop_unused_settings
 from p2pftl.scenario.participant_factory import ParticipantFactory, describe_twin
@@ -149,6 +149,7 @@ class Plan(Federation):
             target_scale=self.target_scale,
             privacy=self.privacy,
             projection=self.projection,
+            has_study_labels=self.catalogue.label_unit != "image",
         )
 
     @property
@@ -225,7 +226,7 @@ class Plan(Federation):
         facts: PlannedModelInfo = {
             "backbone": scenario.network_description,
             "parameters": layout.size + layout.frozen,
-            "shared": count_shared_parameters(self, self.layout, 0),
+            "shared": count_sent_values(self, self.layout, 0),
             "digest": self.layout.digest,
             "precision": self.compute.precision,
             "device": self.compute_device,
@@ -235,7 +236,7 @@ class Plan(Federation):
         if settings := scenario.task.describe_settings():
             facts["settings"] = settings
         if extra_parameters := self.layout.size - layout.size:
-            facts["behind"] = extra_parameters
+            facts["behind"] = self.settings.count_sent_values(extra_parameters, self.layout)
         if scenario.trains_linear_probe:
             facts["is_linear_probe"] = True
         return facts

@@ -158,7 +158,9 @@ class ProtocolSettings:
 
     def message_constraints(self, me: str, layout: ParameterLayout) -> MessageConstraints:
         """Return the constraints that messages received by participant `me` must meet."""
-        masked = 0
-        if self.secure_aggregation and self.knowledge:
-            masked = self.knowledge.count_masked_values(layout.size, layout)
-        return MessageConstraints(self.run, me, self.peers, self.codecs, layout, masked)
+        values = self.count_sent_values(layout.size, layout)
+        return MessageConstraints(self.run, me, self.peers, self.codecs, layout, values)
+
+    def count_sent_values(self, shared: int, layout: ParameterLayout) -> int:
+        """Count the values in the largest message of a twin that shares `shared` parameters."""
+        return self.knowledge.count_sent_values(shared, layout) if self.knowledge else shared

@@ -542,6 +542,10 @@ class Twin:
     def _advance_device(self, t: float) -> None:
         self._outputs += self.device_link.advance(t) if self.device_link else []
 
+    def _get_header_ranges(self) -> Ranges:
+        """Return the ranges for a header, which must name some even if no parameter is shared."""
+        return self.shared_ranges or ((0, self.task.layout.size),)
+
     def _send(self, header: MessageHeader, payload: Bytes, patience: float = math.inf) -> int:
         """Send a message with the next sequence number, and return its unique message number."""
         self.seq += 1
@@ -628,7 +632,7 @@ class Twin:
         current = self.get_round()
         layout = self.task.layout.digest
         draft = make_round_header_template(
-            kind, t, current, self.settings, layout, self.shared_ranges, payload, mass
+            kind, t, current, self.settings, layout, self._get_header_ranges(), payload, mass
         )
         return replace(draft, sender=self.name, incarnation=self.incarnation)
 
@@ -646,10 +650,9 @@ class Twin:
         # Never a later round: the signature would prove that this twin has reached it.
         number = self.current_round.number if self.current_round else max(0, self.completed - 1)
         about = RoundState(number, 0, False, closes=t)
-        layout = self.task.layout
-        ranges = self.shared_ranges or ((0, layout.size),)
+        layout = self.task.layout.digest
         draft = make_round_header_template(
-            kind, t, about, self.settings, layout.digest, ranges, payload, 1.0
+            kind, t, about, self.settings, layout, self._get_header_ranges(), payload, 1.0
         )
         header = replace(draft, sender=self.name, incarnation=self.incarnation)
         return self.send_to(receiver, header, payload)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import ClassVar, Generic, Protocol, TypeVar
+from typing import Any, ClassVar, Generic, Protocol, TypeVar
+
+import numpy.typing as npt
 
 from p2pftl.core.events import Event
 from p2pftl.core.params import Vector
@@ -136,6 +138,10 @@ class AttackHooks:
     def forge_outgoing_model(self, vector: Vector) -> Vector:
         """Return the parameters to send in place of the true shared parameters `vector` [P]."""
         return vector
+
+    def forge_statistics(self, values: npt.NDArray[Any]) -> Vector:
+        """Return the values to send in place of the twin's true class statistics."""
+        return values
 
     def edit_header(self, header: MessageHeader) -> MessageHeader | None:
         """Return the header to put on an outgoing message, or None to drop the message."""

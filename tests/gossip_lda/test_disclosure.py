@@ -13,7 +13,7 @@ import pytest
 from p2pftl.core import events
 from p2pftl.data.bags import Bags, Pooling
 from p2pftl.data.cohort import Cohort
-from p2pftl.gossip_lda.exchange import Records
+from p2pftl.gossip_lda.policy import Records
 from p2pftl.learning.privacy.ledger import SimulatedLedger
 from p2pftl.topology.topologies import Ring
 from p2pftl.twin.security.secure_aggregation import SecureAggregation

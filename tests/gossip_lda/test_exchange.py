@@ -15,8 +15,10 @@ from p2pftl.core import codes, events
 from p2pftl.core.errors import MessageError
 from p2pftl.core.params import Vector
 from p2pftl.data.cohort import Cohort
-from p2pftl.gossip_lda.exchange import EQUIVOCATION, RecordExchange, Records
+from p2pftl.gossip_lda.exchange import EQUIVOCATION, RecordExchange
+from p2pftl.gossip_lda.policy import Records
 from p2pftl.gossip_lda.record_store import HEAD_BYTES, RecordStore
+from p2pftl.learning.interfaces import CurrentData
 from p2pftl.policies.pace import Synchronous
 from p2pftl.topology.incidents import Absences, Crash, Join, Outage, Partition
 from p2pftl.topology.links import Link
@@ -84,6 +86,12 @@ def test_gossip_lda_delivers_statistics_once_per_pair_of_twins(graph: str, tmp_p
     cost = Records().predict_cost(run.simulated_network.topology.union_graph(), 4, 1000)
     twins = len(run.names)
     assert count_records(simulate(run, tmp_path)) == cost.full_messages == twins * (twins - 1)
+
+
+def test_gossip_lda_twin_shares_no_parameters_and_keeps_no_statistics_in_its_vector() -> None:
+    task: Any = make_sites()("ct-01").task
+    assert task.workload(0, CurrentData()).shared == ()
+    assert task.layout.size < task.record_format.size
 
 
 def test_gossip_lda_cost_estimate_adds_advice_above_100_twins() -> None:
@@ -255,7 +263,7 @@ class Equivocating(Records):
             if receiver == "ct-02" and own and payload is own.packed:
                 sizes, digest = (len(own.values), 0), twin.task.layout.digest
                 other = RecordStore(twin.keys, twin.settings.everyone, sizes, digest)
-                other.sign_and_store(0, 2 * own.values, own.stamp[0])
+                other.sign_and_store(0, 2 * own.values, own.stamp.version)
                 payload = other.records["ct-01", 0].packed
             return send(t, receiver, kind, payload)
 

@@ -18,12 +18,10 @@ from p2pftl.core.errors import ScenarioError
 from p2pftl.core.params import Vector
 from p2pftl.data.bags import Bags, Pooling
 from p2pftl.data.cohort import Cohort
-from p2pftl.gossip_lda.key_slices.estimator import KeySliceLearner
-from p2pftl.gossip_lda.learner import LdaLearner
+from p2pftl.gossip_lda.estimator import Estimator
+from p2pftl.gossip_lda.key_slices.statistics import use_key_slices
 from p2pftl.gossip_lda.policy import LdaHead
-from p2pftl.gossip_lda.private.estimator import PrivateLdaLearner
-from p2pftl.learning.config import ModelSpec, TrainingConfig
-from p2pftl.learning.distillation.extension import extend_layout
+from p2pftl.learning.config import TrainingConfig
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.lda.class_statistics import get_class_counts, unpack_statistics
 from p2pftl.learning.lda.key_slices import measure_logit_offsets, select_key_slices
@@ -31,6 +29,7 @@ from p2pftl.learning.lda.projection import Projection
 from p2pftl.learning.privacy.settings import Privacy
 from p2pftl.learning.transfer import Head, Phase
 from tests.support.learning.classifiers import build_classifier, flatten_module
+from tests.support.policies.lda_sites import build_lda_learner
 
 SLICES, SIDE = 20, 4
 DATA = CurrentData()
@@ -53,29 +52,36 @@ def build_learner(cohort: Cohort, *layers: nn.Module) -> Any:
     body = nn.Sequential(nn.Flatten(), nn.Linear(SIDE**2, SIDE**2), *layers)
     module = nn.Sequential(body, nn.Linear(SIDE**2, 2))
     model = flatten_module(module, torch.zeros(2, 1, SIDE, SIDE), ("0", "1"))
-    fields = model, model.to_vector(), {"train": cohort}, TrainingConfig(), Head(), 1, 2
+    fields = (
+        model,
+        model.to_vector(),
+        {"train": cohort, "validation": cohort},
+        TrainingConfig(),
+        Head(),
+        1,
+        2,
+    )
     return build_classifier("ct-01", *fields)
 
 
-def build_task(cohort: Cohort, policy: LdaHead, **fields: Any) -> LdaLearner:
-    learner, kind = build_learner(cohort), PrivateLdaLearner if policy.privacy else LdaLearner
-    return kind(learner, policy, extend_layout(learner.layout, ModelSpec(), policy), **fields)
+def build_estimator(cohort: Cohort, policy: LdaHead, **setup: Any) -> Estimator:
+    return build_lda_learner(build_learner(cohort), policy, **setup).get_estimator(DATA)
 
 
-def build_candidates(cohort: Cohort, min_patients: int = 1, **fields: Any) -> list[LdaLearner]:
-    """Return a twin's learners of study means and of key slices."""
-    mean = build_task(cohort, LdaHead(min_patients=min_patients, has_studies=True), **fields)
-    return [mean, KeySliceLearner(mean.base, mean.policy, mean.layout, ledger=mean.ledger)]
+def build_candidates(cohort: Cohort, min_patients: int = 1, **setup: Any) -> list[Estimator]:
+    """Return a twin's estimators of study means and of key slices."""
+    mean = build_estimator(cohort, LdaHead(min_patients=min_patients), **setup)
+    return [mean, use_key_slices(mean, {})]
 
 
-def compute_record(task: LdaLearner) -> Vector:
-    return task.compute_own_statistics(task.initial_parameters(), 0, DATA)
+def compute_record(estimator: Estimator) -> Vector:
+    return estimator.statistics.record.values
 
 
 def test_key_slice_record_sums_lesion_slice_of_each_positive_study() -> None:
-    task = build_candidates(draw_studies(range(40), finding=150))[1]
-    (rows,) = task.read_images(task.initial_parameters(), "train", 0, DATA)
-    sums, _, counts = unpack_statistics(compute_record(task), 2)
+    estimator = build_candidates(draw_studies(range(40), finding=150))[1]
+    (rows,) = estimator.statistics.site.train
+    sums, _, counts = unpack_statistics(compute_record(estimator), 2)
     assert counts.tolist() == [20 * SLICES, 20]
     assert sums[1] == pytest.approx(rows.embeddings[SLICES + 3 :: 2 * SLICES].sum(0), abs=1e-4)
 
@@ -83,7 +89,8 @@ def test_key_slice_record_sums_lesion_slice_of_each_positive_study() -> None:
 def test_subtracting_the_two_records_does_not_isolate_a_study_of_unusual_length() -> None:
     cohort = draw_studies(range(20)).select(range(7, 20 * SLICES))
     means, slices = (
-        unpack_statistics(compute_record(task), 2)[0] for task in build_candidates(cohort, 10)
+        unpack_statistics(compute_record(estimator), 2)[0]
+        for estimator in build_candidates(cohort, 10)
     )
     assert means.all()
     assert slices[0] == pytest.approx(SLICES * means[0], abs=1e-3)
@@ -92,27 +99,29 @@ def test_subtracting_the_two_records_does_not_isolate_a_study_of_unusual_length(
 def test_only_study_with_several_slices_is_withheld_from_both_records() -> None:
     """The studies of one slice would cancel in the difference of the records."""
     rows = [*range(0, 21 * SLICES, SLICES), *range(21 * SLICES, 22 * SLICES)]
-    for task in build_candidates(draw_studies(range(22)).select(rows), 10):
-        assert get_class_counts(compute_record(task), 2)[1] == 10
+    for estimator in build_candidates(draw_studies(range(22)).select(rows), 10):
+        assert get_class_counts(compute_record(estimator), 2)[1] == 10
 
 
 def test_splitting_a_released_study_removes_a_whole_group_of_patients() -> None:
     cohort = draw_studies(range(40))
-    task = build_candidates(cohort, 10)[0]
-    assert get_class_counts(compute_record(task), 2).sum() == 40
+    estimator = build_candidates(cohort, 10)[0]
+    assert get_class_counts(compute_record(estimator), 2).sum() == 40
     assert cohort.bags is not None
     bags = replace(cohort.bags, keys=np.append([99] * 5, cohort.bags.keys[5:]))
-    later = build_candidates(replace(cohort, bags=bags), 10, ledger=task.ledger)[0]
+    later = build_candidates(
+        replace(cohort, bags=bags), 10, ledger=estimator.statistics.limits.ledger
+    )[0]
     assert get_class_counts(compute_record(later), 2).sum() == 30
 
 
 def test_new_patient_with_the_same_blank_slice_changes_no_released_mean() -> None:
     cohort = draw_studies(range(21))
     cohort.pixels[::SLICES] = 0
-    task = build_candidates(cohort.select(range(20 * SLICES)), 10)[0]
-    before = compute_record(task)
+    estimator = build_candidates(cohort.select(range(20 * SLICES)), 10)[0]
+    before = compute_record(estimator)
     assert before.any()
-    later = build_candidates(cohort, 10, ledger=task.ledger)[0]
+    later = build_candidates(cohort, 10, ledger=estimator.statistics.limits.ledger)[0]
     assert compute_record(later) == pytest.approx(before, abs=1e-5)
 
 
@@ -136,9 +145,9 @@ def test_key_slice_logit_offset_is_half_of_score_gain_on_negative_studies() -> N
 def test_key_slices_of_released_patients_stay_fixed_in_later_releases(
     min_patients: int, is_exposed: bool
 ) -> None:
-    task: Any = build_candidates(draw_studies(range(20)), min_patients)[1]
-    before = compute_record(task)
-    after = compute_record(replace(task, selectors={0: (np.eye(2, SIDE**2), np.zeros(2))}))
+    estimator: Any = build_candidates(draw_studies(range(20)), min_patients)[1]
+    before = compute_record(estimator)
+    after = compute_record(use_key_slices(estimator, {0: (np.eye(2, SIDE**2), np.zeros(2))}))
     assert get_class_counts(before, 2).tolist() == [10 * SLICES, 10]
     assert (before != after).any() == is_exposed
 
@@ -155,22 +164,25 @@ def test_records_and_losses_do_not_leak_added_series_of_one_patient(
     pixels = np.concatenate((first.pixels, whole.pixels[-SLICES:]))
     second = Cohort(pixels, owners % 2, "grey", patients=owners)
     second = replace(second, bags=replace(whole.bags, keys=owners))
-    tasks = build_candidates(first, min_patients)
-    later_tasks = build_candidates(second, min_patients, ledger=tasks[0].ledger)
-    for task, later in zip(tasks, later_tasks, strict=True):
-        total = compute_record(task)
-        vector = task.initial_parameters()
-        before, after = (one.measure_losses(vector, 0, DATA, total, 1.0) for one in (task, later))
+    estimators = build_candidates(first, min_patients)
+    later_estimators = build_candidates(
+        second, min_patients, ledger=estimators[0].statistics.limits.ledger
+    )
+    for estimator, later in zip(estimators, later_estimators, strict=True):
+        total = estimator.statistics.record
+        before, after = (one.measure_losses(total, 1.0) for one in (estimator, later))
         assert before.any()
         assert (before != after).any() == is_exposed
-        assert (compute_record(later) != total).any() == is_exposed
+        assert (compute_record(later) != total.values).any() == is_exposed
 
 
 def release_without_noise(cohort: Cohort, unit: Any = "patient") -> Any:
-    policy = LdaHead(privacy=Privacy(epsilon=3, unit=unit), has_studies=True)
-    task = build_task(cohort, policy, projection=Projection(np.zeros(SIDE**2), np.eye(SIDE**2)))
+    policy = LdaHead(privacy=Privacy(epsilon=3, unit=unit))
+    estimator = build_estimator(
+        cohort, policy, projection=Projection(np.zeros(SIDE**2), np.eye(SIDE**2))
+    )
     rows = np.ones(len(cohort), bool)
-    return task.compute_batch(task.initial_parameters(), 0, DATA, rows, noise_share=1e-12)
+    return estimator.compute_batch(rows, 0, noise_share=1e-12)
 
 
 @pytest.mark.parametrize("studies", [1, 6])

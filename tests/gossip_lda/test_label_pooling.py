@@ -10,10 +10,17 @@ from typing import Any
 import numpy as np
 import pytest
 
-from p2pftl.gossip_lda.exchange import Records
+from p2pftl.gossip_lda.key_slices.choice import choose_local_pooling
+from p2pftl.gossip_lda.key_slices.statistics import use_key_slices
+from p2pftl.gossip_lda.policy import Records
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.lda.class_statistics import unpack_statistics
-from tests.support.policies.lda_sites import STUDY_POLICY, WIDTH, get_head
+from tests.support.policies.lda_sites import (
+    STUDY_POLICY,
+    WIDTH,
+    get_head,
+    get_pooling_choices,
+)
 from tests.support.policies.study_sites import (
     Study,
     fit_reference_key_slices,
@@ -63,7 +70,7 @@ def test_slice_pooling_choice_per_label_nearly_matches_best_pooling(
     policy = replace(STUDY_POLICY, kind="labels", min_patients=min_patients)
     run = make_study_sites(splits[0], policy=policy, exchange=Records())
     vectors = simulate(run, tmp_path).vectors.values()
-    (choices,) = {policy.read_pooling_choices(vector, 2) for vector in vectors}
+    (choices,) = {get_pooling_choices(vector, 2) for vector in vectors}
     for k, choice in enumerate(choices):
         train, test = ([Study(one.slices, one.label[k]) for one in split] for split in splits)
         weights = [get_head(vector, run.head_layout)[k, :-1] for vector in vectors]
@@ -72,15 +79,14 @@ def test_slice_pooling_choice_per_label_nearly_matches_best_pooling(
 
 
 def test_local_baseline_chooses_slice_pooling_separately_for_each_label() -> None:
-    policy = replace(STUDY_POLICY, kind="labels", stores_head=False)
+    policy = replace(STUDY_POLICY, kind="labels")
     task: Any = make_study_sites(draw_studies(["sparse", "diffuse"]), policy=policy)("ct-01").task
     data = CurrentData()
     task.workload(0, data)
-    vector = task.initial_parameters()
-    learner = task.choose_local_pooling_learner(vector, 0, data)
-    vector = learner.replace_statistics(vector, learner.compute_own_statistics(vector, 0, data))
-    assert policy.read_pooling_choices(vector, 2) == (True, False)
-    assert get_head(task.extract_model(vector, data), task.base.layout).argmax(1).tolist() == [0, 1]
+    estimator = choose_local_pooling(task.get_estimator(data))
+    assert estimator.statistics.uses_key_slices == (True, False)
+    weight, _ = task.record_format.join_heads(estimator.fit_local_heads())
+    assert weight.argmax(1).tolist() == [0, 1]
 
 
 def read_class_sums(record: Any) -> list[Any]:
@@ -100,10 +106,8 @@ def test_minimum_group_size_stops_label_differencing_from_exposing_a_scans_slice
     task: Any = make_study_sites(studies, policy=policy)("ct-01").task
     task.workload(0, CurrentData())
     selectors = {k: (np.outer([0, 1], np.eye(WIDTH)[k]), np.zeros(2)) for k in range(2)}
-    learner = task.make_key_slice_learner(selectors)
-    first, second = read_class_sums(
-        learner.compute_own_statistics(task.initial_parameters(), 0, CurrentData())
-    )
+    estimator = use_key_slices(task.get_estimator(CurrentData()), selectors)
+    first, second = read_class_sums(estimator.statistics.record.values)
     assert first.all()
     assert second[1] - first[1] == pytest.approx(
         victim[5] - victim[0] if is_exposed else 0, abs=1e-4

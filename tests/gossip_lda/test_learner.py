@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import Any
 
 import numpy as np
 import pytest
@@ -11,10 +12,10 @@ import torch
 from p2pftl.core.errors import ScenarioError
 from p2pftl.core.params import Vector
 from p2pftl.data.cohort import Cohort
-from p2pftl.gossip_lda.learner import LdaLearner
+from p2pftl.gossip_lda.averaged import MEAN_RECORD
+from p2pftl.gossip_lda.learner import LdaLearner, get_tensor
 from p2pftl.gossip_lda.policy import LdaHead
 from p2pftl.learning.config import ModelSpec, TrainingConfig
-from p2pftl.learning.distillation.extension import extend_layout
 from p2pftl.learning.distillation.losses import compute_embeddings
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.lda.class_statistics import (
@@ -27,10 +28,11 @@ from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.embedding_hook import EmbeddingHook
 from p2pftl.learning.tasks.model_info import check_embeddings
 from p2pftl.learning.torch_setup import prepare_torch
-from p2pftl.learning.transfer import Full, Head
+from p2pftl.learning.transfer import Head
 from tests.support.learning.blobs import blobs
 from tests.support.learning.classifiers import build_classifier, uncached
-from tests.support.policies.lda_model import COHORTS, MODEL, SPEC, START, number
+from tests.support.policies.lda_model import COHORTS, MODEL, START, number
+from tests.support.policies.lda_sites import build_lda_learner
 
 prepare_torch()
 
@@ -50,10 +52,24 @@ def points(
     return centres[labels] + rng.normal(size=(n, width)) @ mix, labels.astype(np.int64)
 
 
-def closed(policy: LdaHead = LdaHead(0.1)) -> LdaLearner:
-    """Three classes, of which the blobs are two."""
-    task = build_classifier("ct-01", MODEL, START, COHORTS, TRAINING_CONFIG, Full(), 1, 3)
-    return LdaLearner(task, policy, extend_layout(MODEL.layout, SPEC, policy))
+def closed(policy: LdaHead = LdaHead(0.1), model: Any = MODEL, start: Vector = START) -> Any:
+    """Three classes, of which the blobs are two. The statistics are averaged, as at a server."""
+    task = build_classifier("ct-01", model, start, COHORTS, TRAINING_CONFIG, Head(), 1, 3)
+    return build_lda_learner(task, policy)
+
+
+def get_statistics(task: LdaLearner, vector: Vector) -> Vector:
+    return get_tensor(vector, task.layout, MEAN_RECORD)
+
+
+def with_statistics(task: LdaLearner, statistics: Vector) -> Vector:
+    return np.append(task.initial_parameters()[: -len(statistics)], statistics)
+
+
+def fit_model(task: Any, vector: Vector) -> Vector:
+    """Return the model that a twin without images of its own has after a merge."""
+    data = CurrentData(1, {"train": blobs(0)})
+    return task.split_vector(task.finish_round(vector, 0, data, is_last=True).vector)[0]
 
 
 # ---------------------------------------------------------------------- moments
@@ -145,10 +161,11 @@ def test_lda_head_outputs_discriminant_scores_on_supported_backbones(backbone: s
     model = build_model(spec, 3, 1)
     start = model.to_vector()
     rng = np.random.default_rng(1)
-    width = LdaHead().extra_layout(spec, model.layout).shapes[0][1]
+    task = closed(LdaHead(0.5), model, start)
+    width = task.record_format.width
     labels = np.arange(30) % 3
     known = compute_class_statistics(rng.normal(size=(30, width)) + labels[:, None], labels, 3)
-    with_head = LdaHead(0.5).set_head(start, known, model.layout)
+    with_head = fit_model(task, with_statistics(task, known))
     first = model.layout.spans[-2][0]
     assert with_head[:first].tobytes() == start[:first].tobytes()
     model.load(with_head)
@@ -163,10 +180,7 @@ def test_lda_head_outputs_discriminant_scores_on_supported_backbones(backbone: s
 
 def test_empty_lda_statistics_leave_initial_head_unchanged() -> None:
     task = closed()
-    assert (
-        task.policy.set_head(*task.split_vector(task.initial_parameters()), MODEL.layout).tobytes()
-        == START.tobytes()
-    )
+    assert fit_model(task, task.initial_parameters()).tobytes() == START.tobytes()
     assert task.score(task.initial_parameters(), "test", CurrentData(), 0) == task.base.score(
         START, "test", CurrentData(), 0
     )
@@ -181,34 +195,20 @@ def fitted(task: LdaLearner, vector: Vector | None = None, round: int = 0) -> Ve
     ).vector
 
 
-def test_lda_task_trains_model_normally_and_appends_class_statistics() -> None:
+def test_lda_task_shares_class_statistics_of_its_embeddings() -> None:
     task = closed()
-    model, known = task.split_vector(fitted(task))
-    assert (
-        model.tobytes() == task.base.train_locally(START, 0, CurrentData(), None).vector.tobytes()
-    )
     cohort = COHORTS["train"]
-    assert np.array_equal(
-        known,
-        compute_class_statistics(
-            compute_embeddings(uncached(MODEL), model, cohort), cohort.labels, 3
-        ),
-    )
-
-
-def test_lda_statistics_are_recomputed_each_round_when_backbone_trains() -> None:
-    task = closed()
-    before = np.concatenate((START, np.full(task.layout.size - len(START), 8.0, np.float32)))
-    assert np.array_equal(fitted(task, before), fitted(task))
+    embeddings = compute_embeddings(uncached(MODEL), START, cohort)
+    expected = compute_class_statistics(embeddings, cohort.labels, 3)
+    assert np.array_equal(get_statistics(task, fitted(task)), expected)
 
 
 def test_lda_statistics_of_frozen_backbone_are_recomputed_only_for_new_data() -> None:
     task = closed()
-    task = replace(task, base=replace(task.base, transfer=Head()))
     first = task.train_locally(task.initial_parameters(), 0, CurrentData(), None)
     assert task.split_vector(first.vector)[0].tobytes() == START.tobytes()
-    assert task.workload(0, CurrentData()).shared == task.layout.extra_names
-    merged = np.concatenate((START, 2 * task.split_vector(first.vector)[1]))
+    assert task.workload(0, CurrentData()).shared == (MEAN_RECORD,)
+    merged = with_statistics(task, 2 * get_statistics(task, first.vector))
     again = task.train_locally(merged, 1, CurrentData(), first.optimizer_state)
     assert np.array_equal(again.vector, merged)
     data = CurrentData(1, {"train": number(blobs(30))})
@@ -232,7 +232,7 @@ def test_lda_statistics_omit_classes_and_sites_below_minimum_size(
 ) -> None:
     task, labels = closed(policy), (np.arange(24) >= 20).astype(np.int64)
     data = CurrentData(1, {"train": replace(COHORTS["train"], labels=labels)})
-    statistics = task.compute_frozen_statistics(task.initial_parameters(), 0, data)
+    statistics = task.get_estimator(data).statistics.record.values
     assert get_class_counts(statistics, 3).tolist() == counts
     assert statistics.any() == any(counts)
 
@@ -240,21 +240,14 @@ def test_lda_statistics_omit_classes_and_sites_below_minimum_size(
 def test_lda_task_evaluates_model_with_closed_form_head() -> None:
     task = closed()
     vector = fitted(task)
-    model, known = task.split_vector(vector)
     assert task.score(vector, "test", CurrentData(), 0) == task.base.score(
-        task.policy.set_head(model, known, MODEL.layout),
+        fit_model(task, vector),
         "test",
         CurrentData(),
         0,
     )
     assert task.score(vector, "test", CurrentData(), 0)["accuracy"] >= 0.8
-    assert task.workload(0, CurrentData()).samples == 2 * 24 + 8
-    assert task.workload(0, CurrentData()).shared == (
-        *MODEL.layout.names,
-        "lda.sum",
-        "lda.product",
-        "lda.count",
-    )
+    assert task.workload(0, CurrentData()).samples == 24 // 3
 
 
 def test_single_class_twin_learns_second_class_from_peer_lda_statistics() -> None:
@@ -265,6 +258,7 @@ def test_single_class_twin_learns_second_class_from_peer_lda_statistics() -> Non
     heard = compute_class_statistics(
         compute_embeddings(uncached(MODEL), START, cohort)[dark], cohort.labels[dark], 3
     )
-    alone, wiser = fitted(one), fitted(one) + np.concatenate((0 * START, heard))
+    alone = fitted(one)
+    wiser = with_statistics(one, get_statistics(one, alone) + heard)
     assert one.score(alone, "test", CurrentData(), 0)["accuracy"] == 0.5
     assert one.score(wiser, "test", CurrentData(), 0)["accuracy"] > 0.6

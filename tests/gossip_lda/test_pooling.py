@@ -13,7 +13,13 @@ from p2pftl.core import events
 from p2pftl.gossip_lda.key_slices.choice import compare_pooling_rules
 from p2pftl.topology.incidents import Crash, Join
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
-from tests.support.policies.lda_sites import STUDY_POLICY, WIDTH, get_head, get_last
+from tests.support.policies.lda_sites import (
+    STUDY_POLICY,
+    WIDTH,
+    get_head,
+    get_last,
+    get_pooling_choices,
+)
 from tests.support.policies.study_sites import Study, make_study_sites, measure_twin_auroc
 from tests.support.simulation.restarts import simulate_with_restarts
 from tests.support.toys import simulate
@@ -38,7 +44,6 @@ SETTINGS: dict[str, dict[str, Any]] = {
     "one_round": {"rounds": 1},
     "late_joiner": {"incidents": [Join("ct-01", 500.0)]},
     "crash": {"incidents": [Crash("ct-03", 3.0, 1.0)], "rounds": 5, "round_seconds": 2.0},
-    "planned_without_data": {"policy": replace(STUDY_POLICY, has_studies=False)},
     "min_patients": {"policy": replace(STUDY_POLICY, min_patients=10)},
 }
 
@@ -51,7 +56,7 @@ def test_sites_choose_top_slice_pooling_over_mean_only_for_lesions_in_few_slices
 ) -> None:
     run = make_study_sites(draw_studies(is_sparse=is_sparse), **SETTINGS[setting])
     outcome = simulate(run, tmp_path)
-    assert [*map(STUDY_POLICY.read_pooling_choices, outcome.vectors.values())] == [(is_sparse,)] * 4
+    assert [*map(get_pooling_choices, outcome.vectors.values())] == [(is_sparse,)] * 4
     assert get_last(outcome)["ct-01"].used == 4
     test = draw_studies(is_sparse=is_sparse, seed=1)
     assert min(measure_twin_auroc(vector, test) for vector in outcome.vectors.values()) > 95
@@ -69,7 +74,7 @@ def test_mean_pooled_classifier_equals_ridge_on_scan_means_with_reduced_penalty(
     tmp_path: Path, secure_aggregation: Any
 ) -> None:
     studies = draw_studies(is_sparse=False)
-    policy = replace(STUDY_POLICY, compares_pooling=False, has_studies=False)  # as at a PACS node
+    policy = replace(STUDY_POLICY, compares_pooling=False)
     run = make_study_sites(studies, policy=policy, secure_aggregation=secure_aggregation)
     found = get_head(simulate(run, tmp_path).vectors["ct-02"], run.head_layout)[1, :-1]
     means = np.stack([study.slices.mean(0) for study in studies])

@@ -19,7 +19,7 @@ import pytest
 from PIL import Image
 
 from p2pftl.data.cohort import Cohort
-from p2pftl.gossip_lda.exchange import Records
+from p2pftl.gossip_lda.policy import Records
 from p2pftl.learning.config import PretrainedSpec
 from p2pftl.learning.distillation.losses import compute_embeddings
 from p2pftl.learning.feature_cache import CachedFeatures

@@ -14,13 +14,10 @@ from p2pftl.core import events
 from p2pftl.core.score_histogram import build_score_histogram
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.cohort import Cohort
-from p2pftl.gossip_lda.exchange import Records
-from p2pftl.gossip_lda.policy import LdaHead
-from p2pftl.gossip_lda.private.estimator import PrivateLdaLearner
+from p2pftl.gossip_lda.policy import LdaHead, Records
+from p2pftl.gossip_lda.private.estimator import PrivateEstimator
+from p2pftl.gossip_lda.private.evaluation import StatisticsAndScoresInput
 from p2pftl.gossip_lda.private.statistics import fit_public_head
-from p2pftl.gossip_lda.private_evaluation import StatisticsAndScoresInput
-from p2pftl.learning.config import ModelSpec
-from p2pftl.learning.distillation.extension import extend_layout
 from p2pftl.learning.lda.projection import Projection
 from p2pftl.learning.privacy.ledger import SimulatedLedger
 from p2pftl.learning.privacy.settings import RELEASED_TEST, Privacy
@@ -32,7 +29,7 @@ from p2pftl.twin.secure_aggregation.wire import UNCANCELLED
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from p2pftl.twin.twin import Twin
 from tests.support.policies import lda_sites
-from tests.support.policies.lda_sites import WIDTH, Embedded
+from tests.support.policies.lda_sites import WIDTH, Embedded, build_lda_learner
 from tests.support.simulation.restarts import simulate_with_restarts
 from tests.support.toys import Outcome, Toy, Wire, conduct, simulate, toy
 
@@ -72,13 +69,12 @@ class Sites(Toy):
         inner: Any = SplitEmbeddings(
             lambda _: train, layout=LAYOUT, name=name, test_patients=self.test_patients
         )
-        policy = LdaHead(privacy=PRIVACY)
-        layout = extend_layout(LAYOUT, ModelSpec(), policy)
+        policy = LdaHead(privacy=PRIVACY, sends_records=True)
         counts = dict.fromkeys(("train", "validation", "test", "patients"), PATIENTS)
         return Twin(
             name,
-            PrivateLdaLearner(inner, policy, layout, projection=PROJECTION),
-            replace(self.settings, shares_test_scores=name in self.consenting),
+            build_lda_learner(inner, policy, name=name, projection=PROJECTION),
+            replace(self.settings, knowledge=policy, shares_test_scores=name in self.consenting),
             self.simulated_network.topology,
             self.keys.get_keys(name),
             exchange=partial(Records().build, round_trip=lambda _: 1.0),
@@ -123,12 +119,12 @@ def charges(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 @pytest.mark.parametrize("consenting", [NAMES, NAMES[2:], ()])
 def test_dp_score_histogram_uses_only_consenting_sites_but_keeps_full_noise(
-    consenting: tuple[str, ...], charges: list[int], tmp_path: Path
+    consenting: tuple[str, ...], charges: list[int], totals: dict[str, Any], tmp_path: Path
 ) -> None:
     outcome = simulate(replace(make_sites(5), consenting=consenting), tmp_path)
     summed = get_common_scores(outcome)
 
-    total = outcome.vectors["ct-01"][LAYOUT.size :].astype(np.float64)
+    total = totals["ct-01"].astype(np.float64)
     weight, bias = fit_public_head(total, 2, PROJECTION)
     noise = np.array(summed.histogram)
     for name in consenting:
@@ -212,14 +208,14 @@ def test_aggregator_that_withholds_or_alters_first_secure_sum_cannot_unmask_seco
 def test_corrupted_secure_aggregation_input_gives_no_dp_evaluation_scores(
     method: str, charges: list[int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    compute = getattr(PrivateLdaLearner, method)
+    compute = getattr(PrivateEstimator, method)
 
     def add_garbage(*arguments: Any) -> Any:
         values = compute(*arguments)
         values[:-1] += np.random.default_rng(0).normal(0, 1e3, len(values) - 1)
         return values
 
-    monkeypatch.setattr(PrivateLdaLearner, method, add_garbage)
+    monkeypatch.setattr(PrivateEstimator, method, add_garbage)
     summed = get_common_scores(simulate(make_sites(), tmp_path))
     if method == "compute_batch":  # no test patient pays for the test of a useless head
         assert (summed.members, max(charges)) == ((), PATIENTS - 1)

@@ -88,7 +88,7 @@ def build_victim(folder: Path, **changes: Any) -> tuple[Any, np.ndarray]:
 
 def release(task: Any, noise_share: float) -> np.ndarray:
     rows = np.ones(task.samples, np.bool_)
-    return task.compute_batch(task.initial_parameters(), 0, CurrentData(), rows, noise_share)
+    return task.get_estimator(CurrentData()).compute_batch(rows, 0, noise_share)
 
 
 def measure_errors(products: np.ndarray, images: np.ndarray) -> np.ndarray:

@@ -14,13 +14,11 @@ import torch
 
 from p2pftl.core import codes, events
 from p2pftl.data.cohort import Cohort
-from p2pftl.gossip_lda.exchange import RecordExchange, Records
-from p2pftl.gossip_lda.learner import LdaLearner
-from p2pftl.gossip_lda.policy import LdaHead
+from p2pftl.gossip_lda.estimator import Estimator
+from p2pftl.gossip_lda.exchange import RecordExchange
+from p2pftl.gossip_lda.policy import LdaHead, Records
 from p2pftl.gossip_lda.private import statistics as private
-from p2pftl.gossip_lda.private.estimator import PrivateLdaLearner
-from p2pftl.learning.config import ModelSpec
-from p2pftl.learning.distillation.extension import extend_layout
+from p2pftl.gossip_lda.private.estimator import PrivateEstimator
 from p2pftl.learning.lda.projection import Projection
 from p2pftl.learning.privacy.settings import Privacy
 from p2pftl.policies.pace import Synchronous
@@ -38,9 +36,9 @@ from p2pftl.twin.transport.messages import read_message_header
 from p2pftl.twin.twin import Twin
 from tests.support.policies.lda_sites import (
     CLASSES,
-    LAYOUT,
     WIDTH,
     Embedded,
+    build_lda_learner,
     draw_site,
     fit_pooled,
     get_head,
@@ -76,17 +74,15 @@ class Sites(Toy):
 
     def __call__(self, name: str) -> Twin:
         inner: Any = Scored(partial(self.studies, name), name=name)
-        layout = extend_layout(LAYOUT, ModelSpec(), self.policy)
+        policy = replace(self.policy, sends_records=True)
         exchange = Records(head="best" if self.policy.privacy else "shared")
-        task = LdaLearner(inner, replace(self.policy, stores_head=True), layout)
-        if self.policy.privacy:
-            task = PrivateLdaLearner(inner, self.policy, layout, projection=PROJECTION)
+        task = build_lda_learner(inner, policy, name=name, projection=PROJECTION)
         keys = self.keys.get_keys(name)
         keys.ring = replace(keys.ring, sites=self.sites)
         return Twin(
             name,
             task,
-            self.settings,
+            replace(self.settings, knowledge=policy),
             self.simulated_network.topology,
             keys,
             exchange=partial(
@@ -112,10 +108,6 @@ def make_sites(kind: str, topology: Any = None, *, own: Any = None, **settings: 
     }  # fmt: skip
     run = toy((topology or Star(twins=4)).build(1), **(defaults | settings))
     return Sites(**vars(run), **{"policy": LdaHead(privacy=privacy)} | (own or {}))
-
-
-def get_total(outcome: Outcome, name: str = "ct-02") -> np.ndarray:
-    return outcome.vectors[name][LAYOUT.size :]
 
 
 def sum_exactly(cohorts: list[Cohort]) -> np.ndarray:
@@ -148,11 +140,11 @@ def test_secure_aggregation_lda_logits_match_centralised_lda(tmp_path: Path) -> 
 
 @pytest.mark.parametrize(("kind", "honest"), [("private", 1), ("both", 6)])
 def test_aggregated_dp_statistics_have_expected_noise_variance(
-    kind: str, honest: int, tmp_path: Path
+    kind: str, honest: int, totals: dict[str, Any], tmp_path: Path
 ) -> None:
     run = make_sites(kind, Ring(twins=9))
     outcome = simulate(run, tmp_path)
-    total, variance = get_total(outcome), PRIVACY.plan_release()[0] ** 2 * 9 / honest
+    total, variance = totals["ct-02"], PRIVACY.plan_release()[0] ** 2 * 9 / honest
     noise = total[:-1] - sum_exactly([draw_site(name) for name in run.names])
     assert total[-1] == pytest.approx(variance, rel=1e-5)
     assert noise.var() == pytest.approx(variance, rel=0.25)
@@ -187,7 +179,9 @@ def test_dp_lda_message_metadata_is_independent_of_patient_data(kind: str, tmp_p
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_lda_releases_statistics_of_each_new_patient_batch_once(kind: str, tmp_path: Path) -> None:
+def test_lda_releases_statistics_of_each_new_patient_batch_once(
+    kind: str, totals: dict[str, Any], tmp_path: Path
+) -> None:
     def studies(name: str, round: int) -> Cohort:
         return draw_site(name, 40).select(range(2 * (20 + 12 * (round // 3))))
 
@@ -202,7 +196,7 @@ def test_lda_releases_statistics_of_each_new_patient_batch_once(kind: str, tmp_p
         (0, 3),
         (3, 3),
     }
-    total = get_total(outcome)
+    total = totals["ct-02"]
     noise = total[:-1] - sum_exactly([studies(name, 3) for name in run.names])
     assert noise.var() == pytest.approx(total[-1], rel=0.25)
 
@@ -315,23 +309,24 @@ def test_resumed_dp_or_secure_lda_run_matches_uninterrupted_run(kind: str, tmp_p
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("size", [1e2, 1e6])
 def test_garbage_of_one_member_is_left_out_of_head_and_degrades_run(
-    kind: str, size: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    kind: str, size: float, totals: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Only the second batch of ct-04 is damaged, and its stated noise variance is correct."""
-    learner = LdaLearner if kind == "secure" else PrivateLdaLearner
-    compute = learner.compute_batch
+    estimator = Estimator if kind == "secure" else PrivateEstimator
+    compute = estimator.compute_batch
 
-    def add_garbage(self: Any, vector: Any, round: int, *others: Any) -> Any:
-        values = compute(self, vector, round, *others)
-        if self.base.name == "ct-04" and round >= 3:
+    def add_garbage(self: Any, rows: Any, round: int, *others: Any) -> Any:
+        values = compute(self, rows, round, *others)
+        if self.name == "ct-04" and round >= 3:
             values[:-1] += np.random.default_rng(0).normal(0, size, len(values) - 1)
         return values
 
     def studies(name: str, round: int) -> Cohort:
         return draw_site(name, 40).select(range(40 if round < 3 else 80))
 
-    first_batch = simulate(make_sites(kind, own={"studies": studies}), tmp_path / "first")
-    monkeypatch.setattr(learner, "compute_batch", add_garbage)
+    simulate(make_sites(kind, own={"studies": studies}), tmp_path / "first")
+    first_batch = totals.pop("ct-02")
+    monkeypatch.setattr(estimator, "compute_batch", add_garbage)
     outcome = simulate(make_sites(kind, own={"studies": studies}, rounds=6), tmp_path / "both")
 
     tracker = RecordTracker()
@@ -342,7 +337,7 @@ def test_garbage_of_one_member_is_left_out_of_head_and_degrades_run(
     if kind == "private":
         assert tuple(tracker.totals["ct-02"].members) == ("ct-01", "ct-02", "ct-03")
     else:
-        np.testing.assert_array_equal(get_total(outcome), get_total(first_batch))
+        np.testing.assert_array_equal(totals["ct-02"], first_batch)
 
 
 def test_local_only_twin_rejects_requests_for_statistics(

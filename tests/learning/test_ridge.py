@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import tracemalloc
 from dataclasses import replace
 
@@ -16,10 +15,10 @@ from p2pftl.gossip_lda.checks import (
     find_suspects,
     validate_and_detect_poisoning,
 )
-from p2pftl.gossip_lda.heads import LocalData, PeerStatistics, SiteHead, fit_site_head
+from p2pftl.gossip_lda.heads import LocalData, PeerStatistics, SiteHead, fit_heads, fit_site_head
 from p2pftl.gossip_lda.peer_weights import PeerScores, compute_peer_weights
 from p2pftl.gossip_lda.private.heads import fit_private_site_head
-from p2pftl.gossip_lda.record_format import StatisticsFormat
+from p2pftl.gossip_lda.record import Record, RecordFormat
 from p2pftl.learning.lda.class_statistics import REGRESSION, compute_class_statistics
 from p2pftl.learning.lda.ridge import Penalty, Ridge
 from p2pftl.learning.lda.site_rows import UNKNOWN, SiteRows, compute_held_out_scores
@@ -47,14 +46,20 @@ def sum_rows(rows: SiteRows) -> Vector:
     return rows.compute_statistics(np.ones(len(rows.labels), bool))
 
 
+def make_record(rows: SiteRows) -> Record:
+    return Record.from_rows(rows, rows.mask_usable_rows())
+
+
 def make_local_data(rows: SiteRows) -> LocalData:
-    return LocalData(rows, draw_rows(rows.classes, 99, 60), rows.mask_usable_rows(), sum_rows(rows))
+    return LocalData(
+        rows, draw_rows(rows.classes, 99, 60), rows.mask_usable_rows(), make_record(rows)
+    )
 
 
 def weigh_peers(own: SiteRows, **peers: SiteRows) -> SiteHead:
-    shared = Ridge(sum(map(sum_rows, [own, *peers.values()])), own.classes, Penalty())
-    records = {name: PeerStatistics(sum_rows(rows)) for name, rows in peers.items()}
-    return fit_site_head(make_local_data(own), shared, records)
+    total = Record(sum(map(sum_rows, [own, *peers.values()])), own.classes)
+    records = {name: PeerStatistics(make_record(rows)) for name, rows in peers.items()}
+    return fit_site_head(make_local_data(own), total, records, Penalty())
 
 
 @ALL_TASKS
@@ -152,9 +157,9 @@ def test_site_with_one_class_or_two_patients_does_not_personalise_its_classifier
 
 def test_weight_of_aggregate_containing_sites_own_data_is_chosen_on_validation_set() -> None:
     own = draw_rows(2)
-    total = sum_rows(own) + sum_rows(reverse_targets(draw_rows(2, 1, 1000)))
+    total = Record(sum_rows(own) + sum_rows(reverse_targets(draw_rows(2, 1, 1000))), 2)
     peers = {"all": PeerStatistics(total, includes_site=True)}
-    result = fit_site_head(make_local_data(own), Ridge(total, 2, Penalty()), peers)
+    result = fit_site_head(make_local_data(own), total, peers, Penalty())
     assert (result.weights, result.patients) == ({"all": 0}, 30)
     np.testing.assert_allclose(result.head[0], Ridge(sum_rows(own), 2, Penalty()).fit_head()[0])
 
@@ -175,15 +180,15 @@ def test_labels_that_are_constant_or_never_known_get_constant_logits() -> None:
     record = np.concatenate(
         [sum_rows(replace(rows, labels=np.full(200, k))) for k in (0, 1, UNKNOWN)]
     )
-    record_format = StatisticsFormat("labels", 3)
-    weight, bias = record_format.join_heads(record_format.fit_heads(record, Penalty()))
+    record_format = RecordFormat("labels", 3, WIDTH)
+    weight, bias = record_format.join_heads(fit_heads(record_format.decode(record), Penalty()))
     assert not weight.any()
     assert bias.tolist() == [-7, 7, 0]
 
 
-def check_records(records: dict[str, Vector], checks: Checks) -> StatisticsCheckResult:
-    hashes = {name: hashlib.sha256(record).digest() for name, record in records.items()}
-    return validate_and_detect_poisoning(records, hashes, checks, "name")
+def check_records(sent: dict[str, Vector], record_format: RecordFormat) -> StatisticsCheckResult:
+    records = {name: record_format.decode(values) for name, values in sent.items()}
+    return validate_and_detect_poisoning(records, Checks(None, False, {}), "name")
 
 
 def test_impossible_regression_statistics_are_refused_and_flipped_ones_flagged() -> None:
@@ -193,7 +198,7 @@ def test_impossible_regression_statistics_are_refused_and_flipped_ones_flagged()
     records["huge"] = sum_rows(replace(rows, values=1e3 * rows.values))
     records["impossible"] = sum_rows(rows)
     records["impossible"][-2] /= 10  # the embeddings would explain more than the whole variance
-    result = check_records(records, Checks(1, None, False, {}, "values"))
+    result = check_records(records, RecordFormat("values", 1, WIDTH))
     assert result.refused.keys() == {"huge", "impossible"}
     assert result.suspects == ("reversed",)
 
@@ -208,7 +213,7 @@ def test_multilabel_statistics_are_checked_per_label_and_may_lack_a_label() -> N
         "reversed": sum_rows(reverse_targets(rows)),
     }
     records |= {name: np.append(block, second) for name, second in seconds.items()}
-    result = check_records(records, Checks(2, None, False, {}, "labels"))
+    result = check_records(records, RecordFormat("labels", 2, WIDTH))
     assert result.refused.keys() == {"negative"}
     assert result.suspects == ("reversed",)
 
@@ -223,5 +228,5 @@ def test_poisoning_detection_flags_exactly_the_attackers_among_forty_sites(
     for name in (f"ct-{number:02}" for number in range(40)):
         shift = -3.0 if name in attackers else 0.25
         embeddings = generator.normal(size=(60, 96)) + shift * labels[:, None]
-        records[name] = compute_class_statistics(embeddings, labels, 2)
-    assert find_suspects(records, Checks(2, None, False, {})) == attackers
+        records[name] = Record(compute_class_statistics(embeddings, labels, 2), 2)
+    assert find_suspects(records, Checks(None, False, {})) == attackers

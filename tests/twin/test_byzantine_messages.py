@@ -12,9 +12,10 @@ import pytest
 
 from p2pftl.core import events
 from p2pftl.core.errors import MessageError
-from p2pftl.core.params import ParameterLayout
-from p2pftl.gossip_lda.policy import LdaHead
+from p2pftl.gossip_lda.heads import fit_heads
+from p2pftl.gossip_lda.record import Record
 from p2pftl.learning.interfaces import TrainingDiverged
+from p2pftl.learning.lda.ridge import Penalty
 from p2pftl.policies.aggregators import PushSum
 from p2pftl.policies.cloud.fedavg import FedAvg
 from p2pftl.policies.codecs import Dense
@@ -295,7 +296,4 @@ def test_run_continues_when_server_side_training_diverges(tmp_path: Path) -> Non
 def test_lda_head_is_unchanged_by_indefinite_or_overflowing_class_statistics(
     values: list[float],
 ) -> None:
-    layout = ParameterLayout(("w", "b"), ((2, 2), (2,)), ("weight", "weight"), (0, 0))
-    model, statistics = np.ones(6, np.float32), np.array(values, np.float32)
-    head = LdaHead(0.5).set_head(model, statistics, layout)
-    assert head is model
+    assert fit_heads(Record(np.array(values, np.float32), 2), Penalty(0.5)) == [None]

@@ -26,7 +26,7 @@ from p2pftl.core.utils.rng import make_generator
 from p2pftl.experiments.audit.leverage import compute_log_leverage, compute_whitening_matrix
 from p2pftl.experiments.audit.senders import AuditedTwin, Patients
 from p2pftl.experiments.audit.statistics import AttackScores, Scores
-from p2pftl.gossip_lda.private.estimator import PrivateLdaLearner
+from p2pftl.gossip_lda.private.estimator import PrivateEstimator
 from p2pftl.learning.lda.projection import Floats
 from p2pftl.learning.privacy.ledger import RowMask
 from p2pftl.scenario.plan import Plan
@@ -241,7 +241,7 @@ def _make_later_part(sender: AuditedTwin, rows: RowMask, number: int) -> TwinCon
 
 
 def _shuffle(sender: AuditedTwin, rows: RowMask) -> Patients:
-    generator = make_generator(0, "audit", "patients", sender.task.base.name)
+    generator = make_generator(0, "audit", "patients", sender.estimator.name)
     return generator.permutation(sender.list_patients(rows))
 
 
@@ -250,15 +250,15 @@ def _seed_noise(sender: AuditedTwin) -> AuditedTwin:
 
     The secure sampler is too slow for an audit: it needs 0.2 s per release.
     """
-    task = sender.task
-    assert isinstance(task, PrivateLdaLearner)
-    policy = replace(task.policy, privacy=replace(task.privacy, randomness="seed"))
-    return replace(sender, task=replace(task, policy=policy))
+    estimator = sender.estimator
+    assert isinstance(estimator, PrivateEstimator)
+    privacy = replace(estimator.privacy, randomness="seed")
+    return replace(sender, estimator=replace(estimator, privacy=privacy))
 
 
 def _list_units(sender: AuditedTwin) -> Iterator[tuple[AuditedTwin, RowMask]]:
     """Yield (twin, image mask) for each patient or image that differential privacy protects."""
-    assert isinstance(sender.task, PrivateLdaLearner)
-    by_image = sender.task.privacy.unit == "image"
+    assert isinstance(sender.estimator, PrivateEstimator)
+    by_image = sender.estimator.privacy.unit == "image"
     owners = np.arange(len(sender.cohort)) if by_image else sender.cohort.get_patients()
     return ((sender, owners == owner) for owner in np.unique(owners[sender.is_training]))

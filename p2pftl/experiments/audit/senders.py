@@ -4,16 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, cast
+from typing import cast
 
 import numpy as np
 import numpy.typing as npt
 
-from p2pftl.core.params import Vector
 from p2pftl.data.cohort import Cohort, number_patients
 from p2pftl.experiments.audit.leverage import compute_log_leverage, compute_reference_whitening
+from p2pftl.gossip_lda.estimator import Estimator
+from p2pftl.gossip_lda.features import embed_cohort
 from p2pftl.gossip_lda.learner import LdaLearner
-from p2pftl.gossip_lda.private.estimator import PrivateLdaLearner
+from p2pftl.gossip_lda.private.estimator import PrivateEstimator
 from p2pftl.gossip_lda.private.statistics import project_to_sphere, unpack_noisy_statistics
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.lda.class_statistics import unpack_statistics
@@ -25,34 +26,19 @@ Patients = npt.NDArray[np.int64]
 """Patient numbers, as in `Cohort.patients`."""
 
 
-class _EmbeddedLearner:
-    """A learner wrapper that reuses precomputed image embeddings to compute statistics."""
-
-    def __init__(self, task: Any, embeddings: Floats) -> None:
-        self._task = task
-        self._embeddings = embeddings
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._task, name)
-
-    def embed_images(self, vector: Vector, cohort: Cohort, round: int) -> Floats:
-        return self._embeddings
-
-
 @dataclass(frozen=True)
 class AuditedTwin:
     """An audited twin that can compute its shared statistics for any subset of its patients.
 
     Attributes:
-        task: the twin's learner, whose "train" cohort has the training and validation patients
+        estimator: the twin's estimator, with the images of the training and validation patients
         is_training: whether an image is a training image of the run, [images]
         features: feature vectors that the statistics are computed from, [images, width]. Each slice
             of a labelled study has the vector of that study.
         usual_leverage: log leverage under the test images, which the attacker is given, [images]
     """
 
-    task: LdaLearner
-    vector: Vector
+    estimator: Estimator
     cohort: Cohort
     is_training: RowMask
     features: Floats
@@ -68,7 +54,9 @@ class AuditedTwin:
 
     def with_new_ledger(self) -> AuditedTwin:
         """Return a copy of this twin that behaves as if it had not shared any statistics yet."""
-        return replace(self, task=replace(self.task, ledger=SimulatedLedger()))
+        limits = replace(self.estimator.statistics.limits, ledger=SimulatedLedger())
+        statistics = replace(self.estimator.statistics, limits=limits)
+        return replace(self, estimator=replace(self.estimator, statistics=statistics))
 
     def select_images_to_release(
         self, offered: RowMask, released: RowMask | None = None
@@ -84,7 +72,7 @@ class AuditedTwin:
         if offered.any():
             images = self.cohort.select(np.flatnonzero(offered))
             unreleased = offered if released is None else ~released
-            selected[offered] = self.task.select_images_to_release(images, unreleased[offered])
+            selected[offered] = self.estimator.select_images_to_release(images, unreleased[offered])
         return selected
 
     def compute_shared_statistics(self, rows: RowMask, noise_share: float, draw: int = 0) -> Floats:
@@ -92,19 +80,19 @@ class AuditedTwin:
 
         Each value of `draw` gives different noise.
         """
-        return self.task.compute_batch(self.vector, draw, CurrentData(), rows, noise_share)
+        return self.estimator.compute_batch(rows, draw, noise_share)
 
     def unpack_gram_matrix(self, total: npt.NDArray[np.floating]) -> Floats:
         """Extract the sum of feature outer products from the twins' summed statistics."""
-        classes = self.task.record_format.classes
-        if isinstance(self.task, PrivateLdaLearner):
-            return unpack_noisy_statistics(
-                total.astype(np.float64), classes, self.features.shape[1]
-            )[1]
-        # Average the blocks of several labels, and drop the column of a regression target.
-        mean = total.reshape(self.task.record_format.blocks, -1).mean(0)
+        record_format = self.estimator.statistics.record_format
         width = self.features.shape[1]
-        return unpack_statistics(mean, classes)[1][:width, :width]
+        if isinstance(self.estimator, PrivateEstimator):
+            return unpack_noisy_statistics(total.astype(np.float64), record_format.classes, width)[
+                1
+            ]
+        # Average the blocks of several labels, and drop the column of a regression target.
+        mean = total.reshape(record_format.blocks, -1).mean(0)
+        return unpack_statistics(mean, record_format.classes)[1][:width, :width]
 
 
 def load_audited_twins(plan: Plan, names: Sequence[str]) -> Iterator[tuple[str, AuditedTwin]]:
@@ -119,13 +107,14 @@ def load_audited_twins(plan: Plan, names: Sequence[str]) -> Iterator[tuple[str, 
         shard = plan.shards[name]
         samples = (*shard.train, *shard.validation)
         cohort = replace(factory.read_samples(name, samples), patients=number_patients(samples))
-        task = cast(LdaLearner, factory.build_task(name, {"train": cohort}))
-        vector = task.initial_parameters()
-        embeddings = task.read_images(vector, "train", 0, CurrentData())[0].embeddings
+        cohorts = {"train": cohort, "validation": factory.read_samples(name, ())}
+        task = cast(LdaLearner, factory.build_task(name, cohorts))
+        estimator = task.get_estimator(CurrentData())
+        embeddings = estimator.statistics.site.train[0].embeddings
         # The test images are the attacker's reference sample. Twins may share a test set.
         if shard.test not in references:
-            test = CurrentData(cohorts={"train": factory.source.read(shard.test)})
-            others = task.read_images(vector, "train", 0, test)[0].embeddings
+            test = factory.source.read(shard.test)
+            others = embed_cohort(task.base, test, task.record_format)[0].embeddings
             references[shard.test] = compute_reference_whitening(project_features(others))
         rows = embeddings
         privacy = plan.scenario.privacy
@@ -133,9 +122,7 @@ def load_audited_twins(plan: Plan, names: Sequence[str]) -> Iterator[tuple[str, 
             rows = cohort.bags.average(embeddings)[cohort.bags.bag_indices]
         features = project_features(rows)
         usual = compute_log_leverage(features, references[shard.test])
-        # Fix the embeddings once, so that repeated releases are cheap.
-        task = replace(task, base=cast(Any, _EmbeddedLearner(task.base, embeddings)))
         is_training = np.arange(len(samples)) < len(shard.train)
-        sender = AuditedTwin(task, vector, cohort, is_training, features, usual)
+        sender = AuditedTwin(estimator, cohort, is_training, features, usual)
         if sender.with_new_ledger().select_images_to_release(is_training).any():
             yield name, sender

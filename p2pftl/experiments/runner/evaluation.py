@@ -18,8 +18,7 @@ from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.core.utils.progress import track_activity
 from p2pftl.data.cohort import Cohort, Sample, number_patients, stack_targets
 from p2pftl.data.columns import name_subgroups
-from p2pftl.gossip_lda.learner import LdaLearner
-from p2pftl.learning.interfaces import CurrentData, WrappingLearner
+from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.lda.class_statistics import compute_class_statistics
 from p2pftl.learning.lda.ridge import fit_linear_discriminant
 from p2pftl.learning.tasks.box_metrics import (
@@ -28,6 +27,7 @@ from p2pftl.learning.tasks.box_metrics import (
     list_coco_results,
 )
 from p2pftl.learning.tasks.estimates import PredictedCases
+from p2pftl.learning.tasks.extended import ExtendedLearner
 from p2pftl.learning.tasks.network_task import NetworkTask
 from p2pftl.learning.thresholds import Threshold, ThresholdRule
 from p2pftl.reporting.results.evaluation.detections import DetectorPredictions, ScoredDetections
@@ -108,7 +108,7 @@ def collect_twin_predictions(
     predictions = models.query_models(name, ModelQuery(predict, False))[0]
     if isinstance(predictions, DetectorPredictions) or not _compares_heads(plan):
         return predictions
-    query = ModelQuery(partial(_compare_heads, plan.last_round), False)
+    query = ModelQuery(_compare_heads, False)
     return replace(predictions, heads=models.query_models(name, query)[0])
 
 
@@ -138,11 +138,8 @@ def _estimate_leading_metric(
     from p2pftl.learning.metrics import pool_outputs
     from p2pftl.learning.tasks.image_network import compute_image_predictions
 
-    if isinstance(task, LdaLearner):
+    if isinstance(task, ExtendedLearner):
         data = task.apply_chosen_pooling(vector, split, data, round)
-        vector = task.extract_model(vector, data)
-        task = task.base
-    elif isinstance(task, WrappingLearner):
         vector = task.split_vector(vector)[0]
         task = task.base
     policy = task.policy
@@ -172,8 +169,8 @@ def _compares_heads(plan: Plan) -> bool:
     return bool(knowledge and knowledge.has_closed_form_head and plan.scenario.exchanges_models)
 
 
-def _compare_heads(round: int, task: Any, vector: Vector, data: CurrentData) -> dict[str, Floats]:
-    return task.compare_heads(vector, "test", round, data) if isinstance(task, LdaLearner) else {}
+def _compare_heads(task: Any, vector: Vector, data: CurrentData) -> dict[str, Floats]:
+    return task.compare_heads(vector, "test", data) if isinstance(task, ExtendedLearner) else {}
 
 
 def choose_threshold(
@@ -207,17 +204,16 @@ def describe_pooling(round: int, task: Any, vector: Vector, data: CurrentData) -
     """Return a model card's entry on how slice outputs are combined, or {} if they are not."""
     from p2pftl.learning.tasks.learner import Learner  # imports torch
 
-    learner = task.base if isinstance(task, WrappingLearner) else task
-    if isinstance(task, LdaLearner):
-        bags = task.find_bags(vector, "train", data, round)
-    else:
-        cohort = learner.cohort("train", data) if isinstance(learner, Learner) else None
-        bags = cohort.bags if isinstance(cohort, Cohort) else None
+    if isinstance(task, ExtendedLearner):
+        data = task.apply_chosen_pooling(vector, "train", data, round)
+        task = task.base
+    cohort = task.cohort("train", data) if isinstance(task, Learner) else None
+    bags = cohort.bags if isinstance(cohort, Cohort) else None
     return {"pooling": {"unit": bags.unit, **asdict(bags.pooling)}} if bags else {}
 
 
 def _find_detector(task: Any) -> Any:
-    learner = task.base if isinstance(task, WrappingLearner) else task
+    learner = task.base if isinstance(task, ExtendedLearner) else task
     return learner if hasattr(learner, "detect") else None
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Callable, Collection, Mapping, Set
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass
 from functools import partial
 from operator import call
 from pathlib import Path
@@ -18,8 +18,6 @@ from p2pftl.core.params import Ranges, Vector, gather_ranges
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.core.utils.progress import track_activity
 from p2pftl.experiments.runner.evaluation import describe_pooling, describe_threshold
-from p2pftl.gossip_lda.learner import LdaLearner
-from p2pftl.gossip_lda.settings import LdaSettings
 from p2pftl.learning.distillation.extension import has_extra_parameters, strip_extra_layout
 from p2pftl.learning.interfaces import CurrentData, Task
 from p2pftl.learning.networks.model_file import (
@@ -148,8 +146,6 @@ def _describe_model(
     data: CurrentData,
 ) -> dict[str, object]:
     """Return the model card entries that can be computed only in the twin's process."""
-    if isinstance(task, LdaLearner):  # the probe must use the penalty of the saved head
-        task = replace(task, policy=task.get_settings(data))
     predictions = record_probe_predictions(policy, shape, task, vector)
     reference = familiar(task, vector, data) if familiar and predictions else None
     return {"answers": predictions, "familiar": reference, **decisions(task, vector, data)}
@@ -167,10 +163,12 @@ def _describe_chosen_pooling(plan: Plan, vector: Vector) -> dict[str, object]:
     """Return a card's entry for the pooling that a closed-form head has chosen, else {}."""
     policy = plan.settings.knowledge
     planned = plan.scenario.choose_pooling(plan.catalogue.classes)
-    if not (planned and isinstance(policy, LdaSettings) and policy.has_studies):
+    choices = (
+        policy.read_pooling_choices(vector, plan.layout) if has_extra_parameters(policy) else ()
+    )
+    if not (planned and choices) or plan.label_unit == "image":
         return {}
-    blocks = policy.get_statistics_format(strip_extra_layout(plan.layout)).blocks
-    pooling = planned.apply_choices(policy.read_pooling_choices(vector, blocks))
+    pooling = planned.apply_choices(choices)
     return {"pooling": {"unit": plan.label_unit, **asdict(pooling)}}
 
 
@@ -212,7 +210,7 @@ def store_frozen_layers(
 
 def _select_tensors(plan: Plan, vector: Vector, names: Set[str]) -> dict[str, Vector]:
     """Extract named tensors from a parameter vector, with the head as used for evaluation."""
-    tensors = plan.layout.unflatten(_attach_class_head(plan, vector))
+    tensors = plan.layout.unflatten(vector)
     if head := find_standardised_head(plan.layout):
         tensors = fold_standardisation(tensors, head)
     shapes = dict(zip(plan.layout.names, plan.layout.shapes, strict=True))
@@ -227,17 +225,6 @@ def _save_model(
     extra = frozenset(plan.layout.extra_names)
     model = {name: tensor for name, tensor in tensors.items() if name not in extra}
     _write_safetensors(model, file, encode_card(card, model))
-
-
-def _attach_class_head(plan: Plan, vector: Vector) -> Vector:
-    """Return a model's parameters with the head rebuilt from its class statistics, if any."""
-    policy = plan.settings.knowledge
-    if not has_extra_parameters(policy):
-        return vector
-    layout = strip_extra_layout(plan.layout)
-    model = vector[: layout.size]
-    statistics = vector[layout.size :]
-    return np.concatenate((policy.set_head(model, statistics, layout), statistics))
 
 
 def _select_saved_names(plan: Plan) -> frozenset[str]:

@@ -14,7 +14,7 @@ from typing import cast
 from p2pftl.core.params import Vector
 from p2pftl.experiments.runner.final_models import FrozenWeights, save_whole_model
 from p2pftl.experiments.runner.run_folder import PUBLIC_MODEL_FILE
-from p2pftl.gossip_lda.private.estimator import PrivateLdaLearner
+from p2pftl.gossip_lda.learner import LdaLearner
 from p2pftl.learning.interfaces import CurrentData, Task
 from p2pftl.learning.tasks.interfaces import DataShape, TaskPolicy
 from p2pftl.learning.tasks.probes import record_probe_predictions
@@ -69,6 +69,5 @@ def _build_public_model(
     Returns:
         The parameters, and the model's predictions for the synthetic probe images.
     """
-    learner = cast(PrivateLdaLearner, task)
-    public = learner.build_public_model_vector(learner.split_vector(vector)[1])
+    public = cast(LdaLearner, task).build_public_model_vector(vector)
     return public, record_probe_predictions(policy, shape, task, public)

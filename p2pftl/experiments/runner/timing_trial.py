@@ -14,7 +14,8 @@ from functools import partial
 from p2pftl.core.params import Vector
 from p2pftl.data.cohort import Shard
 from p2pftl.learning.batching import samples_seen
-from p2pftl.learning.interfaces import CurrentData, LocalTrainingResult, Task, WrappingLearner
+from p2pftl.learning.interfaces import CurrentData, LocalTrainingResult, Task
+from p2pftl.learning.tasks.extended import ExtendedLearner
 from p2pftl.learning.tasks.learner import Learner
 from p2pftl.learning.tasks.network_learner import NetworkLearner
 from p2pftl.learning.torch_setup import prepare_torch
@@ -182,5 +183,5 @@ def _prepare_trial_shard(plan: Plan, name: str) -> Shard:
 
 
 def _count_computed_features(task: object) -> int:
-    learner = task.base if isinstance(task, WrappingLearner) else task
+    learner = task.base if isinstance(task, ExtendedLearner) else task
     return learner.cache.stats.computed if isinstance(learner, NetworkLearner) else 0

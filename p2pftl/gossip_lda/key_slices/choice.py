@@ -10,12 +10,16 @@ of key slices is therefore slightly optimistic. This module imports no torch.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
 
 from p2pftl.core.params import Vector
+from p2pftl.gossip_lda.estimator import Estimator, PooledRecords
+from p2pftl.gossip_lda.heads import PeerStatistics
+from p2pftl.gossip_lda.key_slices.statistics import use_key_slices
+from p2pftl.gossip_lda.record import Record
 from p2pftl.learning.lda.class_statistics import are_valid_losses, average_balanced_losses
 
 MIN_LOSS_GAIN = 0.01  # if both rules are about equally good, the mean stays
@@ -55,3 +59,52 @@ def compare_pooling_rules(mean: Sequence[Vector], key_slices: Sequence[Vector]) 
         return PoolingChoice()
     mean_loss, key_loss = losses
     return PoolingChoice(key_loss < max(mean_loss - MIN_LOSS_GAIN, FLAWLESS_LOSS), losses)
+
+
+def choose_pooling(
+    mean: Mapping[str, Vector], key_slices: Mapping[str, Vector], earlier: Sequence[bool]
+) -> list[PoolingChoice]:
+    """Make the federation's choice for each block, from each site's losses under both rules.
+
+    Args:
+        earlier: whether each block has used key slices so far
+    """
+    names = [name for name in mean if name in key_slices]
+    choices = []
+    for k, used_key_slices in enumerate(earlier):
+        choice = compare_pooling_rules(
+            [mean[name][k] for name in names], [key_slices[name][k] for name in names]
+        )
+        if names and not choice.losses:  # twins that withhold new studies measure no losses
+            choice = PoolingChoice(used_key_slices)
+        choices.append(choice)
+    return choices
+
+
+def choose_local_pooling(means: Estimator) -> Estimator:
+    """Return the estimator whose pooling works best on the site's own patients."""
+    key_slices = use_key_slices(means, {})
+    pairs = zip(means.measure_local_losses(), key_slices.measure_local_losses(), strict=True)
+    blocks = [compare_pooling_rules([mean], [key]).uses_key_slices for mean, key in pairs]
+    return key_slices if all(blocks) else use_key_slices(means, {}, blocks)
+
+
+def combine_pooled_records(
+    means: PooledRecords, key_slices: PooledRecords, uses_key_slices: Sequence[bool]
+) -> PooledRecords:
+    """Take each block of the total and of the peers' records from the rule that was chosen."""
+    chosen = [key_slices if is_used else means for is_used in uses_key_slices]
+    if len(set(uses_key_slices)) == 1:
+        return chosen[0]
+
+    def select_block(name: str, k: int) -> Record:
+        missing = PeerStatistics(means.total, cap=0.0)
+        peer = chosen[k].peers.get(name, missing)
+        return Record.add([peer.record.blocks[k]], [peer.cap])
+
+    total = Record.join([pooled.total.blocks[k] for k, pooled in enumerate(chosen)])
+    peers = {
+        name: PeerStatistics(Record.join([select_block(name, k) for k in range(len(chosen))]))
+        for name in sorted({*means.peers, *key_slices.peers})
+    }
+    return PooledRecords(means.verdict, total, peers)

@@ -1,7 +1,7 @@
 """Detect a total of noisy class statistics that no patients could have produced.
 
 The checks read only the noisy total, so they cost no privacy budget. They use that every embedding
-in a release is a unit vector (see `private_statistics`). They stop faults, but not a member who
+in a release is a unit vector (see `statistics.py`). They stop faults, but not a member who
 sends the valid statistics of false data, such as swapped labels. This module imports no torch.
 """
 

@@ -1,89 +1,71 @@
-"""The learner of a closed-form head whose statistics are released with privacy noise."""
+"""The estimator for class statistics that are released with privacy noise."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 
 import numpy as np
 
-from p2pftl.core.params import Vector
 from p2pftl.core.score_histogram import BINS, build_score_histogram
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.cohort import Cohort
-from p2pftl.gossip_lda.heads import ALL_PEERS, PeerStatistics, SiteHead
-from p2pftl.gossip_lda.learner import LdaLearner
+from p2pftl.gossip_lda.checks import StatisticsCheckResult
+from p2pftl.gossip_lda.estimator import Estimator
+from p2pftl.gossip_lda.heads import ALL_PEERS, Heads, PeerStatistics, SiteHead
 from p2pftl.gossip_lda.private import statistics as private
 from p2pftl.gossip_lda.private.checks import explain_invalid_sum
 from p2pftl.gossip_lda.private.heads import fit_private_site_head, standardise_head
-from p2pftl.learning.interfaces import (
-    CurrentData,
-    LocalTrainingResult,
-    OptimizerState,
-    Teacher,
-)
+from p2pftl.gossip_lda.record import Record
 from p2pftl.learning.lda.projection import Floats, Projection
-from p2pftl.learning.lda.ridge import LinearHead, replace_head
+from p2pftl.learning.lda.ridge import LinearHead
 from p2pftl.learning.lda.site_rows import SiteRows
 from p2pftl.learning.privacy.ledger import RowMask
-from p2pftl.learning.privacy.settings import RELEASED_TEST, Privacy
+from p2pftl.learning.privacy.settings import Privacy
+from p2pftl.twin.transport.value_checks import MAX_VALUE
 
 
-@dataclass(frozen=True)
-class PrivateLdaLearner(LdaLearner):
-    """LDA learner that releases class statistics with differential privacy.
+@dataclass(frozen=True, eq=False, kw_only=True)
+class PrivateEstimator(Estimator):
+    """Releases a site's class statistics with differential privacy, and fits heads to noisy sums.
 
-    The parameter vector is [model | sum of all releases], so its shared part contains no exact
-    statistics. The model's head adds the weighted shared head to the local head. No noise protects
-    the local head, so the model stays at its site. See `private_statistics`.
+    The site head adds the weighted shared head to the local head. No noise protects the local head,
+    so the model stays at its site.
 
     Attributes:
-        projection: reduces the dimension of the embeddings. None if the learner is only used to
-            describe a run.
+        planned_projection: None in a preview, which releases nothing
+        seed: the run's seed, which gives the noise only with `privacy.randomness: seed`
     """
 
-    projection: Projection | None = field(default=None, kw_only=True)
+    privacy: Privacy
+    planned_projection: Projection | None
+    seed: int
 
     @property
-    def privacy(self) -> Privacy:
-        assert self.policy.privacy is not None
-        return self.policy.privacy
+    def projection(self) -> Projection:
+        """The public projection that reduces the dimension of the embeddings."""
+        assert self.planned_projection is not None
+        return self.planned_projection
 
     @property
     def epsilon(self) -> float:
         return self.privacy.plan_release()[1]
 
-    def train_locally(
-        self,
-        vector: Vector,
-        round: int,
-        data: CurrentData,
-        optimizer_state: OptimizerState | None,
-        teachers: Sequence[Teacher] = (),
-    ) -> LocalTrainingResult:
-        """Compute the embeddings and the training loss, without changing the model.
-
-        The embeddings are cached. The head changes only in a merge.
-        """
-        self.privacy.plan_release()  # import Opacus now, not while peers wait for a reply
-        loss = float(self.score(vector, "train", data, round)["loss"])
-        return LocalTrainingResult(vector, loss, 0, 0, 0.0)
+    def prepare(self) -> None:
+        self.privacy.plan_release()  # imports Opacus
 
     def select_images_to_release(self, images: Cohort, unreleased: RowMask) -> RowMask:
         # Members can see whether a batch is released. A minimum therefore applies only at a site
         # that allows exact counts to be disclosed.
         patients = len(np.unique(images.get_patients()[unreleased]))
-        return unreleased & (patients >= self.policy.min_patients)
+        return unreleased & (patients >= self.statistics.limits.min_patients)
 
-    def compute_batch(
-        self, vector: Vector, round: int, data: CurrentData, rows: RowMask, noise_share: float
-    ) -> Floats:
-        clipped = self._sum_clipped(self.read_images(vector, "train", round, data)[0], rows)
-        return self._add_noise(clipped, round, noise_share)
+    def compute_batch(self, rows: RowMask, round: int, noise_share: float) -> Floats:
+        return self._add_noise(self._sum_clipped(rows), round, noise_share)
 
     def release_test_scores(
-        self, total: Vector, round: int, data: CurrentData, rows: RowMask, noise_share: float
+        self, total: Record, images: SiteRows | None, round: int, noise_share: float
     ) -> Floats:
         """Build a differentially private histogram of the shared model's scores on test patients.
 
@@ -92,24 +74,20 @@ class PrivateLdaLearner(LdaLearner):
 
         Args:
             total: the sum of all releases of class statistics
-            rows: the images of `RELEASED_TEST` to count
+            images: the test images to count, or None to release only noise
         """
         histogram = np.zeros((2, BINS))
-        if rows.any():
-            (images,) = self.read_images(
-                self.build_public_model_vector(total), RELEASED_TEST, round, data
-            )
+        if images is not None:
             with np.errstate(all="ignore"):  # an attacker's backbone may overflow
-                cases = images.select_rows(rows).average_bags()
+                cases = images.average_bags()
                 scores = np.diff(cases.apply_head(self.fit_public_head(total)))[:, 0]
             histogram = build_score_histogram(scores, cases.labels, cases.patients)
         return self._add_noise(histogram.ravel(), round, noise_share)
 
     def _add_noise(self, clipped: Floats, round: int, noise_share: float) -> Floats:
         privacy = self.privacy
-        task = self.base
         is_seeded = privacy.randomness == "seed"
-        generator = make_generator(task.seed, "release", task.name, round) if is_seeded else None
+        generator = make_generator(self.seed, "release", self.name, round) if is_seeded else None
         noise = privacy.plan_release()[0] * math.sqrt(noise_share)
         return private.make_release(clipped, noise, generator)
 
@@ -120,16 +98,38 @@ class PrivateLdaLearner(LdaLearner):
         """
         return [share * self.privacy.plan_release()[0] ** 2 for share in noise_shares]
 
-    def explain_invalid_sum(self, total: Vector, noise_shares: Iterable[float]) -> str:
-        assert self.projection is not None
-        variances = self.list_noise_variances(noise_shares)
-        classes = self.record_format.classes
-        axes = self.projection.matrix.shape[1]
-        return explain_invalid_sum(total.astype(np.float64), classes, axes, variances)
+    def check_releases(
+        self, records: Mapping[str, Record], max_batches: int
+    ) -> StatisticsCheckResult:
+        """Refuse each twin's sum of releases if no patients and noise could have produced it."""
+        problems = {
+            name: self._explain_impossible_record(record, max_batches)
+            for name, record in records.items()
+        }
+        sound = [name for name, problem in problems.items() if not problem]
+        return StatisticsCheckResult(
+            weights=dict.fromkeys(sound, 1.0),
+            shares={name: 1 / len(sound) for name in sound},
+            refused={name: problem for name, problem in sorted(problems.items()) if problem},
+            suspects=(),
+        )
 
-    def _sum_clipped(self, images: SiteRows, mask: RowMask) -> Floats:
-        assert self.projection is not None
-        rows = images.select_rows(mask)
+    def _explain_impossible_record(self, record: Record, max_batches: int) -> str:
+        if not np.abs(record.values).max() <= MAX_VALUE:
+            return "its values are not finite"
+        # Each batch in a record adds the whole noise once.
+        noise = self.privacy.plan_release()[0]
+        batches = np.clip(round(float(record.values[-1]) / noise**2), 1, max_batches)
+        return self.explain_invalid_sum(record, [batches])
+
+    def explain_invalid_sum(self, total: Record, noise_shares: Iterable[float]) -> str:
+        variances = self.list_noise_variances(noise_shares)
+        classes = self.statistics.record_format.classes
+        axes = self.projection.matrix.shape[1]
+        return explain_invalid_sum(total.values.astype(np.float64), classes, axes, variances)
+
+    def _sum_clipped(self, mask: RowMask) -> Floats:
+        rows = self.statistics.site.train[0].select_rows(mask)
         owners = np.arange(len(rows.labels))
         if self.privacy.unit != "image":  # one image could turn a mean by more than the bound
             rows = rows.average_bags()
@@ -137,61 +137,42 @@ class PrivateLdaLearner(LdaLearner):
         units = private.project_to_sphere(rows.embeddings, self.projection)
         return private.sum_clipped_statistics(units, rows.labels, owners, rows.classes)
 
-    def fit_shared_heads(
-        self, vector: Vector, round: int, data: CurrentData
-    ) -> list[LinearHead | None]:
-        (train,) = self.read_rows(vector, "train", round, data)
-        fitted = train.select_rows(train.mask_usable_rows())
-        return [self._fit_noisy_head(self.split_vector(vector)[1], fitted)]
+    def fit_shared_heads(self, total: Record) -> Heads:
+        train = self.statistics.site.train[0].average_bags()
+        return [self._fit_noisy_head(total, train.select_rows(train.mask_usable_rows()))]
 
-    def _fit_noisy_head(self, total: Vector, rows: SiteRows) -> LinearHead | None:
+    def _fit_noisy_head(self, total: Record, rows: SiteRows) -> LinearHead | None:
         """Fit a linear head to differentially private statistics, and rescale it on local data.
 
         The result is None if the statistics are empty or the head is not finite.
         """
-        assert self.projection is not None
-        if not total.any():
+        if total.is_empty:
             return None
         axes = self.projection.matrix.shape[1]
         with np.errstate(all="ignore"):
-            head = private.fit_shared_head(total.astype(np.float64), rows.classes, axes)
+            head = private.fit_shared_head(total.values.astype(np.float64), rows.classes, axes)
             head = private.unproject_head(head, self.projection, rows.embeddings)
             head = standardise_head(head, rows)
         return head if np.isfinite(head[0]).all() else None
 
-    def fit_public_head(self, total: Vector) -> LinearHead:
+    def fit_public_head(self, total: Record) -> LinearHead:
         """Fit a publishable linear head from differentially private statistics alone.
 
         The twin's images are not read.
         """
-        assert self.projection is not None
-        classes = self.record_format.classes
-        return private.fit_public_head(total.astype(np.float64), classes, self.projection)
+        classes = self.statistics.record_format.classes
+        return private.fit_public_head(total.values.astype(np.float64), classes, self.projection)
 
-    def build_public_model_vector(self, total: Vector) -> Vector:
-        """Build the parameters of a model that depends only on differentially private statistics.
+    def subtract_own_statistics(self, total: Record, released: RowMask) -> PeerStatistics:
+        own = np.append(self._sum_clipped(released), 0.0)  # the noise stays
+        return PeerStatistics(Record((total.values - own).astype(np.float32), total.classes))
 
-        These are the initial parameters, with a head that is fitted to the noisy `total`.
-        """
-        initial = np.concatenate((self.base.initial_parameters(), total))
-        return replace_head(initial, self.fit_public_head(total), self.base.layout)
-
-    def subtract_own_statistics(
-        self, vector: Vector, round: int, data: CurrentData, released: RowMask
-    ) -> PeerStatistics:
-        (train,) = self.read_images(vector, "train", round, data)
-        own = np.append(self._sum_clipped(train, released), 0.0)  # the noise stays
-        return PeerStatistics((self.split_vector(vector)[1] - own).astype(np.float32))
-
-    def _fit_site_heads(
-        self, vector: Vector, round: int, data: CurrentData, peers: Mapping[str, PeerStatistics]
-    ) -> list[SiteHead]:
+    def _fit_site_heads(self, total: Record, peers: Mapping[str, PeerStatistics]) -> list[SiteHead]:
         with np.errstate(all="ignore"):  # an attacker's backbone may overflow
-            (local,) = self.read_local_data(vector, round, data)
+            (local,) = self.statistics.local_data
         fitted = local.train.select_rows(local.is_fitted)
-        others = peers[ALL_PEERS].statistics
-        shared = self._fit_noisy_head(self.split_vector(vector)[1], fitted)
-        peer = self._fit_noisy_head(others, fitted)
+        shared = self._fit_noisy_head(total, fitted)
+        peer = self._fit_noisy_head(peers[ALL_PEERS].record, fitted)
         if shared is None or peer is None:
-            return [SiteHead(self.fit_local_heads(vector, round, data)[0], {ALL_PEERS: 0.0})]
-        return [fit_private_site_head(local, self.get_settings(data).penalty, shared, peer)]
+            return [SiteHead(self.fit_local_heads()[0], {ALL_PEERS: 0.0})]
+        return [fit_private_site_head(local, self.penalty, shared, peer)]

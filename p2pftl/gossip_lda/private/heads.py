@@ -17,7 +17,7 @@ from p2pftl.gossip_lda.peer_weights import (
     compute_peer_weights,
     has_enough_data_to_weight_peers,
 )
-from p2pftl.learning.lda.ridge import LinearHead, Penalty, Ridge
+from p2pftl.learning.lda.ridge import LinearHead, Penalty
 from p2pftl.learning.lda.site_rows import SiteRows, compute_held_out_scores
 
 
@@ -33,7 +33,7 @@ def fit_private_site_head(
         peer: head of that sum without the site's patients
     """
     rows, is_fitted = local.select_evaluation_rows()
-    ridge = Ridge(local.statistics, rows.classes, penalty)
+    ridge = local.record.make_ridge(penalty)
     if not (has_enough_data_to_weight_peers(rows) and (solution := ridge.solve())):
         return SiteHead(None, {ALL_PEERS: 1.0})
     own_scores = compute_held_out_scores(ridge, rows, is_fitted)

@@ -11,9 +11,9 @@ from p2pftl.core.errors import CheckpointError
 from p2pftl.core.params import Vector
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.core.utils.state_codec import pack_state, unpack_state
-from p2pftl.gossip_lda.learner import LdaLearner
-from p2pftl.learning.interfaces import OptimizerState, Task, TrainingDiverged, WrappingLearner
+from p2pftl.learning.interfaces import OptimizerState, Task, TrainingDiverged
 from p2pftl.learning.privacy.ledger import SimulatedLedger
+from p2pftl.learning.tasks.extended import ExtendedLearner
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 from p2pftl.simulation.worker import ModelQuery
 from p2pftl.twin.twin import Twin
@@ -84,13 +84,7 @@ def _isolate(task: Task) -> Task:
     """Return a learner for local training, detached from the site's privacy ledger."""
     from p2pftl.learning.tasks.network_learner import NetworkLearner  # it brings torch
 
-    if isinstance(task, LdaLearner) and task.policy.kind != "classes":
-        # Keep the closed-form head, so that its benefit is not credited to the exchange.
-        alone = replace(
-            task.policy, min_patients=1, min_images_per_class=1, stores_head=False, averaged_twins=1
-        )
-        return replace(task, policy=alone, ledger=SimulatedLedger())
-    learner = task.base if isinstance(task, WrappingLearner) else task
+    learner = task.without_exchange() if isinstance(task, ExtendedLearner) else task
     if not isinstance(learner, NetworkLearner):
         return learner
     transfer: Any = learner.transfer

@@ -76,9 +76,9 @@ class ParameterExtension(DistillationPolicy):
             setup: `TwinSetup` of the twin
         """
 
-    def set_head(self, model: Vector, statistics: Vector, layout: ParameterLayout) -> Vector:
-        """Let a subclass fit the model's head to class statistics. By default, change nothing."""
-        return model
+    def read_pooling_choices(self, vector: Vector, layout: ParameterLayout) -> tuple[bool, ...]:
+        """Return whether each closed-form head in a twin's vector was fitted to key slices."""
+        return ()
 
     def without_exchange(self) -> ParameterExtension | None:
         """Return the policy to use in a run without communication, or None to drop it."""

@@ -109,17 +109,9 @@ class DistillationPolicy(Component, ABC):
         """Return this policy adapted to a scenario's task, model and privacy (default: as is)."""
         return self
 
-    def with_study_labels(self) -> DistillationPolicy:
-        """Return this policy adapted to labels that cover several images (default: unchanged)."""
-        return self
-
-    def count_masked_values(self, shared: int, layout: ParameterLayout) -> int:
-        """Return the length of the vector in secure aggregation, by default `shared`."""
+    def count_sent_values(self, shared: int, layout: ParameterLayout) -> int:
+        """Count the values in a twin's largest message, by default the `shared` parameters."""
         return shared
-
-    def with_senders(self, count: int) -> DistillationPolicy:
-        """Return this policy adapted to merging `count` twins' updates (default: unchanged)."""
-        return self
 
     @abstractmethod
     def relative_cost(self, teachers: int) -> float:

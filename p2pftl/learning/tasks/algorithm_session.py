@@ -34,8 +34,8 @@ from p2pftl.learning.interfaces import (
     LocalTrainingResult,
     Task,
     TrainingDiverged,
-    WrappingLearner,
 )
+from p2pftl.learning.tasks.extended import ExtendedLearner
 from p2pftl.learning.tasks.sent_values import (
     PREFIX,
     build_sent_values_layout,
@@ -68,7 +68,7 @@ class AlgorithmSession:
         data: CurrentData,
         **facts: Any,
     ) -> None:
-        learner: Any = task.base if isinstance(task, WrappingLearner) else task
+        learner: Any = task.base if isinstance(task, ExtendedLearner) else task
         if not hasattr(learner, "use_model"):
             raise _make_custom_loop_error()
         self._learner = learner

@@ -17,6 +17,7 @@ from p2pftl.learning.interfaces import (
     LocalTrainingResult,
     OptimizerState,
     RoundWorkload,
+    Task,
 )
 
 if TYPE_CHECKING:
@@ -76,6 +77,22 @@ class ExtendedLearner(Generic[P]):
     def compute_outputs(self, vector: Vector, images: Tensor) -> list[Tensor]:
         """Return the logits of the model for images."""
         return self.base.compute_outputs(self.split_vector(vector)[0], images)
+
+    def apply_chosen_pooling(
+        self, vector: Vector, split: str, data: CurrentData, round: int
+    ) -> CurrentData:
+        """Return `data`, with the slices of a split pooled as the model in `vector` expects."""
+        return data
+
+    def compare_heads(
+        self, vector: Vector, split: str, data: CurrentData
+    ) -> dict[str, npt.NDArray[np.float64]]:
+        """Return a split's logits [N, classes] under other heads than the one in use, by name."""
+        return {}
+
+    def without_exchange(self) -> Task:
+        """Return the learner of a baseline that trains alone."""
+        return self.base
 
     def split_vector(self, vector: Vector) -> tuple[Vector, Vector]:
         """Split a vector into the model's parameters and the knowledge policy's parameters."""

@@ -24,7 +24,8 @@ import numpy.typing as npt
 from p2pftl.core.params import Vector
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.volumes.cohort import Volume, VolumeCohort
-from p2pftl.learning.interfaces import CurrentData, Task, WrappingLearner
+from p2pftl.learning.interfaces import CurrentData, Task
+from p2pftl.learning.tasks.extended import ExtendedLearner
 
 MIN_PATIENTS = 10
 MAX_IMAGES = 256  # more would cost time, and hardly change a mean
@@ -56,7 +57,7 @@ def compute_ood_reference(
 
     from p2pftl.learning.tasks.network_learner import NetworkLearner
 
-    if isinstance(task, WrappingLearner):
+    if isinstance(task, ExtendedLearner):
         vector = task.split_vector(vector)[0]
         task = task.base
     if not isinstance(task, NetworkLearner):

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
+import numpy.typing as npt
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
@@ -107,23 +108,36 @@ class Attacker(AttackHooks):
         return None
 
     def forge_outgoing_model(self, vector: Vector) -> Vector:
-        """Apply the active attacks to `vector` in sequence, and return the forged model.
-
-        Raises:
-            ScenarioError: E160 if an attack returns an array of the wrong shape
-        """
-        own = vector
         ranges = self.twin.shared_ranges
-        number = self.twin.get_round().number
         honest = {
             name: align_update_to_shared_parameters(update, ranges, self.twin.vector)
             for name, update in sorted(self.overheard.items())
         }
         statistics: Any = mask_tensor_kinds(self.twin.task.layout, "statistic")
         is_statistic = gather_ranges(statistics, ranges).astype(bool)
+        return self._forge(vector, self.start, honest, is_statistic)
+
+    def forge_statistics(self, values: npt.NDArray[Any]) -> Vector:
+        return self._forge(values, np.zeros_like(values), {}, np.zeros(len(values), np.bool_))
+
+    def _forge(
+        self,
+        own: Vector,
+        start: Vector,
+        honest: Mapping[str, Vector],
+        is_statistic: npt.NDArray[np.bool_],
+    ) -> Vector:
+        """Apply the active attacks to `own` in sequence, and return the forged values.
+
+        Raises:
+            ScenarioError: E160 if an attack returns an array of the wrong shape
+        """
+        if not len(own):  # gossip LDA shares no parameters
+            return own
+        number = self.twin.get_round().number
         generator = make_generator(self.twin.settings.seed, "attack", self.twin.name, number)
         for attack in self._list_active_attacks():
-            view = AttackerView(own.copy(), self.start, honest, is_statistic, generator)
+            view = AttackerView(own.copy(), start, honest, is_statistic, generator)
             with np.errstate(over="ignore"):  # models that an attack has ruined grow without bound
                 forged = np.asarray(attack.forge_model(view))
             if forged.shape != own.shape:

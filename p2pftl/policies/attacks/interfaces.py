@@ -35,6 +35,7 @@ class AttackerView:
 
     All vectors hold the shared parameters, float32 [P]. An attacker knows who the other attackers
     are. It cannot see other twins' data, or the models of twins that are not its neighbours.
+    With `gossip_lda`, `own` holds the attacker's class statistics instead, and `start` is 0.
 
     Attributes:
         own: the attacker's model after this round's local training

@@ -168,7 +168,7 @@ class MessageConstraints:
     Attributes:
         me: name of the receiver
         peers: names of the participants that may send to it; `me` may be among them
-        masked_values: upper bound on the length of a secure sum, if it can exceed the layout's size
+        max_values: the number of values in the largest message, which can exceed the layout's size
     """
 
     run: str
@@ -176,7 +176,7 @@ class MessageConstraints:
     peers: frozenset[str]
     codecs: Mapping[str, Codec]
     layout: ParameterLayout
-    masked_values: int = 0
+    max_values: int = 0
 
 
 def pack_message_header(header: MessageHeader, payload: npt.NDArray[np.uint8]) -> bytes:
@@ -221,7 +221,7 @@ def read_message_header(
             header, E413 tensors do not fit the model, E414 wrong codec, E417 impossible sample
             count, E420 sender differs from signer
     """
-    values = max(expectation.layout.size, expectation.masked_values)
+    values = max(expectation.layout.size, expectation.max_values)
     # The last term leaves room for per-peer data, such as an inventory of records.
     payload_cap = 8 * values + MAX_HEADER_BYTES + 128 * len(expectation.peers)
     header = _parse_message(head, payload, payload_cap)

@@ -13,7 +13,7 @@ import p2pftl
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
 from p2pftl.experiments.runner.model_card import SEEDED_NOISE, STAYS_AT_SITE
-from p2pftl.gossip_lda.private.estimator import PrivateLdaLearner
+from p2pftl.gossip_lda.private.estimator import PrivateEstimator
 from p2pftl.learning.networks.model_file import read_model_file
 from tests.support.hospital import nodes
 
@@ -45,13 +45,13 @@ def test_published_dp_model_depends_on_patients_only_through_noisy_aggregate(
     secure_aggregation: object, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The second run has other images in every split, but sends the releases of the first."""
-    compute = PrivateLdaLearner.compute_batch
+    compute = PrivateEstimator.compute_batch
     releases: dict[str, Any] = {}
 
-    def replay_release(self: PrivateLdaLearner, *arguments: Any) -> Any:
-        return releases.setdefault(self.base.name, compute(self, *arguments))
+    def replay_release(self: PrivateEstimator, *arguments: Any) -> Any:
+        return releases.setdefault(self.name, compute(self, *arguments))
 
-    monkeypatch.setattr(PrivateLdaLearner, "compute_batch", replay_release)
+    monkeypatch.setattr(PrivateEstimator, "compute_batch", replay_release)
     changes = {"secure_aggregation": secure_aggregation, "evaluate": {"threshold": "youden"}}
     first = run_private(tmp_path / "first", 1, 90, **changes)
     second = run_private(tmp_path / "second", 2, 120, **changes)

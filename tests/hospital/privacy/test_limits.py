@@ -15,8 +15,7 @@ import pytest
 from p2pftl.core import codes, events
 from p2pftl.core.errors import UsageError
 from p2pftl.data.cohort import Cohort, number_patients
-from p2pftl.gossip_lda.exchange import Records
-from p2pftl.gossip_lda.policy import LdaHead
+from p2pftl.gossip_lda.policy import LdaHead, Records
 from p2pftl.hospital.admission import validate_and_ask_consent
 from p2pftl.hospital.membership.site import open_site
 from p2pftl.hospital.privacy.budget import check_budget, describe_budget, make_ledger_opener

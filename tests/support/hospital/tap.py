@@ -18,7 +18,7 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Any
 
-LEARN = "p2pftl.gossip_lda.learner:LdaLearner.compute_own_statistics"
+LEARN = "p2pftl.gossip_lda.learner:LdaLearner.train_locally"
 READ = "p2pftl.scenario.participant_factory:ParticipantFactory.read_cohorts"
 ENCRYPT = "p2pftl.twin.security.encryption:MessageCipher.encrypt"
 KILL_FILE, ARMED_FILE = "kill.json", "armed"
@@ -88,11 +88,11 @@ def install(folder: str) -> None:
         part.write_bytes(content)
         part.rename(part.with_suffix(suffix))
 
-    def learn(function: Any, task: Any, model: Any, round: int, data: Any) -> Any:
+    def learn(function: Any, task: Any, model: Any, round: int, data: Any, state: Any) -> Any:
         images = task.base.cohort("train", data)
         if len(images):
             write(".learnt", json.dumps([round, [*map(hash_image, images.pixels)]]).encode())
-        return function(task, model, round, data)
+        return function(task, model, round, data, state)
 
     def read(function: Any, *given: Any) -> Any:
         cohorts = function(*given)

@@ -60,10 +60,10 @@ def watch() -> list[tuple[str, Callable[..., Any]]]:
         remember_images(twin.task.base.cohort("train", twin.get_data()), rows)
         return function(twin, rows, noise_share)
 
-    def release_scores(function: Any, learner: Any, *arguments: Any) -> Any:
-        _, _, data, rows, _ = arguments
-        remember_images(learner.base.cohort("released_test", data), rows)
-        return function(learner, *arguments)
+    def release_scores(function: Any, summand: Any, *arguments: Any) -> Any:
+        _, cohort, rows, _ = arguments
+        remember_images(cohort, rows)
+        return function(summand, *arguments)
 
     def mask(function: Any, values: Any, roster: Any, keys: Any, *others: Any) -> Any:
         words = function(values, roster, keys, *others)
@@ -77,7 +77,7 @@ def watch() -> list[tuple[str, Callable[..., Any]]]:
     return [
         ("p2pftl.gossip_lda.secure_sum:compute_batch", compute),
         (
-            "p2pftl.gossip_lda.private.estimator:PrivateLdaLearner.release_test_scores",
+            "p2pftl.gossip_lda.private.evaluation:StatisticsAndScoresInput.release_test_scores",
             release_scores,
         ),
         (MOMENTS["masked"], mask),

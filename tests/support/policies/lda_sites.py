@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -13,15 +14,14 @@ from p2pftl.core import events
 from p2pftl.core.params import ParameterLayout, Vector
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.cohort import Cohort
-from p2pftl.gossip_lda.exchange import Records
-from p2pftl.gossip_lda.key_slices.estimator import StudyLdaLearner
 from p2pftl.gossip_lda.learner import LdaLearner
-from p2pftl.gossip_lda.policy import LdaHead
+from p2pftl.gossip_lda.policy import LdaHead, Records
 from p2pftl.learning.config import ModelSpec, TrainingConfig
 from p2pftl.learning.distillation.extension import extend_layout
 from p2pftl.learning.interfaces import CurrentData, LocalTrainingResult, RoundWorkload
 from p2pftl.learning.lda.class_statistics import compute_class_statistics
 from p2pftl.learning.lda.ridge import fit_linear_discriminant
+from p2pftl.learning.privacy.ledger import SimulatedLedger
 from p2pftl.learning.transfer import Head, TrainingPlan
 from p2pftl.policies.pace import Synchronous
 from p2pftl.twin.twin import Twin
@@ -33,8 +33,8 @@ CENTRES = 0.35 * make_generator(1, "centres").normal(size=(CLASSES, WIDTH))
 LAYOUT = ParameterLayout(
     ("head.weight", "head.bias"), ((CLASSES, WIDTH), (CLASSES,)), ("weight", "weight"), (0, 0)
 )
-POLICY = LdaHead(stores_head=True)
-STUDY_POLICY = LdaHead(stores_head=True, has_studies=True, compares_pooling=True)
+POLICY = LdaHead(sends_records=True)
+STUDY_POLICY = LdaHead(sends_records=True, compares_pooling=True)
 
 
 def draw_site(name: str, patients: int = 20, *, flipped: bool = False) -> Cohort:
@@ -86,7 +86,23 @@ class Embedded:
         return {"loss": 0.0} if split == "train" else {}
 
 
-class UnscoredStudyLearner(StudyLdaLearner):
+def build_lda_learner(base: Any, policy: LdaHead, **changes: Any) -> Any:
+    """Extend a classifier's learner as a run does. `changes` are fields of `TwinSetup`."""
+    setup: Any = SimpleNamespace(
+        name="ct-01",
+        data=SimpleNamespace(model=ModelSpec(embedding="all")),
+        seed=1,
+        ledger=SimulatedLedger(),
+        projection=None,
+        senders=1,
+        exact_rounds=0,
+        has_study_labels=False,
+    )
+    vars(setup).update(changes)
+    return policy.extend_task(base, extend_layout(base.layout, ModelSpec(), policy), setup)
+
+
+class UnscoredLearner(LdaLearner):
     """Skips the metrics of several labels, which need a network."""
 
     def train_locally(self, vector: Vector, *_: Any, **__: Any) -> LocalTrainingResult:
@@ -109,15 +125,15 @@ class Sites(Toy):
         inner: Any = Embedded(
             self.studies.get(name, lambda _: draw_site(name)), layout=self.head_layout
         )
-        layout = extend_layout(self.head_layout, ModelSpec(), self.policy)
-        learner = StudyLdaLearner if self.policy.compares_pooling else LdaLearner
+        task = build_lda_learner(inner, self.policy, name=name)
         if self.policy.kind == "labels":
-            learner = UnscoredStudyLearner
-        task = learner(inner, self.policy, layout, is_normalised=True)
+            task = UnscoredLearner(
+                **{f.name: getattr(task, f.name) for f in fields(task) if f.init}
+            )
         exchange, attack_hooks = self.settings.exchange, AttackHooks()
         assert exchange is not None
         if name in self.forge:
-            attack_hooks.forge_outgoing_model = self.forge[name]  # type: ignore[assignment, method-assign]
+            attack_hooks.forge_statistics = self.forge[name]  # type: ignore[assignment, method-assign]
         return Twin(
             name,
             task,
@@ -157,6 +173,10 @@ def make_sites(topology: Any = None, *, suspects: Any = "name", **settings: Any)
 def get_head(vector: Vector, layout: ParameterLayout = LAYOUT) -> Any:
     weight, bias = layout.unflatten(vector[: layout.size]).values()
     return np.column_stack((weight, bias))
+
+
+def get_pooling_choices(vector: Vector, blocks: int = 1) -> tuple[bool, ...]:
+    return tuple(map(bool, vector[-blocks:]))
 
 
 def fit_pooled(cohorts: list[Cohort]) -> Any:

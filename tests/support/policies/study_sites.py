@@ -12,7 +12,13 @@ import numpy as np
 from p2pftl.data.bags import KEY_SHARE, Bags, Pooling
 from p2pftl.data.cohort import Cohort
 from p2pftl.topology.topologies import Ring
-from tests.support.policies.lda_sites import LAYOUT, STUDY_POLICY, Sites, make_sites
+from tests.support.policies.lda_sites import (
+    LAYOUT,
+    STUDY_POLICY,
+    Sites,
+    get_pooling_choices,
+    make_sites,
+)
 
 
 class Study(NamedTuple):
@@ -62,7 +68,7 @@ def measure_auroc(weights: Any, studies: Sequence[Study], *, uses_key_slices: bo
 def measure_twin_auroc(vector: Any, studies: Sequence[Study]) -> float:
     """Return the AUROC in percent of a twin's head, under the rule that the twin has chosen."""
     negative, positive = vector[: 2 * studies[0].slices.shape[1]].reshape(2, -1)
-    (uses_key_slices,) = STUDY_POLICY.read_pooling_choices(vector)
+    (uses_key_slices,) = get_pooling_choices(vector)
     return measure_auroc(positive - negative, studies, uses_key_slices=uses_key_slices)
 
 

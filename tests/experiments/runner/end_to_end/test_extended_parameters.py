@@ -15,13 +15,10 @@ import pytest
 
 from p2pftl.core import events
 from p2pftl.core.errors import ScenarioError
-from p2pftl.gossip_lda.learner import LdaLearner
 from p2pftl.gossip_lda.policy import LdaHead
-from p2pftl.learning.config import ModelSpec
-from p2pftl.learning.distillation.extension import extend_layout
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.learning.torch_setup import prepare_torch
-from p2pftl.learning.transfer import Full, Transfer
+from p2pftl.learning.transfer import Head, Transfer
 from p2pftl.policies.partners import AllNeighbours, NoPartners
 from p2pftl.scenario.load import load_scenario
 from p2pftl.topology.incidents import Crash
@@ -29,6 +26,7 @@ from p2pftl.topology.topologies import Complete
 from tests.support.experiments.distillation import MODEL, NAMES, Teach
 from tests.support.history import check_history
 from tests.support.learning import unfreezing
+from tests.support.policies.lda_sites import build_lda_learner
 from tests.support.runs import CliResult, finished, run_locally, write_scenario
 from tests.support.toys import Toy, simulate, toy
 
@@ -41,12 +39,11 @@ class Extended(Teach):
 
     def __call__(self, name: str, seed: int, rate: float) -> Any:
         task, policy = replace(super().__call__(name, seed, rate), knowledge=None), self.knowledge
-        layout = extend_layout(MODEL.layout, ModelSpec(), policy)
-        return LdaLearner(task, policy, layout)
+        return build_lda_learner(task, policy, name=name)
 
 
 def behind(
-    knowledge: Any, transfer: Transfer = Full(), names: tuple[str, ...] = NAMES, **more: Any
+    knowledge: Any, transfer: Transfer = Head(), names: tuple[str, ...] = NAMES, **more: Any
 ) -> Toy:
     chosen = {"rounds": 3, "partners": AllNeighbours()} | more
     return toy(
@@ -81,16 +78,16 @@ def test_lda_statistics_equal_global_mean_after_one_round_on_complete_graph(tmp_
     """
     policy = LdaHead(min_images_per_class=1)
     outcome = simulate(behind(policy, rounds=1), tmp_path)
-    size = MODEL.layout.size
-    tasks = [Extended(policy)(name, 1, 0.0) for name in NAMES]
+    size = policy.get_record_format(MODEL.layout).size
+    tasks = [Extended(policy, Head())(name, 1, 0.0) for name in NAMES]
     own = [
         task.train_locally(task.initial_parameters(), 0, CurrentData(), None)
-        .vector[size:]
+        .vector[-size:]
         .astype(np.float64)
         for task in tasks
     ]
     for name in NAMES:
-        assert np.allclose(outcome.vectors[name][size:], sum(own) / 4, rtol=1e-4, atol=1e-4)
+        assert np.allclose(outcome.vectors[name][-size:], sum(own) / 4, rtol=1e-4, atol=1e-4)
 
 
 # ---------------------------------------------------------------------- through the program

@@ -156,8 +156,8 @@ def test_twin_built_before_its_studies_arrive_uses_the_penalty_of_study_means(
     planned = train(tmp_path / "planned", data, **settings)
     extend_task = LdaHead.extend_task
 
-    def extend_task_as_at_pacs_node(policy: LdaHead, *arguments: Any) -> Any:
-        return extend_task(replace(policy, has_studies=False), *arguments)
+    def extend_task_as_at_pacs_node(policy: LdaHead, task: Any, layout: Any, setup: Any) -> Any:
+        return extend_task(policy, task, layout, replace(setup, has_study_labels=False))
 
     monkeypatch.setattr(LdaHead, "extend_task", extend_task_as_at_pacs_node)
     received = train(tmp_path / "received", data, **settings)

@@ -28,9 +28,12 @@ import numpy as np
 
 from p2pftl.core import events
 from p2pftl.core.score_histogram import BINS
+from p2pftl.data.cohort import Cohort
+from p2pftl.gossip_lda.features import embed_cohort
 from p2pftl.gossip_lda.private.checks import explain_invalid_histogram
-from p2pftl.gossip_lda.private.estimator import PrivateLdaLearner
-from p2pftl.gossip_lda.secure_sum import ClassStatisticsInput, record_release
+from p2pftl.gossip_lda.private.estimator import PrivateEstimator
+from p2pftl.gossip_lda.secure_sum import ClassStatisticsInput, get_estimator, record_release
+from p2pftl.learning.privacy.ledger import RowMask
 from p2pftl.learning.privacy.settings import RELEASED_TEST
 from p2pftl.twin.secure_aggregation.contributor import ContributorState, Total
 from p2pftl.twin.secure_aggregation.masking import Values, list_possible_noise_totals
@@ -43,7 +46,6 @@ class StatisticsAndScoresInput(ClassStatisticsInput):
     """A twin's input to two secure sums: its class statistics, and then its test scores."""
 
     needed_sums: ClassVar[int] = 2
-    learner: PrivateLdaLearner
 
     def get_vector_length(self, round: int) -> int:
         return super().get_vector_length(round) + self._scores_length
@@ -76,11 +78,21 @@ class StatisticsAndScoresInput(ClassStatisticsInput):
         self._rows = np.zeros(len(cohort), np.bool_)
         if takes_part:
             self._rows = twin.ledger.mask_unreleased_images(cohort)
-        release = self.learner.release_test_scores(
-            total.values, current.number, data, self._rows, noise_share
-        )
+        release = self.release_test_scores(total, cohort, self._rows, noise_share)
         flags = [takes_part and name == twin.name for name in twin.settings.everyone]
         return np.concatenate((np.zeros(len(total.values)), release, flags))
+
+    def release_test_scores(
+        self, total: Total, cohort: Cohort, rows: RowMask, noise_share: float
+    ) -> Values:
+        """Return the noisy histogram of the public head's scores on the selected test images."""
+        record_format = self.learner.record_format
+        images = None
+        if rows.any():
+            images = embed_cohort(self.learner.base, cohort, record_format)[0].select_rows(rows)
+        record = record_format.decode(total.values)
+        number = self.twin.get_round().number
+        return self._estimator.release_test_scores(record, images, number, noise_share)
 
     def record_in_ledger(self, now: float, state: bytes) -> bool:
         split = RELEASED_TEST if self._state.totals else "train"
@@ -102,7 +114,7 @@ class StatisticsAndScoresInput(ClassStatisticsInput):
         values = total.values[-self._scores_length :].astype(np.float64)
         release, flags = np.split(values, [RELEASE_LENGTH])
         shares = list_possible_noise_totals(total.roster, everyone, twin.keys.ring)
-        variances = self.learner.list_noise_variances(shares)
+        variances = self._estimator.list_noise_variances(shares)
         twin.emit(
             events.ScoresSummed(
                 t=now,
@@ -124,6 +136,10 @@ class StatisticsAndScoresInput(ClassStatisticsInput):
     def _is_awaited(self) -> bool:
         awaited = self.twin.settings.awaited
         return awaited is None or self.twin.name in awaited
+
+    @property
+    def _estimator(self) -> PrivateEstimator:
+        return cast(PrivateEstimator, get_estimator(self.twin))
 
     @property
     def _scores_length(self) -> int:
