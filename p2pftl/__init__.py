@@ -1,4 +1,16 @@
-"""Decentralised federated transfer learning between digital twins of CT scanners."""
+"""Decentralised federated transfer learning between digital twins of CT scanners.
+
+Where to start reading:
+
+    twin        twin/twin.py, with its inputs and outputs in twin/io.py
+    gossip      twin/gossip.py; the recommended method is in gossip_lda/
+    Ray actor   simulation/ray/actor.py
+    cloud       twin/cloud.py, with its strategies in policies/cloud/
+    topology    topology/topologies.py, with dropouts in topology/incidents.py
+    policies    learning/transfer.py and policies/aggregators.py
+
+A simulation needs nothing from hospital/, which holds the service for real sites.
+"""
 
 import logging
 from importlib import import_module

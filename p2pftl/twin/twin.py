@@ -1,5 +1,17 @@
 """The digital twin of one scanner, as a state machine without I/O; see `p2pftl.twin.io`.
 
+If the twin could block, its life would be this loop:
+
+    for each round:
+        data = the scanner's current studies                    _start_round
+        model = task.train_locally(model, data)                 train
+        if the scanner is quarantined: withhold the update      _update_device_status
+        exchange.share(model, this round's partners)            _send_round
+        if the cloud is due: upload the model                   _finish_sharing
+        wait for the partners and the cloud, or a deadline      _merge_if_ready
+        model = exchange.aggregate(the received updates)        e.g. gossip.py
+        score the model and report the round                    finish_round
+
 A round goes through the phases of `RoundPhase` in their order, and skips those in which there is
 nothing to wait for. One input leaves `Twin.phase` as it is, or causes one of these transitions:
 

@@ -1,4 +1,4 @@
-"""Host a worker and its participants in a Ray actor.
+"""The Ray actor of a simulated twin. It hosts a worker with one or more twins, or the cloud.
 
 One thread runs the participants. Other threads receive advance requests ("orders") and messages,
 send messages, and return step reports to the driver.
