@@ -38,8 +38,8 @@ from p2pftl.twin.interfaces import Aggregator, SharedModel, WeightedUpdate
 Numbers = npt.NDArray[np.float64]
 Combination = tuple[Vector, Numbers]
 """The merged model [P] and the weight of each input [n]. The weights sum to 1."""
-Iterations = Annotated[int, Interval(ge=1, le=100)]
 
+WEISZFELD_ITERATIONS = 8
 SMALLEST_DISTANCE = 1e-6  # avoids division by zero; called nu in the RFA paper
 COLUMNS_AT_ONCE = 16_384  # so that no temporary array is as large as all models together
 
@@ -167,18 +167,14 @@ class Krum(RobustAggregator):
 class GeometricMedian(RobustAggregator):
     """Geometric median: minimise the sum of distances to all models (RFA; Pillutla 2022).
 
-    Attributes:
-        iterations: number of smoothed Weiszfeld iterations, starting from the coordinate-wise
-            median
+    It takes eight smoothed Weiszfeld iterations, starting from the coordinate-wise median.
     """
-
-    iterations: Iterations = 8
 
     tolerates_more: ClassVar[bool] = True
 
     def combine(self, models: Sequence[Vector]) -> Combination:
         point, shares = CoordinateMedian().combine(models)
-        for _ in range(self.iterations):
+        for _ in range(WEISZFELD_ITERATIONS):
             nearness = 1 / np.maximum(measure_distances(models, point), SMALLEST_DISTANCE)
             point, shares = mix_models(models, nearness / nearness.sum())
         return point, shares

@@ -51,6 +51,7 @@ from p2pftl.scenario.parsing.validation import (
 )
 from p2pftl.scenario.parsing.yaml_text import Document, KeyPath, read_document
 from p2pftl.scenario.pretraining import adapt_data_settings_to_model, choose_default_embedding
+from p2pftl.scenario.removed_keys import drop_removed_keys
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_method
 from p2pftl.scenario.source_task import find_source_conflicts, prepare_source_scenario
@@ -260,7 +261,7 @@ def _check_scenario(
     document: Document, path: Path, suffix: str = "", *, skip_source_task: bool
 ) -> Scenario:
     """Build and validate a scenario from parsed YAML. `suffix` is added to its name."""
-    document = expand_method(_expand_data_paths(document))
+    document = drop_removed_keys(expand_method(_expand_data_paths(document)))
     value = {"name": _derive_name(path), **document.value}
     if suffix:
         value = {key: part for key, part in value.items() if key not in ("variants", "seeds")}

@@ -71,8 +71,9 @@ def test_nearest_neighbour_mixing_uses_all_models_when_there_is_no_outlier() -> 
     assert (merged, given) == (pytest.approx([2]), pytest.approx([1 / 3, 1 / 3, 1 / 6]))
 
 
-def test_geometric_median_satisfies_optimality_condition() -> None:
-    offsets = CLOUD - merge(make_rule("geometric_median", iterations=50), CLOUD)[0]
+def test_geometric_median_satisfies_optimality_condition(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("p2pftl.policies.robust.WEISZFELD_ITERATIONS", 50)
+    offsets = CLOUD - merge(make_rule("geometric_median"), CLOUD)[0]
     pull = (offsets / np.linalg.norm(offsets, axis=1, keepdims=True)).sum(axis=0)
     assert np.linalg.norm(pull) < 1e-4
 

@@ -23,7 +23,7 @@ INTERFACES = (
     "partners", "transfer",
 )  # fmt: skip
 OPTIONS: dict[tuple[str, str], dict[str, object]] = {
-    ("aggregator", "geometric_median"): {"attackers": 3, "iterations": 1},
+    ("aggregator", "geometric_median"): {"attackers": 3},
     ("aggregator", "krum"): {"attackers": 2},
     ("aggregator", "median"): {"attackers": 3},
     ("aggregator", "nnm"): {"attackers": 2},

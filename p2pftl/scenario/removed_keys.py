@@ -1,0 +1,74 @@
+"""List the scenario keys that no longer exist, and tell users what to do instead.
+
+A run saves its scenario with all defaults, so an earlier run's folder has keys that were removed
+since. Such a key is ignored if its value describes the present behaviour. Any other value is an
+error, because ignoring it would silently change the results.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from p2pftl.core import codes
+from p2pftl.scenario.parsing.error_messages import make_scenario_error
+from p2pftl.scenario.parsing.yaml_text import Document, KeyPath
+
+
+@dataclass(frozen=True)
+class RemovedKey:
+    """A scenario key that no longer exists.
+
+    Attributes:
+        policy: name of the policy that had the key, or None if the section is not a policy. Other
+            policies, such as a user's class, may have a key of the same name.
+        harmless: the values with which the key is ignored
+        fix: what a user who has set another value should do
+    """
+
+    policy: str | None
+    harmless: tuple[object, ...]
+    fix: str
+
+
+def _make_constant(policy: str | None, value: object) -> RemovedKey:
+    return RemovedKey(policy, (value,), f"delete it: the value is now always {value}")
+
+
+REMOVED_KEYS = {
+    "aggregator.iterations": _make_constant("geometric_median", 8),
+}
+"""The removed keys, as SECTION.KEY."""
+
+
+def drop_removed_keys(document: Document) -> Document:
+    """Return a scenario, or some of its sections, without the keys in `REMOVED_KEYS`.
+
+    Raises:
+        ScenarioError: E109 if such a key has a value that is no longer supported
+    """
+    sections = {
+        name: _drop_from_section(section, (name,), document)
+        for name, section in document.value.items()
+    }
+    return replace(document, value=sections)
+
+
+def _drop_from_section(section: object, path: KeyPath, document: Document) -> object:
+    if isinstance(section, list):
+        return [
+            _drop_from_section(entry, (*path, index), document)
+            for index, entry in enumerate(section)
+        ]
+    if not isinstance(section, dict):
+        return section
+    kept = {}
+    for key, value in section.items():
+        removed = REMOVED_KEYS.get(f"{path[0]}.{key}")
+        if removed is None or removed.policy != section.get("use"):
+            kept[key] = value
+        elif value not in removed.harmless:
+            problem = "this key was removed"
+            raise make_scenario_error(
+                codes.UNKNOWN_KEY, (*path, key), problem, removed.fix, document
+            )
+    return kept
