@@ -1,4 +1,4 @@
-"""Define the `compare` and `sweep` commands."""
+"""Define the `compare` command."""
 
 from functools import partial
 from pathlib import Path
@@ -62,7 +62,8 @@ Out = Annotated[
     Path | None,
     option(
         metavar="DIR",
-        help="Folder for all runs and the report. Default: runs/NAME-compare or runs/NAME-sweep.",
+        help="Folder for all runs and the report. Default: runs/NAME-compare, or runs/NAME-sweep"
+        " with --grid.",
     ),
 ]
 Bounds = Annotated[
@@ -106,11 +107,20 @@ Methods = Annotated[
         " fedprox, scaffold, clustered and others.",
     ),
 ]
+Grid = Annotated[
+    list[str] | None,
+    option(
+        metavar="KEY=A,B,C",
+        help="Run these values of a key instead of the file's variants. Repeat to run all"
+        " combinations.",
+    ),
+]
 
 
 def compare(
     file: ScenarioFile,
     methods: Methods = None,
+    grid: Grid = None,
     settings: Settings = None,
     variants: Variants = None,
     seeds: Seeds = None,
@@ -125,7 +135,7 @@ def compare(
     out: Out = None,
     quiet: Quiet = False,
 ) -> int:
-    """Compare methods or variants of a scenario over several seeds.
+    """Compare methods, variants or a grid of settings over several seeds.
 
     To resume after an interruption, run the same command again.
     """
@@ -148,55 +158,7 @@ def compare(
             excluded_twins=excluded_twins,
             variants=variants,
             methods=methods,
-        ),
-        partial(ComparisonProgress, quiet=quiet),
-    )
-    return report_outcome(outcome)
-
-
-def sweep(
-    file: ScenarioFile,
-    grid: Annotated[
-        list[str],
-        option(
-            metavar="KEY=A,B,C", help="Values to try for a key. Repeat to run all combinations."
-        ),
-    ],
-    settings: Settings = None,
-    seeds: Seeds = None,
-    folds: Folds = None,
-    jobs: Jobs = None,
-    executor: ExecutorOption = Executor.local,
-    baseline: Baseline = None,
-    target: Target = None,
-    bounds: Bounds = False,
-    twins: Twins = None,
-    excluded_twins: ExcludedTwins = None,
-    out: Out = None,
-    quiet: Quiet = False,
-) -> int:
-    """Compare a scenario at every point of a parameter grid, over several seeds.
-
-    To resume after an interruption, run the same command again.
-    """
-    from p2pftl.experiments.comparison.compare import ComparisonOptions, run_comparison
-    from p2pftl.experiments.comparison.output.progress_view import ComparisonProgress
-
-    outcome = run_comparison(
-        ComparisonOptions(
-            file=file,
-            settings=settings or (),
-            seeds=seeds,
-            folds=folds,
-            jobs=jobs,
-            executor=executor.value,
-            baseline=baseline,
-            target=target,
-            bounds=bounds,
-            out=out,
-            axes=tuple(grid),
-            twins=twins,
-            excluded_twins=excluded_twins,
+            axes=tuple(grid or ()),
         ),
         partial(ComparisonProgress, quiet=quiet),
     )

@@ -408,7 +408,7 @@ def _read_global_options(
 
 for panel, commands in {
     "Get started": (new, plan, run, doctor.doctor),
-    "Compare methods": (compare.compare, compare.sweep),
+    "Compare methods": (compare.compare,),
     "Use the results": (models.predict, models.evaluate, models.export, report, figures.figures),
     "Check a scenario": (validate, schema),
     "Privacy and security": (audit.audit,),

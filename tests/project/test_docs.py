@@ -70,7 +70,6 @@ SHORTENED = {
     "p2pftl run night-shift.yaml": f"{SMALL} --set training.steps=2",
     "p2pftl run --resume": "--executor local --set rounds=3",
     "p2pftl compare scenarios/two-stage.yaml": f"{SMALL} --seeds 1 --set training.steps=2",
-    "p2pftl sweep scenarios/two-stage.yaml": f"{SMALL} --seeds 1 --set training.steps=2",
     "p2pftl run scenarios/secure-aggregation.yaml": (
         f"{SMALL} --set rounds=1 --set training.steps=1 --set data.patients=24"
     ),

@@ -1,4 +1,4 @@
-"""Run `p2pftl compare` and `p2pftl sweep`: plan the runs, run the missing ones, write tables."""
+"""Run `p2pftl compare`: plan the runs, run the missing ones, write tables."""
 
 from __future__ import annotations
 
@@ -237,6 +237,10 @@ def _load_rows(options: ComparisonOptions, tuning: TuningSection | None) -> list
     if options.methods is not None and options.variants is not None:
         problem = "--methods and --variants are both given"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix="keep one of them")
+    if options.axes and (options.methods is not None or options.variants is not None):
+        problem = "--grid cannot be combined with --methods or --variants"
+        fix = "make the methods an axis of the grid, such as --grid method=gossip,fedavg"
+        raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
     if options.axes:
         rows = expand_grid(options.file, options.settings, options.axes)
     elif options.methods is not None:
@@ -497,7 +501,7 @@ def _choose_baseline(rows: Sequence[Variant], options: ComparisonOptions) -> str
 
 def _format_command(options: ComparisonOptions, out: Path) -> str:
     """Return the command line that reproduces this comparison."""
-    words = ["p2pftl", "sweep" if options.axes else "compare", str(options.file)]
+    words = ["p2pftl", "compare", str(options.file)]
     words += [f"--grid {axis}" for axis in options.axes]
     words += [f"--set {setting}" for setting in options.settings]
     words += [

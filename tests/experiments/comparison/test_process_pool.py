@@ -275,11 +275,11 @@ def test_comparison_reruns_when_round_count_changes(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_sweep_command_runs_and_compares_each_grid_point(tmp_path: Path) -> None:
+def test_grid_option_runs_and_compares_each_grid_point(tmp_path: Path) -> None:
     file, out = tmp_path / "quick.yaml", tmp_path / "out"
     file.write_text(QUICK, encoding="utf-8")
     code, text, err = run_pool_command(
-        "sweep", file, "--grid", "training.lr=0.01,0.1", "--seeds", 1, "--out", out
+        "compare", file, "--grid", "training.lr=0.01,0.1", "--seeds", 1, "--out", out
     )
     assert (code, err) == (0, "")
     assert "difference to lr-0.01" in text
