@@ -3,26 +3,24 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Annotated, ClassVar
+from typing import ClassVar
 
 import numpy as np
 import numpy.typing as npt
-from annotated_types import Interval
 
 from p2pftl.core.metrics import ImageMetric
+
+BINS = 15
 
 
 @dataclass(frozen=True)
 class CalibrationError(ImageMetric):
     """Expected calibration error: the mean gap between confidence and accuracy.
 
-    See Guo et al. 2017, https://arxiv.org/abs/1706.04599.
-
-    Attributes:
-        bins: number of equally wide ranges of confidence into which the predictions are grouped
+    The predictions are grouped into 15 equally wide ranges of confidence, as in Guo et al. 2017,
+    https://arxiv.org/abs/1706.04599.
     """
 
-    bins: Annotated[int, Interval(ge=1, le=1000)] = 15
     title: ClassVar[str] = "calibration error"
     higher_is_better: ClassVar[bool] = False
 
@@ -32,6 +30,6 @@ class CalibrationError(ImageMetric):
         """Return |accuracy - confidence| per bin, averaged with the bin sizes as weights."""
         confidence = probabilities.max(1)
         is_correct = probabilities.argmax(1) == labels
-        bin_index = np.minimum((confidence * self.bins).astype(np.int64), self.bins - 1)
-        gaps = np.bincount(bin_index, is_correct - confidence, self.bins)
+        bin_index = np.minimum((confidence * BINS).astype(np.int64), BINS - 1)
+        gaps = np.bincount(bin_index, is_correct - confidence, BINS)
         return float(np.abs(gaps).sum() / len(labels))

@@ -11,17 +11,17 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import Annotated, ClassVar
+from typing import ClassVar
 
 import numpy as np
 import numpy.typing as npt
-from annotated_types import Interval
 
 from p2pftl.core import codes
 from p2pftl.core.errors import MessageError
 from p2pftl.core.params import Vector
 from p2pftl.twin.interfaces import Bytes, Codec, DecodedPayload
 
+INT8_BLOCK = 256  # elements that share a scale
 _MAX_INT8_MAGNITUDE = np.float32(3.4e38)
 """Largest magnitude for which 127 steps of 1/127 of it do not overflow float32."""
 
@@ -55,19 +55,14 @@ class Half(Codec):
 
 @dataclass(frozen=True)
 class Int8(Codec):
-    """Send each element as a signed byte, with a float32 scale per block: 1 + 4/block bytes each.
+    """Send each element as a signed byte, with a float32 scale per block of 256 elements.
 
     Block-wise quantization (Dettmers et al. 2022), rounded to the nearest step. The scale of a
     block is its largest magnitude / 127, so no element is off by more than that magnitude / 254
     (and rounding in float32). Blocks that hold nothing above 2^-119 are sent as zeros. A value that
     is not finite makes the scale of its block not finite, and the receiver refuses the message
     (E415).
-
-    Attributes:
-        block: number of elements that share a scale
     """
-
-    block: Annotated[int, Interval(ge=1, le=1_000_000)] = 256
 
     def encode(self, vector: Vector) -> Bytes:
         blocks = self._split_blocks(vector)
@@ -83,7 +78,7 @@ class Int8(Codec):
         )
 
     def decode(self, payload: memoryview, size: int) -> DecodedPayload:
-        blocks = math.ceil(size / self.block)
+        blocks = math.ceil(size / INT8_BLOCK)
         _check_size(payload, 4 * blocks + size)
         scales = np.frombuffer(payload, "<f4", blocks).astype(np.float32)
         if (scales < 0).any():
@@ -95,7 +90,7 @@ class Int8(Codec):
 
     def _split_blocks(self, vector: npt.NDArray[np.float32 | np.int8]) -> npt.NDArray[np.float32]:
         """Return a float32 copy of shape [blocks, block]; the last block is padded with zeros."""
-        padded = np.zeros((math.ceil(len(vector) / self.block), self.block), np.float32)
+        padded = np.zeros((math.ceil(len(vector) / INT8_BLOCK), INT8_BLOCK), np.float32)
         padded.reshape(-1)[: len(vector)] = vector
         return padded
 

@@ -17,7 +17,7 @@ import math
 from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
-from annotated_types import Gt, Interval
+from annotated_types import Interval
 
 from p2pftl.twin.interfaces import EdgeEnd, Mixing
 
@@ -59,19 +59,16 @@ class Similarity(Mixing):
     With degrees d, scanner qualities q and scanner fingerprints f:
 
         W_ij = s_ij min(q_i, q_j) / (1 + max(d_i, d_j))
-        s_ij = floor + (1 - floor) exp(-|(f_i - f_j) / scale|^2 / (2 tau^2 6))
+        s_ij = floor + (1 - floor) exp(-|(f_i - f_j) / scale|^2 / (2 * 6))
 
     The matrix is symmetric and doubly stochastic. A twin of quality 0 is isolated. An unknown
     fingerprint has similarity 1, because nothing shows that the scanners differ.
 
     Attributes:
-        tau: distance between scanner fingerprints at which the similarity has fallen about 40 % of
-            the way from 1 to `floor`
         floor: minimum similarity of two scanners. With 1, fingerprints are ignored.
         by_quality: whether to multiply the weight by the lower quality score of the two scanners
     """
 
-    tau: Annotated[float, Gt(0)] = 1.0
     floor: Annotated[float, Interval(gt=0, le=1)] = 0.2
     by_quality: bool = True
     needs_device: ClassVar[bool] = True
@@ -92,5 +89,5 @@ class Similarity(Mixing):
         distance = math.fsum(
             ((a - b) / unit) ** 2 for a, b, unit in zip(mine, peer, FINGERPRINT_SCALE, strict=True)
         )
-        decay = math.exp(-distance / (2.0 * self.tau**2 * len(FINGERPRINT_SCALE)))
+        decay = math.exp(-distance / (2.0 * len(FINGERPRINT_SCALE)))
         return self.floor + (1.0 - self.floor) * decay

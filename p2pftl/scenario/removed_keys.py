@@ -36,6 +36,10 @@ def _make_constant(policy: str | None, value: object) -> RemovedKey:
 
 REMOVED_KEYS = {
     "aggregator.iterations": _make_constant("geometric_median", 8),
+    "cloud.linkage": _make_constant("clustered", "complete"),
+    "codec.block": _make_constant("int8", 256),
+    "metrics.bins": _make_constant("calibration_error", 15),
+    "mixing.tau": _make_constant("similarity", 1),
 }
 """The removed keys, as SECTION.KEY."""
 

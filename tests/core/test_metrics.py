@@ -145,7 +145,7 @@ def test_calibration_error_matches_hand_computed_value() -> None:
     """Two bins: of three images 0.9 sure two are right, of one 0.6 sure none is."""
     labels = np.array([0, 0, 1, 1])
     sure = np.array([0.9, 0.9, 0.9, 0.6])
-    found = CalibrationError(bins=4).compute(labels, np.stack([sure, 1 - sure], 1))
+    found = CalibrationError().compute(labels, np.stack([sure, 1 - sure], 1))
     assert found == pytest.approx((abs(2 - 2.7) + 0.6) / 4)
 
 
@@ -184,15 +184,22 @@ def test_scenario_rejects_unknown_duplicate_or_inapplicable_metric(
 
 
 def test_same_metric_with_different_settings_gets_distinct_keys(tmp_path: Path) -> None:
+    (tmp_path / "binned.py").write_text(
+        "from dataclasses import dataclass\n"
+        "from p2pftl.learning.calibration import CalibrationError\n"
+        "@dataclass(frozen=True)\n"
+        "class Binned(CalibrationError):\n"
+        "    bins: int = 1\n"
+    )
     file = tmp_path / "x.yaml"
     file.write_text(
         "rounds: 2\nseed: 1\ntopology: {use: ring, twins: 2}\ndata: synthetic_ct\n"
-        "stop: {patience: 2, metric: calibration_error_5}\n"
-        "metrics: [{use: calibration_error, bins: 5}, {use: calibration_error, bins: 9}]\n"
+        "stop: {patience: 2, metric: Binned_5}\n"
+        "metrics: [{use: 'binned:Binned', bins: 5}, {use: 'binned:Binned', bins: 9}]\n"
     )
     measured = load_scenario(file).all_metrics
     assert measured.keys[-2:] == (
-        "calibration_error_5",
-        "calibration_error_9",
+        "Binned_5",
+        "Binned_9",
     )
-    assert not measured["calibration_error_5"].higher_is_better
+    assert not measured["Binned_5"].higher_is_better

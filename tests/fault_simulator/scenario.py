@@ -262,7 +262,7 @@ def _draw_policies(generator: np.random.Generator) -> Mapping[str, Any]:
         generator,
         3 * [WeightedMean()] + 2 * [PushSum()],
     )
-    codecs: list[Any] = [Dense(), Dense(), Half(), Int8(8)]
+    codecs: list[Any] = [Dense(), Dense(), Half(), Int8()]
     deadline, staleness, power = generator.uniform(0.05, 8), generator.integers(4), 0.5
     return {
         "aggregator": aggregator,

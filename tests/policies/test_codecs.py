@@ -136,12 +136,12 @@ def test_codec_round_trip_preserves_nan(codec: Codec) -> None:
 
 
 def test_int8_codec_uses_one_byte_per_element_and_one_scale_per_block() -> None:
-    assert Int8(block=4).encode(np.ones(10, np.float32)).nbytes == 10 + 3 * 4
+    assert Int8().encode(np.ones(600, np.float32)).nbytes == 600 + 3 * 4
 
 
 def test_int8_codec_scales_blocks_independently_without_overflow() -> None:
     values = np.array([1000, -254, 0.5, 0.001, 3e-45, 0, np.finfo(np.float32).max, 1], np.float32)
-    back = there_and_back(Int8(block=2), values)
+    back = there_and_back(Int8(), values.repeat(128))[::128]  # two values in each block
     assert np.isfinite(back).all()
     assert (
         np.abs(back - [1000, -254, 0.5, 0.001, 0, 0, 0, 0])[[0, 1, 2, 3, 4, 5, 7]].max()

@@ -83,11 +83,8 @@ def test_similarity_mixing_is_doubly_stochastic_and_isolates_zero_quality_twins(
     signs = {
         name: DeviceStatus(data.draw(MARKS | st.just(())), data.draw(QUALITIES)) for name in names
     }
-    tau, floor = (
-        data.draw(st.sampled_from([0.1, 1.0, 10.0])),
-        data.draw(st.sampled_from([0.01, 0.2, 1.0])),
-    )
-    weights = build_mixing_matrix(graph, Similarity(tau, floor), signs).toarray()
+    floor = data.draw(st.sampled_from([0.01, 0.2, 1.0]))
+    weights = build_mixing_matrix(graph, Similarity(floor), signs).toarray()
     off = weights - np.diag(np.diag(weights))
     assert (off == off.T).all(), "to the bit: each end computes it for itself"
     assert np.abs(weights.sum(axis=0) - 1).max() <= 1e-12

@@ -37,7 +37,6 @@ OPTIONS: dict[tuple[str, str], dict[str, object]] = {
     ("cloud", "fedadam"): {"lr": 0.1, "beta1": 0.5, "beta2": 0.5, "tau": 0.1},
     ("cloud", "fedavgm"): {"momentum": 0.5, "lr": 0.5},
     ("cloud", "robust"): {"rule": "krum"},
-    ("codec", "int8"): {"block": 16},
     ("exchange", "records"): {"head": "shared"},
     ("knowledge", "distil"): {"weight": 0.5, "temperature": 1},
     ("knowledge", "lda"): {
@@ -47,7 +46,7 @@ OPTIONS: dict[tuple[str, str], dict[str, object]] = {
     },
     ("knowledge", "mutual"): {"kl_weight": 0.5, "keep": "own"},
     ("knowledge", "regmean"): {"min_patients": 35},
-    ("mixing", "similarity"): {"tau": 0.1, "floor": 0.9, "by_quality": False},
+    ("mixing", "similarity"): {"floor": 0.9, "by_quality": False},
     ("pace", "asynchronous"): {"max_staleness": 0, "power": 2},
     ("partners", "pairs"): {"share": 0.5},
     ("partners", "random"): {"k": 2},
@@ -61,7 +60,6 @@ EXEMPT = {
     # Tested with the keys of the scenario.
     ("pace", "synchronous"): {"deadline", "catch_up", "witnesses"},
     # These act only on particular data, which the policies' own tests construct.
-    ("cloud", "clustered"): {"linkage"},
     ("exchange", "records"): {"suspects"},
 }
 PRECONDITIONS = {"clustered": ["cloud.after=0", "cloud.eps1=99", "cloud.gamma=0"]}

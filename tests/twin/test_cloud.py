@@ -38,7 +38,7 @@ FLAT = ParameterLayout(("a", "b"), ((4,), (2,)), ("weight", "statistic"), (0, 1)
 OURS: tuple[Coordinator, ...] = (
     FedAvg(),
     ClusteredFL(after=0),
-    ClusteredFL(after=0, linkage="single", gamma=0.0),
+    ClusteredFL(after=0, gamma=0.0),
 )
 # answers only a majority with the same layers: tests/policies/test_robust.py
 ROBUST = "robust"

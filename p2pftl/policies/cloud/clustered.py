@@ -25,7 +25,6 @@ from annotated_types import Ge, Gt, Interval
 
 from p2pftl.core.params import ParameterLayout, Vector, weighted_sum
 from p2pftl.policies.cloud.similarity import (
-    Linkage,
     bisect_by_similarity,
     compute_cosine_similarities,
     compute_l2_norm,
@@ -61,8 +60,6 @@ class ClusteredFL(Coordinator):
         after: number of cloud aggregations before the first split. The paper's value of 20 suits
             runs of hundreds of rounds, and would prevent any split in a short run. The first
             aggregation never splits.
-        linkage: how to measure the similarity of two groups of twins. `complete` uses their least
-            similar pair, and `single` their most similar pair.
         gamma: relative noise of the updates. A cluster is split only if gamma < sqrt((1 - s) / 2),
             where s is the largest similarity between the two halves (eq. 29 of the paper). null
             estimates the noise as the largest |update - mean| / |mean| within either half. 0
@@ -72,7 +69,6 @@ class ClusteredFL(Coordinator):
     eps1: Annotated[float, Gt(0)] | None = None
     eps2: Annotated[float, Gt(0)] | None = None
     after: Annotated[int, Ge(0)] = 5
-    linkage: Linkage = "complete"
     gamma: Annotated[float, Interval(ge=0, le=1)] | None = None
     forms_clusters: ClassVar[bool] = True
 
@@ -120,7 +116,7 @@ class ClusteredFL(Coordinator):
     def _split_cluster(self, tree: ClusterTree, cluster: int, updates: _ClusterUpdates) -> None:
         """Split a cluster in two if its halves differ by more than noise."""
         similarities = compute_cosine_similarities(updates.vectors)
-        first, second = bisect_by_similarity(similarities, self.linkage)
+        first, second = bisect_by_similarity(similarities)
         largest = float(similarities[np.ix_(first, second)].max())
         gamma = self.gamma
         if gamma is None:

@@ -6,14 +6,12 @@ Sums avoid the BLAS library, because its results depend on the number of threads
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Literal
 
 import numpy as np
 import numpy.typing as npt
 
 from p2pftl.core.params import ParameterLayout, TensorKind, Vector
 
-Linkage = Literal["complete", "single"]
 SimilarityMatrix = npt.NDArray[np.float64]
 
 
@@ -56,24 +54,20 @@ def compute_cosine_similarities(vectors: Sequence[Vector]) -> SimilarityMatrix:
     return similarities
 
 
-def bisect_by_similarity(
-    similarity: SimilarityMatrix, linkage: Linkage
-) -> tuple[tuple[int, ...], tuple[int, ...]]:
+def bisect_by_similarity(similarity: SimilarityMatrix) -> tuple[tuple[int, ...], tuple[int, ...]]:
     """Divide n >= 2 members into two groups; the first holds member 0.
 
-    Agglomerative clustering: the two most similar groups are joined until two are left.
+    Agglomerative clustering: the two most similar groups are joined until two are left. Groups are
+    compared by their least similar pair (complete linkage), as in the code of Sattler et al. 2020.
 
     Args:
         similarity: similarity of each pair, [n, n]
-        linkage: "single" compares two groups by their most similar pair, which minimises the
-            largest similarity between the final groups (Sattler et al. 2020, eq. 26). "complete"
-            uses their least similar pair, as the authors' code does.
     """
     from scipy.cluster import hierarchy  # slow to import, and rarely needed
 
     pairs = similarity[np.triu_indices(len(similarity), k=1)]
     distances = pairs.max() - pairs  # SciPy requires distances that are not negative
-    root = hierarchy.to_tree(hierarchy.linkage(distances, linkage))
+    root = hierarchy.to_tree(hierarchy.linkage(distances, "complete"))
     groups = (root.get_left().pre_order(), root.get_right().pre_order())
     first, second = sorted(tuple(sorted(group)) for group in groups)
     return first, second

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from itertools import combinations
 from pathlib import Path
 
 import numpy as np
@@ -36,7 +35,7 @@ def opposed(seed: int = 1, **more: bool) -> dict[str, Opposed]:
 
 @calm
 @given(st.integers(2, 7), st.integers(0, 2**32 - 1))
-def test_single_linkage_split_minimises_maximum_cross_cluster_similarity(
+def test_split_assigns_each_member_once_and_lists_member_zero_first(
     members: int, seed: int
 ) -> None:
     alike = compute_cosine_similarities(
@@ -45,15 +44,9 @@ def test_single_linkage_split_minimises_maximum_cross_cluster_similarity(
             for vector in np.random.default_rng(seed).standard_normal((members, 3))
         ]
     )
-    first, second = bisect_by_similarity(alike, "single")
+    first, second = bisect_by_similarity(alike)
     assert sorted((*first, *second)) == list(range(members))
     assert first[0] == 0
-    least = min(
-        alike[np.ix_(some, [k for k in range(members) if k not in some])].max()
-        for size in range(1, members)
-        for some in map(list, combinations(range(members), size))
-    )
-    assert alike[np.ix_(first, second)].max() == least
 
 
 def test_complete_linkage_split_matches_scipy() -> None:
@@ -68,7 +61,7 @@ def test_complete_linkage_split_matches_scipy() -> None:
             ]
         )
         labels = fcluster(linkage(squareform(1 - alike, checks=False), "complete"), 2, "maxclust")
-        assert set(bisect_by_similarity(alike, "complete")) == {
+        assert set(bisect_by_similarity(alike)) == {
             tuple(np.flatnonzero(labels == which).tolist()) for which in (1, 2)
         }
 
@@ -88,17 +81,14 @@ def test_cosine_similarity_of_updates_is_scale_invariant() -> None:
 # ---------------------------------------------------------------------- planted groups
 
 
-@pytest.mark.parametrize("linkage", ["complete", "single"])
 @pytest.mark.parametrize(
     "limits",
     [{}, {"eps1": 0.4, "eps2": 1.0, "gamma": 0.0}, {"eps1": 0.4, "eps2": 1.0, "gamma": 0.5}],
     ids=repr,
 )
 @pytest.mark.slow_after_first
-def test_clustered_fl_recovers_two_groups_with_opposite_labels(
-    linkage: str, limits: dict[str, float]
-) -> None:
-    policy = ClusteredFL(after=3, linkage=linkage, **limits)  # type: ignore[arg-type]
+def test_clustered_fl_recovers_two_groups_with_opposite_labels(limits: dict[str, float]) -> None:
+    policy = ClusteredFL(after=3, **limits)  # type: ignore[arg-type]
     found = [rounds(policy, opposed(seed), 12)[0].groups for seed in range(3)]
     assert found == [PLANTED] * 3
 

@@ -67,7 +67,6 @@ def learnt(
     "policy",
     [
         ClusteredFL(after=3),
-        ClusteredFL(after=3, linkage="single"),
         ClusteredFL(after=3, gamma=0.0),
     ],
     ids=repr,
