@@ -23,7 +23,6 @@ from p2pftl.scenario.ignored_settings import list_ignored_settings
 from p2pftl.scenario.methods import (
     apply_overrides_keeping_method,
     describe_overridden_method,
-    drop_replaced_proximal,
     expand_method,
     is_preset,
     list_optional_presets,
@@ -239,7 +238,6 @@ def _apply_variant(
     had_cloud = expand_method(document).value.get("cloud") is not None
     if (method := changes.value.get("method")) is not None:
         document = switch_method(document, method, changes.get_file_location(("method",)))
-    document = drop_replaced_proximal(document, changes)
     apply = apply_overrides if is_chosen or method is None else apply_overrides_keeping_method
     overrides = overrides if is_chosen else select_overrides(overrides, changes)
     changed = expand_method(apply(merge_variant(document, changes), overrides))

@@ -87,10 +87,6 @@ class _PresetPlace(str):
     """
 
 
-class _TranslatedPlace(str):
-    """A marker for a value that came from the old `transfer: fedprox` or `knowledge: scaffold`."""
-
-
 @dataclass(frozen=True)
 class Method:
     """A federated learning method.
@@ -197,8 +193,6 @@ def expand_method(document: Document) -> Document:
     Raises:
         ScenarioError: E126 if there is no such method
     """
-    document = _translate_fedprox_transfer(document)
-    document = _translate_scaffold_knowledge(document)
     name = document.value.get("method")
     if name is None:
         return document
@@ -212,70 +206,6 @@ def expand_method(document: Document) -> Document:
             for entry in entries.keys() - given.keys():
                 document = _set_preset(document, (key, entry), entries[entry], place)
     return document
-
-
-def _translate_fedprox_transfer(document: Document) -> Document:
-    """Rewrite the 0.3.0 syntax `transfer: {use: fedprox, mu: X}` as `training.proximal`.
-
-    If a variant or override sets `transfer` afterwards, it replaces the translated value.
-
-    Raises:
-        ScenarioError: E128 if the document also sets `training.proximal`
-    """
-    if "transfer" not in document.value or is_preset(document, ("transfer",)):
-        return document
-    path = ("training", "proximal")
-    was_translated = isinstance(document.get_file_location(path), _TranslatedPlace)
-    if was_translated:
-        document = remove_value(document, path)
-    transfer = document.value["transfer"]
-    keys = transfer if isinstance(transfer, dict) else {"use": transfer}
-    accepts_mu = was_translated or document.value.get("method") == "fedprox"
-    is_fedprox = keys.get("use") == "fedprox" or (accepts_mu and keys.keys() == {"mu"})
-    if not is_fedprox or keys.keys() - {"use", "mu"}:
-        return document
-    place = document.get_file_location(("transfer",))
-    training = document.value.get("training")
-    if isinstance(training, dict) and "proximal" in training and not is_preset(document, path):
-        problem = "transfer: fedprox and training.proximal both set the proximal term"
-        fix = "keep only training.proximal"
-        raise ScenarioError(codes.CONFLICTING_SETTINGS, problem, where=place, fix=fix)
-    mu = Document(keys.get("mu", _FEDPROX_MU), {(): _TranslatedPlace(place)}, {})
-    return set_value(remove_value(document, ("transfer",)), path, mu, place)
-
-
-def _translate_scaffold_knowledge(document: Document) -> Document:
-    """Rewrite the 0.3.0 syntax `knowledge: scaffold` as `algorithm: scaffold`.
-
-    If a variant or override sets `knowledge` afterwards, it replaces the translated value.
-
-    Raises:
-        ScenarioError: E128 if the document also sets another algorithm
-    """
-    if "knowledge" not in document.value or is_preset(document, ("knowledge",)):
-        return document
-    path = ("algorithm",)
-    if isinstance(document.get_file_location(path), _TranslatedPlace):
-        document = remove_value(document, path)
-    knowledge = document.value["knowledge"]
-    if _get_name(knowledge) != "scaffold":
-        return document
-    place = document.get_file_location(("knowledge",))
-    if _get_name(document.value.get("algorithm")) not in (None, "scaffold"):
-        problem = "knowledge: scaffold and `algorithm` both set the algorithm"
-        raise ScenarioError(codes.CONFLICTING_SETTINGS, problem, where=place, fix="keep only one")
-    algorithm = Document(knowledge, {(): _TranslatedPlace(place)}, {})
-    return set_value(remove_value(document, ("knowledge",)), path, algorithm, place)
-
-
-def drop_replaced_proximal(document: Document, changes: Document) -> Document:
-    """Remove `training.proximal` if a variant replaces it with `transfer: fedprox`.
-
-    A dumped scenario always has the key, and keeps its variants as the user wrote them.
-    """
-    if _get_name(changes.value.get("transfer")) != "fedprox":
-        return document
-    return remove_value(document, ("training", "proximal"))
 
 
 def is_preset(document: Document, path: KeyPath) -> bool:

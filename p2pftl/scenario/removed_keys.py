@@ -40,21 +40,41 @@ REMOVED_KEYS = {
     "codec.block": _make_constant("int8", 256),
     "metrics.bins": _make_constant("calibration_error", 15),
     "mixing.tau": _make_constant("similarity", 1),
+    "transfer.mu": RemovedKey(None, (), "set training.proximal instead"),
 }
 """The removed keys, as SECTION.KEY."""
+
+MOVED_POLICIES = {
+    ("knowledge", "scaffold"): "write algorithm: scaffold",
+    ("transfer", "fedprox"): "write training: {proximal: 0.01}, or use your value of mu",
+}
+"""What to write instead of a policy that another key now selects, by section and name."""
 
 
 def drop_removed_keys(document: Document) -> Document:
     """Return a scenario, or some of its sections, without the keys in `REMOVED_KEYS`.
 
     Raises:
-        ScenarioError: E109 if such a key has a value that is no longer supported
+        ScenarioError: E109 if such a key has a value that is no longer supported, E126 for a
+            policy in `MOVED_POLICIES`
     """
+    _refuse_moved_policies(document)
     sections = {
         name: _drop_from_section(section, (name,), document)
         for name, section in document.value.items()
     }
     return replace(document, value=sections)
+
+
+def _refuse_moved_policies(document: Document) -> None:
+    for (key, name), fix in MOVED_POLICIES.items():
+        section = document.value.get(key)
+        used = section.get("use") if isinstance(section, dict) else section
+        if used == name:
+            problem = f"this key no longer selects {name}"
+            raise make_scenario_error(
+                codes.UNKNOWN_POLICY, (key,), problem, fix, document, key=True
+            )
 
 
 def _drop_from_section(section: object, path: KeyPath, document: Document) -> object:

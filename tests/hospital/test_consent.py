@@ -229,7 +229,7 @@ def test_federation_code_runs_only_after_allowlisting_and_consent(federated_site
         ({"rounds": 99}, codes.INVALID_FEDERATION),  # not what the operator was shown
         ({"topology": {"use": "line", "twins": 3}}, codes.INVALID_FEDERATION),
         ({"model": {"backbone": "squeezenet1_1"}}, codes.INVALID_FEDERATION),
-        ({"knowledge": "scaffold"}, codes.INVALID_FEDERATION),
+        ({"algorithm": "scaffold"}, codes.INVALID_FEDERATION),
     ],
 )
 def test_site_rejects_unsafe_or_undisclosed_settings_signed_by_organiser(

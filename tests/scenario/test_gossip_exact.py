@@ -42,7 +42,7 @@ CORRECTED = {"training": {"drift_correction": 0.5}}
         (TREE, "attacks", [{"use": "alie", "twins": ["ct-01"]}]),
         (CORRECTED, "aggregator", "push_sum"),
         (CORRECTED, "cloud", "fedadam"),
-        (CORRECTED, "knowledge", "scaffold"),
+        (CORRECTED, "algorithm", "scaffold"),
     ],
 )
 def test_tree_aggregation_and_drift_correction_reject_incompatible_settings(

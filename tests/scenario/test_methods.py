@@ -41,8 +41,8 @@ def name_policies(scenario: Scenario) -> tuple[str, str | None]:
     [
         ("gossip", {}),
         ("fedavg", {"partners": "none", "cloud": "fedavg"}),
-        ("fedprox", {"partners": "none", "cloud": "fedavg", "transfer": "fedprox"}),
-        ("scaffold", {"partners": "none", "cloud": "fedavg", "knowledge": "scaffold"}),
+        ("fedprox", {"partners": "none", "cloud": "fedavg", "training": {"proximal": 0.01}}),
+        ("scaffold", {"partners": "none", "cloud": "fedavg", "algorithm": "scaffold"}),
         ("clustered", {"partners": "none", "cloud": "clustered"}),
         ("local", {"partners": "none"}),
         ("pooled", {"partners": "none", "pooled": True}),
@@ -83,20 +83,15 @@ def test_switching_method_removes_settings_specific_to_previous_method(
 
 def test_partial_section_sets_parameters_of_method_preset_policy(tmp_path: Path) -> None:
     file = write(tmp_path, method="fedprox", cloud={"every": 2})
-    scenario = load_scenario(file, ["transfer.mu=0.5"])
+    scenario = load_scenario(file, ["training.proximal=0.5"])
     assert name_policies(scenario) == ("none", "fedavg")
     assert (scenario.cloud.every, scenario.training.proximal) == (2, 0.5)
     assert not describe_overridden_method(dump_method(scenario))
 
 
-OLD_FEDPROX = {"transfer": {"use": "fedprox", "mu": 0.5}}
-
-
 def test_zero_proximal_weight_is_never_ignored(tmp_path: Path) -> None:
     zero = ["training.proximal=0"]
     assert load_scenario(write(tmp_path, method="fedprox"), zero).training.proximal == 0
-    with pytest.raises(P2pftlError, match="both set the proximal term"):
-        load_scenario(write(tmp_path, **OLD_FEDPROX), zero)
 
 
 @pytest.mark.parametrize(
@@ -104,10 +99,7 @@ def test_zero_proximal_weight_is_never_ignored(tmp_path: Path) -> None:
     [
         ({"training": {"proximal": 0.5}}, {"method": "fedprox"}, [], 0.5),
         ({"training": {"proximal": 0}}, {"method": "fedprox"}, [], 0.01),
-        ({"training": {"proximal": 0}}, OLD_FEDPROX, [], 0.5),  # as in a dumped scenario
-        ({"method": "fedprox"}, {"method": "fedprox"}, ["transfer.mu=0.3"], 0.3),
-        (OLD_FEDPROX, {"method": "gossip", "transfer": "full"}, [], 0),
-        (OLD_FEDPROX, {"method": "fedprox", "transfer": {"mu": 0.1}}, [], 0.1),
+        ({"method": "fedprox"}, {"method": "fedprox"}, ["training.proximal=0.3"], 0.3),
     ],
 )
 def test_proximal_weight_after_method_switch(
@@ -211,7 +203,7 @@ def test_comparison_flags_method_that_overrides_shared_settings(tmp_path: Path) 
     ("keys", "caveat"),
     [
         ({"aggregator": {"use": "median", "attackers": 1}}, "aggregator"),
-        ({"transfer": "fedprox"}, "training.proximal"),
+        ({"training": {"proximal": 0.01}}, "training.proximal"),
     ],
 )
 @pytest.mark.slow_after_first
@@ -315,7 +307,7 @@ def test_unknown_method_error_includes_file_location(tmp_path: Path, value: Any)
             {"epochs": 2, "steps": None, "loss": "balanced"},
         ),
         ("gossip_robust", {"privacy": {"epsilon": 3}}, {"steps": 5, "loss": "cross_entropy"}),
-        ("gossip_exact", {"knowledge": "scaffold"}, {"drift_correction": 0}),
+        ("gossip_exact", {"algorithm": "scaffold"}, {"drift_correction": 0}),
         ("gossip_exact", {"training": {"drift_correction": 0.2}}, {"drift_correction": 0.2}),
         ("gossip_lda", {"device": {}}, {"own_prior": True}),
     ],

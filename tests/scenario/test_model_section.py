@@ -144,7 +144,7 @@ def test_custom_model_with_reserved_parameter_name_is_rejected(beside: Path, wri
         "        return self.outgoing(images)\n"
     )
     with pytest.raises(ScenarioError, match=r"E140 .* outgoing is reserved"):
-        compile_plan(load_scenario(write(model="my_nets:Net", knowledge="scaffold")))
+        compile_plan(load_scenario(write(model="my_nets:Net", algorithm="scaffold")))
 
 
 def test_json_schema_validates_builtin_and_custom_model_sections() -> None:

@@ -28,7 +28,7 @@ def make_keys(name: str, value: object = None) -> dict[str, str]:
     return {"method": METHOD_OF_POLICY.get(policy, "gossip"), section: text}
 
 
-@pytest.mark.parametrize("name", REMOVED_KEYS)
+@pytest.mark.parametrize("name", [name for name, key in REMOVED_KEYS.items() if key.harmless])
 def test_removed_key_with_harmless_value_is_ignored(name: str, write: Write) -> None:
     expected = load_scenario(write(**make_keys(name)))
     for value in REMOVED_KEYS[name].harmless:
@@ -58,3 +58,19 @@ def test_source_run_with_removed_key_is_accepted_only_with_harmless_value(
     (tmp_path / "scenario.yaml").write_text(saved.replace("iterations: 8", "iterations: 9"))
     with pytest.raises(UsageError, match="E619"):
         read_source_summary(tmp_path, scenario)
+
+
+@pytest.mark.parametrize(
+    ("setting", "replacement"),
+    [
+        ("transfer=fedprox", "proximal"),
+        ("transfer={use: fedprox, mu: 0.1}", "proximal"),
+        ("knowledge=scaffold", "algorithm"),
+    ],
+)
+def test_policy_under_its_former_key_is_refused_with_the_new_key(
+    setting: str, replacement: str, refusal: Refusal
+) -> None:
+    error = refusal(overrides=(setting,))
+    assert error.code == "E126"
+    assert replacement in error.fix

@@ -40,7 +40,7 @@ def at(folder: Path, *changes: str) -> FairnessConditions:
         ["partners=none", "fine_tune=1"],
         ["cloud={use: fedavg, every: 1}"],
         ["topology.use=complete"],
-        ["transfer={use: fedprox, mu: 0.1}"],
+        ["training.proximal=0.1"],
         ["aggregator=push_sum"],
         ["training.lr=0.2"],
         ["twins={ct-01: {speed: 0.1}}"],

@@ -342,8 +342,7 @@ FAMILIES: dict[str, dict[str, Any]] = {
     "fedper": {"transfer": "fedper"},
     "fedbn": {"transfer": "fedbn"},
     "fedprox": {
-        "transfer": {"use": "fedprox", "mu": 0.1},
-        "training": {"optimizer": "adam", "lr": 1e-3, "epochs": 1},
+        "training": {"proximal": 0.1, "optimizer": "adam", "lr": 1e-3, "epochs": 1},
     },
 }
 

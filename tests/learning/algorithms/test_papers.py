@@ -141,7 +141,7 @@ COMPLETE = {"use": "complete", "twins": 4}
 CASES: dict[str, tuple[dict[str, Any], Callable[..., list[Weights]]]] = {
     "scaffold": ({"method": "scaffold"}, run_scaffold),
     "scaffold without momentum": (
-        {"knowledge": "scaffold", "training": {"momentum": 0}},
+        {"algorithm": "scaffold", "training": {"momentum": 0}},
         partial(run_scaffold, momentum=0),
     ),
     "fedprox": ({"method": "fedprox"}, run_fedprox),

@@ -49,7 +49,7 @@ CASES: dict[str, dict[str, Any]] = {
     "pretrained-lora": {"model": "./tiny", "transfer": "lora", "training": ADAM},
     "pretrained-windows": MULTILABEL
     | {"model": {"use": "./tiny", "windows": ["lung", "brain", "bone"]}, "transfer": "last_blocks"},
-    "fedprox": {"transfer": "fedprox"},
+    "fedprox": {"training": SGD | {"proximal": 0.01}},
     "mobilenet": {"model": "mobilenet_v3_small", "transfer": "fedbn"},
     "adam": {"training": ADAM},
     "balanced": {"training": SGD | {"loss": "balanced", "flip": True}},
@@ -59,7 +59,8 @@ CASES: dict[str, dict[str, Any]] = {
     "dp-sgd": PRIVATE,
     "dp-sgd-head": PRIVATE | {"transfer": "head"},
     "dp-sgd-own-network": PRIVATE | OWN,
-    **{name: {"knowledge": name} for name in ("mutual", "distil", "scaffold")},
+    **{name: {"knowledge": name} for name in ("mutual", "distil")},
+    "scaffold": {"algorithm": "scaffold"},
     "lda": {"method": "fedavg", "knowledge": "lda", "transfer": "head"},
     "gossip_lda": {"method": "gossip_lda"},
     "gossip_exact": {"method": "gossip_exact"},

@@ -60,10 +60,10 @@ def test_explicit_shrinkage_replaces_the_ridge_penalty(method: str, tmp_path: Pa
     assert len({*losses.values()}) == 3
 
 
-@pytest.mark.parametrize("knowledge", [HEAD, "scaffold"])
+@pytest.mark.parametrize("keys", [{"knowledge": HEAD}, {"algorithm": "scaffold"}])
 @pytest.mark.slow_after_first
-def test_fedavg_server_test_loss_equals_mean_twin_test_loss(knowledge: Any, tmp_path: Path) -> None:
-    summary = run_skewed(tmp_path, knowledge=knowledge, partners="none", cloud="fedavg").summary
+def test_fedavg_server_test_loss_equals_mean_twin_test_loss(keys: Any, tmp_path: Path) -> None:
+    summary = run_skewed(tmp_path, **keys, partners="none", cloud="fedavg").summary
     assert summary["cloud"]["test"]["loss"] == pytest.approx(summary["mean"]["loss"], rel=1e-4)
 
 

@@ -103,7 +103,7 @@ TINY: dict[str, Any] = {
 LDA = {"method": "fedavg", "transfer": "head", "knowledge": "lda"}
 WAYS: dict[str, dict[str, Any]] = {
     "lda": LDA,
-    "scaffold": {"knowledge": "scaffold"},
+    "scaffold": {"algorithm": "scaffold"},
 }
 
 
@@ -197,8 +197,8 @@ def test_scaffold_run_on_ray_matches_local_executor(
         (LDA | {"method": "hybrid"}, "averages with neighbours"),
         (LDA | {"transfer": "full"}, "frozen features"),
         (LDA | {"codec": "half"}, "this codec rounds"),
-        ({"knowledge": "scaffold", "training": {"optimizer": "adam"}}, "training.optimizer"),
-        ({"knowledge": "scaffold", "cloud": {"use": "fedavg", "every": 2}}, "use every: 1"),
+        ({"algorithm": "scaffold", "training": {"optimizer": "adam"}}, "training.optimizer"),
+        ({"algorithm": "scaffold", "cloud": {"use": "fedavg", "every": 2}}, "use every: 1"),
         ({"knowledge": "lda", "aggregator": "keep_own"}, "needs merged updates"),
     ],
 )

@@ -164,7 +164,7 @@ VALUES = {"use": "synthetic_slices", "targets": ["affected_lung"]}
         ({"privacy": {"epsilon": 1e-4}}, "E129", "even with noise"),
         ({"privacy": {"epsilon": 1, "noise": 0.5}}, "E129", "first round"),
         ({"privacy": {"epsilon": 8, "delta": 0.1}}, "E129", "11 patients"),
-        ({"knowledge": "scaffold"}, "E165", "algorithm: null"),
+        ({"algorithm": "scaffold"}, "E165", "algorithm: null"),
         ({"method": "fedavg", "transfer": "head", "knowledge": "lda"}, "E165", "knowledge: null"),
         ({"training": {"loss": "balanced"}}, "E165", "classes"),
         ({"task": "regression", "data": VALUES}, "E165", "task.mean and task.deviation"),
