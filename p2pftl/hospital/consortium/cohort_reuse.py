@@ -9,9 +9,11 @@ from p2pftl.core.errors import UsageError
 from p2pftl.data.dicom.folder import DicomSource
 from p2pftl.hospital.consortium.experiments import SiteExperiment, find_experiment
 from p2pftl.hospital.data_locations import reuse_data_locations
-from p2pftl.hospital.pacs.migration import UNASSIGNED
 from p2pftl.hospital.pacs.reuse import reuse_received_studies
 from p2pftl.hospital.pacs.training_data import check_source
+
+UNASSIGNED = "before-upgrade"
+"""Key and name under which a store of version 0.4.0 can hold a cohort without an experiment."""
 
 
 def reuse_cohort(earlier: str, target: SiteExperiment) -> list[str]:

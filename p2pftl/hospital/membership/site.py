@@ -27,7 +27,6 @@ from p2pftl.hospital.membership.certificates import (
     read_certificate,
     write_identity,
 )
-from p2pftl.hospital.pacs.migration import UNASSIGNED
 from p2pftl.hospital.pacs.settings import PacsSettings, ScannerRule, split_address
 from p2pftl.hospital.pacs.store import StudyStore
 from p2pftl.scenario.parsing.error_messages import explain_validation_error
@@ -375,9 +374,7 @@ class Site:
 
     def open_store(self) -> StudyStore:
         """Open the store of the received studies; the caller closes it."""
-        joined = [file.stem for file in (self.folder / CONSENTS_FOLDER).glob("*.json")]
-        heir = joined[0] if len(joined) == 1 else UNASSIGNED
-        return StudyStore(self.folder, self.secret, self.experiment, heir=heir)
+        return StudyStore(self.folder, self.secret, self.experiment)
 
     def make_card(self) -> SiteCard:
         """Build the site card from the site's current settings and public keys.

@@ -33,7 +33,6 @@ from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError
 from p2pftl.core.utils.atomic_write import make_private_folder
 from p2pftl.data.issuers import simplify_issuer
-from p2pftl.hospital.pacs.migration import UNASSIGNED, migrate_site_wide_cohort
 from p2pftl.hospital.pacs.patient_keys import ID_LENGTH, PATIENT_LABEL, remove_issuer_suffix
 
 PACS_FOLDER = "pacs"
@@ -287,15 +286,13 @@ class StudyStore:
         secret: the site's key, from which the pseudonyms are derived
         experiment: key of the experiment whose cohort and models are used, or "" at a site that has
             joined none
-        heir: key of the experiment that receives the cohort and models of version 0.3.0
 
     Raises:
-        CheckpointError: E509 if the store cannot be written, E502 if it is damaged
+        CheckpointError: E509 if the store cannot be written, E502 if it is damaged, E505 if it
+            has the format of version 0.3.0
     """
 
-    def __init__(
-        self, site: Path, secret: bytes, experiment: str = "", *, heir: str = UNASSIGNED
-    ) -> None:
+    def __init__(self, site: Path, secret: bytes, experiment: str = "") -> None:
         self.experiment = experiment
         self.site = site
         self.folder = site / PACS_FOLDER
@@ -325,8 +322,19 @@ class StudyStore:
             self._db.create_function("this_experiment", 0, lambda: experiment, deterministic=True)
             # Without secure_delete, the rows of a withdrawn patient would stay in free pages.
             self._db.execute("PRAGMA secure_delete = ON")
-            migrate_site_wide_cohort(self._db, self.folder, _SCHEMA, heir)
+            self._refuse_old_format()
             self._db.executescript(f"BEGIN; {_SCHEMA} COMMIT;")
+
+    def _refuse_old_format(self) -> None:
+        """Raise E505 for an index without experiments, whose cohort would appear to be empty."""
+        if self.query("SELECT 1 FROM pragma_table_info('series') WHERE name = 'part'"):
+            self.close()
+            raise CheckpointError(
+                codes.INCOMPATIBLE_VERSION,
+                "the received studies are in the format of p2pftl 0.3.0",
+                where=str(self.folder),
+                fix="start the node once with version 0.4.0, which converts them",
+            )
 
     def close(self) -> None:
         self._db.close()

@@ -18,8 +18,7 @@ from p2pftl.data.sources.volumes import Volumes
 from p2pftl.hospital.membership.site import create_site
 from p2pftl.hospital.pacs.answers.answerer import PacsResultProducer
 from p2pftl.hospital.pacs.intake.withdrawal import withdraw_patient
-from p2pftl.hospital.pacs.migration import UNASSIGNED
-from p2pftl.hospital.pacs.models import get_serving_model, is_model_stored
+from p2pftl.hospital.pacs.models import get_serving_model
 from p2pftl.hospital.pacs.overview import read_overview
 from p2pftl.hospital.pacs.reuse import reuse_received_studies
 from p2pftl.hospital.pacs.store import StudyStore
@@ -145,30 +144,15 @@ def test_patient_withdrawal_deletes_their_labels_from_all_experiments(site: Path
             assert store.query(f"SELECT * FROM {table}") == []
 
 
-@pytest.mark.parametrize(("joined", "heir"), [(["one"], "one"), (["one", "two"], UNASSIGNED)])
-def test_database_migration_keeps_scans_and_assigns_experiment_only_if_unambiguous(
-    tmp_path: Path, joined: list[str], heir: str
-) -> None:
+def test_store_without_experiments_is_refused_and_left_unchanged(tmp_path: Path) -> None:
     site = create_site(tmp_path, {"name": "north", "url": "https://north"})
-    model = "0123456789abcdef"
-    files = [f"consents/{key}.json" for key in joined]
-    for name in (*files, f"pacs/models/{TWIN}-{model}/model.safetensors"):
-        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / name).touch()
-    with closing(sqlite3.connect(tmp_path / "pacs/index.sqlite")) as old:
-        old.executescript(f"""BEGIN; {Path(__file__).with_name("index_0_3_0.sql").read_text()}
-            INSERT INTO series VALUES ('1', 's1', 'p1', '{TWIN}', 1, 0, 0, 'complete', 'train'),
-                ('2', 's2', 'p2', '{TWIN}', 1, 0, 0, 'unselected', '');
-            INSERT INTO instances VALUES ('i1', '1', 1, 0, 1), ('i2', '2', 1, 0, 0);
-            INSERT INTO cohort_labels SELECT study, '{{"label": "healthy"}}' FROM series;
-            INSERT INTO serving VALUES ('{TWIN}', '{model}', 1);
-            COMMIT;""")
-    with closing(replace(site, experiment="two").open_store()) as store:
-        assert list_labels(store) == []
-        assert store.query("SELECT 1 FROM sqlite_master WHERE name = 'series_by_study'")
-    with open_bench(tmp_path, experiment=heir) as bench:
-        assert bench.work(later=400) == [("complete", 1), ("unselected", 1)]
-        assert list_labels(bench.store) == ["healthy"]
-        assert read_overview(bench.store, [TWIN], 0.0).studies.learnt == 1
-        assert get_serving_model(bench.store, TWIN) == (model, True)
-        assert is_model_stored(bench.store, TWIN, model)
+    index = tmp_path / "pacs/index.sqlite"
+    index.parent.mkdir(exist_ok=True)
+    schema = Path(__file__).with_name("index_0_3_0.sql").read_text()
+    with closing(sqlite3.connect(index)) as old:
+        old.executescript(f"BEGIN; {schema} COMMIT;")
+    before = index.read_bytes()
+    with pytest.raises(P2pftlError) as caught:
+        site.open_store()
+    assert caught.value.code == codes.INCOMPATIBLE_VERSION
+    assert index.read_bytes() == before
