@@ -18,8 +18,8 @@ import pytest
 
 from p2pftl.core.errors import DataError, UsageError
 from p2pftl.hospital.connections import MAX_WAITING_CONNECTIONS
-from p2pftl.hospital.monitor import receive
 from p2pftl.hospital.pacs.intake.service import check_writable
+from p2pftl.hospital.pacs.receiver import receive
 from p2pftl.hospital.pacs.receiver.receive import VERIFICATION, Association, DicomReceiver, Refusal
 from tests.support.data.ct_file import PIXELS, SECRET, encode, text, uid
 from tests.support.floods import count_open, flood, wait_briefly

@@ -10,12 +10,12 @@ from weakref import WeakKeyDictionary
 
 from p2pftl.core.errors import CheckpointError
 from p2pftl.data.dicom.elements import DicomElements
-from p2pftl.hospital.monitor import receive
 from p2pftl.hospital.pacs.intake.inbox import NO_SCANNER, Inbox, ObjectPseudonyms
 from p2pftl.hospital.pacs.intake.objects import MASK_CLASSES, ReceivedObject, inspect_object
 from p2pftl.hospital.pacs.intake.open_transfers import close_transfer, open_transfer
 from p2pftl.hospital.pacs.intake.outcomes import OutcomeLog
 from p2pftl.hospital.pacs.intake.rejection import KEY_OBJECT_CLASS
+from p2pftl.hospital.pacs.receiver import receive
 from p2pftl.hospital.pacs.receiver.receive import Association, Refusal
 from p2pftl.hospital.pacs.settings import ScannerRule
 from p2pftl.hospital.pacs.store import StudyStore
