@@ -192,7 +192,7 @@ def run(
         file, out, seed = _find_run_to_resume(file, out, seed)
     else:
         resume = False
-    scenario = _load_scenario(file, settings, method, variant, seed)
+    scenario = _load_scenario(file, settings, method, variant, seed, can_stop=not live)
     from p2pftl.experiments.runner import run as runner
     from p2pftl.reporting.report.terminal.live import choose_display
 
@@ -462,7 +462,10 @@ def _load_scenario(
     method: str | None,
     variant: str | None,
     seed: int | None,
+    *,
+    can_stop: bool = True,
 ) -> "Scenario":
+    """Load a scenario and print its notes. Unless `can_stop`, a method adds no early stopping."""
     from p2pftl.scenario.load import list_method_notes, load_scenario
 
     logger.info("loading %s", file)
@@ -470,6 +473,8 @@ def _load_scenario(
     if seed is not None:
         changes.append(f"seed={seed}")
     scenario = load_scenario(file, changes, variant=variant, method=method)
+    if "stop" in scenario.head_presets and not can_stop:
+        scenario = load_scenario(file, ["stop=null", *changes], variant=variant, method=method)
     for note in list_method_notes(scenario, file, changes, method):
         print_text(note)
     return scenario

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import secrets
@@ -23,7 +24,9 @@ from p2pftl.scenario.ignored_settings import list_ignored_settings
 from p2pftl.scenario.methods import (
     apply_overrides_keeping_method,
     describe_overridden_method,
+    describe_untrained_method,
     expand_method,
+    find_head_presets,
     is_preset,
     list_optional_presets,
     list_unequal_settings,
@@ -159,6 +162,7 @@ def list_method_notes(
         for key, reason in scenario.dropped_presets
         if scenario.task.is_classifier or key != "training.own_prior"  # no classes, so no prior
     ]
+    notes += list_head_notes(scenario)
     notes += [f"note {note}" for note in list_ignored_settings(scenario)]
     if method is not None:
         with suppress(P2pftlError):  # the settings may be valid only with the new method
@@ -169,6 +173,21 @@ def list_method_notes(
                     f"note {method} replaces the file's algorithm; --set algorithm=... adds it"
                 )
     return notes
+
+
+def list_head_notes(scenario: Scenario) -> list[str]:
+    """Return a note if the head is not obtained as the method's name or the file suggests."""
+    if untrained := describe_untrained_method(dump_method(scenario)):
+        return [f"note {untrained}"]
+    if not scenario.head_presets:
+        return []
+    presets = ", ".join(
+        f"{key}: {json.dumps(value)}" for key, value in scenario.head_presets.items()
+    )
+    return [
+        f"note {scenario.method} trains the head that gossip_lda computes in closed form, so it"
+        f" uses {presets}; --set overrides this"
+    ]
 
 
 def load_source_task(scenario: Scenario) -> Scenario:
@@ -236,11 +255,18 @@ def _apply_variant(
                 fix="remove it",
             )
     had_cloud = expand_method(document).value.get("cloud") is not None
-    if (method := changes.value.get("method")) is not None:
-        document = switch_method(document, method, changes.get_file_location(("method",)))
+    method = changes.value.get("method")
     apply = apply_overrides if is_chosen or method is None else apply_overrides_keeping_method
     overrides = overrides if is_chosen else select_overrides(overrides, changes)
-    changed = expand_method(apply(merge_variant(document, changes), overrides))
+
+    def apply_changes(base: Document) -> Document:
+        return expand_method(apply(merge_variant(base, changes), overrides))
+
+    if method is None:
+        changed = apply_changes(document)
+    else:
+        place = changes.get_file_location(("method",))
+        changed = switch_method(document, method, place, apply_changes)
     return drop_cloud_incidents(changed) if had_cloud else changed
 
 
@@ -280,7 +306,7 @@ def _resolve_conflicts(document: Document, folder: Path) -> Scenario:
     """Build a scenario, dropping optional method presets that conflict with other keys."""
     scenario, conflict = _create_scenario(document, folder)
     if conflict is None:
-        return scenario
+        return replace(scenario, head_presets=find_head_presets(document))
     # If removing a preset makes this conflict disappear, continue without that preset.
     for path in list_optional_presets(document):
         without = remove_value(document, path)

@@ -9,7 +9,8 @@ Terms:
 - A *preset* is a value that a method fills in when the user has not set the key.
 - A method's *keys* are the presets that make up the algorithm.
 - A method's *conditions* are presets that describe the experiment, such as a frozen backbone. They
-  carry over to the methods that it is compared with, so that the comparison is fair.
+  carry over to the methods that it is compared with, so that the comparison is fair. The
+  closed-form head is an exception: only `local` and `pooled` inherit it.
 - An *optional preset* is one that the method can run without. `load_scenario` drops it if it
   conflicts with another key, and the command prints a note.
 
@@ -21,9 +22,9 @@ For example, three twins train with this scenario:
 1. `expand_method` adds the keys `partners: all`, `cloud: null` and `exchange: records`, and the
    conditions `transfer: head`, `knowledge: lda` and `training.own_prior: true`. Each twin sends its
    feature statistics to its two neighbours.
-2. `--method fedavg` calls `switch_method`, which removes the three keys and keeps the conditions.
-   Expanding again adds `partners: none` and `cloud: fedavg`. The three twins still fit an LDA head
-   on a frozen backbone, but now communicate only with the server.
+2. `--method fedavg` calls `switch_method`, which removes the three keys and `knowledge: lda`.
+   Expanding again adds `partners: none` and `cloud: fedavg`. The backbone stays frozen. The three
+   twins now train the head until it converges, and communicate only with the server.
 3. Adding `--set partners=all` enables gossip as well as the server. `identify_method` now returns
    "hybrid", and `describe_overridden_method` warns that the run is no longer FedAvg.
 
@@ -31,6 +32,7 @@ Invariants:
 
 - A preset never overwrites a value that the user wrote, so expanding twice changes nothing.
   `switch_method`, in contrast, removes the user's values for the keys that make up a method.
+  A variant's own keys and overrides are applied afterwards, so they always win.
 - A method is identified by the effective settings, never by the `method` key.
 - A preset stays recognisable (`is_preset`), and carries the file location of the `method` key. An
   error about a preset can therefore point at a line that the user wrote.
@@ -55,12 +57,13 @@ References:
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError, suggest_name
+from p2pftl.scenario.parsing.error_messages import format_key_path
 from p2pftl.scenario.parsing.overrides import (
     apply_overrides,
     remove_value,
@@ -78,6 +81,13 @@ _EXCLUSIVE_KEYS = {"knowledge", "algorithm"}  # a scenario can have only one of 
 _SHARED_TRAINING_KEYS = ("optimizer", "reset_optimizer", "steps", "loss")
 _OPTIONAL_TRAINING_KEYS = ("steps", "loss", "own_prior", "drift_correction")
 _CLOUD_LINK_KEYS = ("wait", "deadline", "links")
+_CLOSED_FORM_METHODS = ("gossip_lda", "local", "pooled")
+_UNTIL_CONVERGED: dict[KeyPath, object] = {
+    ("rounds",): 200,
+    ("evaluate", "every"): 5,
+    ("stop",): {"metric": "loss", "patience": 3, "min_delta": 0.001},
+}
+_FIXED_ROUNDS = 30  # minimum number of rounds for a head without early stopping
 
 
 class _PresetPlace(str):
@@ -85,6 +95,10 @@ class _PresetPlace(str):
 
     The marker stays with the value when the document is edited.
     """
+
+
+class _HeadPresetPlace(_PresetPlace):
+    """A marker for the presets with which a trained head replaces the closed-form head."""
 
 
 @dataclass(frozen=True)
@@ -217,10 +231,16 @@ def list_optional_presets(document: Document) -> list[KeyPath]:
     """Return the keys that the learning method filled in by default but does not require."""
     training = document.value.get("training") or {}
     paths: list[KeyPath] = [("training", key) for key in _OPTIONAL_TRAINING_KEYS if key in training]
-    has_records = _get_name(document.value.get("exchange")) == "records"
-    if document.value.get("knowledge") == "lda" and not has_records:
-        paths.append(("knowledge",))  # kept from gossip_lda by `switch_method`
     return [path for path in paths if is_preset(document, path)]
+
+
+def find_head_presets(document: Document) -> dict[str, object]:
+    """Return the values that `switch_method` chose for training a head, by dotted key."""
+    return {
+        format_key_path(path): _get_setting(document.value, *path)
+        for path, place in document.places.items()
+        if isinstance(place, _HeadPresetPlace)
+    }
 
 
 def identify_method(values: Mapping[str, object]) -> str:
@@ -251,20 +271,75 @@ def identify_method(values: Mapping[str, object]) -> str:
     return best
 
 
-def switch_method(document: Document, name: object, place: str) -> Document:
+def switch_method(
+    document: Document, name: object, place: str, apply_changes: Callable[[Document], Document]
+) -> Document:
     """Switch a scenario to another method while keeping the experimental conditions.
 
-    The data, model, head, training and link settings are kept. The keys of the old method are
-    removed, as are keys that do not apply to the new method.
+    The data, model, training and link settings are kept. The keys of the old method are removed, as
+    are keys that do not apply to the new method.
+
+    In a `gossip_lda` scenario, a competing method trains its head to convergence. It would be the
+    same classifier if it kept the closed-form head, and a weak one if it kept the few rounds.
 
     Args:
         place: the file location or option that requests the new method, for error messages
+        apply_changes: applies the variant's own keys and the overrides, and expands the method
 
     Raises:
         ScenarioError: E126 if there is no such method
     """
-    method = find_method(name, place)
     document = expand_method(document)
+    switched = _replace_method_keys(document, name, place)
+    # A run's saved scenario has no presets, so its exchange shows where the head came from.
+    has_inherited_head = document.value.get("method") == "gossip_lda" or _has_records(
+        document.value
+    )
+    if name in _CLOSED_FORM_METHODS or not has_inherited_head:
+        return apply_changes(switched)
+    trained = remove_value(switched, ("knowledge",))
+    # The right presets depend on the user's changes, so try these first.
+    wanted = apply_changes(_set_head_presets(trained, _UNTIL_CONVERGED, place)).value
+    if _get_name(wanted.get("knowledge")) == "lda":
+        return apply_changes(switched)
+    presets = _choose_head_presets(wanted, document.value.get("rounds"))
+    return apply_changes(_set_head_presets(trained, presets, place))
+
+
+def _choose_head_presets(values: Mapping[str, object], rounds: object) -> dict[KeyPath, object]:
+    """Return the loss and schedule with which a trained head can compete with a closed-form one.
+
+    Args:
+        values: the settings with `_UNTIL_CONVERGED` and the user's changes, not yet validated
+        rounds: the number of rounds before the switch
+    """
+    if _get_name(values.get("transfer")) != "head":
+        return {}
+    presets: dict[KeyPath, object] = {}
+    is_private = values.get("privacy") is not None
+    has_plain_loss = _get_setting(values, "training", "loss") in (None, "cross_entropy")
+    if has_plain_loss and not is_private:
+        presets["training", "loss"] = "balanced"  # equal class priors, like the closed-form head
+    can_stop = not (is_private or values.get("fine_tune"))
+    if can_stop and values["stop"] is not None:
+        return presets | _UNTIL_CONVERGED
+    if isinstance(rounds, int) and rounds < _FIXED_ROUNDS:
+        presets[("rounds",)] = _FIXED_ROUNDS
+    return presets
+
+
+def _set_head_presets(
+    document: Document, presets: Mapping[KeyPath, object], place: str
+) -> Document:
+    for path, value in presets.items():
+        preset = Document(value, {(): _HeadPresetPlace(place)}, {})
+        document = set_value(document, path, preset, place)
+    return document
+
+
+def _replace_method_keys(document: Document, name: object, place: str) -> Document:
+    """Set `method` in an expanded document, and remove the keys that contradict it."""
+    method = find_method(name, place)
     if identify_method(document.value) != name:
         for path in list(_list_replaced_keys(document.value, method)):
             document = remove_value(document, path)
@@ -367,6 +442,17 @@ def describe_overridden_method(values: Mapping[str, Any]) -> str:
     )
 
 
+def describe_untrained_method(values: Mapping[str, object]) -> str:
+    """Return a note if a method that normally trains has the closed-form head, else ""."""
+    name = identify_method(values)
+    if name in _CLOSED_FORM_METHODS or _get_name(values["knowledge"]) != "lda":
+        return ""
+    return (
+        f"{name} does not train the head, because knowledge: lda computes it in closed form;"
+        " set knowledge: null to train it"
+    )
+
+
 def _list_defining_keys(method: Method) -> Iterator[tuple[str, object]]:
     """Yield the (key, value) pairs that identify a method.
 
@@ -387,7 +473,8 @@ def _list_replaced_keys(values: Mapping[str, object], new: Method) -> Iterator[K
         dropped |= old.keys.keys()
     if not new.uses_gossip:
         dropped |= set(_GOSSIP_ONLY_KEYS)
-        if not exchanges and old.conditions:  # the old method's exchange also calibrates the head
+        # The old method's exchange also calibrates the head.
+        if not exchanges and (old.conditions or _has_records(values)):
             dropped.remove("exchange")
         if exchanges and _get_name(values.get("knowledge")) != "lda":
             dropped |= {"knowledge", "algorithm"}
@@ -427,6 +514,17 @@ def _set_preset(document: Document, path: KeyPath, value: object, place: str) ->
 def _get_proximal(values: Mapping[str, object]) -> object:
     training = values.get("training")
     return training.get("proximal", 0.0) if isinstance(training, dict) else 0.0
+
+
+def _has_records(values: Mapping[str, object]) -> bool:
+    return _get_name(values.get("exchange")) == "records"
+
+
+def _get_setting(value: object, *path: str | int) -> object:
+    """Return the value at a key path, or None if it is not set."""
+    for key in path:
+        value = value.get(key) if isinstance(value, dict) else None
+    return value
 
 
 def _get_name(value: object) -> object:

@@ -191,6 +191,8 @@ class Scenario:
         version: version of the file format
         dropped_presets: the method's presets that were dropped because of a conflict, as (key,
             reason) pairs; not a key of the file
+        head_presets: the values that `switch_method` chose for training a head, by dotted key; not
+            a key of the file
         seed_chosen: whether the seed was chosen because the file gives none; not a key of the file
         files: Python files with classes that the scenario or a variant uses; not a key of the file
     """
@@ -270,6 +272,9 @@ class Scenario:
     ] = SCHEMA_VERSION
     dropped_presets: tuple[tuple[str, str], ...] = field(
         default=(), compare=False, metadata={"key": False}
+    )
+    head_presets: Mapping[str, object] = field(
+        default_factory=dict, compare=False, metadata={"key": False}
     )
     seed_chosen: bool = field(default=False, compare=False, metadata={"key": False})
     files: frozenset[PolicyFile] = field(

@@ -76,7 +76,9 @@ def test_switching_method_removes_settings_specific_to_previous_method(
     resolved = tmp_path / "resolved.yaml"
     resolved.write_text(dump_scenario(load_scenario(write(tmp_path, method=former))))
     for method in ("gossip", "fedavg"):
-        shared = METHODS[former].conditions
+        shared = dict(METHODS[former].conditions)
+        if shared.pop("knowledge", None):  # a trained head replaces the closed-form head
+            shared["training"] = shared.get("training", {}) | {"loss": "balanced"}
         expected = dump_method(load_scenario(write(tmp_path, method=method, **shared)))
         assert dump_method(load_scenario(resolved, method=method)) == expected
 
@@ -136,7 +138,6 @@ def test_switching_method_keeps_shared_settings_and_drops_method_specific_ones(
         partners={"use": "random", "k": 1},
         cloud={"use": "fedavgm", "every": 3, "wait": 7},
         transfer="head",
-        knowledge="lda",
         incidents=[{"kind": "outage", "twin": name, "at": 1} for name in ("cloud", "ct-01")],
     )
     gossip, fedavg, local = (
@@ -150,7 +151,7 @@ def test_switching_method_keeps_shared_settings_and_drops_method_specific_ones(
     assert (fedavg.cloud.every, fedavg.cloud.wait, fedavg.cloud.deadline) == (1, 7, 5)
     assert [len(each.incidents) for each in (gossip, fedavg, local)] == [1, 2, 1]
     for each in (gossip, fedavg, local):
-        assert (get_policy_name(each.transfer), get_policy_name(each.knowledge)) == ("head", "lda")
+        assert get_policy_name(each.transfer) == "head"
 
 
 @pytest.mark.parametrize(
@@ -167,7 +168,7 @@ def test_cli_override_cannot_turn_compared_method_into_another_method(
 
 def test_cli_override_applies_to_all_variants_using_that_policy(tmp_path: Path) -> None:
     variants = {"lda": {"method": "fedavg", "knowledge": "lda"}, "local": {"method": "local"}}
-    file = write(tmp_path, knowledge="lda", variants=variants)
+    file = write(tmp_path, method="gossip_lda", variants=variants)
     rows = load_variants(file, ["knowledge.shrink=0.25"])
     assert [row.scenario.knowledge.shrink for row in rows] == [0.25] * 3
 
@@ -275,7 +276,7 @@ def test_every_bundled_scenario_loads_with_gossip_fedavg_local_and_pooled(
     [
         ({}, "gossip"),
         ({"cloud": "fedavg"}, "hybrid"),
-        ({"method": "fedavg", "knowledge": "lda"}, "fedavg-lda"),
+        ({"method": "fedavg", "transfer": "head", "knowledge": "lda"}, "fedavg-lda"),
         ({"method": "scaffold"}, "scaffold"),
         ({"partners": "none", "cloud": "robust"}, "robust"),
         ({"variants": {"gossip": {"rounds": 3}}}, "gossip-default"),
@@ -355,9 +356,8 @@ def test_differential_privacy_drops_inherited_lda_head_but_rejects_explicit_one(
     tmp_path: Path,
 ) -> None:
     file, privacy = write(tmp_path, method="gossip_lda"), "privacy.epsilon=3"
-    assert load_scenario(file, method="fedavg").knowledge is not None
     assert load_scenario(file, [privacy], method="fedavg").knowledge is None
-    for written in ("knowledge=lda", "knowledge.shrink=0.25"):
+    for written in ("knowledge=lda", "knowledge.use=lda"):
         with pytest.raises(P2pftlError, match="privacy"):
             load_scenario(file, [privacy, written], method="fedavg")
 

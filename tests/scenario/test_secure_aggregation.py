@@ -64,10 +64,11 @@ def test_secure_aggregation_group_size_error_points_to_cli_override(tmp_path: Pa
     assert raised.value.where.startswith("--set")
 
 
-def test_preset_dropped_for_secure_aggregation_records_reason(tmp_path: Path) -> None:
+def test_secure_fedavg_does_not_inherit_closed_form_head_and_refuses_it(tmp_path: Path) -> None:
     file = write_scenario(tmp_path, SECURE, method="gossip_lda")
-    ((key, reason),) = load_scenario(file, method="fedavg").dropped_presets
-    assert (key, "several sums" in reason) == ("knowledge", True)
+    assert load_scenario(file, method="fedavg").knowledge is None
+    with pytest.raises(ScenarioError, match="several sums"):
+        load_scenario(file, ["knowledge=lda"], method="fedavg")
 
 
 def test_fedavg_subclass_does_not_inherit_secure_aggregation_support(tmp_path: Path) -> None:

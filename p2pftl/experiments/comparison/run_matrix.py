@@ -207,17 +207,14 @@ def load_variants(file: Path, settings: Sequence[str]) -> list[Variant]:
     return variants
 
 
-def load_variant(
-    file: Path, settings: Sequence[str], method: str | None = None, **keys: object
-) -> Scenario:
+def load_variant(file: Path, settings: Sequence[str], method: str | None = None) -> Scenario:
     """Load the scenario for one method or grid point, ignoring the file's variants.
 
     Args:
         settings: overrides as KEY=VALUE; with `method`, those that would alter it are ignored
-        keys: additional scenario keys for `method`; `settings` take precedence
     """
     settings = [text for text in settings if not text.startswith("variants")]
-    variants = {} if method is None else {method: {"method": method, **keys}}
+    variants = {} if method is None else {method: {"method": method}}
     place = f"method {method}"
     document = set_value(read_document(file), ("variants",), Document(variants, {}, {}), place)
     scenario, switched = load_with_variants(file, settings, document=document)

@@ -1,0 +1,163 @@
+"""Test that a method's name selects the same scenario in every command and in Python."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from typer.testing import CliRunner
+
+import p2pftl
+from p2pftl.cli.main import app
+from p2pftl.experiments.comparison.methods import load_methods
+from p2pftl.experiments.comparison.run_matrix import expand_grid, load_variants
+from p2pftl.hospital.live_scenario import make_live_settings
+from p2pftl.scenario.load import list_head_notes, load_scenario
+from p2pftl.scenario.methods import METHODS, identify_method
+from p2pftl.scenario.pretraining import pin_pretrained_model
+from p2pftl.scenario.schema import Scenario
+from p2pftl.scenario.serialize import dump_method, dump_scenario
+from tests.support.scenario.scenario_files import write
+
+LDA = {
+    "method": "gossip_lda",
+    "rounds": 3,
+    "model": {"backbone": "compact", "weights": "SYNTHETIC_CT_V1"},
+    "knowledge": {"shrink": 0.25},
+    "models": "none",
+}
+
+
+class Started(BaseException):
+    """Carries the scenario out of a command, past its error handling."""
+
+
+@pytest.fixture(autouse=True)
+def interrupt_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+    def interrupt(scenario: Scenario, *_: object, **__: object) -> None:
+        raise Started(scenario)
+
+    monkeypatch.setattr("p2pftl.experiments.runner.run.run_scenario", interrupt)
+    monkeypatch.setattr("p2pftl.experiments.runner.preview.preview_plan", interrupt)
+    monkeypatch.setattr("p2pftl.hospital.rehearsal.run_live_rehearsal", interrupt)
+
+
+def capture(start: Callable[[], object]) -> Scenario:
+    with pytest.raises(Started) as caught:
+        start()
+    return caught.value.args[0]
+
+
+def capture_command(*words: object) -> Scenario:
+    return capture(lambda: CliRunner().invoke(app, [str(word) for word in words]))
+
+
+def has_closed_form_head(scenario: Scenario) -> bool:
+    return bool(scenario.knowledge and scenario.knowledge.has_closed_form_head)
+
+
+@pytest.mark.parametrize("method", METHODS)
+def test_method_name_loads_same_scenario_by_every_route(tmp_path: Path, method: str) -> None:
+    file = write(tmp_path, **LDA, variants={"v": {"method": method}})
+    routes = {
+        "run": capture_command("run", file, "--method", method),
+        "plan": capture_command("plan", file, "--method", method),
+        "python": capture(lambda: p2pftl.run(file, method=method, out=tmp_path / "run")),
+        "variant": load_scenario(file, variant="v"),
+        "compare": load_variants(file, ())[-1].scenario,
+        "compare --methods": load_methods(file, (), f"gossip_lda,{method}")[-1].scenario,
+        "compare --grid": expand_grid(file, (), [f"method={method}"])[0].scenario,
+    }
+    texts = {
+        route: dump_scenario(pin_pretrained_model(replace(scenario, name="s")))
+        for route, scenario in routes.items()
+    }
+    for route, text in texts.items():
+        assert text == texts["run"], route
+    assert identify_method(dump_method(routes["run"])) == method
+    assert has_closed_form_head(routes["run"]) == (method in ("gossip_lda", "local", "pooled"))
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ([], (False, 200, True, "balanced")),
+        (["rounds=7", "training.loss=cross_entropy"], (False, 7, True, "cross_entropy")),
+        (["stop=null"], (False, 30, False, "balanced")),
+        (["knowledge=lda"], (True, 3, False, "cross_entropy")),
+        (["knowledge.use=lda"], (True, 3, False, "cross_entropy")),
+        (["knowledge={use: 'lda'}"], (True, 3, False, "cross_entropy")),
+    ],
+)
+def test_overrides_win_over_method_in_any_spelling(
+    tmp_path: Path, settings: list[str], expected: tuple[object, ...]
+) -> None:
+    file = write(tmp_path, **LDA)
+    compared = load_methods(file, settings, "fedavg")[0].scenario
+    for one in (load_scenario(file, settings, method="fedavg"), compared):
+        assert (
+            has_closed_form_head(one),
+            one.rounds,
+            bool(one.stop),
+            one.training.loss,
+        ) == expected
+
+
+@pytest.mark.parametrize(
+    ("keys", "expected"),
+    [
+        ({"rounds": 9}, (False, 9)),
+        ({"knowledge": "lda"}, (True, 3)),
+        ({"transfer": "full"}, (False, 3)),
+        ({"fine_tune": 1}, (False, 30)),
+    ],
+)
+def test_variant_keys_win_over_its_method(
+    tmp_path: Path, keys: dict[str, Any], expected: tuple[bool, int]
+) -> None:
+    file = write(tmp_path, **LDA, variants={"v": {"method": "fedavg", **keys}})
+    scenario = load_scenario(file, variant="v")
+    assert (has_closed_form_head(scenario), scenario.rounds) == expected
+
+
+def test_saved_local_run_passes_closed_form_head_only_to_pooled(tmp_path: Path) -> None:
+    file = write(tmp_path, **LDA)
+    pooled = load_scenario(file, method="pooled")
+    file.write_text(dump_scenario(load_scenario(file, method="local")))
+    assert dump_method(load_scenario(file, method="pooled")) == dump_method(pooled)
+    assert load_scenario(file, method="fedavg").trains_linear_probe
+
+
+def test_notes_name_only_the_keys_that_the_switch_chose(tmp_path: Path) -> None:
+    file = write(tmp_path, **LDA)
+    command = ["validate", str(file), "--method", "fedavg"]
+    assert "rounds: 200" in CliRunner().invoke(app, command).output
+    (note,) = list_head_notes(load_scenario(file, ["rounds=9"], method="fedavg"))
+    assert "stop:" in note
+    assert "rounds:" not in note
+    assert not list_head_notes(load_scenario(file, method="local"))
+
+
+def test_fedavg_with_explicit_closed_form_head_gets_a_note(tmp_path: Path) -> None:
+    file = write(tmp_path, method="fedavg", transfer="head", knowledge="lda")
+    (note,) = list_head_notes(load_scenario(file, method="fedavg"))
+    assert "knowledge: lda" in note
+
+
+def test_live_run_trains_switched_method_without_early_stopping(tmp_path: Path) -> None:
+    scenario = capture_command("run", write(tmp_path, **LDA), "--live", "--method", "fedavg")
+    values, _ = make_live_settings(scenario)
+    assert (values["knowledge"], values["rounds"], values["stop"]) == (None, 30, None)
+
+
+@pytest.mark.parametrize("method", METHODS)
+def test_saved_scenario_gives_method_same_head_and_schedule(tmp_path: Path, method: str) -> None:
+    file = write(tmp_path, **LDA)
+    expected = load_scenario(file, method=method)
+    file.write_text(dump_scenario(load_scenario(file)))
+    found = load_scenario(file, method=method)
+    for key in ("knowledge", "transfer", "rounds", "stop"):
+        assert getattr(found, key) == getattr(expected, key), key
