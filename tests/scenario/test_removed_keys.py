@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from p2pftl.core.errors import UsageError
+from p2pftl.experiments.runner.checkpoints import check_resumable
 from p2pftl.experiments.runner.source_task import read_source_summary
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.removed_keys import REMOVED_KEYS
@@ -74,3 +75,11 @@ def test_policy_under_its_former_key_is_refused_with_the_new_key(
     error = refusal(overrides=(setting,))
     assert error.code == "E126"
     assert replacement in error.fix
+
+
+def test_run_with_removed_key_is_not_resumed(write: Write, tmp_path: Path) -> None:
+    scenario = load_scenario(write(codec="int8"))
+    saved = dump_scenario(scenario).replace("use: int8", "use: int8\n  block: 256")
+    (tmp_path / "scenario.yaml").write_text(saved)
+    with pytest.raises(UsageError, match=r"E503.*earlier version"):
+        check_resumable(tmp_path, scenario)

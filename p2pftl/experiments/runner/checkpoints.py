@@ -23,6 +23,8 @@ from p2pftl.reporting.results.evaluation.headline import (
     TRANSFER,
 )
 from p2pftl.reporting.results.event_log import EventRecorder
+from p2pftl.scenario.parsing.yaml_text import Document
+from p2pftl.scenario.removed_keys import drop_removed_keys
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.sections import StopSection
 from p2pftl.scenario.serialize import dump_scenario
@@ -249,7 +251,12 @@ def check_resumable(folder: Path, scenario: Scenario) -> None:
     Raises:
         UsageError: E501 if there is no run, E503 if a key has changed that must not
     """
-    before = dict(_flatten(_read_scenario(folder)))
+    saved = Document(_read_scenario(folder), {(): str(folder)}, {})
+    if drop_removed_keys(saved) != saved:
+        problem = "the run was started by an earlier version of p2pftl"
+        fix = "resume it with that version, or start a new run"
+        raise UsageError(codes.CANNOT_RESUME, problem, where=str(folder), fix=fix)
+    before = dict(_flatten(saved.value))
     now = dict(_flatten(yaml.safe_load(dump_scenario(scenario))))
     if now["rounds"] < before["rounds"]:
         raise UsageError(
