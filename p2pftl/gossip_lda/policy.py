@@ -180,7 +180,7 @@ class LdaHead(ParameterExtension):
 
     def get_record_format(self, layout: ParameterLayout) -> RecordFormat:
         """Return the format of the records for a model's last layer."""
-        outputs, width = get_last_weight_shape(strip_extra_layout(layout))
+        outputs, width, *_ = get_last_weight_shape(strip_extra_layout(layout))
         if not self.privacy:
             return RecordFormat(self.kind, outputs, width)
         shapes = get_noisy_statistics_shapes(outputs, count_projected_dims(width))
@@ -193,7 +193,7 @@ class LdaHead(ParameterExtension):
         record_format = self.get_record_format(layout)
         head = record_format.outputs, record_format.width + 1  # the last column is the bias
         shapes = {SHARED_HEAD: head, PUBLIC_HEAD: head, POOLING: (record_format.blocks,)}
-        kinds: tuple[TensorKind, ...] = ("weight",) * len(shapes)
+        kinds: tuple[TensorKind, ...] = tuple("weight" for _ in shapes)
         if not self.sends_records:
             shapes[MEAN_RECORD] = (record_format.size,)
             kinds += ("sum",)

@@ -28,7 +28,7 @@ from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.embedding_hook import EmbeddingHook
 from p2pftl.learning.tasks.model_info import check_embeddings
 from p2pftl.learning.torch_setup import prepare_torch
-from p2pftl.learning.transfer import Head
+from p2pftl.learning.transfer import Full, Head
 from tests.support.learning.blobs import blobs
 from tests.support.learning.classifiers import build_classifier, uncached
 from tests.support.policies.lda_model import COHORTS, MODEL, START, number
@@ -238,7 +238,8 @@ def test_lda_statistics_omit_classes_and_sites_below_minimum_size(
 
 
 def test_lda_task_evaluates_model_with_closed_form_head() -> None:
-    task = closed()
+    pretraining = build_classifier("ct-01", MODEL, START, COHORTS, TRAINING_CONFIG, Full(), 1, 3)
+    task = closed(start=pretraining.train_locally(START, 0, CurrentData(), None).vector)
     vector = fitted(task)
     assert task.score(vector, "test", CurrentData(), 0) == task.base.score(
         fit_model(task, vector),
