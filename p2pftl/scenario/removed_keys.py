@@ -38,6 +38,7 @@ REMOVED_KEYS = {
     "aggregator.iterations": _make_constant("geometric_median", 8),
     "cloud.linkage": _make_constant("clustered", "complete"),
     "codec.block": _make_constant("int8", 256),
+    "knowledge.towards": _make_constant("lda", "diagonal"),
     "metrics.bins": _make_constant("calibration_error", 15),
     "mixing.tau": _make_constant("similarity", 1),
     "transfer.mu": RemovedKey(None, (), "set training.proximal instead"),
