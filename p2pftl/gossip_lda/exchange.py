@@ -301,6 +301,8 @@ class RecordExchange(Exchange[RecordExchangeState]):
         """Return the estimator of each part in use: study means, and possibly key slices."""
         data = self.twin.get_data()
         means = self.learner.get_estimator(data)
+        if KEY_STATISTICS not in self.calibration.parts:
+            return {STATISTICS: means}
         has_published = (self.twin.name, KEY_STATISTICS) in self.store.records  # keep it up to date
         if not (has_published or self.learner.can_use_key_slices(data)):
             return {STATISTICS: means}

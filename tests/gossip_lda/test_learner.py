@@ -238,7 +238,8 @@ def test_lda_statistics_omit_classes_and_sites_below_minimum_size(
 
 
 def test_lda_task_evaluates_model_with_closed_form_head() -> None:
-    pretraining = build_classifier("ct-01", MODEL, START, COHORTS, TRAINING_CONFIG, Full(), 1, 3)
+    config = replace(TRAINING_CONFIG, epochs=6)
+    pretraining = build_classifier("ct-01", MODEL, START, COHORTS, config, Full(), 1, 3)
     task = closed(start=pretraining.train_locally(START, 0, CurrentData(), None).vector)
     vector = fitted(task)
     assert task.score(vector, "test", CurrentData(), 0) == task.base.score(
