@@ -342,9 +342,6 @@ class TrainingConfig(Component):
         augment: a custom augmentation as FILE:FUNCTION, applied after `shift` and `flip`. It
             receives the images and targets of a batch and a random generator, and returns new
             images and targets
-        own_prior: whether to add the log of the twin's class frequencies to the logits when scoring
-            a model on that twin's test patients. A twin does so only if this significantly raises
-            the accuracy on its validation patients
         optimizer_args: further arguments of the torch.optim class, such as betas or nesterov
         schedule: learning rate schedule after the warm-up: constant (apart from `decay`), or
             cosine, which anneals the rate round by round so that it would reach 0 after the last
@@ -377,7 +374,6 @@ class TrainingConfig(Component):
         "cross_entropy"
     )
     augment: Annotated[UserFunction | None, FunctionOrName()] = None
-    own_prior: bool = False
     optimizer_args: dict[str, Any] = field(default_factory=dict, hash=False)
     schedule: Literal["constant", "cosine"] = "constant"
     warmup: Annotated[int, Ge(0)] = 0

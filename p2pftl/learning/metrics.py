@@ -128,18 +128,14 @@ def score_logits(
     *,
     with_predictions: bool,
     extra_metrics: Mapping[str, ImageMetric] | None = None,
-    log_priors: npt.NDArray[np.float64] | None = None,
 ) -> ClassificationScores:
     """Return the metrics of a network's output for `cohort`.
 
     Args:
         logits: [N, classes], of each bag if the cohort has bags
-        log_priors: offset added to the logits of each class, [classes]
     """
     labels = torch.from_numpy(cohort.labels[cohort.case_rows])
     classes = logits.shape[1]
-    if log_priors is not None:
-        logits = logits + torch.from_numpy(log_priors).to(logits)
     score = compute_classification_metrics(logits, labels)
     if with_predictions and len(cohort) and classes <= MAX_CLASSES:
         score["answers"] = encode_predictions(logits)

@@ -120,7 +120,6 @@ class ModelCard(TypedDict):
     pooling: NotRequired[SlicePoolingInfo | None]
     familiar: NotRequired[TrainingFeatureStatistics | None]
     answers: NotRequired[list[list[float]] | None]
-    own_prior: NotRequired[list[float]]
     network: NotRequired[str]
     torchvision: NotRequired[dict[str, Any] | None]
     head_tensors: NotRequired[list[str]]

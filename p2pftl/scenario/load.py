@@ -160,7 +160,6 @@ def list_method_notes(
     notes += [
         f"note the method's default for {key} is left out, to avoid this conflict: {reason}"
         for key, reason in scenario.dropped_presets
-        if scenario.task.is_classifier or key != "training.own_prior"  # no classes, so no prior
     ]
     notes += list_head_notes(scenario)
     notes += [f"note {note}" for note in list_ignored_settings(scenario)]

@@ -20,8 +20,8 @@ For example, three twins train with this scenario:
     topology: {use: ring, twins: 3}
 
 1. `expand_method` adds the keys `partners: all`, `cloud: null` and `exchange: records`, and the
-   conditions `transfer: head`, `knowledge: lda` and `training.own_prior: true`. Each twin sends its
-   feature statistics to its two neighbours.
+   conditions `transfer: head` and `knowledge: lda`. Each twin sends its feature statistics to its
+   two neighbours.
 2. `--method fedavg` calls `switch_method`, which removes the three keys and `knowledge: lda`.
    Expanding again adds `partners: none` and `cloud: fedavg`. The backbone stays frozen. The three
    twins now train the head until it converges, and communicate only with the server.
@@ -79,7 +79,7 @@ _FEDPROX_MU = 0.01
 _GOSSIP_ONLY_KEYS = ("exchange", "aggregator")
 _EXCLUSIVE_KEYS = {"knowledge", "algorithm"}  # a scenario can have only one of them
 _SHARED_TRAINING_KEYS = ("optimizer", "reset_optimizer", "steps", "loss")
-_OPTIONAL_TRAINING_KEYS = ("steps", "loss", "own_prior", "drift_correction")
+_OPTIONAL_TRAINING_KEYS = ("steps", "loss", "drift_correction")
 _CLOUD_LINK_KEYS = ("wait", "deadline", "links")
 _CLOSED_FORM_METHODS = ("gossip_lda", "local", "pooled")
 _UNTIL_CONVERGED: dict[KeyPath, object] = {
@@ -138,7 +138,7 @@ METHODS = {
     "gossip_lda": Method(
         "a closed-form head on frozen features, with a weight for each peer, without a server",
         {"partners": "all", "cloud": None, "exchange": "records"},
-        {"transfer": "head", "knowledge": "lda", "training": {"own_prior": True}},
+        {"transfer": "head", "knowledge": "lda"},
     ),
     "gossip_exact": _gossip(
         "the exact mean over a spanning tree",

@@ -324,7 +324,7 @@ class ParticipantFactory:
             knowledge=scenario.learner_extension if scenario.algorithm else self.settings.knowledge,
             feature_cache=scenario.feature_cache,
             extra_metrics=scenario.extra_metrics,
-            own_test_rows=self._find_own_test_rows(name) if "own_test" in cohorts else (),
+            own_test_rows=self.shards[name].find_own_test_rows() if "own_test" in cohorts else (),
             exact_rounds=self.settings.rounds - self.settings.fine_tune if is_exact else 0,
             senders=len(senders) if scenario.exchanges_models else 1,
             has_study_labels=self.has_study_labels,
@@ -332,10 +332,6 @@ class ParticipantFactory:
             projection=self.projection,
         )
         return scenario.task.build_task(setup)
-
-    def _find_own_test_rows(self, name: str) -> tuple[int, ...]:
-        shard = self.shards[name]
-        return tuple(range(len(shard.test))) if self.source.at_site else shard.find_own_test_rows()
 
     def _build_device_link(
         self, name: str, cohorts: Mapping[str, Cohort]

@@ -11,8 +11,6 @@ import numpy as np
 from p2pftl.core.events import (
     Event,
     Merged,
-    OwnPredictionsRecorded,
-    OwnPriorCompared,
     PredictionsRecorded,
     Scored,
     fits_prediction_limit,
@@ -151,9 +149,7 @@ def score_twin_model(
     for split in ("validation", "test"):
         metrics = drop_non_finite_scores(task.score(vector, split, data, round))
         predictions = metrics.pop("answers", None)
-        own_predictions = None
         known = {"own": metrics.pop("own_test", None)}
-        comparison = metrics.pop("own_prior", None)
         # Add the metrics that are defined on other test sets, unless this split has no scores.
         wanted_metrics = list(settings.metrics) if metrics else []
         for metric in wanted_metrics:
@@ -162,13 +158,8 @@ def score_twin_model(
                     vector, f"{metric.test}_test", data, round
                 )
                 metrics[metric.key] = drop_non_finite_scores(scores).get(metric.tested_key)
-                if metric.test == "own":
-                    own_predictions = scores.get("answers")
-                    comparison = scores.get("own_prior")
             elif metric.test and metric is settings.metrics.leading:
                 metrics[metric.key] = metrics.get(metric.tested_key)  # it chooses the best model
-        if comparison:
-            yield OwnPriorCompared(t=t, twin=name, round=round, **comparison)
         if metrics:
             yield Scored(t=t, twin=name, round=round, split=split, metrics=metrics)
         if (
@@ -177,9 +168,6 @@ def score_twin_model(
             and fits_prediction_limit(predictions, len(settings.everyone))
         ):
             yield PredictionsRecorded(t=t, twin=name, round=round, **predictions)
-            if own_predictions:
-                classes = own_predictions["classes"]
-                yield OwnPredictionsRecorded(t=t, twin=name, round=round, classes=classes)
 
 
 def filter_anomalous_updates(

@@ -162,7 +162,7 @@ def _replace_logits(like: RunPredictions, logits: np.ndarray) -> RunPredictions:
     """Return the predictions of one model with these logits [images, classes], at all sites."""
     classes = logits.argmax(1)[None]
     serves = np.ones_like(classes, np.bool_)
-    return replace(like, logits=logits[None], classes=classes, own_classes=classes, serves=serves)
+    return replace(like, logits=logits[None], classes=classes, serves=serves)
 
 
 def compare_predictions(

@@ -258,7 +258,6 @@ def test_twin_below_minimum_patient_count_shares_no_class_statistics(tmp_path: P
     assert [(twin["used"], twin["silent"]) for twin in summary["records"].values()] == [
         (2, ["ct-02"])
     ] * 3
-    assert summary["own_prior"]["without"]["accuracy"] == pytest.approx(summary["mean"]["accuracy"])
     tested = {name: twin["test_images"] for name, twin in summary["sites"]["twins"].items()}
     by_twin = summary["evaluation"]["classifier"]["subgroups"]["site"]
     assert {name: scores["images"] for name, scores in by_twin.items()} == tested

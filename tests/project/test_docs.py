@@ -423,7 +423,6 @@ def test_run_folder_docs_list_every_summary_key_and_output_file(
     } | {
         "peer_weights",
         "records",
-        "own_prior",
         "sites",
         "messages.queued",
     }

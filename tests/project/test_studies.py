@@ -182,7 +182,7 @@ def test_scanner_experiment_scores_each_image_with_model_of_its_site() -> None:
     labels, sites = np.array([0, 0, 1, 0, 1, 1]), np.array([*"aaabbb"])
     classes = np.array([[0, 1, 1, 1, 0, 0], [1, 1, 0, 0, 1, 1]])  # wrong at the other site
     twins = RunPredictions(
-        np.arange(6), labels, sites, 0 * labels, np.eye(2)[classes], classes, classes,
+        np.arange(6), labels, sites, 0 * labels, np.eye(2)[classes], classes,
         np.array([sites == "a", sites == "b"]),
     )  # fmt: skip
     found = compare_predictions({"gossip": [twins]})["gossip"]

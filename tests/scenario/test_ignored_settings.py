@@ -69,7 +69,6 @@ CHANGES = {
     "training.views": "2",
     "training.loss": "balanced",
     "training.augment": "darken:darken",
-    "training.own_prior": "true",
     "training.drift_correction": "0.2",
     "training.proximal": "0.5",
 }

@@ -310,7 +310,6 @@ def test_unknown_method_error_includes_file_location(tmp_path: Path, value: Any)
         ("gossip_robust", {"privacy": {"epsilon": 3}}, {"steps": 5, "loss": "cross_entropy"}),
         ("gossip_exact", {"algorithm": "scaffold"}, {"drift_correction": 0}),
         ("gossip_exact", {"training": {"drift_correction": 0.2}}, {"drift_correction": 0.2}),
-        ("gossip_lda", {"device": {}}, {"own_prior": True}),
     ],
 )
 def test_method_preset_defaults_give_way_to_explicit_settings(

@@ -30,8 +30,6 @@ from p2pftl.core.events.exchange import SecureSumCompleted as SecureSumCompleted
 from p2pftl.core.events.exchange import TotalsChecked as TotalsChecked
 from p2pftl.core.events.exchange import UpdateRefused as UpdateRefused
 from p2pftl.core.events.learning import MergeRejected as MergeRejected
-from p2pftl.core.events.learning import OwnPredictionsRecorded as OwnPredictionsRecorded
-from p2pftl.core.events.learning import OwnPriorCompared as OwnPriorCompared
 from p2pftl.core.events.learning import PredictionsRecorded as PredictionsRecorded
 from p2pftl.core.events.learning import PrivacySpent as PrivacySpent
 from p2pftl.core.events.learning import RoundDone as RoundDone

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -122,38 +122,6 @@ class PredictionsRecorded(Event):
     classes: bytes
     logits: bytes = b""
     probabilities: bytes = b""
-
-
-@dataclass(frozen=True, kw_only=True)
-class OwnPredictionsRecorded(Event):
-    """Predictions of a twin's final model for the test images of its own site, in order.
-
-    Only where they can differ from those in `PredictionsRecorded`: with `training.own_prior`.
-
-    Attributes:
-        classes: predicted class, one byte per image
-    """
-
-    round: int
-    classes: bytes
-
-
-@dataclass(frozen=True, kw_only=True)
-class OwnPriorCompared(Event):
-    """Scores on the test images of a twin's own site, without and with `training.own_prior`.
-
-    Attributes:
-        confusions: the two confusion matrices; rows are true classes
-        losses: the two mean cross-entropies, None if one is not finite
-        frequent: the most frequent class among the twin's training images
-        is_used: whether the prior showed a gain on the twin's validation patients
-    """
-
-    round: int
-    confusions: Sequence[Sequence[Sequence[int]]]
-    losses: Sequence[float | None]
-    frequent: int
-    is_used: bool = True
 
 
 def fits_prediction_limit(predictions: Mapping[str, bytes], twins: int) -> bool:

@@ -119,7 +119,6 @@ def get_fairness_conditions(federation: Federation) -> FairnessConditions:
         settings={
             **{f"task.{key}": value for key, value in settings.items() if key not in initial},
             "training.loss": training.loss,
-            "training.own_prior": training.own_prior,
             # Fine-tuning has no effect if the twins exchange nothing.
             **({"fine_tune": scenario.fine_tune} if exchanges else {}),
         },

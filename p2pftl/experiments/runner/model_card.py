@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections import Counter
 from collections.abc import Mapping
 from dataclasses import asdict, replace
 from typing import Any
@@ -56,12 +55,6 @@ def describe_models(plan: Plan) -> dict[str, dict[str, object]]:
         cards[twin] = {**shared, "input": inputs[twin], "twin": twin, "classes": classes}
         if pooling := scenario.choose_pooling(classes, has_bags=plan.label_unit != "image"):
             cards[twin]["pooling"] = {"unit": plan.label_unit, **asdict(pooling)}
-        # The class counts have no privacy noise, so a DP-SGD model must not include the prior.
-        if scenario.training.own_prior and not scenario.uses_dp_sgd:  # no noise covers the counts
-            counts = Counter(sample.label for sample in plan.list_cases(plan.shards[twin].train))
-            labels = range(len(classes))[:: -1 if twin in scenario.data.permuted_labels else 1]
-            total = counts.total() + len(classes)
-            cards[twin]["own_prior"] = [(counts[label] + 1) / total for label in labels]
     return cards
 
 
@@ -78,20 +71,14 @@ def add_privacy_and_caveats_to_cards(
         if twin in state.records.personalised and STAYS_AT_SITE not in own:
             is_shared = not state.records.peer_weights[twin].is_personalised
             own.append(BEST_STAYS_AT_SITE if is_shared else STAYS_AT_SITE)
-    completed = {
-        twin: {**card, **guarantee, "caveats": caveats[twin]} for twin, card in cards.items()
-    }
-    for twin, card in completed.items():
-        if not (twin in state.own_prior and state.own_prior[twin].is_used):
-            card.pop("own_prior", None)
-    return completed
+    return {twin: {**card, **guarantee, "caveats": caveats[twin]} for twin, card in cards.items()}
 
 
 def describe_public_model(plan: Plan, state: RunState, twin: str) -> dict[str, object]:
     """Return the model card of the public model, fitted to the noisy statistics that `twin` holds.
 
     Every entry must follow from the scenario and the noisy totals. The card therefore has no
-    threshold, class prior, reference statistics, run digest or unit of the labels.
+    threshold, reference statistics, run digest or unit of the labels.
     """
     privacy = plan.scenario.privacy
     assert privacy is not None
@@ -215,9 +202,10 @@ def _name_torchvision_call(plan: Plan) -> dict[str, object] | None:
 def _list_caveats(plan: Plan) -> list[str]:
     """Return a model card's caveats on class priors, privacy, precision and attacks."""
     scenario = plan.scenario
+    has_closed_form_head = bool(scenario.knowledge and scenario.knowledge.has_closed_form_head)
     caveats = {
         "the probabilities are not adjusted to how frequent each class is at this site": (
-            scenario.training.own_prior
+            scenario.task.is_classifier and has_closed_form_head
         ),
         "its epsilon is that of this site's patients; other sites keep their own account": (
             scenario.runs_at_live_site and scenario.uses_dp_sgd

@@ -57,7 +57,6 @@ UNSUPPORTED_SETTINGS: Mapping[str, str] = {
     "feature_cache.memory": "random patches or fully trained layers leave no features to reuse",
     "training.views": _FOR_CLASSIFIERS,
     "training.loss=balanced": _FOR_CLASSIFIERS,
-    "training.own_prior": _FOR_CLASSIFIERS,
     "data.permuted_labels": _FOR_CLASSIFIERS,
     "save_predictions=true": _FOR_CLASSIFIERS,
 }

@@ -24,6 +24,7 @@ from p2pftl.core.events import Event
 EVENTS_FILE = "events.msgpack"
 MAX_EVENT_BYTES = 1 << 28  # the plan of 10,000 twins takes a tenth of it
 DIGEST_BYTES = 16
+_RETIRED_EVENTS = ("HeadChosen", "OwnPriorCompared", "OwnPredictionsRecorded")
 
 
 class EventDigest:
@@ -255,8 +256,8 @@ def compute_event_digest(stream: Iterable[Event]) -> str:
 
 
 def _is_retired_event(item: object) -> bool:
-    """Return whether a log entry is an event of version 0.3.0 that no longer exists."""
-    return isinstance(item, tuple) and item[1:2] == ("HeadChosen",)
+    """Return whether a log entry is an event of an earlier version that no longer exists."""
+    return isinstance(item, tuple) and len(item) > 1 and item[1] in _RETIRED_EVENTS
 
 
 def _decode_event(item: Any, path: Path, count: int) -> tuple[float, Event]:

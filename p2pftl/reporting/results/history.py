@@ -115,8 +115,6 @@ class RunHistory:
         test_scores: key of a metric -> twin -> its values on the test set
         attacker_scores: like `test_scores`, for scripted attackers, which all other curves exclude
         predictions: twin -> test predictions of its final model, if they were recorded
-        own_predictions: twin -> predicted classes for the images of its own site, if they differ
-            from `predictions`
         losses: twin -> training losses
         shards: twin -> its last `TwinReady`, with the sizes of its data sets
         training_times: twin -> (start, end) of its local training, virtual seconds
@@ -148,7 +146,6 @@ class RunHistory:
     test_scores: dict[str, Curves] = field(default_factory=dict)
     attacker_scores: dict[str, Curves] = field(default_factory=dict)
     predictions: dict[str, events.PredictionsRecorded] = field(default_factory=dict)
-    own_predictions: dict[str, bytes] = field(default_factory=dict)
     trainings: list[events.TrainingFinished] = field(default_factory=list)
     losses: Curves = field(default_factory=lambda: defaultdict(list))
     shards: dict[str, events.TwinReady] = field(default_factory=dict)
@@ -260,9 +257,6 @@ class RunHistory:
 
     def _add_predictions(self, event: events.PredictionsRecorded) -> None:
         self.predictions[event.twin] = event
-
-    def _add_own_predictions(self, event: events.OwnPredictionsRecorded) -> None:
-        self.own_predictions[event.twin] = event.classes
 
     def _add_sent_message(self, event: events.MessageSent) -> None:
         traffic = self.traffic[event.twin]
@@ -435,7 +429,6 @@ _HISTORY_EVENT_HANDLERS: dict[type[Event], Callable[[RunHistory, Any], None]] = 
     events.Merged: RunHistory._add_merge,
     events.Scored: RunHistory._add_score,
     events.PredictionsRecorded: RunHistory._add_predictions,
-    events.OwnPredictionsRecorded: RunHistory._add_own_predictions,
     events.RoundDone: RunHistory._add_round_end,
     events.CloudMerged: RunHistory._add_cloud_merge,
     events.CloudMissed: RunHistory._add_cloud_miss,

@@ -201,7 +201,6 @@ class RunState:
         self.privacy_spent: dict[str, events.PrivacySpent] = {}  # the last of each twin
         self.missed_rounds = MissedRounds()
         self.suspicion = SuspicionTracker()
-        self.own_prior: dict[str, events.OwnPriorCompared] = {}
         self.secure_sums = SecureSumCounts()
         self.records = RecordTracker()
         self._validation: dict[int, dict[str, Mapping[str, Any]]] = {}  # by round and honest twin
@@ -564,10 +563,6 @@ class RunState:
                 text = f"the aggregation rule of {event.twin} rejected all received models"
                 self._add_note(event.t, "warn", text)
 
-    def _on_own_prior(self, event: events.OwnPriorCompared) -> None:
-        if event.twin not in self.attackers:
-            self.own_prior[event.twin] = event
-
     def _on_records_merged(self, event: events.RecordsMerged) -> None:
         if event.twin in self.attackers:
             return
@@ -793,7 +788,6 @@ _STATE_EVENT_HANDLERS: dict[type[Event], Callable[[RunState, Any], None]] = {
     events.MessageRefused: RunState._on_message_refused,
     events.UpdateRefused: RunState._on_update_refused,
     events.Merged: RunState._on_merged,
-    events.OwnPriorCompared: RunState._on_own_prior,
     events.PoolingChosen: RunState._on_pooling_chosen,
     events.PeersWeighted: RunState._on_peers_weighted,
     events.TotalsChecked: RunState._on_totals_checked,

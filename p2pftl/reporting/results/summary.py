@@ -16,7 +16,6 @@ from typing import Any
 from p2pftl.core.events import Event
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.core.utils.atomic_write import write_atomically
-from p2pftl.reporting.results.own_prior import summarize_site_prior_scores
 from p2pftl.reporting.results.privacy import summarize_privacy
 from p2pftl.reporting.results.public_scores import summarize_public_scores
 from p2pftl.reporting.results.run_state import ParticipantStatus, RunState
@@ -135,8 +134,6 @@ class RunSummary:
             content["privacy"] = privacy
         if run_state.facts.secure_aggregation:
             content["secure_aggregation"] = run_state.secure_sums.to_dict()
-        if run_state.own_prior:
-            content["own_prior"] = summarize_site_prior_scores(run_state.own_prior.values())
         if run_state.records.last:
             content["records"] = run_state.records.to_dict()
         if public := summarize_public_scores(run_state):

@@ -69,7 +69,6 @@ def test_fairness_check_ignores_differences_in_federation_method(
             ["has a closed-form head (knowledge: lda)"],
         ),
         (["fine_tune=1"], ["has fine_tune 1 instead of 0"]),
-        (["training.own_prior=true"], ["has training.own_prior True instead of False"]),
         (["training.loss=balanced"], ["has training.loss balanced instead of cross_entropy"]),
         (["model.backbone=resnet18"], ["starts from other parameters"]),
         (["data.split.alpha=0.5"], ["learns from other studies"]),

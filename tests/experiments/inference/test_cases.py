@@ -38,7 +38,7 @@ from p2pftl.learning.tasks.out_of_distribution import (
 from tests.support.data.hospital import write_studies
 from tests.support.experiments.trained_models import describe_pictures, list_test_files, train
 
-ALONE = {"topology.twins": 1, "training.own_prior": False}  # so that it has enough patients
+ALONE = {"topology.twins": 1}  # so that it has enough patients
 
 
 @pytest.fixture(scope="module")

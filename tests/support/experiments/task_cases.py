@@ -53,7 +53,6 @@ CASES: dict[str, dict[str, Any]] = {
     "mobilenet": {"model": "mobilenet_v3_small", "transfer": "fedbn"},
     "adam": {"training": ADAM},
     "balanced": {"training": SGD | {"loss": "balanced", "flip": True}},
-    "own-prior": {"training": SGD | {"loss": "balanced", "own_prior": True}},
     "own-network": OWN,
     "own-network-head": OWN | {"transfer": "head"},
     "dp-sgd": PRIVATE,

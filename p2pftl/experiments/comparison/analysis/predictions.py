@@ -39,7 +39,6 @@ class RunPredictions:
         patients: patient number of each image, [N]; `labels`, `sites` and `folds` are also [N]
         logits: [T, N, classes]
         classes: predicted classes, [T, N]
-        own_classes: like `classes`, but using each twin's class prior for its own site's images
         serves: whether a twin's model is used at the image's site, [T, N]
     """
 
@@ -49,7 +48,6 @@ class RunPredictions:
     folds: Integers
     logits: Floats
     classes: Integers
-    own_classes: Integers
     serves: Bools
 
     @classmethod
@@ -104,7 +102,6 @@ class RunPredictions:
         # The prefix selects the rows: each twin's own site, or one pooled row per patient.
         if metric.startswith("own_"):
             metric = metric.removeprefix("own_")
-            classes = self.own_classes
             counted = self.serves
         elif metric.startswith("patient_") and len(np.unique(patients)) < len(patients):
             metric = metric.removeprefix("patient_")
@@ -161,7 +158,6 @@ def join_predictions(
     classes: int,
     recorded: Mapping[str, PredictionsRecorded],
     confusions: Mapping[str, Sequence[Sequence[int]]],
-    own_classes: Mapping[str, bytes] | None = None,
 ) -> RunPredictions | None:
     """Join the recorded predictions of the twins with the patients and labels of the test images.
 
@@ -171,8 +167,6 @@ def join_predictions(
     Args:
         data: description of the run's data, `PlanInfo.data`
         confusions: confusion matrix of the last score by twin, which the predictions must match
-        own_classes: twin -> classes predicted for its own site's images, if they differ from the
-            recorded predictions
     """
     patients, labels = (
         np.array(data.get(f"test_{key}", ()), int) for key in ("patients", "labels")
@@ -195,12 +189,6 @@ def join_predictions(
     # The pooled model serves all sites. A site without a twin is served by every model.
     serves = np.array([(sites == name) | (name not in twins) for name in confusions])
     serves |= ~np.isin(sites, twins)
-    own = np.array(predicted)
-    for row, name in enumerate(confusions):
-        if own_classes and name in own_classes:
-            own[row, serves[row]] = list(own_classes[name])
     folds = np.zeros_like(labels)
     all_logits = np.array(logits, np.float64)
-    return RunPredictions(
-        patients, labels, sites, folds, all_logits, np.array(predicted), own, serves
-    )
+    return RunPredictions(patients, labels, sites, folds, all_logits, np.array(predicted), serves)

@@ -232,7 +232,6 @@ def collect_run_result(
         len(record.classes),
         history.predictions,
         confusions,
-        history.own_predictions,
     )
     lead = record.metrics.leading
     lead_values = [

@@ -121,8 +121,6 @@ class Classification(NetworkTask):
         names = card["classes"]
         columns = {"prediction": [names[k] for k in choose_classes(probabilities, card)]}
         columns |= {f"p({name})": probabilities[:, k].tolist() for k, name in enumerate(names)}
-        if prior := card.get("own_prior"):
-            columns["with site prior"] = [names[k] for k in (probabilities * prior).argmax(1)]
         return columns
 
     def build_learner(self, setup: TwinSetup) -> ClassificationLearner:

@@ -19,8 +19,7 @@ from p2pftl.reporting.results.evaluation.headline import (
     make_within_site_metric,
 )
 from p2pftl.reporting.results.finished_run import RunRecord
-from p2pftl.reporting.results.formatting import format_count, format_metric
-from p2pftl.reporting.results.own_prior import summarize_site_prior_scores
+from p2pftl.reporting.results.formatting import format_metric
 from p2pftl.reporting.results.table import Cell, Table
 
 SEPARATOR = "_by_"
@@ -31,18 +30,6 @@ CLASS_METRICS = (
 )  # fmt: skip
 METRICS = (*CLASS_METRICS, Metric("accuracy"), Metric("brier", "Brier score", is_share=False))
 _SUBGROUP_METRICS = (*CLASS_METRICS[:2], AUROC)
-_PRIOR_ROWS = {
-    "without": "the model",
-    "with": "with the prior at every site",
-    "chosen": "with the prior where validation showed a gain",
-    "most_frequent": "always the site's most frequent class",
-}
-_PRIOR_COLUMNS = {
-    "accuracy": ">accuracy, mean over twins",
-    "accuracy_over_images": ">accuracy over images",
-    "rare_sensitivity": ">sensitivity for rarer classes",
-    "loss": ">cross-entropy",
-}
 _LEFT_OUT = re.compile(r"(?:(\S+:) )?E\d+ (.* left out\b.*)")
 
 
@@ -148,29 +135,6 @@ def split_data_notes(run: RunRecord) -> tuple[list[str], list[tuple[str, str]]]:
             code, _, text = re.sub(r"^(\S+:) (\S+)", r"\2 \1", note).partition(" ")
             others.append((text, code))
     return left_out, others
-
-
-def tabulate_site_prior_scores(run: RunRecord) -> Table:
-    """Tabulate the scores at each twin's site with and without the site's class prior."""
-    summary = summarize_site_prior_scores(run.state.own_prior.values())
-    if not summary:
-        return Table([], [])
-    scores = {title: summary[key] for key, title in _PRIOR_ROWS.items()}
-    if run.local_baseline and (local := run.local_baseline.last_state.own_prior):
-        scores["local-only baseline, by the same rule"] = summarize_site_prior_scores(
-            local.values()
-        )["chosen"]
-    users = sum(site.is_used for site in run.state.own_prior.values())
-    rare = format_count(int(summary["with"]["rare_images"] or 0), f"test {run.unit}")
-    return Table(
-        [
-            "",
-            *(text.replace("images", pluralize(run.unit)) for text in _PRIOR_COLUMNS.values()),
-        ],
-        [[title, *(row[key] for key in _PRIOR_COLUMNS)] for title, row in scores.items()],
-        f"The prior is used at {users} of {format_count(len(run.state.own_prior), 'site')}."
-        f" Scores are at each twin's own site, where {rare} are of a rarer class.",
-    )
 
 
 def tabulate_score_breakdowns(run: RunRecord) -> Iterator[tuple[Metric, str, Table]]:

@@ -88,7 +88,7 @@ class TwinPredictions:
     """Predictions of a twin's final classifier on its test images.
 
     Attributes:
-        logits: [images, classes], without the site's class prior
+        logits: [images, classes]
         labels: [images]
         heads: logits of the shared and the local closed-form head, if the twin has them
     """

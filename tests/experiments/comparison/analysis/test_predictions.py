@@ -252,7 +252,7 @@ def test_patient_level_interval_requires_predictions_on_shared_test_set() -> Non
 def test_local_accuracy_scores_each_twin_on_patients_of_its_site() -> None:
     found = replace(
         joined([[0.9, 0.1]] * 4, range(4), [0, 0, 1, 1]),
-        own_classes=np.array([[0, 0, 0, 0], [0, 0, 1, 0]]),
+        classes=np.array([[0, 0, 0, 0], [0, 0, 1, 0]]),
         serves=np.array([[1, 1, 0, 0], [0, 0, 1, 1]], bool),
     )
     assert found.estimate_metric("own_accuracy").value == (1.0 + 0.5) / 2

@@ -320,7 +320,6 @@ def answered(variant: str, seed: int, share: float) -> RunResult:
             0 * patients,
             np.eye(2)[said],
             said,
-            said,
             said >= 0,
         ),
     )

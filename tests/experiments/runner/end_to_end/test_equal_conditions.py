@@ -68,14 +68,9 @@ def test_fedavg_server_test_loss_equals_mean_twin_test_loss(keys: Any, tmp_path:
 
 
 @pytest.mark.slow
-def test_local_accuracy_estimate_uses_predictions_adjusted_by_site_class_prior(
-    tmp_path: Path,
-) -> None:
-    # The prior needs enough validation patients to show its gain.
-    data = SKEWED["data"] | {"patients": 48, "validation": 0.6, "split": "one_class"}
-    ran = run_skewed(tmp_path, data=data, training={**SKEWED["training"], "own_prior": True})
+def test_local_accuracy_from_recorded_predictions_equals_reported_value(tmp_path: Path) -> None:
+    ran = run_skewed(tmp_path)
     reported = ran.summary["mean"]["own_accuracy"]
-    assert reported > run_skewed(tmp_path / "plain", data=data).summary["mean"]["own_accuracy"]
     predictions = collect_run_result("base", 3, load_run(ran.folder)).predictions
     assert predictions is not None
     estimate = predictions.estimate_metric("own_accuracy")
@@ -87,7 +82,6 @@ def test_local_accuracy_estimate_uses_predictions_adjusted_by_site_class_prior(
 def test_local_test_scores_are_same_whether_sliced_from_shared_set_or_recomputed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    changes = {"method": "gossip_lda", "training": {**SKEWED["training"], "own_prior": True}}
-    among_all = run_skewed(tmp_path / "all", **changes)
+    among_all = run_skewed(tmp_path / "all", method="gossip_lda")
     monkeypatch.setattr(Shard, "find_own_test_rows", lambda _: ())
-    assert run_skewed(tmp_path / "apart", **changes).digest == among_all.digest
+    assert run_skewed(tmp_path / "apart", method="gossip_lda").digest == among_all.digest

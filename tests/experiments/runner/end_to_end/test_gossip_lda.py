@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
-import csv
 from pathlib import Path
 from typing import Any
 
 import pytest
-from typer.testing import CliRunner
 
-from p2pftl.cli.main import app
-from p2pftl.core import codes, events
+from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
-from p2pftl.reporting.results.finished_run import load_run
-from p2pftl.reporting.results.own_prior import summarize_site_prior_scores
 from p2pftl.scenario.load import load_scenario
 from tests.support.hospital.nodes import write_pictures
 from tests.support.runs import CliResult, run_locally, write_scenario
@@ -42,15 +37,6 @@ def test_gossip_lda_matches_centralized_training_on_pooled_data(tmp_path: Path) 
     assert len({twin["model"] for twin in ran.summary["twins"].values()}) == 1
     (expected,) = (twin["test"]["confusion"] for twin in pooled.summary["twins"].values())
     assert ran.summary["twins"]["ct-01"]["test"]["confusion"] == expected
-    own = ran.summary["own_prior"]
-    assert own["chosen"]["accuracy"] == pytest.approx(ran.summary["mean"]["own_accuracy"])
-    assert own["without"]["accuracy_over_images"] == pytest.approx(ran.summary["mean"]["accuracy"])
-    assert "class prior" in (tmp_path / "gossip/run/report.html").read_text()
-    model, table = tmp_path / "gossip/run/models/ct-01.safetensors", tmp_path / "answers.csv"
-    words = ["predict", str(model), str(tmp_path / "gossip/ct/a"), "--out", str(table)]
-    assert CliRunner().invoke(app, words).exit_code == 0
-    columns = csv.DictReader(table.read_text().splitlines()).fieldnames
-    assert ("with site prior" in columns) == load_run(ran.folder).state.own_prior["ct-01"].is_used
 
 
 def test_gossip_lda_reaches_identical_models_with_simulated_scanners(tmp_path: Path) -> None:
@@ -89,28 +75,6 @@ def test_gossip_lda_run_is_degraded_when_no_twin_meets_min_patients(tmp_path: Pa
 def test_gossip_lda_rejects_incompatible_settings(change: dict[str, Any], tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match=codes.CONFLICTING_SETTINGS):
         load_scenario(write_scenario(tmp_path, SCENARIO, **change))
-
-
-def test_class_prior_summary_reports_per_twin_and_per_image_averages() -> None:
-    def compare(without: Any, with_prior: Any, frequent: int) -> events.OwnPriorCompared:
-        return events.OwnPriorCompared(
-            t=0,
-            round=0,
-            confusions=(without, with_prior),
-            losses=(1.0, frequent),
-            frequent=frequent,
-        )
-
-    summary = summarize_site_prior_scores(
-        [
-            compare([[4, 2], [0, 2]], [[6, 0], [1, 1]], 0),
-            compare([[1, 0], [1, 0]], [[0, 1], [0, 1]], 1),
-        ]
-    )
-    keys = ("accuracy", "accuracy_over_images", "rare_sensitivity", "loss")
-    assert [summary["without"][key] for key in keys] == pytest.approx([5 / 8, 0.7, 1, 1])
-    assert [summary["with"][key] for key in keys] == pytest.approx([11 / 16, 0.8, 1 / 3, 0.2])
-    assert [summary["most_frequent"][key] for key in keys] == [5 / 8, 0.7, 0, None]
 
 
 @pytest.mark.parametrize("attack", ["sign_flip", "alie"])

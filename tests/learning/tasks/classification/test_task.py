@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-import numpy as np
 import pytest
 
 from p2pftl.data.cohort import Cohort
@@ -106,58 +105,3 @@ def test_classification_task_trains_with_decayed_learning_rate_of_round(model: F
         falling.train_locally(START, 2, CurrentData(), None).vector.tobytes()
         == slower.train_locally(START, 2, CurrentData(), None).vector.tobytes()
     )
-
-
-def test_local_class_prior_adjusts_scores_on_local_splits_only() -> None:
-    """Logits that say nothing: the own prior then names the class that the twin sees most."""
-    model = build_model(ModelSpec(), 2, 1)
-    vector = model.to_vector()
-    vector[slice(*model.layout.spans[-2])] = 0
-    vector[slice(*model.layout.spans[-1])] = 0
-    images = blobs(24)
-    mostly_ones = np.flatnonzero(images.labels | (np.arange(24) < 6))
-    own = replace(images, pixels=images.pixels[mostly_ones], labels=images.labels[mostly_ones])
-    task = build_classifier(
-        "ct-01",
-        model,
-        vector,
-        {"train": own, "validation": own, "own_test": own, "test": images},
-        TrainingConfig(own_prior=True),
-        Full(),
-        1,
-        2,
-    )
-    share = own.labels.mean()
-    assert task.score(vector, "own_test", CurrentData(), 0)["accuracy"] == pytest.approx(share)
-    loss = task.score(vector, "own_test", CurrentData(), 0)["loss"]
-    prior = (own.labels.sum() + 1) / (len(own) + 2)  # every class counts once more than it occurs
-    expected = -share * np.log(prior) - (1 - share) * np.log(1 - prior)
-    assert loss == pytest.approx(expected, rel=1e-5)
-    assert task.score(vector, "test", CurrentData(), 0)["loss"] == pytest.approx(np.log(2))
-
-
-@pytest.mark.parametrize(
-    ("labels", "patients", "is_used"),
-    [
-        ([1] * 6, range(6), True),
-        ([1] * 6, [0] * 6, False),
-        ([1, 1, 1, 1, 0, 0], range(6), False),
-        ([0] * 6, range(6), False),
-    ],
-    ids=["clear gain", "gain of one patient", "small gain", "loss"],
-)
-def test_class_prior_is_used_only_if_validation_patients_show_a_gain(
-    labels, patients, is_used: bool
-) -> None:
-    model = build_model(ModelSpec(), 2, 1)
-    vector = model.to_vector()
-    vector[model.layout.spans[-2][0] :] = 0  # always class 0, or class 1 with the prior
-    own = replace(blobs(6), labels=np.ones(6, np.int64))
-    validation = replace(blobs(6), labels=np.array(labels), patients=np.array(patients))
-    cohorts = {"train": own, "validation": validation, "own_test": own, "test": own}
-    task = build_classifier(
-        "ct-01", model, vector, cohorts, TrainingConfig(own_prior=True), Full(), 1, 2
-    )
-    scores = task.score(vector, "own_test", CurrentData(), 0)
-    assert scores["own_prior"]["is_used"] is is_used
-    assert scores["accuracy"] == float(is_used)
