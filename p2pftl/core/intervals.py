@@ -214,8 +214,9 @@ def estimate_mean_auroc(
     With more than two classes it is the mean over those that occur, each against the rest.
     """
     judged = [1] if logits.shape[2] == 2 else np.unique(labels).tolist()
-    return average_estimates(
-        [estimate_auroc(compute_log_odds(logits, k), labels == k, patients, folds) for k in judged]
+    return average_classes(
+        [estimate_auroc(compute_log_odds(logits, k), labels == k, patients, folds) for k in judged],
+        patients,
     )
 
 
@@ -271,6 +272,19 @@ def average_estimates(
         # A patient can count for several parts, and is still one patient.
         sizes = min(float(min_size), len(influence)), float(max_size)
     return Estimate(value, influence, patients, sizes, min(part.lowest for part in parts))
+
+
+def average_classes(estimates: Sequence[Estimate | None], patients: Integers) -> Estimate | None:
+    """Average per-class estimates. A patient with images of several classes counts once.
+
+    Args:
+        patients: the patient of each image that was scored, [images]. Numbers may have gaps.
+    """
+    mean = average_estimates(estimates)
+    if mean is None or mean.sizes is None:
+        return mean
+    min_size, max_size = mean.sizes
+    return replace(mean, sizes=(min(min_size, len(np.unique(patients))), max_size))
 
 
 def average_sites(

@@ -17,6 +17,7 @@ from p2pftl.core.intervals import (
     Estimate,
     Floats,
     Integers,
+    average_classes,
     average_estimates,
     average_models,
     estimate_mean_auroc,
@@ -144,7 +145,7 @@ def _estimate_metric(
     by_class = [estimate_proportion(*pair, patients) for pair in zip(hits.T, trials.T, strict=True)]
     # Balanced accuracy skips a class whose rate is undefined. The other metrics count it as 0.
     undefined = None if metric == "balanced_accuracy" else Estimate(0.0, np.zeros(1), 0, lowest=0.0)
-    return average_estimates([one or undefined for one in by_class])
+    return average_classes([one or undefined for one in by_class], patients)
 
 
 def list_test_sites(data: Mapping[str, Any]) -> list[str]:

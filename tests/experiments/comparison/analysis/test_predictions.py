@@ -76,6 +76,16 @@ def test_metric_standard_error_matches_leave_one_patient_out_jackknife(metric: s
     assert found.standard_error == pytest.approx(np.std(values) * np.sqrt(59), rel=0.1)
 
 
+@pytest.mark.parametrize("metric", ["auroc", "recall"])
+def test_interval_of_patients_with_several_classes_ignores_their_numbering(metric: str) -> None:
+    patients = np.arange(12) // 3
+    truth = np.arange(12) % 3
+    chances = (0.1 + 0.7 * np.eye(3)[truth]).tolist()
+    first = joined(chances, patients, truth).estimate_metric(metric)
+    later = joined(chances, patients + 100, truth).estimate_metric(metric)
+    assert later.interval == first.interval
+
+
 def test_patient_level_prediction_averages_image_outputs() -> None:
     # two of three images of patient 0 say 1, the mean says 0
     chances = [[0.45, 0.55], [0.45, 0.55], [0.95, 0.05], [0.2, 0.8]]
