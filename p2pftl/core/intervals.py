@@ -206,20 +206,6 @@ def estimate_auroc(
     return Estimate(area, np.asarray(np.bincount(patients, influence), float), fewest, sizes)
 
 
-def estimate_mean_auroc(
-    logits: Floats, labels: Integers, patients: Integers, folds: Integers | None = None
-) -> Estimate | None:
-    """Return the AUROC for `logits` [models, images, classes]; see `estimate_auroc`.
-
-    With more than two classes it is the mean over those that occur, each against the rest.
-    """
-    judged = [1] if logits.shape[2] == 2 else np.unique(labels).tolist()
-    return average_classes(
-        [estimate_auroc(compute_log_odds(logits, k), labels == k, patients, folds) for k in judged],
-        patients,
-    )
-
-
 def estimate_by_jackknife(
     measure: Callable[[Bools], Mapping[Key, float]], patients: Integers
 ) -> dict[Key, Estimate | None]:

@@ -14,7 +14,7 @@ from p2pftl.data.manifest import read_json
 from p2pftl.data.tables import read_table
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.experiments.validation.labelled_data import list_labelled_data
-from p2pftl.experiments.validation.scorers import PredictionScorer
+from p2pftl.experiments.validation.scorers import detect_boxes
 from p2pftl.learning.tasks.scan_metrics import LUNA16_RATES, match_scans
 from studies.detection import VENDORS
 from studies.detectors import TEST_FILE, find_detections, read_detectors, score_detectors
@@ -81,7 +81,7 @@ def _score_on_scans(run: Path, scans: Path) -> dict[str, float]:
     """
     model = load_model(run / f"models/{VENDORS[0]}.safetensors")
     data = list_labelled_data(model, scans, run, ())
-    matches = match_scans(*PredictionScorer(data).detect_boxes())
+    matches = match_scans(*detect_boxes(data))
     assert matches is not None, "the series are not whole scans"
     counts = matches.counts
     most_found = counts.hits.argmax()

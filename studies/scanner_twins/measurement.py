@@ -11,8 +11,8 @@ import numpy as np
 
 from p2pftl.core.intervals import average_models
 from p2pftl.experiments.comparison.analysis.folds import join_folds
-from p2pftl.experiments.comparison.analysis.predictions import SITE_AUROC, RunPredictions
 from p2pftl.experiments.comparison.analysis.run_results import (
+    SITE_AUROC,
     RoundScore,
     RunResult,
     collect_run_result,
@@ -84,7 +84,7 @@ class CrossValidation:
 
         def score(value: float) -> float:
             (result,) = self.with_setting(grid.key, value).run(1)
-            return _estimate([_get_predictions(result)], SITE_AUROC).mean
+            return _estimate([result], SITE_AUROC).mean
 
         return grid.search(score)
 
@@ -127,7 +127,7 @@ def _compare_methods(file: Path, out: Path, folds: int, dealings: int) -> Varian
     predictions = {}
     for name, validation in methods.items():
         results = validation.run(dealings)
-        predictions[name] = [_get_predictions(result) for result in results]
+        predictions[name] = results
         points = [find_convergence(result.evaluations["auroc"]) for result in results]
         costs = [(point.round, point.t, point.bytes) for point in points]
         details[name]["converged"] = np.median(costs, 0).tolist()
@@ -140,33 +140,23 @@ def _compare_methods(file: Path, out: Path, folds: int, dealings: int) -> Varian
     return {name: details.get(name, {}) | own for name, own in compared.items()}
 
 
-def _get_predictions(result: RunResult) -> RunPredictions:
-    assert result.predictions is not None
-    return result.predictions
-
-
 def find_convergence(curve: Sequence[RoundScore]) -> RoundScore:
     """Return the evaluation from which on the score is never far below its last value."""
     below = [k for k, one in enumerate(curve) if one.value < curve[-1].value - CONVERGED_WITHIN]
     return curve[max(below, default=-1) + 1]
 
 
-def _predict_by_diameter(like: RunPredictions, folders: Sequence[Path]) -> RunPredictions:
+def _predict_by_diameter(like: RunResult, folders: Sequence[Path]) -> RunResult:
     """Return the predictions of the baseline that a run's report shows for its covariate."""
     tests = [describe_test_set(restore_plan(folder)) for folder in folders]
-    logits = np.log(np.concatenate([test.covariate_baselines["diameter_mm"] for test in tests]))
-    return _replace_logits(like, logits)
-
-
-def _replace_logits(like: RunPredictions, logits: np.ndarray) -> RunPredictions:
-    """Return the predictions of one model with these logits [images, classes], at all sites."""
-    classes = logits.argmax(1)[None]
-    serves = np.ones_like(classes, np.bool_)
-    return replace(like, logits=logits[None], classes=classes, serves=serves)
+    logits = np.concatenate([test.covariate_baselines["diameter_mm"] for test in tests])
+    assert like.predictions is not None
+    table = like.predictions.with_model(logits)
+    return replace(like, predictions=table, site_predictions=replace(table, is_within_sites=True))
 
 
 def compare_predictions(
-    methods: Mapping[str, Sequence[RunPredictions]],
+    methods: Mapping[str, Sequence[RunResult]],
 ) -> dict[str, dict[str, Any]]:
     """Return each method's scores, and for both AUROCs its paired difference to `BASELINE`.
 
@@ -181,13 +171,11 @@ def compare_predictions(
     return scores
 
 
-def _score_at_sites(dealings: Sequence[RunPredictions]) -> dict[str, Any]:
+def _score_at_sites(dealings: Sequence[RunResult]) -> dict[str, Any]:
     """Score each image with the model of its own site, and average over the dealings."""
-    used = [
-        _replace_logits(twins, twins.logits[twins.serves.argmax(0), np.arange(len(twins.sites))])
-        for twins in dealings
-    ]
-    first = used[0]
+    used = [replace(dealing, predictions=dealing.site_predictions) for dealing in dealings]
+    first = used[0].predictions
+    assert first is not None
     sites = {}
     for site in np.unique(first.sites).tolist():
         if auroc := average_models([dealing.estimate_metric(SITE_AUROC, site) for dealing in used]):
@@ -196,7 +184,7 @@ def _score_at_sites(dealings: Sequence[RunPredictions]) -> dict[str, Any]:
     return {**means, "sites": sites}
 
 
-def _estimate(dealings: Sequence[RunPredictions], metric: str) -> SeedEstimate:
+def _estimate(dealings: Sequence[RunResult], metric: str) -> SeedEstimate:
     estimates = tuple(filter(None, (dealing.estimate_metric(metric) for dealing in dealings)))
     assert len(estimates) == len(dealings)
     values = np.array([estimate.value for estimate in estimates])

@@ -13,8 +13,9 @@ import numpy as np
 import yaml
 
 import p2pftl
-from p2pftl.core.intervals import Estimate, compute_confidence_interval, estimate_mean_auroc
+from p2pftl.core.intervals import Estimate, compute_confidence_interval
 from p2pftl.experiments.runner.run_folder import SOURCE_FOLDER
+from p2pftl.reporting.results.evaluation.predictions import PredictionTable
 from p2pftl.reporting.results.finished_run import load_run
 from studies.grid import LEARNING_RATES, SHRINKAGES, Grid, summarize_search
 from studies.study import Results, Variants
@@ -155,6 +156,7 @@ def _read_auroc(folder: Path) -> Estimate:
     patients = run.facts.data["test_patients"]
     recorded = [np.frombuffer(one.logits, "<f4") for one in run.history.predictions.values()]
     logits = np.array(recorded, float).reshape(-1, len(labels), 2)
-    auroc = estimate_mean_auroc(logits, np.array(labels), np.array(patients))
+    table = PredictionTable.from_logits(logits, np.array(labels), np.array(patients))
+    auroc = table.estimate_metric("auroc")
     assert auroc is not None
     return auroc

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 from PIL import Image
 
-from p2pftl.core.intervals import Estimate, average_models, average_sites, estimate_mean_auroc
+from p2pftl.core.intervals import Estimate, average_models, average_sites
 from p2pftl.core.params import Vector, weighted_sum
 from p2pftl.data.cohort import Cohort
 from p2pftl.errors import DataError, codes
@@ -21,6 +21,7 @@ from p2pftl.learning.lda.class_statistics import compute_class_statistics
 from p2pftl.learning.lda.ridge import fit_linear_discriminant
 from p2pftl.learning.networks.model_file import read_model_file
 from p2pftl.policies.knowledge.regmean import RegMeanLearner
+from p2pftl.reporting.results.evaluation.predictions import PredictionTable
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from studies.grid import LEARNING_RATES, Grid, summarize_search
@@ -74,7 +75,9 @@ class Domain:
             statistics = compute_class_statistics(features[rows], labels[rows], classes)
             weight, bias = fit_linear_discriminant(statistics, classes, None, "diagonal")
             logits.append(features[test] @ weight.T + bias)
-        return estimate_mean_auroc(np.stack(logits), labels[test], self.cohort.get_patients()[test])
+        patients = self.cohort.get_patients()[test]
+        table = PredictionTable.from_logits(np.stack(logits), labels[test], patients)
+        return table.estimate_metric("auroc")
 
 
 @dataclass(frozen=True)

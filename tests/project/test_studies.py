@@ -15,8 +15,13 @@ from PIL import Image
 
 from benchmarks.guard import list_hub_models
 from p2pftl.core.errors import UsageError
-from p2pftl.experiments.comparison.analysis.predictions import RunPredictions
+from p2pftl.experiments.comparison.analysis.predictions import tabulate_own_sites
 from p2pftl.experiments.comparison.analysis.run_results import RoundScore
+from p2pftl.reporting.results.evaluation.prediction_set import (
+    HeldOutSet,
+    RunPredictionSet,
+    TwinPredictions,
+)
 from studies import pages
 from studies.__main__ import main
 from studies.grid import LEARNING_RATES, SHRINKAGES, Grid
@@ -26,6 +31,7 @@ from studies.privacy.folds import estimate_site_auroc
 from studies.privacy.heads import Nodules
 from studies.scanner_twins.measurement import compare_predictions, find_convergence
 from studies.study import HOME, NAMES, Experiment, Results, get_folder, load_study, read_results
+from tests.support.experiments.compared_predictions import cell
 from tests.support.hospital.nodes import SCENARIO, write_pictures
 from tests.support.hub import require_hub_model
 
@@ -181,10 +187,14 @@ def test_results_page_starts_with_short_conclusion(name: str) -> None:
 def test_scanner_experiment_scores_each_image_with_model_of_its_site() -> None:
     labels, sites = np.array([0, 0, 1, 0, 1, 1]), np.array([*"aaabbb"])
     classes = np.array([[0, 1, 1, 1, 0, 0], [1, 1, 0, 0, 1, 1]])  # wrong at the other site
-    twins = RunPredictions(
-        np.arange(6), labels, sites, 0 * labels, np.eye(2)[classes], classes,
-        np.array([sites == "a", sites == "b"]),
-    )  # fmt: skip
+    run = RunPredictionSet(HeldOutSet({}, np.arange(6), {}, sites=sites.tolist()))
+    for name, own in zip("ab", classes, strict=True):
+        run.add_twin_predictions(name, TwinPredictions(np.eye(2)[own], labels, None))
+    twins = replace(
+        cell(1, np.ones(6, bool), np.arange(6)),
+        predictions=run.tabulate(),
+        site_predictions=tabulate_own_sites(run, {}, run.twins),
+    )
     found = compare_predictions({"gossip": [twins]})["gossip"]
     assert found["sites"] == {"a": [0.75, 3], "b": [1.0, 3]}
     scores = [found[metric]["mean"][0] for metric in ("accuracy", "precision", "recall")]

@@ -325,8 +325,7 @@ class _Comparison:
             for key, specs in groups.items()
             if all(spec.summary is not None for spec in specs)
         )
-        sites = ALL_TWINS if self.options.folds == "sites" else twins
-        return [join_folds(runs, sites) if self.options.folds else runs[0] for runs in finished]
+        return [join_folds(runs) if self.options.folds else runs[0] for runs in finished]
 
     def _run_missing(self, specs: Sequence[RunSpec], split: str = "test") -> None:
         """Execute the unfinished runs in `specs`, after the source tasks that they depend on.

@@ -6,20 +6,38 @@ import hashlib
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import fields, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from p2pftl.core.intervals import Floats, Integers
 from p2pftl.data.bags import encode_keys_as_integers
 from p2pftl.data.cohort import Sample, attach_bags
 from p2pftl.experiments.inference import chance
 from p2pftl.experiments.inference.chance import ChanceTestResult
 from p2pftl.experiments.inference.trained_model import TrainedModel
+from p2pftl.learning.thresholds import find_positive_class
+from p2pftl.reporting.results.evaluation.predictions import TABLE_METRICS, PredictionTable
 
 if TYPE_CHECKING:
     from torch import Tensor
 
-_TINY = 1e-30  # keeps the odds of the thresholds 0 and 1 finite
+
+class NonFiniteOutputError(ArithmeticError):
+    """A network returned an infinite value or NaN."""
+
+
+def tabulate_model(
+    model: TrainedModel, logits: Floats, labels: Integers, patients: Integers
+) -> PredictionTable:
+    """Return the table of a classifier's `logits` [N, classes], at the threshold in its card."""
+    positive: int | None = None
+    if stored := model.card.get("threshold"):
+        positive = stored["positive"]
+    elif len(model.data.classes) == 2:
+        positive = find_positive_class(model.data.classes, None)[0]
+    return PredictionTable.from_logits(logits[None], labels, patients, positive, model.threshold)
 
 
 def score_model(
@@ -33,34 +51,13 @@ def score_model(
     Args:
         cohort: the images of `samples` as read by a data source; must not be empty
     """
-    import torch
-
-    task = restore_task(model)
     cohort = attach_bags(cohort, samples, model.pooling)
-    threshold = model.card.get("threshold")
-    is_finite = True
-
-    def predict(inputs: Tensor) -> Tensor:
-        nonlocal is_finite
-        outputs: Tensor = model.forward(inputs)
-        is_finite &= bool(outputs.isfinite().all())
-        if threshold and task.is_classifier:
-            # Shift the positive logit so that argmax applies the threshold. The ranking of the
-            # cases does not change.
-            limit = threshold["value"]
-            outputs = outputs.double().clone()
-            outputs[:, threshold["positive"]] -= math.log((limit + _TINY) / (1 - limit + _TINY))
-        return outputs
-
-    # For these tasks, the test against chance needs the same outputs a second time.
-    runs_twice = task.is_classifier or task.answer_kind is not None
-    network = _cache_outputs(predict) if runs_twice else predict
-    with torch.no_grad():
-        scores = task.score(network, cohort)
-        if not is_finite:
-            return None, ChanceTestResult("chance", "its outputs are not numbers")
-        evidence = _test_against_chance(task, network, cohort, samples, scores)
-    score = scores.get(task.metrics.leading.key)
+    patients = encode_keys_as_integers(sample.patient for sample in samples)
+    measure = _score_classifier if model.is_classifier else _score_task
+    try:
+        score, evidence = measure(model, cohort, patients)
+    except NonFiniteOutputError:
+        return None, ChanceTestResult("chance", "its outputs are not numbers")
     return float(score) if score is not None and math.isfinite(score) else None, evidence
 
 
@@ -71,40 +68,82 @@ def restore_task(model: TrainedModel) -> Any:
     return replace(task, **{name: model.card["outputs"][name] for name in names})
 
 
-def _cache_outputs(network: Callable[[Tensor], Tensor]) -> Callable[[Tensor], Tensor]:
-    """Wrap a network so that the outputs for each input batch are cached."""
+def run_network(model: TrainedModel, inputs: Tensor) -> Tensor:
+    """Return a model's outputs for a batch, or raise `NonFiniteOutputError`."""
     import torch
 
-    known: dict[bytes, tuple[Any, torch.dtype]] = {}
+    with torch.no_grad():
+        outputs = model.forward(inputs)
+    if not outputs.isfinite().all():
+        raise NonFiniteOutputError
+    return outputs
+
+
+def cache_network(model: TrainedModel) -> Callable[[Tensor], Tensor]:
+    """Return a version of `run_network` that remembers the output for each image.
+
+    A task's `score` takes a network, not outputs, so scoring twice would run the network twice.
+    """
+    import torch
+
+    known: dict[bytes, tuple[bytes, Any, tuple[int, ...]]] = {}
+
+    def recall(key: bytes) -> Any:
+        content, dtype, shape = known[key]
+        return np.frombuffer(content, dtype).reshape(shape)
 
     def predict(inputs: Tensor) -> Tensor:
-        key = hashlib.sha256(inputs.cpu().contiguous().numpy().data).digest()
-        if key not in known:  # as lists, for the reason given in `join_batches`
-            outputs = network(inputs)
-            known[key] = outputs.tolist(), outputs.dtype
-        return torch.tensor(known[key][0], dtype=known[key][1])
+        keys = [hashlib.sha256(one.cpu().contiguous().numpy().data).digest() for one in inputs]
+        if not known.keys() >= {*keys}:
+            for key, output in zip(keys, run_network(model, inputs).numpy(), strict=True):
+                # Keep no tensors, for the reason given in `join_batches`.
+                known[key] = output.tobytes(), output.dtype, output.shape
+        return torch.from_numpy(np.stack([*map(recall, keys)]))
 
     return predict
+
+
+def _score_classifier(
+    model: TrainedModel, cohort: Any, patients: Integers
+) -> tuple[float | None, ChanceTestResult]:
+    from p2pftl.learning.tasks.image_network import compute_case_predictions
+
+    network = partial(run_network, model)
+    logits = compute_case_predictions(network, cohort).double().numpy()
+    rows = cohort.case_rows
+    table = tabulate_model(model, logits, cohort.labels[rows], patients[rows])
+    predicted = table.predicted_classes[0]
+    evidence = chance.compare_classifier_to_chance(table.labels, predicted, table.patients)
+    key = model.task.metrics.leading.key
+    if key not in TABLE_METRICS:  # only a custom task can compute its own metric
+        return restore_task(model).score(network, cohort).get(key), evidence
+    estimate = table.estimate_metric(key)
+    return estimate.value if estimate else None, evidence
+
+
+def _score_task(
+    model: TrainedModel, cohort: Any, patients: Integers
+) -> tuple[float | None, ChanceTestResult]:
+    task = restore_task(model)
+    # For tasks with answers, the test against chance needs the same outputs a second time.
+    network = cache_network(model) if task.answer_kind else partial(run_network, model)
+    scores = task.score(network, cohort)
+    evidence = _test_against_chance(task, network, cohort, patients, scores)
+    return scores.get(task.metrics.leading.key), evidence
 
 
 def _test_against_chance(
     task: Any,
     network: Callable[[Tensor], Tensor],
     cohort: Any,
-    samples: Sequence[Sample],
+    patients: Integers,
     scores: Mapping[str, Any],
 ) -> ChanceTestResult:
-    patients = encode_keys_as_integers(sample.patient for sample in samples)
     if "dice_by_patient" in scores:
         return chance.compare_masks_to_chance(scores["dice_by_patient"], cohort, patients)
     if task.answer_kind == "boxes":
         return chance.compare_boxes_to_chance(
             task.list_answers(network, cohort)[1], cohort, patients
-        )
-    if task.is_classifier:
-        truth, shares = task.list_answers(network, cohort)
-        return chance.compare_classifier_to_chance(
-            truth, shares.argmax(1), patients[cohort.case_rows]
         )
     if task.answer_kind == "labels":
         from p2pftl.learning.tasks.image_network import compute_case_predictions

@@ -36,6 +36,7 @@ from p2pftl.reporting.results.evaluation.prediction_set import (
     RunPredictionSet,
     TwinPredictions,
 )
+from p2pftl.reporting.results.evaluation.predictions import compute_probabilities
 from p2pftl.reporting.results.run_state import RunState
 from p2pftl.scenario.plan import Plan
 from p2pftl.simulation.interfaces import ModelSource
@@ -187,7 +188,7 @@ def choose_threshold(
         threshold: Threshold = detector.choose_threshold(rule, vector, data)
         return threshold
     validation = _predict_split(task, vector, "validation", data, round)
-    return rule.choose(validation.probabilities, validation.labels)
+    return rule.choose(compute_probabilities(validation.logits), validation.labels)
 
 
 def describe_threshold(
@@ -303,7 +304,7 @@ def describe_test_set(plan: Plan) -> HeldOutSet:
 
 
 def _predict_from_covariates(plan: Plan) -> dict[str, Floats]:
-    """Predict test probabilities [N, classes] from each covariate alone and from all together.
+    """Predict test logits [N, classes] from each covariate alone and from all together.
 
     Each baseline is an LDA fitted on the training cases of all twins, or at a live site on the
     local training cases.
@@ -326,8 +327,7 @@ def _predict_from_covariates(plan: Plan) -> dict[str, Floats]:
         used = np.isin(inputs, chosen)
         statistics = compute_class_statistics(train[:, used], labels, classes)
         weight, bias = fit_linear_discriminant(statistics, classes, BASELINE_SHRINK, "diagonal")
-        logits = test[:, used] @ weight.T + bias
-        predicted[" + ".join(chosen)] = np.exp(logits - np.logaddexp.reduce(logits, 1)[:, None])
+        predicted[" + ".join(chosen)] = test[:, used] @ weight.T + bias
     return predicted
 
 

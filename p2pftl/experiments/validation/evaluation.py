@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -12,25 +11,22 @@ import numpy as np
 
 from p2pftl import __version__
 from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
+from p2pftl.core.intervals import Floats
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.data.bags import Rows
 from p2pftl.experiments.inference.prediction import check_dataset_range
+from p2pftl.experiments.inference.scoring import NonFiniteOutputError, restore_task, tabulate_model
 from p2pftl.experiments.inference.trained_model import TrainedModel
 from p2pftl.experiments.runner.evaluation import list_subgroups
 from p2pftl.experiments.validation.labelled_data import LabelledData, list_labelled_data
-from p2pftl.experiments.validation.scorers import PredictionScorer
-from p2pftl.learning.model_card import (
-    DecisionThresholdInfo,
-)
+from p2pftl.experiments.validation.scorers import Scorer, compute_outputs, detect_boxes, make_scorer
 from p2pftl.learning.tasks.estimates import Scores
-from p2pftl.learning.thresholds import DEFAULT_THRESHOLD, Threshold, find_positive_class
+from p2pftl.learning.tasks.network_task import NetworkTask
+from p2pftl.learning.thresholds import RuleName, Threshold
 from p2pftl.reporting.results.evaluation.detections import DetectorPredictions
-from p2pftl.reporting.results.evaluation.prediction_set import (
-    HeldOutSet,
-    RunPredictionSet,
-    TwinPredictions,
-)
+from p2pftl.reporting.results.evaluation.prediction_set import HeldOutSet, RunPredictionSet
 from p2pftl.reporting.results.evaluation.predictions import MAX_SUBGROUPS, list_largest_subgroups
 from p2pftl.reporting.results.evaluation.summary import summarize_classifier, summarize_detector
 
@@ -61,20 +57,44 @@ def evaluate_model(
     caveats = [*model.card["caveats"], *check_dataset_range(model)]
     with tempfile.TemporaryDirectory() as scratch:
         data = list_labelled_data(model, path, Path(scratch), tuple(subgroups))
-        scorer = PredictionScorer(data)
-        score = _score_detector if model.task.answer_kind == "boxes" else _score_task
-        scores = (_score_classifier if model.is_classifier else score)(data, scorer)
+        try:
+            scores, unfamiliar = _score_data(data)
+        except NonFiniteOutputError:
+            raise _refuse(model, "the model's outputs for these data are not finite") from None
     pooling = data.bags.pooling.describe(model.data.classes) if data.bags else ""
     return {
         "version": __version__,
         "model": {key: model.card[key] for key in ("run", "twin", "digest", "synthetic")},
         "classes": model.data.classes,
-        "data": _describe_data(data) | {"unfamiliar": scorer.unfamiliar},
+        "data": _describe_data(data) | {"unfamiliar": unfamiliar},
         "data_notes": [note for note in data.catalogue.notes if not note.startswith(_ON_SPLITS)],
         "caveats": caveats,
-        "warnings": [*_list_warnings(data, scorer)],
+        "warnings": [*_list_warnings(data, unfamiliar)],
         "evaluation": {"unit": data.prediction_unit, "pooling": pooling, **scores},
     }
+
+
+def _score_data(data: LabelledData) -> tuple[dict[str, object], int | None]:
+    """Return the model's scores, and the number of unfamiliar images if they were counted."""
+    task = restore_task(data.model)
+    if task.is_classifier:
+        logits, unfamiliar = compute_outputs(data)
+        return _score_classifier(data, logits), unfamiliar
+    if task.answer_kind == "boxes":
+        return _score_detector(data), None
+    if not isinstance(task, NetworkTask):
+        raise _refuse(
+            data.model,
+            "the model's task cannot be scored outside a run: it does not support "
+            "evaluation on external data",
+        )
+    score, unfamiliar = make_scorer(data, task)
+    return _score_task(data, score), unfamiliar
+
+
+def _refuse(model: TrainedModel, problem: str) -> UsageError:
+    fix = "use p2pftl predict to see the model's predictions"
+    return UsageError(codes.CANNOT_USE_MODEL, problem, where=str(model.path), fix=fix)
 
 
 def _describe_data(data: LabelledData) -> dict[str, object]:
@@ -91,9 +111,9 @@ def _describe_data(data: LabelledData) -> dict[str, object]:
     }
 
 
-def _list_warnings(data: LabelledData, scorer: PredictionScorer) -> Iterator[str]:
-    if scorer.unfamiliar:
-        yield f"{scorer.unfamiliar:,} of {len(data.samples):,} images are unlike those of training"
+def _list_warnings(data: LabelledData, unfamiliar: int | None) -> Iterator[str]:
+    if unfamiliar:
+        yield f"{unfamiliar:,} of {len(data.samples):,} images are unlike those of training"
     learnt = data.model.label_unit
     if data.model.is_label_unit_known and (data.prediction_unit == "image") != (learnt == "image"):
         unit = data.prediction_unit
@@ -112,47 +132,34 @@ def _describe_cases(data: LabelledData) -> HeldOutSet:
     )
 
 
-def _score_classifier(data: LabelledData, scorer: PredictionScorer) -> dict[str, object]:
-    card = data.model.card
-    classes = data.model.data.classes
-    positive: int | None = None
-    threshold = None
-    if stored := card.get("threshold"):
-        positive = stored["positive"]
-        threshold = _read_threshold(stored)
-    elif len(classes) == 2:
-        positive = find_positive_class(classes, None)[0]
-        threshold = Threshold(DEFAULT_THRESHOLD, "fixed")
-    test = replace(_describe_cases(data), positive=positive)
-    own = TwinPredictions(scorer.compute_outputs(), data.labels, threshold)
-    run = RunPredictionSet(test, {card["twin"]: own})
-    joined = run.combine_class_predictions()
-    assert joined is not None
-    columns = {"columns": test.columns} if test.columns else {}
-    return {"classifier": summarize_classifier(run, joined, classes) | columns}
+def _score_classifier(data: LabelledData, logits: Floats) -> dict[str, object]:
+    model = data.model
+    table = tabulate_model(model, logits, data.labels, data.patients)
+    threshold = None if table.positive is None else _read_threshold(model, "fixed")
+    thresholds = {model.card["twin"]: threshold}
+    test = _describe_cases(data)
+    return {"classifier": summarize_classifier(table, test, thresholds, model.data.classes)}
 
 
-def _read_threshold(stored: DecisionThresholdInfo) -> Threshold:
+def _read_threshold(model: TrainedModel, default_rule: RuleName) -> Threshold:
+    if not (stored := model.card.get("threshold")):
+        return Threshold(model.threshold, default_rule)
     positives = stored.get("positives", 0)
     negatives = stored.get("negatives", 0)
     return Threshold(stored["value"], stored["rule"], positives, negatives)
 
 
-def _score_detector(data: LabelledData, scorer: PredictionScorer) -> dict[str, object]:
+def _score_detector(data: LabelledData) -> dict[str, object]:
     model = data.model
     run = RunPredictionSet(_describe_cases(data))
-    stored = model.card.get("threshold")
-    threshold = _read_threshold(stored) if stored else Threshold(model.threshold, "default")
-    run.add_twin_predictions(
-        model.card["twin"], DetectorPredictions(*scorer.detect_boxes(), threshold)
-    )
+    found = DetectorPredictions(*detect_boxes(data), _read_threshold(model, "default"))
+    run.add_twin_predictions(model.card["twin"], found)
     detector = summarize_detector(run, model.data.classes)
     return {"metrics": model.task.metrics.to_list(), "detector": detector}
 
 
-def _score_task(data: LabelledData, scorer: PredictionScorer) -> dict[str, object]:
+def _score_task(data: LabelledData, score: Scorer) -> dict[str, object]:
     """Score a task other than classification or detection, overall and by subgroup."""
-    score = scorer.make_scorer()
     everything = np.arange(len(data.scored_samples))
     whole = score(everything)
     own = data.model.task.metrics

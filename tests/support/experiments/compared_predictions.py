@@ -8,15 +8,13 @@ import numpy as np
 import torch
 
 from p2pftl.core import events as fact
-from p2pftl.experiments.comparison.analysis.predictions import (
-    RunPredictions,
-    join_predictions,
-)
+from p2pftl.experiments.comparison.analysis.predictions import decode_logits
 from p2pftl.experiments.comparison.analysis.run_results import (
     RunResult,
 )
 from p2pftl.learning.config import CLASSIFICATION_METRICS
 from p2pftl.learning.metrics import encode_predictions
+from p2pftl.reporting.results.evaluation.predictions import PredictionTable
 
 
 def make_predictions_event(
@@ -30,26 +28,17 @@ def make_predictions_event(
 
 def joined(
     chances: Sequence[Sequence[float]], patients: Sequence[int], truth: Sequence[int]
-) -> RunPredictions:
+) -> PredictionTable:
     classes = len(chances[0])
     one = make_predictions_event(chances)
     confusion = np.zeros((classes, classes), int)
     np.add.at(confusion, (truth, list(one.classes)), 1)
-    found = join_predictions(
-        {
-            "test_patients": list(patients),
-            "test_labels": list(truth),
-            "test_sites": [0] * len(truth),
-        },
-        classes,
-        {"a": one},
-        {"a": confusion.tolist()},
-    )
-    assert found is not None
-    return found
+    logits = decode_logits(one, np.array(truth), confusion.tolist())
+    assert logits is not None
+    return PredictionTable.from_logits(logits[None], np.array(truth), np.array(patients))
 
 
-def judged(right: np.ndarray, patients: np.ndarray) -> RunPredictions:
+def judged(right: np.ndarray, patients: np.ndarray) -> PredictionTable:
     """One twin, two classes in turn by patient; right [K]: whether each is taken for what it is."""
     truth = patients % 2
     return joined(

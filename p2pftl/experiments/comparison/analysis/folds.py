@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
-from collections.abc import Container, Sequence
+from collections.abc import Sequence
 from dataclasses import astuple, replace
 from statistics import fmean
 
 import numpy as np
 
 from p2pftl.core.intervals import Floats
-from p2pftl.experiments.comparison.analysis.predictions import SITE_AUROC, RunPredictions
-from p2pftl.experiments.comparison.analysis.run_results import ALL_TWINS, RoundScore, RunResult
+from p2pftl.experiments.comparison.analysis.run_results import SITE_AUROC, RoundScore, RunResult
 from p2pftl.reporting.results.evaluation.confounding import (
     MIN_PATIENTS,
     SiteConfounding,
@@ -22,17 +22,16 @@ from p2pftl.reporting.results.evaluation.headline import (
     make_within_site_metric,
 )
 from p2pftl.reporting.results.evaluation.partial_scores import PerCaseScores
+from p2pftl.reporting.results.evaluation.predictions import PredictionTable
 
 SITE_METRIC = make_within_site_metric(AUROC)
+MAX_REPEATED_LOGITS = 1 << 25
 
 
-def join_folds(folds: Sequence[RunResult], sites: Container[str] = ALL_TWINS) -> RunResult:
+def join_folds(folds: Sequence[RunResult]) -> RunResult:
     """Combine the folds of one variant and seed into a single result.
 
     Costs, and metrics without per-patient results, are averaged over the folds.
-
-    Args:
-        sites: sites included in the within-site metrics, for the pooled model too
     """
     first = folds[0]
     by_fold = {
@@ -40,11 +39,11 @@ def join_folds(folds: Sequence[RunResult], sites: Container[str] = ALL_TWINS) ->
         for key in first.values
         if all(key in fold.values for fold in folds)
     }
-    recorded = [fold.predictions for fold in folds if fold.predictions]
-    predictions = RunPredictions.join_folds(recorded) if len(recorded) == len(folds) else None
-    if predictions:
-        counts = np.array([site in sites for site in predictions.sites.tolist()])
-        predictions = replace(predictions, serves=predictions.serves & counts)
+    predictions = None
+    site_predictions = None
+    if _can_join_predictions(folds):
+        predictions = _concatenate([fold.predictions for fold in folds])
+        site_predictions = _concatenate([fold.site_predictions for fold in folds])
     # A small fold may have too few patients for a score within sites, unlike all folds together.
     within_sites = [fold.headline for fold in folds if fold.values.get(SITE_AUROC) is not None]
     matrices = [fold.confusion for fold in folds]
@@ -60,6 +59,8 @@ def join_folds(folds: Sequence[RunResult], sites: Container[str] = ALL_TWINS) ->
         ),
         headline=next(filter(None, within_sites), first.headline),
         predictions=predictions,
+        site_predictions=site_predictions,
+        has_site_models=any(fold.has_site_models for fold in folds),
         test_scores={},
         test_train_ratio=1 / (len(folds) - 1),
         partial_scores={
@@ -87,6 +88,18 @@ def join_folds(folds: Sequence[RunResult], sites: Container[str] = ALL_TWINS) ->
     return replace(joined, values=values)
 
 
+def _can_join_predictions(folds: Sequence[RunResult]) -> bool:
+    """Return whether the folds have equally many twins, or their twins can be repeated to match."""
+    logits = [fold.predictions.logits for fold in folds if fold.predictions]
+    counts = {len(one) for one in logits}
+    fits = math.lcm(*counts) * sum(one[0].size for one in logits) <= MAX_REPEATED_LOGITS
+    return len(counts) == 1 or (fits and not any(fold.has_site_models for fold in folds))
+
+
+def _concatenate(tables: Sequence[PredictionTable | None]) -> PredictionTable | None:
+    return PredictionTable.concatenate([*filter(None, tables)]) if all(tables) else None
+
+
 def _add_missed_rounds(folds: Sequence[RunResult]) -> dict[str, Counter[str]]:
     totals: dict[str, Counter[str]] = {}
     for fold in folds:
@@ -96,7 +109,7 @@ def _add_missed_rounds(folds: Sequence[RunResult]) -> dict[str, Counter[str]]:
 
 
 def _join_confounding(
-    folds: Sequence[RunResult], predictions: RunPredictions | None
+    folds: Sequence[RunResult], predictions: PredictionTable | None
 ) -> SiteConfounding | None:
     """Measure the class separation due to site differences, over the test patients of all folds."""
     found = [fold.confounding for fold in folds if fold.confounding]
@@ -108,7 +121,7 @@ def _join_confounding(
     for fold in folds:
         for site, sums in fold.site_score_sums.items():
             totals[site] = totals.get(site, 0.0) + np.asarray(sums, np.float64)
-    if not totals or (predictions and len(np.unique(predictions.patients)) < MIN_PATIENTS):
+    if not totals or (predictions and predictions.patient_count < MIN_PATIENTS):
         return worst
     return replace(worst, site_share=compute_site_effect_fraction(np.array(list(totals.values()))))
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -13,16 +14,13 @@ from statistics import fmean
 import numpy as np
 import numpy.typing as npt
 
-from p2pftl.core.intervals import Estimate, estimate_proportion
+from p2pftl.core.intervals import Estimate, average_estimates
 from p2pftl.core.metrics import Metric, MetricSet
 from p2pftl.experiments.comparison.analysis.predictions import (
-    PREDICTION_METRICS,
-    SITE_AUROC,
-    RunPredictions,
-    join_predictions,
     list_test_sites,
+    read_predictions,
+    tabulate_own_sites,
 )
-from p2pftl.learning.thresholds import DEFAULT_THRESHOLD
 from p2pftl.reporting.results.evaluation.confounding import SiteConfounding
 from p2pftl.reporting.results.evaluation.headline import (
     SITE_PREFIX,
@@ -31,6 +29,11 @@ from p2pftl.reporting.results.evaluation.headline import (
 from p2pftl.reporting.results.evaluation.partial_scores import (
     PerCaseScores,
     average_scores_over_twins,
+)
+from p2pftl.reporting.results.evaluation.predictions import (
+    PREDICTION_METRICS,
+    TABLE_METRICS,
+    PredictionTable,
 )
 from p2pftl.reporting.results.finished_run import RunRecord
 from p2pftl.reporting.results.history import CurvePoint, Curves, RunHistory
@@ -47,6 +50,7 @@ COSTS = (
 )
 """Costs of a run."""
 COST_METRICS = tuple(cost.key for cost in COSTS)
+SITE_AUROC = "site_auroc"
 SITE_ACCURACY = make_within_site_metric(Metric("accuracy"))
 """The accuracy that a classifier's report shows beside its headline."""
 ROUNDS_AT_TARGET = 2
@@ -107,6 +111,9 @@ class RunResult:
         evaluations: evaluations by metric, in the order of the rounds
         confusion: confusion matrix, the mean over the twins; rows are true classes
         status: status of the run, such as "done" or "degraded"
+        predictions: of every twin for all test images, if they were recorded
+        site_predictions: for each site's test images, of the models that are used at that site
+        has_site_models: whether the tested sites have their own twins, unlike in pooled training
         test_train_ratio: test images per training image; 0 for synthetic data, where every seed has
             new patients
         partial_scores: metrics that are reported by part and patient, the means over the twins
@@ -133,7 +140,9 @@ class RunResult:
     status: str
     test_images: int
     metrics: MetricSet
-    predictions: RunPredictions | None = None
+    predictions: PredictionTable | None = None
+    site_predictions: PredictionTable | None = None
+    has_site_models: bool = False
     test_scores: Mapping[str, Mapping[str, object]] = field(default_factory=dict)
     test_train_ratio: float = 0.0
     partial_scores: Mapping[str, PerCaseScores] = field(default_factory=dict)
@@ -153,9 +162,7 @@ class RunResult:
     @property
     def breakdown_names(self) -> dict[str, Sequence[str]]:
         """The names of the structures or sites that each metric is broken down by."""
-        parts: dict[str, Sequence[str]] = {
-            k: one.parts for k, one in self.partial_scores.items() if k != SITE_ACCURACY.key
-        }
+        parts: dict[str, Sequence[str]] = {k: one.parts for k, one in self.partial_scores.items()}
         if self.predictions and SITE_AUROC in self.metrics:
             parts[SITE_AUROC] = sorted({*self.predictions.sites.tolist()})
         return parts
@@ -163,15 +170,27 @@ class RunResult:
     def estimate_metric(self, metric: str, part: str | None = None) -> Estimate | None:
         """Estimate a metric with its uncertainty, or return None without per-patient data."""
         if scores := self.partial_scores.get(metric):
-            if metric != SITE_ACCURACY.key:
-                return scores.estimate(part)
-            # A proportion gets the same interval as in the report of the run.
-            hits = scores.values[0]
-            trials = np.isfinite(hits).astype(float)
-            return estimate_proportion(np.nan_to_num(hits), trials, scores.patients)
-        if self.predictions and (metric, part) not in self._known:
-            self._known[metric, part] = self.predictions.estimate_metric(metric, part)
-        return self._known.get((metric, part))
+            return scores.estimate(part)
+        if (metric, part) not in self._known:
+            tables = self._select_predictions(metric, part)
+            key = re.sub("^(site|own|patient)_", "", metric)
+            if metric != SITE_ACCURACY.key:  # like the twins' scores, the others use no threshold
+                tables = [replace(table, positive=None) for table in tables]
+            estimates = [table.estimate_metric(key) for table in tables]
+            self._known[metric, part] = average_estimates(estimates)
+        return self._known[metric, part]
+
+    def _select_predictions(self, metric: str, site: str | None) -> list[PredictionTable]:
+        """Return the tables over which a metric is averaged, according to the prefix of its key."""
+        own = self.site_predictions
+        if metric.startswith(SITE_PREFIX) and own:
+            return [own if site is None else own.select(own.sites == site)]
+        if metric.startswith("own_") and own:
+            return own.split_by_site() if self.has_site_models else [own]
+        whole = self.predictions
+        if metric in PATIENT_METRICS and whole and whole.patient_count < len(whole.labels):
+            return [whole.pool_patients()]
+        return [whole] if metric in TABLE_METRICS and whole else []
 
     def compute_test_set_key(self, metric: str) -> object:
         """Return a key that is equal for runs with the same test patients.
@@ -227,12 +246,6 @@ def collect_run_result(
     confusions = {
         name: scores["confusion"] for name, scores in test_scores.items() if scores.get("confusion")
     }
-    predictions = join_predictions(
-        facts.data,
-        len(record.classes),
-        history.predictions,
-        confusions,
-    )
     lead = record.metrics.leading
     lead_values = [
         value for scores in test_scores.values() if (value := scores.get(lead.key)) is not None
@@ -240,7 +253,7 @@ def collect_run_result(
     values: dict[str, float | None] = {
         **average_metrics(list(test_scores.values()), record.metrics),
         f"worst_{lead.key}": lead.worst(lead_values) if lead_values else None,
-        **_compute_patient_metrics(predictions),
+        **dict.fromkeys(PATIENT_METRICS),
         "bytes_sent": summary["bytes_sent"],
         "virtual_seconds": summary["virtual_seconds"],
         "visits": sum(training.samples for training in history.trainings),
@@ -263,7 +276,6 @@ def collect_run_result(
         test_images=int(facts.data.get("test", 0)),
         unit=facts.unit,
         metrics=record.metrics,
-        predictions=predictions,
         test_scores=test_scores,
         test_train_ratio=0.0 if record.synthetic else _compute_test_train_ratio(facts),
         partial_scores=average_scores_over_twins(test_scores, facts.data.get("test_patients", ())),
@@ -276,7 +288,20 @@ def collect_run_result(
         missed_rounds=summary.get("missed_rounds", {}),
         group=facts.split_unit,
     )
+    if recorded := read_predictions(record, confusions):
+        result = replace(
+            result,
+            predictions=recorded.tabulate(),
+            site_predictions=tabulate_own_sites(recorded, facts.data, selected_twins),
+            has_site_models=not recorded.tested_twins.isdisjoint(recorded.test.sites),
+        )
+        result = replace(result, values=values | _compute_values(result, PATIENT_METRICS))
     return _add_headline(result, record, selected_twins)
+
+
+def _compute_values(result: RunResult, metrics: Sequence[str]) -> dict[str, float]:
+    """Return the values of those metrics that follow from the results of single patients."""
+    return {key: found.value for key in metrics if (found := result.estimate_metric(key))}
 
 
 def _add_headline(result: RunResult, record: RunRecord, twins: TwinSelection) -> RunResult:
@@ -290,18 +315,13 @@ def _add_headline(result: RunResult, record: RunRecord, twins: TwinSelection) ->
     sites = list_test_sites(data)
     is_selected = np.array([site in twins or site == data.get("tested_site") for site in sites])
     by_case = average_scores_over_twins(result.test_scores, data.get("test_patients", ()), sites)
-    if predictions := result.predictions:
-        predictions = replace(predictions, serves=predictions.serves & is_selected)
-        result = _add_site_accuracy(replace(result, predictions=predictions), record)
-    elif sites and (scores := by_case.get(metric.key.removeprefix(SITE_PREFIX))):
+    if sites and (scores := by_case.get(metric.key.removeprefix(SITE_PREFIX))):
         scores = replace(scores, values=np.where(is_selected, scores.values, np.nan))
         result = replace(result, partial_scores={metric.key: scores, **result.partial_scores})
 
     metrics = [metric, SITE_ACCURACY] if record.classifier else [metric]
     values = _read_stored_headline(record, twins)
-    values |= {
-        one.key: found.value for one in metrics if (found := result.estimate_metric(one.key))
-    }
+    values |= _compute_values(result, [one.key for one in metrics])
     return replace(
         result, values={**result.values, **values}, metrics=result.metrics.extend(metrics)
     )
@@ -324,23 +344,6 @@ def _read_stored_headline(record: RunRecord, twins: TwinSelection) -> dict[str, 
     return {key: fmean([site["used"][0] for site in sites], [site["cases"] for site in sites])}
 
 
-def _add_site_accuracy(result: RunResult, record: RunRecord) -> RunResult:
-    """Add the accuracy of each site's model on that site's patients, at the model's threshold."""
-    predictions = result.predictions
-    assert predictions is not None
-    classes = predictions.classes
-    if (name := record.classifier["positive_class"]) is not None:
-        positive = record.classes.index(name)
-        twins = [twin for twin, scores in result.test_scores.items() if scores.get("confusion")]
-        known = {twin: one["value"] for twin, one in record.classifier["thresholds"].items()}
-        thresholds = np.array([[known.get(twin, DEFAULT_THRESHOLD)] for twin in twins])
-        is_above = predictions.probabilities[..., positive] > thresholds
-        classes = np.where(is_above, positive, 1 - positive)
-    is_right = np.ma.array(classes == predictions.labels, mask=~predictions.serves)
-    scores = PerCaseScores(("",), is_right.mean(0).filled(np.nan)[None], predictions.patients)
-    return replace(result, partial_scores={**result.partial_scores, SITE_ACCURACY.key: scores})
-
-
 def _compute_test_train_ratio(facts: PlanInfo) -> float:
     """Return the number of test images per training image of all twins; 0 if unknown."""
     training = sum(twin.train or 0 for twin in facts.twins.values())
@@ -352,17 +355,6 @@ def list_metrics_for_tables(measured: MetricSet) -> MetricSet:
     lead = measured.leading
     worst = replace(lead, key=f"worst_{lead.key}", title=f"{lead.title} of the weakest twin")
     return measured.extend([worst])
-
-
-def _compute_patient_metrics(predictions: RunPredictions | None) -> dict[str, float | None]:
-    """Compute the patient-level classification metrics (`PATIENT_METRICS`).
-
-    All are None where every patient has one image, or all patients have images of several classes.
-    """
-    estimates = {
-        key: predictions.estimate_metric(key) if predictions else None for key in PATIENT_METRICS
-    }
-    return {key: estimate.value if estimate else None for key, estimate in estimates.items()}
 
 
 def _average_evaluations(curves: Curves, history: RunHistory) -> list[RoundScore]:

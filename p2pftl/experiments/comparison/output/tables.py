@@ -6,8 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import product
 
 from p2pftl.core.plugins.registry import get_policy_name
-from p2pftl.experiments.comparison.analysis.predictions import SITE_AUROC
-from p2pftl.experiments.comparison.analysis.run_results import COSTS, RunResult
+from p2pftl.experiments.comparison.analysis.run_results import COSTS, SITE_AUROC, RunResult
 from p2pftl.experiments.comparison.analysis.statistics import (
     Interval,
     PairedTestResult,

@@ -6,10 +6,10 @@ from collections.abc import Mapping
 
 import numpy as np
 
-from p2pftl.core.intervals import Estimate, estimate_mean_auroc
+from p2pftl.core.intervals import Estimate
 from p2pftl.gossip_lda.heads import OWN, SHARED
 from p2pftl.reporting.results.evaluation.prediction_set import RunPredictionSet
-from p2pftl.reporting.results.evaluation.predictions import list_intervals
+from p2pftl.reporting.results.evaluation.predictions import PredictionTable, list_intervals
 
 USED = "used"
 
@@ -57,6 +57,6 @@ def _estimate_at_site(
         return run.at_sites.get(name)
     is_own = np.array(run.test.sites) == name
     twin = run.twins[name] if run.test.owners else run.twins[name].select(np.flatnonzero(is_own))
-    patients = np.unique(run.test.patients[is_own], return_inverse=True)[1]
     logits = twin.heads[head] / temperature if head in twin.heads else twin.logits
-    return estimate_mean_auroc(logits[None], twin.labels, patients)
+    table = PredictionTable.from_logits(logits[None], twin.labels, run.test.patients[is_own])
+    return table.estimate_metric("auroc")

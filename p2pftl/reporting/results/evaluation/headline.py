@@ -198,7 +198,7 @@ def _can_score_within_sites(run: EvaluatedRun) -> bool:
     predictions = run.predictions.restrict_to_own_sites(tested)
     test = predictions.test
     sites = np.array(test.sites, str)
-    if classifier := predictions.combine_class_predictions():
+    if classifier := predictions.tabulate():
         scored = [site for site in {*test.sites} if np.ptp(classifier.labels[sites == site])]
     elif predictions.detectors:
         return True
@@ -227,8 +227,8 @@ def _estimate_score(run: EvaluatedRun, metric: Metric) -> Estimate | None:
     if metric.test:  # no predictions are kept for the sites that are left out
         return mean_over_twins
     if predictions.twins:
-        classifier = predictions.combine_class_predictions()
-        return classifier.score().get(metric.key) if classifier else None
+        classifier = predictions.tabulate()
+        return classifier.estimate_metric(metric.key) if classifier else None
     if predictions.detectors:
         detectors = predictions.join_detections()
         return average_models([detector.score().get(metric.key) for detector in detectors])

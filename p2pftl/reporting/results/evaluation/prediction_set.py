@@ -19,9 +19,7 @@ from p2pftl.reporting.results.evaluation.detections import (
     DetectorPredictions,
     ScoredDetections,
 )
-from p2pftl.reporting.results.evaluation.predictions import (
-    ScoredPredictions,
-)
+from p2pftl.reporting.results.evaluation.predictions import PredictionTable
 
 
 @dataclass(frozen=True)
@@ -44,8 +42,7 @@ class HeldOutSet:
         sites: the twin whose site each image is from, "" for none
         origins: the true site or scanner of each image, as far as it is known
         columns: ordered group names for each key of `subgroups` that is a column of the data table
-        covariate_baselines: covariates -> class probabilities [N, classes] predicted from those
-            covariates alone
+        covariate_baselines: covariates -> logits [N, classes] from those covariates alone
         lead: the scenario's `evaluate.lead`
         is_within_sites: whether each site is scored separately, with its own model
     """
@@ -74,7 +71,7 @@ class HeldOutSet:
         sites = [self.sites[row] for row in rows]
         return replace(
             self,
-            patients=np.unique(self.patients[rows], return_inverse=True)[1],
+            patients=self.patients[rows],
             subgroups={kind: [own[row] for row in rows] for kind, own in self.subgroups.items()},
             owners=sites,
             sites=sites,
@@ -98,12 +95,6 @@ class TwinPredictions:
     threshold: Threshold | None
     heads: Mapping[str, Floats] = field(default_factory=dict, kw_only=True)
 
-    @property
-    def probabilities(self) -> Floats:
-        """The softmax of the logits, [images, classes]."""
-        odds = np.exp(self.logits - self.logits.max(1, keepdims=True))
-        return np.asarray(odds / odds.sum(1, keepdims=True))
-
     def select(self, rows: Integers) -> TwinPredictions:
         """Return the predictions for the images in `rows`."""
         heads = {name: logits[rows] for name, logits in self.heads.items()}
@@ -112,7 +103,7 @@ class TwinPredictions:
 
 @dataclass
 class RunPredictionSet:
-    """A run's test set metadata and the predictions of its honest twins."""
+    """A run's test set, and what its honest twins have reported on it so far, for any task."""
 
     test: HeldOutSet
     twins: dict[str, TwinPredictions] = field(default_factory=dict)
@@ -197,13 +188,14 @@ class RunPredictionSet:
         if not (self.detectors.keys() >= {*owners} and len(self.test.patients)):
             return []
         groups = [owners] if owners else [[name] for name in self.detectors]
+        patients = np.unique(self.test.patients, return_inverse=True)[1]
         return [
-            ScoredDetections.join([self.detectors[name] for name in names], self.test.patients)
+            ScoredDetections.join([self.detectors[name] for name in names], patients)
             for names in groups
         ]
 
-    def combine_class_predictions(self) -> ScoredPredictions | None:
-        """Combine the twins' class predictions into one object from which metrics are computed.
+    def tabulate(self) -> PredictionTable | None:
+        """Combine the twins' class predictions into the table from which metrics are computed.
 
         The result is None if any test image has no prediction.
         """
@@ -215,18 +207,15 @@ class RunPredictionSet:
             np.full(len(twin.labels), twin.threshold.value if twin.threshold else DEFAULT_THRESHOLD)
             for twin in twins
         ]
-        by_twin = [twin.probabilities for twin in twins]
-        if self.test.owners:
-            # Each twin tested different images, so the twins are scored as a single model.
-            probabilities = np.concatenate(by_twin)[None]
-            limits = np.concatenate(thresholds)[None]
-            labels = np.concatenate([twin.labels for twin in twins])
-        else:
-            probabilities = np.stack(by_twin)
-            limits = np.stack(thresholds)
-            labels = twins[0].labels
-        sites = np.array(self.test.sites, str) if self.test.is_within_sites else None
-        logits = np.concatenate([twin.logits for twin in twins]).reshape(probabilities.shape)
-        return ScoredPredictions(
-            probabilities, labels, self.test.patients, self.test.positive, limits, sites, logits
+        # If each twin tested different images, an image has the output of only one model.
+        models = 1 if self.test.owners else len(twins)
+        logits = np.concatenate([twin.logits for twin in twins])
+        table = PredictionTable.from_logits(
+            logits.reshape(models, -1, logits.shape[1]),
+            np.concatenate([twin.labels for twin in twins]).reshape(models, -1)[0],
+            self.test.patients,
+            self.test.positive,
+            np.concatenate(thresholds).reshape(models, -1),
         )
+        sites = np.array(self.test.sites, str)
+        return replace(table, sites=sites, is_within_sites=self.test.is_within_sites)

@@ -6,7 +6,7 @@ Per-image predictions stay in memory. Only counts, rates and curves are written.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from typing import Any
 
 import numpy as np
@@ -16,7 +16,7 @@ from p2pftl.core.intervals import (
     Floats,
 )
 from p2pftl.gossip_lda.heads import SHARED
-from p2pftl.learning.thresholds import DEFAULT_THRESHOLD
+from p2pftl.learning.thresholds import DEFAULT_THRESHOLD, Threshold
 from p2pftl.reporting.results.evaluation.benefit import (
     summarize_federation_benefit,
 )
@@ -36,11 +36,9 @@ from p2pftl.reporting.results.evaluation.headline import (
     compute_headline_score,
     select_headline_predictions,
 )
-from p2pftl.reporting.results.evaluation.prediction_set import (
-    RunPredictionSet,
-)
+from p2pftl.reporting.results.evaluation.prediction_set import HeldOutSet, RunPredictionSet
 from p2pftl.reporting.results.evaluation.predictions import (
-    ScoredPredictions,
+    PredictionTable,
     list_intervals,
     list_largest_subgroups,
 )
@@ -80,16 +78,16 @@ def _summarize_evaluation(
             "pooling": state.records.describe_pooling(run.test.pooling),
         }
     # Classifiers and detectors get a full analysis. Other tasks get only their leading metric.
-    if predictions := run.combine_class_predictions():
+    if predictions := run.tabulate():
         classes = state.plan.classes if state.plan else ()
-        classifier = summary["classifier"] = summarize_classifier(run, predictions, classes)
-        if run.test.columns:
-            classifier["columns"] = run.test.columns
+        thresholds = {name: twin.threshold for name, twin in run.twins.items()}
+        classifier = summarize_classifier(predictions, run.test, thresholds, classes)
+        summary["classifier"] = classifier
         if by_column := run.test.covariate_baselines:
             classifier["covariates"] = {
                 name: _compare_auroc(predictions, own) for name, own in by_column.items()
             }
-        if alone and (local := alone.combine_class_predictions()):
+        if alone and (local := alone.tabulate()):
             classifier["local_baseline"] = _describe_baseline(local, classes, alone.is_calibrated)
     elif state.plan and (detector := summarize_detector(run, state.plan.classes, alone)):
         summary["detector"] = detector
@@ -138,23 +136,28 @@ def summarize_detector(
 
 
 def summarize_classifier(
-    run: RunPredictionSet, predictions: ScoredPredictions, classes: Sequence[str]
+    predictions: PredictionTable,
+    test: HeldOutSet,
+    thresholds: Mapping[str, Threshold | None],
+    classes: Sequence[str],
 ) -> dict[str, object]:
-    """Summarise a classifier's test metrics, curves and subgroups for summary.json."""
+    """Summarise a classifier's test metrics, curves and subgroups for summary.json.
+
+    `thresholds` has an entry for every twin that was tested.
+    """
     positive = predictions.positive
     patients = predictions.pool_patients()
-    thresholds = {name: twin.threshold for name, twin in run.twins.items() if twin.threshold}
     # A block contains only one class by construction, so pooling by block would leak the labels.
-    has_patients = run.test.has_patients and len(patients.labels) > 0
-    has_patients &= predictions.patients.max() + 1 < len(predictions.labels)
+    has_patients = test.has_patients and len(patients.labels) > 0
+    has_patients &= predictions.patient_count < len(predictions.labels)
     is_moved = bool((predictions.thresholds != DEFAULT_THRESHOLD).any())
     return {
         "positive_class": None if positive is None else classes[positive],
-        "positive_assumed": run.test.is_assumed,
-        "twins": len(run.twins),
-        "within_sites": run.test.is_within_sites and len({*run.test.sites}) > 1,
-        **({} if run.test.unit == "image" else {"unit": run.test.unit}),
-        "thresholds": {name: asdict(threshold) for name, threshold in thresholds.items()},
+        "positive_assumed": test.is_assumed,
+        "twins": len(thresholds),
+        "within_sites": test.is_within_sites and len({*test.sites}) > 1,
+        **({} if test.unit == "image" else {"unit": test.unit}),
+        "thresholds": {name: asdict(one) for name, one in thresholds.items() if one},
         "by_image": _describe(predictions),
         "by_patient": _describe(patients) if has_patients else None,
         "at_half": _describe(predictions.at_threshold(DEFAULT_THRESHOLD)) if is_moved else None,
@@ -165,14 +168,14 @@ def summarize_classifier(
             for stated, images, observed in predictions.compute_calibration()
         ],
         "subgroups": {
-            kind: _describe_subgroups(predictions, names)
-            for kind, names in run.test.subgroups.items()
+            kind: _describe_subgroups(predictions, names) for kind, names in test.subgroups.items()
         },
+        **({"columns": test.columns} if test.columns else {}),
     }
 
 
 def _describe_baseline(
-    local: ScoredPredictions, classes: Sequence[str], is_calibrated: bool
+    local: PredictionTable, classes: Sequence[str], is_calibrated: bool
 ) -> dict[str, object]:
     """Return the scores and curves of local training, or only its ROC curves if uncalibrated."""
     described: dict[str, Any] = _describe_classes(local, classes)
@@ -182,32 +185,26 @@ def _describe_baseline(
     return {"by_image": None, "classes": curves}
 
 
-def _compare_auroc(predictions: ScoredPredictions, baseline: Floats) -> dict[str, object]:
+def _compare_auroc(predictions: PredictionTable, baseline: Floats) -> dict[str, object]:
     """Return a baseline's AUROC, and how much the model improves on it.
 
-    `baseline` holds probabilities for the same cases, [N, classes].
+    `baseline` holds logits for the same cases, [N, classes].
     """
-    other = replace(
-        predictions,
-        probabilities=baseline[None],
-        logits=None,
-        thresholds=predictions.thresholds[:1],
-    )
-    own = predictions.score()["auroc"]
-    auroc = other.score()["auroc"]
+    own = predictions.estimate_metric("auroc")
+    auroc = predictions.with_model(baseline).estimate_metric("auroc")
     return list_intervals({"auroc": auroc, "difference": own - auroc if own and auroc else None})
 
 
-def _describe(predictions: ScoredPredictions) -> dict[str, object]:
+def _describe(predictions: PredictionTable) -> dict[str, object]:
     return {
         "images": len(predictions.labels),
-        "patients": len(np.unique(predictions.patients)),
+        "patients": predictions.patient_count,
         "labels": predictions.one_hot_labels.sum(0).astype(int).tolist(),
         **list_intervals(predictions.score()),
     }
 
 
-def _describe_classes(predictions: ScoredPredictions, classes: Sequence[str]) -> dict[str, object]:
+def _describe_classes(predictions: PredictionTable, classes: Sequence[str]) -> dict[str, object]:
     """Return the one-vs-rest scores and curves of each evaluated class."""
     described: dict[str, object] = {}
     for label in predictions.scored_classes:
@@ -222,7 +219,7 @@ def _describe_classes(predictions: ScoredPredictions, classes: Sequence[str]) ->
     return described
 
 
-def _describe_subgroups(predictions: ScoredPredictions, names: Sequence[str]) -> dict[str, object]:
+def _describe_subgroups(predictions: PredictionTable, names: Sequence[str]) -> dict[str, object]:
     largest = list_largest_subgroups(names)
     of_image = np.array(names)
     return {name: _describe(predictions.select(of_image == name)) for name in largest}

@@ -17,8 +17,9 @@ from p2pftl.core.events import Event, RunPlanned, Scored, fits_prediction_limit
 from p2pftl.core.events.learning import MAX_PREDICTION_BYTES
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.experiments.comparison.analysis.predictions import (
-    PREDICTION_METRICS,
-    join_predictions,
+    decode_logits,
+    read_predictions,
+    tabulate_own_sites,
 )
 from p2pftl.experiments.comparison.analysis.run_results import (
     PATIENT_METRICS,
@@ -32,6 +33,12 @@ from p2pftl.experiments.comparison.analysis.table import estimate_variant_means
 # pytest takes a `PredictionsRecorded` in reach for a class of tests
 from p2pftl.learning.config import CLASSIFICATION_METRICS
 from p2pftl.learning.metrics import compute_classification_metrics, encode_predictions
+from p2pftl.reporting.results.evaluation.prediction_set import (
+    HeldOutSet,
+    RunPredictionSet,
+    TwinPredictions,
+)
+from p2pftl.reporting.results.evaluation.predictions import PREDICTION_METRICS
 from p2pftl.reporting.results.summary import RunSummary
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
@@ -43,6 +50,7 @@ from tests.support.experiments.compared_predictions import (
 from tests.support.experiments.comparison_results import make_record
 
 RNG = make_generator(21, "answers")
+RESULT = cell(1, np.ones(2, bool), np.arange(2))
 
 
 # ------------------------------------------------------------------ answers and measures
@@ -89,31 +97,32 @@ def test_interval_of_patients_with_several_classes_ignores_their_numbering(metri
 def test_patient_level_prediction_averages_image_outputs() -> None:
     # two of three images of patient 0 say 1, the mean says 0
     chances = [[0.45, 0.55], [0.45, 0.55], [0.95, 0.05], [0.2, 0.8]]
-    found = joined(chances, [0, 0, 0, 1], [0, 0, 0, 1])
+    found = replace(RESULT, predictions=joined(chances, [0, 0, 0, 1], [0, 0, 0, 1]))
     assert found.estimate_metric("accuracy").value == 0.5
     assert found.estimate_metric("patient_accuracy").value == 1.0
-    assert joined(chances, [0, 1, 2, 3], [0, 0, 0, 1]).estimate_metric("patient_accuracy") is None
+    apart = replace(RESULT, predictions=joined(chances, [0, 1, 2, 3], [0, 0, 0, 1]))
+    assert apart.estimate_metric("patient_accuracy") is None
 
 
 def test_patient_level_accuracy_excludes_patients_with_mixed_labels() -> None:
     found = joined([[0.9, 0.1], [0.2, 0.8], [0.3, 0.7]], [0, 0, 1], [0, 1, 1])
-    assert (
-        found.mixed_label_patient_count,
-        found.estimate_metric("patient_accuracy").patients,
-    ) == (1, 1)
+    assert found.mixed_label_patient_count == 1
+    assert replace(RESULT, predictions=found).estimate_metric("patient_accuracy").patients == 1
 
 
-def test_join_predictions_returns_none_for_missing_or_inconsistent_records() -> None:
-    data: dict[str, Any] = {"test_patients": [0, 1], "test_labels": [0, 1], "test_sites": [0, 0]}
+def test_recorded_logits_are_refused_if_they_contradict_the_last_score() -> None:
+    labels = np.arange(2)
     one = make_predictions_event([[0.9, 0.1], [0.1, 0.9]])
     fits = [[1, 0], [0, 1]]
-    assert join_predictions(data, 2, {"a": one}, {"a": fits}) is not None
-    assert join_predictions({}, 2, {"a": one}, {"a": fits}) is None  # an older run
-    assert join_predictions(data, 2, {}, {"a": fits}) is None  # a twin that left
-    # of another model
-    assert join_predictions(data, 2, {"a": one}, {"a": [[0, 1], [0, 1]]}) is None
-    assert join_predictions(data, 2, {"a": replace(one, classes=b"\0")}, {"a": fits}) is None
-    assert join_predictions(data, 2, {"a": one}, {}) is None
+    assert decode_logits(one, labels, fits) is not None
+    assert decode_logits(one, labels, [[0, 1], [0, 1]]) is None  # of another model
+    assert decode_logits(replace(one, classes=b"\0"), labels, fits) is None
+
+
+def test_recorded_prediction_keeps_its_class_if_its_logit_overflowed() -> None:
+    assert (
+        joined([[1.0, np.inf], [0.0, 0.5]], [0, 1], [1, 1]).estimate_metric("accuracy").value == 1
+    )
 
 
 def test_prediction_recording_size_limit_excludes_large_runs() -> None:
@@ -167,13 +176,16 @@ def test_run_result_aggregates_only_selected_twins() -> None:
         ) == (1.0, 1.0, 1.0, 1)
         assert one.evaluations["accuracy"][-1].value == 1.0
         assert one.predictions is not None
-        assert len(one.predictions.classes) == 1
+        assert len(one.predictions.logits) == 1
     old = collect_run_result(
         "base",
         1,
         make_record(document, [e for e in events if not isinstance(e, fact.PredictionsRecorded)]),
     )
     assert old.predictions is None
+    assert read_predictions(make_record(document, events), {}) is None
+    unlabelled = make_record(document, [replace(events[0], facts={}), *events[1:]])
+    assert collect_run_result("base", 1, unlabelled).predictions is None
     assert {old.values[metric] for metric in PATIENT_METRICS} == {None}
 
 
@@ -260,9 +272,12 @@ def test_patient_level_interval_requires_predictions_on_shared_test_set() -> Non
 
 
 def test_local_accuracy_scores_each_twin_on_patients_of_its_site() -> None:
+    labels = np.array([0, 1, 1])
+    said = {"a": [0, 0, 0], "b": [1, 1, 0]}
+    twins = {name: TwinPredictions(np.eye(2)[own], labels, None) for name, own in said.items()}
+    run = RunPredictionSet(HeldOutSet({}, np.arange(3), {}, sites=[*"abb"]), twins)
     found = replace(
-        joined([[0.9, 0.1]] * 4, range(4), [0, 0, 1, 1]),
-        classes=np.array([[0, 0, 0, 0], [0, 0, 1, 0]]),
-        serves=np.array([[1, 1, 0, 0], [0, 0, 1, 1]], bool),
+        RESULT, site_predictions=tabulate_own_sites(run, {}, twins), has_site_models=True
     )
     assert found.estimate_metric("own_accuracy").value == (1.0 + 0.5) / 2
+    assert found.estimate_metric("site_accuracy").value == 2 / 3

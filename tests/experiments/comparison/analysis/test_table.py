@@ -15,7 +15,6 @@ import pytest
 from p2pftl.core.errors import UsageError
 from p2pftl.core.events import RoundDone, Scored, TrainingFinished
 from p2pftl.core.utils.rng import make_generator
-from p2pftl.experiments.comparison.analysis.predictions import RunPredictions
 from p2pftl.experiments.comparison.analysis.run_results import (
     COST_METRICS,
     PATIENT_METRICS,
@@ -35,6 +34,7 @@ from p2pftl.experiments.comparison.output.html_report import render_comparison_p
 from p2pftl.experiments.comparison.output.result_files import format_runs_csv, format_summary_csv
 from p2pftl.experiments.comparison.run_matrix import Variant, load_variants
 from p2pftl.learning.config import CLASSIFICATION_METRICS
+from p2pftl.reporting.results.evaluation.predictions import PredictionTable
 from p2pftl.reporting.results.summary import RunSummary
 from p2pftl.scenario.schema import Scenario
 from tests.support.experiments.comparison_results import (
@@ -313,15 +313,7 @@ def answered(variant: str, seed: int, share: float) -> RunResult:
     return replace(
         make_run_result(variant, seed, share),
         values=values,
-        predictions=RunPredictions(
-            patients,
-            patients % 2,
-            np.full(48, "a"),
-            0 * patients,
-            np.eye(2)[said],
-            said,
-            said >= 0,
-        ),
+        predictions=PredictionTable.from_logits(np.eye(2)[said], patients % 2, patients),
     )
 
 

@@ -71,9 +71,7 @@ def test_fedavg_server_test_loss_equals_mean_twin_test_loss(keys: Any, tmp_path:
 def test_local_accuracy_from_recorded_predictions_equals_reported_value(tmp_path: Path) -> None:
     ran = run_skewed(tmp_path)
     reported = ran.summary["mean"]["own_accuracy"]
-    predictions = collect_run_result("base", 3, load_run(ran.folder)).predictions
-    assert predictions is not None
-    estimate = predictions.estimate_metric("own_accuracy")
+    estimate = collect_run_result("base", 3, load_run(ran.folder)).estimate_metric("own_accuracy")
     assert estimate is not None
     assert estimate.value == pytest.approx(reported)
 

@@ -6,23 +6,22 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from scipy.special import softmax
 from scipy.stats import binomtest
 from sklearn import metrics
 from sklearn.calibration import calibration_curve
 
 from p2pftl.learning.thresholds import ThresholdRule, find_positive_class
-from p2pftl.reporting.results.evaluation.predictions import ScoredPredictions
+from p2pftl.reporting.results.evaluation.predictions import PredictionTable
 
 
 def draw_answers(classes=2, positive=1, threshold=0.4, models=1, digits=9, slices=3):
     generator = np.random.default_rng(classes)
     labels = np.repeat(generator.integers(classes, size=40), slices)
     logits = generator.normal(size=(models, len(labels), classes)) + np.eye(classes)[labels]
-    probabilities = softmax(logits.round(digits), axis=2).round(9)  # few digits give ties
-    patients, thresholds = np.repeat(np.arange(40), slices), np.full(logits.shape[:2], threshold)
-    return ScoredPredictions(
-        probabilities, labels, patients, positive if classes == 2 else None, thresholds
+    logits = logits.round(digits)  # few digits give ties
+    patients = np.repeat(np.arange(40), slices)
+    return PredictionTable.from_logits(
+        logits, labels, patients, positive if classes == 2 else None, threshold
     )
 
 
@@ -79,7 +78,7 @@ def test_multiclass_metrics_match_scikit_learn():
 
 def test_macro_ppv_is_undefined_when_one_class_is_never_predicted():
     answers = draw_answers(classes=3)
-    assert replace(answers, probabilities=answers.probabilities * (1, 1, 0)).score()["ppv"] is None
+    assert replace(answers, logits=answers.logits - (0, 0, 100)).score()["ppv"] is None
 
 
 def test_patient_pooling_averages_probabilities_and_drops_mixed_label_patients():
@@ -95,9 +94,7 @@ def test_patient_pooling_averages_probabilities_and_drops_mixed_label_patients()
 
 def test_metrics_count_image_once_when_several_twins_predict_it():
     one = draw_answers()
-    eight = replace(
-        one, probabilities=one.probabilities.repeat(8, 0), thresholds=one.thresholds.repeat(8, 0)
-    )
+    eight = replace(one, logits=one.logits.repeat(8, 0), thresholds=one.thresholds.repeat(8, 0))
     assert eight.count_confusion().sum() == 120
     for key, estimate in eight.score().items():
         assert estimate.interval == pytest.approx(one.score()[key].interval, abs=2e-6)
@@ -110,6 +107,16 @@ def test_auroc_of_several_models_is_mean_of_per_model_aurocs():
     assert metrics.auc(*answers.compute_roc(1)) == pytest.approx(np.mean(areas), abs=1e-5)
 
 
+def test_concatenated_folds_are_ranked_apart_and_count_alike_with_unequal_numbers_of_models():
+    first = draw_answers(models=2)
+    second = draw_answers(models=3)
+    second = replace(second, logits=second.logits + np.array([0, 5]), patients=second.patients + 40)
+    joined = PredictionTable.concatenate([first, second])
+    for metric in ("auroc", "accuracy"):
+        by_fold = [fold.estimate_metric(metric).value for fold in (first, second)]
+        assert joined.estimate_metric(metric).value == pytest.approx(np.mean(by_fold))
+
+
 def test_sensitivity_interval_equals_wilson_with_one_image_per_patient():
     answers = draw_answers(slices=1)
     (_, _), (missed, found) = answers.count_confusion().astype(int)
@@ -119,14 +126,11 @@ def test_sensitivity_interval_equals_wilson_with_one_image_per_patient():
 
 def test_confidence_interval_stays_wide_with_duplicate_images_or_perfect_scores():
     one = draw_answers(slices=1)
-    copies = ScoredPredictions(
-        one.probabilities.repeat(10, 1), one.labels.repeat(10), one.patients.repeat(10), 1,
-        one.thresholds.repeat(10, 1),
-    )  # fmt: skip
+    copies = one.select(np.arange(40).repeat(10))
     assert copies.score()["sensitivity"].interval == pytest.approx(
         one.score()["sensitivity"].interval
     )
-    perfect = replace(copies, probabilities=copies.one_hot_labels[None]).score()
+    perfect = copies.with_model(copies.one_hot_labels).score()
     assert perfect["sensitivity"].interval[1] < 0.9
     assert perfect["auroc"].interval[1] < 0.9
 
@@ -147,9 +151,7 @@ def test_patient_level_confidence_intervals_reach_nominal_coverage(patients, sli
         )
         logits = (shared + generator.normal(size=(2, len(labels)))) / 2**0.5
         first, second = (
-            ScoredPredictions(
-                softmax(np.c_[0 * row, row], 1)[None], labels, owners, 1, 0.5 + 0 * row[None]
-            ).score()
+            PredictionTable.from_logits(np.c_[0 * row, row][None], labels, owners, 1).score()
             for row in logits
         )
         estimates = first["sensitivity"], first["auroc"], first["auroc"] - second["auroc"]

@@ -7,11 +7,7 @@ import pytest
 import torch
 
 from p2pftl.learning.metrics import compute_classification_metrics
-from p2pftl.reporting.results.evaluation.prediction_set import (
-    HeldOutSet,
-    RunPredictionSet,
-    TwinPredictions,
-)
+from p2pftl.reporting.results.evaluation.predictions import PredictionTable
 
 
 @pytest.mark.parametrize("offset", [50.0, 2000.0, -2000.0])
@@ -19,9 +15,7 @@ def test_perfect_ranking_has_auroc_one_despite_saturated_probabilities(offset: f
     labels = np.arange(20) // 10
     logits = np.c_[np.zeros(20), offset + labels]
     assert compute_classification_metrics(torch.tensor(logits), torch.tensor(labels))["auroc"] == 1
-    test = HeldOutSet({}, np.arange(20) // 2, {}, positive=1)
-    run = RunPredictionSet(test, {"a": TwinPredictions(logits, labels, None)})
-    images = run.combine_class_predictions()
+    images = PredictionTable.from_logits(logits[None], labels, np.arange(20) // 2, positive=1)
     for scored in (images, images.pool_patients(), images.select(np.arange(20) > 3)):
         assert scored.score()["auroc"].value == 1
         assert scored.compute_precisions(1).mean() == 1
