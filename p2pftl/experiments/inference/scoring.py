@@ -14,10 +14,10 @@ import numpy as np
 from p2pftl.core.intervals import Floats, Integers
 from p2pftl.data.bags import encode_keys_as_integers
 from p2pftl.data.cohort import Sample, attach_bags
-from p2pftl.experiments.inference import chance
-from p2pftl.experiments.inference.chance import ChanceTestResult
 from p2pftl.experiments.inference.trained_model import TrainedModel
 from p2pftl.learning.thresholds import find_positive_class
+from p2pftl.reporting.results import chance
+from p2pftl.reporting.results.chance import ChanceTestResult
 from p2pftl.reporting.results.evaluation.predictions import TABLE_METRICS, PredictionTable
 
 if TYPE_CHECKING:
@@ -155,11 +155,5 @@ def _test_against_chance(
         rows = cohort.case_rows[np.isfinite(cohort.targets[cohort.case_rows, 0])]
         truth, estimates = task.list_answers(network, cohort)
         return chance.compare_regression_to_chance(truth, estimates, patients[rows])
-    # Other tasks have no significance test. Only a score at or below chance is conclusive.
     metric = task.metrics.leading
-    score = scores.get(metric.key)
-    if None not in (score, metric.chance) and metric.improvement(metric.chance, score) <= 0:
-        return ChanceTestResult(
-            "chance", f"{metric.title} {score:.3g} against {metric.chance:g} by chance"
-        )
-    return ChanceTestResult("unproven", "its task has no test against chance")
+    return chance.compare_score_to_chance(metric, scores.get(metric.key))

@@ -21,7 +21,6 @@ from p2pftl.core.errors import P2pftlError, UsageError
 from p2pftl.core.metrics import Metric
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import DataSource, Sample
-from p2pftl.experiments.inference.chance import ChanceTestResult
 from p2pftl.hospital.pacs.answer_records import invalidate_unsent_pacs_results
 from p2pftl.hospital.pacs.model_files import (
     MAX_DEATHS,
@@ -37,6 +36,7 @@ from p2pftl.hospital.pacs.model_files import (
 from p2pftl.hospital.pacs.store import NoticeCallback, StudyStore, Tone
 from p2pftl.learning.config import DeviceChoice
 from p2pftl.learning.model_card import ModelCard
+from p2pftl.reporting.results.chance import ChanceTestResult
 from p2pftl.simulation.interfaces import TorchProcessRunner
 
 KEPT_MODELS = 3

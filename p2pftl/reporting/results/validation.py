@@ -3,11 +3,9 @@
 A run can finish without errors and still produce useless models. Validation sets are often small,
 so the checks for classifiers allow for sampling error.
 
-A classifier's *skill* is its balanced accuracy, rescaled so that a constant prediction gives 0 and
-a perfect model gives 1. Training has *collapsed* if the final skill is less than half of an earlier
-skill and more than three standard errors below it. It is *at chance* if the final skill is below
-`CHANCE_SKILL` and more than two standard errors below `USEFUL_SKILL`, and the AUROC agrees. A low
-skill without this evidence is *not judged*.
+The module `chance` defines a classifier's *skill*, and decides whether scores are at chance.
+Training has *collapsed* if the final skill is less than half of an earlier skill and more than
+three standard errors below it.
 
 For example, with two classes of 50 images each, recalls of 0.9 and 0.7 give a skill of 0.6 with a
 standard error of at most 0.1. A later fall to 0.1 is a collapse. A fall to 0.25 is not, because
@@ -21,19 +19,17 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from statistics import fmean
-from typing import Any, NamedTuple
-
-import numpy as np
+from typing import Any
 
 from p2pftl.core.metrics import Metric
+from p2pftl.reporting.results.chance import (
+    estimate_adjusted_balanced_accuracy,
+    judge_score,
+    judge_skill,
+)
 
 MIN_ROUNDS = 10  # a shorter run may be a trial that was not meant to learn
 MIN_SAMPLES = 10  # validation samples that a score without an error estimate needs
-MIN_PATIENTS = 20  # validation patients that a verdict of chance needs, if chance is above 0
-# Skill is balanced accuracy on a scale from 0 (a constant prediction) to 1 (no mistake).
-CHANCE_SKILL = 0.1
-USEFUL_SKILL = 0.5
-CHANCE_MARGIN = 0.01
 COLLAPSED_SHARE = 2 / 3
 MIN_FALL = 0.2
 COLLAPSED_ERROR_FACTOR = 3.0
@@ -51,20 +47,10 @@ _ONLY_RANKS = (
     "the models rank the validation patients better than chance, but their most probable class is"
     " of little use; check the confusion matrix and the threshold"
 )
+_PROBLEMS = {"better": "", "only_ranks": _ONLY_RANKS, "unproven": _NOT_JUDGED, "chance": _AT_CHANCE}
 
 Scores = Mapping[str, Mapping[str, Any]]
 """The validation metrics of one round, by twin."""
-
-
-class ChanceAdjustedAccuracy(NamedTuple):
-    """Chance-adjusted balanced accuracy, with an upper bound on its standard error."""
-
-    value: float
-    error: float
-
-    @property
-    def upper_limit(self) -> float:
-        return self.value + 2 * self.error
 
 
 def diagnose_validation_scores(
@@ -96,14 +82,11 @@ def diagnose_validation_scores(
         if scores.keys() >= twins
     ]
     if metric.chance is None and all(scores.get("confusion") for scores in rounds[-1]):
-        verdict = _judge_classifier(rounds)
+        verdict = _judge_classifier(rounds, patients)
     elif sum(samples.get(name, 0) for name in twins) >= MIN_SAMPLES:
-        verdict = _judge_metric(rounds, metric)
+        verdict = _judge_metric(rounds, metric, patients)
     else:
         return "", False
-    # A Dice or mAP of zero is not bad luck, but an accuracy or AUROC at chance can be.
-    if verdict == _AT_CHANCE and metric.chance != 0 and patients < MIN_PATIENTS:
-        verdict = _NOT_JUDGED
     if verdict == _COLLAPSED or is_final or last + 1 >= MIN_ROUNDS:
         return verdict, verdict in (_COLLAPSED, _AT_CHANCE)
     if verdict in ("", _NOT_JUDGED):
@@ -135,41 +118,7 @@ def diagnose_convergence(history: Mapping[int, Scores], metric: Metric) -> str:
     )
 
 
-def estimate_adjusted_balanced_accuracy(
-    confusions: Sequence[Sequence[Sequence[int]]],
-) -> ChanceAdjustedAccuracy | None:
-    """Estimate the chance-adjusted balanced accuracy (skill) of the twins' models.
-
-    Under label skew, twins that each predict their most common class look good when pooled, while a
-    twin with a single class gives no estimate by itself. The skill is therefore estimated both
-    within each twin and over all images, and the estimate with the lower upper limit is returned.
-    The result is None if the data have fewer than two classes.
-
-    Args:
-        confusions: matrix of each twin, [true class, predicted class]
-    """
-    estimates = []
-    if within := [skill for skill in map(_compute_skill, confusions) if skill]:
-        weights = [skill.error**-2 for skill in within]
-        estimates.append(
-            ChanceAdjustedAccuracy(fmean([s.value for s in within], weights), sum(weights) ** -0.5)
-        )
-    if len(set(map(len, confusions))) == 1 and (pooled := _compute_skill(np.sum(confusions, 0))):
-        estimates.append(pooled)
-    return min(estimates, key=lambda skill: skill.upper_limit, default=None)
-
-
-def _compute_skill(confusion: Sequence[Sequence[int]]) -> ChanceAdjustedAccuracy | None:
-    counts = np.sum(confusion, axis=1)
-    present = counts > 0
-    if (others := int(present.sum()) - 1) < 1:
-        return None
-    recalls = np.diagonal(confusion)[present] / counts[present]
-    variance = np.sum(0.25 / counts[present])  # p (1 - p) is at most 0.25
-    return ChanceAdjustedAccuracy(float(recalls.sum() - 1) / others, math.sqrt(variance) / others)
-
-
-def _judge_classifier(rounds: Sequence[Sequence[Mapping[str, Any]]]) -> str:
+def _judge_classifier(rounds: Sequence[Sequence[Mapping[str, Any]]], patients: float) -> str:
     """Return the verdict on a classifier's validation scores, or "" if they are sound."""
     *earlier, last = (
         estimate_adjusted_balanced_accuracy([twin["confusion"] for twin in twins])
@@ -182,40 +131,12 @@ def _judge_classifier(rounds: Sequence[Sequence[Mapping[str, Any]]]) -> str:
         for best in earlier
         if best
     )
-    if collapsed:
-        return _COLLAPSED
-    if last.value >= CHANCE_SKILL:
-        return ""
-    # A model with a badly placed threshold predicts one class, but may rank the patients well.
-    ranking = _estimate_ranking_skill(rounds[-1]) or last
-    if ranking.value > max(2 * ranking.error, CHANCE_SKILL):
-        return _ONLY_RANKS
-    # A score below chance is mostly noise, so it does not make up for too few patients.
-    if max(last.upper_limit, ranking.upper_limit, 2 * ranking.error) < USEFUL_SKILL:
-        return _AT_CHANCE
-    return _NOT_JUDGED
+    return _COLLAPSED if collapsed else _PROBLEMS[judge_skill(last, rounds[-1], patients)]
 
 
-def _estimate_ranking_skill(twins: Sequence[Mapping[str, Any]]) -> ChanceAdjustedAccuracy | None:
-    """Return the twins' mean AUROC rescaled to 2 AUROC - 1 (0 is chance), or None if undefined.
-
-    The error follows from the variance of the Mann-Whitney statistic.
-    """
-    aurocs = []
-    weights = []
-    for twin in twins:
-        counts = [sum(row) for row in twin["confusion"] if any(row)]
-        if len(counts) > 1 and twin.get("auroc") is not None:
-            rarest = min(counts)
-            total = sum(counts)
-            aurocs.append(twin["auroc"])
-            weights.append(12 * rarest * (total - rarest) / (total + 1))
-    if not aurocs:
-        return None
-    return ChanceAdjustedAccuracy(2 * fmean(aurocs, weights) - 1, 2 / math.sqrt(sum(weights)))
-
-
-def _judge_metric(rounds: Sequence[Sequence[Mapping[str, Any]]], metric: Metric) -> str:
+def _judge_metric(
+    rounds: Sequence[Sequence[Mapping[str, Any]]], metric: Metric, patients: float
+) -> str:
     """Return the verdict on the twins' mean of a metric, or "" if it is sound."""
     defined = [
         [value for twin in twins if (value := twin.get(metric.key)) is not None] for twins in rounds
@@ -230,4 +151,4 @@ def _judge_metric(rounds: Sequence[Sequence[Mapping[str, Any]]], metric: Metric)
         return _COLLAPSED if last > COLLAPSED_ERROR_FACTOR * best > 0 else ""
     if last - chance < COLLAPSED_SHARE * (best - chance) and best - last >= MIN_FALL:
         return _COLLAPSED
-    return _AT_CHANCE if metric.chance is not None and last < chance + CHANCE_MARGIN else ""
+    return _PROBLEMS[judge_score(metric, last, patients)]

@@ -11,10 +11,10 @@ import pytest
 
 from p2pftl.core.errors import UsageError
 from p2pftl.data.volumes.cohort import VolumeCohort
-from p2pftl.experiments.inference import chance
 from p2pftl.experiments.inference.prediction import predict_files
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.hospital.pacs.models import get_serving_model, pin_model, roll_back_model
+from p2pftl.reporting.results import chance
 from tests.support.hospital.answering import (
     TWIN,
     LoggedStore,

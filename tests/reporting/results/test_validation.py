@@ -7,10 +7,8 @@ from typing import Any
 import pytest
 
 from p2pftl.core.metrics import Metric
-from p2pftl.reporting.results.validation import (
-    diagnose_validation_scores,
-    estimate_adjusted_balanced_accuracy,
-)
+from p2pftl.reporting.results.chance import estimate_adjusted_balanced_accuracy
+from p2pftl.reporting.results.validation import diagnose_validation_scores
 
 GOOD, CONSTANT = [[19, 1], [1, 19]], [[20, 0], [20, 0]]
 DICE, AUROC = Metric("x", chance=0.0), Metric("x", chance=0.5)

@@ -17,11 +17,11 @@ from safetensors.numpy import load_file, save_file
 
 from p2pftl.data.cohort import DataSource, Sample
 from p2pftl.data.dicom.elements import silence_pydicom
-from p2pftl.experiments.inference.chance import ChanceTestResult
 from p2pftl.hospital.pacs.model_files import hash_model, read_required_model_card
 from p2pftl.hospital.pacs.models import ValidationScores, submit_candidate_model
 from p2pftl.hospital.pacs.store import StudyStore
 from p2pftl.learning.networks.model_file import encode_card
+from p2pftl.reporting.results.chance import ChanceTestResult
 from p2pftl.scenario.load import load_scenario
 from tests.support.data.ct_volume import PIXEL_MM, SLICE_MM, make_volume, write_nifti, write_series
 from tests.support.experiments.trained_models import train

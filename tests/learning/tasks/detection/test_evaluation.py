@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 from p2pftl.data.boxes import BoxCohort
-from p2pftl.experiments.inference.chance import compare_boxes_to_chance
 from p2pftl.learning.tasks.box_metrics import compute_detection_metrics
 from p2pftl.learning.thresholds import ThresholdRule
+from p2pftl.reporting.results.chance import compare_boxes_to_chance
 from p2pftl.reporting.results.evaluation.detections import ScoredDetections, summarize_detections
 from tests.support.learning.squares import squares
 

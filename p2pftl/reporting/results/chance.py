@@ -8,17 +8,27 @@ The verdict is "better" if the gain is significant at `LEVEL`, and "chance" if t
 gain that is not significant is "unproven" with fewer than `ENOUGH_PATIENTS` patients, and "chance"
 otherwise. For example, a regression model that beats the best constant for each of 4 patients is
 "unproven" (p = 1/16). With 5 such patients it is "better" (p = 1/32).
+
+These tests, the functions `compare_...`, must be passed before a model answers at a site. A run has
+only its twins' validation scores, and is trusted unless they are low (`judge_...`).
+
+A classifier's *skill* is its balanced accuracy, rescaled so that a constant prediction gives 0 and
+a perfect model gives 1. It is at "chance" if it is below `CHANCE_SKILL` and more than two standard
+errors below `USEFUL_SKILL`, and the AUROC agrees. A low skill without this evidence is "unproven".
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal
+from statistics import fmean
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
+from p2pftl.core.metrics import Metric
 from p2pftl.learning.tasks.box_metrics import Detections, match_detections
 
 if TYPE_CHECKING:
@@ -28,7 +38,9 @@ if TYPE_CHECKING:
 LEVEL = 0.05
 ENOUGH_PATIENTS = 20
 """With this many patients per group, a gain that is not significant counts as chance."""
-MARGIN = 0.01  # smaller gains in Dice or relative error count as the trivial prediction
+MARGIN = 0.01  # smaller gains in a score or relative error count as the trivial prediction
+CHANCE_SKILL = 0.1
+USEFUL_SKILL = 0.5
 BODY_HU = -500
 _MAX_BOSCHLOO = 100  # with more patients, Boschloo's test is slow and no better than Fisher's
 
@@ -49,6 +61,17 @@ class ChanceTestResult:
 
     verdict: Verdict
     reason: str
+
+
+class ChanceAdjustedAccuracy(NamedTuple):
+    """Chance-adjusted balanced accuracy, with an upper bound on its standard error."""
+
+    value: float
+    error: float
+
+    @property
+    def upper_limit(self) -> float:
+        return self.value + 2 * self.error
 
 
 def compare_classifier_to_chance(
@@ -170,6 +193,96 @@ def compare_boxes_to_chance(
     return _compare_pairs(measured, own - chance)
 
 
+def compare_score_to_chance(metric: Metric, score: float | None) -> ChanceTestResult:
+    """Judge a task without a significance test. Only a score at or below chance is conclusive."""
+    if score is None or metric.chance is None or not metric.improvement(metric.chance, score) <= 0:
+        return ChanceTestResult("unproven", "its task has no test against chance")
+    return ChanceTestResult(
+        "chance", f"{metric.title} {score:.3g} against {metric.chance:g} by chance"
+    )
+
+
+def judge_score(metric: Metric, score: float, patients: float) -> Verdict:
+    """Judge a run's mean validation score. It passes if the metric declares no chance level."""
+    if metric.chance is None or score >= metric.chance + MARGIN:
+        return "better"
+    # A Dice or mAP of zero is not bad luck, but an accuracy or AUROC at chance can be.
+    return "chance" if metric.chance == 0 else _judge_missing_gain(patients)
+
+
+def judge_skill(
+    skill: ChanceAdjustedAccuracy, twins: Sequence[Mapping[str, Any]], patients: float
+) -> Verdict | Literal["only_ranks"]:
+    """Judge a run's classifiers by their skill and by the validation scores of each twin."""
+    if skill.value >= CHANCE_SKILL:
+        return "better"
+    # A model with a badly placed threshold predicts one class, but may rank the patients well.
+    ranking = _estimate_ranking_skill(twins) or skill
+    if ranking.value > max(2 * ranking.error, CHANCE_SKILL):
+        return "only_ranks"
+    # A score below chance is mostly noise, so it does not make up for too few patients.
+    if max(skill.upper_limit, ranking.upper_limit, 2 * ranking.error) < USEFUL_SKILL:
+        return _judge_missing_gain(patients)
+    return "unproven"
+
+
+def estimate_adjusted_balanced_accuracy(
+    confusions: Sequence[Sequence[Sequence[int]]],
+) -> ChanceAdjustedAccuracy | None:
+    """Estimate the chance-adjusted balanced accuracy (skill) of the twins' models.
+
+    Under label skew, twins that each predict their most common class look good when pooled, while a
+    twin with a single class gives no estimate by itself. The skill is therefore estimated both
+    within each twin and over all images, and the estimate with the lower upper limit is returned.
+    The result is None if the data have fewer than two classes.
+
+    Args:
+        confusions: matrix of each twin, [true class, predicted class]
+    """
+    estimates = []
+    if within := [skill for skill in map(_compute_skill, confusions) if skill]:
+        weights = [skill.error**-2 for skill in within]
+        estimates.append(
+            ChanceAdjustedAccuracy(fmean([s.value for s in within], weights), sum(weights) ** -0.5)
+        )
+    if len(set(map(len, confusions))) == 1 and (pooled := _compute_skill(np.sum(confusions, 0))):
+        estimates.append(pooled)
+    return min(estimates, key=lambda skill: skill.upper_limit, default=None)
+
+
+def _compute_skill(confusion: Sequence[Sequence[int]]) -> ChanceAdjustedAccuracy | None:
+    counts = np.sum(confusion, axis=1)
+    present = counts > 0
+    if (others := int(present.sum()) - 1) < 1:
+        return None
+    recalls = np.diagonal(confusion)[present] / counts[present]
+    variance = np.sum(0.25 / counts[present])  # p (1 - p) is at most 0.25
+    return ChanceAdjustedAccuracy(float(recalls.sum() - 1) / others, math.sqrt(variance) / others)
+
+
+def _estimate_ranking_skill(twins: Sequence[Mapping[str, Any]]) -> ChanceAdjustedAccuracy | None:
+    """Return the twins' mean AUROC rescaled to 2 AUROC - 1 (0 is chance), or None if undefined.
+
+    The error follows from the variance of the Mann-Whitney statistic.
+    """
+    aurocs = []
+    weights = []
+    for twin in twins:
+        counts = [sum(row) for row in twin["confusion"] if any(row)]
+        if len(counts) > 1 and twin.get("auroc") is not None:
+            rarest = min(counts)
+            total = sum(counts)
+            aurocs.append(twin["auroc"])
+            weights.append(12 * rarest * (total - rarest) / (total + 1))
+    if not aurocs:
+        return None
+    return ChanceAdjustedAccuracy(2 * fmean(aurocs, weights) - 1, 2 / math.sqrt(sum(weights)))
+
+
+def _judge_missing_gain(patients: float) -> Verdict:
+    return "chance" if patients >= ENOUGH_PATIENTS else "unproven"
+
+
 def _score_trivial_masks(cohort: VolumeCohort, row: int) -> list[float]:
     """Return each structure's baseline Dice score, from marking the whole volume or body."""
     from p2pftl.data.volumes.cohort import list_structure_labels
@@ -235,4 +348,4 @@ def _conclude(
     reason = f"{measured}, p = {value:.2g}"
     if value <= LEVEL:
         return ChanceTestResult("better", reason)
-    return ChanceTestResult("chance" if patients >= ENOUGH_PATIENTS else "unproven", reason)
+    return ChanceTestResult(_judge_missing_gain(patients), reason)
