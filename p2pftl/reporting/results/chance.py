@@ -195,7 +195,7 @@ def compare_boxes_to_chance(
 
 def compare_score_to_chance(metric: Metric, score: float | None) -> ChanceTestResult:
     """Judge a task without a significance test. Only a score at or below chance is conclusive."""
-    if score is None or metric.chance is None or not metric.improvement(metric.chance, score) <= 0:
+    if score is None or not _is_at_chance(metric, score):
         return ChanceTestResult("unproven", "its task has no test against chance")
     return ChanceTestResult(
         "chance", f"{metric.title} {score:.3g} against {metric.chance:g} by chance"
@@ -204,7 +204,7 @@ def compare_score_to_chance(metric: Metric, score: float | None) -> ChanceTestRe
 
 def judge_score(metric: Metric, score: float, patients: float) -> Verdict:
     """Judge a run's mean validation score. It passes if the metric declares no chance level."""
-    if metric.chance is None or score >= metric.chance + MARGIN:
+    if not _is_at_chance(metric, score):
         return "better"
     # A Dice or mAP of zero is not bad luck, but an accuracy or AUROC at chance can be.
     return "chance" if metric.chance == 0 else _judge_missing_gain(patients)
@@ -277,6 +277,13 @@ def _estimate_ranking_skill(twins: Sequence[Mapping[str, Any]]) -> ChanceAdjuste
     if not aurocs:
         return None
     return ChanceAdjustedAccuracy(2 * fmean(aurocs, weights) - 1, 2 / math.sqrt(sum(weights)))
+
+
+def _is_at_chance(metric: Metric, score: float) -> bool:
+    if metric.chance is None:
+        return False
+    # An error has a unit, so no fixed margin suits it.
+    return score < metric.chance + MARGIN if metric.higher_is_better else score >= metric.chance
 
 
 def _judge_missing_gain(patients: float) -> Verdict:

@@ -7,7 +7,11 @@ from typing import Any
 import pytest
 
 from p2pftl.core.metrics import Metric
-from p2pftl.reporting.results.chance import estimate_adjusted_balanced_accuracy
+from p2pftl.reporting.results.chance import (
+    compare_score_to_chance,
+    estimate_adjusted_balanced_accuracy,
+    judge_score,
+)
 from p2pftl.reporting.results.validation import diagnose_validation_scores
 
 GOOD, CONSTANT = [[19, 1], [1, 19]], [[20, 0], [20, 0]]
@@ -118,3 +122,9 @@ def test_validation_check_flags_collapse_or_chance_in_dice_auroc_and_error_metri
 
 def test_validation_check_reports_no_collapse_when_best_twin_drops_out() -> None:
     assert judge({0: [0.2, 0.9], 9: [0.2]}, DICE) == FINE
+
+
+@pytest.mark.parametrize(("score", "is_at_chance"), [(0.4, True), (0.505, True), (0.52, False)])
+def test_run_and_model_check_agree_on_scores_at_chance(score: float, is_at_chance: bool) -> None:
+    assert (judge_score(AUROC, score, 100) == "chance") == is_at_chance
+    assert (compare_score_to_chance(AUROC, score).verdict == "chance") == is_at_chance
