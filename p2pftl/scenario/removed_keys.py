@@ -41,9 +41,15 @@ REMOVED_KEYS = {
     "knowledge.towards": _make_constant("lda", "diagonal"),
     "metrics.bins": _make_constant("calibration_error", 15),
     "mixing.tau": _make_constant("similarity", 1),
+    "training.own_prior": RemovedKey(
+        None, (False,), "delete it; to favour one of two classes, set evaluate.threshold"
+    ),
     "transfer.mu": RemovedKey(None, (), "set training.proximal instead"),
 }
 """The removed keys, as SECTION.KEY."""
+
+FINISHED_RUN_OVERRIDES = ("training.own_prior=false",)
+"""Overrides for reading a finished run's scenario. These keys changed neither data nor models."""
 
 MOVED_POLICIES = {
     ("knowledge", "scaffold"): "write algorithm: scaffold",

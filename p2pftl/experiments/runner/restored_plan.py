@@ -11,11 +11,12 @@ from p2pftl.experiments.runner.source_task import SourceStage
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import Plan, build_plan_from_federation
+from p2pftl.scenario.removed_keys import FINISHED_RUN_OVERRIDES
 
 
 def restore_plan(run: Path) -> Plan:
     """Return the plan of the run in a folder; raise E503 if its data have changed."""
-    federation = build_federation(load_scenario(run / SCENARIO_FILE))
+    federation = build_federation(load_scenario(run / SCENARIO_FILE, FINISHED_RUN_OVERRIDES))
     if source := federation.scenario.source:
         folder = Path(source.folder or run / SOURCE_FOLDER)
         federation = SourceStage.from_target(federation).load_target_federation(folder)

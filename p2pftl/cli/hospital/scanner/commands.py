@@ -544,8 +544,9 @@ def _get_device_day(place: Path) -> float:
     if run is None:
         return SECONDS_PER_DAY
     from p2pftl.scenario.load import load_scenario
+    from p2pftl.scenario.removed_keys import FINISHED_RUN_OVERRIDES
 
-    device = load_scenario(run / "scenario.yaml").device
+    device = load_scenario(run / "scenario.yaml", FINISHED_RUN_OVERRIDES).device
     return SECONDS_PER_DAY if device is None else device.day_s
 
 

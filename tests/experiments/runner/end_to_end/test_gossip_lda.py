@@ -5,12 +5,15 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import msgpack
 import pytest
+from safetensors.numpy import save_file
 
 from p2pftl.core import codes
 from p2pftl.core.errors import ScenarioError
+from p2pftl.learning.networks.model_file import encode_card, read_model_file
 from p2pftl.scenario.load import load_scenario
-from tests.support.hospital.nodes import write_pictures
+from tests.support.hospital.nodes import p2pftl, write_pictures
 from tests.support.runs import CliResult, run_locally, write_scenario
 
 SCENARIO: dict[str, Any] = {
@@ -81,3 +84,27 @@ def test_gossip_lda_rejects_incompatible_settings(change: dict[str, Any], tmp_pa
 def test_gossip_lda_finishes_with_a_scripted_attacker(tmp_path: Path, attack: str) -> None:
     ran = run(tmp_path, "--no-report", rounds=2, attacks=[{"use": attack, "twins": ["ct-02"]}])
     assert ran.summary["records"]["ct-01"]["used"] >= 3
+
+
+def test_run_folder_of_0_4_0_with_class_prior_can_still_be_used(tmp_path: Path) -> None:
+    folder = run(tmp_path, "--no-report").folder
+    scenario = folder / "scenario.yaml"
+    text = scenario.read_text()
+    scenario.write_text(text.replace("\ntraining:\n", "\ntraining:\n  own_prior: true\n"))
+    with (folder / "events.msgpack").open("ab") as log:
+        for kind in ("OwnPriorCompared", "OwnPredictionsRecorded"):
+            log.write(msgpack.packb((0.0, kind, {"t": 0.0, "twin": "ct-01", "round": 0})))
+    model = folder / "models/ct-01.safetensors"
+    card, tensors = read_model_file(model)
+    save_file(tensors, model, encode_card({**card, "own_prior": [0.8, 0.1, 0.1]}, tensors))
+
+    for words in (
+        ("report", folder),
+        ("evaluate", model, folder),
+        ("predict", model, "ct/a", "--out=a.csv"),
+    ):
+        result = p2pftl(tmp_path, *words)
+        assert result.exit_code == 0, result.output
+    assert "prior" not in (tmp_path / "a.csv").read_text().splitlines()[0]
+    with pytest.raises(ScenarioError, match=codes.UNKNOWN_KEY):  # a new run cannot have a prior
+        load_scenario(scenario)
