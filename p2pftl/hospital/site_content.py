@@ -11,13 +11,13 @@ from p2pftl.hospital.membership.site import SiteTwin
 from p2pftl.hospital.monitor.watch_pages import format_local_time
 from p2pftl.hospital.node.view import NetworkView
 from p2pftl.hospital.pacs.overview import PacsResultCounts, SiteOverview, TwinOverview
-from p2pftl.hospital.pacs.store import ScannerStatus
 from p2pftl.reporting.report.figures.figure import Figure
 from p2pftl.reporting.report.figures.scanner_charts import ControlChart
 from p2pftl.reporting.results.formatting import format_bytes, format_sentence
 from p2pftl.reporting.results.scanners.device_history import LIFECYCLE_LABELS
 from p2pftl.reporting.results.table import Cell, Table
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY
+from p2pftl.twin.quarantine import ScannerStatus
 
 LATE_ANSWER_S = 300.0
 LISTED_MODELS = 6

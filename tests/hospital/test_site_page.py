@@ -22,11 +22,12 @@ from p2pftl.hospital.monitor.watch_pages import MAX_PAUSE_S, MIN_PAUSE_S
 from p2pftl.hospital.network.status import TwinStatus
 from p2pftl.hospital.node.view import NetworkView, SiteView
 from p2pftl.hospital.pacs.overview import MAX_MODELS, StudyCounts, TwinOverview, read_overview
-from p2pftl.hospital.pacs.store import ScannerStatus, StudyStore
+from p2pftl.hospital.pacs.store import StudyStore
 from p2pftl.hospital.site_content import build_model_figure, build_model_table
 from p2pftl.hospital.site_page import SitePage, format_overview
 from p2pftl.reporting.report.figures.figure import Figure
 from p2pftl.scanner.state.log import DeviceLog
+from p2pftl.twin.quarantine import ScannerStatus
 from tests.support.hospital.site_link import add_to_cohort
 
 HEALTHY = ScannerStatus("active", qa="pass", reason="a baseline of 20 phantoms")

@@ -701,8 +701,8 @@ def find_federation(folder: Path, file: Path | None) -> tuple["Site", "ConsentSt
 def _print_network(view: "NetworkView", own: str, rounds: int) -> None:
     """Print a status table with one row per twin, followed by any problems and notices."""
     from p2pftl.hospital.membership.cards import format_new_card_notice
-    from p2pftl.hospital.pacs.store import OUT_OF_SERVICE
     from p2pftl.reporting.results.formatting import format_bytes, format_seconds
+    from p2pftl.twin.quarantine import OUT_OF_SERVICE
 
     if not view.is_current:
         print_text(f"the node is not running; this was its view at {view.taken_at:%F %T} UTC")

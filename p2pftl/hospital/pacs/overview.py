@@ -11,7 +11,8 @@ from p2pftl.hospital.pacs.answer_records import UNANSWERED
 from p2pftl.hospital.pacs.intake.outcomes import OUTCOMES
 from p2pftl.hospital.pacs.models import explain_promotion_blocker, get_serving_model
 from p2pftl.hospital.pacs.patient_keys import ID_LENGTH
-from p2pftl.hospital.pacs.store import ScannerStatus, StudyStore
+from p2pftl.hospital.pacs.store import StudyStore
+from p2pftl.twin.quarantine import ScannerStatus
 
 MAX_MODELS = 200  # only the newest models of each twin are listed
 RECENT_S = 86_400.0

@@ -8,7 +8,7 @@ from typing import Any, Protocol, TypedDict
 
 from p2pftl.core import events
 from p2pftl.data.cohort import Catalogue, Shard
-from p2pftl.hospital.pacs.store import ScannerStatus, StudyStore
+from p2pftl.hospital.pacs.store import StudyStore
 from p2pftl.hospital.pacs.training_data import (
     LabelledSeries,
     has_unfinished_pull,
@@ -17,6 +17,7 @@ from p2pftl.hospital.pacs.training_data import (
 )
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.twin.interfaces import DeviceStatus
+from p2pftl.twin.quarantine import ScannerStatus, SharedStudies
 
 _DIGEST_BYTES = 8
 
@@ -102,7 +103,7 @@ class LiveScannerLink:
         self._available: list[LabelledSeries] = []
         self._loaded: frozenset[LabelledSeries] = frozenset()
         self._shared: frozenset[bytes] = frozenset()  # digests of series that peers learnt from
-        self._used: frozenset[bytes] = frozenset()  # `_shared`, plus series added in later rounds
+        self._used = SharedStudies[bytes]()  # `_shared`, plus series added in later rounds
         self._has_withheld = self._has_changed = self._has_news = False
         self._notes: list[str] = []
         self._data = CurrentData()
@@ -126,7 +127,8 @@ class LiveScannerLink:
         self._version = version
         new = {one.study for one in self._available if one.digest not in self._shared}
         has_more = self._has_withheld or len(new) >= self._new_studies
-        self._has_news = self._has_lost_series() or (has_more and not self.withholding_reason)
+        has_lost = self._used.has_lost_any({one.digest for one in self._available})
+        self._has_news = has_lost or (has_more and not self.withholding_reason)
         return self._has_news
 
     def load_studies(self) -> bool:
@@ -147,15 +149,13 @@ class LiveScannerLink:
         if self._has_changed:
             record_series_splits(self._store, self.name, self.studies.shard)
         is_withheld = bool(self.withholding_reason)
-        retracts = is_withheld and (self._data.retracts or self._has_lost_series())
-        if retracts != self._data.retracts:
-            self._data = replace(self._data, retracts=retracts)
         self._has_withheld |= is_withheld
         digests = frozenset(one.digest for one in self._available)
-        if not is_withheld:
-            self._used |= digests
+        self._used.update(digests, is_withheld=is_withheld)
+        if self._used.retracts != self._data.retracts:
+            self._data = replace(self._data, retracts=self._used.retracts)
         if begins_cycle:
-            self._used &= digests
+            self._used.keys &= digests
             self._shared = self._shared & digests if is_withheld else digests
             self._has_withheld = is_withheld
             self._version = None
@@ -168,30 +168,21 @@ class LiveScannerLink:
         )
         if self._sealed is not None:
             return [one for one in series if one.digest in self._sealed]
-        used = [one for one in series if one.digest in self._used]
+        used = [one for one in series if one.digest in self._used.keys]
         if is_pulling:
             return used
         new = {one.patient for one in series} - {one.patient for one in used}
         return series if len(new) >= self._batch_patients else used
 
-    def _has_lost_series(self) -> bool:
-        return not self._used <= {one.digest for one in self._available}
-
     # ------------------------------------------------------------------ interface for the twin
 
     @property
     def device_status(self) -> DeviceStatus:
-        scanner = self.scanner
-        # Peers treat a message header as forged if these numbers are not floats.
-        fingerprint = tuple(map(float, scanner.fingerprint))
-        quality = float(scanner.quality)
-        return DeviceStatus(fingerprint, quality, scanner.lifecycle, scanner.kernel_group)
+        return self.scanner.device_status
 
     @property
     def withholding_reason(self) -> str:
-        scanner = self.scanner
-        is_trusted = scanner.quality > 0 and not scanner.is_out_of_service
-        return "" if is_trusted else f"{scanner.lifecycle}: {scanner.reason}"
+        return self.scanner.withholding_reason
 
     def advance(self, t: float) -> list[events.Event]:
         found: list[events.Event] = [
@@ -208,12 +199,12 @@ class LiveScannerLink:
         return self._data
 
     def save_state(self) -> SiteLinkState:
-        shared, later = map(_pack_digests, (self._shared, self._used - self._shared))
+        shared, later = map(_pack_digests, (self._shared, self._used.keys - self._shared))
         return {"shared": shared, "later": later, "withheld": self._has_withheld}
 
     def restore_state(self, saved_state: SiteLinkState) -> None:
         self._shared = _unpack_digests(saved_state["shared"])
-        self._used = self._shared | _unpack_digests(saved_state["later"])
+        self._used.keys = self._shared | _unpack_digests(saved_state["later"])
         self._has_withheld = saved_state["withheld"]
         self._version = None
 

@@ -25,7 +25,7 @@ import json
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
 from pathlib import Path
 from typing import Literal
 
@@ -34,10 +34,10 @@ from p2pftl.core.errors import CheckpointError
 from p2pftl.core.utils.atomic_write import make_private_folder
 from p2pftl.data.issuers import simplify_issuer
 from p2pftl.hospital.pacs.patient_keys import ID_LENGTH, PATIENT_LABEL, remove_issuer_suffix
+from p2pftl.twin.quarantine import ScannerStatus
 
 PACS_FOLDER = "pacs"
 LOCK_TIMEOUT_S = 60.0
-OUT_OF_SERVICE = ("quarantined", "maintenance", "verifying", "offline", "retired")
 
 Tone = Literal["good", "info", "warn", "bad"]
 NoticeCallback = Callable[[str, Tone], None]
@@ -242,40 +242,6 @@ CREATE TABLE IF NOT EXISTS served (  -- the models that answered before, the lat
     place INTEGER PRIMARY KEY, twin TEXT NOT NULL, hash TEXT NOT NULL, experiment TEXT NOT NULL
 );
 """
-
-
-@dataclass(frozen=True)
-class ScannerStatus:
-    """The scanner state that affects training and the warnings on PACS results.
-
-    Attributes:
-        lifecycle: see `scanner.qa.lifecycle`; "unknown" before its first object
-        quality: weight of the twin's updates, 0 to 1
-        qa: verdict on its last phantom: pass, warn, fail or stale; "" before the first
-        reason: why it is in this lifecycle state
-        fingerprint: see `DeviceStatus`
-        quarantines: start and end (None while it lasts) by the scanner's clock, s
-    """
-
-    lifecycle: str = "unknown"
-    quality: float = 1.0
-    qa: str = ""
-    reason: str = ""
-    fingerprint: tuple[float, ...] = ()
-    kernel_group: str = "unknown"
-    quarantines: tuple[tuple[float, float | None], ...] = ()
-
-    @property
-    def is_out_of_service(self) -> bool:
-        """Whether the scanner is quarantined, under repair or verification, offline or retired."""
-        return self.lifecycle in OUT_OF_SERVICE
-
-    def was_quarantined(self, acquired: float) -> bool:
-        """Return whether the scanner was in quarantine at the given acquisition time."""
-        return any(
-            since <= acquired and (until is None or acquired < until)
-            for since, until in self.quarantines
-        )
 
 
 class StudyStore:

@@ -12,13 +12,12 @@ from pydicom import dcmread
 
 from p2pftl.data.dicom.kernels import KernelGroup
 from p2pftl.hospital.monitor.service import record_service
-from p2pftl.hospital.pacs.intake.scanner_twins import describe_scanner
 from p2pftl.hospital.pacs.settings import QaSettings
-from p2pftl.hospital.pacs.store import ScannerStatus
 from p2pftl.scanner.qa.lifecycle import LIFECYCLE_TRANSITIONS
 from p2pftl.scanner.state.device_state import DeviceState, ValueRecord
 from p2pftl.scanner.state.text_view import load_twin_log
 from p2pftl.twin.interfaces import DeviceStatus
+from p2pftl.twin.quarantine import ScannerStatus, describe_scanner
 from p2pftl.twin.transport.messages import read_message_header
 from tests.support.hospital.pacs_studies import ANSWERS, TWIN, list_files, make_series, open_bench
 from tests.support.scanner.ct_headers import event, report

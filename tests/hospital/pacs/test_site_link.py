@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 
 from p2pftl.hospital.pacs.site_link import LiveScannerLink
-from p2pftl.hospital.pacs.store import ScannerStatus, StudyStore
+from p2pftl.hospital.pacs.store import StudyStore
 from p2pftl.hospital.pacs.training_data import select_series
+from p2pftl.twin.quarantine import ScannerStatus
 from tests.support.hospital.site_link import (
     KEY,
     NEW_STUDIES,

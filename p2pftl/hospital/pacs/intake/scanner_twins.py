@@ -15,14 +15,12 @@ from p2pftl.hospital.monitor.ingest import DOSE_REPORT_WAIT_S, DicomIngest
 from p2pftl.hospital.monitor.watch import update_device_logs
 from p2pftl.hospital.pacs.intake.inbox import InboxEntry
 from p2pftl.hospital.pacs.settings import PacsSettings
-from p2pftl.hospital.pacs.store import NoticeCallback, ScannerStatus, StudyStore, Tone
+from p2pftl.hospital.pacs.store import NoticeCallback, StudyStore, Tone
 from p2pftl.hospital.qa.limits_file import load_limits
 from p2pftl.hospital.readers.headers import SitePhantomRule
 from p2pftl.scanner.qa.alarms import Alarm
-from p2pftl.scanner.qa.health import build_shared_status
-from p2pftl.scanner.state.device_state import DeviceState
 from p2pftl.scanner.state.log import DeviceLog
-from p2pftl.twin.transport.messages import MAX_FINGERPRINT_VALUE
+from p2pftl.twin.quarantine import describe_scanner
 
 _TONES: dict[str, Tone] = {"quarantined": "bad", "failed": "bad", "ok": "good"}
 
@@ -115,24 +113,3 @@ class ScannerTwins:
                 f"; after its service: p2pftl twin service {place} {alarm.scanner} KIND --by ROLE"
             )
         self._say(line, _TONES.get(alarm.kind, "warn"))
-
-
-def describe_scanner(state: DeviceState) -> ScannerStatus:
-    """Summarise a real scanner's status. A scanner with no phantom scan yet is trusted."""
-    shared = build_shared_status(state)
-    verdict = state.get("qa.status", "")
-    quality = shared["q"]
-    if state.lifecycle == "commissioning":
-        quality = 0.5 if verdict else 1.0  # only a warning leaves it in this state
-    # Peers treat out-of-range values as an attack, and headers or pixels could produce them.
-    fingerprint = tuple(map(float, shared["fingerprint"] or ()))
-    is_sendable = all(abs(number) <= MAX_FINGERPRINT_VALUE for number in fingerprint)
-    return ScannerStatus(
-        lifecycle=state.lifecycle,
-        quality=float(quality),
-        qa=verdict,
-        reason=state.get("lifecycle.reason", ""),
-        fingerprint=fingerprint if is_sendable else (),
-        kernel_group=shared["kernel_group"],
-        quarantines=tuple((window["since"], window["until"]) for window in state.quarantine),
-    )

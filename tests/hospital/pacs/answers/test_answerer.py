@@ -25,7 +25,7 @@ from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.hospital.pacs.answers.answerer import RELOAD_S
 from p2pftl.hospital.pacs.answers.series_list import RESEARCH, SeriesName, name_result_series
 from p2pftl.hospital.pacs.model_files import locate_model, read_required_model_card
-from p2pftl.hospital.pacs.store import ScannerStatus
+from p2pftl.twin.quarantine import ScannerStatus
 from tests.support.data.ct_volume import SECRET, make_volume
 from tests.support.data.hospital import make_enhanced, save
 from tests.support.hospital.answering import (

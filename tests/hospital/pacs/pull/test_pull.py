@@ -29,8 +29,9 @@ from p2pftl.hospital.pacs.pull.cohort import read_cohort
 from p2pftl.hospital.pacs.pull.feeder import InboxFeeder
 from p2pftl.hospital.pacs.pull.puller import StudyPuller
 from p2pftl.hospital.pacs.settings import ArchiveSettings, PacsSettings, ScannerRule
-from p2pftl.hospital.pacs.store import ScannerStatus, StudyStore
+from p2pftl.hospital.pacs.store import StudyStore
 from p2pftl.hospital.pacs.training_data import select_series
+from p2pftl.twin.quarantine import ScannerStatus
 from tests.support.hospital.archives import FakeArchive, serve_dimse, serve_web
 from tests.support.hospital.pacs_studies import (
     ANSWERS,
