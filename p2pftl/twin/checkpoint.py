@@ -121,12 +121,15 @@ class LinkState:
         last_status: lifecycle, quality and QA status reported last, None before the first report
         log_hash: hash of the last entry of the device's log, "" without a device
         arrived: number of studies that have arrived
+        shared, retracts: the fields of `SharedStudies`
     """
 
     t: float
     last_status: tuple[str, float, str] | None
     log_hash: str
     arrived: int
+    shared: tuple[float, ...]
+    retracts: bool
 
 
 @dataclass(frozen=True)

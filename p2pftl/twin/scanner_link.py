@@ -27,11 +27,10 @@ from p2pftl.core.events import (
     StudiesWithdrawn,
 )
 from p2pftl.learning.interfaces import CurrentData
-from p2pftl.scanner.qa.health import build_shared_status
-from p2pftl.scanner.qa.lifecycle import is_quarantined
-from p2pftl.scanner.state.device_state import DeviceState, QuarantineWindow
+from p2pftl.scanner.state.device_state import QuarantineWindow
 from p2pftl.twin.checkpoint import LinkState
 from p2pftl.twin.interfaces import DeviceStatus
+from p2pftl.twin.quarantine import ScannerStatus, SharedStudies, describe_scanner
 
 if TYPE_CHECKING:  # these modules import torch
     from p2pftl.scanner.simulator.device import SimulatedScanner
@@ -66,6 +65,7 @@ class SimulatedScannerLink:
         self.last_status: tuple[str, float, str] | None = None  # see `LinkState`
         # Reported quarantine windows in virtual seconds, by their start in the device's log:
         self.quarantine_windows: dict[float, QuarantineWindow] = {}
+        self._shared = SharedStudies[float]()  # by their times of acquisition
         self._current_data = CurrentData()
 
     # ------------------------------------------------------------------ interface for the twin
@@ -78,6 +78,7 @@ class SimulatedScannerLink:
         """
         events = self._simulate_until(t)
         events += self._report_status(t)
+        self._update_shared_studies()
         log = self.device.log.entries if self.device else []
         entries = tuple(
             _convert_lists_to_tuples(json.loads(entry.to_json_line()))
@@ -87,24 +88,19 @@ class SimulatedScannerLink:
         return [DeviceLogged(t=t, twin=self.name, entries=entries), *events] if entries else events
 
     @property
+    def scanner(self) -> ScannerStatus:
+        """The present status of the scanner."""
+        return describe_scanner(self.device.log.state) if self.device else ScannerStatus()
+
+    @property
     def device_status(self) -> DeviceStatus:
         """The scanner status that the twin shares with its peers."""
-        if self.device is None:
-            return DeviceStatus()
-        status = build_shared_status(self.device.log.state)
-        return DeviceStatus(
-            tuple(status["fingerprint"] or ()),
-            self._quality(),
-            status["lifecycle"],
-            status["kernel_group"],
-        )
+        return self.scanner.device_status
 
     @property
     def withholding_reason(self) -> str:
         """The reason to withhold this round's update, or "" if the update may be sent."""
-        if self.device is None or not self.quarantine or self._quality() > 0:
-            return ""
-        return f"{self.device.log.state.lifecycle}: {self._reason()}"
+        return self.scanner.withholding_reason if self.quarantine else ""
 
     def current_data(self) -> CurrentData:
         """Return the studies to train on; the same object as before if nothing changed."""
@@ -112,8 +108,9 @@ class SimulatedScannerLink:
         version = studies.version if studies else 0
         cohorts = studies.cohorts if studies else {}
         known = self._current_data
-        if version != known.version or (studies and not known.cohorts):
-            self._current_data = CurrentData(version, cohorts)
+        data = CurrentData(version, cohorts, retracts=self._shared.retracts)
+        if data != known or (studies and not known.cohorts):
+            self._current_data = data
         return self._current_data
 
     def save_state(self) -> LinkState:
@@ -123,6 +120,8 @@ class SimulatedScannerLink:
             last_status=self.last_status,
             log_hash=self.device.log.head_hash if self.device else "",
             arrived=self.archive.arrival_count if self.archive else 0,
+            shared=tuple(sorted(self._shared.keys)),
+            retracts=self._shared.retracts,
         )
 
     def restore_state(self, saved_state: LinkState) -> None:
@@ -143,6 +142,7 @@ class SimulatedScannerLink:
             )
         self.logged_entries = len(self.device.log) if self.device and had_started else 0
         self.last_status = saved_state.last_status
+        self._shared = SharedStudies(frozenset(saved_state.shared), saved_state.retracts)
 
     # ------------------------------------------------------------------ days and arriving studies
 
@@ -227,7 +227,7 @@ class SimulatedScannerLink:
             return
         state = self.device.log.state
         lifecycle = state.lifecycle
-        quality = self._quality()
+        quality = self.scanner.quality
         qa_status = state.get("qa.status", "stale")
         status = (lifecycle, quality, qa_status)
         if status != self.last_status:
@@ -247,14 +247,9 @@ class SimulatedScannerLink:
         assert self.device is not None
         state = self.device.log.state
         reason = str(state.get("lifecycle.reason", "installed"))
-        if self._quality() > 0:
+        if self.scanner.quality > 0:
             reason = str(state.get("qa.reason", "")) or reason
         return reason
-
-    def _quality(self) -> float:
-        """Return the scanner's quality score, from 0 to 1, as shared with peers."""
-        assert self.device is not None
-        return float(build_shared_status(self.device.log.state)["q"])
 
     # ------------------------------------------------------------------ studies
 
@@ -266,9 +261,19 @@ class SimulatedScannerLink:
         return self._select_studies().quarantined_images if self.archive else 0
 
     def _in_quarantine(self, at: float) -> bool:
-        return bool(self.quarantine_windows) and is_quarantined(
-            DeviceState(quarantine=tuple(self.quarantine_windows.values())), at
-        )
+        windows = tuple((one["since"], one["until"]) for one in self.quarantine_windows.values())
+        return bool(windows) and ScannerStatus(quarantines=windows).was_quarantined(at)
+
+    def _update_shared_studies(self) -> None:
+        if self.archive is None or self.device is None:
+            return
+        selected = self.archive.selected_times
+        # A study that a newer one has replaced is still valid.
+        usable = {at for at in self._shared.keys | selected if not self._in_quarantine(at)}
+        is_withheld = bool(self.withholding_reason)
+        self._shared.update(usable, is_withheld=is_withheld)
+        if not is_withheld:
+            self._shared.keys &= selected
 
 
 def _convert_lists_to_tuples(value: object) -> Any:

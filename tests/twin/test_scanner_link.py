@@ -578,7 +578,7 @@ def test_newly_installed_scanner_starts_in_commissioning_or_baseline_state() -> 
     device_link.device.config = replace(device_link.device.config, history=0)
     logged, changed = device_link.advance(0.0)
     assert isinstance(logged, facts.DeviceLogged)
-    assert (changed.lifecycle, changed.quality) in (("commissioning", 0.0), ("baseline", 1.0))
+    assert (changed.lifecycle, changed.quality) in (("commissioning", 0.5), ("baseline", 1.0))
 
 
 # ---------------------------------------------------------------------- what peers learn

@@ -172,11 +172,3 @@ def compute_device_quality(state: DeviceState, *, stale: bool = False) -> float:
     if lifecycle == "warn" or stale or rejoined or status in ("warn", "stale"):
         return 0.5
     return 1.0
-
-
-def is_quarantined(state: DeviceState, t: float) -> bool:
-    """Return whether time `t` lies in a period in which the scanner's images are not trusted."""
-    return any(
-        window["since"] <= t and (window["until"] is None or t < window["until"])
-        for window in state.quarantine
-    )

@@ -180,6 +180,12 @@ class StudyArchive:
         """Number of images left out because of a quarantine, as of the last `select_studies`."""
         return self._available_studies.quarantined_images
 
+    @property
+    def selected_times(self) -> set[float]:
+        """Acquisition times of the new studies in use, as of the last `select_studies`."""
+        parts = self._selected_studies.values()
+        return {study.acquired_at for part in parts for _, study in part if study.number >= 0}
+
     def acquire_study(
         self,
         scanner: AcquisitionSettings | None = None,

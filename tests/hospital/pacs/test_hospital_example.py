@@ -17,8 +17,9 @@ from examples.hospital.sites import SCENARIO, HospitalSite
 from examples.hospital.story import MIN_DAYS, Calendar
 from p2pftl.hospital.membership.site import open_site
 from p2pftl.hospital.monitor.ingest import DicomIngest
-from p2pftl.scanner.qa.lifecycle import compute_device_quality, is_quarantined
+from p2pftl.scanner.qa.lifecycle import compute_device_quality
 from p2pftl.scanner.state.text_view import load_twin_log
+from p2pftl.twin.quarantine import describe_scanner
 from tests.support.hospital.nodes import find_free_port, p2pftl
 
 NOW = datetime(2025, 3, 1, 9, tzinfo=UTC)
@@ -69,7 +70,11 @@ def test_hospital_demo_quarantines_only_drifting_scanner_until_recovery(
         state = load_twin_log(logs, site.twin).state
         assert state.lifecycle in calendar.get_lifecycles(day, drifts), day
         assert state.get("qa.status") == ("fail" if drifts and day == 5 else "pass")
-    doubtful = [day for day in days if is_quarantined(state, calendar.get_time(day, 1).timestamp())]
+    doubtful = [
+        day
+        for day in days
+        if describe_scanner(state).was_quarantined(calendar.get_time(day, 1).timestamp())
+    ]
     assert doubtful == [4, 5, 6, 7] * drifts
     assert compute_device_quality(state) == 1
     served = [service["t"] for service in state.maintenance]

@@ -19,7 +19,6 @@ from p2pftl.scanner.qa.lifecycle import (
     LifecycleTransition,
     compute_device_quality,
     decide_transition,
-    is_quarantined,
     record_maintenance,
     record_transition,
 )
@@ -27,6 +26,7 @@ from p2pftl.scanner.qa.protocol import PhantomReading
 from p2pftl.scanner.qa.verdicts import QaPolicy
 from p2pftl.scanner.state.log import DeviceLog
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY
+from p2pftl.twin.quarantine import describe_scanner
 
 POLICY = QaPolicy()
 
@@ -77,7 +77,7 @@ def test_quarantine_window_spans_last_passing_scan_to_end_of_verification():
     phantom(log, 4.0, "warn")
     phantom(log, 5.0, "fail")
     record_transition(log, 5.0, decide_transition(log.state, "fail", ("water +7 HU",), POLICY))
-    assert [is_quarantined(log.state, t) for t in (2.9, 3.0, 4.5, 50.0)] == [
+    assert [describe_scanner(log.state).was_quarantined(t) for t in (2.9, 3.0, 4.5, 50.0)] == [
         False,
         True,
         True,
@@ -91,7 +91,11 @@ def test_quarantine_window_spans_last_passing_scan_to_end_of_verification():
     phantom(log, 9.0, "pass")
     record_transition(log, 9.0, decide_transition(log.state, "pass", (), POLICY))
     assert log.state.lifecycle == "active"
-    assert [is_quarantined(log.state, t) for t in (3.0, 8.9, 9.0)] == [True, True, False]
+    assert [describe_scanner(log.state).was_quarantined(t) for t in (3.0, 8.9, 9.0)] == [
+        True,
+        True,
+        False,
+    ]
 
 
 def test_scanner_verification_requires_three_consecutive_passing_scans():

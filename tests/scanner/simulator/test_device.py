@@ -10,7 +10,7 @@ from p2pftl.core.errors import ScenarioError
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.scanner.qa import lifecycle
-from p2pftl.scanner.qa.lifecycle import compute_device_quality, is_quarantined
+from p2pftl.scanner.qa.lifecycle import compute_device_quality
 from p2pftl.scanner.qa.protocol import PhantomProtocol
 from p2pftl.scanner.simulator.config import Ageing, PatientWorkload, SimulationConfig
 from p2pftl.scanner.simulator.device import SimulatedScanner
@@ -23,6 +23,7 @@ from p2pftl.scanner.simulator.faults import (
 from p2pftl.scanner.state.log import DeviceLog
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY, TubeConstants
 from p2pftl.scanner.synthetic.acquisition import simulate_acquisition
+from p2pftl.twin.quarantine import describe_scanner
 
 CALM = SimulationConfig(workload=PatientWorkload(exams=2), ageing=Ageing(day_hu=0.2))
 
@@ -113,8 +114,8 @@ def test_simulated_hu_drift_triggers_quarantine_maintenance_and_verification():
         window["until"]
         == max(day for day, to in states(device) if to == "active") * SECONDS_PER_DAY
     )
-    assert is_quarantined(device.log.state, window["since"])
-    assert not is_quarantined(device.log.state, window["until"])
+    assert describe_scanner(device.log.state).was_quarantined(window["since"])
+    assert not describe_scanner(device.log.state).was_quarantined(window["until"])
     assert {record["kind"] for record in device.log.state.maintenance} == {"air_cal", "water_cal"}
     assert abs(device.truth.offset) < 0.5
     assert not device.ongoing_faults
