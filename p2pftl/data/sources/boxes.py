@@ -21,7 +21,7 @@ from p2pftl.data.annotations import AnnotatedImage, BoxAnnotations, Edges
 from p2pftl.data.boxes import BoxCohort, Boxes, label_images
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.class_names import check_for_renamed_classes
-from p2pftl.data.cohort import Catalogue, Group, Sample, SiteSource, Window
+from p2pftl.data.cohort import Catalogue, Sample, SiteSource, Window
 from p2pftl.data.dicom.decoders import HeaderDecoder
 from p2pftl.data.dicom.folder import DicomSource
 from p2pftl.data.dicom.slice_header import SliceHeader
@@ -40,23 +40,17 @@ from p2pftl.data.manifest import ManifestRow
 from p2pftl.data.patients import hash_samples
 from p2pftl.data.series_boxes import SlicePlacement
 from p2pftl.data.slice_geometry import SliceOrientation, compute_letterbox_placement
-from p2pftl.data.sources.conflicts import (
-    drop_conflicting_copies,
-    keep_one_split_per_patient,
-)
-from p2pftl.data.sources.copy_groups import group_near_copies
 from p2pftl.data.sources.dicom import Dicom
+from p2pftl.data.sources.file_source import FileSource
 from p2pftl.data.sources.image_file import ImageMetadata
-from p2pftl.data.sources.images import Images, count_identical_images, rehash_as_greyscale
+from p2pftl.data.sources.images import Images
 from p2pftl.data.sources.layouts.boxes import list_unannotated, read_box_annotations
 from p2pftl.data.sources.layouts.image_folder import list_image_folder
 from p2pftl.data.sources.listing import (
     ListedItem,
-    build_catalogue,
+    Listing,
     explain_missing_patients,
-    pseudonymize_patients,
 )
-from p2pftl.data.sources.table_patients import unify_patient_ids
 
 NO_BOX_CLASS = "nothing"  # class of an image without boxes
 MIN_BOX_SIDE = 2  # pixels at `size`
@@ -105,19 +99,25 @@ class _SliceBoxes(NamedTuple):
     doubts: Sequence[SkipReason] = ()
 
 
+@dataclass(repr=False, eq=False, kw_only=True)
+class _BoxListing(Listing):
+    """Images with boxes. `kinds` holds the result of `_number_boxes` by `ListedItem.index`."""
+
+    kinds: Mapping[int, tuple[int, ...]]
+
+    def assign_labels(self, source: SiteSource) -> tuple[str, ...]:
+        """Label each image with its rarest class, so that a stratified split spreads that class."""
+        # Under privacy, an image's label must not depend on the other patients.
+        if not source.independent_patients:
+            kinds = [{k for k in self.kinds[item.index] if k > 0} for item in self.items]
+            counts = Counter(kind for own in kinds for kind in own)
+            for item, own in zip(self.items, kinds, strict=True):
+                item.label = min(sorted(own), key=counts.__getitem__, default=0)
+        return super().assign_labels(source)
+
+
 @dataclass(frozen=True)
-class _BoxSource(SiteSource):
-    """Base class of the data sources for images with bounding boxes."""
-
-    has_boxes: ClassVar[bool] = True
-
-    def _add_checksum(self, catalogue: Catalogue, contents: Sequence[object]) -> Catalogue:
-        """Return the catalogue with a checksum of its samples, see `hash_samples`."""
-        return replace(catalogue, checksum=hash_samples(catalogue.samples, contents))
-
-
-@dataclass(frozen=True)
-class DicomBoxes(_BoxSource, DicomSource):
+class DicomBoxes(DicomSource):
     """CT slices in DICOM files with lesion boxes in a table or in Pascal VOC files.
 
     A slice without a box has no lesion.
@@ -140,6 +140,7 @@ class DicomBoxes(_BoxSource, DicomSource):
     size: Annotated[int, Interval(ge=64, le=512)] = 256
     block: Annotated[int, Ge(1)] | None = None
     window: Window = (-550.0, 1500.0)
+    has_boxes: ClassVar[bool] = True
 
     @property
     def data_path(self) -> str | None:
@@ -163,7 +164,7 @@ class DicomBoxes(_BoxSource, DicomSource):
         contents = [
             (catalogue.checksum, own.found.tolist(), *own.ignored.tolist()) for own in boxes
         ]
-        return self._add_checksum(catalogue, contents)
+        return replace(catalogue, checksum=hash_samples(catalogue.samples, contents))
 
     def read(self, samples: Sequence[Sample]) -> BoxCohort:
         """Read boxes, and pixels as [N, size, size] int16 HU.
@@ -218,7 +219,7 @@ class DicomBoxes(_BoxSource, DicomSource):
 
 
 @dataclass(frozen=True)
-class CocoBoxes(_BoxSource):
+class CocoBoxes(FileSource):
     """Image files with bounding boxes from COCO, Pascal VOC or YOLO files.
 
     Images are read as 8-bit grey or RGB and resampled (not cropped) to a square. If the image
@@ -252,6 +253,7 @@ class CocoBoxes(_BoxSource):
     colour: bool | None = None
     hu_window: Window | None = None
     is_grey: ClassVar[bool] = True
+    has_boxes: ClassVar[bool] = True
 
     @property
     def data_path(self) -> str | None:
@@ -264,7 +266,7 @@ class CocoBoxes(_BoxSource):
         """Return the classes of the samples' boxes, plus the background class 0."""
         return {0, *super().find_present_classes(samples)}
 
-    def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
+    def find_items(self) -> Listing:
         """List and validate the annotated images.
 
         Raises:
@@ -285,7 +287,7 @@ class CocoBoxes(_BoxSource):
         facts = {}
         results = self.open_cache().decode_and_index(self._image_source.decoder, files)
         if self._image_source.should_switch_to_colour(results):
-            return replace(self, colour=True).list_samples(scanners, seed)
+            return replace(self, colour=True).find_items()
         for index, (image, result) in enumerate(zip(listed, results, strict=True)):
             with notes.skip_on_error("files", file=image.file):
                 image_facts = raise_if_error(image.error or result)
@@ -298,26 +300,17 @@ class CocoBoxes(_BoxSource):
         has_patients = any(listed[item.index].patient for item in items)
         if not has_patients:
             notes.findings.append(_NO_PATIENTS)
-        else:
-            unify_patient_ids(items, notes, independent=self.independent_patients)
-        usable = drop_conflicting_copies(
-            items, notes, "images", same_patient=False, within_patients=self.independent_patients
+        return _BoxListing(
+            items,
+            notes,
+            "images",
+            self.annotations or self.path,
+            classes=(NO_BOX_CLASS, *classes),
+            names_patients=has_patients,
+            group="patient" if has_patients else "image",
+            is_colour=self.reads_colour,
+            kinds={index: _number_boxes(listed[index], classes) for index in facts},
         )
-        pseudonymize_patients(items, merge=not self.independent_patients)
-        items = keep_one_split_per_patient(usable, notes, "images")
-        count_identical_images(items, notes)
-        # Under privacy, an image's label must not depend on the other patients.
-        if not self.independent_patients:
-            _label_by_rarest_class(items, listed, classes)
-        group: Group = "patient" if has_patients else "image"
-        rehash_as_greyscale(items, [facts[item.index] for item in items])
-        catalogue = build_catalogue(
-            items, (NO_BOX_CLASS, *classes), "grey", notes.format_warnings(), group
-        )
-        catalogue = replace(catalogue, is_colour=self.reads_colour)
-        signatures = [facts[item.index].signature for item in items]
-        catalogue = group_near_copies(catalogue, signatures, self)
-        return self._add_checksum(catalogue, [item.content for item in items])
 
     def read(self, samples: Sequence[Sample]) -> BoxCohort:
         """Read boxes, and pixels as [N, size, size] or [N, 3, size, size] uint8.
@@ -427,6 +420,8 @@ class CocoBoxes(_BoxSource):
             class_name=",".join(sorted({classes[kind - 1] for kind in kinds if kind > 0})),
             label=min((kind for kind in kinds if kind > 0), default=0),
             make_sample=partial(BoxSample, edges=edges, kinds=kinds),
+            signature=facts.signature,
+            grey_fingerprint=facts.grey_fingerprint,
         )
 
     def _find_box_orientation(
@@ -489,16 +484,6 @@ def _number_boxes(image: AnnotatedImage, classes: Sequence[str]) -> tuple[int, .
         kind = classes.index(box.category) + 1
         kinds.append(-kind if box.is_ignored else kind)
     return tuple(kinds)
-
-
-def _label_by_rarest_class(
-    items: Sequence[ListedItem], listed: Sequence[AnnotatedImage], classes: Sequence[str]
-) -> None:
-    """Label each image with its rarest class, so that a stratified split spreads that class."""
-    kinds = [{k for k in _number_boxes(listed[item.index], classes) if k > 0} for item in items]
-    counts = Counter(kind for own in kinds for kind in own)
-    for item, own in zip(items, kinds, strict=True):
-        item.label = min(sorted(own), key=counts.__getitem__, default=0)
 
 
 def _list_box_doubts(

@@ -16,13 +16,12 @@ from annotated_types import Ge, Interval
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
-from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.annotations import AnnotatedImage
 from p2pftl.data.cache.decode_cache import ListedFile
-from p2pftl.data.cohort import Catalogue, Cohort, Sample, Window
+from p2pftl.data.cohort import Cohort, Sample, Window
 from p2pftl.data.dicom.box_table import BoxKey
 from p2pftl.data.dicom.decoders import SliceDecoder, measure_pixel_mm
-from p2pftl.data.dicom.folder import COPY, DicomSource, FolderReader, ListedSlice, group_by_series
+from p2pftl.data.dicom.folder import DicomSource, FolderReader, ListedSlice, group_by_series
 from p2pftl.data.dicom.kernels import UNKNOWN_KERNEL
 from p2pftl.data.dicom.patient_ids import (
     SHARED_ID,
@@ -46,27 +45,16 @@ from p2pftl.data.findings import (
 )
 from p2pftl.data.manifest import Manifest, check_has_table, read_manifest
 from p2pftl.data.slice_geometry import compute_letterbox_placement, find_plane
-from p2pftl.data.sources.conflicts import (
-    drop_conflicting_copies,
-    drop_undeclared_classes,
-    keep_one_split_per_patient,
-)
-from p2pftl.data.sources.copy_groups import group_near_copies
+from p2pftl.data.sources.file_source import FileSource
 from p2pftl.data.sources.listing import (
     NO_ROW,
-    UNMERGED_COPY,
+    CopyRule,
     ListedItem,
-    assign_integer_labels,
-    build_catalogue,
-    group_into_bags,
-    pseudonymize_patients,
-    unify_label_spellings,
+    Listing,
 )
-from p2pftl.data.sources.table_patients import unify_patient_ids
 
 LESION_CLASSES = ("no lesion", "lesion")
 _IDS = attrgetter("header.patient", "header.study", "header.series", "header.instance")
-_FOREIGN_COPY = SkipReason(COPY.code, f"{COPY.text} under another id; the two count as one patient")
 _LOST = CachedDataError(
     codes.FRAME_COUNT_MISMATCH,
     "the file has lost slices since it was listed",
@@ -80,7 +68,7 @@ LabelSource = Literal["manifest", "boxes", "manufacturer", "kernel", "kernel_gro
 
 
 @dataclass(frozen=True)
-class Dicom(DicomSource):
+class Dicom(DicomSource, FileSource):
     """CT slices from a folder of DICOM files, in Hounsfield units.
 
     Attributes:
@@ -124,7 +112,7 @@ class Dicom(DicomSource):
         by_boxes = self.label == "boxes" or (self.boxes and not self.label and not self.manifest)
         return super().get_declared_classes() or (LESION_CLASSES if by_boxes else ())
 
-    def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
+    def find_items(self) -> Listing:
         """List the CT slices under `path`, validating their headers and pixels.
 
         Raises:
@@ -157,39 +145,25 @@ class Dicom(DicomSource):
         if is_box_table(self.boxes or "") and not manifest:
             _check_boxes_have_slices(boxed, slices, notes)
         slices = reader.check_pixels(reader.choose_series(slices), self.size)
-        # Assign labels and patients, and drop duplicates.
+        # Assign labels and patients.
         slices = _drop_slices_with_faulty_boxes(slices, boxed, notes)
         entries = dict(self._list_items(label, slices, manifest, boxed, notes))
-        if label == "manifest":
-            notes.findings += unify_label_spellings([*entries], self, "slices")
-        items = drop_undeclared_classes([*entries], self, notes, "slices")
-        if any(item.row.patient for item in items):
-            ids = {entry.header.patient for entry in slices}
-            unify_patient_ids(items, notes, independent=self.independent_patients, dicom_ids=ids)
-        items = _drop_copies(items, notes, self.independent_patients)
-        items.sort(key=lambda item: (item.patient, *_slice_sort_key(entries[item].header)))
-        slices = [entries[item] for item in items]
-        # Group the slices into blocks or bags, and collect the remaining warnings.
-        self._warn_about_series(slices, notes)
-        if self.block:
-            _divide_into_blocks(items, slices, self.block, notes)
-        items = keep_one_split_per_patient(items, notes, "slices")
-        classes = assign_integer_labels(items, self, self.path, notes)
-        if manifest and label == "manifest":
-            lines = [item.row.where for item in items]
-            notes.findings += group_into_bags(items, manifest, lines, has_blocks=bool(self.block))
-        if manifest:
-            _warn_about_unused_rows(manifest, slices, notes)
-        if label == "boxes":
-            _warn_about_unused_boxes(boxed, slices, notes)
-        changes = [reason for entry in slices for reason in self._explain_slice(entry)]
-        texts = notes.format_warnings(
-            summarize_skip_reasons(changes, notes.totals["slices"], "slices")
+        return _SliceListing(
+            [*entries],
+            notes,
+            "slices",
+            self.path,
+            copies=CopyRule.DROP,
+            names_patients=any(item.row.patient for item in entries),
+            dicom_ids={entry.header.patient for entry in slices},
+            manifest=manifest if label == "manifest" else None,
+            has_blocks=bool(self.block),
+            group="block" if self.block else "patient",
+            source=self,
+            entries=entries,
+            table=manifest,
+            boxed=boxed,
         )
-        catalogue = build_catalogue(
-            items, classes, "HU", texts, "block" if self.block else "patient"
-        )
-        return group_near_copies(catalogue, [entries[item].signature for item in items], self)
 
     def read(self, samples: Sequence[Sample]) -> Cohort:
         """Read pixels as [N, size, size] int16 HU, with the median pixel size as `pixel_mm`.
@@ -285,6 +259,31 @@ class Dicom(DicomSource):
         groups = [header.kernel_group for header in headers]
         return ["" if group == "unknown" else group for group in groups]
 
+
+@dataclass(repr=False, eq=False, kw_only=True)
+class _SliceListing(Listing):
+    """The slices of a DICOM folder with their headers, and the table and boxes that name them."""
+
+    source: Dicom
+    entries: Mapping[ListedItem, ListedSlice]
+    table: Manifest | None
+    boxed: _Annotations
+
+    def arrange_items(self) -> None:
+        """Sort the slices by patient and position, form the blocks, and warn about the series."""
+        notes = self.notes
+        entries = self.entries
+        self.items.sort(key=lambda item: (item.patient, *_slice_sort_key(entries[item].header)))
+        slices = [entries[item] for item in self.items]
+        self._warn_about_series(slices, notes)
+        if self.source.block:
+            _divide_into_blocks(self.items, slices, self.source.block, notes)
+        if self.table:
+            _warn_about_unused_rows(self.table, slices, notes)
+        _warn_about_unused_boxes(self.boxed, slices, notes)
+        changes = [reason for entry in slices for reason in self._explain_slice(entry)]
+        self.doubts = summarize_skip_reasons(changes, notes.totals["slices"], "slices")
+
     def _explain_slice(self, entry: ListedSlice) -> Iterable[SkipReason]:
         """Yield the warnings about conversions and missing header values of a slice."""
         yield from entry.reasons
@@ -300,7 +299,10 @@ class Dicom(DicomSource):
             )
         elif abs(header.spacing[0] / header.spacing[1] - 1) > 0.01:
             yield SkipReason(codes.IMAGE_CONVERTED, "resampled: their pixels are not square")
-        if compute_letterbox_placement(header.extent, self.size)[2:] != (self.size, self.size):
+        if compute_letterbox_placement(header.extent, self.source.size)[2:] != (
+            self.source.size,
+            self.source.size,
+        ):
             yield SkipReason(
                 codes.IMAGE_CONVERTED, "filled: they are not square, and get a border of air"
             )
@@ -315,7 +317,7 @@ class Dicom(DicomSource):
         ]
         notes.findings += summarize_skip_reasons(faults, len(groups), "series")
         studies = Counter((group[0].patient, group[0].study) for group in groups)
-        several = 0 if self.series else sum(n > 1 for n in studies.values())
+        several = 0 if self.source.series else sum(n > 1 for n in studies.values())
         problem = "have several series, and all are used; data.series chooses among them"
         notes.add_counted_warning(codes.SERIES_SELECTION, problem, several, len(studies), "studies")
 
@@ -336,6 +338,8 @@ def _make_item(entry: ListedSlice, class_name: str, patient: str) -> ListedItem:
         slice_mm=entry.header.thickness or 0.0,
         series=(entry.header.study, entry.header.series),
         lacks_patient_id=not is_named_in_table and is_placeholder_id(entry.header.patient),
+        signature=entry.signature,
+        line=entry.row.where if entry.row else "",
     )
 
 
@@ -410,29 +414,6 @@ def _drop_slices_with_faulty_boxes(
                 notes.record_fault("slices", error, file=annotation.file)
                 continue
         kept.append(entry)
-    return kept
-
-
-def _drop_copies(
-    items: Sequence[ListedItem], notes: WarningCollector, independent: bool
-) -> list[ListedItem]:
-    """Drop and count duplicate slices, and pseudonymise the patient keys."""
-    usable = drop_conflicting_copies(
-        items, notes, "slices", same_patient=False, within_patients=independent
-    )
-    kept = []
-    firsts: dict[tuple[str, bytes], ListedItem] = {}
-    for item in usable:
-        scope = item.patient if independent else ""
-        first = firsts.setdefault((scope, item.fingerprints[0]), item)
-        if item is first:
-            kept.append(item)
-        else:
-            notes.reasons["slices"].append(COPY if item.patient == first.patient else _FOREIGN_COPY)
-    # The copies are included, because they link the patients who share them.
-    linked = pseudonymize_patients(items, merge=not independent)
-    if independent and linked:
-        notes.findings += summarize_skip_reasons([UNMERGED_COPY] * linked, len(items), "slices")
     return kept
 
 

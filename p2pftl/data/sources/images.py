@@ -14,7 +14,6 @@ from annotated_types import Ge, Interval
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
-from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.archives import (
     explain_unsupported_file,
     find_archive,
@@ -24,11 +23,9 @@ from p2pftl.data.archives import (
 )
 from p2pftl.data.cache.decode_cache import ListedFile
 from p2pftl.data.cohort import (
-    Catalogue,
     Cohort,
     Group,
     Sample,
-    SiteSource,
     Window,
 )
 from p2pftl.data.colour import (
@@ -53,12 +50,7 @@ from p2pftl.data.manifest import (
 from p2pftl.data.patients import (
     name_patient_by_path,
 )
-from p2pftl.data.sources.conflicts import (
-    drop_conflicting_copies,
-    drop_undeclared_classes,
-    keep_one_split_per_patient,
-)
-from p2pftl.data.sources.copy_groups import group_near_copies
+from p2pftl.data.sources.file_source import FileSource
 from p2pftl.data.sources.image_file import (
     FILE_CAP,
     ImageMetadata,
@@ -75,19 +67,14 @@ from p2pftl.data.sources.layouts.image_folder import (
 from p2pftl.data.sources.layouts.label_tables import TableReader, list_files_in_table
 from p2pftl.data.sources.layouts.labels import read_image_labels
 from p2pftl.data.sources.listing import (
+    CopyRule,
     ListedItem,
-    assign_integer_labels,
-    build_catalogue,
+    Listing,
     explain_missing_patients,
-    group_into_bags,
-    pseudonymize_patients,
-    unify_label_spellings,
 )
-from p2pftl.data.sources.table_patients import unify_patient_ids
 
 MIN_GREY_LEVELS = 48  # out of 256, that 16-bit images must keep after conversion
 _OTHER_FORMAT = SkipReason(codes.UNREADABLE_IMAGE, "left out: not a supported image format")
-_COPY = SkipReason(codes.DUPLICATE_IMAGE, "are copies of others, and stay with them in the split")
 _STRETCHED = SkipReason(
     codes.IMAGE_CONVERTED, "stretched: not square; stretch: false keeps their shape"
 )
@@ -95,7 +82,7 @@ _FILLED = SkipReason(codes.IMAGE_CONVERTED, "filled: they are not square, and ge
 
 
 @dataclass(frozen=True)
-class Images(SiteSource):
+class Images(FileSource):
     """PNG, JPEG, BMP, TIFF, WebP or PGM files as 8-bit grey or RGB, resampled to a square.
 
     Images are not cropped. Grey is luma (ITU-R 601-2). Transparent pixels are blended with black.
@@ -149,7 +136,7 @@ class Images(SiteSource):
     def data_path(self) -> str | None:
         return self.path or self.manifest
 
-    def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
+    def find_items(self) -> Listing:
         """List and validate the image files.
 
         Raises:
@@ -173,7 +160,7 @@ class Images(SiteSource):
             self.decoder, [ListedFile(r.file, r.where) for r in rows]
         )
         if self.should_switch_to_colour(results):
-            return replace(self, colour=True).list_samples(scanners, seed)
+            return replace(self, colour=True).find_items()
         facts: dict[Path, ImageMetadata] = {}
         for row, result in zip(rows, results, strict=True):
             with notes.skip_on_error("files", file=row.file):
@@ -189,27 +176,22 @@ class Images(SiteSource):
             for row, key in zip(rows, keys, strict=True)
             if row.file in facts
         ]
-        notes.findings += unify_label_spellings(items, self, "images")
-        if group == "patient":
-            unify_patient_ids(items, notes, independent=self.independent_patients)
-        declared = drop_undeclared_classes(items, self, notes, "images")
-        items = drop_conflicting_copies(
-            declared, notes, "images", same_patient=True, within_patients=self.independent_patients
-        )
-        # The dropped copies are included, because they link the patients who share them.
-        pseudonymize_patients(declared, merge=not self.independent_patients)
-        items = keep_one_split_per_patient(items, notes, "images")
-        count_identical_images(items, notes)
-        classes = assign_integer_labels(items, self, root, notes)
-        places = _find_lines(items, manifest)
-        notes.findings += group_into_bags(items, manifest, places, has_blocks=bool(self.block))
+        for item, line in zip(items, _find_lines(items, manifest), strict=True):
+            item.line = line
         if group != "patient":
             notes.findings.append(self._explain_missing_patients(group))
-        rehash_as_greyscale(items, [*facts.values()])
-        catalogue = build_catalogue(items, classes, "grey", notes.format_warnings(), group)
-        signatures = [facts[item.file].signature for item in items]
-        catalogue = group_near_copies(catalogue, signatures, self)
-        return replace(catalogue, is_colour=self.reads_colour)
+        return Listing(
+            items,
+            notes,
+            "images",
+            root,
+            copies=CopyRule.KEEP_IF_SAME_PATIENT,
+            names_patients=group == "patient",
+            manifest=manifest,
+            has_blocks=bool(self.block),
+            group=group,
+            is_colour=self.reads_colour,
+        )
 
     def should_switch_to_colour(self, results: Sequence[ImageMetadata | DataError]) -> bool:
         """Return whether `colour` is unset and the decoded files are a colour data set."""
@@ -395,27 +377,12 @@ class Images(SiteSource):
         )
 
 
-def count_identical_images(items: Sequence[ListedItem], notes: WarningCollector) -> None:
-    """Record a warning for each image that has the same pixels as an earlier one."""
-    distinct = {item.fingerprints[0] for item in items}
-    notes.reasons["images"] += [_COPY] * (len(items) - len(distinct))
-
-
-def rehash_as_greyscale(items: Sequence[ListedItem], images: Sequence[ImageMetadata]) -> None:
-    """Replace the items' image hashes, in place, by hashes of the greyscale images.
-
-    A live site must recognise an image in both grey and colour experiments, to keep its split and
-    its privacy budget.
-    """
-    grey_fingerprints = {image.fingerprint: image.grey_fingerprint for image in images}
-    for item in items:
-        item.fingerprints = (grey_fingerprints[item.fingerprints[0]],)
-
-
 def _make_item(row: ManifestRow, image: ImageMetadata, patient: str, name: str) -> ListedItem:
     link = image.fingerprint
     item = ListedItem(row.file, 0, row.where, (link,), link, patient, (name,), row, row.label)
     item.series = row.file.parent, row.file.parent
+    item.signature = image.signature
+    item.grey_fingerprint = image.grey_fingerprint
     return item
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Annotated, ClassVar
@@ -12,22 +12,21 @@ from annotated_types import Interval
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
-from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.bags import group_rows
 from p2pftl.data.cache.decode_cache import DecodedItem
-from p2pftl.data.cohort import Catalogue, Cohort, Sample, Window
+from p2pftl.data.cohort import Cohort, Sample, Window
 from p2pftl.data.findings import SkipReason, WarningCollector
 from p2pftl.data.manifest import ManifestRow, read_manifest
 from p2pftl.data.patients import name_patient_by_path
-from p2pftl.data.sources.conflicts import (
-    drop_undeclared_classes,
+from p2pftl.data.sources.listing import (
+    ListedItem,
+    Listing,
 )
-from p2pftl.data.sources.listing import ListedItem, assign_integer_labels, unify_label_spellings
 from p2pftl.data.sources.volume_source import (
     Spacing,
     VolumeSample,
     VolumeSource,
-    build_volume_catalogue,
+    build_volume_listing,
 )
 from p2pftl.data.volumes.geometry import Array, Geometry
 from p2pftl.data.volumes.grid import choose_grid, copy_centred, find_foreground_box, resample_image
@@ -115,7 +114,7 @@ class LabelledVolumes(VolumeSource):
     def volume_slices(self) -> int:
         return self.slices
 
-    def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
+    def find_items(self) -> Listing:
         """List the volumes in the manifest, and decode any that are not cached yet.
 
         Raises:
@@ -153,19 +152,8 @@ class LabelledVolumes(VolumeSource):
         unused = lines - len({item.row for item in items})
         problem = "of the table have no volume that is used"
         notes.add_counted_warning(codes.INVALID_MANIFEST, problem, unused, lines, "lines")
-        notes.findings += unify_label_spellings(items, self, "volumes")
-        files_by_item = {item: volumes[k] for item, k in zip(items, used, strict=True)}
-        items = drop_undeclared_classes(items, self, notes, "volumes")
-        classes = assign_integer_labels(items, self, self.manifest, notes)
         are_named = bool(items[0].row.patient)
-        return build_volume_catalogue(
-            items,
-            [files_by_item[item] for item in items],
-            classes,
-            finder,
-            are_named,
-            self,
-        )
+        return build_volume_listing(items, [volumes[k] for k in used], finder, are_named, self)
 
     def read(self, samples: Sequence[Sample]) -> Cohort:
         """Read volumes as [N, slices, size, size] int16 HU, possibly memory-mapped.

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import Enum, auto
 from pathlib import Path
 from typing import Literal
 
 from p2pftl.core import codes
 from p2pftl.data.bags import BagMembership, Unit, encode_keys_as_integers, group_rows
 from p2pftl.data.class_names import encode_class_labels, unify_spellings
-from p2pftl.data.cohort import Catalogue, Group, Sample, SiteSource
-from p2pftl.data.findings import DataWarning, SkipReason, WarningCollector
+from p2pftl.data.cohort import Catalogue, Group, Sample, SampleIdentity, SiteSource
+from p2pftl.data.findings import DataWarning, WarningCollector
 from p2pftl.data.manifest import Manifest, ManifestRow
 from p2pftl.data.patients import (
     hash_samples,
@@ -21,11 +22,6 @@ from p2pftl.data.patients import (
 )
 
 NO_ROW = ManifestRow("", Path(), "")
-UNMERGED_COPY = SkipReason(
-    codes.DUPLICATE_IMAGE,
-    "belong to a patient id that shares images with another id. Differential privacy protects"
-    " each id separately, so give one person only one id",
-)
 
 
 @dataclass(slots=True, repr=False, eq=False)
@@ -42,7 +38,11 @@ class ListedItem:
         scanner: scanner name to use if `row` has none
         series: (study, series). For an ordinary image file, both are the file's folder.
         lacks_patient_id: see `SampleIdentity`
-        signature: for a volume, the result of `compute_volume_signature`
+        signature: the result of `compute_signature` or `compute_volume_signature`
+        grey_fingerprint: hash of a picture in grey. A live site must recognise an image in both
+            grey and colour experiments, to keep its split and its privacy budget.
+        dicom_patient: patient in the header of a volume whose table names no patients
+        line: location of the manifest line that lists the item or its folder
     """
 
     file: Path
@@ -62,6 +62,77 @@ class ListedItem:
     slice_mm: float = 0.0
     lacks_patient_id: bool = False
     signature: bytes = b""
+    grey_fingerprint: bytes = b""
+    dicom_patient: str = ""
+    line: str = ""
+
+
+class CopyRule(Enum):
+    """How a data source treats identical images.
+
+    Attributes:
+        KEEP: copies that agree in label and split are all used
+        KEEP_IF_SAME_PATIENT: the same, but a table must also name the same patient for them
+        DROP: only one of such copies is used
+    """
+
+    KEEP = auto()
+    KEEP_IF_SAME_PATIENT = auto()
+    DROP = auto()
+
+
+@dataclass(repr=False, eq=False)
+class Listing:
+    """The items that a data source has found, and the facts that are needed to clean them.
+
+    Attributes:
+        notes: the warnings and faults so far
+        where: location of the data set, for errors
+        classes: class names if the items have their labels already, or None if the labels follow
+            from `ListedItem.class_name`
+        names_patients: whether a table or an annotation file names the patients
+        dicom_ids, sites: see `unify_patient_ids`
+        manifest: the label table, if one line of it can label several images
+        has_blocks: whether the key `block` divides the patients
+        doubts: warnings about the pixels and headers, which precede `notes.findings`
+        group, is_colour, input_facts: see `Catalogue`
+    """
+
+    items: list[ListedItem]
+    notes: WarningCollector
+    unit: Literal["images", "slices", "volumes"]
+    where: str
+    classes: tuple[str, ...] | None = None
+    copies: CopyRule = CopyRule.KEEP
+    names_patients: bool = False
+    dicom_ids: Collection[str] = ()
+    sites: Sequence[str] = ()
+    manifest: Manifest | None = None
+    has_blocks: bool = False
+    doubts: Sequence[DataWarning] = ()
+    group: Group = "patient"
+    is_colour: bool = False
+    input_facts: Mapping[str, object] = field(default_factory=dict)
+
+    def arrange_items(self) -> None:
+        """Order or regroup the items once their patients are known. The default does nothing."""
+
+    def assign_labels(self, source: SiteSource) -> tuple[str, ...]:
+        """Set the integer label of each cleaned item, and return the class or target names.
+
+        Raises:
+            DataError: E302 for fewer than two classes
+        """
+        if self.classes is not None:
+            return self.classes
+        if source.targets:
+            return source.targets
+        names = [item.class_name for item in self.items]
+        order = source.get_declared_classes()
+        classes, labels = encode_class_labels(names, order, self.where, source.at_site)
+        for item, label in zip(self.items, labels, strict=True):
+            item.label = label
+        return classes
 
 
 def unify_label_spellings(
@@ -79,27 +150,6 @@ def unify_label_spellings(
     for item, name in zip(items, names, strict=True):
         item.class_name = name
     return warnings
-
-
-def assign_integer_labels(
-    items: Sequence[ListedItem], source: SiteSource, root: str, notes: WarningCollector
-) -> tuple[str, ...]:
-    """Set each item's integer label, and return the class or target names.
-
-    Raises:
-        DataError: the faults in `notes`; E301 without items; E302 for fewer than two classes
-    """
-    notes.raise_collected_errors()
-    if not items:
-        raise notes.make_no_usable_data_error("image", root)
-    if source.targets:
-        return source.targets
-    names = [item.class_name for item in items]
-    order = source.get_declared_classes()
-    classes, labels = encode_class_labels(names, order, root, source.at_site)
-    for item, label in zip(items, labels, strict=True):
-        item.label = label
-    return classes
 
 
 def pseudonymize_patients(items: Sequence[ListedItem], *, merge: bool = True) -> int:
@@ -127,7 +177,7 @@ def pseudonymize_patients(items: Sequence[ListedItem], *, merge: bool = True) ->
 
 
 def group_into_bags(
-    items: Sequence[ListedItem], manifest: Manifest, lines: Sequence[str], *, has_blocks: bool
+    items: Sequence[ListedItem], manifest: Manifest, *, has_blocks: bool
 ) -> tuple[DataWarning, ...]:
     """Group images that share a label into bags, and return any warnings.
 
@@ -138,14 +188,13 @@ def group_into_bags(
     its values, because the labels then belong to the individual rows.
 
     Args:
-        lines: location of each item's manifest row
         has_blocks: whether `block` has divided the patients. No bags are formed in that case,
             because a block may lack the finding of its study.
     """
-    named = [(item.patient, item.row.bag or line) for item, line in zip(items, lines, strict=True)]
+    named = [(item.patient, item.row.bag or item.line) for item in items]
     labelled = {(key, item.label, item.row.targets) for key, item in zip(named, items, strict=True)}
     column = manifest.bag_column if len(labelled) == len({*named}) else ""
-    keys = named if column else [(i.patient, line) for i, line in zip(items, lines, strict=True)]
+    keys = named if column else [(item.patient, item.line) for item in items]
     groups = group_rows(keys)
     if len(groups) == len(items):  # labels are given per image
         return ()
@@ -180,14 +229,10 @@ def _infer_label_unit(
 
 
 def build_catalogue(
-    items: Sequence[ListedItem],
-    classes: tuple[str, ...],
-    unit: Literal["HU", "grey"],
-    notes: tuple[str, ...],
-    group: Group = "patient",
-    **input_facts: object,
+    listing: Listing, classes: tuple[str, ...], unit: Literal["HU", "grey"]
 ) -> Catalogue:
     """Build a catalogue from labelled and pseudonymised items, keeping their order."""
+    items = listing.items
     samples = tuple(
         item.make_sample(
             str(item.file),
@@ -213,16 +258,19 @@ def build_catalogue(
         classes,
         synthetic=False,
         unit=unit,
-        notes=notes,
+        notes=listing.notes.format_warnings(listing.doubts),
         amounts=tuple(classes[k] for k, values in enumerate(columns) if {*values} - {None, 0, 1}),
         checksum=hash_samples(samples, [item.content for item in items]),
-        group=group,
-        identities=tuple(
-            make_sample_identity(item.names, item.fingerprints, item.lacks_patient_id)
-            for item in items
-        ),
-        input_facts=input_facts,
+        group=listing.group,
+        identities=tuple(map(_identify_item, items)),
+        input_facts=listing.input_facts,
+        is_colour=listing.is_colour,
     )
+
+
+def _identify_item(item: ListedItem) -> SampleIdentity:
+    images = (item.grey_fingerprint,) if item.grey_fingerprint else item.fingerprints
+    return make_sample_identity(item.names, images, item.lacks_patient_id)
 
 
 def explain_missing_patients(advice: str) -> DataWarning:

@@ -13,18 +13,17 @@ import numpy as np
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, suggest_name
-from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.class_names import check_for_renamed_classes
-from p2pftl.data.cohort import Catalogue, Sample, Window
+from p2pftl.data.cohort import Sample, Window
 from p2pftl.data.findings import DataWarning, WarningCollector
 from p2pftl.data.manifest import ManifestRow
 from p2pftl.data.patients import name_patient_by_path
-from p2pftl.data.sources.listing import ListedItem
+from p2pftl.data.sources.listing import ListedItem, Listing
 from p2pftl.data.sources.volume_source import (
     Spacing,
     VolumeSample,
     VolumeSource,
-    build_volume_catalogue,
+    build_volume_listing,
 )
 from p2pftl.data.volumes.accounts import VoxelOutcome, explain_mask_changes, format_counts
 from p2pftl.data.volumes.case_reader import CaseDecoder, CaseMetadata, find_case_files
@@ -122,7 +121,7 @@ class Volumes(VolumeSource):
         """The image size, which is always 0 because the volumes differ in size."""
         return 0
 
-    def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
+    def find_items(self) -> Listing:
         """List the volumes, and decode any that are not cached yet.
 
         Raises:
@@ -148,18 +147,15 @@ class Volumes(VolumeSource):
         )
         make_sample = partial(_CaseSample, decoder=decoder, nested=nested)
         items = [self._make_item(own, make_sample, are_named) for own in cases]
-        catalogue = build_volume_catalogue(
-            items,
-            volumes,
-            tuple(patterns),
-            finder,
-            are_named,
-            self,
-            [own.case.site for own in cases],
-        )
+        found = build_volume_listing(items, volumes, finder, are_named, self)
         facts = {"nested": nested or None, "channel": listing.channel}
         known = {key: value for key, value in facts.items() if value is not None}
-        return replace(catalogue, input_facts={**catalogue.input_facts, **known})
+        return replace(
+            found,
+            classes=tuple(patterns),
+            sites=[own.case.site for own in cases],
+            input_facts={**found.input_facts, **known},
+        )
 
     def read(  # type: ignore[override]
         self, samples: Sequence[Sample]

@@ -190,9 +190,11 @@ class VolumeFinder(FolderReader):
 
     def format_notes(self) -> tuple[str, ...]:
         """Return all warnings about skipped, changed or suspicious data as text."""
-        return self.notes.format_warnings(
-            self._count_volumes(*own) for own in sorted(self._doubts.items())
-        )
+        return self.notes.format_warnings(self.list_doubts())
+
+    def list_doubts(self) -> list[DataWarning]:
+        """Return the warnings about the volumes that `check_volumes` has accepted."""
+        return [self._count_volumes(*own) for own in sorted(self._doubts.items())]
 
     def _count_volumes(self, reason: SkipReason, numbers: Sequence[int]) -> DataWarning:
         """Build one warning for all volumes with the same problem, without naming any file."""
