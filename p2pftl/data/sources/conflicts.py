@@ -1,11 +1,12 @@
 """Find images whose labels, parts or patients contradict each other.
 
-Each function records its faults in a `WarningCollector`, and returns the items that remain under
-the setting `broken: skip`.
+A function that drops items records its faults in a `WarningCollector`, and returns the items that
+remain under the setting `broken: skip`.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 
 from p2pftl.core import codes
@@ -20,6 +21,12 @@ from p2pftl.data.sources.listing import ListedItem
 _PART_ORDER = ("train", "", "val", "test")
 _DOUBTFUL_LABEL = SkipReason(
     codes.DUPLICATE_IMAGE, "left out: the same image occurs with different labels"
+)
+_KEPT_DOUBTFUL_LABEL = SkipReason(
+    codes.DUPLICATE_IMAGE, "are used although the same image occurs with different labels"
+)
+_TEST_COPY = SkipReason(
+    codes.DUPLICATE_IMAGE, "left out: test images that are also in train or val"
 )
 
 
@@ -73,7 +80,7 @@ def drop_conflicting_copies(
     dropped: set[ListedItem] = set()
     for rows in group_rows(keys):
         first, *copies = group = sorted((items[row] for row in rows), key=_rank_part)
-        labels_differ = len({(item.class_name, item.row.targets) for item in group}) > 1
+        labels_differ = len({_get_label(item) for item in group}) > 1
         if labels_differ:
             doubtful.update(item.row.where or item for item in group)
         for copy in copies:
@@ -87,6 +94,30 @@ def drop_conflicting_copies(
     trusted = [item for item in items if (item.row.where or item) not in doubtful]
     notes.reasons[unit] += [_DOUBTFUL_LABEL] * (len(items) - len(trusted))
     return [item for item in trusted if item not in dropped]
+
+
+def report_conflicting_labels(
+    items: Sequence[ListedItem], notes: WarningCollector, unit: Unit
+) -> None:
+    """Record the warning E305 for each image that also occurs with another label."""
+    labelled = {(tuple(item.fingerprints), _get_label(item)) for item in items}
+    labels = Counter(image for image, _ in labelled)
+    count = sum(labels[tuple(item.fingerprints)] > 1 for item in items)
+    notes.reasons[unit] += [_KEPT_DOUBTFUL_LABEL] * count
+
+
+def drop_test_copies(
+    items: Sequence[ListedItem], notes: WarningCollector, unit: Unit
+) -> list[ListedItem]:
+    """Drop the test images that are also training or validation images, with the warning E305."""
+    trained = {tuple(item.fingerprints) for item in items if item.row.split != "test"}
+    kept = [
+        item
+        for item in items
+        if item.row.split != "test" or tuple(item.fingerprints) not in trained
+    ]
+    notes.reasons[unit] += [_TEST_COPY] * (len(items) - len(kept))
+    return kept
 
 
 def keep_one_split_per_patient(
@@ -114,6 +145,10 @@ def keep_one_split_per_patient(
         error = DataError(codes.PATIENT_IDENTITY, problem, where=item.where, fix=fix)
         notes.record_fault(unit, error, file=item.file, other_file=first.file)
     return kept
+
+
+def _get_label(item: ListedItem) -> object:
+    return item.class_name, item.row.targets
 
 
 def _rank_part(item: ListedItem) -> int:

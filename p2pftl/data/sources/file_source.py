@@ -18,8 +18,10 @@ from p2pftl.data.findings import SkipReason, summarize_skip_reasons
 from p2pftl.data.patients import merge_linked_patient_keys
 from p2pftl.data.sources.conflicts import (
     drop_conflicting_copies,
+    drop_test_copies,
     drop_undeclared_classes,
     keep_one_split_per_patient,
+    report_conflicting_labels,
 )
 from p2pftl.data.sources.copy_groups import group_near_copies
 from p2pftl.data.sources.listing import (
@@ -97,6 +99,11 @@ class FileSource(SiteSource):
         """Apply the listing's `CopyRule`, and give patients who share an image one pseudonym."""
         found = listing.items
         notes = listing.notes
+        if listing.copies is CopyRule.REPORT:
+            if self.at_site:  # a site's saved split puts an image into only one part
+                listing.items = drop_test_copies(found, notes, listing.unit)
+            report_conflicting_labels(listing.items, notes, listing.unit)
+            return
         listing.items = drop_conflicting_copies(
             found,
             notes,

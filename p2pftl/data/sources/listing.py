@@ -74,11 +74,13 @@ class CopyRule(Enum):
         KEEP: copies that agree in label and split are all used
         KEEP_IF_SAME_PATIENT: the same, but a table must also name the same patient for them
         DROP: only one of such copies is used
+        REPORT: even contradictory copies are used, so that a published benchmark stays unchanged
     """
 
     KEEP = auto()
     KEEP_IF_SAME_PATIENT = auto()
     DROP = auto()
+    REPORT = auto()
 
 
 @dataclass(repr=False, eq=False)

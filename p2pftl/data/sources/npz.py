@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import zipfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -20,9 +20,8 @@ from PIL import Image
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, ScenarioError
 from p2pftl.core.utils.rng import make_generator
-from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.cache.decode_cache import DecodeCache, DecodedItem, Decoder
-from p2pftl.data.cohort import Catalogue, Cohort, Sample, SampleIdentity, SiteSource
+from p2pftl.data.cohort import Cohort, Sample
 from p2pftl.data.colour import (
     LUMA,
     MIN_COLOUR_IMAGES,
@@ -32,11 +31,16 @@ from p2pftl.data.colour import (
     map_channels,
 )
 from p2pftl.data.files import check_regular_file, resize_to_square, translate_os_error
-from p2pftl.data.findings import DataWarning, SkipReason, raise_if_error, summarize_skip_reasons
+from p2pftl.data.findings import (
+    DataWarning,
+    WarningCollector,
+    raise_if_error,
+)
+from p2pftl.data.manifest import ManifestRow
 from p2pftl.data.near_copies import SIGNATURE_BYTES, compute_signature
-from p2pftl.data.patients import hash_pixels, hash_samples
-from p2pftl.data.sources.copy_groups import group_near_copies
-from p2pftl.data.sources.listing import explain_missing_patients
+from p2pftl.data.patients import hash_pixels
+from p2pftl.data.sources.file_source import FileSource
+from p2pftl.data.sources.listing import CopyRule, ListedItem, Listing, explain_missing_patients
 from p2pftl.data.volumes.signature import compute_volume_signature
 
 ARCHIVE_PARTS = ("train", "val", "test")
@@ -44,9 +48,6 @@ MEMBER_CAP = 16 * 2**30  # bytes of one array; rows are streamed, never held tog
 SIDE_CAP = 4096  # pixels
 COUNT_CAP = 5_000_000  # images in one part
 _AGAIN = "download or copy the archive again"
-_TEST_COPY = SkipReason(
-    codes.DUPLICATE_IMAGE, "left out: test images that are also in train or val"
-)
 _NO_PATIENTS = explain_missing_patients("add test_images and test_labels of other patients")
 _MADE_GREY = DataWarning(
     codes.IMAGE_CONVERTED,
@@ -59,7 +60,7 @@ _COLOUR_SAMPLE = 256  # images of each part that are examined for colours
 
 
 @dataclass(frozen=True)
-class Npz(SiteSource):
+class Npz(FileSource):
     """MedMNIST-style .npz archive: train_images, train_labels, optional val_ and test_ arrays.
 
     Images are uint8 [N, H, W] or [N, H, W, 1 or 3], volumes [N, D, H, W]; labels are integers [N]
@@ -99,54 +100,37 @@ class Npz(SiteSource):
     def volume_slices(self) -> int:
         return self.slices or 0
 
-    def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
+    def find_items(self) -> Listing:
         """List the samples, decompressing a new or changed archive into the cache.
 
         Raises:
             DataError: E301, E302, E307, E308, E330, E331, E333, E509
         """
         parts = [_Part(self.path, name) for name in ARCHIVE_PARTS]
-        hashes: dict[Sample, bytes] = {}
         results = self.open_cache().decode_and_index(self._decoder, parts)
         found = [raise_if_error(result) for result in results]
         if self.colour is None and _is_colour_archive(found):
-            return replace(self, colour=True).list_samples(scanners, seed)
-        for part, facts in zip(parts, found, strict=True):
-            for row, (labels, digest) in enumerate(zip(facts.labels, facts.hashes, strict=True)):
-                hashes[self._make_sample(part.name, row, labels)] = digest.tobytes()
-        classes = self.targets or self._name_classes({sample.label for sample in hashes})
-        total = len(hashes)
-        if self.at_site:
-            # At a live site, no test image may also be a training or validation image.
-            trained = {digest for sample, digest in hashes.items() if sample.split != "test"}
-            hashes = {
-                s: digest
-                for s, digest in hashes.items()
-                if s.split != "test" or digest not in trained
-            }
-        notes = summarize_skip_reasons([_TEST_COPY] * (total - len(hashes)), total, "images")
-        if all(sample.split != "test" for sample in hashes):
-            notes += (_NO_PATIENTS,)
+            return replace(self, colour=True).find_items()
+        items: list[ListedItem] = []
+        for part, decoded in zip(parts, self.open_cache().load(self._decoder, parts), strict=True):
+            items += self._list_part(part.name, decoded)
+        notes = WarningCollector()
+        notes.totals["images"] = len(items)
+        if all(item.row.split != "test" for item in items):
+            notes.findings.append(_NO_PATIENTS)
         has_colours = any(facts.colourings.any() for facts in found)
         if has_colours != self.reads_colour:
-            notes += (_MADE_GREY if has_colours else _LACKS_COLOUR,)
-        catalogue = Catalogue(
-            tuple(hashes),
-            classes,
-            synthetic=False,
-            unit="grey",
-            notes=tuple(map(str, notes)),
+            notes.findings.append(_MADE_GREY if has_colours else _LACKS_COLOUR)
+        return Listing(
+            items,
+            notes,
+            "images",
+            self.path,
+            classes=self.targets or self._name_classes({item.label for item in items}),
+            copies=CopyRule.REPORT,
             group="image",
             is_colour=self.reads_colour,
-            checksum=hash_samples(tuple(hashes), hashes.values()),
-            identities=tuple(SampleIdentity((), (own,)) for own in hashes.values() if self.at_site),
         )
-        decoded = self.open_cache().load(self._decoder, parts)
-        by_part = {
-            part.name: one.arrays["signatures"] for part, one in zip(parts, decoded, strict=True)
-        }
-        signatures = [by_part[sample.split][sample.index].tobytes() for sample in hashes]
-        return group_near_copies(catalogue, signatures, self)
 
     def read(self, samples: Sequence[Sample]) -> Cohort:
         """Read pixels as uint8 [N, size, size], [N, 3, size, size] or [N, slices, size, size].
@@ -175,10 +159,19 @@ class Npz(SiteSource):
             self.size, self.volume_slices, len(self.targets), self.reads_colour, self.open_cache()
         )
 
-    def _make_sample(self, part: str, row: int, labels: npt.NDArray[np.int64]) -> Sample:
-        label = 0 if self.targets else int(labels[0])
-        targets = tuple(map(float, labels)) if self.targets else ()
-        return Sample(self.path, row, label, f"{part}-{row:07d}", split=part, targets=targets)
+    def _list_part(self, part: str, decoded: DecodedItem[_PartFacts]) -> Iterator[ListedItem]:
+        row = ManifestRow(self.path, Path(self.path), "", split=part)
+        for index, labels in enumerate(decoded.facts.labels.tolist()):
+            digest = decoded.facts.hashes[index].tobytes()
+            patient = f"{part}-{index:07d}"
+            item = ListedItem(row.file, index, row.where, (digest,), digest, patient, (), row)
+            item.signature = decoded.arrays["signatures"][index].tobytes()
+            if self.targets:
+                item.row = replace(row, targets=tuple(map(float, labels)))
+            else:
+                item.label = labels[0]
+                item.class_name = str(item.label)
+            yield item
 
     def _name_classes(self, present: set[int]) -> tuple[str, ...]:
         if len(present) < (1 if self.at_site else 2):
