@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from tempfile import TemporaryDirectory
 
 import numpy as np
 import numpy.typing as npt
@@ -22,26 +22,19 @@ from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.data.dicom.dicom_file import open_dicom_file
 from p2pftl.data.files import list_files
+from p2pftl.hospital.monitor.ingest import DicomIngest
 from p2pftl.hospital.monitor.phantom_reading import (
-    combine_phantom_slices,
     group_phantom_slices,
     measure_phantom_slice,
 )
 from p2pftl.hospital.monitor.phantom_slices import MeasuredSlice
-from p2pftl.hospital.qa.limits import WATER, HuRanges, LimitRule, QaProtocol, find_rules
-from p2pftl.hospital.qa.protocol_charts import (
-    PhantomScan,
-    explain_phantom_scan_failure,
-    find_control_chart_name,
-    record_phantom_scan,
-)
+from p2pftl.hospital.monitor.phantoms import PhantomCheck, judge_studies, list_complete_studies
+from p2pftl.hospital.qa.limits import WATER, LimitRule, QaProtocol, find_rules
 from p2pftl.hospital.readers import headers
 from p2pftl.hospital.readers.headers import NO_SITE_RULE, AcquisitionParameters, SitePhantomRule
 from p2pftl.hospital.readers.hounsfield_image import measure_frames
 from p2pftl.scanner.header_text import HashSalt, describe_model
 from p2pftl.scanner.qa.verdicts import QaPolicy
-from p2pftl.scanner.state.log import DeviceLog
-from p2pftl.scanner.state.tube import SECONDS_PER_DAY
 
 Pixels = npt.NDArray[np.float32]
 MeasureSlice = Callable[[Pixels, float, AcquisitionParameters], MeasuredSlice]
@@ -54,25 +47,6 @@ class _Slice:
     file_number: int
     acquisition: AcquisitionParameters
     values: MeasuredSlice
-
-
-@dataclass(frozen=True)
-class PhantomCheck:
-    """The QA result of one phantom study.
-
-    Attributes:
-        day: days since the first study of this scanner and protocol, None if the header has no date
-        values: median of each value: the fields of `PhantomReading`, or material -> HU
-        status: pass, warn or fail
-        ranges: material -> lowest and highest HU allowed; None for water
-    """
-
-    day: float | None
-    image_count: int
-    values: Mapping[str, float]
-    status: str
-    reasons: tuple[str, ...]
-    ranges: HuRanges | None = None
 
 
 @dataclass(frozen=True)
@@ -124,16 +98,17 @@ def read_latest_water_scan(
     images, _ = _measure_files(places, site, salt, measure)
     scans = []
     titles = set()
-    for title, group in _group_by_scanner(images).items():
-        studies: dict[str, list[MeasuredSlice]] = {}
-        for image in group:
-            values = {**image.values, "header": image.acquisition}
-            studies.setdefault(image.acquisition.study, []).append(values)
-        for study in studies.values():
-            for protocol, slices in group_phantom_slices(study)[0]:
-                if protocol.phantom == WATER:
-                    scans.append(WaterScan(protocol, slices, [one["header"] for one in slices]))
-                    titles.add(f"{title}: {replace(protocol, diameter_cm=None).label}")
+    scanners = _describe_scanners(images, [image.acquisition.device.key for image in images])
+    studies: dict[tuple[str, str], list[MeasuredSlice]] = {}
+    for image in images:
+        header = image.acquisition
+        values = {**image.values, "header": header}
+        studies.setdefault((scanners[header.device.key], header.study), []).append(values)
+    for (title, _), study in studies.items():
+        for protocol, slices in group_phantom_slices(study)[0]:
+            if protocol.phantom == WATER:
+                scans.append(WaterScan(protocol, slices, [one["header"] for one in slices]))
+                titles.add(f"{title}: {replace(protocol, diameter_cm=None).label}")
     if not scans:
         problem = "none of the images shows the uniform section of a water phantom"
         fix = "give a slice that contains only water"
@@ -159,19 +134,27 @@ def check_phantom_files(
         DataError: E301 if no file shows a phantom, E338 if no phantom can be evaluated, E307 or
             E308 if a folder cannot be read. With a single file, the error of that file is raised.
     """
-    images, refused = _measure_files(places, site)
+    now = 0.0  # the time of arrival has no meaning for files that are checked once
+    with TemporaryDirectory() as folder, DicomIngest(Path(folder), site) as ingest:
+        # `ingest_file` would skip unmarked phantoms, and put undated ones on the control charts.
+        images, refused = _measure_files(places, site, ingest.store.salt)
+        twins = [ingest.register_scanner(image.acquisition, now) for image in images]
+        for twin, image in zip(twins, images, strict=True):
+            ingest.store.save_reading(twin, image.acquisition.study, now, image.values)
+        ingest.commit()
+        studies = list_complete_studies(ingest, now)
     policy = policy or QaPolicy()
     checks: dict[str, list[PhantomCheck]] = {}
     left_out = Counter[str]()
     rules = []
-    for title, group in _group_by_scanner(images).items():
-        device = group[0].acquisition.device
-        names = (scanner, device.model, device.vendor)
-        scans, reasons = _combine_studies(group)
-        left_out.update(reasons)
-        rules += [rule for scan in scans for rule in find_rules(policy, names, scan.protocol)]
-        for label, results in _judge_scans(scans, policy, names).items():
-            checks[f"{title}: {label}"] = results
+    for twin, title in _describe_scanners(images, twins).items():
+        log = ingest.logs[twin]
+        names = (scanner, log.state.get("attributes.model"), log.state.get("attributes.vendor"))
+        results, skipped = judge_studies(log, studies[twin], policy, names)
+        left_out.update(reason for _, reason in skipped.elements())
+        for check in results:
+            rules += find_rules(policy, names, check.protocol)
+            checks.setdefault(f"{title}: {check.chart}", []).append(check)
     if not checks:
         reasons_text = "; ".join(sorted(left_out))
         fix = "give a water phantom, CatPhan CTP404 or CTP486, or ACR module 1 or 3"
@@ -180,20 +163,19 @@ def check_phantom_files(
     return PhantomCheckReport(checks, refused, left_out, rules)
 
 
-def _group_by_scanner(slices: Sequence[_Slice]) -> dict[str, list[_Slice]]:
-    """Group phantom images by the scanner that acquired them.
+def _describe_scanners(slices: Sequence[_Slice], keys: Sequence[str]) -> dict[str, str]:
+    """Return a title for each scanner, given the key of each image's scanner.
 
-    The keys are model names, with a file number added if two scanners share a name.
+    The titles are model names, with a file number added if two scanners share a name.
     """
-    groups: dict[tuple[str, str], list[_Slice]] = {}
-    for image in slices:
+    firsts: dict[str, tuple[str, int]] = {}
+    for key, image in zip(keys, slices, strict=True):
         device = image.acquisition.device
-        title = describe_model(device.vendor, device.model)
-        groups.setdefault((device.key, title), []).append(image)
-    counts = Counter(title for _, title in groups)
+        firsts.setdefault(key, (describe_model(device.vendor, device.model), image.file_number))
+    counts = Counter(title for title, _ in firsts.values())
     return {
-        f"{title} (from file {group[0].file_number})" if counts[title] > 1 else title: group
-        for (_, title), group in groups.items()
+        key: f"{title} (from file {number})" if counts[title] > 1 else title
+        for key, (title, number) in firsts.items()
     }
 
 
@@ -253,58 +235,3 @@ def _measure_phantom(
     acquisition: AcquisitionParameters,
 ) -> _Slice:
     return _Slice(number, acquisition, measure(hu, pixel_mm, acquisition))
-
-
-def _combine_studies(
-    images: Sequence[_Slice],
-) -> tuple[list[PhantomScan], list[str]]:
-    """Combine one scanner's phantom images into scans, oldest first.
-
-    Also returns the reason for each image that was left out.
-    """
-    studies: dict[str, list[MeasuredSlice]] = {}
-    for image in images:
-        studies.setdefault(image.acquisition.study, []).append(image.values)
-    results = [combine_phantom_slices(study) for study in studies.values()]
-    scans = [scan for found, _ in results for scan in found]
-    scans.sort(key=lambda scan: (scan.t is None, scan.t or 0.0, scan.protocol.label))
-    return scans, [reason for _, reasons in results for reason in reasons]
-
-
-def _judge_scans(
-    scans: Sequence[PhantomScan], policy: QaPolicy, names: Sequence[str | None]
-) -> dict[str, list[PhantomCheck]]:
-    """Check the phantom scans of one scanner, and return the results by protocol."""
-    log = DeviceLog.create("phantom", 0.0, source="qa")
-    checks: dict[str, list[PhantomCheck]] = {}
-    first: dict[str, float] = {}
-    for scan in scans:
-        data = record_phantom_scan(log, scan, policy, names)
-        if data is None:
-            data = _judge_without_charts(log, scan, policy, names)
-        label = find_control_chart_name(log, scan)
-        day = None
-        if scan.t is not None:
-            day = (scan.t - first.setdefault(label, scan.t)) / SECONDS_PER_DAY
-        status = data["values"]["status"]
-        reasons = tuple(filter(None, data["values"]["reason"].split("; ")))
-        ranges = data.get("ranges")
-        check = PhantomCheck(day, scan.image_count, scan.values, status, reasons, ranges)
-        checks.setdefault(label, []).append(check)
-    return checks
-
-
-def _judge_without_charts(
-    log: DeviceLog, scan: PhantomScan, policy: QaPolicy, names: Sequence[str | None]
-) -> dict[str, Any]:
-    """Check a phantom scan that cannot be ordered in time against the fixed limits only."""
-    empty_log = DeviceLog.create("phantom", 0.0, source="qa")
-    data = record_phantom_scan(empty_log, replace(scan, t=0.0), policy, names)
-    assert data is not None  # the first scan of a log is always recorded
-    if failure := explain_phantom_scan_failure(
-        log, scan, policy, names
-    ):  # this includes the baseline of the noise
-        data["values"] |= {"status": "fail", "reason": failure}
-    cause = "no date in the header" if scan.t is None else "same time as the one before"
-    data["values"]["reason"] += f"; {cause}, so not on the control charts"
-    return data

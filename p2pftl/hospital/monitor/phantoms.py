@@ -9,13 +9,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from p2pftl.hospital.monitor.ingest_store import PendingReading
 from p2pftl.hospital.monitor.phantom_reading import UNJUDGED_PHANTOM, combine_phantom_slices
-from p2pftl.hospital.qa.limits import apply_rules, find_rules
+from p2pftl.hospital.qa.limits import HuRanges, apply_rules, find_rules
 from p2pftl.hospital.qa.protocol_charts import (
+    PhantomScan,
     explain_phantom_scan_failure,
     find_control_chart_name,
     record_phantom_scan,
@@ -32,6 +33,26 @@ if TYPE_CHECKING:
     from p2pftl.hospital.monitor.ingest import DicomIngest
 
 
+@dataclass(frozen=True, kw_only=True)
+class PhantomCheck(PhantomScan):
+    """A phantom scan with its QA result.
+
+    Attributes:
+        chart: name of the control chart of its protocol
+        status: pass, warn or fail
+        ranges: material -> lowest and highest HU allowed; None for water
+        is_charted: whether the scan is on its chart. Otherwise only the limits were applied.
+        is_late: whether the chart already had a newer scan
+    """
+
+    chart: str
+    status: str
+    reasons: tuple[str, ...]
+    ranges: HuRanges | None
+    is_charted: bool
+    is_late: bool
+
+
 def check_pending_phantom_scans(
     ingest: DicomIngest, now: float, *, series_timeout: float = 0.0, policy: QaPolicy | None = None
 ) -> None:
@@ -45,25 +66,18 @@ def check_pending_phantom_scans(
         policy: limits and chart parameters; a `SitePolicy` has them per scanner and protocol
     """
     policy = policy or QaPolicy()
-    studies: dict[tuple[str, str], list[PendingReading]] = {}
-    for reading in ingest.store.pending_readings():
-        studies.setdefault((reading.name, reading.study), []).append(reading)
-    complete = [
-        readings
-        for readings in studies.values()
-        # absolute, so that a clock that was set back does not keep a study open for ever
-        if abs(now - max(reading.arrived for reading in readings)) >= series_timeout
-    ]
+    complete = list_complete_studies(ingest, now, series_timeout)
     for name, log in sorted(ingest.logs.items()):
         names = (name, log.state.get("attributes.model"), log.state.get("attributes.vendor"))
-        own = [readings for readings in complete if readings[0].name == name]
+        own = complete.get(name, [])
         scanner_policy = apply_rules(policy, find_rules(policy, names))
         last = log.state.get("sync.last_qa")
         if not own and not is_phantom_overdue(last, now, SECONDS_PER_DAY, scanner_policy.limits):
             continue  # avoid copying years of log entries when there is nothing to do
         # Work on a copy of the log, then queue the new entries in the store.
         updated = log.copy()
-        if unjudged := _judge_studies(updated, own, policy, names):
+        checks, left_out = judge_studies(updated, own, policy, names)
+        if unjudged := _record_unjudged(updated, checks, left_out):
             ingest.store.count_outcome(UNJUDGED_PHANTOM, unjudged)
         for readings in own:
             ingest.store.remove_readings(readings)
@@ -77,30 +91,78 @@ def check_pending_phantom_scans(
             )
 
 
-def _judge_studies(
+def list_complete_studies(
+    ingest: DicomIngest, now: float, series_timeout: float = 0.0
+) -> dict[str, list[list[PendingReading]]]:
+    """Return the pending readings of each twin's complete studies, study by study."""
+    studies: dict[tuple[str, str], list[PendingReading]] = {}
+    for reading in ingest.store.pending_readings():
+        studies.setdefault((reading.name, reading.study), []).append(reading)
+    complete: dict[str, list[list[PendingReading]]] = {}
+    for (name, _), readings in studies.items():
+        # absolute, so that a clock that was set back does not keep a study open for ever
+        if abs(now - max(reading.arrived for reading in readings)) >= series_timeout:
+            complete.setdefault(name, []).append(readings)
+    return complete
+
+
+def judge_studies(
     log: DeviceLog,
     studies: Sequence[Sequence[PendingReading]],
     policy: QaPolicy,
     names: Sequence[str | None],
-) -> int:
-    """Check a scanner's phantom studies in time order. Return the number of skipped images."""
+) -> tuple[list[PhantomCheck], Counter[tuple[float, str]]]:
+    """Check and log a scanner's phantom studies in time order, with undated scans last.
+
+    Returns:
+        The result of each scan, and the number of skipped images by time of study and reason.
+    """
     scans = []
-    late = []
     left_out = Counter[tuple[float, str]]()
     for readings in studies:
         found, reasons = combine_phantom_slices([reading.body for reading in readings])
         scans += found
         left_out.update((_find_first_time(readings), reason) for reason in reasons)
     # Break ties by the values, so that the result does not depend on the order of the files.
-    for scan in sorted(scans, key=lambda scan: (scan.t, scan.protocol.label, repr(scan.values))):
-        if record_phantom_scan(log, scan, policy, names) is None:
-            reason = "not newer than the last of its protocol"
-            label = find_control_chart_name(log, scan)
-            t = scan.t or 0.0
-            is_older = t < log.state.protocols[label].get("qa.last.t")
-            if is_older and (failure := explain_phantom_scan_failure(log, scan, policy, names)):
-                late.append((t, {"protocol": label, "reason": failure}))
-            left_out[t, reason] += scan.image_count
+    scans.sort(key=lambda scan: (scan.t is None, scan.t, scan.protocol.label, repr(scan.values)))
+    return [_judge_scan(log, scan, policy, names) for scan in scans], left_out
+
+
+def _judge_scan(
+    log: DeviceLog, scan: PhantomScan, policy: QaPolicy, names: Sequence[str | None]
+) -> PhantomCheck:
+    data = record_phantom_scan(log, scan, policy, names)
+    is_charted = data is not None
+    if data is None:
+        empty_log = DeviceLog.create("phantom", 0.0, source="qa")
+        data = record_phantom_scan(empty_log, replace(scan, t=0.0), policy, names)
+        assert data is not None  # the first scan of a log is always recorded
+        # Only the scanner's own log has the baseline of the noise.
+        if failure := explain_phantom_scan_failure(log, scan, policy, names):
+            data["values"] |= {"status": "fail", "reason": failure}
+    chart = find_control_chart_name(log, scan)
+    return PhantomCheck(
+        **vars(scan),
+        chart=chart,
+        status=data["values"]["status"],
+        reasons=tuple(filter(None, data["values"]["reason"].split("; "))),
+        ranges=data.get("ranges"),
+        is_charted=is_charted,
+        is_late=scan.t is not None and scan.t < log.state.protocols[chart].get("qa.last.t"),
+    )
+
+
+def _record_unjudged(
+    log: DeviceLog, checks: Sequence[PhantomCheck], left_out: Counter[tuple[float, str]]
+) -> int:
+    """Log the images that are on no control chart, and return their number."""
+    late = []
+    for check in checks:
+        t = check.t or 0.0
+        if not check.is_charted:
+            left_out[t, "not newer than the last of its protocol"] += check.image_count
+        if check.is_late and check.status == "fail":
+            late.append((t, {"protocol": check.chart, "reason": "; ".join(check.reasons)}))
     for (t, reason), count in sorted(left_out.items()):
         text = f"phantom images not judged: {count}, {reason}"
         log.append_event("happened", t, "qa", {"kind": "unjudged_phantom", "text": text})
@@ -147,4 +209,4 @@ def _summarize_device_health(log: DeviceLog, now: float, policy: QaPolicy) -> di
 
 
 def _find_first_time(readings: Sequence[PendingReading]) -> float:
-    return min(float(reading.body["t"]) for reading in readings)
+    return min(float(reading.body["t"] or 0.0) for reading in readings)

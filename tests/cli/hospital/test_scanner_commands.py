@@ -104,14 +104,13 @@ def test_twin_qa_passes_simulated_phantom_files(demo: Path) -> None:
     found = check_phantom_files([demo / "phantoms"])
     assert len(found.checks) == 2
     for checks in found.checks.values():
-        assert [check.day for check in checks] == [0, 1]
         assert all(
             abs(check.values["mean"]) < 5 and 5 < check.values["sd"] < 7 and check.status == "pass"
             for check in checks
         )
     code, out, _ = run_twin_command("qa", demo / "phantoms")
     assert code == 0
-    assert out.count(" pass") == 4
+    assert re.findall(r"^ *(\S+) .* pass", out, re.MULTILINE) == ["0.0", "1.0"] * 2
 
 
 def test_twin_qa_deduplicates_phantoms_and_lists_bad_files_only_on_request(

@@ -11,7 +11,8 @@ import numpy as np
 import pytest
 
 from p2pftl.core.errors import DataError
-from p2pftl.hospital.monitor.external_phantoms import PhantomCheck, check_phantom_files
+from p2pftl.hospital.monitor.external_phantoms import check_phantom_files
+from p2pftl.hospital.monitor.phantoms import PhantomCheck
 from p2pftl.hospital.monitor.watch import watch_folder
 from p2pftl.scanner.state.exam_doses import read_exam_doses
 from p2pftl.scanner.state.text_view import load_twin_log
@@ -168,6 +169,15 @@ def test_miscalibrated_water_phantom_fails_qa_even_without_scan_time(
     header = UNDATED | {"StudyDate": date}
     checks = check_series(tmp_path, [Drawing(96).water()], offset=20, **header)
     assert checks["water 21 cm"].status == "fail"
+
+
+def test_undated_phantom_studies_are_each_judged_without_control_charts(tmp_path: Path) -> None:
+    for number, offset in enumerate((0, 20, 0), 1):
+        header = UNDATED | {"StudyDate": "", "StudyInstanceUID": f"1.2.{number}"}
+        Drawing(96).water().write(tmp_path / f"{number}.dcm", number, offset, **header)
+    (checks,) = check_phantom_files([tmp_path]).checks.values()
+    assert sorted(check.status for check in checks) == ["fail", "pass", "pass"]
+    assert not any(check.is_charted for check in checks)
 
 
 @pytest.mark.parametrize(("arrival_s", "logged_s"), [(30_000, 30_000), (900_000, 0)])

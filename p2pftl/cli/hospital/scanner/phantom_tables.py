@@ -11,8 +11,9 @@ from p2pftl.core.utils.terminal_text import print_text
 from p2pftl.reporting.results.formatting import format_count
 
 if TYPE_CHECKING:
-    from p2pftl.hospital.monitor.external_phantoms import PhantomCheck, PhantomCheckReport
+    from p2pftl.hospital.monitor.external_phantoms import PhantomCheckReport
     from p2pftl.hospital.monitor.history_import import HistoryImport
+    from p2pftl.hospital.monitor.phantoms import PhantomCheck
     from p2pftl.hospital.qa.limits import LimitRule
     from p2pftl.scanner.qa.verdicts import QaPolicy
 
@@ -95,17 +96,25 @@ def _print_unused_rules(policy: QaPolicy | None, used: Sequence[LimitRule]) -> N
 
 def _print_table(checks: Sequence[PhantomCheck]) -> None:
     """Print one row per phantom check, followed by the allowed HU ranges of any inserts."""
+    from p2pftl.scanner.state.tube import SECONDS_PER_DAY
+
+    start = checks[0].t or 0.0
     ranges = checks[0].ranges
     columns = _WATER_COLUMNS
     if ranges is not None:
         columns = {name: (f"{name} HU".rjust(11), 1) for check in checks for name in check.values}
     print_text("  ".join(["   day  images", *(title for title, _ in columns.values()), "status"]))
     for check in checks:
-        cells = ["     ?" if check.day is None else f"{check.day:6.1f}", f"{check.image_count:6}"]
+        day = "     ?" if check.t is None else f"{(check.t - start) / SECONDS_PER_DAY:6.1f}"
+        cells = [day, f"{check.image_count:6}"]
         for name, (title, digits) in columns.items():
             value = check.values.get(name, math.nan)
             cells.append(("-" if math.isnan(value) else f"{value:.{digits}f}").rjust(len(title)))
-        print_text("  ".join(filter(None, (*cells, check.status, "; ".join(check.reasons)))))
+        reasons = [*check.reasons]
+        if not check.is_charted:
+            cause = "no date in the header" if check.t is None else "same time as the one before"
+            reasons.append(f"{cause}, so not on the control charts")
+        print_text("  ".join(filter(None, (*cells, check.status, "; ".join(reasons)))))
     if ranges is not None:
         allowed = {name: f"{low:g}..{high:g}" for name, (low, high) in ranges.items()}
         cells = [
