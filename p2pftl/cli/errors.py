@@ -28,6 +28,7 @@ PATH_ERRNOS = (errno.ENAMETOOLONG, errno.ELOOP)
 MAX_NAME_LENGTH = 60
 REMOVED_COMMANDS = {
     "sweep": "use `p2pftl compare` with the same options, including --grid",
+    "twin dose": "use `p2pftl twin show RUN_OR_DIR NAME`, which ends with the doses",
 }
 """What to do instead of each removed command. A subcommand is written as "GROUP NAME"."""
 

@@ -233,11 +233,11 @@ def _describe_exam(dose: Mapping[str, Any] | None) -> str:
 
 
 def format_protocol_doses(log: DeviceLog) -> str:
-    """Format the dose of each protocol of a scanner as a table."""
+    """Format the dose of each protocol of a scanner as a table, or return "" without exams."""
     rows = summarize_protocol_doses(read_exam_doses(log))
     if not rows:
-        return f"{log.state.name}: no exams; they come from `p2pftl twin watch`"
-    table = [(log.state.name, "exams", "DLP, mGy cm", "CTDIvol, mGy", "phantom", "from")]
+        return ""
+    table = [("protocol", "exams", "DLP, mGy cm", "CTDIvol, mGy", "phantom", "from")]
     table += [
         (
             row.protocol,
@@ -250,7 +250,9 @@ def format_protocol_doses(log: DeviceLog) -> str:
         for row in rows
     ]
     widths = [max(map(len, column)) for column in zip(*table, strict=True)]
-    return "\n".join("  ".join(map(str.ljust, line, widths)).rstrip() for line in table)
+    lines = ["  ".join(map(str.ljust, line, widths)).rstrip() for line in table]
+    legend = "median (quartiles) of the exams; an estimate is a lower bound; * hides free text"
+    return "\n".join([*lines, legend])
 
 
 def _format_quartiles(values: Quartiles | None) -> str:

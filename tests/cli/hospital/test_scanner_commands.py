@@ -170,6 +170,7 @@ def test_twin_watch_creates_twins_without_printing_patient_identifiers(tmp_path:
     assert [code for code, _, _ in texts] == [0] * 4
     assert "siemens-1: 3 images" in texts[0][1]
     assert "Sensation 10" in texts[1][1]
+    assert re.search(r"exams +DLP.*\n.* 1 .* estimate", texts[2][1])
     assert SECRET not in "".join(out + err for _, out, err in texts)
 
 

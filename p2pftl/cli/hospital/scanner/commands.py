@@ -127,6 +127,7 @@ ShownProtocols = Annotated[
 def show(place: Place, name: AnyName = None, local: Local = False) -> int:
     """Show the current state of a scanner, with the time and source of each value.
 
+    A table gives the median and quartiles of its dose (DLP and CTDIvol) per protocol.
     Without NAME, print one line per twin.
     """
     from p2pftl.scanner.header_text import describe_model
@@ -141,6 +142,8 @@ def show(place: Place, name: AnyName = None, local: Local = False) -> int:
             print_text(
                 text_view.format_device_state(state, calendar=calendar, include_private=local)
             )
+            if doses := text_view.format_protocol_doses(log):
+                print_text(f"\n{doses}")
             continue
         model = describe_model(state.get("attributes.vendor"), state.get("attributes.model"))
         details = " ".join(filter(None, (model, state.get("config.kernel_group"))))
@@ -182,17 +185,6 @@ def history(
     hidden = sum(entry.fact.kind not in kinds for entry in log.entries)
     if hidden and not kind and not everything:
         print_text(f"and {hidden} readings, phantoms and exposures: --all shows them")
-    return 0
-
-
-@app.command()
-def dose(place: Place, name: AnyName = None) -> int:
-    """Show the median and quartiles of a scanner's dose (DLP and CTDIvol) per protocol."""
-    from p2pftl.scanner.state import text_view
-
-    for twin in _list_twin_names(place, name):
-        print_text(text_view.format_protocol_doses(text_view.load_twin_log(place, twin)) + "\n")
-    print_text("median (quartiles) of the exams; an estimate is a lower bound; * hides free text")
     return 0
 
 
