@@ -12,6 +12,8 @@ Terms:
 - An *embedding* is the feature vector of an image at the input of the head.
 - The *class statistics* are the image count and the sum of embeddings of each class, and the sum of
   the embeddings' outer products. A *record* holds those of one twin, or the *total* of several.
+- A *block* of a record is one ridge problem. A classifier has one, and several labels one each.
+- A *part* is a kind of signed record that each twin publishes: statistics or calibration losses.
 - The *shared head* is fitted to the total, and the *local head* to one twin's images. The *site
   head* is fitted to a twin's images and the weighted records of its peers.
 - A *bag* is a group of slices with a single label, such as a study. It enters the statistics as its
@@ -19,13 +21,14 @@ Terms:
 - A *release* is the statistics of a batch of patients, sent under differential privacy or secure
   aggregation.
 
-A round, in the order in which the data flow. `exchange.py` runs steps 3 to 7, so read it first.
+A round, in the order in which the data flow. Its records cross the whole graph, not just one edge.
+`exchange.py` runs steps 3 to 7, so read it first.
 
     1. features.py       images -> `SiteData`, the embeddings of the frozen network
     2. statistics.py     `SiteData` -> the twin's `Record`, whose format only `record.py` knows
     3. replication.py    signed records spread from neighbour to neighbour (`record_store.py`)
     4. checks.py         impossible records are refused, and the others add up to the total
-    5. calibration.py    held-out losses spread in the same way, and give one softmax temperature
+    5. calibration.py    held-out losses spread in the same way, and give the softmax temperature
     6. heads.py          total -> shared head; in the last round, `peer_weights.py` -> site head
     7. install_heads.py  the head becomes the last layer of the twin's model
 
@@ -45,6 +48,8 @@ Invariants:
 - The total equals the pooled statistics only if all twins use the same frozen network.
 - A total contains at most one record per twin. Records are added in the order of the twins' names,
   so the order of arrival does not affect the result.
+- Twins with the same records have the same total. The exception is `exchange.suspects: drop`, under
+  which a twin that is suspected of poisoning still counts its own record.
 - All classes have the same prior probability, whatever their image counts.
 - No parameter of a twin's model is sent. Peer weights and site heads stay at the site.
 

@@ -1,11 +1,14 @@
 """One round of gossip LDA at one twin. The package's docstring explains the method and its terms.
 
-1. `share` publishes the twin's record, and tells the neighbours which records the twin holds. The
-   regular update message of a round is empty. It only keeps the twins in the same round.
-2. `receive` passes the neighbours' messages to the replica, which fetches and forwards records.
-3. `wake` waits for every member's record or the deadline, and publishes the calibration record.
-4. `merge` adds up the accepted records and installs the shared head. The last round then replaces
-   it by the site head.
+- `share` publishes the twin's record, and tells the neighbours which records the twin holds. The
+  regular update message of a round is empty. It only keeps the twins in the same round.
+- `receive` passes the neighbours' messages to the `Replica`, which fetches and forwards records.
+- `wake` waits for every member's record or the deadline. It checks and adds up the records, and
+  publishes the twin's held-out losses under their head.
+- `merge` installs the shared head. In the last round, the site head replaces it if the twin gives
+  a peer less than full weight, or has unshared images. `exchange.head: shared` prevents that.
+
+A live federation that keeps learning runs in cycles, each of which has a last round.
 """
 
 from __future__ import annotations
@@ -95,7 +98,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
         self._key_slice_estimator = LastResult[Estimator]()
         self._pooled = {part: LastResult[PooledRecords]() for part in parts}
 
-    # ------------------------------------------------------------------ 1. publish
+    # ------------------------------------------------------------------ publish
 
     def share(self, now: float, receivers: tuple[str, ...], vector: Vector) -> None:
         self.replica.expire_requests(now)
@@ -121,7 +124,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
                 is_silent = current.receives_only or not own.any()
                 self.replica.publish(now, part, EMPTY_VECTOR if is_silent else own)
 
-    # ------------------------------------------------------------------ 2. replicate
+    # ------------------------------------------------------------------ replicate
 
     def check(self, update: ReceivedUpdate) -> None:
         if update.header.kind in KINDS:
@@ -141,7 +144,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
             self.wake(now, has_arrived=True)
         return True
 
-    # ------------------------------------------------------------------ 3. wait and calibrate
+    # ------------------------------------------------------------------ wait and calibrate
 
     def aggregate(self, now: float) -> None:
         self.twin.take_updates()
@@ -200,7 +203,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
                 losses[part] = estimator.measure_losses(pooled.total, weight)
         return losses
 
-    # ------------------------------------------------------------------ 4. merge
+    # ------------------------------------------------------------------ merge
 
     def merge(self, now: float) -> StatisticsCheckResult:
         """Install the heads of the accepted records, and return the result of checking them."""
