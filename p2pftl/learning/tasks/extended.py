@@ -64,9 +64,8 @@ class ExtendedLearner(Generic[P]):
 
     def score(self, vector: Vector, split: str, data: CurrentData, round: int) -> Mapping[str, Any]:
         """Return the metrics of the model."""
-        return self.base.score_model(
-            lambda name: self.compute_logits(vector, name, data, round), split, data
-        )
+        logits, _ = self.compute_logits(vector, split, data, round)
+        return self.base.score_outputs(logits, split, data)
 
     def compute_logits(
         self, vector: Vector, split: str, data: CurrentData, round: int

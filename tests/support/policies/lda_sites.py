@@ -82,7 +82,7 @@ class Embedded:
     def compute_logits(self, *_: object) -> tuple[None, None]:
         return None, None
 
-    def score_model(self, predict: object, split: str, *_: object) -> Mapping[str, Any]:
+    def score_outputs(self, logits: object, split: str, *_: object) -> Mapping[str, Any]:
         return {"loss": 0.0} if split == "train" else {}
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -23,9 +23,6 @@ from p2pftl.learning.metrics import (
 )
 from p2pftl.learning.tasks.network_learner import NetworkLearner
 
-ComputeLogits = Callable[[str], tuple[Tensor, npt.NDArray[np.int64]]]
-"""Returns one model's logits [N, classes] and the labels [N] for the name of a split."""
-
 
 @dataclass(frozen=True)
 class ClassificationLearner(NetworkLearner):
@@ -44,9 +41,7 @@ class ClassificationLearner(NetworkLearner):
         The result for "test" includes per-image predictions. With `own_test_rows`, it also holds
         the metrics on the site's patients under "own_test".
         """
-        return self.score_model(
-            lambda name: self.compute_logits(vector, name, data, round), split, data
-        )
+        return self.score_outputs(self.compute_logits(vector, split, data, round)[0], split, data)
 
     def compute_logits(
         self, vector: Vector, split: str, data: CurrentData, round: int
@@ -66,13 +61,8 @@ class ClassificationLearner(NetworkLearner):
         batches = iterate_logits(self.cache, vector, cohort, self.count_cacheable_groups(round))
         return join_batches(batches, len(cohort))
 
-    def score_model(
-        self, predict: ComputeLogits, split: str, data: CurrentData
-    ) -> Mapping[str, Any]:
-        """Return the metrics of the logits that `predict` computes, as `score` does."""
-        return self._score_outputs(predict(split)[0], split, data)
-
-    def _score_outputs(self, logits: Tensor, split: str, data: CurrentData) -> Mapping[str, Any]:
+    def score_outputs(self, logits: Tensor, split: str, data: CurrentData) -> Mapping[str, Any]:
+        """Return the metrics of a split's logits [N, classes], as `score` does."""
         if not len(logits):
             return {}
         score = score_logits(
@@ -88,5 +78,5 @@ class ClassificationLearner(NetworkLearner):
             bags = self.cohort(split, data).bags
             own = self.cohort("own_test", data)
             rows = rows if bags is None else bags.bag_indices[rows][own.case_rows].tolist()
-            metrics["own_test"] = self._score_outputs(logits[rows], "own_test", data)
+            metrics["own_test"] = self.score_outputs(logits[rows], "own_test", data)
         return metrics
