@@ -131,16 +131,12 @@ def normalise_label_values(row: ManifestRow, source: DicomSource) -> dict[str, s
     return None if name is None else {"label": name}
 
 
-def read_labels(path: Path, source: DicomSource) -> Manifest:
-    """Read a label table keyed by series, study or patient. The table may be empty.
+def _parse_label_table(table: Table, source: DicomSource) -> Manifest:
+    """Parse a label table keyed by series, study or patient. The table may be empty.
 
     Raises:
         DataError: as `read_manifest`; E334 for a column `split`, or if it names files or images
     """
-    return _parse_label_table(read_table(str(path)), source)
-
-
-def _parse_label_table(table: Table, source: DicomSource) -> Manifest:
     where = f"{table.name}:1"
     if "split" in table.columns:
         problem = "the label table must not have a `split` column"
