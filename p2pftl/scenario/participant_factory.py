@@ -19,7 +19,6 @@ from p2pftl.core.errors import ScenarioError
 from p2pftl.core.params import ParameterLayout, Vector
 from p2pftl.core.plugins.policy_files import PolicyFile
 from p2pftl.data.acquisition_settings import AcquisitionSettings
-from p2pftl.data.boxes import BoxCohort
 from p2pftl.data.cohort import (
     Cohort,
     DataSource,
@@ -384,9 +383,7 @@ class ParticipantFactory:
         if samples or self.source.has_masks:
             return self.source.read(samples)
         example = self.source.read(next(iter(self.shards.values())).train[:1])
-        if isinstance(example, BoxCohort):
-            return example.select(())
-        return replace(example, pixels=example.pixels[:0], labels=example.labels[:0])
+        return example.select(())
 
     def _make_once(self, key: str, make: Any) -> Any:
         if key not in self._cache:

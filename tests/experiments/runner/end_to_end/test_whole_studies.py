@@ -13,6 +13,7 @@ import pytest
 import p2pftl
 from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError
+from p2pftl.experiments.audit.senders import load_audited_twins
 from p2pftl.experiments.inference.prediction import predict_files
 from p2pftl.experiments.inference.scoring import score_model
 from p2pftl.experiments.inference.trained_model import load_model
@@ -164,6 +165,18 @@ def test_twin_built_before_its_studies_arrive_uses_the_penalty_of_study_means(
     study = data["path"] / "1.dcm"
     assert received.twin("ct-01").predict(study).equals(planned.twin("ct-01").predict(study))
     assert read_summary(received)["mean"] == read_summary(planned)["mean"]
+
+
+def test_closed_form_regression_works_where_a_split_has_no_images(
+    data: dict[str, Any], tmp_path: Path
+) -> None:
+    """Neither the cloud nor an audited twin has validation images."""
+    settings = {"method": "fedavg", "transfer": "head", "knowledge": "lda", "rounds": 1}
+    data = data | {"targets": ["slices"]}
+    run = train(tmp_path, data, task="regression", save_predictions=None, **settings)
+    summary = read_summary(run)
+    assert summary["cloud"]["test"]["r2"] == pytest.approx(summary["mean"]["r2"], abs=1e-4)
+    assert dict(load_audited_twins(restore_plan(run.path), ["ct-01"])).keys() == {"ct-01"}
 
 
 def test_single_class_sites_jointly_learn_study_level_classifier(
