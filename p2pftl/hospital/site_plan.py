@@ -46,8 +46,10 @@ from p2pftl.hospital.received import (
 )
 from p2pftl.hospital.site_split import split_patients
 from p2pftl.scenario.federation import Federation, check_colour_is_declared, drop_unused_settings
+from p2pftl.scenario.parsing.overrides import apply_overrides
 from p2pftl.scenario.parsing.yaml_text import parse_yaml
 from p2pftl.scenario.plan import Plan, build_plan_from_federation
+from p2pftl.scenario.removed_keys import FINISHED_RUN_OVERRIDES, drop_removed_keys
 from p2pftl.scenario.schema import Scenario
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 from p2pftl.simulation.interfaces import TorchProcessRunner
@@ -256,8 +258,7 @@ def reload_twin_data(run: Path, name: str) -> Federation:
         problem = f"the site has no federation terms or no data for the twin {name}"
         fix = "use p2pftl predict --explain"
         raise UsageError(codes.INVALID_SITE, problem, where=str(run), fix=fix)
-    values = parse_yaml(path.read_text(encoding="utf-8"), str(path)).value
-    return load_twin_data(values, path, site, name, keep=False)
+    return load_twin_data(*read_extracted_terms(run), site, name, keep=False)
 
 
 def reload_data_source(run: Path) -> DataSource:
@@ -276,7 +277,8 @@ def read_extracted_terms(run: Path) -> tuple[dict[str, Any], Path]:
         problem = "the federation is not set up yet"
         fix = "run p2pftl site check NAME.federation"
         raise UsageError(codes.INVALID_SITE, problem, where=str(run), fix=fix)
-    return parse_yaml(path.read_text(encoding="utf-8"), str(path)).value, path
+    document = parse_yaml(path.read_text(encoding="utf-8"), str(path))
+    return drop_removed_keys(apply_overrides(document, FINISHED_RUN_OVERRIDES)).value, path
 
 
 def load_twin_data(

@@ -10,6 +10,7 @@ import pytest
 from p2pftl.core.errors import UsageError
 from p2pftl.experiments.runner.checkpoints import check_resumable
 from p2pftl.experiments.runner.source_task import read_source_summary
+from p2pftl.hospital.site_plan import SCENARIO_ENTRY, TERMS_FOLDER, read_extracted_terms
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.removed_keys import REMOVED_KEYS
 from p2pftl.scenario.serialize import dump_scenario
@@ -75,6 +76,12 @@ def test_policy_under_its_former_key_is_refused_with_the_new_key(
     error = refusal(overrides=(setting,))
     assert error.code == "E126"
     assert replacement in error.fix
+
+
+def test_site_reads_terms_of_finished_experiment_without_removed_keys(tmp_path: Path) -> None:
+    (tmp_path / TERMS_FOLDER).mkdir()
+    (tmp_path / TERMS_FOLDER / SCENARIO_ENTRY).write_text("training: {own_prior: true, batch: 4}")
+    assert read_extracted_terms(tmp_path)[0] == {"training": {"batch": 4}}
 
 
 def test_run_with_removed_key_is_not_resumed(write: Write, tmp_path: Path) -> None:

@@ -35,6 +35,7 @@ from p2pftl.simulation.scheduler import Scheduler
 logger = logging.getLogger(__name__)
 
 MAX_COST = 0.02  # maximum fraction of a run's time spent on checkpoints
+_MESSAGE_FACTS = ("digest", "shared", "behind")  # they also describe values besides the model
 CHANGEABLE_KEYS = (
     "checkpoint",
     "local_baseline",
@@ -351,9 +352,7 @@ def check_same_data(folder: Path, now: events.RunPlanned) -> None:
         return  # the run was stopped before it was planned
     assert isinstance(before, events.RunPlanned)
     for key in ("data", "model", "twins"):
-        old, new = (
-            events.pack_event(replace(now, facts={key: each.facts[key]})) for each in (before, now)
-        )
+        old, new = (_pack_facts(now, each.facts[key]) for each in (before, now))
         # Compare checksums too: equally many but different images could move test patients into the
         # training set.
         if old != new or (key == "data" and before.data_checksum not in ("", now.data_checksum)):
@@ -364,6 +363,12 @@ def check_same_data(folder: Path, now: events.RunPlanned) -> None:
                 where=str(folder),
                 fix="restore the same files, or start a new run",
             )
+
+
+def _pack_facts(event: events.RunPlanned, facts: Any) -> bytes:
+    """Serialise one section of a plan's facts, without those that depend on p2pftl's version."""
+    kept = {key: value for key, value in facts.items() if key not in _MESSAGE_FACTS}
+    return events.pack_event(replace(event, facts=kept))
 
 
 def _flatten(value: object, key: str = "") -> Iterator[tuple[str, Any]]:

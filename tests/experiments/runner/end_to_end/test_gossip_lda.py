@@ -91,7 +91,11 @@ def test_run_folder_of_0_4_0_with_class_prior_can_still_be_used(tmp_path: Path) 
     scenario = folder / "scenario.yaml"
     text = scenario.read_text()
     scenario.write_text(text.replace("\ntraining:\n", "\ntraining:\n  own_prior: true\n"))
-    with (folder / "events.msgpack").open("ab") as log:
+    with (folder / "events.msgpack").open("r+b") as log:
+        entries = list(msgpack.Unpacker(log, strict_map_key=False))
+        entries[0][2]["facts"]["model"] |= {"digest": "0" * 16, "shared": 18915, "behind": 18915}
+        log.seek(0)
+        log.writelines(map(msgpack.packb, entries))
         for kind in ("OwnPriorCompared", "OwnPredictionsRecorded"):
             log.write(msgpack.packb((0.0, kind, {"t": 0.0, "twin": "ct-01", "round": 0})))
     model = folder / "models/ct-01.safetensors"
