@@ -20,11 +20,7 @@ from p2pftl.scenario.methods import DEFINING_KEYS
 from p2pftl.scenario.model_section import describe_named_model
 from p2pftl.scenario.parsing.scalars import ScalarError, parse_scalar
 from p2pftl.scenario.parsing.validation import PolicyField, find_registered_name
-from p2pftl.scenario.parsing.yaml_text import parse_yaml
-from p2pftl.scenario.removed_keys import drop_removed_keys
 from p2pftl.scenario.schema import Scenario
-
-_HEADER = f"# resolved by p2pftl {__version__}\n"
 
 
 def dump_scenario(scenario: Scenario) -> str:
@@ -38,19 +34,7 @@ def dump_scenario(scenario: Scenario) -> str:
     plain = _dump_fields(scenario)
     if plain["training"].get("steps") is not None:
         del plain["training"]["epochs"]  # a file must not contain both
-    return _HEADER + dump_yaml(plain)
-
-
-def is_dump_of(text: str, scenario: Scenario) -> bool:
-    """Return whether a run's saved scenario equals `scenario`, apart from removed keys."""
-    if not text.startswith(_HEADER):  # another version may have chosen other test patients
-        return False
-    expected = parse_yaml(dump_scenario(scenario), scenario.name).value
-    try:
-        saved = parse_yaml(text, scenario.name)
-        return isinstance(saved.value, dict) and drop_removed_keys(saved).value == expected
-    except ScenarioError:
-        return False
+    return f"# resolved by p2pftl {__version__}\n{dump_yaml(plain)}"
 
 
 def dump_sections(scenario: Scenario, keys: Sequence[str]) -> dict[str, Any]:

@@ -6,14 +6,12 @@ import json
 from pathlib import Path
 
 import pytest
+from typer.testing import CliRunner
 
-from p2pftl.core.errors import UsageError
-from p2pftl.experiments.runner.checkpoints import check_resumable
-from p2pftl.experiments.runner.source_task import read_source_summary
+from p2pftl.cli.main import app
 from p2pftl.hospital.site_plan import SCENARIO_ENTRY, TERMS_FOLDER, read_extracted_terms
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.removed_keys import REMOVED_KEYS
-from p2pftl.scenario.serialize import dump_scenario
 from tests.support.scenario.scenario_text import Refusal, Write
 
 METHOD_OF_POLICY = {"lda": "gossip_lda", "clustered": "clustered"}
@@ -48,20 +46,6 @@ def test_removed_key_is_not_dropped_from_another_policy(refusal: Refusal) -> Non
     assert refusal(aggregator="{use: median, iterations: 8}").code == "E109"
 
 
-def test_source_run_with_removed_key_is_accepted_only_with_harmless_value(
-    write: Write, tmp_path: Path
-) -> None:
-    scenario = load_scenario(write(aggregator="geometric_median"))
-    line = "  use: geometric_median\n"
-    saved = dump_scenario(scenario).replace(line, f"{line}  iterations: 8\n")
-    (tmp_path / "summary.json").write_text('{"status": "done"}')
-    (tmp_path / "scenario.yaml").write_text(saved)
-    assert read_source_summary(tmp_path, scenario) == {"status": "done"}
-    (tmp_path / "scenario.yaml").write_text(saved.replace("iterations: 8", "iterations: 9"))
-    with pytest.raises(UsageError, match="E619"):
-        read_source_summary(tmp_path, scenario)
-
-
 @pytest.mark.parametrize(
     ("setting", "replacement"),
     [
@@ -84,9 +68,9 @@ def test_site_reads_terms_of_finished_experiment_without_removed_keys(tmp_path: 
     assert read_extracted_terms(tmp_path)[0] == {"training": {"batch": 4}}
 
 
-def test_run_with_removed_key_is_not_resumed(write: Write, tmp_path: Path) -> None:
-    scenario = load_scenario(write(codec="int8"))
-    saved = dump_scenario(scenario).replace("use: int8", "use: int8\n  block: 256")
+def test_run_of_earlier_release_is_not_resumed(tmp_path: Path) -> None:
+    saved = "# resolved by p2pftl 0.4.0\nseed: 1\ntraining: {own_prior: true}\n"
     (tmp_path / "scenario.yaml").write_text(saved)
-    with pytest.raises(UsageError, match=r"E503.*earlier version"):
-        check_resumable(tmp_path, scenario)
+    result = CliRunner().invoke(app, ["run", "--resume", str(tmp_path)])
+    assert result.exit_code == 2
+    assert "E503" in result.output

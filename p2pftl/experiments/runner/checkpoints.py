@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import re
 import shutil
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -13,6 +14,7 @@ from typing import Any
 
 import yaml
 
+from p2pftl import __version__
 from p2pftl.core import codes, events
 from p2pftl.core.errors import CheckpointError, UsageError
 from p2pftl.core.events import Event
@@ -23,8 +25,6 @@ from p2pftl.reporting.results.evaluation.headline import (
     TRANSFER,
 )
 from p2pftl.reporting.results.event_log import EventRecorder
-from p2pftl.scenario.parsing.yaml_text import Document
-from p2pftl.scenario.removed_keys import drop_removed_keys
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.sections import StopSection
 from p2pftl.scenario.serialize import dump_scenario
@@ -252,12 +252,7 @@ def check_resumable(folder: Path, scenario: Scenario) -> None:
     Raises:
         UsageError: E501 if there is no run, E503 if a key has changed that must not
     """
-    saved = Document(_read_scenario(folder), {(): str(folder)}, {})
-    if drop_removed_keys(saved) != saved:
-        problem = "the run was started by an earlier version of p2pftl"
-        fix = "resume it with that version, or start a new run"
-        raise UsageError(codes.CANNOT_RESUME, problem, where=str(folder), fix=fix)
-    before = dict(_flatten(saved.value))
+    before = dict(_flatten(_read_scenario(folder)))
     now = dict(_flatten(yaml.safe_load(dump_scenario(scenario))))
     if now["rounds"] < before["rounds"]:
         raise UsageError(
@@ -319,7 +314,7 @@ def read_seed(folder: Path) -> int:
     """Return the seed of the run in `folder`.
 
     Raises:
-        UsageError: E501 if there is no run
+        UsageError: E501 if there is no run, E503 if another release has started it
     """
     return int(_read_scenario(folder)["seed"])
 
@@ -327,7 +322,7 @@ def read_seed(folder: Path) -> int:
 def _read_scenario(folder: Path) -> Mapping[str, Any]:
     try:
         text = (folder / SCENARIO_FILE).read_text(encoding="utf-8")
-        return dict(yaml.safe_load(text))
+        values = dict(yaml.safe_load(text))
     except (OSError, ValueError, TypeError, yaml.YAMLError):
         raise UsageError(
             codes.RUN_NOT_FOUND,
@@ -335,6 +330,12 @@ def _read_scenario(folder: Path) -> Mapping[str, Any]:
             where=str(folder),
             fix="give the folder of a run",
         ) from None
+    release = re.match(r"# resolved by p2pftl (\d+\.\d+)", text)
+    if release and not __version__.startswith(f"{release[1]}."):
+        problem = f"the run was started by p2pftl {release[1]}"
+        fix = "resume it with that version, or start a new run"
+        raise UsageError(codes.CANNOT_RESUME, problem, where=str(folder), fix=fix)
+    return values
 
 
 def check_same_data(folder: Path, now: events.RunPlanned) -> None:

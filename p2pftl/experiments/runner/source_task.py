@@ -39,7 +39,7 @@ from p2pftl.scenario.load import load_source_task
 from p2pftl.scenario.plan import Plan, build_plan_from_federation
 from p2pftl.scenario.pretraining import pin_pretrained_model
 from p2pftl.scenario.schema import Scenario
-from p2pftl.scenario.serialize import is_dump_of
+from p2pftl.scenario.serialize import dump_scenario
 from p2pftl.scenario.source_task import MEAN_MODEL, SourceTask
 
 
@@ -245,7 +245,7 @@ def read_source_summary(folder: Path, scenario: Scenario) -> Mapping[str, Any]:
             where=str(folder),
             fix=again,
         ) from None
-    if not is_dump_of(text, scenario):
+    if text != dump_scenario(scenario):
         raise UsageError(
             codes.SOURCE_RUN_INCOMPLETE,
             f"the folder holds a run of a scenario other than {scenario.name} with this seed",
