@@ -98,6 +98,8 @@ def load_scenario(
             problem = "a variant and a method are both given"
             raise UsageError(codes.INVALID_OPTIONS, problem, fix="keep one of them")
         base, _ = split_variants(apply_overrides(document or read_document(path), overrides))
+        # `method=NAME` changes the file's method, from which the scenario is then switched.
+        overrides = [text for text in overrides if text.partition("=")[0].strip() != "method"]
         changes = Document({"method": method}, {(): f"method {method}"}, {})
         switched = _apply_variant(base, method, changes, overrides, is_chosen=True)
         return _check_variant(switched, path, "method", method, skip_source_task=skip_source_task)

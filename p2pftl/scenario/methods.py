@@ -303,7 +303,15 @@ def switch_method(
     if _get_name(wanted.get("knowledge")) == "lda":
         return apply_changes(switched)
     presets = _choose_head_presets(wanted, document.value.get("rounds"))
-    return apply_changes(_set_head_presets(trained, presets, place))
+    changed = apply_changes(_set_head_presets(trained, presets, place))
+    # An override such as `training={lr: 0.1}` replaces a whole section, including its presets.
+    lost = {
+        path: value
+        for path, value in presets.items()
+        if isinstance(changed.value.get(path[0]), dict)
+        and _get_setting(changed.value, *path) is None
+    }
+    return _set_head_presets(changed, lost, place)
 
 
 def _choose_head_presets(values: Mapping[str, object], rounds: object) -> dict[KeyPath, object]:

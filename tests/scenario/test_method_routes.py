@@ -86,6 +86,8 @@ def test_method_name_loads_same_scenario_by_every_route(tmp_path: Path, method: 
     [
         ([], (False, 200, True, "balanced")),
         (["rounds=7", "training.loss=cross_entropy"], (False, 7, True, "cross_entropy")),
+        (["training={lr: 0.1}"], (False, 200, True, "balanced")),
+        (["method=gossip_lda"], (False, 200, True, "balanced")),
         (["stop=null"], (False, 30, False, "balanced")),
         (["knowledge=lda"], (True, 3, False, "cross_entropy")),
         (["knowledge.use=lda"], (True, 3, False, "cross_entropy")),
