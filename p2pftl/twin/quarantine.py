@@ -3,7 +3,7 @@
 1. Studies that were acquired in a quarantine are left out (`ScannerStatus.was_quarantined`).
 2. The twin withholds its updates while the scanner is not trusted (`withholding_reason`).
 3. Meanwhile its earlier statistics stay valid, unless they hold a study that it may no longer use.
-   The twin then retracts them (`SharedStudies`).
+   The twin then retracts them (`SharedStudies`), except from a noisy or masked sum.
 """
 
 from __future__ import annotations
