@@ -19,7 +19,7 @@ endif
 COMPILE := $(BIN)/python -m compileall -q p2pftl
 OUT ?=
 TESTS ?=
-PARALLEL := -n 2 --dist loadgroup --no-loadscope-reorder --durations=30
+PARALLEL := -n auto --maxprocesses 8 --dist loadgroup --no-loadscope-reorder --durations=30
 
 export OMP_NUM_THREADS ?= 1
 

@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
+from p2pftl.core.utils.resources import count_usable_cores, measure_usable_memory
 from p2pftl.reporting.report.figures.figure import Figure
 from p2pftl.simulation.ray.environment import import_ray_for_loopback
 
@@ -25,10 +26,18 @@ import_ray_for_loopback()  # before any test module imports it
 
 pytest.register_assert_rewrite("tests.support")
 
+WORKER_BYTES = 5 << 29  # 2.5 GiB for a worker of pytest-xdist and the commands that it starts
+RAY_BYTES = 2 << 30  # for the Ray cluster, which only one worker starts
 _DRAW = Figure.to_html
 
 settings.register_profile("p2pftl", deadline=None, derandomize=True)
 settings.load_profile("p2pftl")
+
+
+def pytest_xdist_auto_num_workers() -> int:
+    """Return the number of workers for `-n auto`: one per core, as far as the memory allows."""
+    fitting = (measure_usable_memory() - RAY_BYTES) // WORKER_BYTES
+    return max(1, min(count_usable_cores(), fitting))
 
 
 @pytest.hookimpl(wrapper=True)
