@@ -28,6 +28,7 @@ pytest.register_assert_rewrite("tests.support")
 
 WORKER_BYTES = 5 << 29  # 2.5 GiB for a worker of pytest-xdist and the commands that it starts
 RAY_BYTES = 2 << 30  # for the Ray cluster, which only one worker starts
+LONG_TIMEOUT = 6 * 3600  # seconds for a nightly or live test
 _DRAW = Figure.to_html
 
 settings.register_profile("p2pftl", deadline=None, derandomize=True)
@@ -67,6 +68,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(pytest.mark.slow)
     _mark_later_cases(items, "slow")
     _mark_later_cases([item for item in items if item.get_closest_marker("slow")], "nightly")
+    for item in items:
+        if item.get_closest_marker("nightly") or item.get_closest_marker("live"):
+            item.add_marker(pytest.mark.timeout(LONG_TIMEOUT))
     excluded = re.findall(r"not (\w+)", config.option.markexpr)
     selected = (item for item in items if not any(map(item.get_closest_marker, excluded)))
     on_ray = {item.path for item in selected if item.get_closest_marker("ray")}
