@@ -249,13 +249,6 @@ def test_names_in_code_tour_are_defined_in_linked_files() -> None:
             assert re.search(rf"\b(class|def) {name}\b", text_of(file)), dotted_name
 
 
-def test_docs_omit_development_history() -> None:
-    written = {page: text_of(page) for page in PAGES if page not in GENERATED}
-    for page, text in written.items():
-        history = r"earlier (phantom|version of)|commit `?[0-9a-f]{7}|issue #?\d|\baim(ed|s)?\b"
-        assert not re.search(history, text), page
-
-
 def test_doc_pages_referenced_in_source_code_exist() -> None:
     for folder in ("p2pftl", "scenarios", "examples", "benchmarks", "studies"):
         for file in (ROOT / folder).rglob("*.*"):

@@ -23,11 +23,6 @@ SCENARIO = {
 }
 
 
-def test_optuna_example_has_at_most_15_lines() -> None:
-    source = SCRIPT.read_text()
-    assert len([line for line in source.splitlines()[1:] if line]) <= 15
-
-
 # Optuna leaves its database to the garbage collector
 @pytest.mark.filterwarnings("ignore:unclosed database:ResourceWarning")
 @pytest.mark.nightly

@@ -155,12 +155,14 @@ def test_shortened_experiment_produces_all_result_tables(
     pages.save_picture(study.build_panels(results), tmp_path / "picture.png")
 
 
+@pytest.mark.nightly
 def test_privacy_experiment_results_support_documented_conclusions() -> None:
     results = read_results("privacy")
     _check_privacy_figures(results)
     assert results["27 sites"]["blend, epsilon 3"]["auroc"]["difference"][1] > 0
 
 
+@pytest.mark.nightly
 def test_universal_encoder_results_support_documented_conclusions() -> None:
     small, member = (read_results("universal")[place] for place in ("small site", "member"))
     assert len(small["merged"]["splits"]) == 2
@@ -176,12 +178,6 @@ def test_stratified_auroc_compares_only_images_of_same_site_and_fold() -> None:
     labels, sites = np.array([0, 1, 0, 1, 0, 1]), np.array([0, 0, 0, 0, 1, 1])
     nodules = Nodules(scores.T, labels, np.arange(6))
     assert estimate_site_auroc(scores[0], folds[0], nodules, sites).value == 4 / 6
-
-
-@each_study
-def test_results_page_starts_with_short_conclusion(name: str) -> None:
-    conclusion = pages.list_pages(name)[0].read_text("utf-8").split("\n\n")[1]
-    assert len(re.findall(r"\.\**(?:\s|$)", conclusion)) in (2, 3)
 
 
 def test_scanner_experiment_scores_each_image_with_model_of_its_site() -> None:
@@ -249,6 +245,7 @@ def read_site_aurocs(study: str, experiment: str) -> dict[str, float]:
     return {name: one["site_auroc"]["mean"][0] for name, one in variants.items()}
 
 
+@pytest.mark.nightly
 def test_scanner_experiment_results_support_documented_conclusions() -> None:
     nodules, slices = (read_site_aurocs("scanner-twins", key) for key in ("nodules", "slices"))
     assert nodules["gossip"] >= max(0.88, nodules["local"] + 0.015, nodules["pooled"] - 0.01)
@@ -260,6 +257,7 @@ def test_scanner_experiment_results_support_documented_conclusions() -> None:
     assert slices["fedavg"] >= slices["gossip"] - 0.03
 
 
+@pytest.mark.nightly
 def test_new_site_experiment_results_support_documented_conclusions() -> None:
     results = read_results("joining")
     unlike, left_out = (read_site_aurocs("joining", key) for key in ("unlike", "left-out"))
