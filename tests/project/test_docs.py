@@ -79,8 +79,8 @@ SHORTENED = {
     ),
     "p2pftl run examples/": "--executor local --set rounds=2 --set training.epochs=1",
 }
-SLOW_PAGES = (
-    *("attacks", "compare", "monitor-scanner", "predict", "privacy", "python", "resume"),
+NIGHTLY_PAGES = (
+    *("compare", "monitor-scanner", "predict", "privacy", "python", "resume"),
     *("external-validation", "match-scanner", "run-folder", "segment"),
 )
 BASE = "rounds: 5\nseed: 1\ntopology: {use: ring, twins: 8}\ndata: {use: synthetic_ct}\n"
@@ -150,12 +150,12 @@ def run_tutorial(docs_folder: Path) -> None:
 @pytest.mark.parametrize(
     "page",
     [
-        pytest.param(page, marks=[pytest.mark.slow] * (Path(page).stem in SLOW_PAGES))
+        pytest.param(page, marks=[pytest.mark.nightly] if Path(page).stem in NIGHTLY_PAGES else [])
         for page in PAGES
         if page.startswith("docs/") and page not in RUN_ELSEWHERE
     ],
 )
-@pytest.mark.nightly_after_first
+@pytest.mark.slow
 def test_documented_commands_and_python_snippets_run(
     page: str, docs_folder: Path, examples: None
 ) -> None:
