@@ -14,7 +14,7 @@ from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 
 from p2pftl.core.utils.resources import count_usable_cores, measure_usable_memory
 from p2pftl.reporting.report.figures.figure import Figure
@@ -31,7 +31,9 @@ RAY_BYTES = 2 << 30  # for the Ray cluster, which only one worker starts
 LONG_TIMEOUT = 6 * 3600  # seconds for a nightly or live test
 _DRAW = Figure.to_html
 
-settings.register_profile("p2pftl", deadline=None, derandomize=True)
+settings.register_profile(
+    "p2pftl", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow]
+)
 settings.load_profile("p2pftl")
 
 

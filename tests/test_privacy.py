@@ -167,7 +167,7 @@ def killed(
         next(one for one in run.seen if _is_actor(one.pid)).kill()
         run.until("as incarnation 3|process died[^$]*as incarnation 2")
         meanwhile = everything(temporary) | everything(folder / "out" / "state")
-        code = run.ended(120)
+        code = run.ended()
         assert run.living() == []
     assert list(temporary.iterdir()) == []
     temporary.rmdir()

@@ -185,24 +185,29 @@ def test_first_round_starts_when_peer_has_started_and_absent_sites_were_ready(si
     assert north.presence.list_awaited_participants() == []
 
 
-def test_status_flood_throttles_only_its_sender(tmp_path: Path) -> None:
+def test_status_flood_throttles_only_its_sender(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     sites = Sites.create(tmp_path, ["a", "b", "c"])
     small = sign_status(sites, "b", {})
     large = small.model_copy(
         update={"statuses": {f"x{number}": small.statuses["b"] for number in range(20_000)}}
     )
 
-    async def swap(remote: Any, body: Swap) -> float:
-        began = time.monotonic()
+    async def swap(remote: Any, body: Swap) -> None:
         assert isinstance(
             await ask(remote, "POST", "/status", body.model_dump_json().encode()), bytes
         )
-        return time.monotonic() - began
 
     async def check() -> None:
         async with sites.serve("a"), sites.dial("b", "a") as b, sites.dial("c", "a") as c:
-            assert sum([await swap(b, small) for _ in range(6)]) >= 4 * MIN_SWAP_PAUSE
-            await swap(b, large)
+            began = time.monotonic()
+            for _ in range(6):
+                await swap(b, small)
+            assert time.monotonic() - began >= 4 * MIN_SWAP_PAUSE
+            with monkeypatch.context() as patch:  # so that the pause outlasts the test
+                patch.setattr("p2pftl.hospital.network.peer_server.SWAP_PAUSE_FACTOR", 1e6)
+                await swap(b, large)
             slowed = asyncio.create_task(swap(b, small))
             for _ in range(3):
                 await swap(c, small)

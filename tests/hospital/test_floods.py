@@ -17,12 +17,14 @@ import pytest
 
 from p2pftl.hospital.connections import MAX_WAITING_CONNECTIONS, UnauthenticatedConnections
 from p2pftl.hospital.membership.certificates import make_tls_context
-from p2pftl.hospital.network import listener
+from p2pftl.hospital.network import listener, peer_server
 from p2pftl.hospital.network.listener import MAX_CONNECTIONS_PER_SITE
+from p2pftl.hospital.node import view
 from p2pftl.hospital.node.view import serve_metrics
-from tests.support.floods import BRIEF_SECONDS, count_open, flood, wait_briefly
+from tests.support.floods import count_open, flood
 from tests.support.hospital.nodes import Sites
 from tests.support.hospital.peer_requests import ask, make_head
+from tests.support.waiting import NEVER, PATIENCE, wait_for
 
 FLOOD = MAX_WAITING_CONNECTIONS + 100
 TLS_BEGINNING = b"\x16\x03\x01\x02\x00\x01"
@@ -48,8 +50,17 @@ def _expect_silence(
     assert not [one for one in caplog.get_records("call") if one.levelname != "DEBUG"]
 
 
+@pytest.fixture(autouse=True)
+def _disable_time_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Leave the limits on their number as the only reason for a server to end connections."""
+    monkeypatch.setattr(listener, "STALL_SECONDS", NEVER)
+    monkeypatch.setattr(peer_server, "STALL_SECONDS", NEVER)
+    monkeypatch.setattr(peer_server, "POLL_SECONDS", NEVER)
+    monkeypatch.setattr(view, "SCRAPE_SECONDS", NEVER)
+
+
 async def wait(holds: Callable[[], object]) -> None:
-    await asyncio.to_thread(wait_briefly, holds)
+    await asyncio.to_thread(wait_for, holds)
 
 
 @pytest.mark.parametrize("greeting", [b"", TLS_BEGINNING], ids=["silent", "half a handshake"])
@@ -119,7 +130,7 @@ def test_gateway_limits_file_descriptors_per_member(
 
     def hold(stack: ExitStack, request: bytes) -> None:
         for _ in range(count):
-            connection = socket.create_connection(("127.0.0.1", port), BRIEF_SECONDS)
+            connection = socket.create_connection(("127.0.0.1", port), PATIENCE)
             stack.enter_context(tls.wrap_socket(connection)).sendall(request)
 
     async def check() -> None:
@@ -167,6 +178,6 @@ def test_metrics_endpoint_stays_available_during_connection_flood(greeting: byte
         serve_metrics(0, lambda: None) as url,
         flood(urlsplit(url).port, FLOOD, greeting) as held,
     ):
-        wait_briefly(lambda: count_open(held) == MAX_WAITING_CONNECTIONS)
-        with opener.open(url, timeout=BRIEF_SECONDS) as reply:
+        wait_for(lambda: count_open(held) == MAX_WAITING_CONNECTIONS)
+        with opener.open(url, timeout=PATIENCE) as reply:
             assert b"p2pftl_site_present" in reply.read()

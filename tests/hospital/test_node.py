@@ -25,6 +25,7 @@ from p2pftl.twin.transport.messages import DISHONEST_CODES
 from tests.support.hospital.nodes import LiveToy, Sites, wait_until
 from tests.support.hospital.toy_runs import make_toy
 from tests.support.toys import Large, Pull, Toy, simulate
+from tests.support.waiting import NEVER
 
 CLOCKS = {"ct-01": 86_400.0, "ct-02": 90_000.0, "ct-03": 0.0}  # 0, +1 h and -24 h
 KINDS: dict[str, dict[str, Any]] = {
@@ -87,10 +88,10 @@ def test_live_nodes_with_clock_skew_produce_same_models_as_simulation(
 
 
 def test_outbound_only_sites_exchange_models_through_relay(tmp_path: Path) -> None:
-    run = make_toy(task=Large, pace=Synchronous(deadline=4.0))
+    run = make_toy(task=Large)
     sites = Sites.create(tmp_path, run.names, via={"ct-02": "ct-01", "ct-03": "ct-01"})
     live = LiveToy(run, sites)
-    assert live.play() == simulate_models(make_toy(task=Large), tmp_path)
+    assert live.play() == simulate_models(run, tmp_path)
     record = (tmp_path / "ct-02/sent/messages-ct-02.jsonl").read_text().splitlines()
     sent = {(line["receiver"], line["round"]) for line in map(json.loads, record)}
     assert sent == {(name, round) for name in ("ct-01", "ct-03") for round in range(1, 7)}
@@ -126,7 +127,7 @@ def test_asynchronous_training_respects_minimum_round_duration(tmp_path: Path) -
 
 
 def test_crashed_twin_process_resumes_after_last_completed_round(tmp_path: Path) -> None:
-    run = make_toy(rounds=8, round_seconds=0.1, pace=Synchronous(deadline=2.0))
+    run = make_toy(rounds=8, round_seconds=0.1, pace=Synchronous(deadline=20.0))
     live = LiveToy(run, Sites.create(tmp_path, run.names))
 
     async def kill() -> None:
@@ -150,7 +151,7 @@ def test_crashed_twin_process_resumes_after_last_completed_round(tmp_path: Path)
 
 
 def test_nodes_stop_waiting_for_removed_member(tmp_path: Path) -> None:
-    run, release = make_toy(rounds=2, pace=Synchronous(deadline=1000.0)), threading.Event()
+    run, release = make_toy(rounds=2, pace=Synchronous(deadline=NEVER)), threading.Event()
     live = LiveToy(
         replace(run, task=partial(Stuck, release=release)), Sites.create(tmp_path, run.names)
     )

@@ -26,6 +26,7 @@ from p2pftl.hospital.network.status import MAX_SWAP_BYTES, SiteStatus
 from p2pftl.hospital.network.transport_state import MAX_PIECE_BYTES, TransportState
 from tests.support.hospital.nodes import FINGERPRINT, MESSAGE_BYTES, Sites, make_id, wait_until
 from tests.support.hospital.peer_requests import ask, make_head
+from tests.support.waiting import NEVER, PATIENCE
 
 MEMBERS = ("a", "b", "c")
 
@@ -194,13 +195,18 @@ def test_gateway_rejects_oversized_request_before_reading_body(
     asyncio.run(check())
 
 
-def test_gateway_limits_connections_per_member(sites: Sites) -> None:
+def test_gateway_limits_connections_per_member(
+    sites: Sites, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Idle connections would otherwise end by themselves.
+    monkeypatch.setattr("p2pftl.hospital.network.peer_server.POLL_SECONDS", NEVER)
+    monkeypatch.setattr("p2pftl.hospital.network.listener.STALL_SECONDS", NEVER)
+
     async def check() -> None:
         async with sites.serve("a"), sites.dial("c", "a") as other:
             streams = [await connect(sites, "b") for _ in range(MAX_CONNECTIONS_PER_SITE + 5)]
             # without any request of that member
-            async with asyncio.timeout(20):  # idle connections end after 50 s anyway
-                await wait_until(lambda: sum(writer.is_closing() for _, writer in streams) == 5)
+            await wait_until(lambda: sum(writer.is_closing() for _, writer in streams) == 5)
             assert await ask(other, "POST", "/probe") == b"0"
             for _, writer in streams:
                 writer.transport.abort()
@@ -216,7 +222,7 @@ def test_stopped_gateway_closes_connection_whose_peer_never_confirms_tls_shutdow
     )
 
     def read_until_tls_shutdown() -> ssl.SSLSocket:
-        plain = socket.create_connection(sites.by_name["a"].config.bind_address, timeout=10)
+        plain = socket.create_connection(sites.by_name["a"].config.bind_address, timeout=PATIENCE)
         connection = tls.wrap_socket(plain)
         connection.sendall(b"GET /messages HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
         while connection.recv(4096):

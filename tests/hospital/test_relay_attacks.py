@@ -14,6 +14,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import wraps
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import psutil
 import pytest
@@ -31,6 +32,7 @@ from p2pftl.twin.transport.messages import DISHONEST_CODES
 from tests.support.hospital.nodes import LiveToy, Sites, make_id, wait_until
 from tests.support.hospital.peer_client import run_client
 from tests.support.hospital.toy_runs import make_toy
+from tests.support.waiting import NEVER
 
 EMPTY_SWAP = b'{"statuses": {}, "members_version": 1}'
 
@@ -135,26 +137,28 @@ def test_malicious_relay_cannot_overwrite_or_evict_messages_from_other_relay(
     assert b"model" in map(Path.read_bytes, files)
 
 
-def measure_load(sites: Sites, seconds: float) -> float:
-    """Run the client of c, and return the share of the time in which it computed."""
-
-    async def run() -> float:
-        async with run_client(sites.make_transport("c")):
-            began, computed = time.monotonic(), time.thread_time()
-            await asyncio.sleep(seconds)
-            return (time.thread_time() - computed) / (time.monotonic() - began)
-
-    return asyncio.run(run())
-
-
-def test_huge_message_list_from_relay_does_not_exhaust_cpu(sites: Sites) -> None:
+def test_huge_message_list_from_relay_does_not_exhaust_cpu(
+    sites: Sites, monkeypatch: pytest.MonkeyPatch
+) -> None:
     replies = {"POST /status": EMPTY_SWAP, "GET /messages": b"\n" * 10**6}
-    with serve_falsely(sites, replies.get) as requests:
-        assert measure_load(sites, 1.0) < 0.2
-    assert "GET /messages" in requests
+    parse = Mock(wraps=MessageId.parse)
+    monkeypatch.setattr(MessageId, "parse", parse)
+    monkeypatch.setattr("p2pftl.hospital.network.peer_client.COLLECT_SECONDS", NEVER)
+
+    async def collect() -> None:
+        async with run_client(sites.make_transport("c")):
+            await wait_until(lambda: parse.called)
+            await asyncio.sleep(0.1)
+
+    with serve_falsely(sites, replies.get):
+        asyncio.run(collect())
+    assert parse.call_count == 1, "the client pauses after each line, even an invalid one"
 
 
-def test_peer_client_backs_off_after_huge_status_reply(sites: Sites) -> None:
+def test_peer_client_backs_off_after_huge_status_reply(
+    sites: Sites, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("p2pftl.hospital.network.peer_client.SWAP_PAUSE_FACTOR", 1e6)
     junk = {"status": {"content": "", "signature": ""}, "age": 0}
     swap = {"statuses": {f"s{n}": junk for n in range(20_000)}, "members_version": 1}
 
@@ -188,16 +192,18 @@ def test_upload_fails_over_when_relay_accepts_one_byte_at_a_time(sites: Sites) -
         asyncio.run(check(requests))
 
 
-def test_replayed_status_cannot_make_offline_site_appear_online(sites: Sites) -> None:
+def test_replayed_status_cannot_make_offline_site_appear_online(
+    sites: Sites, monkeypatch: pytest.MonkeyPatch
+) -> None:
     c, d = (sites.make_transport(name).board for name in "cd")
-    c.absent_after = 0.05
+    clock = Mock(wraps=time)
+    monkeypatch.setattr("p2pftl.hospital.network.status.time", clock)
     older, last = d.build_status_exchange(1), d.build_status_exchange(1)
     c.merge_status_exchange(last)
-    time.sleep(2 * c.absent_after)
+    clock.monotonic = lambda: time.monotonic() + 2 * c.absent_after
     for replayed in (older, last):  # each with an age of 0
         c.merge_status_exchange(replayed)
         assert not c.is_online("d")
-    c.absent_after = c.get_status_age("d")
     c.merge_status_exchange(d.build_status_exchange(1))
     assert c.is_online("d")
 

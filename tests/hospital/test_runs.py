@@ -29,6 +29,7 @@ from tests.support.hospital.nodes import (
 )
 from tests.support.hospital.site_runs import init_one_site, run_one_site
 from tests.support.runs import keep_fast
+from tests.support.waiting import PATIENCE
 
 KINDS: dict[str, dict[str, Any]] = {
     "plain": {},
@@ -89,7 +90,7 @@ def test_live_segmentation_run_produces_same_models_as_simulation(tmp_path: Path
 def test_live_run_on_ray_produces_same_models_as_simulation(tmp_path: Path) -> None:
     (tmp_path / "s.yaml").write_text(yaml.safe_dump(make_scenario(tmp_path)))
     command = [sys.executable, "-m", "p2pftl", "run", "s.yaml", "--live", "--out=live"]
-    subprocess.run(command, cwd=tmp_path, check=True, timeout=300)
+    subprocess.run(command, cwd=tmp_path, check=True, timeout=PATIENCE)
     assert p2pftl(tmp_path, "run", "s.yaml", "--executor=local", "--out=simulated").exit_code == 0
     assert read_models(tmp_path / "live") == read_models(tmp_path / "simulated")
 
@@ -161,7 +162,7 @@ def test_three_site_processes_finish_with_same_shared_scores(tmp_path: Path) -> 
             == 0
         )
         for node in (north, start("south"), start("west")):
-            node.communicate(timeout=200)
+            node.communicate(timeout=PATIENCE)
             assert node.returncode == 0
     summaries = [json.loads(file.read_text()) for file in tmp_path.glob("*/site/*/summary.json")]
     scores = [

@@ -12,6 +12,7 @@ import pytest
 
 from p2pftl.simulation.processes import is_process_alive
 from tests.support.hosts.namespaces import Host, Network
+from tests.support.waiting import PATIENCE
 
 pytestmark = pytest.mark.live
 
@@ -38,7 +39,7 @@ connection.recv(1)
 
 
 def wait_until(holds: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + 20
+    deadline = time.monotonic() + PATIENCE
     while not holds():
         assert time.monotonic() < deadline
         time.sleep(0.02)

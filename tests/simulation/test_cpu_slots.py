@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 from p2pftl.simulation.cpu_slots import CpuSlots
+from tests.support.waiting import PATIENCE
 
 WORKER = """
 import sys, time
@@ -40,7 +41,9 @@ def test_cpu_slots_limit_number_of_concurrent_processes(tmp_path: Path) -> None:
         )
         for k in range(4)
     ]
-    said = [int(line) for worker in workers for line in worker.communicate(timeout=60)[0].split()]
+    said = [
+        int(line) for worker in workers for line in worker.communicate(timeout=PATIENCE)[0].split()
+    ]
     assert len(said) == 80
     assert max(said) <= 2
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-import time
 
 from p2pftl.simulation import processes
+from tests.support.waiting import wait_for
 
 # pgrep searches the whole machine, where other tests have sleeping processes too
 MARKER = f"child-of-test-{os.getpid()}-"
@@ -19,9 +19,7 @@ FORKING = (
 
 def test_kill_process_tree_kills_all_children_of_continuously_forking_process() -> None:
     with subprocess.Popen([sys.executable, "-S", "-c", FORKING]) as restless:
-        until = time.monotonic() + 30
-        while len(processes.find_descendants(restless.pid)) < 3 and time.monotonic() < until:
-            time.sleep(0.01)
+        wait_for(lambda: len(processes.find_descendants(restless.pid)) >= 3)
         (process,) = [
             one
             for one in processes.find_processes_by_command("while True")

@@ -14,17 +14,17 @@ import pytest
 
 from p2pftl.simulation import processes
 from tests.support.runs import COMMAND, FAULTY_SCENARIO, Watched, strays, write_scenario
-
-PATIENCE = 10.0  # seconds from the kill until nothing is left
-QUICK = 2.5  # seconds, where nothing but a few small processes is to be ended
+from tests.support.waiting import wait_for
 
 DRIVER = """
 import os, signal, subprocess, sys, time
 from pathlib import Path
+import psutil
+from p2pftl.simulation.processes import is_process_alive
 from p2pftl.simulation.reaper import start_cleanup_process
 
 place, end = Path(sys.argv[1]), sys.argv[2]
-sleep = [sys.executable, "-S", "-c", "import time; time.sleep(60)"]
+sleep = [sys.executable, "-S", "-c", "import time; time.sleep(3600)"]
 reaper = start_cleanup_process()
 assert start_cleanup_process() is reaper
 (place / "folder" / "full").mkdir(parents=True)
@@ -32,8 +32,10 @@ reaper.register_folder_cleanup(place / "folder")
 with reaper.register_cleanup_module("json.tool", str(place / "in"), str(place / "forgotten")):
     pass
 child = subprocess.Popen(sleep, start_new_session=True)
+watched = psutil.Process(reaper._process.pid)
 if not os.fork():  # who holds the pipe to the reaper open does not keep it from its work
-    time.sleep(3)
+    while is_process_alive(watched):
+        time.sleep(0.05)
     os._exit(0)
 print(os.getpid(), reaper._process.pid, child.pid, flush=True)
 with reaper.register_cleanup_module("json.tool", str(place / "in"), str(place / "out")):
@@ -53,19 +55,19 @@ def drive(place: Path, end: str) -> list[int]:
     return [int(word) for word in line.split()]
 
 
-def wait_until_gone(pids: list[int], patience: float = PATIENCE) -> None:
-    until = time.monotonic() + patience
-    while left := [pid for pid in pids if is_alive(pid)]:
-        assert time.monotonic() < until, left
-        time.sleep(0.02)
+def wait_until_gone(pids: list[int]) -> None:
+    wait_for(lambda: not any(map(is_alive, pids)))
 
 
 def is_alive(pid: int) -> bool:
-    return psutil.pid_exists(pid) and processes.is_process_alive(psutil.Process(pid))
+    try:
+        return processes.is_process_alive(psutil.Process(pid))
+    except psutil.NoSuchProcess:
+        return False
 
 
 def test_reaper_kills_children_and_removes_temp_folder_after_sigkill(tmp_path: Path) -> None:
-    wait_until_gone(drive(tmp_path, "kill"), QUICK)
+    wait_until_gone(drive(tmp_path, "kill"))
     assert sorted(path.name for path in tmp_path.iterdir()) == ["in", "out"]
 
 
@@ -97,13 +99,12 @@ def test_killing_compare_command_terminates_child_runs(
         tmp_path / "out",
     ]
     with subprocess.Popen(list(map(str, command)), stdout=subprocess.DEVNULL) as comparison:
-        until = time.monotonic() + 60
-        while len(list(tmp_path.rglob("events.*"))) < 2 and time.monotonic() < until:
-            time.sleep(0.1)
+        wait_for(lambda: len(list(tmp_path.rglob("events.*"))) >= 2)
         started = processes.find_descendants(comparison.pid)
         comparison.kill()
     assert len(started) >= 5, "three reapers and two runs"
     wait_until_gone([process.pid for process in started])
+    assert not list(tmp_path.rglob("summary.json")), "the runs went on to their end"
 
 
 MOMENTS = [
@@ -133,7 +134,4 @@ def test_killed_run_leaves_no_processes_or_temporary_files(
         run.signal(signal.SIGKILL)
         run.process.wait()
         wait_until_gone([process.pid for process in run.seen])
-        until = time.monotonic() + PATIENCE
-        while strays(short) and time.monotonic() < until:
-            time.sleep(0.02)
-        assert strays(short) == []
+        wait_for(lambda: not strays(short))

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import select
 import socket
-import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 
-BRIEF_SECONDS = 5.0  # less than any time limit of a server, which must not be what ends them
+from tests.support.waiting import PATIENCE
 
 
 @contextmanager
@@ -19,7 +18,7 @@ def flood(
     with ExitStack() as stack:
         held = []
         for _ in range(count):
-            connection = socket.create_connection(("127.0.0.1", port), BRIEF_SECONDS, (source, 0))
+            connection = socket.create_connection(("127.0.0.1", port), PATIENCE, (source, 0))
             held.append(stack.enter_context(connection))
             connection.sendall(greeting)
         yield held
@@ -31,10 +30,3 @@ def count_open(connections: Iterable[socket.socket]) -> int:
     for number in numbers:
         poll.register(number, select.POLLRDHUP)
     return len(numbers) - len(poll.poll(0))
-
-
-def wait_briefly(holds: Callable[[], object]) -> None:
-    until = time.monotonic() + BRIEF_SECONDS
-    while not holds():
-        assert time.monotonic() < until
-        time.sleep(0.01)

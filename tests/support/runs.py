@@ -26,10 +26,12 @@ from p2pftl.cli.main import app
 from p2pftl.core.events import Event
 from p2pftl.reporting.results import event_log
 from p2pftl.simulation import processes
+from tests.support.waiting import PATIENCE
 
 E = TypeVar("E", bound=Event)
 ROOT = Path(__file__).parents[2]
 COMMAND = [sys.executable, str(ROOT / "cli.py")]
+EXIT_SECONDS = 30.0  # for killed processes to disappear, and their pipes to close
 
 FAULTY_SCENARIO: dict[str, Any] = {
     "name": "storm",
@@ -137,7 +139,7 @@ def run_in_new_process(
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
-        timeout=300,
+        timeout=PATIENCE,
         check=False,
     )
 
@@ -198,9 +200,9 @@ class Watched:
                 return
             self.text += said
 
-    def until(self, pattern: str | Callable[[], bool], patience: float = 240.0) -> None:
+    def until(self, pattern: str | Callable[[], bool]) -> None:
         """Wait until it has said `pattern`, or until it holds."""
-        end = time.monotonic() + patience
+        end = time.monotonic() + PATIENCE
         while not (pattern() if callable(pattern) else re.search(pattern.encode(), self.text)):
             assert self.process.poll() is None, (
                 f"ended with {self.process.returncode} before {pattern}: {self.said}"
@@ -211,11 +213,11 @@ class Watched:
     def signal(self, number: int) -> None:
         self.process.send_signal(number)
 
-    def ended(self, patience: float = 60.0) -> int:
+    def ended(self) -> int:
         """Exit code; fails if it does not end."""
-        code = self.process.wait(patience)
+        code = self.process.wait(PATIENCE)
         for thread in self._threads:
-            thread.join(5)
+            thread.join(EXIT_SECONDS)
         return code
 
     @property
@@ -224,7 +226,7 @@ class Watched:
 
     def living(self) -> list[str]:
         """Processes of the run that still are, a moment after its end."""
-        end = time.monotonic() + 1.0
+        end = time.monotonic() + EXIT_SECONDS
         while (
             left := [one for one in self.seen if processes.is_process_alive(one)]
         ) and time.monotonic() < end:
@@ -263,7 +265,7 @@ def finished(*arguments: object, out: Path, temporary: Path, **environment: str)
     folder.
     """
     with Watched(*arguments, out=out, temporary=temporary, **environment) as run:
-        code = run.ended(300)
+        code = run.ended()
         assert run.living() == []
         assert strays(temporary) == []
         return CliResult(code, run.said, "", out, list(run.commands.values()))

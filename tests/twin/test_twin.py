@@ -13,7 +13,7 @@ import msgpack
 import numpy as np
 import numpy.typing as npt
 import pytest
-from hypothesis import HealthCheck, given, settings
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pftl.core import events as facts
@@ -268,7 +268,7 @@ def keeps_the_mean(run: Toy) -> None:
     check_history(outcome, run)
 
 
-hostile = settings(deadline=None, max_examples=12, suppress_health_check=[HealthCheck.too_slow])
+hostile = settings(deadline=None, max_examples=12)
 
 
 @hostile
@@ -287,7 +287,7 @@ def test_synchronous_gossip_preserves_mean_with_simultaneous_events(run: Toy) ->
     keeps_the_mean(run)
 
 
-@settings(deadline=None, max_examples=3000, suppress_health_check=[HealthCheck.too_slow])
+@settings(deadline=None, max_examples=3000)
 @given(st.booleans().flatmap(lambda ties: worlds(ties=ties)))
 @pytest.mark.nightly
 def test_synchronous_gossip_preserves_mean_in_3000_random_fault_scenarios(run: Toy) -> None:

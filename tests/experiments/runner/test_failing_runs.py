@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import socket
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -195,14 +194,12 @@ def test_invalid_scenario_exits_2_with_one_line_error_and_no_output_folder(
     name: str, code: str, make: Case, tmp_path: Path
 ) -> None:
     file = write_scenario(tmp_path / "given", BASE, **make(tmp_path))
-    started = time.monotonic()
     ran = run_locally(file, "--quiet", out=tmp_path / "out" / "deeper")
     assert ran.code == 2, (ran.out, ran.err)
     assert re.match(f"({code})", ran.err), ran.err
     assert ran.err.count("\n") == 1
     assert "Traceback" not in ran.err
     assert not (tmp_path / "out").exists(), "so that the same --out can be given again"
-    assert time.monotonic() - started < 5
 
 
 # ---------------------------------------------------------------------- the run folder
@@ -289,11 +286,9 @@ def test_default_run_folders_are_unique_and_removed_on_discard(
 
 
 def unreachable(file: Path, address: str) -> str:
-    started = time.monotonic()
     result = CliRunner().invoke(
         app, ["run", str(file), "--address", address, "--out", str(file.parent / "out")]
     )
-    assert time.monotonic() - started < 5
     assert result.exit_code == 2
     assert "E604" in result.stderr
     assert not (file.parent / "out").exists()

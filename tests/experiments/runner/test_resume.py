@@ -81,7 +81,7 @@ def stop_at(
     size = share * (whole.folder / "events.msgpack").stat().st_size
     events = out / "events.msgpack"
     with Watched(scenario, "--executor", executor, out=out, temporary=short) as run:
-        run.until(lambda: events.exists() and events.stat().st_size >= size, patience=300)
+        run.until(lambda: events.exists() and events.stat().st_size >= size)
         run.signal(number)
         run.ended()
 

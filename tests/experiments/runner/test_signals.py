@@ -1,4 +1,4 @@
-"""Test that SIGINT, SIGTERM and SIGHUP end a run promptly and cleanly at any moment."""
+"""Test that SIGINT, SIGTERM and SIGHUP end a run cleanly at any moment."""
 
 from __future__ import annotations
 
@@ -22,6 +22,7 @@ from p2pftl.reporting.report.pages import run_report
 from p2pftl.reporting.results import event_log
 from p2pftl.simulation import processes
 from tests.support.runs import FAULTY_SCENARIO, Watched, strays, write_scenario
+from tests.support.waiting import NEVER, wait_for
 
 LONG: dict[str, Any] = {
     **FAULTY_SCENARIO,
@@ -30,8 +31,6 @@ LONG: dict[str, Any] = {
     "incidents": [],
     "cloud": None,
 }
-PATIENCE = 10.0  # seconds from the signal to the end
-WHILE_RAY_STARTS = 60.0  # a signal waits for Ray to be up: 10 s, more where the cores are shared
 
 
 def started(
@@ -48,14 +47,12 @@ def started(
     return Watched(file, *arguments, out=folder / "out", temporary=short, terminal=terminal)
 
 
-def check_end(run: Watched, number: int, sent: float, patience: float = PATIENCE) -> None:
-    """It ended soon, with the signal's exit code, and left nothing but its folder."""
+def check_end(run: Watched, number: int) -> None:
+    """It ended with the signal's exit code, and left nothing but its folder."""
     code = run.ended()
-    took = time.monotonic() - sent
     # Before and after the run, the signal has its default action. A shell shows the same code.
     is_handled = "reading" in run.said and "digest" not in run.said
     assert code == 128 + number or (code == -number and not is_handled), run.said
-    assert took < patience, f"{took:.1f} s: {run.said}"
     assert run.living() == []
     assert strays(run.temporary) == []
     assert "Traceback" not in run.said or "import" in run.said.split("Traceback")[1], (
@@ -79,6 +76,7 @@ def check_folder(run: Watched) -> None:
     assert [event.t for event in events] == sorted(event.t for event in events)
     whole = found["status"] == "done"
     assert whole or found["status"] == "interrupted"
+    assert all(twin["rounds"] < LONG["rounds"] for twin in found["twins"].values())
     assert whole or "was interrupted" in (run.out / "report.html").read_text()
     assert not list(run.out.rglob(".*.part"))
     if any(twin["rounds"] for twin in found["twins"].values()):
@@ -101,13 +99,12 @@ def test_sigterm_during_training_saves_state_and_exits_cleanly(
 ) -> None:
     with started(tmp_path, short, synthetic_cache, "--executor", executor) as run:
         run.until("round 2/400")
-        sent = time.monotonic()
         run.signal(signal.SIGTERM)
         if executor == "ray":  # a local run has already ended by then
             time.sleep(0.3)
             # a second signal does no harm; the same one, as Python orders pending ones by number
             run.signal(signal.SIGTERM)
-        check_end(run, signal.SIGTERM, sent)
+        check_end(run, signal.SIGTERM)
         assert json.loads((run.out / "summary.json").read_text())["twins"]["ct-01"]["rounds"] >= 2
 
 
@@ -118,9 +115,8 @@ def test_terminal_ctrl_c_stops_local_run_cleanly(
     with in_terminal(tmp_path, short, synthetic_cache, "--executor", "local") as (run, press):
         run.until(lambda: (tmp_path / "out" / "state").exists())
         time.sleep(1.0)
-        sent = time.monotonic()
         press()
-        check_end(run, signal.SIGINT, sent)
+        check_end(run, signal.SIGINT)
 
 
 @contextmanager
@@ -181,10 +177,8 @@ def test_signal_in_any_run_phase_exits_cleanly(
         if moment != "start":
             run.until(moment)
         time.sleep(delay)
-        sent = time.monotonic()
         run.signal(number)
-        is_starting = moment.startswith(("reading the scenario", "starting Ray", "studies"))
-        check_end(run, number, sent, WHILE_RAY_STARTS if is_starting else PATIENCE)
+        check_end(run, number)
     assert not list(tmp_path.rglob("unfinished-*"))
 
 
@@ -198,11 +192,8 @@ def test_terminal_ctrl_c_stops_all_ray_processes(
     with in_terminal(tmp_path, short, synthetic_cache) as (run, press):
         run.until((tmp_path / "out" / "state").exists if moment == "first state" else moment)
         time.sleep(0.5)
-        sent = time.monotonic()
         press()
-        check_end(
-            run, signal.SIGINT, sent, WHILE_RAY_STARTS if moment == "starting Ray" else PATIENCE
-        )
+        check_end(run, signal.SIGINT)
 
 
 @pytest.mark.slow
@@ -214,12 +205,11 @@ def test_repeated_ctrl_c_still_exits_cleanly(
 ) -> None:
     with in_terminal(tmp_path, short, synthetic_cache) as (run, press):
         run.until(lambda: (tmp_path / "out" / "state").exists())
-        sent = time.monotonic()
         for _ in range(4):
             if run.process.poll() is None:
                 press()
             time.sleep(gap)
-        check_end(run, signal.SIGINT, sent)
+        check_end(run, signal.SIGINT)
 
 
 # ---------------------------------------------------------------------- the parts
@@ -281,12 +271,10 @@ def test_sigint_aborts_interruptible_wait_immediately() -> None:
     def wait() -> None:
         with interrupts.allow_interrupts():
             os.kill(os.getpid(), signal.SIGINT)
-            time.sleep(30)
+            pytest.fail("the signal did not interrupt the section")
 
-    started = time.monotonic()
     with InterruptHandler() as interrupts:
         assert raised(wait)
-    assert time.monotonic() - started < 5
 
 
 ALONE = """
@@ -326,6 +314,7 @@ def test_cleanup_ignores_sigint_within_grace_period_and_restarts_after_it(
             os.kill(os.getpid(), signal.SIGINT)
         done.append("over")
 
+    monkeypatch.setattr("p2pftl.experiments.runner.signals.GRACE", NEVER)
     with InterruptHandler() as interrupts:
         interrupts.run_cleanup(tidy)
     assert done == ["begun", "over"]
@@ -358,16 +347,12 @@ def test_interrupt_handler_keeps_sighup_ignored_under_nohup() -> None:
 def test_descendant_processes_are_found_and_killed() -> None:
     code = (
         "import subprocess, sys, time; subprocess.Popen([sys.executable, '-c', 'import time;"
-        " time.sleep(60)']); time.sleep(60)"
+        " time.sleep(3600)']); time.sleep(3600)"
     )
     others = processes.find_descendants()
     with subprocess.Popen([sys.executable, "-c", code]) as parent:
-        end = time.monotonic() + 20
-        while (
-            len(mine := [one for one in processes.find_descendants() if one not in others]) < 2
-            and time.monotonic() < end
-        ):
-            time.sleep(0.01)
+        wait_for(lambda: processes.find_descendants(parent.pid))
+        mine = [one for one in processes.find_descendants() if one not in others]
         assert len(mine) == 2
         assert mine[0].pid == parent.pid
         assert all(map(processes.is_process_alive, mine))

@@ -19,8 +19,9 @@ from tests.support.hospital.nodes import (
 )
 from tests.support.hospital.proposals import CODE, answer, get_store, propose, reuse_data
 from tests.support.hospital.renewal import renew, replace_card
-from tests.support.hospital.running_sites import PATIENCE, SITES, stay, wait_for, wait_for_status
+from tests.support.hospital.running_sites import SITES, stay, wait_for, wait_for_status
 from tests.support.hospital.single_site import ALONE, PRIVATE, init
+from tests.support.waiting import PATIENCE
 
 
 @pytest.mark.nightly

@@ -9,7 +9,7 @@ import shlex
 import socket
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from typing import Any
@@ -36,8 +36,7 @@ from tests.support.data.ct_file import SECRET
 from tests.support.data.wording import has_parts
 from tests.support.scanner.device_logs import make_log, scan
 from tests.support.scanner.phantom_files import QUICK, at, phantom, took
-
-WAIT_S = 30.0
+from tests.support.waiting import NEVER, PATIENCE, wait_for
 
 
 def dispatch(out: Path, *logs: DeviceLog, **receivers: Any) -> list[str]:
@@ -224,16 +223,16 @@ def test_hanging_alarm_channels_time_out_once_and_child_process_is_killed(tmp_pa
         lines = dispatch(
             tmp_path,
             *logs,
-            command=f"sleep 600 & echo $! >> {shlex.quote(str(pids))}; wait",
+            command=f"sleep {NEVER:.0f} & echo $! >> {shlex.quote(str(pids))}; wait",
             file=pipe,
             webhook=f"http://127.0.0.1:{silent.getsockname()[1]}/",
-            timeout=1.0,
+            timeout=3.0,
         )
     assert json.loads(pipe.read_text())["scanner"] == "ge-1"  # lets the thread end
     assert sum("failed: timed out" in line for line in lines) == 9
     (pid,) = map(int, pids.read_text().split())
-    children = [process for process in psutil.process_iter(["status"]) if process.pid == pid]
-    assert all(child.info["status"] == psutil.STATUS_ZOMBIE for child in children)
+    with suppress(psutil.NoSuchProcess):
+        wait_for(lambda: psutil.Process(pid).status() == psutil.STATUS_ZOMBIE)
 
 
 @pytest.mark.slow
@@ -246,11 +245,11 @@ def test_watcher_keeps_ingesting_and_retries_alarm_when_channel_hangs_and_fails(
 
     def send(alarm: Alarm) -> str:
         attempts.put(alarm)
-        release.wait(WAIT_S)
+        release.wait(PATIENCE)
         return answers.pop()
 
     def wait_for_line(start: str) -> None:
-        while not lines.get(timeout=WAIT_S).startswith(start):
+        while not lines.get(timeout=PATIENCE).startswith(start):
             pass
 
     (folder := tmp_path / "in").mkdir()
@@ -263,12 +262,12 @@ def test_watcher_keeps_ingesting_and_retries_alarm_when_channel_hangs_and_fails(
         try:
             phantom(folder, 0, 8.0)
             wait_for_line("siemens-1: QUARANTINED, water +")
-            first = attempts.get(timeout=WAIT_S)
+            first = attempts.get(timeout=PATIENCE)
             phantom(folder, 1, 8.0)
             wait_for_line("2 images")
             release.set()
             wait_for_line("pager failed: busy")
-            assert attempts.get(timeout=WAIT_S) == first
+            assert attempts.get(timeout=PATIENCE) == first
         finally:
             stop.set()
             release.set()

@@ -23,6 +23,7 @@ from p2pftl.scanner.state.log import load_device_log
 from p2pftl.scanner.state.text_view import DEVICE_LOG_SUFFIX
 from tests.support.data.ct_file import SECRET, encode
 from tests.support.scanner.ct_headers import drop, event, image, report, save
+from tests.support.waiting import PATIENCE
 
 NOW = 1_709_300_000.0
 ROOT = Path(__file__).parents[3]
@@ -314,7 +315,7 @@ def test_watcher_exits_and_releases_lock_on_stop_event(tmp_path: Path) -> None:
     while not said:
         time.sleep(0.01)
     stop.set()
-    thread.join(10)
+    thread.join(PATIENCE)
     assert not thread.is_alive()
     with DicomIngest(tmp_path / "out"):
         """The twins are free again."""
@@ -351,7 +352,7 @@ def test_watcher_exits_cleanly_and_prints_totals_on_sigint_or_sigterm(
     while not (tmp_path / "out" / f"siemens-1{DEVICE_LOG_SUFFIX}").exists():
         time.sleep(0.01)
     process.send_signal(number)
-    said, errors = process.communicate(timeout=20)
+    said, errors = process.communicate(timeout=PATIENCE)
     assert process.returncode == 0
     assert errors == ""
     assert said.splitlines()[-2:] == [

@@ -30,6 +30,7 @@ from tests.support.reporting.department import write_department
 from tests.support.scanner import ct_headers
 from tests.support.scanner.device_logs import make_log, scan
 from tests.support.scanner.phantom_files import at, phantom
+from tests.support.waiting import PATIENCE
 
 BROWSERS = ("chromium", "chromium-browser", "google-chrome")
 NOTE = "<script>alert(1)</script>"
@@ -308,7 +309,9 @@ def test_scanner_pages_render_auto_reload_and_flag_staleness_in_browser(
         "--dump-dom",
         (tmp_path / "frames.html").as_uri(),
     ]
-    dom = subprocess.run(command, capture_output=True, text=True, timeout=180, check=True).stdout
+    dom = subprocess.run(
+        command, capture_output=True, text=True, timeout=PATIENCE, check=True
+    ).stdout
     found = json.loads(dom.partition('<pre id="out">')[2].partition("</pre>")[0])
     assert found["old"]["status"] == ["This page is old.", "No open alarm"]
     for name in ("wide", "narrow"):

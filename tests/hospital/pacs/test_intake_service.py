@@ -37,6 +37,7 @@ from tests.support.hospital.pacs_studies import (
     make_series,
     send,
 )
+from tests.support.waiting import PATIENCE
 
 # pynetdicom installs a storescu of its own beside the interpreter
 STORESCU = shutil.which("storescu", path=os.defpath) or ""
@@ -50,7 +51,7 @@ class Running:
     lines: list[str]
 
     def wait_until(self, condition: Callable[[], Any]) -> None:
-        deadline = time.monotonic() + 60
+        deadline = time.monotonic() + PATIENCE
         while not condition():
             self.intake.raise_thread_error()
             assert time.monotonic() < deadline, self.lines

@@ -22,9 +22,10 @@ from p2pftl.hospital.pacs.intake.service import check_writable
 from p2pftl.hospital.pacs.receiver import receive
 from p2pftl.hospital.pacs.receiver.receive import VERIFICATION, Association, DicomReceiver, Refusal
 from tests.support.data.ct_file import PIXELS, SECRET, encode, text, uid
-from tests.support.floods import count_open, flood, wait_briefly
+from tests.support.floods import count_open, flood
 from tests.support.hospital.pacs_studies import send as send_objects
 from tests.support.scanner.ct_headers import event, image, report
+from tests.support.waiting import NEVER, PATIENCE, wait_for
 
 pynetdicom = pytest.importorskip("pynetdicom", reason="the extra pacs is not installed")
 
@@ -228,7 +229,7 @@ def test_dicom_receiver_disconnects_sender_of_oversized_command(
     link = entity.associate("127.0.0.1", receiver.port, ae_title="P2PFTL")
     with link.dul.socket.socket as connection:
         connection.sendall(3 * (struct.pack(">BxIIBB", 4, 70_006, 70_002, 1, 1) + bytes(70_000)))
-        wait_briefly(lambda: not link.is_alive())
+        wait_for(lambda: not link.is_alive())
     assert KEPT.refusals == ["too_large"]
 
 
@@ -262,15 +263,17 @@ def test_dicom_receiver_stores_large_objects_one_at_a_time(monkeypatch: pytest.M
 )
 @pytest.mark.slow_after_first
 def test_dicom_receiver_stays_available_under_flood_of_incomplete_requests(
-    greeting: bytes, limit: int
+    greeting: bytes, limit: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(receive, "REQUEST_TIMEOUT_S", NEVER)
+    monkeypatch.setattr(receive, "IDLE_TIMEOUT_S", NEVER)
     threads = threading.active_count()
     with (
         DicomReceiver(Kept(), port=0) as receiver,
         flood(receiver.port, limit + 40, greeting) as held,
     ):
-        wait_briefly(lambda: count_open(held) <= limit)
-        wait_briefly(lambda: threading.active_count() - threads <= 2 * limit + 1)
+        wait_for(lambda: count_open(held) <= limit)
+        wait_for(lambda: threading.active_count() - threads <= 2 * limit + 1)
         assert send(receiver.port, ct()) == [0]
 
 
@@ -284,7 +287,7 @@ def test_dicom_receiver_rejects_associations_beyond_limit(monkeypatch: pytest.Mo
         second = entity.associate("127.0.0.1", receiver.port, ae_title="P2PFTL")
         assert second.is_rejected
         first.release()
-        until = time.monotonic() + 10  # the receiver notices that in a moment
+        until = time.monotonic() + PATIENCE  # the receiver notices that in a moment
         while not (answers := send(receiver.port, ct())) and time.monotonic() < until:
             time.sleep(0.01)
         assert answers == [0]

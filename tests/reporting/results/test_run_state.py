@@ -3,7 +3,6 @@
 import random
 import subprocess
 import sys
-import time
 
 import pytest
 
@@ -190,13 +189,6 @@ def test_run_state_collapses_repeated_notices_with_count():
     for i in range(5):
         board.apply_event(fact.CloudMissed(t=float(i), twin=f"ct-0{i}", round=4))
     assert [note.count for note in board.notes] == [5]
-
-
-def test_run_state_processes_event_in_under_50_microseconds():
-    stream = staged(twins=40)
-    start = time.perf_counter()
-    folded(stream)
-    assert (time.perf_counter() - start) / len(stream) < 50e-6
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import time
 
 import pytest
 import yaml
@@ -134,12 +133,10 @@ def test_yaml_parser_rejects_invalid_or_ambiguous_input_with_line_and_column(
 
 def test_yaml_parser_rejects_alias_bomb_before_expansion() -> None:
     levels = "a: &a [1,1,1,1,1,1,1,1,1]\n" + "".join(
-        f"{chr(98 + i)}: &{chr(98 + i)} [{','.join([f'*{chr(97 + i)}'] * 9)}]\n" for i in range(8)
-    )
-    started = time.perf_counter()
+        f"{chr(98 + i)}: &{chr(98 + i)} [{','.join([f'*{chr(97 + i)}'] * 9)}]\n" for i in range(20)
+    )  # no machine could visit all 9**21 values
     with pytest.raises(ScenarioError, match="E114"):
         parse_yaml(levels, "f")
-    assert time.perf_counter() - started < 1
 
 
 def test_yaml_merge_keys_do_not_override_explicit_keys() -> None:

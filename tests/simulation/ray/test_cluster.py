@@ -280,7 +280,7 @@ def test_run_command_exits_degraded_and_reports_reason_after_node_failure(
     ) as run:
         run.until("round 2/30")
         cluster.remove_node(large, allow_graceful=False)
-        assert run.ended(200) == 3, run.said
+        assert run.ended() == 3, run.said
     ended = CliResult(3, run.said, "", tmp_path / "out")
     assert "ct-01 died: its machine is gone" in ended.summary["reasons"]
     assert [twin["rounds"] for twin in ended.summary["twins"].values()] == [30, 30, 30]

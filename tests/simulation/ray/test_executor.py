@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any
 from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
@@ -333,16 +333,16 @@ def test_ray_actor_that_dies_during_checkpointing_is_restarted(
 def test_ray_checkpointing_does_not_block_on_running_training(
     executor: RayExecutor, tmp_path: Path
 ) -> None:
-    run = toy(FOUR, rounds=2, task=Sleepy)
+    release = tmp_path / "release"
+    run = toy(FOUR, rounds=2, task=partial(Sleepy, release=release))
     first = executor.start_participants(run, apart(run), CheckpointStore(tmp_path))
     scheduler = Scheduler(run.simulated_network, executor, first, pause_requested=lambda: True)
     assert not [event for event in scheduler if isinstance(event, events.TrainingFinished)]
     assert scheduler.paused
-    started_at = time.monotonic()
     executor.save_checkpoint(tmp_path)
     for name in run.names:
         executor.vector(name)
-    assert time.monotonic() - started_at < Sleepy.seconds / 2
+    release.touch()
 
 
 @pytest.mark.slow
@@ -437,14 +437,15 @@ class Selfish(Pull):
 
 @dataclass(frozen=True)
 class Sleepy(Pull):
-    """Each local training takes some seconds."""
+    """Each local training lasts until the file `release` exists."""
 
-    seconds: ClassVar[float] = 8.0
+    release: Path = Path()
 
     def train_locally(
         self, vector: Vector, round: int, data: CurrentData, optimizer_state: OptimizerState | None
     ) -> LocalTrainingResult:
-        time.sleep(self.seconds)
+        while not self.release.exists():
+            time.sleep(0.05)
         return super().train_locally(vector, round, data, optimizer_state)
 
 

@@ -39,10 +39,10 @@ from p2pftl.topology.graph import CLOUD
 from p2pftl.twin.security.key_files import KeyFolder
 from p2pftl.twin.transport.messages import MESSAGE_PREFIX
 from tests.support.toys import LARGE, Toy
+from tests.support.waiting import PATIENCE
 
 FINGERPRINT = bytes(range(32))
 MESSAGE_BYTES = 1 << 20
-PATIENCE = 60.0  # s; only a fault makes a test wait so long
 
 
 # Below the ports that the system hands out, so that nobody gets one before its node listens.

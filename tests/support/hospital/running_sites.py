@@ -10,9 +10,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.support.hospital.nodes import p2pftl
+from tests.support.waiting import PATIENCE
 
 SITES = "north", "south", "west"
-PATIENCE = 300.0
 
 
 @contextmanager

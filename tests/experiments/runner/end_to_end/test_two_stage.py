@@ -337,7 +337,7 @@ def test_target_data_preparation_overlaps_pretraining_and_stops_on_ctrl_c(
     data = {"use": "synthetic_ct", "patients": patients, "slices": 1, "cache": str(cache)}
     path = pair(tmp_path, stage={"rounds": 5000, "twins_per_actor": 3}, data=data)
     with Watched(path, out=tmp_path / "out", temporary=tmp_path_factory.mktemp("t")) as run:
-        run.until(lambda: "round 2/5000" in run.said and any(cache.rglob("*.dcm")), patience=300)
+        run.until(lambda: "round 2/5000" in run.said and any(cache.rglob("*.dcm")))
         run.signal(signal.SIGINT)
         assert run.ended() == 128 + signal.SIGINT
         assert "Traceback" not in run.said

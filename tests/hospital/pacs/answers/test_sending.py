@@ -36,7 +36,8 @@ from p2pftl.hospital.pacs.answers.service import PacsResultService, check_destin
 from p2pftl.hospital.pacs.settings import DicomTls, PacsSettings, ResultDestinationSettings
 from tests.support.data.ct_volume import SECRET, make_volume, write_series
 from tests.support.hospital.answering import SEGMENTATION, TWIN, LoggedStore, Trained, write_images
-from tests.support.hospital.nodes import PATIENCE, find_free_port
+from tests.support.hospital.nodes import find_free_port
+from tests.support.waiting import PATIENCE, wait_for
 
 DAY_S = 86_400
 ABORT = -1
@@ -137,13 +138,6 @@ def make_outbox(logged_store: LoggedStore, settings: PacsSettings) -> Outbox:
         logged_store.say,
         threading.Event(),
     )
-
-
-def wait_for(holds: Callable[[], object]) -> None:
-    deadline = time.monotonic() + PATIENCE
-    while not holds():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
 
 
 def write_identity(
@@ -392,7 +386,7 @@ def test_prediction_service_neither_imports_torch_nor_prints_patient_data(
         input=pickle.dumps(given),
         capture_output=True,
         check=False,
-        timeout=10 * PATIENCE,
+        timeout=PATIENCE,
     )
     assert (node.returncode, node.stderr, logged_store.list_states()) == (0, b"", ["sent"]), (
         node.stdout

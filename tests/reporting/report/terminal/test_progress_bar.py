@@ -20,6 +20,7 @@ from p2pftl.core.utils.progress import (
 )
 from p2pftl.core.utils.terminal_text import print_text
 from p2pftl.reporting.report.terminal import progress_bar
+from tests.support.waiting import wait_for
 
 
 class FakeTerminal(io.StringIO):
@@ -64,7 +65,10 @@ def test_slow_command_shows_progress_on_stderr_unless_quiet(options: list[str]) 
     def work(quiet: Quiet = False) -> None:
         with label_activities("ct-01"), track_activity("steps") as activity:
             activity.update(1, 4)
-            time.sleep(0.3)
+            if quiet:
+                time.sleep(0.3)
+            else:
+                wait_for(lambda: b"1/4" in sys.stderr.buffer.getvalue())
         print_text(f"quiet: {quiet}")
 
     result = CliRunner().invoke(app, ["work", *options])
@@ -78,9 +82,7 @@ def test_progress_line_is_erased_before_other_terminal_output(
     terminal = FakeTerminal()
     monkeypatch.setattr(sys, "stderr", terminal)
     with progress_bar.show_progress(), track_activity("waiting"):
-        deadline = time.monotonic() + 10
-        while not terminal.getvalue() and time.monotonic() < deadline:
-            time.sleep(0.005)
+        wait_for(terminal.getvalue)
         print_text("result", terminal)
     assert "waiting" in terminal.getvalue()
     assert "\r\x1b[Kresult\n" in terminal.getvalue()

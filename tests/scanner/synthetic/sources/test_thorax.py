@@ -26,6 +26,7 @@ from p2pftl.scanner.synthetic.sources import phantom_cache, thorax
 from p2pftl.scanner.synthetic.sources.thorax import TASK_CLASSES, SyntheticCT
 from p2pftl.scanner.synthetic.study_stream import StudyArchive, StudyArrivalSettings
 from tests.support.scanner.in_process import render_volumes_here
+from tests.support.waiting import PATIENCE
 
 SCANNERS = {
     "ct-02": AcquisitionSettings("GE", "soft", slice_mm=3),
@@ -200,7 +201,7 @@ def test_synthetic_ct_cache_is_safe_for_concurrent_runs(tmp_path):
     runs = [
         subprocess.Popen(command, stdout=subprocess.PIPE, text=True, cwd=home) for _ in range(2)
     ]
-    first, second = (run.communicate(timeout=120)[0] for run in runs)
+    first, second = (run.communicate(timeout=PATIENCE)[0] for run in runs)
     assert [run.returncode for run in runs] == [0, 0]
     assert first == second != ""
     assert len(list((tmp_path / "synthetic").iterdir())) == 4

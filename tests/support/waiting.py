@@ -1,0 +1,17 @@
+"""Wait for other threads and processes, however slow the machine is."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+PATIENCE = 900.0  # seconds; only a fault makes a test wait so long
+NEVER = 10 * PATIENCE  # seconds, for a time limit that must not be what ends a test's wait
+
+
+def wait_for(holds: Callable[[], object]) -> None:
+    """Poll until `holds` returns a true value, and fail after `PATIENCE` seconds."""
+    deadline = time.monotonic() + PATIENCE
+    while not holds():
+        assert time.monotonic() < deadline, "the condition never became true"
+        time.sleep(0.02)
