@@ -13,8 +13,8 @@ import torch
 from typer.testing import CliRunner
 
 from p2pftl import __version__
-from p2pftl.cli.main import app
 from p2pftl.core import codes
+from tests.support.cli.app import app
 from tests.support.stand_in_gpu import NAME, use_stand_in_gpu
 
 

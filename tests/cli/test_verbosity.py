@@ -6,8 +6,8 @@ import re
 import pytest
 from typer.testing import CliRunner
 
-from p2pftl.cli.main import app
 from p2pftl.core.utils.log_file import LOG_FILE
+from tests.support.cli.app import app
 from tests.support.runs import ROOT, run_locally
 
 SCENARIO = ROOT / "examples" / "own_source.yaml"

@@ -26,13 +26,13 @@ from benchmarks.peers.common import RoundRecord, check_ring_averages
 from benchmarks.results import environment
 from benchmarks.watch import watch
 from benchmarks.workload import LR, MODELS, Workload, scenario, write_noise
-from p2pftl.cli.main import app
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.learning.config import ModelSpec
 from p2pftl.learning.networks.build import build_model
 from p2pftl.learning.networks.flat_module import FlatModule
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
+from tests.support.cli.app import app
 from tests.support.hub import require_hub_model
 from tests.support.project.markdown import blocks
 

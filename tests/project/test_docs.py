@@ -24,12 +24,12 @@ import yaml
 from typer.testing import CliRunner
 
 from p2pftl import policies
-from p2pftl.cli.main import app
 from p2pftl.core import codes
 from p2pftl.core.events import EVENT_TYPES, Event
 from p2pftl.core.plugins import registry
 from p2pftl.hospital.membership.site import create_site
 from p2pftl.scenario.load import load_scenario
+from tests.support.cli.app import app
 from tests.support.hospital.nodes import SCENARIO, write_pictures
 from tests.support.project.markdown import ROOT, blocks, commands, rows, section, text_of
 

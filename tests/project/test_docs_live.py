@@ -19,12 +19,12 @@ from examples.hospital.network import Address, end_process, wait_until
 from examples.hospital.pacs import BuiltInPacs
 from examples.hospital.scanners import SimulatedCt
 from examples.hospital.sites import HospitalSite, federate
-from p2pftl.cli.main import app
 from p2pftl.core import codes
 from p2pftl.experiments.runner.model_card import STAYS_AT_SITE
 from p2pftl.hospital.consortium.experiments import select_experiment
 from p2pftl.hospital.membership.site import open_site
 from p2pftl.hospital.pacs.model_files import locate_model, read_required_model_card
+from tests.support.cli.app import app
 from tests.support.hospital.archives import FakeArchive, serve_dimse
 from tests.support.hospital.nodes import find_free_port, p2pftl, read_fingerprint, write_pictures
 from tests.support.hospital.pacs_studies import make_series

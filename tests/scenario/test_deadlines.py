@@ -8,13 +8,13 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from p2pftl.cli.main import app
 from p2pftl.core import events
 from p2pftl.hospital.live_scenario import make_live_participant_factory, make_scenario_summary
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.twin.security.keys import KeyStore
 from p2pftl.twin.settings import CloudSettings
+from tests.support.cli.app import app
 from tests.support.runs import keep_fast, run_locally
 from tests.support.textbook import run_scenario, write_textbook_scenario
 

@@ -11,7 +11,6 @@ import pytest
 from typer.testing import CliRunner
 
 import p2pftl
-from p2pftl.cli.main import app
 from p2pftl.experiments.comparison.methods import load_methods
 from p2pftl.experiments.comparison.run_matrix import expand_grid, load_variants
 from p2pftl.hospital.live_scenario import make_live_settings
@@ -20,6 +19,7 @@ from p2pftl.scenario.methods import METHODS, identify_method
 from p2pftl.scenario.pretraining import pin_pretrained_model
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_method, dump_scenario
+from tests.support.cli.app import app
 from tests.support.scenario.scenario_files import write
 
 LDA = {

@@ -11,7 +11,6 @@ from typer.testing import CliRunner
 
 import p2pftl
 from benchmarks.guard import list_hub_models
-from p2pftl.cli.main import app
 from p2pftl.core.errors import P2pftlError
 from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.experiments.comparison.methods import load_methods
@@ -25,6 +24,7 @@ from p2pftl.scenario.methods import (
 )
 from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_method, dump_scenario
+from tests.support.cli.app import app
 from tests.support.hub import require_hub_model
 from tests.support.scenario.scenario_files import write
 

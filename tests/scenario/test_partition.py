@@ -11,10 +11,10 @@ import pytest
 from PIL import Image
 from typer.testing import CliRunner
 
-from p2pftl.cli.main import app
 from p2pftl.core.errors import DataError
 from p2pftl.scenario.federation import Federation, build_federation
 from p2pftl.scenario.load import load_scenario
+from tests.support.cli.app import app
 
 SOURCES = {
     "images": "{use: images, path: pictures, size: 16, block: 2, split: dirichlet}",

@@ -20,7 +20,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 from typer.testing import CliRunner
 
-from p2pftl.cli.main import app
 from p2pftl.core import events
 from p2pftl.core.errors import DataError, ScenarioError
 from p2pftl.data.acquisition_settings import AcquisitionSettings
@@ -40,6 +39,7 @@ from p2pftl.topology.device_incidents import HuDrift
 from p2pftl.topology.graph import CLOUD, Topology
 from p2pftl.topology.incidents import DeviceFault
 from p2pftl.topology.topologies import Complete, Ring
+from tests.support.cli.app import app
 from tests.support.runs import CliResult, run_locally, write_scenario
 
 CALM: dict[str, Any] = {

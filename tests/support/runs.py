@@ -22,10 +22,10 @@ import pytest
 import yaml
 from typer.testing import CliRunner
 
-from p2pftl.cli.main import app
 from p2pftl.core.events import Event
 from p2pftl.reporting.results import event_log
 from p2pftl.simulation import processes
+from tests.support.cli.app import app
 from tests.support.waiting import PATIENCE
 
 E = TypeVar("E", bound=Event)

@@ -20,7 +20,6 @@ import pytest
 from PIL import Image
 from typer.testing import CliRunner
 
-from p2pftl.cli.main import app
 from p2pftl.core.errors import DataError, UsageError
 from p2pftl.core.utils.progress import Activity
 from p2pftl.data.cache import decode_cache, entry_file
@@ -28,6 +27,7 @@ from p2pftl.data.cache.workers import map_in_processes
 from p2pftl.data.dicom.decoders import HeaderDecoder
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.images import Images
+from tests.support.cli.app import app
 from tests.support.data.hospital import draw_slice, make_enhanced, make_slice, save, write_studies
 
 

@@ -9,10 +9,10 @@ import pytest
 import yaml
 from typer.testing import CliRunner
 
-from p2pftl.cli.main import app
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.images import Images
 from p2pftl.data.sources.profiles import DataProfile, count_patients, measure_histograms
+from tests.support.cli.app import app
 from tests.support.data.hospital import draw_slice, make_slice, save
 from tests.support.hospital.nodes import write_pictures
 

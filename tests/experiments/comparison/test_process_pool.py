@@ -17,7 +17,6 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from p2pftl.cli.main import app
 from p2pftl.experiments.comparison.compare import COMPARISON_FILE
 from p2pftl.experiments.comparison.output.progress_view import ComparisonProgress
 from p2pftl.experiments.comparison.process_pool import FinishedProcess, RunProcessPool
@@ -25,6 +24,7 @@ from p2pftl.experiments.comparison.run_matrix import RunSpec
 from p2pftl.experiments.runner.signals import InterruptHandler
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import Plan, compile_plan
+from tests.support.cli.app import app
 from tests.support.cli.output import plain
 from tests.support.experiments.comparison_scenario import TINY
 from tests.support.experiments.two_stage import base

@@ -10,7 +10,6 @@ import pytest
 from safetensors.numpy import save_file
 from typer.testing import CliRunner
 
-from p2pftl.cli.main import app
 from p2pftl.core.errors import UsageError
 from p2pftl.experiments.comparison.bounds import add_reference_variants, apply_seed
 from p2pftl.experiments.comparison.fairness_checks import (
@@ -28,6 +27,7 @@ from p2pftl.experiments.runner.signals import InterruptHandler
 from p2pftl.learning.config import ModelSpec
 from p2pftl.learning.networks.build import build_model
 from p2pftl.scenario.plan import compile_plan
+from tests.support.cli.app import app
 from tests.support.experiments.two_stage import base, pair
 from tests.support.runs import write_scenario
 

@@ -15,7 +15,6 @@ from torch import Tensor, nn
 from typer.testing import CliRunner
 
 import p2pftl
-from p2pftl.cli.main import app
 from p2pftl.core.errors import P2pftlError
 from p2pftl.experiments.inference.card_checks import (
     validate_model_card,
@@ -35,6 +34,7 @@ from p2pftl.learning.tasks.out_of_distribution import (
     fit_ood_reference,
     measure_distances,
 )
+from tests.support.cli.app import app
 from tests.support.data.hospital import write_studies
 from tests.support.experiments.trained_models import describe_pictures, list_test_files, train
 

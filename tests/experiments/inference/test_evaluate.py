@@ -14,8 +14,8 @@ from scipy import stats
 from typer.testing import CliRunner, Result
 
 import p2pftl
-from p2pftl.cli.main import app
 from p2pftl.core.intervals import estimate_by_jackknife
+from tests.support.cli.app import app
 from tests.support.data.ct_volume import make_volume, write_nifti
 from tests.support.data.hospital import draw_slice, make_slice, save
 from tests.support.experiments.task_scenarios import describe_task

@@ -19,11 +19,11 @@ from safetensors.torch import load_file, save_file
 from typer.testing import CliRunner
 
 import p2pftl
-from p2pftl.cli.main import app
 from p2pftl.core.errors import P2pftlError
 from p2pftl.experiments.inference.prediction import predict_files
 from p2pftl.experiments.inference.trained_model import load_model
 from p2pftl.scenario.load import load_scenario
+from tests.support.cli.app import app
 from tests.support.data.ct_volume import PIXEL_MM, SLICE_MM, make_volume, write_nifti, write_series
 from tests.support.data.dicom_folders import lay_patient
 from tests.support.data.hospital import make_slice, save, write_studies

@@ -13,7 +13,6 @@ from rich.console import Console
 from typer.testing import CliRunner
 
 import p2pftl
-from p2pftl.cli.main import app
 from p2pftl.core import events
 from p2pftl.experiments.runner.attack_impact import AttackImpactCheck
 from p2pftl.policies.aggregators import WeightedMean
@@ -23,6 +22,7 @@ from p2pftl.policies.robust import CoordinateMedian, TrimmedMean
 from p2pftl.reporting.report.terminal.live import LiveDisplay
 from p2pftl.reporting.results.run_state import RunState
 from p2pftl.twin.security.update_filter import OPPOSED, OUTLYING
+from tests.support.cli.app import app
 from tests.support.policies.protocol_attacks import FalseRound
 from tests.support.runs import run_locally
 

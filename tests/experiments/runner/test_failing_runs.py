@@ -16,8 +16,8 @@ from PIL import Image
 from safetensors.numpy import save_file
 from typer.testing import CliRunner
 
-from p2pftl.cli.main import app
 from p2pftl.experiments.runner.run_folder import RunFolder
+from tests.support.cli.app import app
 from tests.support.data import ct_file
 from tests.support.runs import run_in_new_process, run_locally, write_scenario
 

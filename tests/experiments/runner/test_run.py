@@ -15,11 +15,11 @@ import pytest
 from safetensors.numpy import load_file
 from typer.testing import CliRunner
 
-from p2pftl.cli.main import app
 from p2pftl.core import events as facts
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.reporting.results import event_log
 from p2pftl.scenario.load import load_scenario
+from tests.support.cli.app import app
 from tests.support.data import ct_file
 from tests.support.runs import (
     FAULTY_SCENARIO,

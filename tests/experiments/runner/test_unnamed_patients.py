@@ -12,7 +12,7 @@ import yaml
 from PIL import Image
 from typer.testing import CliRunner
 
-from p2pftl.cli.main import app
+from tests.support.cli.app import app
 from tests.support.runs import run_locally
 
 COUNTED_PATIENTS = re.compile(r"\d (test )?patients?\b|per patient|each patient,|data patients")

@@ -17,8 +17,8 @@ import pytest
 from typer.testing import CliRunner
 
 import p2pftl
-from p2pftl.cli.main import app
 from p2pftl.experiments.trackers.tracker import read_tracked_run
+from tests.support.cli.app import app
 from tests.support.runs import ROOT, CliResult, Watched, run_locally, write_scenario
 
 Curves = dict[str, list[tuple[int, float]]]

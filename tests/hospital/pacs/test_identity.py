@@ -13,7 +13,6 @@ import pytest
 from pydicom import dcmread
 from typer.testing import CliRunner
 
-from p2pftl.cli.main import app
 from p2pftl.data.sources.volumes import Volumes
 from p2pftl.hospital.membership.site import create_site
 from p2pftl.hospital.pacs.answers.link import PacsLink
@@ -24,6 +23,7 @@ from p2pftl.hospital.privacy.ledger_file import open_transaction
 from p2pftl.hospital.privacy.patients import assign_patient_numbers
 from p2pftl.hospital.received import list_received_studies, use_received_studies
 from p2pftl.hospital.site_plan import load_site_scenario
+from tests.support.cli.app import app
 from tests.support.hospital.label_tables import write_table
 from tests.support.hospital.pacs_studies import (
     ANSWERS,

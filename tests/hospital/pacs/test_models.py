@@ -14,7 +14,6 @@ import pytest
 from safetensors.numpy import load_file, save_file
 from typer.testing import CliRunner
 
-from p2pftl.cli.main import app
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.experiments.inference.prediction import predict_files
@@ -29,6 +28,7 @@ from p2pftl.hospital.pacs.models import (
     roll_back_model,
 )
 from p2pftl.learning.networks.model_file import encode_card, hash_tensors, name_backbone_file
+from tests.support.cli.app import app
 from tests.support.experiments.trained_models import train
 from tests.support.hospital.answering import (
     TWIN,

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from p2pftl.cli.main import app
 from p2pftl.hospital.membership.site import create_site
 from p2pftl.hospital.pacs.intake.withdrawal import withdraw_patient
 from p2pftl.twin.quarantine import ScannerStatus
+from tests.support.cli.app import app
 from tests.support.hospital import pacs_studies as studies
 from tests.support.hospital.pacs_studies import (
     ANSWERS,

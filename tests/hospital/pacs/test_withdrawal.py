@@ -8,11 +8,11 @@ from pathlib import Path
 import numpy as np
 from typer.testing import CliRunner
 
-from p2pftl.cli.main import app
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.volumes import Volumes
 from p2pftl.hospital.membership.site import create_site
 from p2pftl.hospital.pacs.intake.withdrawal import WithdrawalCounts
+from tests.support.cli.app import app
 from tests.support.hospital.label_tables import write_table
 from tests.support.hospital.pacs_studies import (
     ANSWERS,

@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from p2pftl.cli.main import app
 from p2pftl.core.errors import P2pftlError
 from p2pftl.reporting.report.figures import list_figures
 from p2pftl.reporting.results.history import build_history
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.robustness import describe_robustness
+from tests.support.cli.app import app
 from tests.support.policies import protocol_attacks
 from tests.support.runs import ROOT, CliResult, finished, run_locally
 

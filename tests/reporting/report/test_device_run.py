@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from p2pftl.cli.main import app
 from p2pftl.core import events
 from p2pftl.reporting.results.event_log import read_events
 from p2pftl.reporting.results.history import build_history
 from p2pftl.scanner.state.text_view import DEVICE_LOG_SUFFIX, load_twin_log
+from tests.support.cli.app import app
 from tests.support.reporting.run_reports import sound
 from tests.support.runs import FAULTY_SCENARIO, CliResult, run_locally, write_scenario
 

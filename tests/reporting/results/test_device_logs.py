@@ -10,7 +10,6 @@ import msgpack
 import pytest
 from typer.testing import CliRunner
 
-from p2pftl.cli.main import app
 from p2pftl.core import events
 from p2pftl.core.errors import CheckpointError, UsageError
 from p2pftl.core.events import pack_event
@@ -19,6 +18,7 @@ from p2pftl.reporting.results.scanners.device_logs import DeviceLogWriter
 from p2pftl.scanner.simulator.device import SimulatedScanner
 from p2pftl.scanner.simulator.faults import ScheduledFault
 from p2pftl.scanner.state.text_view import DEVICE_LOG_SUFFIX, load_twin_log, verify_device_log
+from tests.support.cli.app import app
 from tests.support.reporting.devices import DAY_S, HISTORY, entry_of, rules, simulate_events
 
 

@@ -10,7 +10,6 @@ import pytest
 from safetensors.numpy import load_file
 from typer.testing import CliRunner
 
-from p2pftl.cli.main import app
 from p2pftl.core.errors import DataError
 from p2pftl.data.sources.boxes import CocoBoxes
 from p2pftl.data.sources.images import Images
@@ -18,6 +17,7 @@ from p2pftl.data.sources.profiles import count_patients
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.starters.template import write_starter_scenario
+from tests.support.cli.app import app
 from tests.support.data import layouts
 from tests.support.data.layouts import Picture, write_file, write_images, write_lines
 

@@ -11,11 +11,11 @@ import pytest
 from PIL import Image
 from typer.testing import CliRunner
 
-from p2pftl.cli.main import app
 from p2pftl.core.errors import DataError, UsageError
 from p2pftl.scenario.load import load_scenario, load_with_variants
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.scenario.starters.template import write_starter_scenario
+from tests.support.cli.app import app
 from tests.support.data.ct_volume import (
     SECRET,
     make_volume,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typer.testing import CliRunner
 
-from p2pftl.cli.main import app
+from tests.support.cli.app import app
 from tests.support.cli.output import plain
 
 

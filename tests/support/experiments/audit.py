@@ -6,7 +6,7 @@ from pathlib import Path
 
 from typer.testing import CliRunner, Result
 
-from p2pftl.cli.main import app
+from tests.support.cli.app import app
 
 
 def audit(run: Path, *options: str) -> Result:

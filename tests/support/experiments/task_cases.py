@@ -12,7 +12,7 @@ from PIL import Image
 from pydicom.data import get_testdata_file
 from typer.testing import CliRunner
 
-from p2pftl.cli.main import app
+from tests.support.cli.app import app
 from tests.support.learning.shapes import stripes
 from tests.support.runs import CliResult
 

@@ -20,7 +20,6 @@ import yaml
 from PIL import Image
 from typer.testing import CliRunner, Result
 
-from p2pftl.cli.main import app
 from p2pftl.core import events
 from p2pftl.core.errors import P2pftlError
 from p2pftl.hospital.membership.cards import MemberList, Members, SiteCard
@@ -38,6 +37,7 @@ from p2pftl.hospital.node.node import Node
 from p2pftl.topology.graph import CLOUD
 from p2pftl.twin.security.key_files import KeyFolder
 from p2pftl.twin.transport.messages import MESSAGE_PREFIX
+from tests.support.cli.app import app
 from tests.support.toys import LARGE, Toy
 from tests.support.waiting import PATIENCE
 

@@ -3,10 +3,10 @@
 import pytest
 from typer.testing import CliRunner
 
-from p2pftl.cli.main import app
 from p2pftl.experiments.comparison.compare import COMPARISON_FILE
 from p2pftl.experiments.comparison.output.figures import CHARTS_FILE, list_comparison_figures
 from p2pftl.experiments.comparison.output.result_files import HTML_FILE, write_result_files
+from tests.support.cli.app import app
 from tests.support.experiments.comparison_results import ABOUT, results, scenario
 from tests.support.experiments.sweep_results import AXES, swept
 from tests.support.reporting.figure_checks import (

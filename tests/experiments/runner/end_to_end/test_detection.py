@@ -11,10 +11,10 @@ import pytest
 from PIL import Image
 from typer.testing import CliRunner
 
-from p2pftl.cli.main import app
 from p2pftl.core.errors import P2pftlError
 from p2pftl.data.previews import TRUE_BOX_RGB
 from p2pftl.scenario.load import load_scenario
+from tests.support.cli.app import app
 from tests.support.experiments.detection_scenario import SCENARIO
 
 Run = Callable[[str], Path]

@@ -12,9 +12,9 @@ from PIL import Image
 from sklearn import metrics
 from typer.testing import CliRunner
 
-from p2pftl.cli.main import app
 from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
+from tests.support.cli.app import app
 from tests.support.runs import run_locally, write_scenario
 
 SCENARIO = {

@@ -11,11 +11,11 @@ import torch
 from safetensors.numpy import load
 from typer.testing import CliRunner
 
-from p2pftl.cli.main import app
 from p2pftl.core import codes
 from p2pftl.learning.config import ComputeSettings
 from p2pftl.learning.networks.precision import choose_precision
 from p2pftl.simulation.worker import convert_error
+from tests.support.cli.app import app
 from tests.support.experiments.task_cases import (
     ADAM,
     BASE,

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from p2pftl.cli.main import app
+from tests.support.cli.app import app
 from tests.support.runs import ROOT, write_scenario
 
 CODE = """

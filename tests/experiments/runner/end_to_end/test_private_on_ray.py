@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from p2pftl.cli.main import app
 from p2pftl.core.events import PrivacySpent
+from tests.support.cli.app import app
 from tests.support.private_data import write_private_scenario
 from tests.support.runs import Watched, finished, run_locally
 

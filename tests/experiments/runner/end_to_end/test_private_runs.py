@@ -11,7 +11,6 @@ import pytest
 from safetensors import safe_open
 from typer.testing import CliRunner
 
-from p2pftl.cli.main import app
 from p2pftl.core.errors import P2pftlError
 from p2pftl.core.events import PrivacySpent, TrainingFinished
 from p2pftl.learning.privacy import dp_sgd
@@ -19,6 +18,7 @@ from p2pftl.learning.privacy.accounting import compute_epsilon
 from p2pftl.learning.tasks.classification.task import ClassificationLearner
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
+from tests.support.cli.app import app
 from tests.support.learning import unfreezing
 from tests.support.private_data import write_private_scenario
 from tests.support.runs import ROOT, CliResult, run_locally, write_scenario

@@ -14,7 +14,6 @@ import torch
 import yaml
 from typer.testing import CliRunner
 
-from p2pftl.cli.main import app
 from p2pftl.core.errors import P2pftlError
 from p2pftl.core.params import Vector
 from p2pftl.experiments.inference.trained_model import load_model
@@ -29,6 +28,7 @@ from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.event_queue import MessageInTransit
 from p2pftl.simulation.scheduler import Scheduler
 from p2pftl.twin.secure_aggregation.model_mean import ModelSummand
+from tests.support.cli.app import app
 from tests.support.hub import save_timm_model, save_transformers_model
 from tests.support.learning.shapes import stripes
 from tests.support.toys import Wire

@@ -11,7 +11,6 @@ from PIL import Image
 from typer.testing import CliRunner
 
 from p2pftl.cli.figures import _list_figures
-from p2pftl.cli.main import app
 from p2pftl.core import events
 from p2pftl.core.errors import UsageError
 from p2pftl.experiments.runner.run_folder import RunFolder
@@ -20,6 +19,7 @@ from p2pftl.reporting.report.figures.pairs import MatrixChart, NetworkChart
 from p2pftl.reporting.report.pages import run_report
 from p2pftl.reporting.report.pages.twins import tabulate_data
 from p2pftl.reporting.results.finished_run import load_run
+from tests.support.cli.app import app
 from tests.support.reporting.department import write_department
 from tests.support.reporting.devices import watched
 from tests.support.reporting.figure_checks import (
