@@ -4,20 +4,24 @@ from __future__ import annotations
 
 import gc
 import html
+import math
 import os
 import re
 import shutil
 import sys
 import tempfile
 import uuid
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterator, Sequence
 from pathlib import Path
+from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, settings
 
 from p2pftl.core.utils.resources import count_usable_cores, measure_usable_memory
+from p2pftl.data.cache import decode_cache
 from p2pftl.reporting.report.figures.figure import Figure
+from p2pftl.scanner.synthetic.sources import phantom_cache, thorax
 from p2pftl.simulation.ray.environment import import_ray_for_loopback
 
 sys.modules["triton"] = None  # type: ignore[assignment]  # torch.func imports torch's compiler, and that triton, which prints pages at exit
@@ -26,6 +30,7 @@ import_ray_for_loopback()  # before any test module imports it
 
 pytest.register_assert_rewrite("tests.support")
 
+QUICK_TESTS = "not slow and not live"
 WORKER_BYTES = 5 << 29  # 2.5 GiB for a worker of pytest-xdist and the commands that it starts
 RAY_BYTES = 2 << 30  # for the Ray cluster, which only one worker starts
 LONG_TIMEOUT = 6 * 3600  # seconds for a nightly or live test
@@ -142,9 +147,28 @@ def skip_drawing(pytestconfig: pytest.Config) -> Iterator[None]:
     process of their own, and `make test-all` draw them.
     """
     with pytest.MonkeyPatch.context() as patch:
-        if pytestconfig.option.markexpr == "not slow and not live":
+        if pytestconfig.option.markexpr == QUICK_TESTS:
             patch.setattr(Figure, "to_html", _write_numbers)
         yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def skip_worker_processes(pytestconfig: pytest.Config) -> Iterator[None]:
+    """In `make test`, render synthetic CT and decode files in the test's process.
+
+    Starting a worker for each core costs more than the few images of a test. Runs in a process of
+    their own, the tests of the workers, and `make test-all` do start them.
+    """
+    with pytest.MonkeyPatch.context() as patch:
+        if pytestconfig.option.markexpr == QUICK_TESTS:
+            patch.setattr(phantom_cache, "map_in_processes", _map_here)
+            patch.setattr(thorax, "map_in_processes", _map_here)
+            patch.setattr(decode_cache, "SERIAL_SECONDS", math.inf)
+        yield
+
+
+def _map_here(function: Callable[[Any], Any], items: Sequence[Any]) -> Iterator[Any]:
+    yield from map(function, items)
 
 
 @pytest.fixture(autouse=True)

@@ -17,7 +17,6 @@ from p2pftl.scanner.synthetic.anatomy.outlines import STRUCTURES
 from p2pftl.scanner.synthetic.sources.slices import SyntheticSlices
 from p2pftl.scanner.synthetic.sources.volumes import SyntheticVolumes
 from tests.support.data.ct_file import elements, write
-from tests.support.scanner.in_process import render_volumes_here
 
 TABLE = "file,opacity,dose,note\n0,1,2.5,x\n1,0,,y\n2,,-1e3,z\n"
 
@@ -88,7 +87,6 @@ def test_targets_option_requires_manifest(pictures: Path) -> None:
         Images(str(pictures), targets=("dose",)).list_samples({}, 0)
 
 
-@render_volumes_here()
 def test_synthetic_slice_targets_match_segmentation_masks(synthetic_cache: Path) -> None:
     settings = {"patients": 4, "slices": 8, "size": 32, "cache": str(synthetic_cache)}
     source = SyntheticSlices(targets=("lungs", "liver", "affected_lung"), **settings)  # type: ignore[arg-type]

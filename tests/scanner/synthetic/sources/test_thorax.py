@@ -25,7 +25,6 @@ from p2pftl.scanner.synthetic.anatomy import render
 from p2pftl.scanner.synthetic.sources import phantom_cache, thorax
 from p2pftl.scanner.synthetic.sources.thorax import TASK_CLASSES, SyntheticCT
 from p2pftl.scanner.synthetic.study_stream import StudyArchive, StudyArrivalSettings
-from tests.support.scanner.in_process import render_volumes_here
 from tests.support.waiting import PATIENCE
 
 SCANNERS = {
@@ -186,7 +185,7 @@ def test_synthetic_ct_cache_raises_data_error_on_full_disk(tmp_path, monkeypatch
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     monkeypatch.setattr(phantom_cache, "write_atomically", fail)
-    with render_volumes_here(), pytest.raises(DataError, match="E509"):
+    with pytest.raises(DataError, match="E509"):
         prepared(SyntheticCT(patients=4, slices=1, cache=str(tmp_path)))
 
 

@@ -15,7 +15,6 @@ from p2pftl.data.split import Iid
 from p2pftl.data.volumes.cohort import VolumeCohort
 from p2pftl.scanner.synthetic.anatomy.outlines import STRUCTURES
 from p2pftl.scanner.synthetic.sources.volumes import SyntheticVolumes, VolumeCase
-from tests.support.scanner.in_process import render_volumes_here
 
 SMALL = SyntheticVolumes(patients=9, slices=12, size=32)
 SCANNERS = {
@@ -30,8 +29,7 @@ def deal(source: SyntheticVolumes, seed: int = 3) -> dict[str, Shard]:
     shards = split_into_shards(
         source.list_samples(SCANNERS, seed), list(SCANNERS), Iid(), 0.2, 0, seed
     )
-    with render_volumes_here():
-        return source.prepare(shards, SCANNERS, seed, lambda done, total: None)
+    return source.prepare(shards, SCANNERS, seed, lambda done, total: None)
 
 
 @pytest.fixture(scope="module")
