@@ -40,14 +40,25 @@ def compute_epsilon(
         noise_multiplier: standard deviation of the noise relative to the clipping norm, above 0
         delta: above 0, below 1
     """
+    return _bound_epsilon(sampling_rate, noise_multiplier, steps, delta, tuple(RENYI_ORDERS))
+
+
+def _bound_epsilon(
+    sampling_rate: float,
+    noise_multiplier: float,
+    steps: int,
+    delta: float,
+    orders: tuple[float, ...],
+) -> float:
+    """Return the smallest epsilon that one of `orders` gives."""
     if not steps:
         return 0.0
-    divergences = steps * _compute_divergences(sampling_rate, noise_multiplier)
+    divergences = steps * _compute_divergences(sampling_rate, noise_multiplier, orders)
     with warnings.catch_warnings():
         # The bound holds for every order, also if one beyond ours would give a tighter one.
         warnings.filterwarnings("ignore", "Optimal order is the", UserWarning)
         epsilon, _ = import_opacus("rdp").get_privacy_spent(
-            orders=RENYI_ORDERS, rdp=divergences, delta=delta
+            orders=orders, rdp=divergences, delta=delta
         )
     return max(0.0, float(epsilon)) * (1 + ROUNDING_MARGIN)
 
@@ -60,16 +71,23 @@ def find_noise_multiplier(
 
     The result is None if even `MAX_NOISE` is not enough. See `compute_epsilon` for the arguments.
     """
+
+    def fits(noise: float, order: float) -> bool:
+        return _bound_epsilon(sampling_rate, noise, steps, delta, (order,)) <= epsilon
+
     low = MIN_NOISE
     high = MAX_NOISE
-    if compute_epsilon(sampling_rate, high, steps, delta) > epsilon:
+    # An order that exceeds epsilon also does so with less noise, and need not be computed again.
+    orders = [order for order in RENYI_ORDERS if fits(high, order)]
+    if not orders:
         return None
     while high > 1.001 * low:
         middle = float(f"{math.sqrt(low * high):.5g}")
-        if compute_epsilon(sampling_rate, middle, steps, delta) > epsilon:
-            low = middle
-        else:
+        if fitting := [order for order in orders if fits(middle, order)]:
+            orders = fitting
             high = middle
+        else:
+            low = middle
     return high
 
 
@@ -78,12 +96,14 @@ def round_up(epsilon: float) -> float:
     return math.ceil(epsilon * 1000) / 1000
 
 
-@lru_cache(maxsize=1024)
-def _compute_divergences(sampling_rate: float, noise_multiplier: float) -> npt.NDArray[np.float64]:
-    """Return the Renyi divergence of one step for each of `RENYI_ORDERS`."""
+@lru_cache(maxsize=16_384)
+def _compute_divergences(
+    sampling_rate: float, noise_multiplier: float, orders: tuple[float, ...]
+) -> npt.NDArray[np.float64]:
+    """Return the Renyi divergence of one step for each of `orders`."""
     return np.asarray(
         import_opacus("rdp").compute_rdp(
-            q=sampling_rate, noise_multiplier=noise_multiplier, steps=1, orders=RENYI_ORDERS
+            q=sampling_rate, noise_multiplier=noise_multiplier, steps=1, orders=orders
         )
     )
 
