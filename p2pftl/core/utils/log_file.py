@@ -7,6 +7,7 @@ import os
 import platform
 import traceback
 from contextlib import ExitStack, suppress
+from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -33,6 +34,7 @@ def format_traceback(error: BaseException, later: tuple[BaseException, ...] = ()
     ]
 
 
+@cache
 def collect_versions() -> dict[str, str]:
     """Return the versions of p2pftl, Python and the libraries that results depend on."""
     from importlib.metadata import version  # slow, and every command imports this module

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import ssl
 from datetime import UTC, datetime
+from functools import lru_cache
 from pathlib import Path
 
 from cryptography import x509
@@ -47,6 +48,7 @@ def read_certificate(file: Path) -> bytes:
     return certificate.public_bytes(serialization.Encoding.DER)
 
 
+@lru_cache(maxsize=256)
 def check_certificate(der: bytes) -> bytes:
     """Validate that a DER certificate is usable and is not a CA certificate, and return it.
 
