@@ -15,8 +15,9 @@ from p2pftl.reporting.results.finished_run import load_run
 from p2pftl.reporting.results.privacy import count_needed_patients
 from p2pftl.scanner.simulator.device import SimulatedScanner
 from p2pftl.scanner.simulator.section import convert_device_faults
+from p2pftl.scenario.federation import build_federation
 from p2pftl.scenario.load import load_scenario
-from p2pftl.scenario.plan import compile_plan
+from p2pftl.scenario.plan import build_plan_from_federation, compile_plan
 from tests.support.hub import require_hub_model
 from tests.support.runs import run_locally
 
@@ -120,9 +121,9 @@ def test_quickstart_twins_learn_from_more_sites_until_absent_twin_catches_up(
 
 
 def test_dp_example_scenario_has_enough_patients_for_noise_level() -> None:
-    facts = compile_plan(load_scenario(ROOT / "scenarios" / "private-lda.yaml")).to_plan_info()[
-        "privacy"
-    ]
+    federation = build_federation(load_scenario(ROOT / "scenarios" / "private-lda.yaml"))
+    # A preview renders no public images.
+    facts = build_plan_from_federation(federation, is_preview=True).to_plan_info()["privacy"]
     assert sum(twin["units"] for twin in facts["twins"].values()) >= count_needed_patients(facts)
 
 
