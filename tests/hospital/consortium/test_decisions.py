@@ -34,13 +34,6 @@ from tests.support.hospital.site_link import add_series
 
 
 @pytest.fixture
-def joined(sites_folder: Path) -> Path:
-    make(sites_folder)
-    assert agree(sites_folder).exit_code == agree(sites_folder, "north").exit_code == 0
-    return sites_folder
-
-
-@pytest.fixture
 def terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(prompts, "has_terminal", lambda: True)
 

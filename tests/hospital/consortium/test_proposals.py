@@ -23,18 +23,11 @@ from p2pftl.hospital.network.peer_server import PeerServer
 from p2pftl.hospital.network.proposal_exchange import exchange_proposal
 from p2pftl.hospital.network.remote import RequestFailed, SiteHttpClient
 from p2pftl.hospital.organiser import load_scenario_without_data, propose_experiment
-from tests.support.hospital.consent_steps import agree, make
+from tests.support.hospital.consent_steps import agree
 from tests.support.hospital.members import add_site, list_members, update
 from tests.support.hospital.nodes import Sites, approve, p2pftl, read_error
 from tests.support.hospital.proposals import CODE, answer, get_present, get_site, get_store, propose
 from tests.support.hospital.renewal import renew, replace_card
-
-
-@pytest.fixture
-def joined(sites_folder: Path) -> Path:
-    make(sites_folder)
-    assert agree(sites_folder).exit_code == agree(sites_folder, "north").exit_code == 0
-    return sites_folder
 
 
 def carry(sites_folder: Path) -> None:
