@@ -22,6 +22,7 @@ def test_verbose_option_works_before_or_after_subcommand(before, after, lines):
     assert (result.exit_code, result.stderr.count(" INFO ")) == (0, lines)
 
 
+@pytest.mark.slow
 def test_run_log_is_continued_by_resume_and_replaced_by_force(tmp_path):
     def run(rounds, *options):
         settings = "--set", f"rounds={rounds}", "--set", "local_baseline=false"

@@ -65,6 +65,7 @@ def test_histogram_without_noise_gives_auroc_of_binned_scores() -> None:
         (0.85, 500, 1.7, 0.5, 10),  # all scores are in one bin
     ],
 )
+@pytest.mark.slow_after_first
 def test_auroc_confidence_interval_from_noisy_histogram_covers_true_auroc(
     auroc: float, patients: int, noise: float, prevalence: float, shift: float
 ) -> None:
@@ -73,6 +74,7 @@ def test_auroc_confidence_interval_from_noisy_histogram_covers_true_auroc(
 
 
 @pytest.mark.parametrize(("noise", "prevalence"), [(1.7, 0.5), (4.6, 0.5), (1.7, 0.1)])
+@pytest.mark.slow
 def test_recommended_test_set_size_gives_dp_auroc_small_bias_and_ten_point_margin(
     noise: float, prevalence: float
 ) -> None:

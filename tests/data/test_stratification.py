@@ -109,6 +109,7 @@ def test_random_split_never_separates_near_duplicates_even_across_sites(
 
 @settings(max_examples=15, deadline=None)
 @given(SITES, st.integers(2, 6), st.integers(0, 10**6))
+@pytest.mark.slow
 def test_cross_validation_folds_divide_every_class_of_every_site_evenly(
     sites: list[list[int]], folds: int, seed: int
 ) -> None:

@@ -41,6 +41,7 @@ def test_fault_simulation_passes_on_regression_seeds(seed: int) -> None:
     assert check_seed(seed) is None, FOUND[seed]
 
 
+@pytest.mark.slow
 def test_protocol_invariants_hold_under_random_faults() -> None:
     assert not [failure for seed in range(15) if (failure := check_seed(seed))]
 
@@ -52,6 +53,7 @@ def test_protocol_invariants_hold_in_many_random_fault_scenarios(first: int) -> 
 
 
 @pytest.mark.parametrize("offset", [14, 29, 33, 37])
+@pytest.mark.slow_after_first
 def test_secure_aggregation_invariants_hold_under_faults(
     offset: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -25,7 +25,7 @@ from tests.fuzzing.fuzz import Mode
         pytest.param("damaged", 750_000, {"E401", "E406"}, marks=pytest.mark.nightly),
     ],
 )
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 def test_fuzzed_messages_do_not_disrupt_honest_participants(
     mode: Mode, messages: int, codes: set[str]
 ) -> None:

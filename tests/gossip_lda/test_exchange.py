@@ -126,6 +126,7 @@ def test_gossip_lda_matches_centralised_lda_despite_network_faults(
     assert_pooled(outcome, draw_all(run))
 
 
+@pytest.mark.slow
 def test_gossip_lda_run_with_restarts_matches_uninterrupted_run(tmp_path: Path) -> None:
     run = make_storm(2, rounds=6)
     assert (
@@ -181,6 +182,7 @@ def test_gossip_lda_small_site_shares_nothing_but_receives_global_head(tmp_path:
     assert count_records(outcome) == 7 * 7
 
 
+@pytest.mark.slow
 def test_lda_temperature_calibration_lowers_log_loss_on_unseen_patients(tmp_path: Path) -> None:
     studies = {f"ct-0{k}": partial(lambda k, _: draw_site(f"s{k}", 6), k) for k in range(1, 9)}
     outcome = simulate(make_sites(studies=studies), tmp_path)

@@ -187,6 +187,7 @@ def test_model_card_warns_if_classifier_was_personalised_in_an_earlier_round() -
     assert [card["caveats"] for card in cards.values()] == [[], [BEST_STAYS_AT_SITE]]
 
 
+@pytest.mark.slow
 def test_reported_local_and_shared_classifier_scores_match_separate_runs(tmp_path: Path) -> None:
     table = write_sites(tmp_path, signal=10, patients=36)
     header, *lines = table.read_text().splitlines()

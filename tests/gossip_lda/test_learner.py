@@ -156,6 +156,7 @@ def test_lda_rejects_network_with_relu_after_head() -> None:
 
 
 @pytest.mark.parametrize("backbone", [name for name in BACKBONES if name != "squeezenet1_1"])
+@pytest.mark.slow_after_first
 def test_lda_head_outputs_discriminant_scores_on_supported_backbones(backbone: str) -> None:
     spec = ModelSpec(backbone)  # type: ignore[arg-type]
     model = build_model(spec, 3, 1)

@@ -23,6 +23,7 @@ def sum_patients(patients: int, offset: float = 0.0, *, swapped: bool = False) -
 @pytest.mark.parametrize("patients", [0, 3, 2000])
 @pytest.mark.parametrize("offset", [0.0, 1e6])
 @pytest.mark.parametrize("noise", [0.3, 20.0])
+@pytest.mark.slow_after_first
 def test_plausibility_check_accepts_honest_dp_sums_of_class_statistics(
     patients: int, offset: float, noise: float
 ) -> None:

@@ -179,6 +179,7 @@ def test_dp_lda_message_metadata_is_independent_of_patient_data(kind: str, tmp_p
 
 
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.slow_after_first
 def test_lda_releases_statistics_of_each_new_patient_batch_once(
     kind: str, totals: dict[str, Any], tmp_path: Path
 ) -> None:
@@ -308,6 +309,7 @@ def test_resumed_dp_or_secure_lda_run_matches_uninterrupted_run(kind: str, tmp_p
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("size", [1e2, 1e6])
+@pytest.mark.slow_after_first
 def test_garbage_of_one_member_is_left_out_of_head_and_degrades_run(
     kind: str, size: float, totals: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -117,6 +117,7 @@ def test_slow_or_uneven_training_does_not_change_final_models(
     assert not live.of(events.MessageRefused)
 
 
+@pytest.mark.slow
 def test_asynchronous_training_respects_minimum_round_duration(tmp_path: Path) -> None:
     run = make_toy(rounds=4, pace=Asynchronous(), round_seconds=0.2)
     live = LiveToy(run, Sites.create(tmp_path, run.names))
@@ -126,6 +127,7 @@ def test_asynchronous_training_respects_minimum_round_duration(tmp_path: Path) -
     assert {event.twin for event in live.of(events.Merged) if event.weights} == set(run.names)
 
 
+@pytest.mark.slow
 def test_crashed_twin_process_resumes_after_last_completed_round(tmp_path: Path) -> None:
     run = make_toy(rounds=8, round_seconds=0.1, pace=Synchronous(deadline=20.0))
     live = LiveToy(run, Sites.create(tmp_path, run.names))

@@ -95,6 +95,7 @@ def test_frozen_features_are_independent_of_batch_composition(
 
 
 @pytest.mark.parametrize("name", keep_fast(BACKBONES, "compact", "squeezenet1_1"))
+@pytest.mark.slow_after_first
 def test_cached_features_equal_recomputed_features_at_every_depth(
     models: dict[str, FlatModule], name: str
 ) -> None:

@@ -87,6 +87,7 @@ def make_torch_optimizers(name: str, plain: Any, arguments: dict[str, Any]) -> l
         ("rmsprop", {"momentum": 0.5, "weight_decay": 0.1}, {"centered": True}),
     ],
 )
+@pytest.mark.slow_after_first
 def test_training_with_restored_optimizer_state_matches_plain_pytorch_loop(
     name: str, keys: dict[str, Any], arguments: dict[str, Any]
 ) -> None:

@@ -219,6 +219,7 @@ def test_multilabel_statistics_are_checked_per_label_and_may_lack_a_label() -> N
 
 
 @pytest.mark.parametrize("attackers", [(), ("ct-03",), ("ct-03", "ct-31")])
+@pytest.mark.slow_after_first
 def test_poisoning_detection_flags_exactly_the_attackers_among_forty_sites(
     attackers: tuple[str, ...],
 ) -> None:

@@ -78,6 +78,7 @@ def test_head_on_standardised_features_learns_and_exports_without_statistics(
     assert not any(name.endswith(STATISTICS) for name in saved)
 
 
+@pytest.mark.slow
 def test_unstandardised_head_underfits_and_unconverged_run_warns(file, tmp_path):
     options = {"quiet": True, "report": False}
     plain = p2pftl.run(file, out=tmp_path / "a", transfer={"standardise": False}, **options)
@@ -130,6 +131,7 @@ def test_secure_aggregation_hides_feature_mean_of_late_joining_site(file, secure
     assert any(found) == is_shown
 
 
+@pytest.mark.slow
 def test_baselines_of_secure_aggregation_run_skip_feature_standardisation(file, tmp_path):
     def summarize(name, **settings):
         return p2pftl.run(file, out=tmp_path / name, quiet=True, report=False, **settings).summary

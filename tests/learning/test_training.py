@@ -223,6 +223,7 @@ def test_epoch_uses_every_image_and_handles_single_leftover_image(
 )
 @pytest.mark.parametrize("policy", [Full(), BodyOnly(epochs=2)], ids=str)
 @pytest.mark.parametrize("n", [17, 20])
+@pytest.mark.slow_after_first
 def test_predicted_sample_count_matches_actual_training(
     model: FlatModule, start: Vector, training_config: TrainingConfig, policy: Transfer, n: int
 ) -> None:

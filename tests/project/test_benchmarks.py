@@ -147,6 +147,7 @@ def test_documented_benchmark_commands_fill_all_performance_tables(tmp_path: Pat
 
 
 @pytest.mark.parametrize("name", MODELS)
+@pytest.mark.slow
 def test_benchmark_reference_network_has_same_parameters_and_logits(name: str) -> None:
     net, ours = build(name).eval(), build_model(ModelSpec(MODELS[name]), 2, 1)
     put(net, ours)
@@ -164,6 +165,7 @@ def put(net: Any, ours: FlatModule) -> None:
             tensor.copy_(values[name])
 
 
+@pytest.mark.slow
 def test_plain_pytorch_benchmark_baseline_trains_same_weights_as_framework(tmp_path: Path) -> None:
     work = Workload("M1", twins=4, rounds=1, images=12, side=32, batch=4)
     archive, file = tmp_path / "noise.npz", tmp_path / "bench.yaml"

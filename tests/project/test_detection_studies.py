@@ -125,6 +125,7 @@ def test_detector_comparison_averages_local_models_and_pairs_seeds() -> None:
         ("detection/nodules.yaml", "luna_boxes/coco.json"),
     ],
 )
+@pytest.mark.slow
 def test_detection_benchmarks_use_same_settings_as_generated_default_config(
     scenario: str, boxes: str, real_data: Path, tmp_path: Path
 ) -> None:

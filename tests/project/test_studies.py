@@ -87,6 +87,7 @@ def test_score_difference_is_formatted_in_percentage_points_with_verdict() -> No
     assert format_difference(estimate) == "-5.1 (-10.0 to +0.0), worse"
 
 
+@pytest.mark.slow
 def test_experiment_summary_matches_runs_and_rejects_missing_run(tmp_path: Path) -> None:
     write_pictures(tmp_path / "pictures", 1, learnable=True, count=20)
     more = {"variants": {"gossip": {}, "local": {"method": "local"}}, "seeds": [4, 2]}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import numpy as np
+import pytest
 
 from p2pftl.core.intervals import Estimate
 from studies.study import read_results
@@ -33,6 +34,7 @@ def test_pretraining_fine_tuning_and_test_patients_are_disjoint() -> None:
     assert sorted(map(int, tested)) == [*range(50, 200)]
 
 
+@pytest.mark.slow
 def test_confidence_interval_accounts_for_test_set_and_training_set_variance() -> None:
     generator = np.random.default_rng(0)
 

@@ -378,6 +378,7 @@ def test_load_scenario_rejects_invalid_path(write: Write, name: str) -> None:
         load_scenario(write().parent / name)
 
 
+@pytest.mark.slow
 def test_scenario_rejects_too_many_variants_before_validating_them(write: Write) -> None:
     # each would be refused by itself: that none is shows that they are counted first
     variants = ", ".join(f"v{i}: {i}" for i in range(10_000))

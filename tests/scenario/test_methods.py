@@ -69,6 +69,7 @@ def test_every_method_preset_loads_is_identified_and_round_trips(
 
 
 @pytest.mark.parametrize("former", METHODS)
+@pytest.mark.slow_after_first
 def test_switching_method_removes_settings_specific_to_previous_method(
     tmp_path: Path, former: str
 ) -> None:
@@ -247,6 +248,7 @@ def test_grid_search_expands_over_methods(tmp_path: Path) -> None:
     ]
 
 
+@pytest.mark.slow
 def test_python_api_method_argument_overrides_scenario(
     tmp_path: Path, synthetic_cache: Path
 ) -> None:
@@ -346,6 +348,7 @@ def test_settings_conflict_error_points_to_key_written_by_user(
 
 
 @pytest.mark.parametrize("former", METHODS)
+@pytest.mark.slow
 def test_any_method_preset_can_be_switched_to_any_other(tmp_path: Path, former: str) -> None:
     rows = load_methods(write(tmp_path, method=former), (), ",".join(METHODS))
     assert [identify_method(dump_method(row.scenario)) for row in rows] == [*METHODS]

@@ -92,7 +92,7 @@ def test_run_is_degraded_when_90_percent_of_secure_sums_abort() -> None:
 
 
 @pytest.mark.parametrize("method", ["gossip_exact", "fedavg", "gossip_lda"])
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 def test_secure_aggregation_run_counts_sums_and_matches_predicted_traffic(
     method: str, tmp_path: Path
 ) -> None:

@@ -66,6 +66,7 @@ def test_different_seeds_give_different_simulation_results(tmp_path: Path) -> No
     assert len({simulate(toy(seed=seed, rounds=2), tmp_path).digest for seed in range(3)}) == 3
 
 
+@pytest.mark.slow
 def test_reused_local_executor_gives_same_result(tmp_path: Path) -> None:
     from tests.support.toys import conduct
 

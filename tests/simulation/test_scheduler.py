@@ -106,6 +106,7 @@ class Frail(LocalExecutor):
 
 @PACES
 @pytest.mark.parametrize("shuffle", keep_fast([None, 0, 1, 2], 0))
+@pytest.mark.slow_after_first
 def test_scheduler_never_advances_receiver_past_undelivered_message(
     pace: Any, shuffle: int | None, tmp_path: Path
 ) -> None:
@@ -183,6 +184,7 @@ def test_scheduler_deadlock_error_names_blocked_twins() -> None:
 
 
 @PACES
+@pytest.mark.slow_after_first
 def test_scheduler_emits_events_sorted_by_time_and_twin(pace: Any, tmp_path: Path) -> None:
     events = simulate(make_faulty_run(pace=pace), tmp_path, shuffle=3).events
     assert [(event.t, event.twin) for event in events] == sorted(
@@ -206,6 +208,7 @@ def test_scheduler_streams_events_instead_of_buffering_until_end(pace: Any, tmp_
 
 @PACES
 @pytest.mark.parametrize("after", keep_fast([1, 7, 40, 90], 40))
+@pytest.mark.slow_after_first
 def test_interrupted_run_emits_prefix_of_full_event_stream(
     pace: Any, after: int, tmp_path: Path
 ) -> None:
@@ -374,6 +377,7 @@ def test_scheduler_drops_dead_twin_without_checkpoint(tmp_path: Path) -> None:
     [{"ct-03": [1]}, {f"ct-0{k}": [3 + k % 3] for k in range(1, 9)}, {"cloud": [2, 4]}],
     ids=["first", "all", "cloud"],
 )
+@pytest.mark.slow_after_first
 def test_run_finishes_after_crash_of_one_twin_all_twins_or_cloud(
     deaths: dict[str, Sequence[int]], tmp_path: Path
 ) -> None:
@@ -385,6 +389,7 @@ def test_run_finishes_after_crash_of_one_twin_all_twins_or_cloud(
 
 
 @PACES
+@pytest.mark.slow
 def test_event_times_stay_monotonic_when_twin_dies_at_any_step(pace: Any, tmp_path: Path) -> None:
     died = set()
     for moment in range(1, 16):

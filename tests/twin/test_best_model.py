@@ -30,6 +30,7 @@ def run_all(run: Toy, folder: Path) -> tuple[dict[str, Twin], RunState]:
 
 
 @pytest.mark.parametrize("pace", [Synchronous(4.0), Asynchronous()], ids=["lockstep", "free"])
+@pytest.mark.slow_after_first
 def test_best_model_matches_logged_best_score_even_after_crash(
     pace: Synchronous | Asynchronous, tmp_path: Path
 ) -> None:

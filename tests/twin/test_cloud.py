@@ -115,6 +115,7 @@ def test_server_aggregation_is_order_independent_and_does_not_mutate_inputs(
 @every
 @calm
 @given(first=uploads(), then=uploads())
+@pytest.mark.slow_after_first
 def test_server_aggregation_gives_same_result_after_state_round_trip(
     policy: Coordinator, first: dict[str, Upload], then: dict[str, Upload]
 ) -> None:
@@ -315,6 +316,7 @@ def test_twin_rejoins_aggregation_after_cloud_link_is_restored(
 @pytest.mark.parametrize(
     "pace", [Synchronous(5.0), Asynchronous()], ids=["synchronous", "asynchronous"]
 )
+@pytest.mark.slow_after_first
 def test_twins_keep_training_during_cloud_outage_and_reconnect_afterwards(
     pace: Any, tmp_path: Path
 ) -> None:

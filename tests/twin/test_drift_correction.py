@@ -75,6 +75,7 @@ def test_drift_correction_removes_most_client_drift_error(exchange: str, tmp_pat
     assert corrected < plain / 3
 
 
+@pytest.mark.slow
 def test_drift_correction_bias_from_departed_twin_decays(tmp_path: Path) -> None:
     def run(rounds: int) -> float:
         played = toy(

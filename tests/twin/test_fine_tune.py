@@ -18,6 +18,7 @@ CLOUD_ALONE = {"cloud": CloudSettings(1, 20.0, 10.0), "partners": NoPartners()}
 
 
 @pytest.mark.parametrize("way", [{}, CLOUD_ALONE, {"pace": Asynchronous()}], ids=str)
+@pytest.mark.slow_after_first
 def test_fine_tune_rounds_train_last_merged_model_without_communication(
     way: dict[str, Any], tmp_path: Path
 ) -> None:

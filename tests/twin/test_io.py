@@ -120,6 +120,7 @@ def test_unenrolled_twin_is_neither_messaged_nor_waited_for(
 
 
 @in_every_mode
+@pytest.mark.slow_after_first
 def test_minimum_round_duration_delays_rounds_without_changing_models(
     mode: str, tmp_path: Path
 ) -> None:

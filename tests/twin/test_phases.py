@@ -16,6 +16,7 @@ from tests.support.policies.lda_sites import make_sites
 from tests.support.twin.driver import MODES, Driver, make_run
 
 
+@pytest.mark.slow
 def test_twin_state_machine_makes_exactly_the_documented_transitions(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -231,7 +231,7 @@ def test_quarantined_twin_does_not_upload_to_cloud(pace: Any, tmp_path: Path) ->
     },
     pace={"synchronous": Synchronous(5.0), "asynchronous": Asynchronous()},
 )
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 def test_run_with_quarantine_is_valid_and_deterministic_across_gossip_settings(
     mixing: Any, pace: Any, tmp_path: Path
 ) -> None:
@@ -336,6 +336,7 @@ def round_to(weight: float) -> float:
     return round(weight, 2)
 
 
+@pytest.mark.slow
 def test_push_sum_conserves_mass_while_twin_is_quarantined(tmp_path: Path) -> None:
     """What came meanwhile waits and is merged when the twin is back."""
     run = toy(
@@ -422,6 +423,7 @@ def test_undetected_hu_drift_shifts_training_images() -> None:
 # ---------------------------------------------------------------------- a device that changes
 
 
+@pytest.mark.slow
 def test_software_upgrade_passing_qa_withholds_no_studies_or_updates(tmp_path: Path) -> None:
     outcome = simulate(make_scanner_run(device_link=Ward(troubles=UPGRADED)), tmp_path)
     assert select_events(outcome, facts.DeviceChanged)[-1].lifecycle == "baseline"
@@ -490,7 +492,7 @@ def test_scanner_restore_rejects_checkpoint_of_different_configuration() -> None
 
 
 @PACES
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 def test_twin_crash_does_not_change_scanner_history(pace: Any, tmp_path: Path) -> None:
     calm, struck = (
         simulate(make_scanner_run(16, pace=pace, incidents=crashes), tmp_path)

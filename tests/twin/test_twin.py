@@ -168,6 +168,7 @@ def test_epidemic_gossip_preserves_mean_and_reduces_consensus_error(tmp_path: Pa
     assert disagreement(models) < 0.01 * disagreement(start(run))
 
 
+@pytest.mark.slow
 def test_uniform_mixing_preserves_mean_only_on_regular_graphs(tmp_path: Path) -> None:
     """The test proves its own power: on a star the mean moves."""
     for graph, kept in (
@@ -498,6 +499,7 @@ def test_push_sum_converges_to_initial_mean_on_directed_and_irregular_graphs(
     assert np.abs(models - first.mean(axis=0)).max() < 1e-3
 
 
+@pytest.mark.slow
 def test_push_sum_stays_bounded_when_one_twin_is_50_times_faster(
     tmp_path: Path,
 ) -> None:
@@ -558,6 +560,7 @@ def Same(name: str, seed: int, rate: float) -> Any:  # noqa: N802 (a task)
 @pytest.mark.parametrize(
     "pace", [Synchronous(4.0), Asynchronous()], ids=["synchronous", "asynchronous"]
 )
+@pytest.mark.slow_after_first
 def test_run_with_combined_faults_finishes_with_consistent_event_history(
     pace: Any, tmp_path: Path
 ) -> None:
@@ -573,6 +576,7 @@ def test_run_with_combined_faults_finishes_with_consistent_event_history(
 @pytest.mark.parametrize(
     "pace", [Synchronous(1.0), Asynchronous()], ids=["synchronous", "asynchronous"]
 )
+@pytest.mark.slow_after_first
 def test_network_partition_blocks_gossip_and_twins_reach_consensus_after_healing(
     pace: Any, tmp_path: Path
 ) -> None:

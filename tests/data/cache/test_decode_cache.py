@@ -119,6 +119,7 @@ DAMAGES = {
 
 
 @pytest.mark.parametrize("damage", DAMAGES)
+@pytest.mark.slow_after_first
 def test_decode_cache_rebuilds_corrupt_entry(source: Dicom, cache: Path, damage: str) -> None:
     expected = read_all(source)
     sound = {entry: entry.read_bytes() for entry in list_entries(cache, "SliceDecoder")}

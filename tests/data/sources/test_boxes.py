@@ -268,6 +268,7 @@ def test_dicom_boxes_follow_stated_image_size_and_difficult_flag(tmp_path: Path)
     assert sum(note.startswith("E333 1 of 3 ") for note in catalogue.notes) == 2
 
 
+@pytest.mark.slow
 def test_dicom_boxes_source_reads_real_pascal_voc_annotations(real_data: Path) -> None:
     folder = real_data / "dicom_ct"
     source = DicomBoxes(str(folder), str(folder / "annotations_voc"), size=128)

@@ -117,6 +117,7 @@ def test_dicom_source_handles_corrupt_zip_and_blocks_path_traversal(tmp_path: Pa
 
 
 @pytest.mark.parametrize("syntax", [None, uid.RLELossless])
+@pytest.mark.slow_after_first
 def test_multi_frame_enhanced_ct_reads_same_as_single_frame_files(
     tmp_path: Path, syntax: uid.UID | None
 ) -> None:
@@ -204,6 +205,7 @@ def test_unspecified_dicom_rescale_type_requires_assume_hu_option(tmp_path: Path
 
 @pytest.mark.parametrize("mirror", [False, True])
 @pytest.mark.parametrize("turns", range(4))
+@pytest.mark.slow_after_first
 def test_slices_boxes_and_volumes_are_invariant_to_patient_orientation(
     tmp_path: Path, turns: int, mirror: bool
 ) -> None:

@@ -95,6 +95,7 @@ def test_table_ids_match_dicom_ids_as_numbers_only_if_unambiguous(tmp_path: Path
     assert count_patients(list_folder(tmp_path, manifest=table)) == 3
 
 
+@pytest.mark.slow
 def test_resume_accepts_moved_data_but_rejects_changed_data(tmp_path: Path) -> None:
     def plan(root: Path) -> RunPlanned:
         scenario = load_scenario(write_scenario(tmp_path, make_scenario(root)))

@@ -415,6 +415,7 @@ def test_image_source_lists_and_reads_real_covid_dataset() -> None:
 
 
 @needs("iqothnccd_ct")
+@pytest.mark.slow
 def test_image_source_reads_real_lung_cancer_dataset() -> None:
     source = Images(str(DATA / "iqothnccd_ct"), size=64, block=5)
     catalogue = source.list_samples({}, 0)

@@ -41,6 +41,7 @@ def make_up(
 
 
 @pytest.mark.skipif(not REAL.is_file(), reason="$P2PFTL_DATA/pneumoniamnist is not here")
+@pytest.mark.slow
 def test_real_pneumoniamnist_has_expected_classes_and_official_split() -> None:
     source = MedMnist("pneumoniamnist", size=32, folder=str(REAL.parent))
     catalogue = source.list_samples({}, 0)
@@ -51,6 +52,7 @@ def test_real_pneumoniamnist_has_expected_classes_and_official_split() -> None:
 
 
 @pytest.mark.parametrize(("file", "size"), [("nodulemnist3d", 28), ("nodulemnist3d_64", 64)])
+@pytest.mark.slow
 def test_medmnist_3d_dataset_loads_as_volumes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, file: str, size: int
 ) -> None:

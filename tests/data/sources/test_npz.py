@@ -212,6 +212,7 @@ def test_npz_source_rejects_file_changed_after_listing(tmp_path: Path) -> None:
     catch_archive_error(lambda: Npz(path).read(samples), "E330")
 
 
+@pytest.mark.slow
 def test_fuzzed_npz_file_raises_only_data_error(tmp_path: Path) -> None:
     path = Path(archive(tmp_path / "a.npz", sound()))
     raw, outcomes = path.read_bytes(), Counter[str]()
@@ -233,6 +234,7 @@ def test_fuzzed_npz_file_raises_only_data_error(tmp_path: Path) -> None:
 @pytest.mark.skipif(
     not REAL.is_file(), reason="the real archive ($P2PFTL_DATA/pneumoniamnist) is not here"
 )
+@pytest.mark.slow
 def test_real_npz_archive_reads_same_as_numpy_load() -> None:
     source = Npz(str(REAL))
     samples = source.list_samples({}, 0).samples

@@ -282,6 +282,7 @@ def test_volumes_source_suggests_pip_install_when_nibabel_is_missing(
         Volumes("nowhere").list_samples({}, 0)
 
 
+@pytest.mark.slow
 def test_real_head_and_neck_volumes_load_with_expected_structures(
     real_data: Path, tmp_path: Path
 ) -> None:

@@ -32,6 +32,7 @@ def run_with(test: object, out: Path) -> p2pftl.Run:
     ],
     ids=["common", "by site"],
 )
+@pytest.mark.slow_after_first
 def test_user_supplied_test_set_replaces_random_test_split(
     tmp_path: Path, test: object, is_within_sites: bool
 ) -> None:

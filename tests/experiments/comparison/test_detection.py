@@ -183,6 +183,7 @@ def test_fairness_check_reports_different_detector_stages_and_width(
     assert apart["wide"] == ["starts from other parameters"]
 
 
+@pytest.mark.slow
 def test_detection_baselines_use_same_training_and_test_data(file: Path) -> None:
     rows = add_reference_variants(load_variants(file, ()), file)
     assert [row.name for row in rows][-2:] == ["local", "pooled"]

@@ -117,6 +117,7 @@ def test_cross_validated_auroc_interval_keeps_coverage_despite_fold_offsets() ->
     assert 0.93 <= np.mean(covered) <= 0.995
 
 
+@pytest.mark.slow
 def test_auroc_difference_interval_has_nominal_coverage_with_many_small_sites() -> None:
     rng, is_ill, covered = make_generator(1, "sites"), np.arange(9) < 2, []
     for _ in range(300):

@@ -118,6 +118,7 @@ def test_predict_flags_out_of_distribution_image_with_single_warning(
     ],
     ids=["few patients", "min_patients", "privacy"],
 )
+@pytest.mark.slow_after_first
 def test_ood_check_is_skipped_with_notice_for_small_cohorts_or_dp_models(
     settings: dict[str, Any], pictures: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -175,6 +176,7 @@ def test_model_card_with_invalid_pooling_settings_is_rejected(
         validate_model_card_for_task(card, model.task, "file")
 
 
+@pytest.mark.slow
 def test_predict_groups_by_study_or_series_only_for_dicom_input(
     run: p2pftl.Run, pictures: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

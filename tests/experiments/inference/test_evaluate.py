@@ -108,6 +108,7 @@ def test_evaluate_rejects_incompatible_data_and_existing_output(
     assert "E601" in invoke(run, pictures, tmp_path).output
 
 
+@pytest.mark.slow
 def test_evaluate_reproduces_run_metrics_with_crop_covariates_and_subgroups(
     pictures: Path, tmp_path: Path
 ) -> None:

@@ -78,6 +78,7 @@ def test_detections_are_not_merged_across_slices_without_position(
 
 
 @pytest.mark.parametrize("spheres", [PLANTED, ()])
+@pytest.mark.slow_after_first
 def test_dicom_structured_report_has_roi_per_detection_and_quarantine_label(
     model: TrainedModel, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, spheres: tuple
 ) -> None:

@@ -92,6 +92,7 @@ def test_dicom_prediction_uses_training_window_and_reports_skipped_scouts(
     assert "scouts" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_volume_prediction_uses_same_preprocessing_as_training(tmp_path: Path) -> None:
     pytest.importorskip("nibabel")
     lines = ["file,a,b,split"]
@@ -174,7 +175,7 @@ def test_predicted_masks_align_with_nifti_and_dicom_input(tmp_path: Path) -> Non
     "backbone",
     ["squeezenet1_1", "mobilenet_v3_small", pytest.param("resnet18", marks=pytest.mark.slow)],
 )
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 def test_saved_weights_give_same_outputs_in_stock_torchvision_model(
     pictures: Path, tmp_path: Path, backbone: str
 ) -> None:

@@ -232,6 +232,7 @@ def test_update_filter_has_no_effect_on_honest_single_class_twins(
     assert len(digests) == 1
 
 
+@pytest.mark.slow
 def test_label_flip_attack_evades_update_filter_and_degrades_run(tmp_path: Path) -> None:
     summary = run_attack(
         tmp_path / "run", attacks=[{"use": "label_flip", "twins": ATTACKERS}]
@@ -251,6 +252,7 @@ def test_forged_round_numbers_cause_skips_only_when_attackers_exceed_tolerance(
         assert ("skipped" in str(run.summary["reasons"])) == is_misled
 
 
+@pytest.mark.slow
 def test_distilling_from_attacker_marks_run_as_degraded(tmp_path: Path) -> None:
     distil = {"knowledge": "distil", "aggregator": "keep_own", "rounds": 2}
     attacks = [{"use": "label_flip", "twins": ["ct-01"]}]
@@ -258,6 +260,7 @@ def test_distilling_from_attacker_marks_run_as_degraded(tmp_path: Path) -> None:
     assert "of ct-01" in reason
 
 
+@pytest.mark.slow
 def test_clustered_aggregation_rejects_sign_flipped_updates(tmp_path: Path) -> None:
     settings = {"cloud": "clustered", "transfer": "fedper", "rounds": 2}
     attacks = [{"use": "sign_flip", "twins": ["ct-01"]}]
@@ -266,6 +269,7 @@ def test_clustered_aggregation_rejects_sign_flipped_updates(tmp_path: Path) -> N
     assert (refusal["sender"], refusal["messages"], summary["status"]) == ("ct-01", 14, "done")
 
 
+@pytest.mark.slow
 def test_export_warns_that_model_comes_from_attacked_run(tmp_path: Path) -> None:
     attacks = [{"use": "backdoor", "twins": ["ct-01"]}, {"use": "sign_flip", "twins": ["ct-02"]}]
     run = run_attack(tmp_path / "run", attacks=attacks, rounds=3, models="all")

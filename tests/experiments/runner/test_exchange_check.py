@@ -108,6 +108,7 @@ def test_async_exchange_check_tolerates_all_late_messages_only_in_last_round() -
 @pytest.mark.parametrize(
     "run", [make_faulty_run, partial(toy, Star(twins=6).build(1), link=Link(loss=0.3, timeout=0))]
 )
+@pytest.mark.slow
 def test_exchange_check_does_not_flag_scripted_network_faults(
     tmp_path: Path, run: Callable[..., Toy], pace: Any
 ) -> None:

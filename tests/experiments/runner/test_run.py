@@ -472,6 +472,7 @@ def test_synthetic_data_previews_can_be_disabled(tmp_path: Path, synthetic_cache
     assert not (tmp_path / "out" / "previews").exists()
 
 
+@pytest.mark.slow
 def test_run_completes_on_real_ct_slices_from_four_vendors(real_data: Path, tmp_path: Path) -> None:
     names = ["ge", "philips", "siemens", "toshiba"]
     data = {
@@ -500,6 +501,7 @@ def test_run_completes_on_real_ct_slices_from_four_vendors(real_data: Path, tmp_
 # ---------------------------------------------------------------------- less than done
 
 
+@pytest.mark.slow
 def test_diverged_local_training_marks_run_as_degraded(
     tmp_path: Path, synthetic_cache: Path
 ) -> None:

@@ -75,6 +75,7 @@ def test_messages_are_encrypted_by_default_only_on_a_cluster() -> None:
     assert encrypted == [[False, True], [True, True], [False, False]]
 
 
+@pytest.mark.slow
 def test_message_encryption_does_not_change_run_results(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

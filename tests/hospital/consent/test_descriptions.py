@@ -45,6 +45,7 @@ TWO = {"classes": ["a", "b"]}
         ("detection", {"use": "dicom_boxes", "block": 5}, ["VOC", "block 5"]),
     ],
 )
+@pytest.mark.slow_after_first
 def test_consent_screen_lists_data_and_labels_to_be_read(
     sites_folder: Path, task: str, data: dict[str, Any], words: list[str]
 ) -> None:

@@ -95,6 +95,7 @@ def test_malicious_model_named_resnet_needs_approval_and_shows_real_architecture
     assert read_refusal(sites_folder)[1] == {weights, config}
 
 
+@pytest.mark.slow
 def test_site_verifies_weights_and_config_against_local_hugging_face_cache(
     sites_folder: Path, cache: Path
 ) -> None:
@@ -140,6 +141,7 @@ def test_weights_from_hugging_face_pull_request_need_site_approval(
         {"training": {"optimizer_args": {"any": ["files/w.safetensors"]}}},
     ],
 )
+@pytest.mark.slow_after_first
 def test_bundled_file_needs_site_approval_under_any_config_key(
     sites_folder: Path, changes: dict[str, Any]
 ) -> None:
@@ -181,6 +183,7 @@ def test_site_verifies_bundled_weights_by_content_and_not_by_name(sites_folder: 
     assert hash_file(forged) in read_refusal(sites_folder)[1]
 
 
+@pytest.mark.slow
 def test_site_verifies_torchvision_weights_against_local_download(
     sites_folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

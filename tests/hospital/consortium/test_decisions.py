@@ -154,6 +154,7 @@ def test_declining_experiment_on_terminal_asks_for_confirmation_even_if_named(jo
 
 
 @pytest.mark.parametrize("option", ["--experiment=lung", "--yes"])
+@pytest.mark.slow_after_first
 def test_declining_proposed_extension_keeps_site_in_current_experiment(
     joined: Path, option: str
 ) -> None:
@@ -178,6 +179,7 @@ def test_proposing_same_experiment_end_date_twice_is_refused(joined: Path) -> No
     assert not get_store(joined, "north").is_pending()
 
 
+@pytest.mark.slow
 def test_error_message_describes_declined_experiment_as_declined_not_proposed(joined: Path) -> None:
     propose(joined)
     deliver_proposal(joined)
@@ -188,6 +190,7 @@ def test_error_message_describes_declined_experiment_as_declined_not_proposed(jo
         assert "proposed" not in error
 
 
+@pytest.mark.slow
 def test_site_is_not_told_to_approve_experiment_that_it_declined(joined: Path) -> None:
     sites = Sites.create(joined / "nodes", ["a", "b"])
 

@@ -94,6 +94,7 @@ def test_experiment_proposal_shows_diff_and_needs_matching_fingerprint(joined: P
     assert read_error(answer(joined)).startswith(codes.NO_PROPOSAL)
 
 
+@pytest.mark.slow
 def test_lagging_site_fetches_experiment_proposal_after_organiser_key_renewal(
     joined: Path,
 ) -> None:

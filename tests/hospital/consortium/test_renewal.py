@@ -82,6 +82,7 @@ def test_key_renewal_fails_without_site_secret_or_while_node_runs(sites_folder: 
 
 
 @pytest.mark.parametrize("change", ["keys", "address"])
+@pytest.mark.slow_after_first
 def test_confirming_new_relay_keys_or_address_requires_federation_file(
     sites_folder: Path, change: str
 ) -> None:

@@ -150,6 +150,7 @@ def test_tube_load_falls_back_to_image_headers_when_dose_report_is_incomplete(
     assert (state.get("config.dlp_mGy_cm"), state.get("tube.source")) == (280, "header")
 
 
+@pytest.mark.slow
 def test_exam_doses_are_independent_of_file_order_and_batching(tmp_path: Path) -> None:
     hot = [event(f"1.2.9.{n}", seconds=40, sources=[source(ma=700)], dlp=n) for n in (1, 2)]
     thick = {0x00180050: ("DS", text("5")), SERIAL: None}

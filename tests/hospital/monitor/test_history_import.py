@@ -46,6 +46,7 @@ def scan_phantom(folder: Path, day: int, **change: Any) -> DeviceState:
         ({"mas": 80}, "fail", "quarantined"),
     ],
 )
+@pytest.mark.slow_after_first
 def test_first_phantom_scan_is_judged_against_imported_qa_baseline(
     tmp_path: Path, change: dict[str, float], status: str, lifecycle: str
 ) -> None:

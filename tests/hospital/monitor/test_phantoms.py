@@ -65,6 +65,7 @@ def test_enhanced_ct_phantom_gives_same_noise_as_single_frame_files(tmp_path: Pa
     assert whole.get("qa.last.sd") == single.get("qa.last.sd") > 0
 
 
+@pytest.mark.slow
 def test_qa_results_are_independent_of_phantom_file_order_within_batch(
     tmp_path: Path,
 ) -> None:
@@ -168,6 +169,7 @@ def test_overdue_phantom_scan_warns_once_and_only_for_scanners_with_qa_history(
     assert took(tmp_path / "other", [], at(9)).get("qa.status") is None
 
 
+@pytest.mark.slow
 def test_tube_output_is_estimated_from_daily_phantom_scans(tmp_path: Path) -> None:
     paths = [path for day in range(12) for path in phantom(tmp_path / "in", day)]
     assert took(tmp_path / "out", paths, at(11.5)).get("tube.output_hat") == pytest.approx(
@@ -209,6 +211,7 @@ def test_pending_phantom_scan_is_evaluated_after_restart(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize(("second", "status"), [(0.0, "pass"), (4.0, "fail")])
+@pytest.mark.slow_after_first
 def test_phantom_file_check_uses_repeat_scan_to_confirm_or_clear_warning(
     tmp_path: Path, second: float, status: str
 ) -> None:
@@ -242,6 +245,7 @@ def test_quarantine_ends_after_maintenance_and_three_passing_phantom_scans(tmp_p
     assert load_device_log(tmp_path / "out" / f"siemens-1{DEVICE_LOG_SUFFIX}").state == ways[-1]
 
 
+@pytest.mark.slow
 def test_tube_replacement_resets_qa_baseline_and_allows_new_protocol(tmp_path: Path) -> None:
     quarantined(tmp_path / "out", tmp_path / "in")
     assert (

@@ -364,6 +364,7 @@ def test_watcher_exits_cleanly_and_prints_totals_on_sigint_or_sigterm(
 @pytest.mark.parametrize(
     "moments", [[0.15], pytest.param([0.05, 0.15, 0.3], marks=pytest.mark.slow)]
 )
+@pytest.mark.slow
 def test_watcher_counts_each_file_once_after_sigkill_and_restart(
     tmp_path: Path, moments: list[float]
 ) -> None:

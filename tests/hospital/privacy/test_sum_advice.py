@@ -79,6 +79,7 @@ def test_aggregation_status_shows_whether_absent_site_has_approved_its_cohort(
 
 
 @pytest.mark.parametrize("state", ["alone", "waiting", "idle"])
+@pytest.mark.slow_after_first
 def test_disconnected_site_reports_waiting_without_claiming_zero_privacy_cost(
     tmp_path: Path, state: TwinState
 ) -> None:

@@ -34,6 +34,7 @@ SCENES: dict[str, Draw] = {
 
 
 @pytest.mark.parametrize("scene", SCENES)
+@pytest.mark.slow_after_first
 def test_water_phantom_measurement_is_unaffected_by_adjacent_objects(scene: str) -> None:
     drawing = SCENES[scene](Drawing(224, 330, (-22, -15)))
     found = analyse_phantom_image(drawing.scan(offset=3), drawing.pixel_mm)
@@ -51,6 +52,7 @@ def test_water_phantom_measurement_is_unaffected_by_adjacent_objects(scene: str)
 @pytest.mark.parametrize(
     ("fov", "centre", "air"), [(250, 0, True), (220, 25, True), (180, 0, False), (130, 0, False)]
 )
+@pytest.mark.slow_after_first
 def test_phantom_analysis_does_not_mistake_padding_for_air_or_phantom_edge(
     fov: int, centre: int, air: bool, padding: int | None
 ) -> None:

@@ -48,6 +48,7 @@ def check_series(folder: Path, slices: Sequence[Drawing], **header: Any) -> dict
         (100, 75, 50, 175),  # its casing is cut off
     ],
 )
+@pytest.mark.slow_after_first
 def test_phantom_qa_refuses_scan_of_low_contrast_module(
     tmp_path: Path, shell_hu: int, core_mm: int, core_hu: int, fov: int
 ) -> None:

@@ -56,6 +56,7 @@ def play_round(twin: Any) -> None:
 
 
 @pytest.mark.parametrize("algorithm", EXAMPLES)
+@pytest.mark.slow_after_first
 def test_twin_with_stateful_algorithm_trains_same_model_after_crash_recovery(
     algorithm: str, tmp_path: Path
 ) -> None:

@@ -171,6 +171,7 @@ def test_federated_algorithms_equal_reference_pytorch_loops_after_three_rounds(
 
 
 @pytest.mark.parametrize("case", ["scaffold", "feddyn"])
+@pytest.mark.slow
 def test_scaffold_and_feddyn_match_reference_for_twin_left_out_of_sampling(
     case: str, tmp_path: Path
 ) -> None:

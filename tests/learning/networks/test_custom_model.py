@@ -183,6 +183,7 @@ def test_grey_image_is_repeated_to_match_network_input_channels() -> None:
     assert model(torch.rand(5, 1, SIZE, SIZE)).shape == (5, 2)
 
 
+@pytest.mark.slow
 def test_custom_classifier_drops_auxiliary_training_outputs() -> None:
     name, arguments = "torchvision.models:googlenet", '{"init_weights": false}'
     model = build_model(CustomModelSpec(backbone=name, arguments=arguments, image_size=SIZE), 2, 0)

@@ -59,6 +59,7 @@ def test_monai_networks_work_for_volume_segmentation(network: str) -> None:
     assert flat(PATCHES).shape == ANSWER.shape
 
 
+@pytest.mark.slow
 def test_swin_unetr_rejects_too_small_patches_with_explanation() -> None:
     pytest.importorskip("monai")
     spec = name("monai.networks.nets:SwinUNETR", in_channels=1, feature_size=12)
@@ -73,6 +74,7 @@ def test_timm_network_works_as_image_classifier() -> None:
     assert build_model(spec, 3, 0)(torch.rand(2, 1, 64, 64)).shape == (2, 3)
 
 
+@pytest.mark.slow
 def test_segmentation_rejects_video_classification_network() -> None:
     with pytest.raises(ScenarioError, match=r"E140.* returns \[2, 3\] for images"):
         build_task_network(name("torchvision.models.video:r3d_18"), PATCHES, ANSWER)

@@ -73,6 +73,7 @@ def test_state_dict_tensors_match_their_slices_of_parameter_vector(
     assert np.array_equal(model.layout.flatten(named), vector)
 
 
+@pytest.mark.slow
 def test_convolution_weights_and_gradients_use_channels_last_format(
     model: FlatModule,
 ) -> None:
@@ -84,6 +85,7 @@ def test_convolution_weights_and_gradients_use_channels_last_format(
         assert parameter.grad.stride() == parameter.stride()
 
 
+@pytest.mark.slow_after_first
 def test_parameters_and_gradients_share_memory_with_flat_vectors(
     model: FlatModule,
 ) -> None:

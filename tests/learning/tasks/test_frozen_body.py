@@ -47,6 +47,7 @@ def build_regression(backbone: Backbone, settings: FeatureCache) -> NetworkLearn
 
 
 @pytest.mark.parametrize("backbone", ["compact", "squeezenet1_1_linear", "mobilenet_v3_small"])
+@pytest.mark.slow_after_first
 def test_regression_feature_cache_computes_images_once_with_identical_results(
     backbone: Backbone,
 ) -> None:

@@ -176,6 +176,7 @@ def test_clustered_fl_applies_only_weight_delta_of_stale_twin() -> None:
 @pytest.mark.parametrize(
     "incidents", [(), (Crash(CLOUD, 14.3, 1.0),)], ids=["calm", "the cloud crashes"]
 )
+@pytest.mark.slow
 def test_clustered_fl_keeps_clusters_after_server_crash(
     incidents: tuple[Crash, ...], tmp_path: Path
 ) -> None:

@@ -112,6 +112,7 @@ def find_end(outcome: Outcome, names: Iterable[str]) -> float:
     ],
     ids=lambda policy: type(policy).__name__,
 )
+@pytest.mark.slow_after_first
 def test_tree_aggregation_matches_fedavg_with_predicted_message_count(
     policy: Any, tmp_path: Path
 ) -> None:
@@ -180,6 +181,7 @@ def test_tree_aggregation_finishes_when_partial_sum_of_child_is_rejected(tmp_pat
     [range(0, 16, 5), pytest.param(range(24), marks=pytest.mark.slow)],
     ids=["some", "all"],
 )
+@pytest.mark.slow_after_first
 def test_tree_aggregation_recovers_from_node_failure_after_one_timeout(
     dead: str, moments: range, tmp_path: Path
 ) -> None:
@@ -201,6 +203,7 @@ def test_tree_aggregation_recovers_from_node_failure_after_one_timeout(
 
 
 @pytest.mark.parametrize("at", np.arange(0.6, 1.4, 0.1).round(1))
+@pytest.mark.slow_after_first
 def test_tree_aggregation_counts_twin_restarted_mid_round_once(at: float, tmp_path: Path) -> None:
     slow = {"ct-08": 0.3}  # so that the sweep is still under way
     run = make_run(topologies.Grid(2, 4), incidents=[Crash("ct-02", at, 0.1)], speeds=slow)
@@ -228,6 +231,7 @@ def test_tree_aggregation_sends_final_model_to_twin_returning_after_last_round(
     assert_one_model(simulate(run, tmp_path), run.names, average_starts({*run.names} - {"ct-02"}))
 
 
+@pytest.mark.slow
 def test_tree_aggregation_merges_both_sides_after_network_partition_heals(tmp_path: Path) -> None:
     left = ("ct-01", "ct-02", "ct-03")
     run = make_run(

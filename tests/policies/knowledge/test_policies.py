@@ -266,6 +266,7 @@ def apart(model: FlatModule, student: Vector, teacher: Vector) -> float:
 
 
 @pytest.mark.parametrize("policy", [Distil(), Distil(weight=2, temperature=1)], ids=repr)
+@pytest.mark.slow_after_first
 def test_distillation_reduces_kl_to_teacher_more_than_local_training(
     policy: DistillationPolicy, pair: tuple[FlatModule, FlatModule]
 ) -> None:
@@ -276,6 +277,7 @@ def test_distillation_reduces_kl_to_teacher_more_than_local_training(
     assert apart(pair[0], taught, other) < 0.8 * apart(pair[0], alone, other)
 
 
+@pytest.mark.slow
 def test_mutual_learning_reduces_kl_between_both_models(
     pair: tuple[FlatModule, FlatModule],
 ) -> None:
@@ -334,6 +336,7 @@ def test_distillation_cost_estimate_accounts_for_teacher_count() -> None:
     assert Distil().relative_cost(3) == pytest.approx(2)
 
 
+@pytest.mark.slow
 def test_mutual_learning_beats_weight_averaging_on_single_class_shards(
     pair: tuple[FlatModule, FlatModule],
 ) -> None:

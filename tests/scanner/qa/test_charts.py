@@ -47,6 +47,7 @@ def still(_):
     ("threshold", "share"),
     [(5.0, 0.18), (6.0, 0.08), pytest.param(7.0, 0.03, marks=pytest.mark.slow)],
 )
+@pytest.mark.slow
 def test_cusum_false_alarm_rate_matches_documented_value(threshold, share):
     days = first_alarms(replace(POLICY, threshold=threshold), still, 0.0, 100, 500, "HU")
     assert np.isfinite(days).mean() == pytest.approx(share, abs=0.05)

@@ -84,6 +84,7 @@ def test_gain_error_shifts_water_hu_but_not_air_hu():
     assert mean.air == pytest.approx(-1000, abs=0.3)
 
 
+@pytest.mark.slow
 def test_cupping_artefact_lowers_centre_hu_and_degrades_uniformity():
     mean, _ = summarize_phantoms(HardwareCondition(cupping=6))
     assert mean.mean == pytest.approx(-6, abs=0.3)
@@ -114,6 +115,7 @@ def test_tube_output_loss_of_20_percent_passes_daily_qa_limit():
     ("condition", "protocol"),
     [(HardwareCondition(output=0.5), DAILY), (NO_FAULTS, PhantomProtocol(mas=100, size=256))],
 )
+@pytest.mark.slow_after_first
 def test_halved_tube_output_or_dose_fails_qa_on_noise(condition, protocol):
     mean, _ = summarize_phantoms(condition, protocol)
     assert mean.sd / summarize_phantoms()[0].sd == pytest.approx(1.414, abs=0.04)
@@ -125,6 +127,7 @@ def test_halved_tube_output_or_dose_fails_qa_on_noise(condition, protocol):
     ("kernel", "ratio", "frequency"),
     [("bone", 1.95, 0.492), ("soft", 0.65, 0.276), ("standard", 1.0, 0.350)],
 )
+@pytest.mark.slow_after_first
 def test_reconstruction_kernel_sets_phantom_noise_spectrum_and_resolution(kernel, ratio, frequency):
     mean, _ = summarize_phantoms(protocol=PhantomProtocol(kernel=kernel), images=8)
     assert mean.sd / summarize_phantoms(protocol=FINE, images=8)[0].sd == pytest.approx(
@@ -221,7 +224,7 @@ CONDITIONS = {
         for own, condition in CONDITIONS.items()
     ],
 )
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 def test_sampled_phantom_readings_match_measurements_of_rendered_images(kernel, condition):
     protocol = PhantomProtocol(kernel=kernel)
     pixels, spread = averaged(

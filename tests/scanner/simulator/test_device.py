@@ -281,6 +281,7 @@ def test_simulated_day_length_only_rescales_timestamps():
     assert long.log.state.get("tube.damage") == short.log.state.get("tube.damage")
 
 
+@pytest.mark.slow
 def test_rendered_and_sampled_phantoms_give_same_lifecycle_transitions():
     rules = SimulationConfig(
         measure="image",
@@ -482,6 +483,7 @@ def test_software_upgrade_changes_phantom_kernel_without_failing_qa():
         ("kernel_change", {"kernel": "bone"}),
     ],
 )
+@pytest.mark.slow_after_first
 def test_intended_protocol_change_relearns_qa_baseline_without_quarantine(kind, params):
     device = simulate_device(90, ScheduledFault(kind, 30, 60, {**params, "qa": True}))
     assert not device.log.state.quarantine
@@ -547,6 +549,7 @@ def test_phantom_protocol_rejects_out_of_range_settings(make):
 
 
 @pytest.mark.parametrize("scanners", [1, pytest.param(3, marks=pytest.mark.slow)])
+@pytest.mark.slow
 def test_healthy_scanners_are_rarely_quarantined(scanners: int):
     days = [
         len(

@@ -319,6 +319,6 @@ def test_every_scanner_fault_kind_has_test_case() -> None:
 
 
 @pytest.mark.parametrize("kind", SIGNATURES)
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 def test_each_scanner_fault_has_expected_effect_on_phantom_qa(kind: str) -> None:
     SIGNATURES[kind]()

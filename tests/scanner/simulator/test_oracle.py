@@ -53,6 +53,7 @@ def test_thorax_noise_map_matches_filtered_backprojection_at_larger_sizes(kernel
 
 
 @pytest.mark.parametrize("kernel", ONE_FAST_KERNEL)
+@pytest.mark.slow
 def test_noise_power_spectrum_matches_filtered_backprojection(kernel):
     side, pixel = 128, 0.7
     line = (torch.arange(side) - (side - 1) / 2) * pixel

@@ -174,6 +174,7 @@ def test_acquisition_noise_is_deterministic_per_seed_and_differs_within_batch():
 
 
 @pytest.mark.parametrize("factor", [0.25, 0.5])
+@pytest.mark.slow
 def test_added_noise_matches_noise_of_low_dose_acquisition(factor):
     image, radius = water(200, copies=20)
     scanner = AcquisitionSettings(mas=200, slice_mm=5)

@@ -95,6 +95,7 @@ def run_and_evaluate(name, suffix=""):
 
 
 @pytest.mark.parametrize("layout", ALL_LAYOUTS)
+@pytest.mark.slow_after_first
 def test_messy_data_set_layout_loads_same_data_as_clean_label_table(layout):
     write_dirty_and_clean(layout, PICTURES)
     assert load_cohorts(DATA) == load_cohorts(Path("clean"))
@@ -224,6 +225,7 @@ def test_missing_image_is_not_replaced_by_file_of_same_name_in_other_split():
 
 
 @pytest.mark.parametrize("rival", ["table", "coco", "boxes and table", "folders"])
+@pytest.mark.slow_after_first
 def test_conflicting_label_sources_raise_error_that_labels_option_resolves(rival):
     write_images(DATA, PICTURES, "{label}/{n}.png")
     changed = [replace(PICTURES[0], label="malignant", boxes=()), *PICTURES[1:]]
@@ -294,6 +296,7 @@ def test_normalised_or_corner_coordinates_in_coco_are_refused(convert, word):
 
 
 @pytest.mark.parametrize("line", ["0 40 30 8 8", "2 .5 .5 .1 .1", "0 .5 .5 .1", "0 .5 .5 0 .1"])
+@pytest.mark.slow_after_first
 def test_invalid_yolo_annotations_raise_error_unless_their_images_are_skipped(line):
     layouts.darknet(DATA, PICTURES)
     for number in (3, 9, 20):

@@ -124,6 +124,7 @@ def test_secure_sum_aborts_without_merging_when_only_two_sites_remain(
 @pytest.mark.parametrize(
     "incident", [Crash("ct-04", 1.5, 5.0), Outage("ct-04", 1.5, 7.0)], ids=type
 )
+@pytest.mark.slow_after_first
 def test_twin_rejoining_secure_aggregation_ends_with_global_model(
     method: str, incident: Any, tmp_path: Path
 ) -> None:

@@ -64,6 +64,7 @@ def test_rejected_message_leaves_mailbox_state_unchanged() -> None:
     box.validate_and_decode(*message(seq=2), 5.0)
 
 
+@pytest.mark.slow
 def test_mailbox_rejects_replay_older_than_deduplication_window() -> None:
     box = mailbox()
     for seq in range(2 * DUPLICATE_WINDOW + 10):

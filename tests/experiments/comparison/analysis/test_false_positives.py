@@ -56,7 +56,7 @@ def compare_equal_methods(trial: int, seeds: int, *, new_patients: bool) -> Comp
 
 @pytest.mark.parametrize("new_patients", [True, False], ids=["new patients", "same patients"])
 @pytest.mark.parametrize("seeds", [5, 12])
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 def test_comparison_of_equivalent_methods_has_low_false_positive_rate(
     seeds: int, new_patients: bool
 ) -> None:

@@ -78,6 +78,7 @@ def test_predict_with_covariates_matches_run_and_requires_table_row_per_image(ru
             model.predict(test[0].file, table=given)
 
 
+@pytest.mark.slow
 def test_exported_model_uses_covariates_and_applies_center_crop(run, tmp_path):
     network = torch.export.load(run.twin("ct-01").export(out=tmp_path)).module()
     images = torch.rand(3, 1, 16, 16)

@@ -43,7 +43,7 @@ def make_distilling_run(
 
 @pytest.mark.parametrize("knowledge", [Mutual(), Mutual(keep="own"), Distil()], ids=repr)
 @pytest.mark.parametrize("transfer", keep_fast([Full(), Head()], Head()), ids=repr)
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 def test_distillation_is_independent_of_execution_order_and_affects_every_twin(
     knowledge: DistillationPolicy, transfer: Transfer, tmp_path: Path
 ) -> None:

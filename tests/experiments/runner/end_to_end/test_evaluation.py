@@ -96,6 +96,7 @@ def test_subgroup_and_split_counts_add_up_to_dataset_totals(ran):
 
 
 @pytest.mark.charts
+@pytest.mark.slow
 def test_report_header_shows_diagnostic_metrics_and_network_chart(ran):
     assert CliRunner().invoke(app, ["report", str(ran.folder)]).exit_code == 0
     first = ran.page.partition("</style>")[2].partition("<h2")[0]

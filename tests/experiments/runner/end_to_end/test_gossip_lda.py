@@ -42,6 +42,7 @@ def test_gossip_lda_matches_centralized_training_on_pooled_data(tmp_path: Path) 
     assert ran.summary["twins"]["ct-01"]["test"]["confusion"] == expected
 
 
+@pytest.mark.slow
 def test_gossip_lda_reaches_identical_models_with_simulated_scanners(tmp_path: Path) -> None:
     twins = run(tmp_path, "--no-report", device={"history": 1}).summary["twins"].values()
     assert len({twin["model"] for twin in twins}) == 1
@@ -54,6 +55,7 @@ def test_gossip_lda_run_is_degraded_when_peer_statistics_miss_deadline(tmp_path:
     assert "ct-04" in ran.summary["records"]["ct-01"]["missing"]
 
 
+@pytest.mark.slow
 def test_gossip_lda_run_is_degraded_when_accuracy_is_at_chance(tmp_path: Path) -> None:
     assert run(tmp_path, "--no-report", learnable=False, count=300).summary["status"] == "degraded"
 
@@ -81,6 +83,7 @@ def test_gossip_lda_rejects_incompatible_settings(change: dict[str, Any], tmp_pa
 
 
 @pytest.mark.parametrize("attack", ["sign_flip", "alie"])
+@pytest.mark.slow
 def test_gossip_lda_finishes_with_a_scripted_attacker(tmp_path: Path, attack: str) -> None:
     ran = run(tmp_path, "--no-report", rounds=2, attacks=[{"use": attack, "twins": ["ct-02"]}])
     assert ran.summary["records"]["ct-01"]["used"] >= 3

@@ -90,6 +90,7 @@ def test_run_on_simulated_gpu_matches_cpu_results(folder: Path, case: str) -> No
     assert found.summary["mean"] == pytest.approx(expected.summary["mean"], abs=1e-5 * slack)
 
 
+@pytest.mark.slow
 def test_evaluate_uses_requested_device(folder: Path) -> None:
     run = run_on("cpu", folder, {}).folder
     command = ["evaluate", f"{run}/models/ct-01.safetensors", str(run), f"--out={folder}/report"]

@@ -153,6 +153,7 @@ def test_ctrl_c_before_no_transfer_baseline_keeps_results_and_allows_resume(
     assert "gain from transfer" in run_locally("--resume", ended.folder, out=ended.folder).out
 
 
+@pytest.mark.slow
 def test_resume_after_ctrl_c_does_not_repeat_finished_pretraining(
     target: Path, run_target: CliResult, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -232,6 +233,7 @@ def test_two_stage_run_is_reproducible_from_saved_scenario(
     assert (again.digest, again.models) == (run_target.digest, run_target.models)
 
 
+@pytest.mark.slow
 def test_finished_pretraining_run_is_reused_when_its_folder_is_given(
     run_target: CliResult, target: Path, place: Path
 ) -> None:

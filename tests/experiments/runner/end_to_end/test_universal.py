@@ -230,9 +230,9 @@ def test_gram_matrices_are_data_independent_below_min_patients(make: Make) -> No
     assert send_gram("two", 99) == send_gram("three", 99) != send_gram("three", 5)
 
 
-@pytest.mark.slow_after_first
 @pytest.mark.parametrize(("part", "factor"), [(GRAM, -9.0), (PRODUCT, 1e9), (GRAM, np.nan)])
 @pytest.mark.parametrize("method", METHODS)
+@pytest.mark.slow
 def test_malformed_regmean_statistics_do_not_corrupt_merged_encoder(
     make: Make, monkeypatch: pytest.MonkeyPatch, method: str, part: str, factor: float
 ) -> None:
@@ -264,8 +264,8 @@ def test_dp_shared_encoder_run_skips_non_private_lda_head_fit(
     tapped(file, "privacy={epsilon: 8}")
 
 
-@pytest.mark.slow_after_first
 @pytest.mark.parametrize("method", METHODS)
+@pytest.mark.slow
 def test_held_out_domain_receives_shared_encoder_without_influencing_it(
     make: Make, tmp_path: Path, method: str
 ) -> None:

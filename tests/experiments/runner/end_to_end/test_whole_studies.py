@@ -54,6 +54,7 @@ def test_run_with_study_level_labels_evaluates_and_reports_per_study(run: p2pftl
     assert "chosen by cross-validation" in report
 
 
+@pytest.mark.slow
 def test_predict_returns_one_row_per_study_with_top_scoring_slices(
     run: p2pftl.Run, tmp_path: Path
 ) -> None:
@@ -93,6 +94,7 @@ def test_study_prediction_applies_series_filter_from_training(
     assert model.predict(*paths, by="series")["images"].tolist() == [1, 20]
 
 
+@pytest.mark.slow
 def test_saved_study_level_model_reproduces_test_loss_of_run(run: p2pftl.Run) -> None:
     model, plan = load_model(run.path / "models/ct-01.safetensors"), restore_plan(run.path)
     assert model.pooling is not None
@@ -179,6 +181,7 @@ def test_closed_form_regression_works_where_a_split_has_no_images(
     assert dict(load_audited_twins(restore_plan(run.path), ["ct-01"])).keys() == {"ct-01"}
 
 
+@pytest.mark.slow
 def test_single_class_sites_jointly_learn_study_level_classifier(
     data: dict[str, Any], tmp_path: Path
 ) -> None:

@@ -169,6 +169,7 @@ def test_dicom_prediction_flags_miscalibrated_scan_for_each_task(
         (ScannerStatus("operating", quarantines=((10.0, 40.0),)), False),
     ],
 )
+@pytest.mark.slow_after_first
 def test_dicom_report_flags_series_from_quarantined_scanner(
     logged_store: LoggedStore,
     trained: Models,
@@ -318,6 +319,7 @@ def test_dicom_report_references_frame_numbers_for_multi_frame_images(
     assert 1 <= image.ReferencedFrameNumber <= 6
 
 
+@pytest.mark.slow
 def test_predictions_in_same_study_get_distinct_series_numbers(
     logged_store: LoggedStore, trained: Models, tmp_path: Path
 ) -> None:
@@ -402,6 +404,7 @@ def test_prediction_is_discarded_when_series_changes_during_inference(
 
 
 @pytest.mark.parametrize(("deaths", "state"), [(2, "queued"), (3, "failed")])
+@pytest.mark.slow_after_first
 def test_prediction_is_retried_twice_after_worker_crash(
     logged_store: LoggedStore, trained: Models, tmp_path: Path, deaths: int, state: str
 ) -> None:

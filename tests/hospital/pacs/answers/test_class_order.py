@@ -61,6 +61,7 @@ def test_prediction_csv_names_correct_class_with_unsorted_class_list(
         assert float(row[f"p({truth})"]) > 0.5
 
 
+@pytest.mark.slow
 def test_exported_model_lists_classes_in_output_order(
     model: Trained, classes: list[str], tmp_path: Path
 ) -> None:

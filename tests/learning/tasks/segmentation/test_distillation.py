@@ -92,6 +92,7 @@ def test_mutual_distillation_also_trains_received_segmentation_model(
 
 
 @pytest.mark.parametrize("knowledge", [Mutual(), Distil()], ids=type)
+@pytest.mark.slow
 def test_distillation_supports_deep_supervision_networks(
     knowledge: DistillationPolicy,
 ) -> None:

@@ -115,6 +115,7 @@ def test_label_counts_use_per_twin_class_names(tmp_path):
     assert read_data_table(folder)["classes"] == "y 5 / x 7"
 
 
+@pytest.mark.slow
 def test_scanner_monitor_charts_are_exportable_as_figures_with_dates(tmp_path):
     write_department(tmp_path, at(20), days=20)
     assert CliRunner().invoke(app, ["twin", "page", str(tmp_path)]).exit_code == 0
@@ -178,6 +179,7 @@ def test_figure_text_is_not_clipped_or_overlapping(figures, name):
 
 
 @pytest.mark.parametrize("count", [2, 4, 9])
+@pytest.mark.slow
 def test_confusion_matrix_stays_readable_with_long_class_names(count):
     names = [f"ground-glass opacity, type {index}" for index in range(count)]
     cells = [[1234] * count] * count

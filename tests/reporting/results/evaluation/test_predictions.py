@@ -138,7 +138,7 @@ def test_confidence_interval_stays_wide_with_duplicate_images_or_perfect_scores(
 @pytest.mark.parametrize(
     ("patients", "slices", "distance"), [(20, 8, 2.0), (20, 3, 3.0), (60, 1, 2.5)]
 )
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 def test_patient_level_confidence_intervals_reach_nominal_coverage(patients, slices, distance):
     from scipy.stats import norm
 

@@ -127,6 +127,7 @@ def test_synthetic_lung_vessels_have_blood_hu_with_and_without_contrast(seed, co
 
 
 @pytest.mark.parametrize("seed", [3, 4, 346])
+@pytest.mark.slow
 def test_synthetic_bones_stay_inside_body_of_slim_patients(seed):
     patient = SyntheticPatient(seed, size=192, fov_mm=440)
     assert patient.build.fat_mm < 10

@@ -55,6 +55,7 @@ def test_synthetic_chest_organs_have_realistic_hu(healthy):
     assert lung.mean() > 0.1
 
 
+@pytest.mark.slow
 def test_synthetic_slice_is_independent_of_render_order():
     for pathology in ("nodule", "mixed"):
         first, second = SyntheticPatient(5, pathology), SyntheticPatient(5, pathology)
@@ -83,6 +84,7 @@ def test_synthetic_texture_is_continuous_between_nearby_planes():
 
 
 @pytest.mark.parametrize("pathology", ["ggo", "consolidation", "mixed", "nodule"])
+@pytest.mark.slow_after_first
 def test_selected_slices_of_diseased_patients_show_lesion_inside_lung(pathology):
     for seed in range(2):
         patient = SyntheticPatient(seed, pathology)
@@ -93,6 +95,7 @@ def test_selected_slices_of_diseased_patients_show_lesion_inside_lung(pathology)
 
 
 @pytest.mark.parametrize("pathology", ["ggo", "nodule"])
+@pytest.mark.slow
 def test_most_diseased_synthetic_patients_have_lesion_free_slices(pathology):
     free = 0
     for seed in range(6):
@@ -123,6 +126,7 @@ def test_spherical_nodule_cross_sections_have_expected_area(healthy):
     assert not patient.render_slice(ball.centre[2] + 14, 1)[2].any()
 
 
+@pytest.mark.slow
 def test_thick_slices_reduce_contrast_of_small_nodules(healthy):
     small, none = with_ball(healthy, 6), with_ball(healthy, 6)
     none.lesions = ()
@@ -169,6 +173,7 @@ def test_synthetic_patient_is_deterministic_per_seed():
     assert one.build != other.build
 
 
+@pytest.mark.slow
 def test_selected_slice_positions_vary_between_healthy_patients():
     levels = [SyntheticPatient(seed).choose_slice_positions(2) for seed in range(12)]
     assert all(len(pair) == 2 and pair[0] < pair[1] for pair in levels)

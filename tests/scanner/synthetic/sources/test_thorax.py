@@ -155,6 +155,7 @@ def flip_last_byte(path):
     path.write_bytes(raw[:-1] + bytes([raw[-1] ^ 1]))
 
 
+@pytest.mark.slow
 def test_synthetic_ct_regenerates_missing_or_corrupt_cache_entries_identically(
     tmp_path, source, shards
 ):

@@ -88,6 +88,7 @@ def test_contours_option_restricts_annotated_structures_of_listed_twins_only(
     assert note.endswith("lesions 2 of 3, heart 2 of 3, spleen 2 of 3")
 
 
+@pytest.mark.slow
 def test_scanner_hu_offset_changes_volume_but_not_mask() -> None:
     case = VolumeCase(seed=5, pathology="nodule", slices=8, size=32, scanner=AcquisitionSettings())
     hu, mask = case.render().arrays.values()
