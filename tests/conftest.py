@@ -26,6 +26,10 @@ from p2pftl.simulation.ray.environment import import_ray_for_loopback
 
 sys.modules["triton"] = None  # type: ignore[assignment]  # torch.func imports torch's compiler, and that triton, which prints pages at exit
 
+# On a busy machine, Ray's processes can need more than the default minute to start.
+os.environ.setdefault("RAY_DASHBOARD_STARTUP_TIMEOUT_S", "600")
+os.environ.setdefault("RAY_worker_register_timeout_seconds", "600")
+os.environ.setdefault("RAY_agent_register_timeout_ms", "600000")
 import_ray_for_loopback()  # before any test module imports it
 
 pytest.register_assert_rewrite("tests.support")

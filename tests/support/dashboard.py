@@ -10,6 +10,8 @@ from contextlib import contextmanager
 
 from playwright.sync_api import Page, sync_playwright
 
+from tests.support.waiting import PATIENCE
+
 _PROGRAMS = ("chromium", "chromium-browser", "google-chrome")
 BROWSER = next(filter(None, map(shutil.which, _PROGRAMS)), None)
 
@@ -28,7 +30,7 @@ def open_actors_page(line: str) -> Iterator[Page]:
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=BROWSER)
         page = browser.new_page(viewport={"width": 1400, "height": 1000})
-        page.set_default_timeout(90_000)
+        page.set_default_timeout(1000 * PATIENCE)
         page.goto(url)
         dialog = page.get_by_role("dialog")
         dialog.locator("input").fill(token)
