@@ -240,7 +240,7 @@ class Watched:
                 with suppress(psutil.Error):
                     if command := process.cmdline():
                         self.commands[process.pid] = " ".join(command)
-            time.sleep(0.1)
+            time.sleep(0.5)  # each look reads the state of all processes of the machine
 
     def __enter__(self) -> Watched:
         return self
