@@ -56,7 +56,7 @@ def test_twin_spends_privacy_budget_only_in_rounds_in_which_it_is_sampled(tmp_pa
     [
         {"method": "clustered"},
         {"method": "hybrid"},
-        {"knowledge": "lda"},
+        {"knowledge": "lda", "transfer": "head"},
         {"secure_aggregation": {"k": 3}},
     ],
 )
