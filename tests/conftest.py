@@ -8,6 +8,7 @@ import math
 import os
 import re
 import shutil
+import signal
 import sys
 import tempfile
 import uuid
@@ -31,6 +32,9 @@ os.environ.setdefault("RAY_DASHBOARD_STARTUP_TIMEOUT_S", "600")
 os.environ.setdefault("RAY_worker_register_timeout_seconds", "600")
 os.environ.setdefault("RAY_agent_register_timeout_ms", "600000")
 import_ray_for_loopback()  # before any test module imports it
+
+# A background job ignores SIGINT, and so would every process that a test interrupts.
+signal.signal(signal.SIGINT, signal.default_int_handler)
 
 pytest.register_assert_rewrite("tests.support")
 
