@@ -97,6 +97,7 @@ def catch_split_error(code: str, *arguments: object) -> DataError:
     test=st.floats(0.1, 0.4),
     validation=st.floats(0, 0.4),
 )
+@pytest.mark.slow_after_first
 def test_split_assigns_every_image_once_without_patient_overlap(
     split: PatientSplit, seed: int, count: int, classes: int, test: float, validation: float
 ) -> None:

@@ -199,6 +199,7 @@ def test_spectral_gap_of_ring_matches_closed_form(n: int) -> None:
 
 @few
 @given(st.integers(0, 100))
+@pytest.mark.slow
 def test_sparse_spectral_gap_matches_dense_computation(seed: int) -> None:
     graph = nx.relabel_nodes(
         nx.barabasi_albert_graph(MAX_DENSE_TWINS + 20, 2, seed=seed), lambda i: f"t{i:05d}"

@@ -213,6 +213,7 @@ def test_scaling_benchmark_rejects_missing_differing_or_inaccurate_heads() -> No
             scale.check_heads(heads, 2, pooled)
 
 
+@pytest.mark.slow
 def test_segmentation_benchmark_reports_time_relative_to_plain_loop() -> None:
     rows = segmentation.measure(steps=1, rounds=1)
     assert [row["training"] for row in rows] == ["p2pftl", "loop", "p2pftl over loop"]

@@ -104,6 +104,7 @@ def test_cross_validation_keeps_twin_assignment_of_saved_data_partition(tmp_path
     ],
     ids=["divided patient", "split", "twin", "label", "unknown image", "missing image"],
 )
+@pytest.mark.slow_after_first
 def test_saved_data_partition_that_does_not_match_the_data_is_refused(
     tmp_path: Path, pattern: str, replacement: str, code: str
 ) -> None:

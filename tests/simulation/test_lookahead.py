@@ -20,6 +20,7 @@ from p2pftl.topology.graph import CLOUD
 from p2pftl.topology.links import Link, LinkOverride
 from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.topology.topologies import Clusters, Complete, Epidemic, OnePeerExponential, Ring, Star
+from tests.support.runs import keep_fast
 
 Said = dict[str, tuple[float, float]]
 
@@ -92,7 +93,7 @@ def something(chance: np.random.Generator, now: float) -> tuple[float, float]:
     )
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", keep_fast(range(60), *range(15)))
 def test_incremental_lookahead_matches_dijkstra_after_random_updates(seed: int) -> None:
     chance = np.random.default_rng(seed)
     ways = some_ways(chance)
@@ -109,7 +110,7 @@ def test_incremental_lookahead_matches_dijkstra_after_random_updates(seed: int) 
         assert {name: horizon.safe_time(name) for name in everybody} == oracle(ways, said)
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", keep_fast(range(60), *range(15)))
 def test_lookahead_wakes_waiting_twin_exactly_when_safe_to_advance(seed: int) -> None:
     chance = np.random.default_rng(1000 + seed)
     ways = some_ways(chance)

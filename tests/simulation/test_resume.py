@@ -45,6 +45,7 @@ def test_repeatedly_resumed_run_matches_uninterrupted_run(
     assert restarted.degraded == undisturbed.degraded
 
 
+@pytest.mark.slow
 def test_tree_aggregation_resumes_mid_round_with_identical_result(tmp_path: Path) -> None:
     run = toy(rounds=2, rate=0.2, pace=Synchronous(4.0), exchange=SpanningTree())
     assert (

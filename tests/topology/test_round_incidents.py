@@ -31,6 +31,7 @@ def run_with_incidents(folder: Path, method: str, *incidents: dict[str, Any]) ->
         ["fedavg", "gossip", "gossip_exact", "hybrid", "def_kt", "clustered", "local"], "gossip"
     ),
 )
+@pytest.mark.slow
 def test_scheduled_twin_absences_hit_the_same_rounds_under_every_method(
     tmp_path: Path, method: str
 ) -> None:

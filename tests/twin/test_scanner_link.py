@@ -292,6 +292,7 @@ def weights_of(outcome: Outcome, round: int) -> dict[tuple[str, str], float]:
     }
 
 
+@pytest.mark.slow
 def test_quality_weighted_mixing_is_symmetric_and_preserves_model_mean(
     tmp_path: Path,
 ) -> None:

@@ -649,6 +649,7 @@ def losses(run: Toy, folder: Path) -> dict[tuple[str, str, int], bool]:
     }
 
 
+@pytest.mark.slow
 def test_adding_twin_or_cloud_does_not_change_random_loss_of_other_messages(tmp_path: Path) -> None:
     link = Link(loss=0.3, jitter=0.2)
     few = losses(toy(topologies.Star(twins=5).build(1), rounds=8, link=link), tmp_path)

@@ -69,6 +69,7 @@ def test_variants_with_same_pretraining_task_share_one_pretraining_run(
         assert describe_differences(feet[name], feet["gossip"]) == ["starts from other parameters"]
 
 
+@pytest.mark.slow
 def test_pretraining_run_with_initial_weights_file_is_recognized_as_finished(
     tmp_path: Path,
 ) -> None:

@@ -63,6 +63,7 @@ def test_predicted_boxes_use_pixel_coordinates_after_exif_rotation(
     assert empty == {"file": str(tmp_path / "c.png"), **dict.fromkeys(BOX_COLUMNS)}
 
 
+@pytest.mark.slow
 def test_detector_predicts_same_boxes_for_zipped_and_unzipped_images(
     detector: p2pftl.Run, tmp_path: Path
 ) -> None:

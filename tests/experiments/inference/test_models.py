@@ -274,6 +274,7 @@ def test_predict_command_writes_csv_and_overwrites_only_with_force(
     assert [file.name for file in masks.iterdir()] == ["mine.dcm"]
 
 
+@pytest.mark.slow
 def test_classifier_predicts_same_for_zipped_and_unzipped_images(
     run: p2pftl.Run, pictures: Path, tmp_path: Path
 ) -> None:

@@ -119,6 +119,7 @@ def test_exchange_check_does_not_flag_scripted_network_faults(
     assert fold.reasons == []
 
 
+@pytest.mark.slow
 def test_run_is_degraded_when_every_message_misses_deadline(
     tmp_path: Path, synthetic_cache: Path
 ) -> None:

@@ -46,6 +46,7 @@ REAL = (
 @pytest.mark.skipif(
     not REAL.is_dir(), reason="the real CT slices ($P2PFTL_DATA/dicom_ct) are not here"
 )
+@pytest.mark.slow
 def test_ingest_of_real_dicom_creates_correctly_configured_twin_per_vendor(tmp_path: Path) -> None:
     files = sorted(REAL.rglob("*.dcm"))
     taken = take(tmp_path / "a", files)

@@ -56,6 +56,7 @@ def test_multi_slice_phantom_study_counts_once_in_baseline_even_if_resent(tmp_pa
     assert again.get("sync.duplicates") == 5
 
 
+@pytest.mark.slow
 def test_enhanced_ct_phantom_gives_same_noise_as_single_frame_files(tmp_path: Path) -> None:
     paths = phantom(tmp_path / "in", 0, slices=3)
     enhanced = make_enhanced([dcmread(path) for path in paths])

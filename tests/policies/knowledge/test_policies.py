@@ -192,6 +192,7 @@ def test_mutual_learning_is_symmetric_in_local_and_received_model(
     assert own.tobytes() == received.tobytes()
 
 
+@pytest.mark.slow
 def test_mutual_learning_samples_one_teacher_per_round(
     pair: tuple[FlatModule, FlatModule],
 ) -> None:

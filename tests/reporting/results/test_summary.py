@@ -143,6 +143,7 @@ def test_run_summary_handles_empty_event_stream():
     assert (content["mean"], content["metrics"], content["worst"]) == ({}, [], None)
 
 
+@pytest.mark.slow
 def test_run_summary_reports_scanner_state_excluded_images_and_withheld_updates():
     sink = RunSummary()
     for event in watched(twins=3, rounds=4, exchange=True):

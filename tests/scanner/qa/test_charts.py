@@ -69,6 +69,7 @@ def test_cusum_detects_hu_drift_or_step_with_documented_delay(change, delay):
     assert abs(np.median(first_alarms(POLICY, change, 0.0, 60, 201, "HU")) - delay) <= 1
 
 
+@pytest.mark.slow
 def test_ewma_false_alarm_rate_matches_documented_value():
     days = first_alarms(POLICY, still, 0.0, 100, 500, "noise")
     assert np.isfinite(days).mean() == pytest.approx(0.07, abs=0.04)
@@ -232,6 +233,7 @@ def test_reference_ewma_run_lengths_match_literature(width, weight, shift, publi
 @pytest.mark.parametrize(
     ("threshold", "hu"), [(4.0, 0.0), (6.0, 0.6), (6.0, 1.0), (6.0, 2.0), (5.0, -1.0)]
 )
+@pytest.mark.slow
 def test_cusum_chart_average_run_length_matches_theory(threshold, hu):
     days = first_alarms(
         replace(POLICY, threshold=threshold), lambda _: hu, 0.0, 1500, 400 if hu else 120, "HU"

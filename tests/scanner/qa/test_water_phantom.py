@@ -105,6 +105,7 @@ def test_ring_artefacts_raise_noise_and_ring_index_but_not_mean_hu():
     )
 
 
+@pytest.mark.slow
 def test_tube_output_loss_of_20_percent_passes_daily_qa_limit():
     mean, _ = summarize_phantoms(HardwareCondition(output=0.8))
     assert mean.sd / summarize_phantoms()[0].sd == pytest.approx(1.118, abs=0.03)
@@ -142,6 +143,7 @@ def test_reconstruction_kernel_sets_phantom_noise_spectrum_and_resolution(kernel
 @pytest.mark.parametrize(
     ("thick", "sd"), [(1.5, 10.3), pytest.param(3.0, 7.42, marks=pytest.mark.slow)]
 )
+@pytest.mark.slow
 def test_phantom_noise_scales_with_inverse_square_root_of_slice_thickness(thick, sd):
     mean, _ = summarize_phantoms(protocol=PhantomProtocol(slice_mm=thick, size=256))
     assert mean.sd / summarize_phantoms()[0].sd == pytest.approx((5 / thick) ** 0.5, rel=0.03)
@@ -156,6 +158,7 @@ def test_phantom_noise_scales_with_inverse_square_root_of_slice_thickness(thick,
         pytest.param(140, 4.72, marks=pytest.mark.slow),
     ],
 )
+@pytest.mark.slow
 def test_phantom_noise_varies_with_tube_voltage_as_predicted(kvp, sd):
     protocol = PhantomProtocol(kvp=kvp, size=256)
     mean, _ = summarize_phantoms(protocol=protocol)
@@ -166,6 +169,7 @@ def test_phantom_noise_varies_with_tube_voltage_as_predicted(kvp, sd):
 
 
 @pytest.mark.parametrize("size", [256, 512])
+@pytest.mark.slow
 def test_off_centre_phantom_gives_same_measurements(size):
     protocol = PhantomProtocol(size=size, fov_mm=260)
     image = scan_water_phantom(protocol, make_generator(6, "moved", size))[0].astype(float)

@@ -179,6 +179,7 @@ def test_scanner_quality_score_is_zero_from_quarantine_through_verification():
     ],
     ids=lambda value: f"{value.kind}" if isinstance(value, ScheduledFault) else str(value),
 )
+@pytest.mark.slow_after_first
 def test_simulated_fault_shifts_scanner_measurement_by_expected_amount(trouble, path, shift, near):
     rules = SimulationConfig(
         workload=PatientWorkload(exams=2), ageing=Ageing(day_hu=0.05, ring_hu=0.005)

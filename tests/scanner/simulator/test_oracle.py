@@ -116,6 +116,7 @@ def test_ct_noise_model_matches_documented_values_and_xcist_simulator(
 
 @pytest.mark.parametrize("kernel", KERNELS)
 @pytest.mark.parametrize("radius", [15, 30, 50, 80, 120])
+@pytest.mark.slow
 def test_ring_artefact_from_detector_gain_error_matches_backprojection(kernel, radius):
     reference = projection.ring_peak(kernel, 120, acquisition.TYPICAL_GEOMETRY, 0.001, radius)
     assert compute_ring_peak_hu(0.001, kernel, radius) == pytest.approx(reference, rel=0.08)

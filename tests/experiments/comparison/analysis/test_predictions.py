@@ -73,6 +73,7 @@ def test_recorded_logits_keep_ranking_when_saturated_and_replace_nan_with_zero()
 
 
 @pytest.mark.parametrize("metric", [*PREDICTION_METRICS, "auroc"])
+@pytest.mark.slow
 def test_metric_standard_error_matches_leave_one_patient_out_jackknife(metric: str) -> None:
     patients = np.arange(120) // 2
     truth, chances = patients % 3, RNG.dirichlet([1, 1, 1], 120)

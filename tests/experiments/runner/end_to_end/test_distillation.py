@@ -121,6 +121,7 @@ def test_distillation_increases_simulated_training_time(tmp_path: Path) -> None:
     assert times[2] - times[0] == pytest.approx(2 * 0.8 * 1.0, abs=link)
 
 
+@pytest.mark.slow
 def test_pairwise_mutual_learning_updates_half_of_twins_per_round_without_averaging(
     tmp_path: Path,
 ) -> None:

@@ -48,9 +48,10 @@ def test_local_baseline_of_lda_run_also_uses_lda_head(tmp_path: Path) -> None:
     assert alone["mean"]["loss"] != pytest.approx(trained["mean"]["loss"])
 
 
-@pytest.mark.parametrize("method", ["local", "pooled", "fedavg"])
-@pytest.mark.slow_after_first
-@pytest.mark.nightly_after_first
+@pytest.mark.parametrize(
+    "method", ["local", "pooled", pytest.param("fedavg", marks=pytest.mark.nightly)]
+)
+@pytest.mark.slow
 def test_explicit_shrinkage_replaces_the_ridge_penalty(method: str, tmp_path: Path) -> None:
     runs = {
         value: run_skewed(tmp_path / str(value), method=method, knowledge=HEAD | {"shrink": value})

@@ -138,6 +138,7 @@ def test_lda_and_scaffold_runs_finish_with_predicted_traffic(
     assert all(twin["rounds"] == 2 for twin in ran.summary["twins"].values())
 
 
+@pytest.mark.slow
 def test_warm_start_from_saved_lda_model_reproduces_its_test_scores(
     runs: dict[str, CliResult], tmp_path: Path, synthetic_cache: Path
 ) -> None:

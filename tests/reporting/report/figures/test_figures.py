@@ -216,6 +216,7 @@ def test_figure_note_is_empty_for_real_data_and_flags_unfinished_run(tmp_path):
     assert list_figures(recorded(tmp_path / "b", stream[:-1]))["accuracy"].note == "unfinished run"
 
 
+@pytest.mark.slow
 def test_figures_draw_special_characters_in_class_names_literally(tmp_path):
     planned, *rest = staged(rounds=2, twins=2)
     classes = "$a_$ <&>", "bell\a", "_rest"

@@ -11,6 +11,7 @@ from p2pftl.reporting.report.terminal.console_log import PlainDisplay, QuietDisp
 from p2pftl.reporting.report.terminal.live import LiveDisplay, choose_display
 from tests.support.reporting.staged import staged
 from tests.support.reporting.terminal import screen, terminal
+from tests.support.runs import keep_fast
 
 
 def fed(until=None, **options):
@@ -22,7 +23,7 @@ def fed(until=None, **options):
     return live
 
 
-@pytest.mark.parametrize("width", [60, 72, 80, 100, 120, 200])
+@pytest.mark.parametrize("width", keep_fast([60, 72, 80, 100, 120, 200], 60, 120))
 @pytest.mark.parametrize("height", [12, 24, 50])
 @pytest.mark.parametrize("until", [0.0, 30.0, 99.0, None])
 def test_live_view_fits_terminal_size(width, height, until):

@@ -55,6 +55,7 @@ def test_confounding_check_of_live_sites_uses_confusion_matrices() -> None:
     assert assess_live_site_confounding({"a": [4, 5]}, {"a": [[40, 0], [10, 0]]}) is None
 
 
+@pytest.mark.slow
 def test_report_warns_of_scanner_confounding_even_with_random_partition(tmp_path: Path) -> None:
     table = write_sites(tmp_path, patients=10)
     head, *lines = table.read_text("utf-8").splitlines()
