@@ -345,16 +345,19 @@ def test_ray_actor_that_dies_during_checkpointing_is_restarted(
 def test_ray_checkpointing_does_not_block_on_running_training(
     executor: RayExecutor, tmp_path: Path
 ) -> None:
-    release = tmp_path / "release"
-    run = toy(FOUR, rounds=2, task=partial(Sleepy, release=release))
+    hold = tmp_path / "hold"
+    run = toy(FOUR, rounds=2, task=partial(Sleepy, hold=hold))
     first = executor.start_participants(run, apart(run), CheckpointStore(tmp_path))
     scheduler = Scheduler(run.simulated_network, executor, first, pause_requested=lambda: True)
     assert not [event for event in scheduler if isinstance(event, events.TrainingFinished)]
     assert scheduler.paused
-    executor.save_checkpoint(tmp_path)
-    for name in run.names:
-        executor.vector(name)
-    release.touch()
+    hold.touch()  # from now on no training ends, so a call that waits for one fails
+    try:
+        assert executor.save_checkpoint(tmp_path)
+        for name in run.names:
+            executor.vector(name)
+    finally:
+        hold.unlink()
 
 
 @pytest.mark.slow
@@ -449,14 +452,15 @@ class Selfish(Pull):
 
 @dataclass(frozen=True)
 class Sleepy(Pull):
-    """Each local training lasts until the file `release` exists."""
+    """Each local training takes some seconds, and goes on while the file `hold` exists."""
 
-    release: Path = Path()
+    hold: Path = Path()
 
     def train_locally(
         self, vector: Vector, round: int, data: CurrentData, optimizer_state: OptimizerState | None
     ) -> LocalTrainingResult:
-        while not self.release.exists():
+        time.sleep(8.0)
+        while self.hold.exists():
             time.sleep(0.05)
         return super().train_locally(vector, round, data, optimizer_state)
 
