@@ -70,8 +70,18 @@ def describe(*settings: str) -> Any:
         (["partners={use: random, k: 1}", "aggregator.attackers=3"], "E130", "aggregator:"),
         (["cloud={use: robust, rule: {use: krum, attackers: 4}}"], "E130", "cloud:.* 3 .* 9 .* 4"),
         (["cloud={use: robust, rule: push_sum}"], "E128", "cloud:.*geometric_median"),
-        (["knowledge=lda"], "E128", "knowledge:.*robust"),
-        (["knowledge=lda", "aggregator=weighted_mean", "cloud=robust"], "E128", "knowl.*robust"),
+        (["knowledge=regmean"], "E128", "knowledge:.*robust"),
+        (
+            [
+                "knowledge=lda",
+                "transfer=head",
+                "partners=none",
+                "aggregator=weighted_mean",
+                "cloud=robust",
+            ],
+            "E128",
+            "knowl.*robust",
+        ),
     ],
 )
 def test_invalid_attack_or_robust_aggregation_config_is_rejected(
