@@ -10,7 +10,19 @@ from pathlib import Path
 
 import pytest
 
+from p2pftl.core.utils.logs import package_logger
+
 CLONE_NEWNET = 0x40000000
+
+
+@pytest.fixture(scope="package", autouse=True)
+def restore_package_logger() -> Iterator[None]:
+    """Nodes in threads of one process do not restore the logger in the order of their changes."""
+    level = package_logger.level
+    propagates = package_logger.propagate
+    yield
+    package_logger.setLevel(level)
+    package_logger.propagate = propagates
 
 
 @pytest.fixture
