@@ -46,6 +46,7 @@ def test_dp_evaluation_spends_test_patients_budget_once_and_model_can_be_exporte
     (options,) = re.findall(
         r"\$ p2pftl export \S+ (.*)", (ROOT / "docs/how-to/publish.md").read_text()
     )
+    north.wait("the summary", lambda: any(north.folder.glob("*/summary.json")))
     north.run("export", next(north.folder.glob("*/summary.json")).parent, *shlex.split(options))
     card = json.loads((north.home / "paper/consortium.json").read_text())
     assert card["evaluation"]["members"] == [site.twin for site in sites]
