@@ -152,7 +152,8 @@ def test_huge_message_list_from_relay_does_not_exhaust_cpu(
 
     with serve_falsely(sites, replies.get):
         asyncio.run(collect())
-    assert parse.call_count == 1, "the client pauses after each line, even an invalid one"
+    # Each connection pauses after each line, even an invalid one.
+    assert parse.call_count <= len(sites.by_name), "of a million lines"
 
 
 def test_peer_client_backs_off_after_huge_status_reply(
