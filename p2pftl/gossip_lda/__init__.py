@@ -12,6 +12,7 @@ Terms:
 - An *embedding* is the feature vector of an image at the input of the head.
 - The *class statistics* are the image count and the sum of embeddings of each class, and the sum of
   the embeddings' outer products. A *record* holds those of one twin, or the *total* of several.
+- A *factor* is the compact form of one twin's outer products, with at most one row per image.
 - A *block* of a record is one ridge problem. A classifier has one, and several labels one each.
 - A *part* is a kind of signed record that each twin publishes: statistics or calibration losses.
 - The *shared head* is fitted to the total, and the *local head* to one twin's images. The *site
@@ -25,7 +26,7 @@ A round, in the order in which the data flow. Its records cross the whole graph,
 `exchange.py` runs steps 3 to 7, so read it first.
 
     1. features.py       images -> `SiteData`, the embeddings of the frozen network
-    2. statistics.py     `SiteData` -> the twin's `Record`, whose format only `record.py` knows
+    2. statistics.py     `SiteData` -> the twin's `Record` (`record.py`, `factor_encoding.py`)
     3. replication.py    signed records spread from neighbour to neighbour (`record_store.py`)
     4. checks.py         impossible records are refused, and the others add up to the total
     5. calibration.py    held-out losses spread in the same way, and give the softmax temperature

@@ -4,8 +4,8 @@ The shared head is fitted to the sum of all sites' statistics (see `class_statis
 faulty or malicious site could ruin it. There are two defences:
 
 1. Statistics are refused if no real images could have produced them, or if their counts or scale
-   are implausible. For example, two embeddings of width 1 with the sum 10 have a sum of squares of
-   at least 50. A site that reports 40 claims a negative variance.
+   are implausible. For example, ten images of two classes cannot have a scatter of rank nine. A
+   factor cannot express a negative variance, so only sums under masks are checked for that.
 2. A site is a suspect if the other sites predict each other much better without it. This can reveal
    statistics that are possible but harmful, such as those of flipped labels.
 
@@ -18,25 +18,26 @@ import itertools
 import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
-from p2pftl.gossip_lda.record import Record
+from p2pftl.gossip_lda.record import FactorRecord, Record
 from p2pftl.learning.lda.class_statistics import (
     REGRESSION,
-    Moments,
     compute_scatter,
     get_shrinkage_target,
     memoize_result,
 )
+from p2pftl.learning.lda.factor import Factor, sum_factors
 
 Array = npt.NDArray[np.float64]
 SuspectRule = Literal["name", "drop"]
 
 ROUNDING = 3e-7  # rounding error of float32 statistics, as a fraction of their trace
 FIXED_POINT_ROUNDING = 1e-6  # bound on the absolute rounding error of each value of a secure sum
+MAX_SQUARES = 1e30  # larger sums of squares could overflow float32 in a total
 LENGTH_RATIO = 16  # maximum factor between a site's mean squared embedding and the median
 VALUE_RATIO = 100  # the same for the mean square of standardised regression targets
 CAP_RATIO = 2  # maximum weight of a site, as a multiple of the median image count
@@ -57,12 +58,14 @@ class Checks:
         is_normalised: whether the network scales each embedding to a mean square of 1
         max_images: maximum image count by site. Sites that are not listed have no limit.
         has_study_means: whether each row is the mean embedding of a study
+        has_key_slices: whether a study counts once although it has several rows
     """
 
     shrink: float | None
     is_normalised: bool
     max_images: Mapping[str, int]
     has_study_means: bool = False
+    has_key_slices: bool = False
 
 
 @dataclass(frozen=True)
@@ -83,7 +86,7 @@ class StatisticsCheckResult:
 
 
 def validate_and_detect_poisoning(
-    records: Mapping[str, Record], checks: Checks, suspects: SuspectRule | None
+    records: Mapping[str, FactorRecord], checks: Checks, suspects: SuspectRule | None
 ) -> StatisticsCheckResult:
     """Refuse impossible class statistics, and look for poisoned ones among the rest.
 
@@ -111,25 +114,27 @@ def validate_and_detect_poisoning(
     return StatisticsCheckResult(weights, shares, refused, found)
 
 
-def _list_blocks(records: Mapping[str, Record]) -> Iterator[dict[str, Record]]:
+def _list_blocks(records: Mapping[str, FactorRecord]) -> Iterator[dict[str, FactorRecord]]:
     """Yield each label's statistics by site, except from sites that never annotate the label."""
     for blocks in zip(*(record.blocks for record in records.values()), strict=True):
         pairs = zip(records, blocks, strict=True)
         yield {site: block for site, block in pairs if not block.is_empty}
 
 
-def _check_blocks(blocks: Mapping[str, Record], checks: Checks) -> dict[str, str]:
+def _check_blocks(blocks: Mapping[str, FactorRecord], checks: Checks) -> dict[str, str]:
     """Return why each site with impossible or implausibly scaled statistics is rejected."""
     refused = {}
     mean_squares = {}
+    squares = {}
     for site, block in blocks.items():
-        problem, mean_square = memoize_result(block.digest, inspect_statistics, block)
-        if problem:
-            refused[site] = problem
+        key = block.digest, checks.has_key_slices
+        found = memoize_result(key, inspect_factor, block.factor, checks.has_key_slices)
+        if found.problem:
+            refused[site] = found.problem
         else:
-            mean_squares[site] = mean_square
-    if len(mean_squares) >= 3 and all(block.classes == REGRESSION for block in blocks.values()):
-        squares = {site: blocks[site].mean_squared_target for site in mean_squares}
+            mean_squares[site] = found.mean_square
+            squares[site] = found.mean_squared_target
+    if len(squares) >= 3:
         limit = VALUE_RATIO * max(1.0, float(np.median([*squares.values()])))
         extreme = [site for site, square in squares.items() if square > limit]
         refused |= dict.fromkeys(extreme, "its target values are far from those of the other sites")
@@ -139,21 +144,30 @@ def _check_blocks(blocks: Mapping[str, Record], checks: Checks) -> dict[str, str
     return refused | dict.fromkeys(wrong, "its trace does not fit its count")
 
 
-def inspect_statistics(block: Record) -> tuple[str, float]:
-    """Check that class statistics are mathematically possible.
+class FactorInspection(NamedTuple):
+    """The `problem` of a factor ("" if none), and the mean squares of its features and targets."""
 
-    Returns:
-        The problem ("" if there is none), and the mean square of the embeddings' elements.
-    """
-    if not block.is_finite:
-        return "its values are not finite", 0.0
-    sums, products, counts = moments = block.unpack_moments()
-    if (counts < 0).any() or (counts % 1).any() or not counts.any() or sums[counts == 0].any():
-        return "its counts are impossible", 0.0
-    if not _is_semidefinite(moments):
-        return "its scatter matrix is not positive semidefinite", 0.0
-    squares = np.diag(products)[:-1] if block.classes == REGRESSION else np.diag(products)
-    return "", float(squares.mean() / counts.sum())
+    problem: str
+    mean_square: float = 0.0
+    mean_squared_target: float = 0.0
+
+
+def inspect_factor(factor: Factor, has_key_slices: bool) -> FactorInspection:
+    """Check that images could have produced a factor. See `Checks` for `has_key_slices`."""
+    if not all(np.isfinite(part).all() for part in (factor.counts, factor.means, factor.entries)):
+        return FactorInspection("its values are not finite")
+    counts = factor.counts.astype(np.float64)
+    if (counts < 0).any() or (counts % 1).any() or not 0 < counts.sum() < MAX_SQUARES:
+        return FactorInspection("its counts are impossible")
+    if factor.rank > counts.sum() - np.count_nonzero(counts) and not has_key_slices:
+        return FactorInspection("its rank does not fit its count")
+    squares = np.square(factor.unpack_rows()).sum(0)
+    if squares.sum() > MAX_SQUARES:
+        return FactorInspection("its values are too large")
+    squares /= counts.sum()
+    if len(counts) == REGRESSION:
+        return FactorInspection("", float(squares[:-1].mean()), float(squares[-1]))
+    return FactorInspection("", float(squares.mean()))
 
 
 def has_valid_scatter(block: Record, value_error: float = 0.0) -> bool:
@@ -163,11 +177,8 @@ def has_valid_scatter(block: Record, value_error: float = 0.0) -> bool:
         value_error: absolute error that each value may have, besides that of float32
     """
     moments = block.unpack_moments()
-    return bool((moments[2] >= 0).all()) and _is_semidefinite(moments, value_error)
-
-
-def _is_semidefinite(moments: Moments, value_error: float = 0.0) -> bool:
-    """Return whether the scatter within classes is positive semidefinite, up to rounding."""
+    if not (moments[2] >= 0).all():
+        return False
     scatter = compute_scatter(moments)[1]
     tolerance = ROUNDING * abs(np.trace(moments[1])) + len(scatter) * value_error
     scatter[np.diag_indices(len(scatter))] += tolerance + 1e-30
@@ -184,7 +195,7 @@ def find_implausible_norms(
     """Return the sites whose embeddings have an implausible mean squared length.
 
     Args:
-        mean_squares: by site, see `inspect_statistics`
+        mean_squares: by site, see `inspect_factor`
         is_normalised: whether the network scales each embedding to a mean square of 1. Otherwise
             the median of at least three sites is the reference.
         has_study_means: whether the embeddings are means, which shorten as the slices differ more
@@ -207,7 +218,7 @@ def cap_weights(counts: Mapping[str, float]) -> dict[str, float]:
     return {site: min(1.0, limit / count) for site, count in counts.items()}
 
 
-def find_suspects(statistics: Mapping[str, Record], checks: Checks) -> tuple[str, ...]:
+def find_suspects(statistics: Mapping[str, FactorRecord], checks: Checks) -> tuple[str, ...]:
     """Return up to two sites whose removal clearly lowers the error on the other sites.
 
     Each other site is left out in turn, and its balanced error follows from its own statistics.
@@ -219,7 +230,7 @@ def find_suspects(statistics: Mapping[str, Record], checks: Checks) -> tuple[str
     the values below and above each site's mean.
 
     Args:
-        statistics: each site's record, whose blocks have passed `inspect_statistics`
+        statistics: each site's record, whose blocks have passed `inspect_factor`
     """
     names = sorted(statistics)
     most = min(MAX_SUSPECTS, (len(names) - 2) // 2)
@@ -244,14 +255,19 @@ def find_suspects(statistics: Mapping[str, Record], checks: Checks) -> tuple[str
     return best if gains[best] > 0 else ()
 
 
-def _split_at_mean_value(block: Record) -> Record:
-    """Convert regression statistics to those of low and high values, assuming normal data."""
-    _, products, (count,) = moments = block.unpack_moments()
-    (mean,), scatter = compute_scatter(moments)
-    spread = math.sqrt(max(scatter[-1, -1] / count, 1e-6))
-    shift = math.sqrt(2 / math.pi) * scatter[:-1, -1] / count / spread
-    sums = count / 2 * np.stack((mean[:-1] - shift, mean[:-1] + shift))
-    return Record.from_moments(sums, products[:-1, :-1], np.full(2, count / 2))
+def _sum_classes(factor: Factor) -> tuple[Array, Array]:
+    """Return the sums and the counts of each class.
+
+    The classes of a regression are its low and its high values, assuming normal data.
+    """
+    if len(factor.counts) != REGRESSION:
+        return factor.sums, factor.counts.astype(np.float64)
+    count = float(factor.counts[0])
+    mean = factor.sums[0] / count
+    rows = factor.unpack_rows(centre=mean)
+    covariances = rows.T @ rows[:, -1] / count
+    shift = math.sqrt(2 / math.pi / max(covariances[-1], 1e-6)) * covariances[:-1]
+    return count / 2 * np.stack((mean[:-1] - shift, mean[:-1] + shift)), np.full(2, count / 2)
 
 
 class _LeaveOut:
@@ -261,35 +277,33 @@ class _LeaveOut:
     each site. It holds the pooled head, and has far fewer dimensions than an embedding.
     """
 
-    def __init__(self, blocks: Mapping[str, Record], checks: Checks) -> None:
+    def __init__(self, blocks: Mapping[str, FactorRecord], checks: Checks) -> None:
         self._names = sorted(blocks)
-        statistics = [blocks[name] for name in self._names]
-        classes = statistics[0].classes
-        counts = {name: blocks[name].count_images() for name in self._names}
-        if classes == REGRESSION:
-            statistics = [_split_at_mean_value(block) for block in statistics]
-            classes = 2
+        factors = [blocks[name].factor for name in self._names]
+        sums, counts = map(np.stack, zip(*map(_sum_classes, factors), strict=True))
+        _, classes, width = sums.shape
         # Pool the statistics with capped weights, so that no site dominates the covariance.
-        weights = cap_weights(counts).values()
-        pooled = Record.add(statistics, [*weights]).unpack_moments()
-        within = compute_scatter(pooled)[1] / pooled[2].sum()
-        shrink = checks.shrink or len(within) / (len(within) + pooled[2].sum())
+        weights = [*cap_weights(dict(zip(self._names, counts.sum(1), strict=True))).values()]
+        sums *= np.array(weights)[:, None, None]
+        counts *= np.array(weights)[:, None]
+        products = sum_factors(factors, weights)[1][:width, :width]
+        within = compute_scatter((sums.sum(0), products, counts.sum(0)))[1] / counts.sum()
+        shrink = checks.shrink or width / (width + counts.sum())
         target = shrink * get_shrinkage_target(np.diag(within), "diagonal") + 1e-12
         # Find an orthonormal basis of the subspace, and project each site's statistics onto it.
-        width = len(within)
-        sums = np.concatenate([block.get_sums(width) for block in statistics])
-        directions = np.linalg.solve((1 - shrink) * within + np.diag(target), sums.T)
-        if len(statistics) > MAX_EXAMINED_SITES:
-            directions = _reduce_directions(directions * np.repeat([*weights], classes), classes)
+        covariance = (1 - shrink) * within + np.diag(target)
+        directions = np.linalg.solve(covariance, sums.reshape(-1, width).T)
+        if len(factors) > MAX_EXAMINED_SITES:
+            directions = _reduce_directions(directions, classes)
         basis = (
             np.linalg.qr(directions[:, directions.any(0)])[0] if sums.any() else np.eye(width, 1)
         )
         self._shrink = shrink
         self._target = (basis.T * target) @ basis
-        sites = [
-            _project(block.unpack_moments(), basis, weight)
-            for weight, block in zip(weights, statistics, strict=True)
-        ]
+        sites = []
+        for k, factor in enumerate(factors):
+            rows = factor.unpack_rows()[:, :width] @ basis
+            sites.append((sums[k] @ basis, weights[k] * rows.T @ rows, counts[k]))
         self._sums, self._products, self._counts = map(np.stack, zip(*sites, strict=True))
         self._means, self._scatter = map(np.stack, zip(*map(compute_scatter, sites), strict=True))
         self._errors = self._count_errors(())
@@ -343,8 +357,3 @@ def _reduce_directions(directions: Array, classes: int) -> Array:
     pooled = directions.reshape(len(directions), -1, classes).sum(1)
     axes = np.linalg.svd(directions, full_matrices=False)[0][:, : MAX_EXAMINED_SITES * classes]
     return np.hstack((pooled, axes))
-
-
-def _project(moments: Moments, basis: Array, weight: float) -> Moments:
-    sums, products, counts = moments
-    return weight * sums @ basis, weight * basis.T @ products @ basis, weight * counts

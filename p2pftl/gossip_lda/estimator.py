@@ -23,14 +23,16 @@ from p2pftl.gossip_lda.checks import (
 )
 from p2pftl.gossip_lda.heads import (
     Heads,
+    PeersByBlock,
     PeerStatistics,
     SiteHead,
     fit_heads,
     fit_site_head,
     measure_held_out_losses,
+    split_peers,
 )
 from p2pftl.gossip_lda.last_result import LastResult
-from p2pftl.gossip_lda.record import Record
+from p2pftl.gossip_lda.record import FactorRecord, Record, add_records
 from p2pftl.gossip_lda.statistics import SiteStatistics
 from p2pftl.learning.lda.key_slices import NEGATIVE_STUDY_WEIGHT
 from p2pftl.learning.lda.projection import Floats
@@ -50,7 +52,7 @@ class PooledRecords:
 
     verdict: StatisticsCheckResult
     total: Record
-    peers: Mapping[str, PeerStatistics]
+    peers: PeersByBlock
 
 
 @dataclass(frozen=True, eq=False)
@@ -84,7 +86,7 @@ class Estimator:
 
     def pool_records(
         self,
-        records: Mapping[str, Record],
+        records: Mapping[str, FactorRecord],
         max_images: Mapping[str, int],
         suspects: SuspectRule | None,
     ) -> PooledRecords:
@@ -98,10 +100,14 @@ class Estimator:
         if uses_key_slices:
             max_images = {name: NEGATIVE_STUDY_WEIGHT * count for name, count in max_images.items()}
         has_study_means = self.has_studies and not uses_key_slices
-        checks = Checks(self.penalty.shrink, self.is_normalised, max_images, has_study_means)
-        return self.add_records(records, validate_and_detect_poisoning(records, checks, suspects))
+        checks = Checks(
+            self.penalty.shrink, self.is_normalised, max_images, has_study_means, uses_key_slices
+        )
+        return self.sum_accepted_records(
+            records, validate_and_detect_poisoning(records, checks, suspects)
+        )
 
-    def add_records(
+    def sum_accepted_records(
         self, records: Mapping[str, Record], verdict: StatisticsCheckResult
     ) -> PooledRecords:
         """Add up the records that `verdict` accepts, in the order of the sites' names."""
@@ -110,12 +116,16 @@ class Estimator:
         if self.name in verdict.suspects:
             weights[self.name] = 1.0
         names = sorted(weights)
-        if not names:
-            return PooledRecords(verdict, self.statistics.record_format.make_empty_record(), {})
-        total = Record.add([records[name] for name in names], [weights[name] for name in names])
+        record_format = self.statistics.record_format
+        if names:
+            total = add_records(
+                [records[name] for name in names], [weights[name] for name in names]
+            )
+        else:
+            total = record_format.make_empty_record()
         others = (name for name in names if name != self.name)
         peers = {name: PeerStatistics(records[name], weights[name]) for name in others}
-        return PooledRecords(verdict, total, peers)
+        return PooledRecords(verdict, total, split_peers(peers, record_format.blocks))
 
     # ------------------------------------------------------------------ batches of patients
 
@@ -149,7 +159,7 @@ class Estimator:
         """
         if not released.any():
             return PeerStatistics(total)
-        rest = Record.add([total, self.statistics.sum_images(released)], [1.0, -1.0])
+        rest = add_records([total, self.statistics.sum_images(released)], [1.0, -1.0])
         if all(has_valid_scatter(block) for block in rest.blocks if block.counts.any()):
             return PeerStatistics(rest)
         return PeerStatistics(total, includes_site=True)
@@ -199,19 +209,16 @@ class Estimator:
     def fit_local_heads(self) -> Heads:
         """Fit uncalibrated heads to the twin's training images alone."""
         blocks = [local.record for local in self.statistics.local_data]
-        return fit_heads(Record.join(blocks), self.penalty)
+        return [block.make_ridge(self.penalty).fit_head() for block in blocks]
 
-    def fit_site_heads(
-        self, total: Record, peers: Mapping[str, PeerStatistics]
-    ) -> Sequence[SiteHead]:
+    def fit_site_heads(self, total: Record, peers: PeersByBlock) -> Sequence[SiteHead]:
         """Fit the twin's personalised heads, weighting each peer by its usefulness."""
         compute = partial(self._fit_site_heads, total, peers)
-        return self._site_heads.get_or_compute((total.digest, *peers), compute)
+        return self._site_heads.get_or_compute((total.digest, *peers[0]), compute)
 
-    def _fit_site_heads(self, total: Record, peers: Mapping[str, PeerStatistics]) -> list[SiteHead]:
+    def _fit_site_heads(self, total: Record, peers: PeersByBlock) -> list[SiteHead]:
         heads = []
         for k, local in enumerate(self.statistics.local_data):
-            blocks = {name: peer.select_block(k) for name, peer in peers.items()}
-            filled = {name: peer for name, peer in blocks.items() if not peer.record.is_empty}
+            filled = {name: peer for name, peer in peers[k].items() if not peer.record.is_empty}
             heads.append(fit_site_head(local, total.blocks[k], filled, self.penalty))
         return heads

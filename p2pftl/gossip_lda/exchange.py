@@ -13,8 +13,8 @@ A live federation that keeps learning runs in cycles, each of which has a last r
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Container, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import ClassVar, cast
 
@@ -30,6 +30,7 @@ from p2pftl.gossip_lda.calibration import (
 )
 from p2pftl.gossip_lda.checks import StatisticsCheckResult, SuspectRule
 from p2pftl.gossip_lda.estimator import Estimator, PooledRecords
+from p2pftl.gossip_lda.factor_encoding import MalformedFactorError
 from p2pftl.gossip_lda.install_heads import (
     HeadRule,
     SharedHead,
@@ -42,7 +43,6 @@ from p2pftl.gossip_lda.key_slices.selector import SliceSelector
 from p2pftl.gossip_lda.key_slices.statistics import use_key_slices
 from p2pftl.gossip_lda.last_result import LastResult
 from p2pftl.gossip_lda.learner import LdaLearner
-from p2pftl.gossip_lda.record import Record
 from p2pftl.gossip_lda.record_store import Key, SignedRecord
 from p2pftl.gossip_lda.replication import KINDS, REPLICATION_TYPES, Replica, ReplicationState
 from p2pftl.learning.lda.class_statistics import choose_temperature
@@ -89,14 +89,18 @@ class RecordExchange(Exchange[RecordExchangeState]):
         compares_pooling = self.learner.policy.compares_pooling
         parts = (STATISTICS, KEY_STATISTICS) if compares_pooling else (STATISTICS,)
         self.calibration = CalibrationFormat(parts, record_format.loss_shape)
-        sizes = [record_format.size for _ in parts]
-        sizes.insert(CALIBRATION, self.calibration.size)
+        sizes = [self.list_record_sizes() for _ in parts]
+        sizes.insert(CALIBRATION, (4 * self.calibration.size,))
         self.replica = Replica(twin, sizes, round_trip)
         self.store = self.replica.store
         self.selector = SliceSelector()
         self.is_waiting = self.is_extended = False
         self._key_slice_estimator = LastResult[Estimator]()
         self._pooled = {part: LastResult[PooledRecords]() for part in parts}
+
+    def list_record_sizes(self) -> Container[int]:
+        """Return the numbers of bytes that a record of class statistics may have."""
+        return range(self.learner.record_format.count_factor_bytes() + 1)
 
     # ------------------------------------------------------------------ publish
 
@@ -117,12 +121,13 @@ class RecordExchange(Exchange[RecordExchangeState]):
             if current.withheld:  # an earlier version stays valid
                 if (twin.name, part) not in self.store.records or twin.get_data().retracts:
                     self.replica.publish(now, part, EMPTY_VECTOR)
-            elif part == KEY_STATISTICS and not can_select:
+            elif current.receives_only or (part == KEY_STATISTICS and not can_select):
                 self.replica.publish(now, part, EMPTY_VECTOR)
             else:
-                own = twin.attack_hooks.forge_statistics(estimator.statistics.record.values)
-                is_silent = current.receives_only or not own.any()
-                self.replica.publish(now, part, EMPTY_VECTOR if is_silent else own)
+                own = estimator.statistics.record
+                if twin.attack_hooks.is_attacking():
+                    own = own.with_values(twin.attack_hooks.forge_statistics(own.values))
+                self.replica.publish(now, part, own.encode())
 
     # ------------------------------------------------------------------ replicate
 
@@ -267,7 +272,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
                 temperature=shared.mean_temperature,
                 used=len(verdict.weights),
                 missing=() if is_alone else tuple(self.store.list_missing(STATISTICS)),
-                silent=tuple(name for name, record in records.items() if not len(record.values)),
+                silent=tuple(name for name, record in records.items() if not len(record.body)),
                 excluded={**verdict.refused, **conflicts},
                 suspects=verdict.suspects,
                 dropped=self.suspect_rule == "drop" and bool(verdict.suspects),
@@ -277,24 +282,35 @@ class RecordExchange(Exchange[RecordExchangeState]):
 
     # ------------------------------------------------------------------ used by several steps
 
-    def read_records(self, part: int) -> dict[str, Record]:
-        """Return the class statistics in the store by twin, without the empty records."""
-        return {
-            name: self.learner.record_format.decode(signed.values, signed.stamp.digest)
-            for name, signed in self.store.select_by_type(part).items()
-            if len(signed.values)
-        }
-
     def _pool_records(self, part: int) -> PooledRecords:
         """Check and add up the records of one part, unless they are unchanged."""
-        records = self.read_records(part)
+        signed = self.store.select_by_type(part)
         limits = self.twin.settings.max_samples
         # The search for suspects is slow. If they are only named, it can wait for all records.
         is_settled = self._is_last_round() or not self.store.list_missing(STATISTICS)
         suspects = self.suspect_rule if is_settled or self.suspect_rule == "drop" else None
-        key = suspects, [(name, one.digest, limits.get(name)) for name, one in records.items()]
-        pool = partial(self._list_estimators()[part].pool_records, records, limits, suspects)
+        key = suspects, limits, [*signed], [record.stamp.digest for record in signed.values()]
+        pool = partial(self._decode_and_pool, part, signed, suspects)
         return self._pooled[part].get_or_compute(key, pool)
+
+    def _decode_and_pool(
+        self, part: int, signed: Mapping[str, SignedRecord], suspects: SuspectRule | None
+    ) -> PooledRecords:
+        # A malformed factor stays in the store and spreads. Its signature shows every twin who sent
+        # it, and nobody keeps waiting for that record.
+        decode = self.learner.record_format.decode_factors
+        records = {}
+        malformed = {}
+        for name, record in signed.items():
+            if len(record.body):
+                try:
+                    records[name] = decode(record.body, record.stamp.digest)
+                except MalformedFactorError as error:
+                    malformed[name] = str(error)
+        limits = self.twin.settings.max_samples
+        pooled = self._list_estimators()[part].pool_records(records, limits, suspects)
+        verdict = replace(pooled.verdict, refused={**pooled.verdict.refused, **malformed})
+        return replace(pooled, verdict=verdict)
 
     def _collect_losses(self, part: int) -> dict[str, Vector]:
         accepted = self._pool_records(part).verdict.weights

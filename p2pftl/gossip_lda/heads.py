@@ -6,7 +6,7 @@ Peer weights and site heads never leave the site. This module needs no twin and 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import numpy as np
 
@@ -15,7 +15,7 @@ from p2pftl.gossip_lda.peer_weights import (
     compute_peer_weights,
     has_enough_data_to_weight_peers,
 )
-from p2pftl.gossip_lda.record import Record
+from p2pftl.gossip_lda.record import Record, add_records
 from p2pftl.learning.lda.class_statistics import (
     INVERSE_TEMPERATURES,
     choose_temperature,
@@ -40,11 +40,9 @@ ALL_PEERS = "all other sites"
 MIN_CALIBRATION_PATIENTS = 5  # in each of two classes
 
 
-@dataclass(frozen=True, eq=False)
+@dataclass(frozen=True, eq=False, slots=True)
 class PeerStatistics:
     """The class statistics that one peer has shared for fitting a linear head.
-
-    They cover all ridge problems, or only one of them.
 
     Attributes:
         cap: factor on the statistics in the shared head, see `cap_weights`
@@ -55,12 +53,18 @@ class PeerStatistics:
     cap: float = 1.0
     includes_site: bool = False
 
-    def select_block(self, number: int) -> PeerStatistics:
-        """Return the part of a peer's class statistics that belongs to one label.
 
-        Tasks other than multilabel have only the block 0.
-        """
-        return replace(self, record=self.record.blocks[number])
+PeersByBlock = Sequence[Mapping[str, PeerStatistics]]
+"""For each block of a record, the peers' statistics of that block."""
+
+
+def split_peers(peers: Mapping[str, PeerStatistics], block_count: int) -> PeersByBlock:
+    """Split the peers' records into their blocks. Only multilabel tasks have several."""
+    blocks: list[dict[str, PeerStatistics]] = [{} for _ in range(block_count)]
+    for name, peer in peers.items():
+        for k, block in enumerate(peer.record.blocks):
+            blocks[k][name] = PeerStatistics(block, peer.cap, peer.includes_site)
+    return blocks
 
 
 @dataclass(frozen=True, eq=False)
@@ -137,7 +141,7 @@ def fit_site_head(
     weights, patients = _weigh_records(local, total.make_ridge(penalty), peers)
     # The site counts once, also if a peer's statistics already include it.
     own_factor = 1 - sum(weights[name] for name, peer in peers.items() if peer.includes_site)
-    weighted = Record.add(
+    weighted = add_records(
         [local.record, *(peer.record for peer in peers.values())],
         [own_factor, *(weights[name] * peer.cap for name, peer in peers.items())],
     )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from statistics import fmean, geometric_mean
 from typing import Literal, NamedTuple, cast
 
@@ -11,7 +11,7 @@ import numpy as np
 
 from p2pftl.core import events
 from p2pftl.gossip_lda.estimator import Estimator
-from p2pftl.gossip_lda.heads import Heads, PeerStatistics, SiteHead, calibrate_locally
+from p2pftl.gossip_lda.heads import Heads, PeersByBlock, SiteHead, calibrate_locally
 from p2pftl.gossip_lda.key_slices.choice import PoolingChoice
 from p2pftl.gossip_lda.learner import LdaLearner
 from p2pftl.gossip_lda.record import Record
@@ -55,7 +55,7 @@ def install_shared_head(
         heads = estimator.fit_local_heads()
         vector = learner.keep_shared_heads(twin.vector, estimator, shared=())
     else:
-        digest.update(total.values.data)
+        digest.update(total.digest)
         heads = estimator.fit_shared_heads(total)
         public = estimator.fit_public_head(total)
         vector = learner.keep_shared_heads(twin.vector, estimator, heads, public)
@@ -71,7 +71,7 @@ def install_site_head(
     now: float,
     rule: HeadRule,
     shared: SharedHead,
-    list_peers: Callable[[], Mapping[str, PeerStatistics]],
+    list_peers: Callable[[], PeersByBlock],
 ) -> None:
     """Replace a twin's shared linear head by a personalised one that weights its peers.
 
@@ -85,6 +85,7 @@ def install_site_head(
     if not twin.settings.ends_cycle(number) and shared.estimator.epsilon is None:
         return
     peers = list_peers()
+    names = sorted({name for block in peers for name in block})
     blocks = shared.estimator.fit_site_heads(shared.total, peers)
     heads = [block.head or shared.heads[k] for k, block in enumerate(blocks)]
     temperatures = [block.temperature or shared.temperatures[k] for k, block in enumerate(blocks)]
@@ -94,7 +95,7 @@ def install_site_head(
             t=now,
             twin=twin.name,
             round=number,
-            weights={name: _average_weight(blocks, name) for name in peers},
+            weights={name: _average_weight(blocks, name) for name in names},
             patients=max(block.patients for block in blocks),
             is_personalised=any(block.head for block in blocks),
         )

@@ -52,7 +52,6 @@ if TYPE_CHECKING:
 
     from p2pftl.learning.tasks.classification.task import ClassificationLearner
 
-MANY_TWINS = 100
 STUDY_PENALTY_FACTOR = 0.3  # a mean over slices is less noisy than one image
 
 
@@ -340,15 +339,9 @@ class Records(ExchangePolicy):
             f"each twin gets every other twin's record once, and keeps up to"
             f" {twins * payload_bytes / 1e6:,.1f} MB; a record can reveal a small site's embeddings"
         )
-        advice = (
-            f"with more than {MANY_TWINS} twins, add the statistics along a tree (one record on"
-            " each edge, but no checks of single sites and no calibration): use method:"
-            " gossip_exact with transfer: head and knowledge: lda"
-        )
         waves = 1 + min(rounds, 2)  # the statistics, the first calibration and the last
         small = (waves - 1) * records + 2 * edges * (rounds + waves * hops)
-        notes = (advice,) if twins > MANY_TWINS else ()
-        return ExchangeCost(records, small, hops, description, notes)
+        return ExchangeCost(records, small, hops, description)
 
 
 def _get_target_kind(task: Any) -> TargetKind | None:

@@ -9,32 +9,39 @@ A record consists of *blocks*. Each block holds the statistics of one ridge prob
 
 A label needs its own outer products because it may be unknown for some images at some site.
 
-Other modules use a record only through the methods of `Record`, and treat its `values` as an opaque
-payload. The exception is `private`: a noisy release is one block with a layout of its own, which
-only adds up like a record. This module imports no torch.
+A single site's record is a `FactorRecord`, in memory and on the wire (`factor_encoding.py`). Sums
+are a `DenseRecord`, and so is everything that must add up under masks or noise. A noisy release
+(see `private`) is one block with a layout of its own. This module imports no torch.
 """
 
 from __future__ import annotations
 
 import hashlib
 import math
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cached_property
 from typing import Literal
+from weakref import WeakValueDictionary
 
 import numpy as np
+import numpy.typing as npt
 
 from p2pftl.core.params import Vector, weighted_sum
 from p2pftl.data.cohort import Cohort
+from p2pftl.gossip_lda.factor_encoding import count_factor_bytes, decode_factors, encode_factors
 from p2pftl.learning.lda.class_statistics import (
     INVERSE_TEMPERATURES,
     REGRESSION,
     Moments,
     get_class_counts,
     get_statistics_shapes,
+    hash_arrays,
+    pack_statistics,
     unpack_statistics,
 )
+from p2pftl.learning.lda.factor import Factor, compute_factor, sum_factors
 from p2pftl.learning.lda.key_slices import estimate_slice_statistics
 from p2pftl.learning.lda.projection import Floats
 from p2pftl.learning.lda.ridge import LinearHead, Penalty, Ridge
@@ -43,103 +50,204 @@ from p2pftl.learning.privacy.ledger import RowMask
 
 TargetKind = Literal["classes", "labels", "values"]
 CONSTANT_LABEL_LOGIT = 7.0  # for a label that all training images have, or that none has
+# The twins of a process mostly hold the same records and totals, so they share them.
+_decoded: WeakValueDictionary[tuple[RecordFormat, bytes], FactorRecord] = WeakValueDictionary()
+_sums: WeakValueDictionary[tuple[bytes, int, int], DenseRecord] = WeakValueDictionary()
 
 
-@dataclass(frozen=True, eq=False)
-class Record:
+class Record(ABC):
     """The class statistics of a site, or a sum of them. Each of its `blocks` is a record too.
 
     Attributes:
-        values: the packed statistics, as they are sent
         classes: number of classes in each block, or `REGRESSION`
-        known_digest: a hash of the values, if one is at hand
     """
 
-    values: Vector
     classes: int
-    block_count: int = 1
-    known_digest: bytes = b""
 
-    @staticmethod
-    def from_rows(rows: SiteRows, is_fitted: RowMask) -> Record:
-        """Sum the selected rows into one block."""
-        return Record(rows.compute_statistics(is_fitted), rows.classes)
+    @property
+    @abstractmethod
+    def values(self) -> Vector:
+        """The statistics as a vector that adds up, see `class_statistics`. A factor is expanded."""
 
-    @staticmethod
-    def from_moments(sums: Floats, products: Floats, counts: Floats) -> Record:
-        """Pack `Moments` into one block."""
-        upper = products[np.triu_indices(len(products))]
-        return Record(np.concatenate((sums.ravel(), upper, counts), dtype=np.float32), len(counts))
-
-    @staticmethod
-    def join(blocks: Sequence[Record]) -> Record:
-        """Combine single blocks into one record."""
-        values = np.concatenate([block.values for block in blocks])
-        return Record(values, blocks[0].classes, len(blocks))
-
-    @staticmethod
-    def add(records: Sequence[Record], weights: Sequence[float]) -> Record:
-        """Return the weighted sum of one or more records, added in the given order."""
-        values = weighted_sum([record.values for record in records], weights)
-        return replace(records[0], values=values, known_digest=b"")
-
-    @cached_property
+    @property
+    @abstractmethod
     def digest(self) -> bytes:
-        """A hash of the values, under which the twins of a process share their results."""
-        return self.known_digest or hashlib.sha256(self.values.data).digest()[:16]
+        """A hash of the statistics, under which the twins of a process share their results."""
 
     @property
-    def blocks(self) -> list[Record]:
+    @abstractmethod
+    def blocks(self) -> Sequence[Record]:
         """The statistics of each ridge problem, as views."""
-        if self.block_count == 1:
-            return [self]
-        parts = enumerate(np.split(self.values, self.block_count))
-        return [Record(part, self.classes, 1, self.digest + k.to_bytes(4)) for k, part in parts]
 
     @property
+    @abstractmethod
     def is_empty(self) -> bool:
         """Whether all values are 0."""
-        return not self.values.any()
-
-    @property
-    def is_finite(self) -> bool:
-        """Whether all values are finite."""
-        return bool(np.isfinite(self.values).all())
 
     def count_images(self) -> float:
         """Count the images in the largest block."""
-        return max(float(block.counts.sum()) for block in self.blocks)
+        return max(math.fsum(block.counts.tolist()) for block in self.blocks)
 
     # ------------------------------------------------------------------ for a single block
 
     @property
+    @abstractmethod
     def counts(self) -> Vector:
         """The possibly weighted number of images of each class, [classes]."""
-        return get_class_counts(self.values, self.classes)
 
-    @property
-    def mean_squared_target(self) -> float:
-        """The mean square of a regression's target values."""
-        return float(self.values[-2] / self.values[-1])
-
-    def get_sums(self, width: int) -> Vector:
-        """Return the sum of the embeddings of each class, [classes, width]."""
-        return self.values[: self.classes * width].reshape(self.classes, width)
+    @abstractmethod
+    def make_ridge(self, penalty: Penalty, variances: Floats | None = None) -> Ridge:
+        """Return the ridge regression on these statistics. See `Ridge` for `variances`."""
 
     def unpack_moments(self) -> Moments:
         """Return the class sums, the outer products and the counts, in float64."""
         return unpack_statistics(self.values, self.classes)
-
-    def make_ridge(self, penalty: Penalty, variances: Floats | None = None) -> Ridge:
-        """Return the ridge regression on these statistics. See `Ridge` for `variances`."""
-        return Ridge(self.values, self.classes, penalty, variances, self.digest)
 
     def add_variation_within_studies(self, rows: SiteRows) -> Record:
         """Estimate the statistics of slices from these of study means and one site's slices."""
         if not rows.bags:
             return self
         slices = rows.embeddings, rows.labels, rows.bags
-        return Record(estimate_slice_statistics(self.values, *slices, self.classes), self.classes)
+        values = estimate_slice_statistics(self.values, *slices, self.classes)
+        return DenseRecord(values, self.classes)
+
+
+@dataclass(frozen=True, eq=False)
+class FactorRecord(Record):
+    """One site's statistics, as a factor for each block.
+
+    Attributes:
+        known_digest: a hash of the factors, if one is at hand
+    """
+
+    factors: tuple[Factor, ...]
+    classes: int
+    known_digest: bytes = b""
+
+    @staticmethod
+    def from_rows(*blocks: tuple[SiteRows, RowMask]) -> FactorRecord:
+        """Sum the selected rows of each block."""
+        factors = tuple(rows.compute_factor(is_fitted) for rows, is_fitted in blocks)
+        return FactorRecord(factors, len(factors[0].counts))
+
+    def with_values(self, values: Vector) -> FactorRecord:
+        """Return the record of this shape that has other `values`, as far as a factor can."""
+        factors = []
+        for part, factor in zip(np.split(values, len(self.factors)), self.factors, strict=True):
+            moments = unpack_statistics(part, self.classes)
+            own_rows = factor.rank + int(np.count_nonzero(factor.counts))
+            factors.append(compute_factor(moments, max(own_rows, sum(moments[2].tolist()))))
+        return FactorRecord(tuple(factors), self.classes)
+
+    def encode(self) -> npt.NDArray[np.uint8]:
+        """Return the bytes to send. A record without images has none."""
+        return encode_factors(() if self.is_empty else self.factors)
+
+    @property
+    def values(self) -> Vector:
+        return add_records([self], [1.0]).values
+
+    @cached_property
+    def digest(self) -> bytes:
+        arrays = (array for factor in self.factors for array in vars(factor).values())
+        return self.known_digest or hash_arrays(*arrays)
+
+    @property
+    def blocks(self) -> list[FactorRecord]:
+        if len(self.factors) == 1:
+            return [self]
+        return [
+            FactorRecord((factor,), self.classes, self.digest + k.to_bytes(4))
+            for k, factor in enumerate(self.factors)
+        ]
+
+    @cached_property
+    def is_empty(self) -> bool:
+        return not any(factor.rank or factor.counts.any() for factor in self.factors)
+
+    @property
+    def factor(self) -> Factor:
+        """The factor of a single block."""
+        (factor,) = self.factors
+        return factor
+
+    @property
+    def counts(self) -> Vector:
+        return self.factor.counts
+
+    def make_ridge(self, penalty: Penalty, variances: Floats | None = None) -> Ridge:
+        return Ridge(self.factor, self.classes, penalty, variances, self.digest)
+
+
+@dataclass(frozen=True, eq=False)
+class DenseRecord(Record):
+    """Statistics with the whole triangle of outer products, or a release with privacy noise.
+
+    Attributes:
+        packed: the `values`
+        known_digest: a hash of the values or of the records that they sum, if one is at hand
+    """
+
+    packed: Vector
+    classes: int
+    block_count: int = 1
+    known_digest: bytes = b""
+
+    @staticmethod
+    def join(blocks: Sequence[Record]) -> DenseRecord:
+        """Combine single blocks into one record."""
+        values = np.concatenate([block.values for block in blocks])
+        digest = hashlib.sha256(b"".join(block.digest for block in blocks)).digest()[:16]
+        return DenseRecord(values, blocks[0].classes, len(blocks), digest)
+
+    @property
+    def values(self) -> Vector:
+        return self.packed
+
+    @cached_property
+    def digest(self) -> bytes:
+        return self.known_digest or hash_arrays(self.packed)
+
+    @property
+    def blocks(self) -> list[DenseRecord]:
+        if self.block_count == 1:
+            return [self]
+        return [
+            DenseRecord(part, self.classes, 1, self.digest + k.to_bytes(4))
+            for k, part in enumerate(np.split(self.packed, self.block_count))
+        ]
+
+    @property
+    def is_empty(self) -> bool:
+        return not self.packed.any()
+
+    @property
+    def counts(self) -> Vector:
+        return get_class_counts(self.packed, self.classes)
+
+    def make_ridge(self, penalty: Penalty, variances: Floats | None = None) -> Ridge:
+        return Ridge(self.packed, self.classes, penalty, variances, self.digest)
+
+
+def add_records(records: Sequence[Record], weights: Sequence[float]) -> DenseRecord:
+    """Return the weighted sum of one or more records, added in the given order.
+
+    The digest depends only on the terms, so sites agree on it even if their processors round the
+    sum differently. Weights may be negative only if at least one record is dense.
+    """
+    terms = b"".join(record.digest for record in records) + np.array(weights, "<f8").tobytes()
+    digest = hashlib.sha256(terms).digest()[:16]
+    classes = records[0].classes
+    blocks = len(records[0].blocks)
+    if (total := _sums.get((digest, classes, blocks))) is not None:
+        return total
+    factors = [record.factors for record in records if isinstance(record, FactorRecord)]
+    if len(factors) == len(records):
+        sums = (sum_factors(block, weights) for block in zip(*factors, strict=True))
+        values = np.concatenate([*map(pack_statistics, sums)])
+    else:
+        values = weighted_sum([record.values for record in records], weights)
+    return _sums.setdefault((digest, classes, blocks), DenseRecord(values, classes, blocks, digest))
 
 
 @dataclass(frozen=True)
@@ -176,17 +284,38 @@ class RecordFormat:
         return self.blocks, self.classes, 1 + len(INVERSE_TEMPERATURES)
 
     @property
+    def columns(self) -> int:
+        """The length of an embedding, plus one for the value in a regression."""
+        return self.width + 1 if self.kind == "values" else self.width
+
+    @property
     def size(self) -> int:
-        """The number of values in a record."""
-        columns = self.width + 1 if self.kind == "values" else self.width
-        block = sum(map(math.prod, get_statistics_shapes(self.classes, columns)))
+        """The number of values in a dense record."""
+        block = sum(map(math.prod, get_statistics_shapes(self.classes, self.columns)))
         return self.noisy_size or self.blocks * block
 
-    def decode(self, values: Vector, digest: bytes = b"") -> Record:
-        """Return the record with the given `Record.values`, and their hash if it is known."""
-        return Record(values, self.classes, self.blocks, digest)
+    def count_factor_bytes(self, rows: int | None = None) -> int:
+        """Return the size of the factors of `rows` embeddings, by default the largest size."""
+        if rows is None:
+            rows = self.columns + self.classes
+        return self.blocks * count_factor_bytes(self.classes, self.columns, rows)
 
-    def make_empty_record(self) -> Record:
+    def decode(self, values: Vector, digest: bytes = b"") -> DenseRecord:
+        """Return the record with the given `Record.values`, and their hash if it is known."""
+        return DenseRecord(values, self.classes, self.blocks, digest)
+
+    def decode_factors(self, body: npt.NDArray[np.uint8], digest: bytes) -> FactorRecord:
+        """Parse the result of `FactorRecord.encode`, whose hash is `digest`.
+
+        Raises:
+            MalformedFactorError: if `body` does not hold factors of this format
+        """
+        if (record := _decoded.get((self, digest))) is not None:
+            return record
+        factors = decode_factors(body, self.blocks, self.classes, self.columns)
+        return _decoded.setdefault((self, digest), FactorRecord(factors, self.classes, digest))
+
+    def make_empty_record(self) -> DenseRecord:
         """Return the record of no images."""
         return self.decode(np.zeros(self.size, np.float32))
 

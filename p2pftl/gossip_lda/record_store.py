@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import hashlib
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass
 from weakref import WeakValueDictionary
 
@@ -74,9 +74,14 @@ class SignedRecord:
     signer: bytes
 
     @property
+    def body(self) -> Bytes:
+        """The record's contents, which are empty if its twin publishes nothing."""
+        return self.packed[HEAD_BYTES:]
+
+    @property
     def values(self) -> Vector:
-        """The record's values as a float32 vector, empty if its twin publishes nothing."""
-        return self.packed[HEAD_BYTES:].view("<f4")
+        """The contents of a record that consists of float32 values."""
+        return self.body.view("<f4")
 
 
 class RecordStore:
@@ -84,6 +89,7 @@ class RecordStore:
 
     Args:
         origins: names of all twins, sorted
+        sizes: for each part, the numbers of bytes that a body may have unless it is empty
         context: identifier of the values' layout, which is included in every signature
 
     Attributes:
@@ -91,7 +97,11 @@ class RecordStore:
     """
 
     def __init__(
-        self, keys: ParticipantKeys, origins: Sequence[str], sizes: Sequence[int], context: str
+        self,
+        keys: ParticipantKeys,
+        origins: Sequence[str],
+        sizes: Sequence[Container[int]],
+        context: str,
     ) -> None:
         self._keys = keys
         self._origins = origins
@@ -100,9 +110,9 @@ class RecordStore:
         self.conflict = len(sizes)
         self.records: dict[Key, SignedRecord] = {}
 
-    def sign_and_store(self, part: int, values: Vector, least_version: int) -> bool:
+    def sign_and_store(self, part: int, values: Vector | Bytes, least_version: int) -> bool:
         """Sign and store a new record if the values changed, and return whether it was stored."""
-        body = values.astype("<f4", copy=False).tobytes()
+        body = values.astype(values.dtype.newbyteorder("<"), copy=False).tobytes()
         name = self._keys.name
         digest = hashlib.sha256(body).digest()
         held = self.get_version_stamp((name, part))
@@ -124,7 +134,7 @@ class RecordStore:
         body = packed[HEAD_BYTES:]
         signer = self._keys.ring.public[key[0]].signing
         if hashlib.sha256(body.data).digest() == digest:
-            if body.nbytes not in (0, 4 * self._sizes[key[1]]):
+            if body.nbytes and body.nbytes not in self._sizes[key[1]]:
                 raise MessageError(codes.INVALID_PAYLOAD, "the record has the wrong size")
             shared = _verified_records.setdefault(packed[:HEAD_BYTES].tobytes(), packed)
             return SignedRecord(key, Stamp(version, digest[:16]), shared, signer)

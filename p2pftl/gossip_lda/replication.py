@@ -24,11 +24,12 @@ Reference: Demers et al. 1987, https://doi.org/10.1145/41840.41841
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from p2pftl.core.params import Vector
 from p2pftl.gossip_lda.record_store import Key, RecordStore, SignedRecord, Stamp
+from p2pftl.twin.interfaces import Bytes
 from p2pftl.twin.transport.mailbox import ReceivedUpdate
 from p2pftl.twin.twin import Twin
 
@@ -80,12 +81,12 @@ class Replica:
     """One twin's store of records, which it synchronises with its neighbours.
 
     Args:
-        sizes: the number of values in each part (kind of record)
+        sizes: see `RecordStore`
         round_trip: returns the maximum round-trip time of a small message to a twin, in seconds
     """
 
     def __init__(
-        self, twin: Twin, sizes: Sequence[int], round_trip: Callable[[str], float]
+        self, twin: Twin, sizes: Sequence[Container[int]], round_trip: Callable[[str], float]
     ) -> None:
         self.twin = twin
         self.store = RecordStore(twin.keys, twin.settings.everyone, sizes, twin.task.layout.digest)
@@ -94,7 +95,7 @@ class Replica:
         # Passed from `check` to `receive`, so that each record is hashed only once.
         self._verified: SignedRecord
 
-    def publish(self, now: float, part: int, values: Vector) -> None:
+    def publish(self, now: float, part: int, values: Vector | Bytes) -> None:
         """Sign and store a new version of one of the twin's own records, if it has changed."""
         # The version includes the time, so a site restored from a backup does not reuse a version.
         version = self.twin.incarnation << 40 | min(round(1000 * now), 2**39)

@@ -17,7 +17,7 @@ import numpy as np
 from p2pftl.core import events
 from p2pftl.core.params import Vector
 from p2pftl.gossip_lda.estimator import Estimator
-from p2pftl.gossip_lda.heads import ALL_PEERS, PeerStatistics
+from p2pftl.gossip_lda.heads import ALL_PEERS, PeersByBlock, split_peers
 from p2pftl.gossip_lda.install_heads import (
     HeadRule,
     SharedHead,
@@ -25,7 +25,7 @@ from p2pftl.gossip_lda.install_heads import (
     install_site_head,
 )
 from p2pftl.gossip_lda.learner import LdaLearner
-from p2pftl.gossip_lda.record import Record
+from p2pftl.gossip_lda.record import add_records
 from p2pftl.learning.privacy.ledger import RowMask
 from p2pftl.twin.secure_aggregation.contributor import SecureSumInput, Total
 from p2pftl.twin.secure_aggregation.masking import (
@@ -75,7 +75,7 @@ class ClassStatisticsInput(SecureSumInput):
         totals = self._drop_impossible_totals(now, totals)
         members = {name for total in totals for name in total.roster.names}
         batches = [self.learner.record_format.decode(total.values) for total in totals]
-        summed = Record.add(batches, [1.0] * len(batches)) if batches else None
+        summed = add_records(batches, [1.0] * len(batches)) if batches else None
         shared = install_shared_head(twin, get_estimator(twin), summed)
         expected = sorted(twin.settings.awaited or twin.settings.everyone)
         known = filter(twin.keys.has_public_keys, expected)
@@ -153,11 +153,12 @@ def install_site_head_from_total(
         members: the twins whose releases are part of the shared head's total
     """
 
-    def list_peers() -> dict[str, PeerStatistics]:
+    def list_peers() -> PeersByBlock:
         assert shared.total is not None
         images = shared.estimator.statistics.site.images
         released = twin.ledger.mask_released_images(images) & (twin.name in members)
-        return {ALL_PEERS: shared.estimator.subtract_own_statistics(shared.total, released)}
+        others = shared.estimator.subtract_own_statistics(shared.total, released)
+        return split_peers({ALL_PEERS: others}, len(shared.heads))
 
     install_site_head(twin, now, rule, shared, list_peers)
 

@@ -12,7 +12,7 @@ from p2pftl.data.cohort import Cohort
 from p2pftl.gossip_lda.features import SiteData
 from p2pftl.gossip_lda.heads import LocalData
 from p2pftl.gossip_lda.last_result import LastResult
-from p2pftl.gossip_lda.record import Record, RecordFormat
+from p2pftl.gossip_lda.record import FactorRecord, RecordFormat
 from p2pftl.learning.lda.site_rows import UNKNOWN, SiteRows
 from p2pftl.learning.privacy.ledger import ReleaseLedger, RowMask, SimulatedLedger
 
@@ -38,7 +38,7 @@ class SiteStatistics:
     site: SiteData
     record_format: RecordFormat
     limits: SharingLimits = field(default_factory=SharingLimits)
-    _last_sum: LastResult[Record] = field(default_factory=LastResult, init=False)
+    _last_sum: LastResult[FactorRecord] = field(default_factory=LastResult, init=False)
 
     @property
     def uses_key_slices(self) -> tuple[bool, ...]:
@@ -46,7 +46,7 @@ class SiteStatistics:
         return (False,) * self.record_format.blocks
 
     @cached_property
-    def record(self) -> Record:
+    def record(self) -> FactorRecord:
         """The class statistics of the training images that may be shared."""
         return self.sum_images(self.mask_shareable_images(self.site.images))
 
@@ -60,11 +60,11 @@ class SiteStatistics:
         blocks = enumerate(self.sum_images(is_finite).blocks)
         return [LocalData(train[k], validation[k], is_fitted, block) for k, block in blocks]
 
-    def sum_images(self, mask: RowMask) -> Record:
+    def sum_images(self, mask: RowMask) -> FactorRecord:
         """Compute the class statistics of the training images that `mask` [images] selects."""
 
-        def sum_blocks() -> Record:
-            return Record.join([Record.from_rows(*block) for block in self.select_rows(mask)])
+        def sum_blocks() -> FactorRecord:
+            return FactorRecord.from_rows(*self.select_rows(mask))
 
         return self._last_sum.get_or_compute(mask.tobytes(), sum_blocks)
 

@@ -121,6 +121,10 @@ class AttackHooks:
 
     state_types: ClassVar[tuple[type, ...]] = ()
 
+    def is_attacking(self) -> bool:
+        """Return whether the hooks may alter anything in this round."""
+        return False
+
     def start_round(self, now: float) -> None:
         """Run at the start of a round, before the training data are selected."""
 

@@ -13,7 +13,7 @@ from p2pftl.core.params import Vector
 from p2pftl.gossip_lda.heads import LocalData
 from p2pftl.gossip_lda.private import statistics as private
 from p2pftl.gossip_lda.private.heads import fit_private_site_head
-from p2pftl.gossip_lda.record import Record
+from p2pftl.gossip_lda.record import FactorRecord
 from p2pftl.learning.lda.class_statistics import compute_class_statistics
 from p2pftl.learning.lda.projection import Floats, Projection
 from p2pftl.learning.lda.ridge import LinearHead, Penalty, fit_linear_discriminant
@@ -115,7 +115,8 @@ def blend(own: Nodules, shared: LinearHead, peer: LinearHead) -> LinearHead:
     """Return the site's own head plus `shared`, weighted by how well `peer` predicts the site."""
     rows = SiteRows(own.embeddings, own.labels, own.patients, None, CLASSES)
     everyone = rows.mask_usable_rows()
-    local = LocalData(rows, rows.select_rows(~everyone), everyone, Record.from_rows(rows, everyone))
+    record = FactorRecord.from_rows((rows, everyone))
+    local = LocalData(rows, rows.select_rows(~everyone), everyone, record)
     return fit_private_site_head(local, Penalty(), shared, peer).head or shared
 
 

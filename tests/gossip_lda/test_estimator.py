@@ -47,4 +47,4 @@ def test_site_head_gives_no_weight_to_peer_with_other_labels() -> None:
 def test_total_minus_own_images_equals_record_of_the_only_peer() -> None:
     estimator, pooled = pool_at_first_site(own=draw_site("a"), peer=draw_site("b"))
     rest = estimator.subtract_own_statistics(pooled.total, np.ones(40, bool))
-    np.testing.assert_allclose(rest.record.values, pooled.peers["peer"].record.values, atol=1e-4)
+    np.testing.assert_allclose(rest.record.values, pooled.peers[0]["peer"].record.values, atol=1e-4)

@@ -15,9 +15,10 @@ from p2pftl.core import codes, events
 from p2pftl.core.errors import MessageError
 from p2pftl.core.params import Vector
 from p2pftl.data.cohort import Cohort
+from p2pftl.gossip_lda.calibration import STATISTICS
 from p2pftl.gossip_lda.exchange import EQUIVOCATION, RecordExchange
 from p2pftl.gossip_lda.policy import Records
-from p2pftl.gossip_lda.record_store import HEAD_BYTES, RecordStore
+from p2pftl.gossip_lda.record_store import HEAD_BYTES, RecordStore, SignedRecord
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.policies.pace import Synchronous
 from p2pftl.topology.incidents import Absences, Crash, Join, Outage, Partition
@@ -48,18 +49,26 @@ def assert_pooled(outcome: Outcome, cohorts: list[Cohort], but: str = "") -> Non
     assert len({vector.tobytes() for vector in vectors.values()}) == 1
     name, vector = vectors.popitem()
     head = get_last(outcome)[name].temperature * get_head(vector)
-    np.testing.assert_allclose(head, fit_pooled(cohorts), atol=2e-4)
+    np.testing.assert_allclose(head, fit_pooled(cohorts), atol=2e-3)  # half precision
 
 
 def draw_all(run: Toy, but: str = "") -> list[Cohort]:
     return [draw_site(name) for name in run.names if name != but]
 
 
-def count_records(outcome: Outcome) -> int:
-    return sum(
-        event.bytes > 4 * (WIDTH * (WIDTH + 1) // 2 + 100)
-        for event in outcome.of(events.MessageSent)
-    )
+@pytest.fixture
+def deliveries(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The origin of every record of statistics that a twin signs or receives."""
+    origins = []
+    add = RecordStore.add
+
+    def count_and_add(store: RecordStore, record: SignedRecord) -> bool:
+        if record.key[1] == STATISTICS and len(record.body):
+            origins.append(record.key[0])
+        return add(store, record)
+
+    monkeypatch.setattr(RecordStore, "add", count_and_add)
+    return origins
 
 
 GRAPHS = {
@@ -81,22 +90,20 @@ def test_gossip_lda_matches_centralised_lda_after_one_round(graph: str, tmp_path
 
 @pytest.mark.parametrize("graph", ["ring", "complete", "exponential"])
 @pytest.mark.slow_after_first
-def test_gossip_lda_delivers_statistics_once_per_pair_of_twins(graph: str, tmp_path: Path) -> None:
+def test_gossip_lda_delivers_statistics_once_per_pair_of_twins(
+    graph: str, deliveries: list[str], tmp_path: Path
+) -> None:
     run = make_sites(GRAPHS[graph], rounds=4)
     cost = Records().predict_cost(run.simulated_network.topology.union_graph(), 4, 1000)
     twins = len(run.names)
-    assert count_records(simulate(run, tmp_path)) == cost.full_messages == twins * (twins - 1)
+    simulate(run, tmp_path)
+    assert len(deliveries) - twins == cost.full_messages == twins * (twins - 1)
 
 
 def test_gossip_lda_twin_shares_no_parameters_and_keeps_no_statistics_in_its_vector() -> None:
     task: Any = make_sites()("ct-01").task
     assert task.workload(0, CurrentData()).shared == ()
     assert task.layout.size < task.record_format.size
-
-
-def test_gossip_lda_cost_estimate_adds_advice_above_100_twins() -> None:
-    costs = [Records().predict_cost(Ring(twins=n).build(1).union_graph(), 1, 1) for n in (100, 101)]
-    assert [len(cost.notes) for cost in costs] == [0, 1]
 
 
 def make_storm(seed: int, **settings: Any) -> Sites:
@@ -150,12 +157,14 @@ def test_gossip_lda_keeps_statistics_of_offline_twin(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_gossip_lda_replaces_old_statistics_with_newer_version(tmp_path: Path) -> None:
+def test_gossip_lda_replaces_old_statistics_with_newer_version(
+    deliveries: list[str], tmp_path: Path
+) -> None:
     studies = {"ct-02": lambda round: draw_site("ct-02", 20 if round < 2 else 45)}
     run = make_sites(studies=studies, rounds=8)
     outcome = simulate(run, tmp_path)
     assert_pooled(outcome, [*draw_all(run, but="ct-02"), draw_site("ct-02", 45)])
-    assert count_records(outcome) == 8 * 7 + 7
+    assert len(deliveries) == 8 * 8 + 8
 
 
 def test_gossip_lda_update_in_last_round_reaches_farthest_twin(tmp_path: Path) -> None:
@@ -169,7 +178,9 @@ def test_gossip_lda_converges_in_one_round_despite_absent_member(tmp_path: Path)
     assert_pooled(simulate(run, tmp_path), draw_all(run, but="ct-01"), but="ct-01")
 
 
-def test_gossip_lda_small_site_shares_nothing_but_receives_global_head(tmp_path: Path) -> None:
+def test_gossip_lda_small_site_shares_nothing_but_receives_global_head(
+    deliveries: list[str], tmp_path: Path
+) -> None:
     studies = {"ct-02": lambda _: draw_site("ct-02", 9)}
     run = make_sites(studies=studies, policy=replace(POLICY, min_patients=10))
     outcome = simulate(run, tmp_path)
@@ -179,7 +190,7 @@ def test_gossip_lda_small_site_shares_nothing_but_receives_global_head(tmp_path:
     ]
     assert_pooled(outcome, published)
     assert {event.silent for event in get_last(outcome).values()} == {("ct-02",)}
-    assert count_records(outcome) == 7 * 7
+    assert len(deliveries) == 7 * 8
 
 
 @pytest.mark.slow
@@ -263,9 +274,9 @@ class Equivocating(Records):
         def send_other(t: float, receiver: str, kind: str, payload: Any) -> int:
             own = exchange.store.records.get(("ct-01", 0))
             if receiver == "ct-02" and own and payload is own.packed:
-                sizes, digest = (len(own.values), 0), twin.task.layout.digest
+                sizes, digest = ([len(own.body)], []), twin.task.layout.digest
                 other = RecordStore(twin.keys, twin.settings.everyone, sizes, digest)
-                other.sign_and_store(0, 2 * own.values, own.stamp.version)
+                other.sign_and_store(0, own.body[::-1], own.stamp.version)
                 payload = other.records["ct-01", 0].packed
             return send(t, receiver, kind, payload)
 
@@ -279,6 +290,30 @@ def test_gossip_lda_excludes_twin_that_signs_conflicting_statistics(tmp_path: Pa
     outcome = simulate(run, tmp_path)
     assert_pooled(outcome, draw_all(run, but="ct-01"))
     assert all(event.excluded == {"ct-01": EQUIVOCATION} for event in get_last(outcome).values())
+
+
+@dataclass(frozen=True)
+class Truncating(Records):
+    """ct-01 signs a factor whose last entry is missing."""
+
+    def build(self, twin: Twin, round_trip: Callable[[str], float]) -> RecordExchange:
+        exchange = super().build(twin, round_trip)
+        publish = exchange.replica.publish
+
+        def publish_truncated(now: float, part: int, values: Any) -> None:
+            publish(now, part, values[:-2] if part == STATISTICS else values)
+
+        if twin.name == "ct-01":
+            exchange.replica.publish = publish_truncated
+        return exchange
+
+
+def test_malformed_factor_is_excluded_by_all_twins_without_waiting(tmp_path: Path) -> None:
+    run = make_sites(Ring(twins=4), exchange=Truncating(head="shared"))
+    outcome = simulate(run, tmp_path)
+    assert_pooled(outcome, draw_all(run, but="ct-01"))
+    for event in get_last(outcome).values():
+        assert (event.excluded.keys(), event.missing, event.used) == ({"ct-01"}, (), 3)
 
 
 @dataclass(frozen=True)
@@ -312,7 +347,7 @@ NAMES = ("a", "b", "c")
 
 def make_stores() -> tuple[KeyStore, list[RecordStore]]:
     keys = KeyStore.generate(NAMES)
-    return keys, [RecordStore(keys.get_keys(name), NAMES, (4,), "model") for name in NAMES]
+    return keys, [RecordStore(keys.get_keys(name), NAMES, ([16],), "model") for name in NAMES]
 
 
 def test_corrupt_or_truncated_signed_statistics_are_rejected() -> None:
@@ -339,7 +374,7 @@ def test_statistics_signed_for_different_model_are_rejected() -> None:
     keys, (a, _, _) = make_stores()
     a.sign_and_store(0, np.ones(4, np.float32), 1)
     with pytest.raises(MessageError, match=codes.INVALID_SIGNATURE):
-        RecordStore(keys.get_keys("b"), NAMES, (4,), "other").parse_and_verify(
+        RecordStore(keys.get_keys("b"), NAMES, ([16],), "other").parse_and_verify(
             a.records["a", 0].packed
         )
 
@@ -385,5 +420,5 @@ def test_gossip_lda_drops_statistics_of_removed_member(has_successor: bool) -> N
     run_round(io.RoundDue(), 1.0)
     run_round(io.Deadline(1), 6.0)
     head, pooled = get_head(twins["ct-01"].vector), fit_pooled(draw_all(run, but="ct-03"))
-    np.testing.assert_allclose(head / np.abs(head).max(), pooled / np.abs(pooled).max(), atol=1e-4)
+    np.testing.assert_allclose(head / np.abs(head).max(), pooled / np.abs(pooled).max(), atol=1e-3)
     assert not np.allclose(head / np.abs(head).max(), before / np.abs(before).max(), atol=1e-2)

@@ -201,7 +201,7 @@ def test_lda_task_shares_class_statistics_of_its_embeddings() -> None:
     cohort = COHORTS["train"]
     embeddings = compute_embeddings(uncached(MODEL), START, cohort)
     expected = compute_class_statistics(embeddings, cohort.labels, 3)
-    assert np.array_equal(get_statistics(task, fitted(task)), expected)
+    np.testing.assert_allclose(get_statistics(task, fitted(task)), expected, atol=1e-6)
 
 
 def test_lda_statistics_of_frozen_backbone_are_recomputed_only_for_new_data() -> None:

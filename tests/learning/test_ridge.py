@@ -18,8 +18,8 @@ from p2pftl.gossip_lda.checks import (
 from p2pftl.gossip_lda.heads import LocalData, PeerStatistics, SiteHead, fit_heads, fit_site_head
 from p2pftl.gossip_lda.peer_weights import PeerScores, compute_peer_weights
 from p2pftl.gossip_lda.private.heads import fit_private_site_head
-from p2pftl.gossip_lda.record import Record, RecordFormat
-from p2pftl.learning.lda.class_statistics import REGRESSION, compute_class_statistics
+from p2pftl.gossip_lda.record import DenseRecord, FactorRecord, RecordFormat
+from p2pftl.learning.lda.class_statistics import REGRESSION
 from p2pftl.learning.lda.ridge import Penalty, Ridge
 from p2pftl.learning.lda.site_rows import UNKNOWN, SiteRows, compute_held_out_scores
 
@@ -46,8 +46,8 @@ def sum_rows(rows: SiteRows) -> Vector:
     return rows.compute_statistics(np.ones(len(rows.labels), bool))
 
 
-def make_record(rows: SiteRows) -> Record:
-    return Record.from_rows(rows, rows.mask_usable_rows())
+def make_record(rows: SiteRows) -> FactorRecord:
+    return FactorRecord.from_rows((rows, rows.mask_usable_rows()))
 
 
 def make_local_data(rows: SiteRows) -> LocalData:
@@ -57,7 +57,7 @@ def make_local_data(rows: SiteRows) -> LocalData:
 
 
 def weigh_peers(own: SiteRows, **peers: SiteRows) -> SiteHead:
-    total = Record(sum(map(sum_rows, [own, *peers.values()])), own.classes)
+    total = DenseRecord(sum(map(sum_rows, [own, *peers.values()])), own.classes)
     records = {name: PeerStatistics(make_record(rows)) for name, rows in peers.items()}
     return fit_site_head(make_local_data(own), total, records, Penalty())
 
@@ -157,7 +157,7 @@ def test_site_with_one_class_or_two_patients_does_not_personalise_its_classifier
 
 def test_weight_of_aggregate_containing_sites_own_data_is_chosen_on_validation_set() -> None:
     own = draw_rows(2)
-    total = Record(sum_rows(own) + sum_rows(reverse_targets(draw_rows(2, 1, 1000))), 2)
+    total = DenseRecord(sum_rows(own) + sum_rows(reverse_targets(draw_rows(2, 1, 1000))), 2)
     peers = {"all": PeerStatistics(total, includes_site=True)}
     result = fit_site_head(make_local_data(own), total, peers, Penalty())
     assert (result.weights, result.patients) == ({"all": 0}, 30)
@@ -187,7 +187,9 @@ def test_labels_that_are_constant_or_never_known_get_constant_logits() -> None:
 
 
 def check_records(sent: dict[str, Vector], record_format: RecordFormat) -> StatisticsCheckResult:
-    records = {name: record_format.decode(values) for name, values in sent.items()}
+    factors = make_record(draw_rows(record_format.classes)).factors * record_format.blocks
+    template = FactorRecord(factors, record_format.classes)
+    records = {name: template.with_values(values) for name, values in sent.items()}
     return validate_and_detect_poisoning(records, Checks(None, False, {}), "name")
 
 
@@ -197,7 +199,7 @@ def test_impossible_regression_statistics_are_refused_and_flipped_ones_flagged()
     records["reversed"] = sum_rows(reverse_targets(rows))
     records["huge"] = sum_rows(replace(rows, values=1e3 * rows.values))
     records["impossible"] = sum_rows(rows)
-    records["impossible"][-2] /= 10  # the embeddings would explain more than the whole variance
+    records["impossible"][-1] += 0.5  # the count
     result = check_records(records, RecordFormat("values", 1, WIDTH))
     assert result.refused.keys() == {"huge", "impossible"}
     assert result.suspects == ("reversed",)
@@ -229,5 +231,5 @@ def test_poisoning_detection_flags_exactly_the_attackers_among_forty_sites(
     for name in (f"ct-{number:02}" for number in range(40)):
         shift = -3.0 if name in attackers else 0.25
         embeddings = generator.normal(size=(60, 96)) + shift * labels[:, None]
-        records[name] = Record(compute_class_statistics(embeddings, labels, 2), 2)
+        records[name] = make_record(SiteRows(embeddings, labels, np.arange(60), None, 2))
     assert find_suspects(records, Checks(None, False, {})) == attackers

@@ -13,7 +13,7 @@ import pytest
 from p2pftl.core import events
 from p2pftl.core.errors import MessageError
 from p2pftl.gossip_lda.heads import fit_heads
-from p2pftl.gossip_lda.record import Record
+from p2pftl.gossip_lda.record import DenseRecord
 from p2pftl.learning.interfaces import TrainingDiverged
 from p2pftl.learning.lda.ridge import Penalty
 from p2pftl.policies.aggregators import PushSum
@@ -296,4 +296,4 @@ def test_run_continues_when_server_side_training_diverges(tmp_path: Path) -> Non
 def test_lda_head_is_unchanged_by_indefinite_or_overflowing_class_statistics(
     values: list[float],
 ) -> None:
-    assert fit_heads(Record(np.array(values, np.float32), 2), Penalty(0.5)) == [None]
+    assert fit_heads(DenseRecord(np.array(values, np.float32), 2), Penalty(0.5)) == [None]

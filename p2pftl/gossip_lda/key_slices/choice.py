@@ -17,9 +17,8 @@ import numpy as np
 
 from p2pftl.core.params import Vector
 from p2pftl.gossip_lda.estimator import Estimator, PooledRecords
-from p2pftl.gossip_lda.heads import PeerStatistics
 from p2pftl.gossip_lda.key_slices.statistics import use_key_slices
-from p2pftl.gossip_lda.record import Record
+from p2pftl.gossip_lda.record import DenseRecord
 from p2pftl.learning.lda.class_statistics import are_valid_losses, average_balanced_losses
 
 MIN_LOSS_GAIN = 0.01  # if both rules are about equally good, the mean stays
@@ -96,15 +95,5 @@ def combine_pooled_records(
     chosen = [key_slices if is_used else means for is_used in uses_key_slices]
     if len(set(uses_key_slices)) == 1:
         return chosen[0]
-
-    def select_block(name: str, k: int) -> Record:
-        missing = PeerStatistics(means.total, cap=0.0)
-        peer = chosen[k].peers.get(name, missing)
-        return Record.add([peer.record.blocks[k]], [peer.cap])
-
-    total = Record.join([pooled.total.blocks[k] for k, pooled in enumerate(chosen)])
-    peers = {
-        name: PeerStatistics(Record.join([select_block(name, k) for k in range(len(chosen))]))
-        for name in sorted({*means.peers, *key_slices.peers})
-    }
-    return PooledRecords(means.verdict, total, peers)
+    total = DenseRecord.join([pooled.total.blocks[k] for k, pooled in enumerate(chosen)])
+    return PooledRecords(means.verdict, total, [pooled.peers[k] for k, pooled in enumerate(chosen)])

@@ -12,7 +12,7 @@ from p2pftl.data.bags import Floats
 from p2pftl.gossip_lda.estimator import Estimator
 from p2pftl.gossip_lda.heads import LocalData
 from p2pftl.gossip_lda.last_result import LastResult
-from p2pftl.gossip_lda.record import Record
+from p2pftl.gossip_lda.record import FactorRecord
 from p2pftl.gossip_lda.statistics import SiteStatistics
 from p2pftl.learning.lda.key_slices import (
     measure_logit_offsets,
@@ -72,7 +72,8 @@ class KeySliceStatistics(SiteStatistics):
         blocks = []
         for k, is_key in enumerate(self._mask_key_slices(train)):
             rows = train[k].weigh_key_slices(is_key)
-            blocks.append(LocalData(rows, validation[k], is_key, Record.from_rows(rows, is_key)))
+            record = FactorRecord.from_rows((rows, is_key))
+            blocks.append(LocalData(rows, validation[k], is_key, record))
         return blocks
 
     def select_rows(self, mask: RowMask) -> list[tuple[SiteRows, RowMask]]:

@@ -13,11 +13,11 @@ from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.cohort import Cohort
 from p2pftl.gossip_lda.checks import StatisticsCheckResult
 from p2pftl.gossip_lda.estimator import Estimator
-from p2pftl.gossip_lda.heads import ALL_PEERS, Heads, PeerStatistics, SiteHead
+from p2pftl.gossip_lda.heads import ALL_PEERS, Heads, PeersByBlock, PeerStatistics, SiteHead
 from p2pftl.gossip_lda.private import statistics as private
 from p2pftl.gossip_lda.private.checks import explain_invalid_sum
 from p2pftl.gossip_lda.private.heads import fit_private_site_head, standardise_head
-from p2pftl.gossip_lda.record import Record
+from p2pftl.gossip_lda.record import DenseRecord, Record
 from p2pftl.learning.lda.projection import Floats, Projection
 from p2pftl.learning.lda.ridge import LinearHead
 from p2pftl.learning.lda.site_rows import SiteRows
@@ -165,14 +165,14 @@ class PrivateEstimator(Estimator):
 
     def subtract_own_statistics(self, total: Record, released: RowMask) -> PeerStatistics:
         own = np.append(self._sum_clipped(released), 0.0)  # the noise stays
-        return PeerStatistics(Record((total.values - own).astype(np.float32), total.classes))
+        return PeerStatistics(DenseRecord((total.values - own).astype(np.float32), total.classes))
 
-    def _fit_site_heads(self, total: Record, peers: Mapping[str, PeerStatistics]) -> list[SiteHead]:
+    def _fit_site_heads(self, total: Record, peers: PeersByBlock) -> list[SiteHead]:
         with np.errstate(all="ignore"):  # an attacker's backbone may overflow
             (local,) = self.statistics.local_data
         fitted = local.train.select_rows(local.is_fitted)
         shared = self._fit_noisy_head(total, fitted)
-        peer = self._fit_noisy_head(peers[ALL_PEERS].record, fitted)
+        peer = self._fit_noisy_head(peers[0][ALL_PEERS].record, fitted)
         if shared is None or peer is None:
             return [SiteHead(self.fit_local_heads()[0], {ALL_PEERS: 0.0})]
         return [fit_private_site_head(local, self.penalty, shared, peer)]

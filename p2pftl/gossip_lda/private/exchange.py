@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
 from typing import cast
 
 import numpy as np
@@ -28,6 +29,9 @@ class PrivateRecordExchange(RecordExchange):
     The record is stored in the twin's ledger, so it survives a crash.
     """
 
+    def list_record_sizes(self) -> Container[int]:
+        return (4 * self.learner.record_format.size,)
+
     def share(self, now: float, receivers: tuple[str, ...], vector: Vector) -> None:
         self.twin.get_round().training_samples = 0  # the header must not hold the exact count
         super().share(now, receivers, vector)
@@ -48,7 +52,11 @@ class PrivateRecordExchange(RecordExchange):
     def merge(self, now: float) -> StatisticsCheckResult:
         twin = self.twin
         estimator = cast(PrivateEstimator, get_estimator(twin))
-        records = self.read_records(STATISTICS)
+        records = {
+            name: self.learner.record_format.decode(signed.values, signed.stamp.digest)
+            for name, signed in self.store.select_by_type(STATISTICS).items()
+            if len(signed.body)
+        }
         # A twin releases at most one batch per round.
         verdict = estimator.check_releases(records, max_batches=twin.settings.rounds)
         refused = [
@@ -56,7 +64,7 @@ class PrivateRecordExchange(RecordExchange):
             for name, problem in verdict.refused.items()
         ]
         report_validated_sums(twin, now, verdict.weights, refused)
-        total = estimator.add_records(records, verdict).total if verdict.weights else None
+        total = estimator.sum_accepted_records(records, verdict).total if verdict.weights else None
         shared = install_shared_head(twin, estimator, total)
         self.report_merge(now, shared, verdict)
         install_site_head_from_total(twin, now, self.head_rule, shared, verdict.weights)

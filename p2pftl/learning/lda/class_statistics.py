@@ -29,6 +29,7 @@ three parts then include the sums of the value, of its square and of its product
 
 from __future__ import annotations
 
+import hashlib
 import math
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any, Literal, TypeVar
@@ -47,8 +48,8 @@ REGRESSION = 1
 Moments = tuple[npt.NDArray[np.float64], npt.NDArray[np.float64], npt.NDArray[np.float64]]
 """Sums [classes, width], outer products [width, width] and counts [classes]."""
 T = TypeVar("T")
-_CHUNK_ROWS = 4096  # limits the memory for copies, since whole studies have many slices
-_MAX_RESULTS = 2048
+CHUNK_ROWS = 4096  # limits the memory for copies, since whole studies have many slices
+_MAX_RESULTS = 8192  # several for each of 1,000 twins
 _results: dict[Hashable, Any] = {}
 
 
@@ -64,6 +65,17 @@ def compute_class_statistics(
     selected: npt.NDArray[np.bool_] | None = None,
     weights: npt.NDArray[np.float64] | None = None,
 ) -> Vector:
+    """Compute the LDA statistics as one vector. See `compute_moments` for the arguments."""
+    return pack_statistics(compute_moments(embeddings, labels, classes, selected, weights))
+
+
+def compute_moments(
+    embeddings: npt.NDArray[np.float64],
+    labels: npt.NDArray[np.int64],
+    classes: int,
+    selected: npt.NDArray[np.bool_] | None = None,
+    weights: npt.NDArray[np.float64] | None = None,
+) -> Moments:
     """Compute the LDA statistics from embeddings [images, width] and labels [images].
 
     Args:
@@ -75,7 +87,7 @@ def compute_class_statistics(
     width = embeddings.shape[1]
     sums = np.zeros((classes, width))
     products = np.zeros((width, width))
-    for part in np.split(rows, range(_CHUNK_ROWS, len(rows), _CHUNK_ROWS)):
+    for part in np.split(rows, range(CHUNK_ROWS, len(rows), CHUNK_ROWS)):
         chunk = embeddings[part]
         chunk_labels = labels[part]
         weighted = chunk
@@ -84,7 +96,13 @@ def compute_class_statistics(
             chunk = chunk * np.sqrt(weights[part, None])
         sums += np.stack([weighted[chunk_labels == label].sum(0) for label in range(classes)])
         products += chunk.T @ chunk
-    upper = products[_mask_upper(width)]
+    return sums, products, counts.astype(np.float64)
+
+
+def pack_statistics(moments: Moments) -> Vector:
+    """Join class sums, outer products and counts into one float32 vector."""
+    sums, products, counts = moments
+    upper = products[mask_upper(*products.shape)]
     return np.concatenate((sums.ravel(), upper, counts)).astype(np.float32)
 
 
@@ -163,6 +181,15 @@ def average_balanced_losses(losses: Sequence[Vector]) -> npt.NDArray[np.float64]
     return (total[:, 1:] / total[:, :1]).mean(0) if len(total) >= 2 else None
 
 
+def hash_arrays(*arrays: Any) -> bytes:
+    """Return 16 bytes that identify the contents of arrays, as a key for `memoize_result`."""
+    digest = hashlib.sha256()
+    for array in arrays:
+        digest.update(repr(array.shape).encode())
+        digest.update(array.tobytes())
+    return digest.digest()[:16]
+
+
 def memoize_result(key: Hashable, compute: Callable[..., T], *arguments: object) -> T:
     """Return `compute(*arguments)`, memoised under `key`.
 
@@ -182,14 +209,14 @@ def unpack_statistics(statistics: npt.NDArray[np.floating], classes: int) -> Mom
     values: npt.NDArray[np.float64] = statistics.astype(np.float64)
     width = _solve_width(len(values) - classes, classes)
     products = np.zeros((width, width))
-    upper = _mask_upper(width)
+    upper = mask_upper(width, width)
     products[upper] = products.T[upper] = values[classes * width : -classes]
     return values[: classes * width].reshape(classes, width), products, values[-classes:]
 
 
-def _mask_upper(width: int) -> npt.NDArray[np.bool_]:
+def mask_upper(rows: int, width: int) -> npt.NDArray[np.bool_]:
     """Return a mask of the upper triangle and diagonal, which selects faster than indices."""
-    return ~np.tri(width, k=-1, dtype=np.bool_)
+    return ~np.tri(rows, width, k=-1, dtype=np.bool_)
 
 
 def _solve_width(size: int, classes: int) -> int:

@@ -16,7 +16,6 @@ This module imports no torch.
 
 from __future__ import annotations
 
-import hashlib
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
 
@@ -27,12 +26,14 @@ from p2pftl.learning.lda.class_statistics import (
     ABSENT_CLASS_BIAS,
     REGRESSION,
     ShrinkageTarget,
-    get_class_counts,
     get_shrinkage_target,
+    hash_arrays,
     memoize_result,
     unpack_statistics,
 )
+from p2pftl.learning.lda.factor import Factor
 from p2pftl.learning.lda.projection import Floats
+from p2pftl.learning.lda.scatter import DenseScatter, FactoredScatter, Solver
 
 LinearHead = tuple[Floats, Floats]
 """Weight [outputs, width] and bias [outputs]."""
@@ -68,14 +69,14 @@ class Ridge:
     The twins of a process share the solutions of equal problems.
 
     Attributes:
-        statistics: sums over images, see `class_statistics`
+        statistics: sums over images, see `class_statistics` and `factor`
         classes: number of classes, or `REGRESSION`
         variances: the variances v of the default penalty, [width]. None takes them from
             `statistics`.
         digest: a hash of `statistics`, if the caller already has one
     """
 
-    statistics: Vector
+    statistics: Vector | Factor
     classes: int
     penalty: Penalty
     variances: Floats | None = None
@@ -84,9 +85,10 @@ class Ridge:
     @cached_property
     def cache_key(self) -> tuple[object, ...]:
         """A hashable key under which this ridge regression's solution is cached."""
-        variances = None if self.variances is None else self.variances.tobytes()
-        digest = self.digest or hashlib.sha256(self.statistics.tobytes()).digest()
-        return digest, self.classes, self.penalty, variances
+        variances = None if self.variances is None else hash_arrays(self.variances)
+        is_factor = isinstance(self.statistics, Factor)
+        arrays = vars(self.statistics).values() if is_factor else [self.statistics]
+        return self.digest or hash_arrays(*arrays), self.classes, self.penalty, variances
 
     def __hash__(self) -> int:
         return hash(self.cache_key)
@@ -100,8 +102,6 @@ class Ridge:
         Returns:
             The solution, or None if the statistics are empty or cannot stem from images.
         """
-        if not (get_class_counts(self.statistics, self.classes) > 0).any():
-            return None
         return memoize_result(self.cache_key, _try_solving, self)
 
     def fit_head(self) -> LinearHead | None:
@@ -117,11 +117,8 @@ class Ridge:
 
         Embeddings [N, width] are mapped to Z [N, width + 1], such that Z Z^T is the hat matrix.
         """
-        from scipy.linalg import solve_triangular
-
-        solution, lower = _factorise_and_solve(self)
-        centred = embeddings - solution.mean
-        whitened = solve_triangular(lower, centred.T, lower=True, check_finite=False).T
+        solution, solver = _factorise_and_solve(self)
+        whitened = solver.whiten(embeddings - solution.mean)
         intercept = np.full(len(embeddings), solution.counts.sum() ** -0.5)
         return np.column_stack((whitened, intercept))
 
@@ -217,24 +214,17 @@ def _try_solving(ridge: Ridge) -> RidgeSolution | None:
 
 
 @lru_cache(maxsize=2)  # a factor takes 19 MB at a width of 1,536
-def _factorise_and_solve(ridge: Ridge) -> tuple[RidgeSolution, Floats]:
+def _factorise_and_solve(ridge: Ridge) -> tuple[RidgeSolution, Solver]:
     """Solve a ridge regression by Cholesky factorisation.
 
     Returns:
-        The solution, and the lower Cholesky factor of the penalised S_xx.
+        The solution, and the solver of the penalised S_xx.
     """
-    from scipy.linalg import cho_solve
-
-    # Centre the sums.
-    sums, scatter, counts = unpack_statistics(ridge.statistics, ridge.classes)
-    counts = np.maximum(counts, 0.0)
+    sums, scatter, counts = _centre_statistics(ridge)
     images = counts.sum()
-    mean = sums.sum(0) / images
-    rounding = float(np.finfo(np.float32).eps * np.trace(scatter))
-    scatter -= np.outer(images * mean, mean)
+    mean = _compute_mean(sums, counts)
     if ridge.classes == REGRESSION:
-        cross = scatter[:-1, -1:]
-        scatter = scatter[:-1, :-1]
+        scatter, cross = scatter.split_off_target()
         target_mean = mean[-1:]
         mean = mean[:-1]
         between_classes = np.zeros(len(mean))
@@ -243,16 +233,36 @@ def _factorise_and_solve(ridge: Ridge) -> tuple[RidgeSolution, Floats]:
         target_mean = counts / images
         between_classes = (cross[:, counts > 0] ** 2 / counts[counts > 0]).sum(1) / images
     # Add the penalty and solve.
-    variances = np.diag(scatter) / images
+    variances = scatter.diagonal / images
     strength, diagonal = _compute_penalty(ridge, variances, between_classes, mean, images)
-    scatter[np.diag_indices(len(mean))] += strength * diagonal
-    lower = _factorise(scatter, rounding)
-    coefficients = cho_solve((lower, True), cross, check_finite=False)
+    solver = scatter.make_solver(strength * diagonal)
+    coefficients = solver.solve(cross)
     if ridge.classes == REGRESSION:
         output = np.eye(1), target_mean
     else:
         output = _map_scores_to_logits(cross.T @ coefficients, counts, images + strength)
-    return RidgeSolution(coefficients, mean, target_mean, variances, counts, *output), lower
+    return RidgeSolution(coefficients, mean, target_mean, variances, counts, *output), solver
+
+
+def _centre_statistics(ridge: Ridge) -> tuple[Floats, DenseScatter | FactoredScatter, Floats]:
+    """Return the class sums, the scatter around the mean of all images, and the class counts."""
+    statistics = ridge.statistics
+    if isinstance(statistics, Factor):
+        counts = statistics.counts.astype(np.float64)
+        rows = statistics.unpack_rows(centre=_compute_mean(statistics.sums, counts))
+        return statistics.sums, FactoredScatter(rows), counts
+    sums, matrix, counts = unpack_statistics(statistics, ridge.classes)
+    counts = np.maximum(counts, 0.0)
+    mean = _compute_mean(sums, counts)
+    rounding = float(np.finfo(np.float32).eps * np.trace(matrix))
+    matrix -= np.outer(counts.sum() * mean, mean)
+    return sums, DenseScatter(matrix, rounding), counts
+
+
+def _compute_mean(sums: Floats, counts: Floats) -> Floats:
+    if not counts.sum() > 0:
+        raise np.linalg.LinAlgError("the statistics count no images")
+    return np.asarray(sums.sum(0) / counts.sum())
 
 
 def _compute_penalty(
@@ -279,20 +289,6 @@ def _compute_penalty(
     diagonal = np.maximum(variances, 0.0) + VARIANCE_FLOOR * variances.mean()
     diagonal[width - penalty.covariates :] *= COVARIATE_PENALTY
     return penalty.factor * width, diagonal
-
-
-def _factorise(matrix: Floats, rounding: float) -> Floats:
-    """Compute a matrix's lower Cholesky factor, adding jitter if the first attempt fails.
-
-    Eigenvalues may be too low by `rounding`.
-    """
-    from scipy.linalg import cholesky
-
-    try:
-        return np.asarray(cholesky(matrix.T, lower=True, check_finite=False))
-    except np.linalg.LinAlgError:
-        lifted = matrix + rounding * np.eye(len(matrix))
-        return np.asarray(cholesky(lifted, lower=True, check_finite=False))
 
 
 def _map_scores_to_logits(explained: Floats, counts: Floats, scale: float) -> tuple[Floats, Floats]:

@@ -12,7 +12,13 @@ import numpy.typing as npt
 
 from p2pftl.core.params import Vector
 from p2pftl.data.bags import Bags, group_rows
-from p2pftl.learning.lda.class_statistics import ABSENT_CLASS_BIAS, compute_class_statistics
+from p2pftl.learning.lda.class_statistics import (
+    ABSENT_CLASS_BIAS,
+    Moments,
+    compute_moments,
+    pack_statistics,
+)
+from p2pftl.learning.lda.factor import Factor, compute_factor
 from p2pftl.learning.lda.key_slices import (
     compute_slice_weights,
     fit_key_slice_head,
@@ -114,9 +120,16 @@ class SiteRows:
 
         Only the rows in `mask` that have a known target count.
         """
-        rows = self.embeddings if self.values is None else np.hstack((self.embeddings, self.values))
+        return pack_statistics(self._compute_moments(mask & (self.labels != UNKNOWN)))
+
+    def compute_factor(self, mask: RowMask) -> Factor:
+        """Compute the same statistics as `compute_statistics`, with the scatter as a factor."""
         known = mask & (self.labels != UNKNOWN)
-        return compute_class_statistics(rows, self.labels, self.classes, known, self.weights)
+        return compute_factor(self._compute_moments(known), known.sum())
+
+    def _compute_moments(self, mask: RowMask) -> Moments:
+        rows = self.embeddings if self.values is None else np.hstack((self.embeddings, self.values))
+        return compute_moments(rows, self.labels, self.classes, mask, self.weights)
 
     def count_patients(self) -> Floats:
         """Count the patients of each class, [classes]."""

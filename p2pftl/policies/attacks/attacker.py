@@ -80,6 +80,9 @@ class Attacker(AttackHooks):
         self.start = saved.start
         self.overheard = saved.overheard
 
+    def is_attacking(self) -> bool:
+        return bool(self._list_active_attacks())
+
     def start_round(self, now: float) -> None:
         self.round_started_at = now
         self.training_ended_at = math.inf

@@ -163,7 +163,7 @@ def test_statistics_of_two_federations_do_not_isolate_withdrawn_patient(
     counts, publish = [], RecordStore.sign_and_store
 
     def keep_counts(store: RecordStore, part: int, values: Any, version: int) -> bool:
-        counts.extend([values[-2:]] * (part == 0))
+        counts.extend([values[4:12].view("<f4")] * (part == 0))
         return publish(store, part, values, version)
 
     monkeypatch.setattr(RecordStore, "sign_and_store", keep_counts)

@@ -133,6 +133,7 @@ class Sites(Toy):
         exchange, attack_hooks = self.settings.exchange, AttackHooks()
         assert exchange is not None
         if name in self.forge:
+            attack_hooks.is_attacking = lambda: True  # type: ignore[method-assign]
             attack_hooks.forge_statistics = self.forge[name]  # type: ignore[assignment, method-assign]
         return Twin(
             name,
