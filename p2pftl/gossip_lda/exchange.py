@@ -178,7 +178,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
         if is_new:
             losses = self.measure_losses()
             replica.publish(now, CALIBRATION, self.calibration.encode(basis, losses))
-        if replica.state.has_news:
+        if replica.state.news:
             replica.announce(now)
         # Wait for the other twins' calibration records only in the last round. In earlier rounds, a
         # twin that has moved on calibrates again anyway.
@@ -344,7 +344,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
         )
 
     def load_state(self, saved: RecordExchangeState) -> None:
-        self.store.records = saved.records
+        self.store.restore(saved.records)
         self.replica.state = saved.replication
         self.is_waiting = saved.is_waiting
         self.is_extended = saved.is_extended

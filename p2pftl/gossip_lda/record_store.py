@@ -11,9 +11,10 @@ proof spreads like a record, and every store that holds it ignores A's records.
 
 Wire formats:
 
-    record     origin u32 | part u32 | version u64 | SHA-256 of the values | signature | values f32
-    conflict   the headers (everything except the values) of two records with the same version
-    inventory  a stamp for each origin and part: version u64 | 16 bytes of the hash
+    record     origin u32 | part u32 | version u64 | size u64 | SHA-256 of body | signature | body
+    bundle     one or more records
+    conflict   the headers (everything except the body) of two records with the same version
+    inventory  for each listed record: origin u32 | part u8 | version u64 | 16 bytes of the hash
 
 Reference: Shapiro et al. 2011, https://doi.org/10.1007/978-3-642-24550-3_29
 """
@@ -22,8 +23,9 @@ from __future__ import annotations
 
 import hashlib
 import struct
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from weakref import WeakValueDictionary
 
 import numpy as np
@@ -32,7 +34,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import MessageError
 from p2pftl.core.params import Vector
 from p2pftl.twin.interfaces import Bytes
-from p2pftl.twin.security.keys import SIGNATURE_BYTES, ParticipantKeys
+from p2pftl.twin.security.keys import SIGNATURE_BYTES, KeyRing, ParticipantKeys
 
 Key = tuple[str, int]
 """Origin and part of a record."""
@@ -50,14 +52,15 @@ class Stamp:
         return self.version >= max(known.version, 1) and self != known
 
 
-_SIGNED = struct.Struct(">IIQ32s")
-_STAMP = struct.Struct(">Q16s")
+_SIGNED = struct.Struct(">IIQQ32s")
+_IDENTITY_BYTES = 16  # origin, part and version
+_ENTRY = struct.Struct(">IBQ16s")
 HEAD_BYTES = _SIGNED.size + SIGNATURE_BYTES
 NO_STAMP = Stamp(0)
 _CONFLICT_STAMP = Stamp(1)  # any proof is as good as another
-_WANTED = Stamp(1)  # in a request
-_verified_records: WeakValueDictionary[bytes, Bytes] = WeakValueDictionary()
-"""Records by header. Without sharing them, 100 twins would hold 47 GB of equal copies."""
+ENTRY_BYTES = _ENTRY.size
+_verified_records: WeakValueDictionary[tuple[object, ...], SignedRecord] = WeakValueDictionary()
+"""Records by header and all else that their validity depends on, for the twins of a process."""
 
 
 @dataclass(frozen=True)
@@ -94,6 +97,7 @@ class RecordStore:
 
     Attributes:
         conflict: the part number under which proofs of conflicting records are stored
+        records: the records in the order in which they were stored
     """
 
     def __init__(
@@ -105,10 +109,17 @@ class RecordStore:
     ) -> None:
         self._keys = keys
         self._origins = origins
+        self._numbers = _number_origins(tuple(origins))
         self._sizes = sizes
         self._context = b"p2pftl record" + context.encode()
+        self._checked_ring: KeyRing | None = None
         self.conflict = len(sizes)
         self.records: dict[Key, SignedRecord] = {}
+
+    def restore(self, records: dict[Key, SignedRecord]) -> None:
+        """Replace the store's records by those of a checkpoint."""
+        self.records = records
+        self._checked_ring = None
 
     def sign_and_store(self, part: int, values: Vector | Bytes, least_version: int) -> bool:
         """Sign and store a new record if the values changed, and return whether it was stored."""
@@ -119,9 +130,26 @@ class RecordStore:
         if held.version and digest.startswith(held.digest):
             return False
         version = max(held.version + 1, least_version)
-        signed = _SIGNED.pack(self._origins.index(name), part, version, digest)
+        signed = _SIGNED.pack(self._numbers[name], part, version, len(body), digest)
         packed = signed + self._keys.sign(self._context + signed) + body
         return self.add(self.parse_and_verify(np.frombuffer(packed, np.uint8)))
+
+    def parse_bundle(self, bundle: Bytes) -> list[SignedRecord]:
+        """Parse and verify the records of a message, or its proof of a conflict.
+
+        Raises:
+            MessageError: see `parse_and_verify`
+        """
+        second = bundle[HEAD_BYTES:]
+        is_same_version = np.array_equal(bundle[:_IDENTITY_BYTES], second[:_IDENTITY_BYTES])
+        if len(bundle) <= 2 * HEAD_BYTES and is_same_version:
+            return [self.parse_and_verify(bundle)]
+        records = []
+        while len(bundle):
+            _, _, size, _ = self._read_head(bundle)
+            records.append(self.parse_and_verify(bundle[: HEAD_BYTES + size]))
+            bundle = bundle[HEAD_BYTES + size :]
+        return records
 
     def parse_and_verify(self, packed: Bytes) -> SignedRecord:
         """Parse and verify a record, or evidence that a twin signed conflicting ones.
@@ -130,42 +158,52 @@ class RecordStore:
             MessageError: E405 if the origin is not a member, E414 if the payload is malformed, E419
                 if a signature is invalid
         """
-        key, version, digest = self._read_head(packed)
+        key, version, size, digest = self._read_head(packed)
         body = packed[HEAD_BYTES:]
-        signer = self._keys.ring.public[key[0]].signing
-        if hashlib.sha256(body.data).digest() == digest:
-            if body.nbytes and body.nbytes not in self._sizes[key[1]]:
-                raise MessageError(codes.INVALID_PAYLOAD, "the record has the wrong size")
-            shared = _verified_records.setdefault(packed[:HEAD_BYTES].tobytes(), packed)
-            return SignedRecord(key, Stamp(version, digest[:16]), shared, signer)
+        ring = self._keys.ring
+        signer = ring.public[key[0]].signing
+        identity = ring.run_nonce, self._context, signer, key, packed[:HEAD_BYTES].tobytes()
+        known = _verified_records.get(identity)
+        if known and np.array_equal(known.packed, packed):
+            return known
+        self._verify_signature(key[0], packed)
+        if body.nbytes == size and hashlib.sha256(body.data).digest() == digest:
+            # A view would keep the whole bundle in memory.
+            record = SignedRecord(key, Stamp(version, digest[:16]), packed.copy(), signer)
+            return _verified_records.setdefault(identity, record)
         # The body does not match the hash, so it must be the second header of a conflict proof.
-        *same, other_digest = self._read_head(body)
+        *same, _, other_digest = self._read_head(body)
         if body.nbytes != HEAD_BYTES or same != [key, version] or other_digest == digest:
             raise MessageError(
                 codes.INVALID_PAYLOAD,
                 "the payload is neither a record nor two conflicting signed headers "
                 "(evidence that a twin published two different records)",
             )
+        self._verify_signature(key[0], body)
         return SignedRecord((key[0], self.conflict), _CONFLICT_STAMP, packed, signer)
 
-    def _read_head(self, packed: Bytes) -> tuple[Key, int, bytes]:
-        head = packed[:HEAD_BYTES].tobytes()
-        if len(head) < HEAD_BYTES:
+    def _read_head(self, packed: Bytes) -> tuple[Key, int, int, bytes]:
+        if len(packed) < HEAD_BYTES:
             raise MessageError(codes.INVALID_PAYLOAD, "the record is truncated")
-        index, part, version, digest = _SIGNED.unpack_from(head)
+        index, part, version, size, digest = _SIGNED.unpack_from(packed.data)
         if index >= len(self._origins) or part >= self.conflict or not 0 < version < 2**63:
             raise MessageError(codes.INVALID_PAYLOAD, "the record has an invalid header")
+        if size and size not in self._sizes[part]:
+            raise MessageError(codes.INVALID_PAYLOAD, "the record has the wrong size")
         origin = self._origins[index]
-        signed = self._context + head[: _SIGNED.size]
         if not self._keys.has_public_keys(origin):  # not yet, or no longer, in live mode
             raise MessageError(
                 codes.UNKNOWN_SENDER,
                 "the record comes from a twin that is not a member of the federation",
             )
+        return (origin, part), version, size, digest
+
+    def _verify_signature(self, origin: str, packed: Bytes) -> None:
+        head = packed[:HEAD_BYTES].tobytes()
+        signed = self._context + head[: _SIGNED.size]
         if not self._keys.is_signed_by(origin, signed, head[_SIGNED.size :]):
             # The sender may be honest: it may not know yet that the origin's name has a new owner.
             raise MessageError(codes.INVALID_SIGNATURE, "the record has an invalid signature")
-        return (origin, part), version, digest
 
     def add(self, record: SignedRecord) -> bool:
         """Keep a verified record if it is new, and return whether the store has changed."""
@@ -177,6 +215,7 @@ class RecordStore:
             record = self.parse_and_verify(
                 np.concatenate([r.packed[:HEAD_BYTES] for r in (held, record)])
             )
+        self.records.pop(record.key, None)
         self.records[record.key] = record
         return True
 
@@ -210,6 +249,9 @@ class RecordStore:
 
     def drop_former_members(self) -> None:
         """Delete the records of twins that were removed or whose signing key has changed."""
+        if self._keys.ring is self._checked_ring:
+            return
+        self._checked_ring = self._keys.ring
         public = self._keys.ring.public
         self.records = {
             key: record
@@ -217,29 +259,34 @@ class RecordStore:
             if key[0] in public and public[key[0]].signing == record.signer
         }
 
-    def pack_inventory(self, keys: Sequence[Key] | None = None) -> Bytes:
-        """Encode a message that lists the stored records or, given `keys`, requests records."""
-        marked = None if keys is None else dict.fromkeys(keys, _WANTED)
-        stamps = (
-            self.get_version_stamp(key) if marked is None else marked.get(key, NO_STAMP)
-            for key in self._iterate_keys()
-        )
-        packed = b"".join(_STAMP.pack(stamp.version, stamp.digest) for stamp in stamps)
-        return np.frombuffer(packed, np.uint8)
+    def pack_inventory(self, keys: Iterable[Key] | None = None) -> Bytes:
+        """Encode the stamps of all stored records, or those of `keys`, as an offer or a request."""
+        entries = []
+        for origin, part in self.records if keys is None else keys:
+            stamp = self.get_version_stamp((origin, part))
+            entries.append(_ENTRY.pack(self._numbers[origin], part, stamp.version, stamp.digest))
+        return np.frombuffer(b"".join(entries), np.uint8)
 
     def read_inventory(self, packed: Bytes) -> dict[Key, Stamp]:
         """Parse a peer's list of offered or requested records into their versions and hashes.
 
         Raises:
-            MessageError: E414 if the payload has the wrong size
+            MessageError: E414 if the payload has the wrong size or lists an unknown record
         """
-        if packed.nbytes != _STAMP.size * len(self._origins) * (self.conflict + 1):
+        count, remainder = divmod(packed.nbytes, ENTRY_BYTES)
+        if remainder or count > len(self._origins) * (self.conflict + 1):
             raise MessageError(
                 codes.INVALID_PAYLOAD,
                 "the peer's list of the records it holds has the wrong size",
             )
-        stamps = zip(self._iterate_keys(), _STAMP.iter_unpack(packed.data), strict=True)
-        return {key: Stamp(version, digest) for key, (version, digest) in stamps if version}
+        stamps = {}
+        for number, part, version, digest in _ENTRY.iter_unpack(packed.data):
+            if number >= len(self._origins) or part > self.conflict:
+                raise MessageError(codes.INVALID_PAYLOAD, "the peer lists an unknown record")
+            stamps[self._origins[number], part] = Stamp(version, digest)
+        return stamps
 
-    def _iterate_keys(self) -> Iterator[Key]:
-        return ((origin, part) for origin in self._origins for part in range(self.conflict + 1))
+
+@lru_cache(maxsize=1)
+def _number_origins(origins: tuple[str, ...]) -> Mapping[str, int]:
+    return {name: number for number, name in enumerate(origins)}

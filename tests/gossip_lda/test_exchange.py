@@ -78,6 +78,7 @@ GRAPHS = {
     "complete": Complete(twins=5),
     "exponential": Exponential(twins=8),
     "random": ErdosRenyi(twins=10, p=0.3),
+    "beyond a partial inventory": Exponential(twins=40),
 }
 
 
@@ -325,7 +326,7 @@ class Hoarding(Records):
 
         def send_own(t: float, receiver: str, kind: str, payload: Any) -> int:
             is_other = (
-                kind == "record" and exchange.store.parse_and_verify(payload).key[0] != "ct-01"
+                kind == "record" and exchange.store.parse_bundle(payload)[0].key[0] != "ct-01"
             )
             return 0 if is_other else send(t, receiver, kind, payload)
 
@@ -358,8 +359,27 @@ def test_corrupt_or_truncated_signed_statistics_are_rejected() -> None:
     twice = np.concatenate([packed[:HEAD_BYTES]] * 2)  # no conflict
     for damaged in (*flips, *(packed[:k] for k in range(len(packed))), twice):
         with pytest.raises(MessageError):
-            b.parse_and_verify(damaged)
+            b.parse_bundle(damaged)
     assert b.add(b.parse_and_verify(packed))
+
+
+def test_bundle_yields_its_records_unless_one_is_altered() -> None:
+    _, (a, b, c) = make_stores()
+    a.sign_and_store(0, np.zeros(0, np.float32), 1)
+    b.sign_and_store(0, np.ones(4, np.float32), 1)
+    bundle = np.concatenate([a.records["a", 0].packed, b.records["b", 0].packed])
+    assert [record.values.tolist() for record in c.parse_bundle(bundle)] == [[], [1] * 4]
+    bundle[-1] ^= 1
+    with pytest.raises(MessageError):
+        c.parse_bundle(bundle)
+
+
+def test_record_verified_in_one_run_is_rejected_in_another() -> None:
+    keys, (a, _, _) = make_stores()
+    a.sign_and_store(0, np.ones(4, np.float32), 1)
+    later = KeyStore(KeyRing(keys.ring.public), keys.private).get_keys("b")
+    with pytest.raises(MessageError, match=codes.INVALID_SIGNATURE):
+        RecordStore(later, NAMES, ([16],), "model").parse_bundle(a.records["a", 0].packed)
 
 
 def test_twins_of_one_process_share_the_memory_of_a_record() -> None:
