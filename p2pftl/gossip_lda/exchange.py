@@ -5,8 +5,8 @@
 - `receive` passes the neighbours' messages to the `Replica`, which fetches and forwards records.
 - `wake` waits for every member's record or the deadline. It checks and adds up the records, and
   publishes the twin's held-out losses under their head.
-- `merge` installs the shared head. In the last round, the site head replaces it if the twin gives
-  a peer less than full weight, or has unshared images. `exchange.head: shared` prevents that.
+- `merge` installs the shared head. The site head replaces it if the twin gives a peer less than
+  full weight, or has unshared images. `exchange.head: shared` prevents that.
 
 A live federation that keeps learning runs in cycles, each of which has a last round.
 """

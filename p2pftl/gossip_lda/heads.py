@@ -7,9 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 
 import numpy as np
 
+from p2pftl.gossip_lda.guard import find_harmful_peers
 from p2pftl.gossip_lda.peer_weights import (
     PeerScores,
     compute_peer_weights,
@@ -78,12 +80,14 @@ class SiteHead:
         weights: weight of each peer
         patients: number of patients on which the peers were compared, or 0 if there are too few
         temperature: calibration temperature, or None if there are too few patients to find one
+        left_out: the peers without weight because they made the head worse than the local one
     """
 
     head: LinearHead | None
     weights: Mapping[str, float]
     patients: int = 0
     temperature: float | None = None
+    left_out: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, eq=False)
@@ -138,39 +142,79 @@ def fit_site_head(
     local: LocalData, total: Record, peers: Mapping[str, PeerStatistics], penalty: Penalty
 ) -> SiteHead:
     """Fit a site's personalised head of one block to its own and its peers' weighted statistics."""
-    weights, patients = _weigh_records(local, total.make_ridge(penalty), peers)
-    # The site counts once, also if a peer's statistics already include it.
-    own_factor = 1 - sum(weights[name] for name, peer in peers.items() if peer.includes_site)
-    weighted = add_records(
-        [local.record, *(peer.record for peer in peers.values())],
-        [own_factor, *(weights[name] * peer.cap for name, peer in peers.items())],
-    )
+    judged = _select_rows_for_judging(local, peers)
+    weights, patients = _weigh_records(local, *judged, total.make_ridge(penalty), peers)
+    counts = local.record.counts + sum(peer.cap * peer.record.counts for peer in peers.values())
+    if any(peer.includes_site for peer in peers.values()):
+        counts = total.counts
+    has_same_images = np.allclose(counts, total.counts, rtol=0, atol=0.1)
+
+    @lru_cache(maxsize=1)
+    def sum_records(*left_out: str) -> Record:
+        used = {name: weight for name, weight in weights.items() if weight and name not in left_out}
+        if has_same_images and all(used.get(name) == 1 for name in peers):
+            return total
+        return _add_weighted_peers(local.record, peers, used)
+
+    left_out: tuple[str, ...] = ()
+    if has_enough_data_to_weight_peers(judged[0]):
+        counted = {
+            name: (peer.record, weights[name] * peer.cap)
+            for name, peer in peers.items()
+            if weights[name]
+        }
+        left_out = find_harmful_peers(
+            *judged, counted, lambda names: sum_records(*names).make_ridge(penalty)
+        )
+    weighted = sum_records(*left_out)
+    weights |= dict.fromkeys(left_out, 0.0)
     ridge = weighted.make_ridge(penalty)
-    has_same_images = np.array_equal(weighted.counts, total.counts)
-    is_shared = has_same_images and all(weight == 1 for weight in weights.values())
-    if is_shared or (head := ridge.fit_head()) is None:
+    if weighted is total or (head := ridge.fit_head()) is None:
         return SiteHead(None, weights, patients)
     rows, is_fitted = local.select_evaluation_rows()
     temperature = None
     if can_calibrate(rows):
         held_out = rows, compute_held_out_logits(ridge, rows, is_fitted)
         temperature = calibrate_locally(head, local.validation, held_out)
-    return SiteHead(head, weights, patients, temperature)
+    return SiteHead(head, weights, patients, temperature, left_out)
+
+
+def _add_weighted_peers(
+    own: Record, peers: Mapping[str, PeerStatistics], weights: Mapping[str, float]
+) -> Record:
+    """Add the records of the peers in `weights` to the site's own."""
+    if not weights:
+        return own
+    # The site counts once, also if a peer's statistics already include it.
+    own_factor = 1 - sum(weight for name, weight in weights.items() if peers[name].includes_site)
+    return add_records(
+        [own, *(peers[name].record for name in weights)],
+        [own_factor, *(weight * peers[name].cap for name, weight in weights.items())],
+    )
+
+
+def _select_rows_for_judging(
+    local: LocalData, peers: Mapping[str, PeerStatistics]
+) -> tuple[SiteRows, RowMask]:
+    """Return rows that no peer's record includes, and which of them the site's record includes."""
+    if any(peer.includes_site for peer in peers.values()):
+        rows = local.validation.select_rows(local.validation.mask_evaluation_rows())
+        return rows, np.zeros(len(rows.labels), np.bool_)
+    return local.select_evaluation_rows()
 
 
 def _weigh_records(
-    local: LocalData, shared: Ridge, peers: Mapping[str, PeerStatistics]
+    local: LocalData,
+    rows: SiteRows,
+    is_fitted: RowMask,
+    shared: Ridge,
+    peers: Mapping[str, PeerStatistics],
 ) -> tuple[dict[str, float], int]:
     """Weight each peer by how well a head fitted to its statistics predicts local patients.
 
     Returns:
         Each peer's weight, and the number of patients on which the weights are based.
     """
-    if any(peer.includes_site for peer in peers.values()):
-        rows = local.validation.select_rows(local.validation.mask_evaluation_rows())
-        is_fitted = np.zeros(len(rows.labels), np.bool_)
-    else:
-        rows, is_fitted = local.select_evaluation_rows()
     # One small record estimates the variances poorly, so all solves use those of the federation.
     pooled = shared.solve()
     variances = pooled.variances if pooled else None

@@ -75,14 +75,11 @@ def install_site_head(
 ) -> None:
     """Replace a twin's shared linear head by a personalised one that weights its peers.
 
-    This happens at the end of a training cycle.
+    This happens after every merge, because a twin may leave or be stopped with any head.
     """
     learner = cast(LdaLearner, twin.task)
     number = twin.get_round().number
     if shared.total is None or rule == "shared" or twin.settings.partners.chooses_none:
-        return
-    # A noisy shared head is weak alone, so a private twin does not wait for the cycle to end.
-    if not twin.settings.ends_cycle(number) and shared.estimator.epsilon is None:
         return
     peers = list_peers()
     names = sorted({name for block in peers for name in block})
@@ -98,6 +95,7 @@ def install_site_head(
             weights={name: _average_weight(blocks, name) for name in names},
             patients=max(block.patients for block in blocks),
             is_personalised=any(block.head for block in blocks),
+            left_out=tuple(sorted({name for block in blocks for name in block.left_out})),
         )
     )
 

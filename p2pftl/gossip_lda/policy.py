@@ -254,9 +254,9 @@ class Records(ExchangePolicy):
             predict each other's data much better. `name` only reports it. `drop` excludes it, and
             also caps the weight of every site at twice the median number of images. An honest site
             with an unusual scanner can be a suspect.
-        head: which head each twin uses after training. With `best`, each twin weighs every peer's
-            statistics by how well they predict its own patients. With `shared`, all statistics
-            count fully.
+        head: which head each twin uses. With `best`, each twin weighs every peer's statistics by
+            how well they predict its own patients, and leaves out peers that make its head worse
+            than training alone. With `shared`, all statistics count fully, even forged ones.
     """
 
     suspects: SuspectRule = "name"

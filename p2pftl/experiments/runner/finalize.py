@@ -227,6 +227,7 @@ def _format_closing_lines(
         *outcome.notes,
         *warnings,
         *records.list_suspicious_records(),
+        records.describe_left_out_records(),
     )
     yield from (f"note {note}" for note in notes if note)
 

@@ -54,6 +54,23 @@ class RecordTracker:
         """Return a warning for each excluded or suspect record of class statistics."""
         return sorted({one for event in self.last.values() for one in _describe(event)})
 
+    def describe_left_out_records(self) -> str:
+        """Describe which twins left out records that harmed their head, or return "" if none did.
+
+        The text depends on a site's patients, so it does not belong in a model card.
+        """
+        twins = {name: one.left_out for name, one in self.peer_weights.items() if one.left_out}
+        if not twins:
+            return ""
+        # A twin that gave up several peers cannot tell which of them did the harm.
+        singled_out = {name for peers in twins.values() if len(peers) <= 2 for name in peers}
+        origins = abbreviate_names(singled_out) if singled_out else "all peers"
+        return (
+            f"{abbreviate_names(set(twins))} left out the statistics of {origins}, which made the"
+            " head worse than training alone. The cause can be chance, an unlike site or a forged"
+            " record (docs/how-to/joining.md#the-head-that-a-site-uses)"
+        )
+
     def describe(self) -> str:
         """Describe whether all twins have the same LDA head, and whose statistics are missing."""
         events = self.last.values()
@@ -132,7 +149,7 @@ class RecordTracker:
 
     def summarize_peer_weights(self) -> dict[str, object]:
         """Return each twin's latest weights as the `peer_weights` entry of summary.json."""
-        keys = ("weights", "patients", "is_personalised")
+        keys = ("weights", "patients", "is_personalised", "left_out")
         return {
             name: {key: getattr(event, key) for key in keys}
             for name, event in sorted(self.peer_weights.items())

@@ -217,6 +217,8 @@ def _list_faults(run: RunRecord) -> Iterator[str]:
     if suspects := abbreviate_names(state.suspicion.suspects):
         yield f"suspected attackers: {suspects}"
     yield from state.records.list_suspicious_records()
+    if left_out := state.records.describe_left_out_records():
+        yield left_out
     yield from state.list_warnings()
     yield from list_noise_warnings(run.facts)
     if run.confounding:
