@@ -6,8 +6,9 @@ faulty or malicious site could ruin it. There are two defences:
 1. Statistics are refused if no real images could have produced them, or if their counts or scale
    are implausible. For example, ten images of two classes cannot have a scatter of rank nine. A
    factor cannot express a negative variance, so only sums under masks are checked for that.
-2. A site is a suspect if the other sites predict each other much better without it. This can reveal
-   statistics that are possible but harmful, such as those of flipped labels.
+2. A site is a suspect if the other sites predict each other much better without it, and predict it
+   significantly worse than each other. This can reveal statistics that are possible but harmful,
+   such as those of flipped labels.
 
 The checks use no local images, so twins that hold the same statistics reach the same result.
 """
@@ -16,7 +17,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
@@ -43,6 +44,7 @@ VALUE_RATIO = 100  # the same for the mean square of standardised regression tar
 CAP_RATIO = 2  # maximum weight of a site, as a multiple of the median image count
 LEAST_GAIN = 0.03  # minimum drop in the other sites' balanced error, per suspect
 LEAST_ERRORS = 8  # minimum drop counted in images, since a small sample's rate drops by chance
+FALSE_ALARM_RATE = 0.03  # at which any of several alike sites is an outlier by chance
 MIN_SITES = 4  # for one suspect
 MAX_SUSPECTS = 2
 MAX_CANDIDATES = 10  # for pairs of suspects; all pairs would take n^3 / 6 solves
@@ -225,6 +227,7 @@ def find_suspects(statistics: Mapping[str, FactorRecord], checks: Checks) -> tup
     The suspects are the set that lowers this error most, by more than LEAST_GAIN for each. Pairs
     are tried because two attackers hide each other. One suspect needs four sites, two need six.
     In a large federation, only the `MAX_EXAMINED_SITES` worst predicted sites are candidates.
+    Each suspect's own error must also be an outlier among the sites.
 
     With several labels, the errors of all labels are averaged. In regression, the two classes are
     the values below and above each site's mean.
@@ -251,8 +254,13 @@ def find_suspects(statistics: Mapping[str, FactorRecord], checks: Checks) -> tup
         candidates = sorted(gains, key=gains.__getitem__, reverse=True)[:MAX_CANDIDATES]
         pairs = itertools.combinations(sorted(site for (site,) in candidates), 2)
         gains |= {pair: measure_gain(pair) for pair in pairs}
-    best = max(gains, key=gains.__getitem__)
-    return best if gains[best] > 0 else ()
+    level = FALSE_ALARM_RATE / len(names) / max(len(tests), 1)
+    for group in sorted(gains, key=gains.__getitem__, reverse=True):
+        if gains[group] > 0 and all(
+            any(test.is_outlier(name, group, level) for test in tests) for name in group
+        ):
+            return group
+    return ()
 
 
 def _sum_classes(factor: Factor) -> tuple[Array, Array]:
@@ -319,6 +327,29 @@ class _LeaveOut:
         gain = (fewer.sum(0)[counts > 0] / counts[counts > 0]).mean()
         least = max(LEAST_GAIN, LEAST_ERRORS / counts.sum())
         return float(gain - least * len(suspects))
+
+    def is_outlier(self, name: str, group: tuple[str, ...], level: float) -> bool:
+        """Return whether the sites outside `group` predict one of it worse than each other.
+
+        The site's error rate must exceed the upper prediction limit of the others' rates, at the
+        significance `level`. The spread between sites measures chance, because the images of a
+        patient are not independent and records do not count patients.
+        """
+        from scipy.special import stdtrit
+
+        others = np.array([*self._measure_error_rates(group).values()])
+        if name not in self._names or len(others) < MIN_SITES - 1:
+            return False
+        rate = self._measure_error_rates({*group} - {name})[name]
+        # A site that is smaller than the others varies more than they do.
+        sampling_variance = 0.25 / self._counts[self._names.index(name)].sum()
+        variance = max(others.var(ddof=1) * (1 + 1 / len(others)), sampling_variance)
+        return bool(rate > others.mean() + stdtrit(len(others) - 1, 1 - level) * variance**0.5)
+
+    def _measure_error_rates(self, left_out: Collection[str]) -> dict[str, float]:
+        suspects = tuple(k for k, name in enumerate(self._names) if name in left_out)
+        rates = self._count_errors(suspects).sum(1) / np.delete(self._counts, suspects, 0).sum(1)
+        return dict(zip((name for name in self._names if name not in left_out), rates, strict=True))
 
     def _count_errors(self, suspects: tuple[int, ...]) -> Array:
         """Estimate each unsuspected site's errors per class under a head fitted to the rest."""

@@ -233,3 +233,16 @@ def test_poisoning_detection_flags_exactly_the_attackers_among_forty_sites(
         embeddings = generator.normal(size=(60, 96)) + shift * labels[:, None]
         records[name] = make_record(SiteRows(embeddings, labels, np.arange(60), None, 2))
     assert find_suspects(records, Checks(None, False, {})) == attackers
+
+
+def test_honest_sites_with_few_patients_and_a_weak_signal_are_rarely_suspects() -> None:
+    generator = np.random.default_rng(0)
+    patients = np.arange(10).repeat(12)
+
+    def draw_record() -> FactorRecord:
+        embeddings = generator.normal(size=(10, WIDTH))[patients] + 0.2 * (patients[:, None] % 2)
+        embeddings += 0.3 * generator.normal(size=embeddings.shape)
+        return make_record(SiteRows(embeddings, patients % 2, patients, None, 2))
+
+    federations = ({name: draw_record() for name in "abcdef"} for _ in range(60))
+    assert sum(bool(find_suspects(one, Checks(None, False, {}))) for one in federations) <= 3
