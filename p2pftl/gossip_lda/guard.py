@@ -10,6 +10,9 @@ leaving out one patient at a time:
 2. If it fails, the site leaves out the one peer, or else the two, without which it is best.
 3. If that head fails too, the site leaves out all peers.
 
+The head must pass on the validation patients too. A forger knows the span of the training
+embeddings from the site's record, and could craft a head that is right only within that span.
+
 A classifier is judged on each pair of the site's classes, by its AUROC and its balanced accuracy.
 The latter detects a moved threshold. A regression is judged by its squared error.
 
@@ -26,13 +29,14 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pftl.core.intervals import Estimate, average_estimates, estimate_auroc, estimate_mean
+from p2pftl.gossip_lda.peer_weights import has_enough_data_to_weight_peers
 from p2pftl.gossip_lda.record import FactorRecord, Record
 from p2pftl.learning.lda.projection import Floats
 from p2pftl.learning.lda.ridge import Ridge
 from p2pftl.learning.lda.site_rows import SiteRows, compute_held_out_scores
 from p2pftl.learning.privacy.ledger import RowMask
 
-CONFIDENCE = 0.975  # one-sided
+CONFIDENCE = 0.95  # one-sided
 TOLERANCE = 0.01  # of the AUROC, or of the explained variance of a regression
 # A threshold for all sites is rarely the best for one. And the local head of a site that lacks
 # classes solves an easier problem. Neither is a reason to give up the peers.
@@ -49,28 +53,42 @@ class Judgement(NamedTuple):
 
 
 def find_harmful_peers(
-    rows: SiteRows,
-    is_fitted: RowMask,
+    samples: Sequence[tuple[SiteRows, RowMask]],
     peers: Mapping[str, tuple[Record, float]],
     make_ridge: Callable[[Collection[str]], Ridge],
 ) -> tuple[str, ...]:
     """Return the peers that a site must leave out so that its head does not fail.
 
     Args:
-        rows: the site's rows, which satisfy `has_enough_data_to_weight_peers`
-        is_fitted: whether each row is part of the site's record, [N]
+        samples: the sets of rows to judge on, each with a mask of those in the site's record. If
+            the first is too small to weigh peers, nobody is left out.
         peers: the record and the positive weight of each peer
         make_ridge: returns the ridge of the site's record and all peers except the given ones
     """
-    local = _score_held_out(make_ridge(peers), rows, is_fitted) if peers else []
-    if not local:
+    own = make_ridge(peers)
+    if not (peers and has_enough_data_to_weight_peers(samples[0][0]) and (solution := own.solve())):
         return ()
-    is_lacking = rows.count_patients() == 0
+    is_lacking = solution.counts == 0
+    samples = [
+        (rows.select_rows(~is_lacking[rows.labels]), is_fitted[~is_lacking[rows.labels]])
+        for rows, is_fitted in samples
+    ]
+    samples = [sample for sample in samples if has_enough_data_to_weight_peers(sample[0])]
+    local = [_score_held_out(own, *sample) for sample in samples]
     lacks_classes = any(record.counts[is_lacking].any() for record, _ in peers.values())
     tolerances = WIDE_TOLERANCE if lacks_classes else TOLERANCE, WIDE_TOLERANCE
 
     def judge(left_out: Collection[str]) -> Judgement:
-        return _compare(local, _score_held_out(make_ridge(left_out), rows, is_fitted), tolerances)
+        ridge = make_ridge(left_out)
+        if not ridge.solve():
+            return Judgement(True, math.inf)
+        judgements = [
+            _compare(*scores)
+            for own_scores, sample in zip(local, samples, strict=True)
+            for scores in zip(own_scores, _score_held_out(ridge, *sample), tolerances, strict=False)
+        ]
+        fails = any(one.fails for one in judgements)
+        return Judgement(fails, sum(one.shortfall for one in judgements))
 
     if not judge(()).fails:
         return ()
@@ -84,10 +102,9 @@ def find_harmful_peers(
 
 
 def _score_held_out(ridge: Ridge, rows: SiteRows, is_fitted: RowMask) -> list[Estimate]:
-    """Score a ridge on held-out patients. Higher is better. Without a solution there are none."""
+    """Score a solvable ridge on held-out patients, so that higher is better."""
     solution = ridge.solve()
-    if solution is None:
-        return []
+    assert solution is not None
     outputs = solution.convert_to_outputs(compute_held_out_scores(ridge, rows, is_fitted))
     patients = np.unique(rows.patients[rows.case_rows], return_inverse=True)[1]
     if rows.values is not None:
@@ -110,21 +127,13 @@ def _score_held_out(ridge: Ridge, rows: SiteRows, is_fitted: RowMask) -> list[Es
     return [*filter(None, map(average_estimates, (aurocs, accuracies)))]
 
 
-def _compare(
-    local: Sequence[Estimate], scores: Sequence[Estimate], tolerances: Sequence[float]
-) -> Judgement:
+def _compare(local: Estimate, score: Estimate, tolerance: float) -> Judgement:
     from scipy.special import stdtrit
 
-    if not scores:
-        return Judgement(True, math.inf)
-    fails = False
-    shortfall = 0.0
-    for own, other, tolerance in zip(local, scores, tolerances, strict=False):
-        gap = own - other
-        margin = stdtrit(own.patients - 1, CONFIDENCE) * gap.standard_error
-        fails |= not gap.value <= max(tolerance, margin)  # NaN fails too
-        shortfall += gap.value
-    return Judgement(fails, shortfall)
+    gap = local - score
+    error = math.sqrt(gap.standard_error**2 + gap.added_variance)
+    passes = gap.value <= max(tolerance, stdtrit(local.patients - 1, CONFIDENCE) * error)
+    return Judgement(not passes, gap.value)
 
 
 def _rank_by_influence(peers: Mapping[str, tuple[Record, float]]) -> list[str]:

@@ -17,7 +17,7 @@ from p2pftl.gossip_lda.peer_weights import (
     compute_peer_weights,
     has_enough_data_to_weight_peers,
 )
-from p2pftl.gossip_lda.record import Record, add_records
+from p2pftl.gossip_lda.record import FactorRecord, Record, add_records
 from p2pftl.learning.lda.class_statistics import (
     INVERSE_TEMPERATURES,
     choose_temperature,
@@ -100,7 +100,7 @@ class LocalData:
     train: SiteRows
     validation: SiteRows
     is_fitted: RowMask
-    record: Record
+    record: FactorRecord
 
     def select_evaluation_rows(self) -> tuple[SiteRows, RowMask]:
         """Select the training samples on which a site compares its own and its peers' heads.
@@ -142,8 +142,7 @@ def fit_site_head(
     local: LocalData, total: Record, peers: Mapping[str, PeerStatistics], penalty: Penalty
 ) -> SiteHead:
     """Fit a site's personalised head of one block to its own and its peers' weighted statistics."""
-    judged = _select_rows_for_judging(local, peers)
-    weights, patients = _weigh_records(local, *judged, total.make_ridge(penalty), peers)
+    weights, patients = weigh_peers(local, total.make_ridge(penalty), peers)
     counts = local.record.counts + sum(peer.cap * peer.record.counts for peer in peers.values())
     if any(peer.includes_site for peer in peers.values()):
         counts = total.counts
@@ -156,16 +155,16 @@ def fit_site_head(
             return total
         return _add_weighted_peers(local.record, peers, used)
 
-    left_out: tuple[str, ...] = ()
-    if has_enough_data_to_weight_peers(judged[0]):
-        counted = {
-            name: (peer.record, weights[name] * peer.cap)
-            for name, peer in peers.items()
-            if weights[name]
-        }
-        left_out = find_harmful_peers(
-            *judged, counted, lambda names: sum_records(*names).make_ridge(penalty)
-        )
+    counted = {
+        name: (peer.record, weights[name] * peer.cap)
+        for name, peer in peers.items()
+        if weights[name]
+    }
+    left_out = find_harmful_peers(
+        _select_rows_for_judging(local, peers),
+        counted,
+        lambda names: sum_records(*names).make_ridge(penalty),
+    )
     weighted = sum_records(*left_out)
     weights |= dict.fromkeys(left_out, 0.0)
     ridge = weighted.make_ridge(penalty)
@@ -195,18 +194,20 @@ def _add_weighted_peers(
 
 def _select_rows_for_judging(
     local: LocalData, peers: Mapping[str, PeerStatistics]
-) -> tuple[SiteRows, RowMask]:
-    """Return rows that no peer's record includes, and which of them the site's record includes."""
+) -> list[tuple[SiteRows, RowMask]]:
+    """Return the training rows, unless a peer's record includes them, and the validation rows.
+
+    Each comes with a mask of the rows that the site's record includes.
+    """
+    rows = local.validation.select_rows(local.validation.mask_evaluation_rows())
+    validation = rows, np.zeros(len(rows.labels), np.bool_)
     if any(peer.includes_site for peer in peers.values()):
-        rows = local.validation.select_rows(local.validation.mask_evaluation_rows())
-        return rows, np.zeros(len(rows.labels), np.bool_)
-    return local.select_evaluation_rows()
+        return [validation]
+    return [local.select_evaluation_rows(), validation]
 
 
-def _weigh_records(
+def weigh_peers(
     local: LocalData,
-    rows: SiteRows,
-    is_fitted: RowMask,
     shared: Ridge,
     peers: Mapping[str, PeerStatistics],
 ) -> tuple[dict[str, float], int]:
@@ -215,6 +216,7 @@ def _weigh_records(
     Returns:
         Each peer's weight, and the number of patients on which the weights are based.
     """
+    rows, is_fitted = _select_rows_for_judging(local, peers)[0]
     # One small record estimates the variances poorly, so all solves use those of the federation.
     pooled = shared.solve()
     variances = pooled.variances if pooled else None

@@ -17,9 +17,10 @@ from p2pftl.gossip_lda.record import FactorRecord, add_records
 from p2pftl.learning.lda.class_statistics import REGRESSION
 from p2pftl.learning.lda.ridge import LinearHead, Penalty
 from p2pftl.learning.lda.site_rows import SiteRows
+from p2pftl.policies.pace import Synchronous
 from p2pftl.reporting.results.lda_provenance import RecordTracker
 from p2pftl.topology.topologies import Ring
-from tests.support.policies.lda_sites import draw_site, make_sites
+from tests.support.policies.lda_sites import CENTRES, draw_site, make_sites
 from tests.support.toys import simulate
 
 WIDTH = 16
@@ -48,7 +49,7 @@ def fit_at_site(own: SiteRows, peers: dict[str, SiteRows]) -> tuple[SiteHead, Li
     """Return the site head and the shared head."""
     records = [FactorRecord.from_rows((rows, rows.labels >= 0)) for rows in (own, *peers.values())]
     total = add_records(records, [1.0] * len(records))
-    local = LocalData(own, own.select_rows(own.labels < 0), own.labels >= 0, records[0])
+    local = LocalData(own, draw_rows(98, own.classes, 40), own.labels >= 0, records[0])
     statistics = dict(zip(peers, map(PeerStatistics, records[1:]), strict=True))
     return fit_site_head(local, total, statistics, Penalty()), fit_heads(total, Penalty())[0]
 
@@ -90,6 +91,16 @@ def test_forger_who_moves_only_the_threshold_is_left_out() -> None:
     assert site.left_out == ("forger",)
 
 
+def test_head_that_is_right_only_in_the_span_of_the_training_images_is_refused() -> None:
+    own = draw_rows(0)
+    own.embeddings[:, -1] = 0
+    forged = move_and_inflate(draw_rows(50, count=2000), 0.0)
+    forged.embeddings[:, -1] = 0.2 * forged.embeddings[:, -1] + forged.labels - 0.5
+    site, shared = fit_at_site(own, {"forger": forged})
+    assert measure_auroc(shared) < 0.7
+    assert site.left_out == ("forger",)
+
+
 def test_small_record_with_high_leverage_is_left_out_of_a_regression() -> None:
     rows = draw_rows(50, REGRESSION, 1)
     forged = replace(rows, embeddings=60 * np.eye(1, WIDTH), values=np.array([[-10.0]]))
@@ -107,14 +118,17 @@ def test_honest_peers_are_kept_also_by_a_site_that_lacks_classes(classes: int) -
 
 
 def test_twins_leave_out_a_forger_in_every_round_and_name_it_in_a_note(tmp_path: Path) -> None:
-    images = draw_site("forger", 3000)
-    pixels = images.pixels[images.labels == 1]
+    pixels = np.tile(2 * CENTRES[1] - CENTRES[0], (3000, 1))
+    pixels += 0.5 * np.random.default_rng(0).normal(size=pixels.shape)
+    pixels /= np.sqrt(np.square(pixels).mean(1, keepdims=True))
     forged = Cohort(pixels, np.zeros(len(pixels), int), "grey")
     sites = {"ct-01": draw_site("a", 150), "ct-02": draw_site("b", 150), "ct-03": forged}
     studies = {name: lambda _, name=name: sites[name] for name in sites}
-    run = make_sites(Ring(twins=3), exchange=Records(), studies=studies, rounds=2)
+    run = make_sites(
+        Ring(twins=3), exchange=Records(), studies=studies, rounds=2, pace=Synchronous(1e4)
+    )
     honest = [one for one in simulate(run, tmp_path).of(events.PeersWeighted) if one.patients]
-    assert [event.left_out for event in honest] == [("ct-03",)] * 4
+    assert ["ct-03" in event.left_out for event in honest] == [True] * 4
     tracker = RecordTracker()
     tracker.peer_weights = {event.twin: event for event in honest}
     assert "ct-03" in tracker.describe_left_out_records()

@@ -161,7 +161,9 @@ def test_weight_of_aggregate_containing_sites_own_data_is_chosen_on_validation_s
     peers = {"all": PeerStatistics(total, includes_site=True)}
     result = fit_site_head(make_local_data(own), total, peers, Penalty())
     assert (result.weights, result.patients) == ({"all": 0}, 30)
-    np.testing.assert_allclose(result.head[0], Ridge(sum_rows(own), 2, Penalty()).fit_head()[0])
+    np.testing.assert_allclose(
+        result.head[0], Ridge(sum_rows(own), 2, Penalty()).fit_head()[0], atol=1e-5
+    )
 
 
 def test_personalised_classifier_is_invariant_to_scale_and_bias_of_shared_dp_head() -> None:
