@@ -41,6 +41,8 @@ from p2pftl.policies.aggregators import WeightedMean
 from p2pftl.policies.codecs import Dense
 from p2pftl.policies.exchanges.tree_parts import rank_root_candidates
 from p2pftl.policies.partners import AllNeighbours, NoPartners
+from p2pftl.topology.flooding import predict_flooding_time
+from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.twin.exchange_policy import ExchangeCost, ExchangePolicy
 from p2pftl.twin.interfaces import Codec, RawCodec
 from p2pftl.twin.secure_aggregation.tree import TreeSum
@@ -326,6 +328,9 @@ class Records(ExchangePolicy):
             return TreeSum(twin, summand, rank_root_candidates(twin.topology.graph()))
         build_exchange = PrivateRecordExchange if privacy else RecordExchange
         return build_exchange(twin, round_trip, self.suspects, self.head)
+
+    def predict_transfer_time(self, network: SimulatedNetwork, size: int) -> float:
+        return predict_flooding_time(network, size)
 
     def predict_cost(self, graph: nx.Graph[str], rounds: int, payload_bytes: int) -> ExchangeCost:
         import networkx as nx

@@ -234,4 +234,4 @@ class Replica:
     def _get_request_timeout(self, peer: str) -> float:
         """Return the timeout of a request to `peer`, in seconds."""
         deadline = self.twin.settings.pace.closing_time(0.0, all_received=False)
-        return max(deadline / 2, 2 * self._round_trip(peer))
+        return max(deadline / 2, 2 * self._round_trip(peer) + self.twin.settings.queueing_time)

@@ -35,6 +35,7 @@ from p2pftl.scenario.schema import Scenario
 from p2pftl.scenario.serialize import dump_scenario, dump_yaml
 from p2pftl.topology.graph import CLOUD
 from p2pftl.topology.links import Link
+from p2pftl.topology.uplink import Uplinks
 from p2pftl.twin.messaging import find_round_partners
 from p2pftl.twin.security.keys import KeyStore
 
@@ -42,6 +43,7 @@ SIMULATED_KEYS = (
     "incidents",
     "attacks",
     "links",
+    "uplink",
     "device",
     "arrivals",
     "local_baseline",
@@ -63,7 +65,9 @@ def make_live_settings(scenario: Scenario) -> tuple[dict[str, Any], list[str]]:
     scenario = pin_pretrained_model(scenario)
     values = parse_yaml(dump_scenario(scenario), scenario.name).value
     ignored = [
-        key for key in SIMULATED_KEYS if getattr(scenario, key) not in (None, (), False, Link())
+        key
+        for key in SIMULATED_KEYS
+        if getattr(scenario, key) not in (None, (), False, Link(), Uplinks())
     ]
     ignored = [key for key in ignored if key != "local_baseline"]  # sites train a baseline anyway
     notes = []

@@ -41,6 +41,7 @@ from p2pftl.scenario.federation import profile_twins
 from p2pftl.scenario.plan import Plan
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 from p2pftl.topology.graph import CLOUD
+from p2pftl.topology.uplink import predict_sending_time
 from p2pftl.twin import io as protocol_io
 from p2pftl.twin.security.key_files import KeyFolder
 from p2pftl.twin.twin import Twin
@@ -280,11 +281,8 @@ def _check_link(admission: AdmittedSite, card: SiteCard, message_bytes: int) -> 
         hint = "" if error.status or ";" in str(error) else "; is its node running?"
         return CheckResult(card.site, f"{place}: {error}{hint}", "FAILED")
     # All messages of a round share this site's uplink.
-    seconds = (
-        sum(len(outline.receivers[name]) for name in site.config.participant_names)
-        * message_bytes
-        / rate
-    )
+    receivers = sum(len(outline.receivers[name]) for name in site.config.participant_names)
+    seconds = predict_sending_time(rate, rate, receivers, message_bytes)
     text = (
         f"{place}: {8 * rate / 1e6:.3g} Mbit/s, a round's messages take {format_seconds(seconds)}"
     )

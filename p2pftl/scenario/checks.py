@@ -395,6 +395,11 @@ def _check_twin_names(scenario: Scenario, twins: tuple[str, ...]) -> Iterator[Co
             problem = "the topology has no such twin"
             fix = _suggest_twin(name, twins)
             yield Conflict(("twins", name), problem, fix, codes.UNKNOWN_TWIN, key=True)
+    for name in scenario.uplink.twins:
+        if name not in twins:
+            problem = "the topology has no such twin"
+            fix = _suggest_twin(name, twins)
+            yield Conflict(("uplink", "twins", name), problem, fix, codes.UNKNOWN_TWIN, key=True)
     for index, name in enumerate(scenario.data.permuted_labels):
         if name not in twins:
             problem = f"the topology has no twin {name}"

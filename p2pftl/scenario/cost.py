@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from statistics import fmean
 
@@ -13,7 +14,7 @@ from p2pftl.learning.batching import samples_seen
 from p2pftl.learning.distillation.extension import has_extra_parameters
 from p2pftl.learning.lda.key_slices import PASSES
 from p2pftl.policies.exchanges.tree import SpanningTree
-from p2pftl.scenario.federation import Federation
+from p2pftl.scenario.federation import SAMPLED_ROUNDS, Federation
 from p2pftl.topology.graph import CLOUD, Graph
 from p2pftl.twin.client_sampling import ClientSampling
 from p2pftl.twin.exchange_policy import ExchangeCost, ExchangePolicy
@@ -21,7 +22,6 @@ from p2pftl.twin.interfaces import FINGERPRINT_LENGTH, DeviceStatus
 from p2pftl.twin.messaging import find_round_partners
 from p2pftl.twin.transport.messages import MessageHeader, pack_message_header
 
-SAMPLED_ROUNDS = 16
 MAX_INSPECTED_ROUNDS = 1000
 
 
@@ -37,26 +37,22 @@ def predict_cost(federation: Federation, layout: ParameterLayout) -> PredictedCo
     if federation.scenario.exchange and messages_per_round:
         return _predict_exchange_cost(federation, layout, federation.scenario.exchange, header_size)
     # Gossip between twins. In lockstep, every round waits for the slowest twin and link.
-    transit = 0.0
-    if messages_per_round:
-        transit = max(
-            (_predict_transit(federation, a, b, message_size) for a, b in _list_pairs(federation)),
-            default=0.0,
-        )
+    network = federation.simulated_network
+    transit = _predict_slowest_send(federation, network.predict_arrivals, message_size)
     training = _predict_longest_training(federation, layout)
     messages = messages_per_round * exchanges
     size = messages * message_size
     seconds = training * rounds + transit * (exchanges if lockstep else 1)
+    if not lockstep:  # a twin trains while its last model is leaving
+        sending = _predict_slowest_send(federation, network.predict_departures, message_size)
+        seconds += (exchanges - 1) * max(0.0, sending - training)
     if sampling := federation.settings.sampling:
         seconds -= exchanges * (training - _predict_sampled_training(federation, layout, sampling))
     # Add the uploads to the cloud and the cloud's replies.
     if cloud:
         uploads = exchanges // cloud.every
         upload_size, _ = measure_message_size(federation, layout, "upload")
-        round_trip = 2 * max(
-            _predict_transit(federation, name, CLOUD, upload_size)
-            for name in federation.topology.names
-        )
+        round_trip = predict_cloud_round_trip(federation, upload_size, header_size)
         # A twin that is not sampled sends only a header, but receives the model.
         replies = uploads * len(federation.topology.names)
         models = uploads * sampling.count if sampling else replies
@@ -67,8 +63,8 @@ def predict_cost(federation: Federation, layout: ParameterLayout) -> PredictedCo
             messages += 2 * models
             size += models * (2 * header_size + payload_size)
             message_size = 2 * upload_size - header_size
-            round_trip = 2 * round_trip
-        seconds += uploads * (max(0.0, round_trip - transit) if lockstep else round_trip)
+        latency = _predict_slowest_send(federation, network.predict_arrivals, 0)
+        seconds += uploads * (max(0.0, round_trip - latency) if lockstep else round_trip)
     seconds = max(seconds, (rounds - 1) * federation.settings.round_seconds)
     return {
         "bytes": round(size),
@@ -105,10 +101,7 @@ def _predict_exchange_cost(
         size = size + payload
     messages = cost.full_messages + cost.small_messages
     seconds = rounds * _predict_longest_training(federation, layout)
-    for hops, length in ((cost.hops, header_size + payload), (cost.small_hops, header_size)):
-        seconds += hops * max(
-            _predict_transit(federation, *ab, length) for ab in _list_pairs(federation)
-        )
+    seconds += _predict_exchange_time(federation, cost, header_size + payload, header_size)
     warning = exchange.under_attack if federation.scenario.attacks else ""
     return {
         "bytes": round(cost.full_messages * payload + messages * header_size),
@@ -119,6 +112,45 @@ def _predict_exchange_cost(
         "exchange": cost.description,
         "notes": [*cost.notes, *filter(None, [warning])],
     }
+
+
+def _predict_exchange_time(
+    federation: Federation, cost: ExchangeCost, size: int, header_size: int
+) -> float:
+    """Estimate the virtual seconds that all hops of an `exchange` policy take."""
+    network = federation.simulated_network
+    route = choose_route(federation)
+    hops_per_exchange = route.predict_cost(federation.topology.union_graph(), 1, size).hops
+    transfer = route.predict_transfer_time(network, size) / max(1.0, hops_per_exchange)
+    latency = _predict_slowest_send(federation, network.predict_arrivals, 0)
+    small = _predict_slowest_send(federation, network.predict_arrivals, header_size)
+    return cost.hops * (transfer + latency) + cost.small_hops * small
+
+
+def choose_route(federation: Federation) -> ExchangePolicy:
+    """Return the exchange policy whose paths the messages take. Secure sums follow a tree."""
+    scenario = federation.scenario
+    assert scenario.exchange is not None
+    return SpanningTree() if scenario.secure_aggregation else scenario.exchange
+
+
+def predict_cloud_round_trip(federation: Federation, size: int, small_size: int) -> float:
+    """Predict the virtual seconds from the slowest upload to the last of the cloud's replies.
+
+    Args:
+        size: bytes of a message with a model
+        small_size: bytes of a message without one
+    """
+    network = federation.simulated_network
+    names = federation.topology.names
+
+    def predict(up: int, down: int) -> float:
+        upload = max(network.predict_arrivals(name, [CLOUD], up)[CLOUD] for name in names)
+        return upload + max(network.predict_arrivals(CLOUD, names, down).values())
+
+    if federation.scenario.secure_aggregation:  # offer and roster, then values of 64 bits
+        return predict(small_size, small_size) + predict(2 * size, size)
+    return predict(size, size)
 
 
 def _predict_secure_sum(graph: Graph, rounds: int, *, is_once: bool) -> ExchangeCost:
@@ -145,14 +177,15 @@ def predict_evaluation_interval(federation: Federation, layout: ParameterLayout)
     return _predict_longest_training(federation, layout) * federation.settings.evaluate
 
 
-def _list_pairs(federation: Federation) -> list[tuple[str, str]]:
-    return list(federation.topology.graph(0).edges)
-
-
-def _predict_transit(federation: Federation, a: str, b: str, size: int) -> float:
-    return (
-        federation.simulated_network.min_latency(a, b)
-        + size / federation.simulated_network.link(a, b).bandwidth
+def _predict_slowest_send(
+    federation: Federation,
+    predict: Callable[[str, Sequence[str], int], Mapping[str, float]],
+    size: int,
+) -> float:
+    """Return the longest time that `predict` gives for a round's messages, averaged over rounds."""
+    return fmean(
+        max(max(predict(name, own, size).values(), default=0.0) for name, own in receivers.items())
+        for receivers in federation.typical_receivers
     )
 
 

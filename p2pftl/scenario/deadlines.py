@@ -3,6 +3,7 @@
 A default deadline must end only the wait for a twin that is really absent. It is therefore twice
 the longest wait that can occur without faults, and never shorter than the default of live mode.
 For example, if the largest twin trains for 200 s and a message takes 1 s, `pace.deadline` is 402 s.
+The time of a message includes its wait for the sender's uplink.
 
 While partners and training times stay the same, no twin waits longer than one round of the slowest
 twin. Otherwise a fast twin can get several rounds ahead before it meets a slow one.
@@ -21,19 +22,23 @@ from p2pftl.core.params import ParameterLayout
 from p2pftl.policies.pace import DEFAULT_DEADLINE
 from p2pftl.scenario.cost import (
     MAX_INSPECTED_ROUNDS,
-    SAMPLED_ROUNDS,
+    choose_route,
     count_sent_values,
     measure_message_size,
+    predict_cloud_round_trip,
     predict_training_time,
 )
-from p2pftl.scenario.federation import Federation
+from p2pftl.scenario.federation import SAMPLED_ROUNDS, Federation
 from p2pftl.topology.graph import CLOUD
 from p2pftl.topology.links import Link
+from p2pftl.topology.uplink import predict_sending_time
 from p2pftl.twin.messaging import find_round_partners
 from p2pftl.twin.settings import ProtocolSettings
 
 SAFETY_FACTOR = 2
 MESSAGES_PER_HOP = 3  # an exchange may offer and request values before it sends them
+QUEUED_EXCHANGES = 2  # an exchange may wait behind the previous one, or send values of two kinds
+LIST_BYTES_PER_TWIN = 216  # inventories and rosters have up to three entries for each twin
 MAX_NAMES = 4
 
 
@@ -56,6 +61,7 @@ class DeadlinePlanner:
         if scenario.uses_gossip:
             deadline = _add_margin(self._bound_partner_wait(), DEFAULT_DEADLINE)
             settings = replace(settings, pace=settings.pace.with_default_deadline(deadline))
+            settings = replace(settings, queueing_time=self._queueing_time)
         if scenario.cloud and settings.cloud:
             needed = _add_margin(self._bound_cloud_wait(), settings.cloud.deadline)
             cloud = replace(
@@ -129,11 +135,13 @@ class DeadlinePlanner:
         topology = self.federation.topology
         has_fixed_partners = topology.static and scenario.partners.is_fixed
         has_fixed_work = len(self._distinct_rounds) == 1 and not scenario.arrivals
+        # The cloud replies to one twin after another, so they start the next round apart.
+        head_start = max(self._reply_advances.values()) if scenario.cloud else 0.0
         if scenario.exchange or (has_fixed_partners and has_fixed_work):
-            return self._longest_round
+            return head_start + self._longest_round
         # A deadline that can expire must not change when a run is extended by more rounds.
         lead = len(topology.names) if self._has_faults else scenario.rounds
-        return lead * self._longest_round
+        return head_start + lead * self._longest_round
 
     def _bound_cloud_wait(self) -> float:
         cloud = self.federation.scenario.cloud
@@ -152,11 +160,50 @@ class DeadlinePlanner:
         )
         if not federation.scenario.uses_gossip:
             return training
-        hops = 1.0
-        if exchange := federation.scenario.exchange:
-            cost = exchange.predict_cost(topology.union_graph(), 1, self._message_bytes)
-            hops = max(hops, MESSAGES_PER_HOP * cost.hops + cost.small_hops)
-        return training + hops * max(map(self._predict_transit, self._links))
+        delay = max(link.latency + link.jitter for link in self._links)
+        return training + self._hops * delay + self._queueing_time
+
+    @cached_property
+    def _hops(self) -> float:
+        """The number of messages of any size that follow one another in a round."""
+        if not self.federation.scenario.exchange:
+            return 1.0
+        graph = self.federation.topology.union_graph()
+        cost = choose_route(self.federation).predict_cost(graph, 1, self._message_bytes)
+        return max(1.0, MESSAGES_PER_HOP * cost.hops + cost.small_hops)
+
+    @cached_property
+    def _queueing_time(self) -> float:
+        """The longest time that a round's messages between twins take, without latency."""
+        federation = self.federation
+        size = self._message_bytes
+        if not federation.scenario.exchange:
+            return self._bound_sending_time(size)
+        if federation.scenario.secure_aggregation:  # masked values have 64 bits
+            size *= 2
+        # Small messages either go to all neighbours in each hop, or accompany the full ones.
+        small = self._small_message_bytes
+        lists = min(
+            self._hops * self._bound_sending_time(small),
+            MESSAGES_PER_HOP * self._bound_transfer_time(small),
+        )
+        return QUEUED_EXCHANGES * self._bound_transfer_time(size) + lists
+
+    def _bound_transfer_time(self, size: int) -> float:
+        network = self.federation.simulated_network
+        predicted = choose_route(self.federation).predict_transfer_time(network, size)
+        # Timing decides the paths, so any twin may have to serve all its neighbours.
+        return max(predicted, self._bound_sending_time(size))
+
+    def _bound_sending_time(self, size: int) -> float:
+        """Return the longest time that a twin needs to send `size` bytes to all its partners."""
+        network = self.federation.simulated_network
+        bandwidth = min(link.bandwidth for link in self._links)
+        return max(
+            predict_sending_time(network.find_uplink(name), bandwidth, len(own), size)
+            for receivers in self.federation.typical_receivers
+            for name, own in receivers.items()
+        )
 
     # ------------------------------------------------------------------ the first rounds
 
@@ -187,6 +234,7 @@ class DeadlinePlanner:
         """
         federation = self.federation
         settings = federation.settings
+        network = federation.simulated_network
         names = federation.topology.names
         rounds = SAMPLED_ROUNDS + (settings.cloud.every if settings.cloud else 0)
         starts = dict.fromkeys(names, 0.0)
@@ -197,22 +245,26 @@ class DeadlinePlanner:
                 if settings.takes_part(name, round):
                     sent[name] += self._predict_training(name, round, teachers[name])
             ends = dict(sent)
-            for name in names:
-                _, senders, _ = find_round_partners(federation.topology, settings, name, round)
-                teachers[name] = len(senders)
-                for sender in senders:
-                    link = federation.simulated_network.link(sender, name)
-                    arrival = sent[sender] + self._predict_transit(link)
+            for sender in names:
+                receivers, senders, _ = find_round_partners(
+                    federation.topology, settings, sender, round
+                )
+                teachers[sender] = len(senders)
+                transits = network.predict_arrivals(sender, receivers, self._message_bytes)
+                for name, transit in transits.items():
+                    arrival = sent[sender] + transit + network.link(sender, name).jitter
                     ends[name] = max(ends[name], arrival)
                     yield "pace.deadline", sender, arrival - sent[name]
             if settings.exchange:  # every twin waits for all others
                 ends = dict.fromkeys(names, max(ends.values()))
             if settings.cloud and (round + 1) % settings.cloud.every == 0:
-                first_upload = min(sent.values())
-                reply = max(sent.values()) + self._cloud_round_trip
+                uploads = {name: sent[name] + self._predict_upload(name) for name in names}
+                first_upload = min(uploads.values())
+                last_reply = max(sent.values()) + self._cloud_round_trip
                 for name in names:
+                    reply = last_reply - self._reply_advances[name]
                     ends[name] = max(ends[name], reply)
-                    yield "cloud.deadline", name, sent[name] - first_upload
+                    yield "cloud.deadline", name, uploads[name] - first_upload
                     yield "cloud.wait", name, reply - sent[name]
             starts = {
                 name: max(ends[name], starts[name] + settings.round_seconds) for name in names
@@ -240,19 +292,37 @@ class DeadlinePlanner:
             count_sent_values(federation, self.layout, round) for round in self._distinct_rounds
         )
         _, header = measure_message_size(federation, self.layout, "update")
-        size = header + federation.settings.codec.encode(np.zeros(shared, np.float32)).nbytes
-        # Masked values have 64 bits.
-        return 2 * size if self.federation.scenario.secure_aggregation else size
+        return header + federation.settings.codec.encode(np.zeros(shared, np.float32)).nbytes
+
+    @cached_property
+    def _small_message_bytes(self) -> int:
+        _, header = measure_message_size(self.federation, self.layout, "update")
+        return header + LIST_BYTES_PER_TWIN * len(self.federation.topology.names)
+
+    @cached_property
+    def _cloud_message_bytes(self) -> int:
+        size, _ = measure_message_size(self.federation, self.layout, "upload")
+        return max(size, self._message_bytes)
 
     @cached_property
     def _cloud_round_trip(self) -> float:
         federation = self.federation
         link = federation.simulated_network.link(federation.topology.names[0], CLOUD)
         messages = 4 if federation.scenario.secure_aggregation else 2
-        return messages * self._predict_transit(link)
+        sizes = self._cloud_message_bytes, self._small_message_bytes
+        return predict_cloud_round_trip(federation, *sizes) + messages * link.jitter
 
-    def _predict_transit(self, link: Link) -> float:
-        return link.latency + link.jitter + self._message_bytes / link.bandwidth
+    @cached_property
+    def _reply_advances(self) -> dict[str, float]:
+        """How long before the last twin each twin has the cloud's reply."""
+        network = self.federation.simulated_network
+        times = network.predict_arrivals(CLOUD, network.topology.names, self._cloud_message_bytes)
+        last = max(times.values())
+        return {name: last - seconds for name, seconds in times.items()}
+
+    def _predict_upload(self, name: str) -> float:
+        network = self.federation.simulated_network
+        return network.predict_arrivals(name, [CLOUD], self._cloud_message_bytes)[CLOUD]
 
     def _predict_training(self, name: str, round: int, teachers: int) -> float:
         settings = self.federation.settings

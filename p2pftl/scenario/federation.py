@@ -49,9 +49,11 @@ from p2pftl.topology.graph import CLOUD, Topology, build_static_topology
 from p2pftl.topology.incidents import draw_absences
 from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.twin.client_sampling import ClientSampling, count_sampled_twins
+from p2pftl.twin.messaging import find_round_partners
 from p2pftl.twin.settings import ProtocolSettings
 
 POOLED_TWIN = "pool"
+SAMPLED_ROUNDS = 16
 # Maximum number of images from which a task derives its settings.
 MAX_EXAMPLES = 1000
 MAX_SYNTHETIC_EXAMPLES = 32  # lower, because synthetic images must be rendered first
@@ -274,6 +276,17 @@ class Federation:
             sampled_share=sampling.share if sampling else 1.0,
             absent_rounds=self.simulated_network.list_absent_rounds(),
         )
+
+    @cached_property
+    def typical_receivers(self) -> list[dict[str, tuple[str, ...]]]:
+        """The receivers of each twin in some rounds, whatever the length of the run."""
+        topology = self.topology
+        settings = replace(self.settings, rounds=SAMPLED_ROUNDS, fine_tune=0)
+        rounds = 1 if topology.static and settings.partners.is_fixed else SAMPLED_ROUNDS
+        return [
+            {name: find_round_partners(topology, settings, name, k)[0] for name in topology.names}
+            for k in range(rounds)
+        ]
 
     def _plan_sampling(self) -> ClientSampling | None:
         """Return the server's sampling of twins, or None if all take part.
@@ -538,6 +551,7 @@ def build_federation(scenario: Scenario) -> Federation:
             links,
             scenario.seed,
             tuple(one for one in incidents if one.is_by_round),
+            scenario.uplink,
         ),
         catalogue=catalogue,
         acquired_shards=shards,

@@ -27,6 +27,7 @@ _EXCHANGE_KEYS = (
     "pace",
     "codec",
     "links",
+    "uplink",
     "update_filter",
     "secure_aggregation",
     "security",
@@ -140,6 +141,8 @@ def _list_unused_exchange_keys(scenario: Scenario) -> Iterator[tuple[tuple[str, 
             yield ("pace",), "twins always wait for the server (see `cloud.wait`)"
         if cloud.links:
             yield ("links",), "all messages use cloud.links"
+    if not cloud:
+        yield ("uplink.cloud",), "the scenario has no cloud"
     if cloud and cloud.every > scenario.rounds - scenario.fine_tune:
         yield ("cloud",), "the run ends before the first upload (see `cloud.every`)"
     if scenario.sends_statistics_once:

@@ -33,9 +33,14 @@ from p2pftl.learning.tasks.model_info import NetworkInfo, inspect_network
 from p2pftl.policies.attacks.script import describe_attacks
 from p2pftl.policies.partners import NoPartners
 from p2pftl.scanner.simulator.section import describe_devices, list_faults_without_image_effect
-from p2pftl.scenario.cost import SAMPLED_ROUNDS, count_sent_values, predict_cost
+from p2pftl.scenario.cost import count_sent_values, predict_cost
 from p2pftl.scenario.deadlines import DeadlinePlanner
-from p2pftl.scenario.federation import Federation, build_federation, drop_unused_settings
+from p2pftl.scenario.federation import (
+    SAMPLED_ROUNDS,
+    Federation,
+    build_federation,
+    drop_unused_settings,
+)
 from p2pftl.scenario.participant_factory import ParticipantFactory, describe_twin
 from p2pftl.scenario.pretraining import describe_pretraining
 from p2pftl.scenario.privacy import (

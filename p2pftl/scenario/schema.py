@@ -66,6 +66,7 @@ from p2pftl.scenario.source_task import SourceTask
 from p2pftl.topology.graph import TopologyPolicy
 from p2pftl.topology.incidents import Incident
 from p2pftl.topology.links import Link
+from p2pftl.topology.uplink import Uplinks
 from p2pftl.twin.exchange_policy import ExchangePolicy
 from p2pftl.twin.interfaces import (
     Aggregator,
@@ -156,6 +157,7 @@ class Scenario:
         secure_aggregation: mask the sites' values so that only their sum is revealed, or null to
             disable masking
         links: latency, bandwidth and faults of the links between twins
+        uplink: how fast each twin and the cloud can send over all their links together
         live: when a live run starts, and the minimum duration of a round
         security: whether messages are encrypted
         twins: scanner settings by twin name, for scanners that differ from the default
@@ -242,6 +244,7 @@ class Scenario:
     cloud: Annotated[CloudSection, PolicyField("cloud", slot="coordinator")] | None = None
     secure_aggregation: Annotated[SecureAggregation, SectionField()] | None = None
     links: Annotated[Link, SectionField()] = field(default_factory=Link)
+    uplink: Annotated[Uplinks, SectionField()] = field(default_factory=Uplinks)
     live: Annotated[LiveSection, SectionField()] = field(default_factory=LiveSection)
     security: Annotated[SecuritySection, SectionField()] = field(default_factory=SecuritySection)
     twins: dict[str, Annotated[AcquisitionSettings, SectionField()]] = field(default_factory=dict)

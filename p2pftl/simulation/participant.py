@@ -18,6 +18,7 @@ from p2pftl.simulation.event_queue import (
     StepResult,
 )
 from p2pftl.topology.simulated_network import SimulatedNetwork
+from p2pftl.topology.uplink import QUEUE_TYPES, SendQueue
 from p2pftl.twin import io
 from p2pftl.twin.checkpoint import CHECKPOINT_TYPES, PeerCheckpoint
 from p2pftl.twin.cloud import Cloud
@@ -34,6 +35,7 @@ class ParticipantCheckpoint:
     peer: PeerCheckpoint
     event_queue: EventQueueState
     ledger: LedgerContent
+    send_queue: SendQueue
 
 
 class SimulatedParticipant:
@@ -60,6 +62,7 @@ class SimulatedParticipant:
         assert isinstance(ledger, SimulatedLedger)
         self.ledger = ledger
         self.event_queue = EventQueue()
+        self.send_queue = SendQueue.create(simulated_network.find_uplink(peer.name))
         samples = 0
         if twin and not twin.settings.sampling:  # an unsampled twin takes no time
             samples = twin.task.workload(0, twin.get_data()).samples
@@ -83,7 +86,7 @@ class SimulatedParticipant:
         if isinstance(self.peer, Cloud):
             parts = self.peer.state_types
         own = ParticipantCheckpoint, EventQueueState, MessageInTransit, *LEDGER_TYPES
-        return *own, *CHECKPOINT_TYPES, *parts
+        return *own, *QUEUE_TYPES, *CHECKPOINT_TYPES, *parts
 
     def start_peer(self, at: float = 0.0) -> StepResult:
         """Start the peer at virtual time `at`."""
@@ -137,7 +140,10 @@ class SimulatedParticipant:
     def save_checkpoint(self) -> ParticipantCheckpoint:
         """Return the participant's complete state, for `load_checkpoint`."""
         return ParticipantCheckpoint(
-            self.peer.save_checkpoint(), self.event_queue.save_state(), self.ledger.content
+            self.peer.save_checkpoint(),
+            self.event_queue.save_state(),
+            self.ledger.content,
+            self.send_queue,
         )
 
     def load_checkpoint(self, saved: ParticipantCheckpoint) -> StepResult:
@@ -147,6 +153,7 @@ class SimulatedParticipant:
             CheckpointError: E502 if the state belongs to another model or device
         """
         self.ledger.content = saved.ledger
+        self.send_queue = saved.send_queue
         self.peer.load_checkpoint(saved.peer)
         self.event_queue.restore_state(saved.event_queue)
         return self._build_step_result(round_done=False)
@@ -183,6 +190,9 @@ class SimulatedParticipant:
         nominal = max(self._compute_time(work.samples), MIN_TRAINING_TIME)
         training = max(self._min_training_time, nominal * (work.relative_cost * slowdown))
         until = t + training
+        if self.twin and not self.twin.settings.pace.lockstep:
+            # Sending blocks, as on a socket. Otherwise the queue could grow in every round.
+            until = max(until, self.send_queue.drained_at)
         self.event_queue.push(until, QueueEventKind.TRAINED)
         if work.has_samples:
             started = events.TrainingStarted(t=t, twin=name, round=work.round, until=until)
@@ -195,7 +205,7 @@ class SimulatedParticipant:
         """Send a message over its simulated link.
 
         The random draws depend only on sender, receiver, round and incarnation. So another
-        neighbour, or a cloud, does not change the other transmissions.
+        neighbour, or a cloud, does not change the draws of other transmissions.
         """
         name = self.peer.name
         header = send.header
@@ -203,7 +213,14 @@ class SimulatedParticipant:
         # Exchange-specific kinds can be sent several times per round, and need independent draws.
         draw = header.incarnation if header.kind in ROUND_KINDS else send.number
         transit = self.simulated_network.simulate_transmission(
-            name, header.receiver, header.sent_at, send.size, header.round, draw, send.patience
+            name,
+            header.receiver,
+            header.sent_at,
+            send.size,
+            header.round,
+            draw,
+            send.patience,
+            self.send_queue,
         )
         sent = events.MessageSent(
             t=header.sent_at, twin=name, to=header.receiver, round=header.round, bytes=send.size,

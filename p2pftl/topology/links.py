@@ -24,7 +24,8 @@ class Link:
 
     A message of `size` bytes takes latency + random jitter + size / bandwidth, in virtual time. A
     latency below one microsecond counts as one microsecond. As in TCP, a dropped message is
-    retransmitted and arrives late. It is lost only once `timeout` has passed.
+    retransmitted and arrives late. It is lost only once `timeout` has passed. A message also
+    waits for the earlier messages of its sender, see `uplink.py`.
 
     Attributes:
         latency: one-way delay of a message, seconds

@@ -2,13 +2,13 @@
 
 The participants of a run can be in different processes, yet they must agree on when each message
 arrives. The simulated network therefore has no changing state. The outcome of a transmission is
-computed at the time of sending, from the link, the scripted incidents and a random generator keyed
-by the message. It does not depend on other messages or on the order of calls.
+computed at the time of sending, from the link, the scripted incidents, a random generator keyed by
+the message, and the `SendQueue` that the sender keeps. It does not depend on other senders.
 
 Example with the default link (latency 0.05 s, 10 MB/s): at time 0, ct-01 sends 1 MB to both ct-02
-and ct-03, and ct-03 has an outage until 5 s. The message reaches ct-02 at 0.05 + 0.1 = 0.15 s. The
-attempts to reach ct-03 at 0, 1 and 3 s fail. The attempt at 7 s arrives at 7.15 s. If the outage
-lasted beyond the link's timeout of 60 s, the message would be lost.
+and ct-03, and ct-03 has an outage until 5 s. The message reaches ct-02 at 0.1 + 0.05 = 0.15 s. The
+attempts to reach ct-03 at 0.1, 1.1 and 3.1 s fail. The attempt at 7.1 s arrives at 7.25 s. If the
+outage lasted beyond the link's timeout of 60 s, the message would be lost.
 
 Reference for the exponential backoff: Paxson et al., "Computing TCP's Retransmission Timer", RFC
 6298, 2011, https://doi.org/10.17487/RFC6298
@@ -20,7 +20,7 @@ import math
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, field, fields
 from functools import cached_property
 
 from p2pftl.core.events.facts import IncidentInfo
@@ -38,6 +38,7 @@ from p2pftl.topology.incidents import (
     ParticipantDown,
 )
 from p2pftl.topology.links import MIN_LATENCY, RETRANSMISSION_TIMEOUTS, Link
+from p2pftl.topology.uplink import SendQueue, Uplinks, predict_departures
 
 SMALL_MESSAGE_BYTES = 2000
 _LOSS_PRIORITY = ("left", "receiver crashed", "receiver down")
@@ -79,6 +80,7 @@ class SimulatedNetwork:
     cloud_link: Link | None = None
     seed: int = 0
     round_incidents: tuple[Incident, ...] = ()
+    uplinks: Uplinks = field(default_factory=Uplinks)
 
     def list_absent_rounds(self) -> dict[str, list[tuple[float, float]]]:
         """Return the intervals [start, stop) of rounds that each twin sits out, counted from 0."""
@@ -97,6 +99,24 @@ class SimulatedNetwork:
         if CLOUD in (src, dst):
             return self.cloud_link or self.default_link
         return self._own_links.get((src, dst), self.default_link)
+
+    def find_uplink(self, name: str) -> float:
+        """Return the rate at which a participant can send in all, in bytes per second."""
+        own = self.uplinks.cloud if name == CLOUD else self.uplinks.twins.get(name)
+        return own or self.uplinks.default or self._fastest_bandwidths[name]
+
+    def predict_departures(
+        self, src: str, receivers: Sequence[str], size: float
+    ) -> dict[str, float]:
+        """Predict the seconds until `size` bytes have left for each receiver, without faults."""
+        bandwidths = tuple(self.link(src, dst).bandwidth for dst in receivers)
+        departures = predict_departures(self.find_uplink(src), bandwidths, size)
+        return dict(zip(receivers, departures, strict=True))
+
+    def predict_arrivals(self, src: str, receivers: Sequence[str], size: float) -> dict[str, float]:
+        """Predict the seconds until each receiver has `size` bytes, without faults and jitter."""
+        departures = self.predict_departures(src, receivers, size)
+        return {dst: left + self.min_latency(src, dst) for dst, left in departures.items()}
 
     def min_latency(self, src: str, dst: str) -> float:
         """Return the shortest possible delay from `src` to `dst`: seconds, at least MIN_LATENCY."""
@@ -117,27 +137,34 @@ class SimulatedNetwork:
         round: int,
         seq: int,
         patience: float = math.inf,
+        queue: SendQueue | None = None,
     ) -> Transmission:
         """Compute when a message arrives, or why it is lost.
 
-        Slowdowns apply if they are active when the message is sent. An attempt fails if a cut or
+        Slowdowns apply if they are active when an attempt begins. An attempt fails if a cut or
         partition is active at any time in transit, by random loss, or if the receiver is down on
         arrival. The sender retransmits with exponential backoff until it times out or goes down
         itself. A message in transit when its receiver crashes is lost. A duplicate arrives up to
         max(latency, jitter) later. For a given seed, the random numbers depend only on (src, dst,
         round, seq).
 
+        Every attempt waits for the uplink. A failed attempt also uses it, unless the receiver is
+        unreachable from the start. A message that has not left when its sender goes down is lost.
+
         Args:
             sent_at: virtual time of sending
             size: size of the message, bytes
             patience: the sender's timeout, seconds. The link's timeout applies if it is shorter.
+            queue: the sender's queue, to which the message is added. None for an idle sender.
         """
         link = self.link(src, dst)
-        factor = self._slow_factor(src, dst, sent_at)
+        round_factor = 1.0
         if self.round_incidents:
             if failure := self._find_round_failure(src, dst, round):
                 return Transmission(None, failure)
-            factor *= self._by_round._slow_factor(src, dst, round + 1)
+            round_factor = self._by_round._slow_factor(src, dst, round + 1)
+        queue = queue or SendQueue.create(self.find_uplink(src))
+        queue.forget_before(dst, sent_at)
         loss_draw = 1.0
         jitter_draw = 0.0
         duplication_draw = 1.0
@@ -146,17 +173,31 @@ class SimulatedNetwork:
             generator = make_generator(self.seed, "link", src, dst, round, seq)
             # All four are drawn, so that adding jitter to a link does not change what it loses.
             loss_draw, jitter_draw, duplication_draw, copy_delay_draw = generator.random(4).tolist()
-        latency = max(link.latency, MIN_LATENCY) * factor + jitter_draw * link.jitter
-        delay = latency + size / link.bandwidth * factor
+        jitter = jitter_draw * link.jitter
+        first_factor = round_factor * self._slow_factor(src, dst, sent_at)
+        round_trip = 2 * (self.min_latency(src, dst) * first_factor + jitter)
+        down_at = self._find_next_downtime(src, sent_at)
         # Retransmit until an attempt succeeds. `lost` is a failure of the link, and `why` is a
         # failure of the receiver.
-        patience = min(patience, link.timeout)
-        for attempt_at in self._list_attempts(src, sent_at, 2 * latency, patience):
-            arrives = attempt_at + delay
+        attempt_at = sent_at
+        for backoff in _list_backoffs(round_trip, link.timeout):
+            if backoff and attempt_at + backoff >= min(sent_at + patience, down_at):
+                break
+            attempt_at = queue.find_free_slot(dst, attempt_at + backoff).start
+            factor = round_factor * self._slow_factor(src, dst, attempt_at)
+            slots = queue.find_slots(dst, attempt_at, size, link.bandwidth / factor)
+            left_at = slots[-1].stop
+            arrives = left_at + (self.min_latency(src, dst) * factor + jitter)
             lost = self._find_link_failure(src, dst, attempt_at, arrives)
             if not lost and loss_draw < link.loss:
                 lost = "loss"
             why = self._find_receiver_failure(dst, sent_at, arrives)
+            if not (lost or why) or self._is_reachable(src, dst, sent_at, attempt_at):
+                queue.reserve(dst, slots, down_at)
+                if left_at > down_at:
+                    return Transmission(None, "sender down")
+                if not backoff and factor == first_factor == 1:
+                    queue.drained_at = max(queue.drained_at, left_at)
             if not (lost or why):
                 break
             if link.loss:
@@ -174,18 +215,13 @@ class SimulatedNetwork:
             return Transmission(first, why)
         return Transmission(first, "", 2, second) if first is not None else Transmission(second)
 
-    def _list_attempts(
-        self, src: str, sent_at: float, round_trip: float, patience: float
-    ) -> Iterator[float]:
-        """Yield the times of a message's transmission attempts, with exponential backoff."""
-        downs = [down.start for down in self._effects.down.get(src, ()) if down.start > sent_at]
-        ends = min(sent_at + patience, *downs, math.inf)
-        interval, longest = RETRANSMISSION_TIMEOUTS
-        interval = max(interval, round_trip)
-        yield sent_at
-        while (sent_at := sent_at + interval) < ends:
-            yield sent_at
-            interval = max(interval, min(2 * interval, longest))
+    def _find_next_downtime(self, name: str, t: float) -> float:
+        starts = (down.start for down in self._effects.down.get(name, ()) if down.start > t)
+        return min(starts, default=math.inf)
+
+    def _is_reachable(self, src: str, dst: str, sent_at: float, t: float) -> bool:
+        is_blocked = self._find_link_failure(src, dst, t, t)
+        return not (is_blocked or self._find_receiver_failure(dst, sent_at, t))
 
     def next_recovery_time(self, name: str, t: float) -> float | None:
         """Return when participant `name` is back up (inf if never), or None if up at `t`."""
@@ -280,6 +316,18 @@ class SimulatedNetwork:
         return {pair: own.apply_to(self.default_link) for pair, own in self.topology.links.items()}
 
     @cached_property
+    def _fastest_bandwidths(self) -> dict[str, float]:
+        topology = self.topology
+        fastest = dict.fromkeys(topology.names, self.default_link.bandwidth)
+        list_receivers = topology.neighbours if topology.static else topology.possible_neighbours
+        for name in {src for src, _ in topology.links}:
+            bandwidths = (self.link(name, dst).bandwidth for dst in list_receivers(name))
+            fastest[name] = max(bandwidths, default=fastest[name])
+        if self.cloud_link:
+            fastest = {name: max(own, self.cloud_link.bandwidth) for name, own in fastest.items()}
+        return fastest | {CLOUD: (self.cloud_link or self.default_link).bandwidth}
+
+    @cached_property
     def _effects(self) -> _Effects:
         return _group_effects(
             [effect for incident in self.incidents for effect in incident.effects()]
@@ -304,6 +352,16 @@ class _Effects:
     cut: Mapping[frozenset[str], Sequence[LinkDown]]
     slow: Mapping[frozenset[str], Sequence[LinkSlowdown]]
     splits: Sequence[tuple[NetworkSplit, Mapping[str, int]]]
+
+
+def _list_backoffs(round_trip: float, timeout: float) -> Iterator[float]:
+    """Yield the pause before each attempt, first 0. Queueing does not count towards `timeout`."""
+    interval, longest = RETRANSMISSION_TIMEOUTS
+    interval = max(interval, round_trip)
+    yield 0.0
+    while (timeout := timeout - interval) > 0:
+        yield interval
+        interval = max(interval, min(2 * interval, longest))
 
 
 def _group_effects(effects: Sequence[Effect]) -> _Effects:

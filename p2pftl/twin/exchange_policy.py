@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from p2pftl.core.plugins.requirements import Component
+from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.twin.interfaces import Codec
 from p2pftl.twin.twin import Twin
 from p2pftl.twin.twin_parts import Exchange
@@ -93,3 +94,13 @@ class ExchangePolicy(Component, ABC):
     def predict_cost(self, graph: nx.Graph[str], rounds: int, payload_bytes: int) -> ExchangeCost:
         """Predict the cost of `rounds` exchanges of `payload_bytes` bytes on `graph`."""
         ...
+
+    def predict_transfer_time(self, network: SimulatedNetwork, size: int) -> float:
+        """Predict the seconds that one exchange of `size`-byte messages takes, without latency.
+
+        By default, every twin is assumed to send to all its neighbours in each hop.
+        """
+        graph = network.topology.union_graph()
+        departures = (network.predict_departures(name, [*graph[name]], size) for name in graph)
+        longest = max(max(times.values(), default=0.0) for times in departures)
+        return self.predict_cost(graph, 1, size).hops * longest

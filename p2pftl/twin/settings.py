@@ -62,6 +62,8 @@ class ProtocolSettings:
         max_samples: maximum number of training samples of each twin. Unlisted twins have no limit.
         cycle: number of rounds per cycle in an open-ended federation, otherwise 0
         sampling: the server's choice of twins for each round, or None if all take part
+        queueing_time: the longest predicted time that the messages of a round need for the
+            simulated uplinks, seconds. A reply is not overdue before this time has passed.
         skips_rounds: whether a twin skips ahead when an update of a later round arrives. Without
             faults, such an update comes from a fast twin that waits for this one.
         absent_rounds: for each twin, the intervals [start, stop) of rounds that it sits out
@@ -98,6 +100,7 @@ class ProtocolSettings:
     max_samples: Mapping[str, int] = field(default_factory=dict)
     cycle: int = 0
     sampling: ClientSampling | None = None
+    queueing_time: float = 0.0
     skips_rounds: bool = True
     absent_rounds: Mapping[str, Sequence[tuple[float, float]]] = field(default_factory=dict)
     awaited: frozenset[str] | None = None

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 from typer.testing import CliRunner
 
@@ -59,7 +60,13 @@ def test_slow_twins_or_links_do_not_change_models_under_default_round_deadlines(
     delayed = run_scenario(write_textbook_scenario(tmp_path / "delayed", **keys, **DELAYS[delay]))
     assert delayed.summary["virtual_seconds"] > 1000
     assert delayed.summary["missed_rounds"] == prompt.summary["missed_rounds"] == {}
-    assert delayed.parameters == prompt.parameters
+    if method != "gossip_exact":
+        assert delayed.parameters == prompt.parameters
+        return
+    # Timing chooses between equally short branches of the tree, which changes the rounding.
+    for name, expected in prompt.parameters.items():
+        found = np.frombuffer(delayed.parameters[name], np.float32)
+        assert found == pytest.approx(np.frombuffer(expected, np.float32), abs=1e-5)
 
 
 @pytest.mark.slow

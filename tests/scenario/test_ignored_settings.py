@@ -47,6 +47,7 @@ CHANGES = {
     "pace.deadline": "0.01",
     "links.latency": "1",
     "links.bandwidth": "1000",
+    "uplink": "{default: 1000}",
     "links.jitter": "1",
     "links.loss": "0.5",
     "links.duplication": "0.9",

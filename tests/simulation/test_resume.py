@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +15,7 @@ from p2pftl.policies.exchanges.tree import SpanningTree
 from p2pftl.policies.pace import Asynchronous, Synchronous
 from p2pftl.simulation.checkpoint_store import CheckpointStore
 from p2pftl.simulation.worker import Worker
+from p2pftl.topology.uplink import Uplinks
 from p2pftl.twin.gossip import PlainExchange
 from p2pftl.twin.twin import Twin
 from tests.support.policies.own_policies import OneWay
@@ -51,6 +52,13 @@ def test_tree_aggregation_resumes_mid_round_with_identical_result(tmp_path: Path
     assert (
         simulate_with_restarts(run, tmp_path, 7).digest == simulate(run, tmp_path / "whole").digest
     )
+
+
+def test_run_resumed_with_queued_messages_has_identical_events(tmp_path: Path) -> None:
+    run = toy(rounds=3, pace=Synchronous(4.0))
+    run = replace(run, simulated_network=replace(run.simulated_network, uplinks=Uplinks(50)))
+    whole = simulate(run, tmp_path / "whole")
+    assert simulate_with_restarts(run, tmp_path, 7).events == whole.events
 
 
 @dataclass(frozen=True)

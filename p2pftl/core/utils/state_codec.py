@@ -23,7 +23,7 @@ from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError
 
 STATE_MAGIC = b"P2TS"
-STATE_SCHEMA = 12
+STATE_SCHEMA = 13
 STATE_PREFIX = struct.Struct(">4sIBI")
 ZERO_SCAN_CHUNK = 65_536
 VERSION_HINT = "use the version of p2pftl that wrote it"

@@ -124,7 +124,11 @@ def get_fairness_conditions(federation: Federation) -> FairnessConditions:
         },
         closed_form_head=bool(scenario.knowledge and scenario.knowledge.has_closed_form_head),
         links=_hash_parts(
-            [scenario.links, (scenario.cloud and scenario.cloud.links) or scenario.links]
+            [
+                scenario.links,
+                (scenario.cloud and scenario.cloud.links) or scenario.links,
+                scenario.uplink,
+            ]
         ),
     )
 

@@ -28,6 +28,7 @@ from p2pftl.policies.exchanges.tree_sweep import TreeExchange
 from p2pftl.policies.mixing import Metropolis
 from p2pftl.policies.partners import AllNeighbours, NoPartners
 from p2pftl.topology.graph import Graph
+from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.twin.exchange_policy import ExchangeCost, ExchangePolicy
 from p2pftl.twin.interfaces import Codec
 from p2pftl.twin.secure_aggregation.model_mean import ModelSummand
@@ -116,3 +117,18 @@ class SpanningTree(ExchangePolicy):
             small_hops=(depth + 2) * rounds,
             description=f"the exact mean, up and down a spanning tree of depth {depth}",
         )
+
+    def predict_transfer_time(self, network: SimulatedNetwork, size: int) -> float:
+        """Add the slowest path up the tree to the slowest path down, on which siblings queue."""
+        graph = network.topology.union_graph()
+        ranks = rank_root_candidates(graph)
+        up: dict[str, float] = {}
+        down: dict[str, float] = {}
+        for parent in sorted(ranks, key=ranks.__getitem__):
+            up.setdefault(parent, 0.0)
+            down.setdefault(parent, 0.0)
+            children = sorted(name for name in graph[parent] if name not in down)
+            for child, seconds in network.predict_departures(parent, children, size).items():
+                down[child] = down[parent] + seconds
+                up[child] = up[parent] + network.predict_departures(child, [parent], size)[parent]
+        return max(up.values()) + max(down.values())

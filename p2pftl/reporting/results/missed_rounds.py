@@ -108,7 +108,7 @@ class MissedRounds:
                 self._add_late_message(message)
             else:
                 self._unmerged[message.to].append(message)
-        elif message.lost in ("loss", "cut", "partition"):
+        elif message.lost in ("loss", "cut", "partition", "sender down"):
             self._add(message.twin, message.round, "lost message")
         elif message.to == CLOUD:  # the absence of a twin counts only for that twin
             self._add(message.twin, message.round, "server down")
