@@ -417,7 +417,8 @@ def _check_incidents(
         fix = error.fix
         if error.code == codes.UNKNOWN_TWIN and "'cloud'" in error.problem and not scenario.cloud:
             fix = "the scenario has no cloud; add cloud: {use: fedavg}"
-        yield Conflict(_locate_incident_key(error, text), error.problem, fix, error.code)
+        row = "" if error.where.startswith("incidents") else error.where
+        yield Conflict(_locate_incident_key(error, text), error.problem, fix, error.code, row)
 
 
 def _locate_incident_key(error: P2pftlError, text: Mapping[str, Any]) -> KeyPath:

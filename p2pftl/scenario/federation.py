@@ -48,6 +48,7 @@ from p2pftl.topology.device_incidents import convert_to_seconds
 from p2pftl.topology.graph import CLOUD, Topology, build_static_topology
 from p2pftl.topology.incidents import draw_absences
 from p2pftl.topology.simulated_network import SimulatedNetwork
+from p2pftl.topology.timeline import locate_incidents
 from p2pftl.twin.client_sampling import ClientSampling, count_sampled_twins
 from p2pftl.twin.messaging import find_round_partners
 from p2pftl.twin.settings import ProtocolSettings
@@ -510,6 +511,7 @@ def build_federation(scenario: Scenario) -> Federation:
     check_backdoor_target(scenario, catalogue.classes)
     incidents = convert_to_seconds(scenario.incidents, scenario.seconds_per_day)
     check_devices(scenario, incidents, catalogue, scanners)
+    incidents = tuple(one for _, one in locate_incidents(incidents, cloud=cloud is not None))
     incidents = draw_absences(incidents, topology.names, scenario.seed)
     shards = make_twin_shards(
         data.source,

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import difflib
-import math
 import warnings
-from collections.abc import Iterable, Mapping
-from dataclasses import fields
+from collections.abc import Mapping
 from pathlib import Path
 from typing import NoReturn
 from xml.etree.ElementTree import Element, ParseError, fromstring
@@ -16,84 +14,52 @@ import networkx as nx
 
 from p2pftl.core import codes
 from p2pftl.core.errors import TopologyError, suggest_name
+from p2pftl.topology.conversion import convert_graph, read_labels
 from p2pftl.topology.graph import (
-    Graph,
     Pair,
-    StaticGraph,
     Topology,
-    check_connected,
-    check_graph_size,
     check_names,
-    warn_if_single_twin,
 )
-from p2pftl.topology.links import MAX_DELAY, LinkOverride
 
 MAX_FILE_BYTES = 10_000_000
 """Largest file that is read, bytes."""
 
-_RANGES = {
-    "latency": (0.0, MAX_DELAY, "seconds, at least 0"),
-    "bandwidth": (1.0, 1e15, "bytes per second, at least 1"),
-    "jitter": (0.0, MAX_DELAY, "seconds, at least 0"),
-    "loss": (0.0, math.nextafter(1.0, 0.0), "a probability, less than 1"),
-    "duplication": (0.0, math.nextafter(1.0, 0.0), "a probability, less than 1"),
-}
 _TYPES = ("boolean", "int", "long", "float", "double", "string")
-_DRAWING_ATTRIBUTES = {"id", "label", "x", "y", "z", "r", "g", "b", "color", "shape_type"}
-_HINTS = {
-    ("edge", "weight"): "the scenario key `mixing` sets the weights of the neighbours",
-    ("node", "name"): "twins are named by their ids unless every node has a name",
-    ("node", "speed"): "set it under the scenario key `twins`",
-}
 
 
 def read_graphml(path: str, *, disconnected: bool = False) -> Topology:
     """Return the topology in a GraphML file.
 
-    Twins are named by the `id`s of the nodes, or by their `name` attributes if all have one;
-    `region` attributes become groups. The edge attributes latency, jitter [s], bandwidth [bytes/s],
-    loss and duplication override the scenario's link. A directed graph in which every edge has its
-    opposite counts as undirected, with links that may differ by direction.
+    Twins are named by the `id`s of the nodes, or by their `name` attributes if all have one. See
+    `convert_graph` for the other attributes.
 
     Raises:
         TopologyError: E201-E204, E209, E211 if the file cannot be read, E212 for an invalid
             attribute
         ScenarioError: E124 or E125 for an invalid name
     """
-    data = _read_limited(path)
+    data = read_topology_file(path)
     scan = _GraphmlScan(data, path)
     drawn = _parse_graphml(data, path)
-    check_graph_size(drawn.number_of_nodes(), drawn.number_of_edges())
-    names = _map_twin_names(drawn, scan, path)
-    links = _read_link_overrides(drawn, names, scan, path)
-    graph = nx.relabel_nodes(_strip_attributes(drawn), names)
-    nodes = drawn.nodes(data="region", default=drawn.graph["node_default"].get("region"))
-    regions = {names[key]: str(region) for key, region in nodes if region is not None}
-    if not disconnected:
-        check_connected(graph, where=path, fix="add links, or set disconnected: true")
-    order = tuple(names[key] for key in scan.node_lines)
-    directed = isinstance(graph, nx.DiGraph)
-    notes = (*scan.notes, *_note_unused_attributes(drawn), *warn_if_single_twin(order))
-    return Topology(
+    return convert_graph(
         "file",
-        tuple(sorted(order)),
-        StaticGraph(nx.freeze(graph)),
-        order,
-        directed=directed,
-        links=links,
-        groups=regions,
-        notes=notes,
+        drawn,
+        _map_twin_names(drawn, scan, path),
+        disconnected=disconnected,
+        where=path,
+        locate_edge=lambda source, target: f"{path}:{scan.find_edge_line(source, target)}",
+        notes=scan.notes,
     )
 
 
-def _read_limited(path: str) -> bytes:
+def read_topology_file(path: str) -> bytes:
     """Return the content of the file, if it is a regular file of at most MAX_FILE_BYTES."""
     file_path = Path(path)
     try:
         if file_path.is_dir():
             raise TopologyError(
                 codes.INVALID_GRAPHML,
-                "the topology path is a folder, but a GraphML file is needed",
+                "the topology path is a folder, but a file is needed",
                 where=path,
             )
         if file_path.exists() and not file_path.is_file():
@@ -103,7 +69,7 @@ def _read_limited(path: str) -> bytes:
         with file_path.open("rb") as file:
             data = file.read(MAX_FILE_BYTES + 1)
     except (OSError, ValueError) as error:
-        fix = "give the path of a .graphml file"
+        fix = "give the path of a GraphML file or an edge list"
         if similar := difflib.get_close_matches(file_path.name, _list_siblings(file_path), n=1):
             fix = f"did you mean {file_path.with_name(similar[0])}?"
         raise TopologyError(
@@ -115,7 +81,7 @@ def _read_limited(path: str) -> bytes:
     if len(data) > MAX_FILE_BYTES:
         raise TopologyError(
             codes.INVALID_GRAPHML,
-            f"the GraphML file is larger than {MAX_FILE_BYTES // 1_000_000} MB",
+            f"the topology file is larger than {MAX_FILE_BYTES // 1_000_000} MB",
             where=path,
         )
     return data
@@ -186,12 +152,6 @@ class _GraphmlScan:
     def _add_edge(self, source: str, target: str) -> None:
         pair = self._pair(source, target)
         line = self._parser.CurrentLineNumber
-        if source == target:
-            self._refuse(
-                codes.SELF_LOOP,
-                f"the graph has an edge from {source[:64]!a} to itself",
-                "remove it",
-            )
         if pair in self._edge_lines:
             self.notes.append(
                 f"{codes.DUPLICATE_EDGE} {self._path}:{line}: edge {source} - {target} is drawn"
@@ -269,79 +229,9 @@ def _read_defaults(root: Element) -> dict[str, dict[str, object]]:
 
 def _map_twin_names(drawn: nx.Graph[str], scan: _GraphmlScan, path: str) -> dict[str, str]:
     """Map each GraphML node id to a validated twin name."""
-    given = {key: data.get("name") for key, data in drawn.nodes(data=True)}
-    names = {key: key for key in given}
-    if all(name is not None for name in given.values()):
-        names = {key: str(name) for key, name in given.items()}
+    labels = read_labels(drawn)
+    names = {key: labels[key] for key in scan.node_lines}
     for key, line in scan.node_lines.items():
         check_names([names[key]], where=f"{path}:{line}")
-    check_names([names[key] for key in scan.node_lines], where=path)
+    check_names(names.values(), where=path)
     return names
-
-
-def _read_link_overrides(
-    drawn: nx.Graph[str], names: Mapping[str, str], scan: _GraphmlScan, path: str
-) -> dict[Pair, LinkOverride]:
-    """Return the link overrides per directed edge."""
-    known = {item.name for item in fields(LinkOverride)} & _RANGES.keys()
-    links: dict[Pair, LinkOverride] = {}
-    for source, target, own in drawn.edges(data=True):
-        data = drawn.graph["edge_default"] | own  # networkx does not apply a <default>
-        line = scan.find_edge_line(source, target)
-        values = {
-            key: _check_link_value(key, data[key], f"{path}:{line}")
-            for key in sorted(known & data.keys())
-        }
-        if values:
-            links[names[source], names[target]] = LinkOverride(**values)
-            if not drawn.is_directed():
-                links[names[target], names[source]] = LinkOverride(**values)
-    return links
-
-
-def _note_unused_attributes(drawn: nx.Graph[str]) -> Iterable[str]:
-    """Yield a note for each attribute that has no effect, except those of drawing programs."""
-    nodes = [own for _, own in drawn.nodes(data=True)]
-    edges = [own for _, _, own in drawn.edges(data=True)]
-    used = {"node": {"region"}, "edge": set(_RANGES)}
-    if all("name" in node for node in nodes):
-        used["node"].add("name")
-    for kind, elements in (("node", nodes), ("edge", edges)):
-        # A default that is declared for all elements is meant for the kind that uses it.
-        defaults = drawn.graph[f"{kind}_default"].keys() - used["node"] - used["edge"]
-        for name in sorted(defaults.union(*elements) - used[kind] - _DRAWING_ATTRIBUTES):
-            hint = _HINTS.get((kind, name.lower())) or suggest_name(name, sorted(used[kind]))
-            problem = f"{kind} attribute {name[:64]!a} is not used"
-            yield f"{codes.INVALID_GRAPH_ATTRIBUTE} {problem}; {hint}"
-
-
-def _check_link_value(key: str, value: object, where: str) -> float:
-    low, high, meaning = _RANGES[key]
-    if isinstance(value, bool) or not isinstance(value, int | float):
-        raise TopologyError(
-            codes.INVALID_GRAPH_ATTRIBUTE,
-            f"the edge attribute {key} is a {type(value).__name__}, but a number is needed",
-            where=where,
-            fix='use attr.type="double"',
-        )
-    if not low <= value <= high:
-        raise TopologyError(
-            codes.INVALID_GRAPH_ATTRIBUTE,
-            f"the edge attribute {key} = {value!s:.24} is out of range",
-            where=where,
-            fix=f"{key} is {meaning}",
-        )
-    return float(value)
-
-
-def _strip_attributes(drawn: nx.Graph[str]) -> Graph:
-    """Return a sorted copy of a graph that keeps only its nodes and edges.
-
-    The copy is undirected if every edge exists in both directions.
-    """
-    edges = sorted(drawn.edges)
-    directed = drawn.is_directed() and not all(drawn.has_edge(b, a) for a, b in edges)
-    graph: Graph = nx.DiGraph() if directed else nx.Graph()
-    graph.add_nodes_from(sorted(drawn.nodes))
-    graph.add_edges_from(edges)
-    return graph

@@ -149,6 +149,15 @@ class Incident(Component, ABC):
         """Format one of the incident's times, such as "10 s" or "round 3"."""
         return f"round {time:g}" if self.is_by_round else format_instant(time)
 
+    def list_parts(self, where: str, *, cloud: bool) -> dict[str, Incident]:
+        """Return the incidents that this one stands for, by the place that errors should name.
+
+        Args:
+            where: the place of this incident in the scenario
+            cloud: whether the run has a cloud
+        """
+        return {where: self}
+
     @abstractmethod
     def describe(self) -> str:
         """Describe the incident in one sentence, including its participants and time."""

@@ -23,6 +23,15 @@ from p2pftl.topology.incidents import (
 )
 
 
+def locate_incidents(incidents: Sequence[Incident], *, cloud: bool) -> list[tuple[str, Incident]]:
+    """Return the place and the incident of each list entry, or of each row if it is a table."""
+    return [
+        part
+        for position, incident in enumerate(incidents)
+        for part in incident.list_parts(f"incidents[{position}]", cloud=cloud).items()
+    ]
+
+
 def check_incidents(incidents: Sequence[Incident], topology: Topology, *, cloud: bool) -> None:
     """Check that every incident can happen. Device days must be converted to seconds.
 
@@ -34,8 +43,8 @@ def check_incidents(incidents: Sequence[Incident], topology: Topology, *, cloud:
     """
     names = (*topology.names, CLOUD) if cloud else topology.names
     known = frozenset(names)
-    for position, incident in enumerate(incidents):
-        where = f"incidents[{position}]"
+    located = locate_incidents(incidents, cloud=cloud)
+    for where, incident in located:
         for name in incident.participants():
             if name not in known:
                 raise ScenarioError(
@@ -56,7 +65,7 @@ def check_incidents(incidents: Sequence[Incident], topology: Topology, *, cloud:
         _check_kind(incident, topology, where)
     # Rounds cannot be ordered against seconds before the run.
     for by_round in (False, True):
-        alike = {index: one for index, one in enumerate(incidents) if one.is_by_round == by_round}
+        alike = {where: one for where, one in located if one.is_by_round == by_round}
         _check_departures(alike, topology)
 
 
@@ -119,7 +128,7 @@ def _check_groups(partition: Partition, topology: Topology, where: str) -> None:
         )
 
 
-def _check_departures(incidents: Mapping[int, Incident], topology: Topology) -> None:
+def _check_departures(incidents: Mapping[str, Incident], topology: Topology) -> None:
     """Check that no incident follows after a twin has left for good.
 
     A twin may join and leave only once, and at least one twin must stay.
@@ -131,10 +140,9 @@ def _check_departures(incidents: Mapping[int, Incident], topology: Topology) -> 
             if isinstance(effect, ParticipantDown) and effect.stop == math.inf:
                 gone[effect.twin] = min(effect.start, gone.get(effect.twin, math.inf))
     seen: set[tuple[str, str]] = set()
-    for position, incident in incidents.items():
+    for where, incident in incidents.items():
         if not isinstance(incident, Outage | Crash | Join | Leave):
             continue
-        where = f"incidents[{position}]"
         name = incident.twin
         start, stop = incident.time_span()
         if isinstance(incident, Join | Leave):

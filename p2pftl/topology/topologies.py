@@ -2,7 +2,8 @@
 
 A topology decides which twins exchange messages. A dense graph spreads information in fewer rounds,
 and a sparse graph needs fewer messages per round. Each topology is a frozen dataclass whose fields
-are its YAML keys. The same settings and seed always give the same graphs.
+are its YAML keys. The same settings and seed always give the same graphs. Most static
+topologies are aliases of a networkx generator, and `Generated` offers all the others.
 
 A graph that changes each round can be both sparse and fast. With `one_peer_exponential`, take four
 twins that hold 0, 4, 8 and 12. In round 0, each averages with the twin one place before it, which
@@ -22,10 +23,10 @@ References:
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Annotated
+from typing import Annotated, Any
 
 import networkx as nx
 from annotated_types import Ge, Interval
@@ -33,7 +34,8 @@ from annotated_types import Ge, Interval
 from p2pftl.core import codes
 from p2pftl.core.errors import TopologyError
 from p2pftl.core.utils.rng import derive_seed
-from p2pftl.topology import graphml
+from p2pftl.topology.conversion import convert_graph, name_twins
+from p2pftl.topology.generators import MAX_DRAWS, draw_graph, draw_untrusted_graph
 from p2pftl.topology.graph import (
     Graph,
     Pair,
@@ -46,9 +48,6 @@ from p2pftl.topology.graph import (
     warn_if_single_twin,
 )
 from p2pftl.topology.links import LinkOverride
-
-MAX_DRAWS = 100
-"""Number of draws of a random graph before it is rejected as disconnected."""
 
 Twins = Annotated[int, Ge(1)] | None
 Names = tuple[str, ...]
@@ -73,8 +72,7 @@ class Ring(_Sized):
 
     def build(self, seed: int) -> Topology:
         order = resolve_twin_names(self.twins, self.names)
-        edges = nx.cycle_graph(len(order)).edges if len(order) > 1 else ()
-        return build_static_topology("ring", order, edges)
+        return _build_alias("ring", order, "cycle_graph", n=len(order))
 
 
 @dataclass(frozen=True)
@@ -84,7 +82,7 @@ class Complete(_Sized):
     def build(self, seed: int) -> Topology:
         order = resolve_twin_names(self.twins, self.names)
         check_graph_size(len(order), len(order) * (len(order) - 1) / 2)
-        return build_static_topology("complete", order, nx.complete_graph(len(order)).edges)
+        return _build_alias("complete", order, "complete_graph", n=len(order))
 
 
 @dataclass(frozen=True)
@@ -93,7 +91,7 @@ class Star(_Sized):
 
     def build(self, seed: int) -> Topology:
         order = resolve_twin_names(self.twins, self.names)
-        return build_static_topology("star", order, nx.star_graph(len(order) - 1).edges)
+        return _build_alias("star", order, "star_graph", n=len(order) - 1)
 
 
 @dataclass(frozen=True)
@@ -102,7 +100,7 @@ class Line(_Sized):
 
     def build(self, seed: int) -> Topology:
         order = resolve_twin_names(self.twins, self.names)
-        return build_static_topology("line", order, nx.path_graph(len(order)).edges)
+        return _build_alias("line", order, "path_graph", n=len(order))
 
 
 @dataclass(frozen=True)
@@ -123,12 +121,8 @@ class Grid(TopologyPolicy):
         order = resolve_twin_names(
             self.rows * self.columns, self.names, count_field="rows x columns"
         )
-        return build_static_topology(
-            "grid",
-            order,
-            _list_lattice_edges(self.rows, self.columns),
-            columns=self.columns,
-        )
+        grid = _build_alias("grid", order, "grid_2d_graph", m=self.rows, n=self.columns)
+        return replace(grid, columns=self.columns)
 
 
 @dataclass(frozen=True)
@@ -150,12 +144,8 @@ class Regular(TopologyPolicy):
         _check_regular("regular", "k", self.k, len(order))
         check_graph_size(len(order), len(order) * self.k / 2)
         fix = "use k of at least 3" if self.k < 3 else "use another seed or a larger k"
-        return _draw_connected(
-            "regular",
-            order,
-            lambda draw: nx.random_regular_graph(self.k, len(order), seed=draw),
-            seed,
-            fix,
+        return _build_alias(
+            "regular", order, "random_regular_graph", seed, fix, d=self.k, n=len(order)
         )
 
 
@@ -185,13 +175,7 @@ class ErdosRenyi(TopologyPolicy):
         fix = ""
         if n > 1:
             fix = f"raise p: above ln(n)/n = {math.log(n) / n:.2f} most draws are connected"
-        return _draw_connected(
-            "erdos_renyi",
-            order,
-            lambda draw: nx.fast_gnp_random_graph(n, self.p, seed=draw),
-            seed,
-            fix,
-        )
+        return _build_alias("erdos_renyi", order, "fast_gnp_random_graph", seed, fix, n=n, p=self.p)
 
 
 @dataclass(frozen=True)
@@ -201,9 +185,7 @@ class Exponential(_Sized):
     def build(self, seed: int) -> Topology:
         order = tuple(sorted(resolve_twin_names(self.twins, self.names)))
         hops = [2**k for k in range(_ceil_log2(len(order)))]
-        return build_static_topology(
-            "exponential", order, nx.circulant_graph(len(order), hops).edges
-        )
+        return _build_alias("exponential", order, "circulant_graph", n=len(order), offsets=hops)
 
 
 @dataclass(frozen=True)
@@ -276,23 +258,34 @@ class Clusters(TopologyPolicy):
 
 
 @dataclass(frozen=True)
-class GraphmlFile(TopologyPolicy):
-    """A network drawn in an editor and saved as GraphML.
-
-    Node ids are the names of the twins. Edges may have latency, bandwidth, jitter, loss and
-    duplication.
+class Generated(TopologyPolicy):
+    """The graph of a networkx generator. A random graph is drawn again until it is connected.
 
     Attributes:
-        path: GraphML file, relative to the scenario's folder
-        disconnected: whether to allow a disconnected graph, whose components never exchange
-            messages
+        generator: name of the generator, such as watts_strogatz_graph
+        args: its arguments by name: numbers, true, false, null or lists of these. The scenario's
+            seed is used, unless `seed` is among them
+        names: twin names for the sorted nodes; by default from ct-01 on
+        disconnected: whether to allow twins that cannot reach each other
     """
 
-    path: str
+    generator: str
+    args: dict[str, Any] = field(default_factory=dict)
+    names: Names = ()
     disconnected: bool = False
 
     def build(self, seed: int) -> Topology:
-        return graphml.read_graphml(self.path, disconnected=self.disconnected)
+        draws = 1 if self.disconnected else MAX_DRAWS
+        drawn = draw_untrusted_graph(self.generator, self.args, seed, draws)
+        graph = nx.DiGraph(drawn) if drawn.is_directed() else nx.Graph(drawn)
+        graph.remove_edges_from(list(nx.selfloop_edges(graph)))
+        notes = []
+        if dropped := drawn.number_of_edges() - graph.number_of_edges():
+            notes.append(f"{codes.DUPLICATE_EDGE} self-loops and repeated edges dropped: {dropped}")
+        names = name_twins(graph, self.names)
+        return convert_graph(
+            self.generator, graph, names, disconnected=self.disconnected, notes=notes
+        )
 
 
 @dataclass(frozen=True)
@@ -361,28 +354,20 @@ def _draw_epidemic_graph(order: Sequence[str], s: int, seed: int, round: int) ->
     return build_graph(order, graph.edges)
 
 
-def _draw_connected(
-    kind: str, order: Sequence[str], draw: Callable[[int], nx.Graph[int]], seed: int, fix: str
+def _build_alias(
+    kind: str, order: Sequence[str], generator: str, seed: int = 0, fix: str = "", **arguments: Any
 ) -> Topology:
-    """Draw random graphs until one is connected.
+    """Build a topology from a generator whose arguments have been checked.
 
     Raises:
         TopologyError: E204 if none of MAX_DRAWS graphs is connected
     """
-    for attempt in range(MAX_DRAWS):
-        graph = draw(derive_seed(seed, "topology", kind, attempt))
-        if nx.is_connected(graph):
-            return build_static_topology(kind, order, graph.edges)
-    raise TopologyError(
-        codes.DISCONNECTED_GRAPH,
-        f"{kind}: none of {MAX_DRAWS} random graphs with {len(order)} twins was connected",
-        fix=fix,
-    )
-
-
-def _list_lattice_edges(rows: int, columns: int) -> Iterable[tuple[int, int]]:
-    for (a, b), (c, d) in nx.grid_2d_graph(rows, columns).edges:
-        yield a * columns + b, c * columns + d
+    graph = draw_graph(generator, arguments, partial(derive_seed, seed, "topology", kind))
+    if not nx.is_connected(graph):
+        problem = f"{kind}: none of {MAX_DRAWS} random graphs with {len(order)} twins was connected"
+        raise TopologyError(codes.DISCONNECTED_GRAPH, problem, fix=fix)
+    # The ring of one node is a self-loop.
+    return build_static_topology(kind, order, ((a, b) for a, b in graph.edges if a != b))
 
 
 def _check_regular(kind: str, field: str, degree: int, twins: int) -> None:

@@ -8,6 +8,7 @@ import pytest
 
 from p2pftl.core.errors import ScenarioError
 from p2pftl.core.plugins.registry import find_policy, list_policies
+from p2pftl.policies.network_files import OutageTable
 from p2pftl.topology.device_incidents import DoseChange, HuDrift
 from p2pftl.topology.incidents import (
     Absences,
@@ -63,7 +64,7 @@ def test_network_incident_has_human_readable_description(incident: Incident, sen
 
 
 def test_every_registered_incident_type_has_description_test_case() -> None:
-    assert {type(incident) for incident, _ in SENTENCES} | CLASSES == {
+    assert {type(incident) for incident, _ in SENTENCES} | CLASSES | {OutageTable} == {
         find_policy("incident", name) for name in list_policies("incident")
     }
     assert all(find_policy("incident", name).kind == name for name in list_policies("incident"))

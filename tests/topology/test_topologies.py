@@ -14,6 +14,7 @@ import yaml
 
 from p2pftl.core.errors import P2pftlError, ScenarioError, TopologyError
 from p2pftl.core.plugins.registry import find_policy
+from p2pftl.policies.network_files import TopologyFile
 from p2pftl.topology.graph import CACHED_ROUNDS, Topology
 from p2pftl.topology.topologies import (
     Clusters,
@@ -21,7 +22,6 @@ from p2pftl.topology.topologies import (
     Epidemic,
     ErdosRenyi,
     Exponential,
-    GraphmlFile,
     Grid,
     Line,
     OnePeerExponential,
@@ -246,7 +246,7 @@ BAD: list[tuple[Any, str]] = [
     (Ring(names=("", "b")), "E125"),
     (Ring(names=("é", "b")), "E125"),
     (Ring(names=("a" * 65, "b")), "E125"),
-    (GraphmlFile("no/such/file.graphml"), "E211"),
+    (TopologyFile("no/such/file.graphml"), "E211"),
 ]
 
 

@@ -6,9 +6,16 @@ from collections.abc import Mapping
 from dataclasses import fields, is_dataclass
 from typing import Any
 
+import networkx as nx
+
 from p2pftl.core import codes
-from p2pftl.core.errors import UsageError
+from p2pftl.core.errors import TopologyError, UsageError
 from p2pftl.core.plugins.registry import INTERFACES, list_policies
+from p2pftl.core.utils.logs import notices
+from p2pftl.scenario.parsing.yaml_text import MAX_BYTES, MAX_VALUES
+from p2pftl.scenario.serialize import dump_yaml
+from p2pftl.topology.conversion import note_unused_attributes
+from p2pftl.topology.edge_list import describe_graph
 from p2pftl.topology.incidents import Incident
 
 
@@ -17,7 +24,7 @@ def convert_policy_objects(value: Any, classes: dict[str, Any]) -> Any:
 
     Each policy in the nested settings is replaced by its name and keys, as in a scenario file.
 
-    A policy class stands for the policy with its defaults.
+    A policy class stands for the policy with its defaults, and a networkx graph for its edge list.
 
     Args:
         classes: the user's classes by name. The classes of policies that are not installed are
@@ -36,6 +43,8 @@ def convert_policy_objects(value: Any, classes: dict[str, Any]) -> Any:
         return [convert_policy_objects(part, classes) for part in value]
     if not _is_policy(value):
         return value
+    if isinstance(value, nx.Graph):
+        return _convert_graph(value)
     if isinstance(value, type):
         return _name_policy(value, classes)
     if not is_dataclass(value):  # loading the scenario explains the mistake
@@ -49,12 +58,28 @@ def convert_policy_objects(value: Any, classes: dict[str, Any]) -> Any:
     return _name_policy(type(value), classes) | convert_policy_objects(keys, classes)
 
 
+def _convert_graph(graph: nx.Graph[Any]) -> dict[str, Any]:
+    """Return the `topology` section for a graph, or raise E209 if a run could not be reloaded."""
+    section = describe_graph(graph)
+    # An edge has up to four values besides its attributes. A tenth is left for the other keys.
+    values = 2 * len(graph) + sum(4 + sum(map(len, edge[2:])) for edge in section["edges"])
+    if values > 0.9 * MAX_VALUES or len(dump_yaml({"topology": section})) > 0.9 * MAX_BYTES:
+        problem = f"the graph's {graph.number_of_edges():,} edges do not fit into a scenario file"
+        fix = 'save it by networkx.write_edgelist, and pass {"use": "file", "path": "g.edgelist"}'
+        raise TopologyError(codes.GRAPH_TOO_LARGE, problem, where="topology", fix=fix)
+    for note in note_unused_attributes(graph):
+        notices.warning("note %s", note)
+    return section
+
+
 def _may_hold_policy(value: object) -> bool:
     return isinstance(value, Mapping) or _is_policy(value)
 
 
 def _is_policy(value: object) -> bool:
-    """Return whether a value is a class or object that derives from one of p2pftl's classes."""
+    """Return whether a value is a graph, or a class or object derived from p2pftl's classes."""
+    if isinstance(value, nx.Graph):
+        return True
     cls = value if isinstance(value, type) else type(value)
     if hasattr(value, "state_dict"):  # a network
         return False

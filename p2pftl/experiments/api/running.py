@@ -69,7 +69,7 @@ def run(
         report: write report.html, which takes some seconds
         settings: scenario keys to override, such as `rounds=5` or `training={"lr": 0.01}`. A
             mapping is merged into its section, but replaces the section if it is empty or has
-            `use`.
+            `use`. `topology`, or its `use`, may be a networkx graph.
 
     Raises:
         P2pftlError: for any error that a user can correct
