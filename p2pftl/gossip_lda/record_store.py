@@ -262,7 +262,9 @@ class RecordStore:
     def pack_inventory(self, keys: Iterable[Key] | None = None) -> Bytes:
         """Encode the stamps of all stored records, or those of `keys`, as an offer or a request."""
         entries = []
-        for origin, part in self.records if keys is None else keys:
+        if keys is None:
+            keys = self.records
+        for origin, part in keys:
             stamp = self.get_version_stamp((origin, part))
             entries.append(_ENTRY.pack(self._numbers[origin], part, stamp.version, stamp.digest))
         return np.frombuffer(b"".join(entries), np.uint8)

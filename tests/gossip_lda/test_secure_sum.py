@@ -14,6 +14,7 @@ import torch
 
 from p2pftl.core import codes, events
 from p2pftl.data.cohort import Cohort
+from p2pftl.gossip_lda.calibration import BASIS_VALUES, CALIBRATION
 from p2pftl.gossip_lda.estimator import Estimator
 from p2pftl.gossip_lda.exchange import RecordExchange
 from p2pftl.gossip_lda.policy import LdaHead, Records
@@ -169,8 +170,9 @@ def test_dp_lda_message_metadata_is_independent_of_patient_data(kind: str, tmp_p
             expectation = run(message.receiver).mailbox.expectation
             header = read_message_header(message.head, message.payload.data, expectation)
             seen.append(replace(header, sha256=b""))
-            if header.kind == "record" and len(message.payload) < 1000:  # a calibration
-                assert not message.payload[144:].any()
+            if header.kind == "record":
+                for record in run(message.receiver).exchange.store.parse_bundle(message.payload):
+                    assert record.key[1] != CALIBRATION or not record.values[BASIS_VALUES:].any()
             elif header.kind == "status":
                 seen.append(message.payload.tobytes())
         return seen
