@@ -23,6 +23,7 @@ from p2pftl.gossip_lda.private.evaluation import StatisticsAndScoresInput
 from p2pftl.gossip_lda.private.exchange import PrivateRecordExchange
 from p2pftl.gossip_lda.private.statistics import get_noisy_statistics_shapes
 from p2pftl.gossip_lda.record import RecordFormat, TargetKind
+from p2pftl.gossip_lda.record_store import HEAD_BYTES
 from p2pftl.gossip_lda.replication import KINDS
 from p2pftl.gossip_lda.secure_sum import ClassStatisticsInput
 from p2pftl.gossip_lda.statistics import SharingLimits, SiteStatistics
@@ -80,6 +81,7 @@ class LdaHead(ParameterExtension):
         kind: the kind of targets of the task. Not a scenario key.
         sends_records: whether the exchange carries the statistics. Otherwise they are averaged like
             parameters. Not a scenario key.
+        sends_factors: whether they are sent without noise and masks. Not a scenario key.
         compares_pooling: whether key slices may compete with the mean over a study. Not a scenario
             key.
     """
@@ -90,6 +92,7 @@ class LdaHead(ParameterExtension):
     privacy: Privacy | None = field(default=None, metadata={"key": False})
     kind: TargetKind = field(default="classes", metadata={"key": False})
     sends_records: bool = field(default=False, metadata={"key": False})
+    sends_factors: bool = field(default=False, metadata={"key": False})
     compares_pooling: bool = field(default=False, metadata={"key": False})
 
     prefix = "lda."
@@ -176,6 +179,7 @@ class LdaHead(ParameterExtension):
             compares_pooling=scenario.sends_statistics_once and is_plain and has_key_slices,
             privacy=scenario.privacy if scenario.sends_statistics_once else None,
             kind=kind,
+            sends_factors=scenario.sends_statistics_once and is_plain,
             sends_records=scenario.sends_statistics_once,
         )
 
@@ -189,6 +193,11 @@ class LdaHead(ParameterExtension):
 
     def count_sent_values(self, shared: int, layout: ParameterLayout) -> int:
         return self.get_record_format(layout).size
+
+    def count_sent_bytes(self, layout: ParameterLayout, rows: int | None) -> int | None:
+        if not self.sends_factors:
+            return None
+        return HEAD_BYTES + self.get_record_format(layout).count_factor_bytes(rows)
 
     def extra_layout(self, spec: ModelSpec, layout: ParameterLayout) -> ParameterLayout:
         record_format = self.get_record_format(layout)
@@ -341,12 +350,14 @@ class Records(ExchangePolicy):
         records = sum(len(part) * (len(part) - 1) for part in parts)
         hops = max(nx.approximation.diameter(part.to_undirected(), seed=0) for part in parts)
         description = (
-            f"each twin gets every other twin's record once, and keeps up to"
+            f"each twin gets every other twin's record once (small ones share a message), and keeps"
             f" {twins * payload_bytes / 1e6:,.1f} MB; a record can reveal a small site's embeddings"
         )
         waves = 1 + min(rounds, 2)  # the statistics, the first calibration and the last
         small = (waves - 1) * records + 2 * edges * (rounds + waves * hops)
-        return ExchangeCost(records, small, hops, description)
+        # Twins wait for two waves. Each hop takes an inventory, a request and the reply.
+        small_hops = 5 * hops + rounds - 1
+        return ExchangeCost(records, small, hops, description, small_hops=small_hops)
 
 
 def _get_target_kind(task: Any) -> TargetKind | None:

@@ -81,20 +81,40 @@ def count_sent_values(federation: Federation, layout: ParameterLayout, round: in
     return federation.settings.count_sent_values(shared, layout)
 
 
+def count_payload_bytes(
+    federation: Federation, layout: ParameterLayout, round: int, rows: Sequence[int]
+) -> list[int]:
+    """Return the payload sizes of twins with `rows` training samples, or one size for all twins.
+
+    Without any `rows`, the result is the largest possible size.
+    """
+    if knowledge := federation.settings.knowledge:
+        counts: Sequence[int | None] = rows or [None]
+        if sizes := [*filter(None, (knowledge.count_sent_bytes(layout, one) for one in counts))]:
+            return sizes
+    values = np.zeros(count_sent_values(federation, layout, round), np.float32)
+    return [federation.settings.codec.encode(values).nbytes]
+
+
 def _predict_exchange_cost(
     federation: Federation, layout: ParameterLayout, exchange: ExchangePolicy, header_size: int
 ) -> PredictedCost:
     """Estimate the traffic and duration of a run that uses an `exchange` policy."""
     rounds = federation.scenario.rounds
-    values = np.zeros(count_sent_values(federation, layout, rounds - 1), np.float32)
-    payload = federation.settings.codec.encode(values).nbytes
+    shards = federation.shards.values()
+    cases = [len(federation.list_cases(shard.train)) for shard in shards]
+    payloads = count_payload_bytes(federation, layout, rounds - 1, cases)
+    payload = round(fmean(payloads))
     graph = federation.topology.union_graph()
     exchanges = rounds - federation.scenario.fine_tune
     cost = exchange.predict_cost(graph, exchanges, payload)
     if federation.compares_pooling:  # each selection of key slices can give one more record
-        records = 1 + min(max(exchanges - 1, 1), PASSES)
-        cost = replace(cost, full_messages=records * cost.full_messages)
-    size = header_size + payload
+        selections = min(max(exchanges - 1, 1), PASSES)
+        cost = replace(cost, full_messages=(1 + selections) * cost.full_messages)
+        images = [len(shard.train) for shard in shards]
+        payloads += selections * count_payload_bytes(federation, layout, rounds - 1, images)
+        payload = round(fmean(payloads))
+    size = header_size + max(payloads)
     if federation.settings.secure_aggregation:
         is_once = exchange.releases_once
         cost = _predict_secure_sum(graph, exchanges, is_once=is_once)

@@ -16,14 +16,12 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property
 
-import numpy as np
-
 from p2pftl.core.params import ParameterLayout
 from p2pftl.policies.pace import DEFAULT_DEADLINE
 from p2pftl.scenario.cost import (
     MAX_INSPECTED_ROUNDS,
     choose_route,
-    count_sent_values,
+    count_payload_bytes,
     measure_message_size,
     predict_cloud_round_trip,
     predict_training_time,
@@ -288,11 +286,13 @@ class DeadlinePlanner:
     @cached_property
     def _message_bytes(self) -> int:
         federation = self.federation
-        shared = max(
-            count_sent_values(federation, self.layout, round) for round in self._distinct_rounds
+        images = [*federation.settings.max_samples.values()]
+        payload = max(
+            max(count_payload_bytes(federation, self.layout, round, images))
+            for round in self._distinct_rounds
         )
         _, header = measure_message_size(federation, self.layout, "update")
-        return header + federation.settings.codec.encode(np.zeros(shared, np.float32)).nbytes
+        return header + payload
 
     @cached_property
     def _small_message_bytes(self) -> int:

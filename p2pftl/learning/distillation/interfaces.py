@@ -113,6 +113,14 @@ class DistillationPolicy(Component, ABC):
         """Count the values in a twin's largest message, by default the `shared` parameters."""
         return shared
 
+    def count_sent_bytes(self, layout: ParameterLayout, rows: int | None) -> int | None:
+        """Return the size of a twin's payload, or None if the scenario's codec decides it.
+
+        Args:
+            rows: the twin's number of training samples, or None for the largest possible size
+        """
+        return None
+
     @abstractmethod
     def relative_cost(self, teachers: int) -> float:
         """Return the training time with `teachers` teachers, relative to plain training.

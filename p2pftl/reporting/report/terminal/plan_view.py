@@ -206,7 +206,7 @@ def _describe_data(facts: PlanInfo) -> str:
 def _describe_model(facts: PlanInfo) -> str:
     model = facts.model
     if model.get("behind"):  # a knowledge policy sends values that are not model parameters
-        shared = f"{model['shared']:,} numbers travel"
+        shared = f"up to {model['shared']:,} numbers travel"
     elif model["shared"] == model["parameters"]:
         shared = "all shared"
     else:
