@@ -127,7 +127,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
                 own = estimator.statistics.record
                 if twin.attack_hooks.is_attacking():
                     own = own.with_values(twin.attack_hooks.forge_statistics(own.values))
-                self.replica.publish(now, part, own.encode())
+                self.replica.publish(now, part, self.learner.record_format.encode_factors(own))
 
     # ------------------------------------------------------------------ replicate
 

@@ -10,6 +10,7 @@ Each block of a record is sent as follows, in little-endian order:
     entries    f16 [rank * width - rank * (rank - 1) / 2]
 
 At a width of 1,536, this takes about 3 kB for each image, and at most 2.4 MB for two classes.
+A weak penalty would amplify the rounding, so the entries are then f32 (see `choose_entry_type`).
 """
 
 from __future__ import annotations
@@ -22,19 +23,32 @@ import numpy.typing as npt
 
 from p2pftl.learning.lda.factor import Factor
 
+HALF = "<f2"
+MIN_SHRINK_FOR_HALF = 0.5
+
 
 class MalformedFactorError(ValueError):
     """The bytes of a record do not describe factors of the agreed shape."""
 
 
-def count_factor_bytes(classes: int, width: int, rows: int) -> int:
+def choose_entry_type(shrink: float | None) -> str:
+    """Return the NumPy type of a factor's entries, given the `Penalty.shrink` of a run.
+
+    A site removes each patient from the total to score it. With little shrinkage, the rounding of
+    half precision would leave enough of the patient behind to falsify that score.
+    """
+    return HALF if shrink is None or shrink >= MIN_SHRINK_FOR_HALF else "<f4"
+
+
+def count_factor_bytes(classes: int, width: int, rows: int, entry_type: str) -> int:
     """Return the size of one block that sums `rows` embeddings from as many classes as possible."""
     present = min(classes, rows)
     rank = min(rows - present, width)
-    return 4 * (1 + classes + present * width + rank) + width + 2 * _count_entries(rank, width)
+    entries = np.dtype(entry_type).itemsize * _count_entries(rank, width)
+    return 4 * (1 + classes + present * width + rank) + width + entries
 
 
-def encode_factors(factors: Sequence[Factor]) -> npt.NDArray[np.uint8]:
+def encode_factors(factors: Sequence[Factor], entry_type: str = HALF) -> npt.NDArray[np.uint8]:
     """Round the factor of each block, and return the bytes to send."""
     parts: list[npt.NDArray[Any]] = []
     with np.errstate(over="ignore"):  # receivers refuse values that are not finite
@@ -45,13 +59,13 @@ def encode_factors(factors: Sequence[Factor]) -> npt.NDArray[np.uint8]:
                 factor.means[factor.counts != 0].astype("<f4"),
                 factor.exponents,
                 factor.pivots.astype("<u4"),
-                factor.entries.astype("<f2"),
+                factor.entries.astype(entry_type),
             ]
     return np.frombuffer(b"".join(part.tobytes() for part in parts), np.uint8)
 
 
 def decode_factors(
-    body: npt.NDArray[np.uint8], blocks: int, classes: int, width: int
+    body: npt.NDArray[np.uint8], blocks: int, classes: int, width: int, entry_type: str
 ) -> tuple[Factor, ...]:
     """Parse the factors of a record. Their entries are views of `body`.
 
@@ -82,7 +96,7 @@ def decode_factors(
         pivots = read("<u4", rank)
         if (pivots >= width).any() or len(np.unique(pivots)) < rank:
             raise MalformedFactorError("its factor has invalid pivots")
-        entries = read("<f2", _count_entries(rank, width))
+        entries = read(entry_type, _count_entries(rank, width))
         factors.append(Factor(counts, means, exponents, pivots, entries))
     if position < len(body):
         raise MalformedFactorError("it is longer than its factor")

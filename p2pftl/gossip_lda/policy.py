@@ -16,6 +16,7 @@ from p2pftl.gossip_lda.averaged import MEAN_RECORD, AveragedLdaLearner
 from p2pftl.gossip_lda.checks import SuspectRule
 from p2pftl.gossip_lda.estimator import Estimator
 from p2pftl.gossip_lda.exchange import RecordExchange
+from p2pftl.gossip_lda.factor_encoding import choose_entry_type
 from p2pftl.gossip_lda.install_heads import HeadRule
 from p2pftl.gossip_lda.learner import POOLING, PUBLIC_HEAD, SHARED_HEAD, LdaLearner, get_tensor
 from p2pftl.gossip_lda.private.estimator import PrivateEstimator
@@ -187,7 +188,9 @@ class LdaHead(ParameterExtension):
         """Return the format of the records for a model's last layer."""
         outputs, width, *_ = get_last_weight_shape(strip_extra_layout(layout))
         if not self.privacy:
-            return RecordFormat(self.kind, outputs, width)
+            return RecordFormat(
+                self.kind, outputs, width, entry_type=choose_entry_type(self.shrink)
+            )
         shapes = get_noisy_statistics_shapes(outputs, count_projected_dims(width))
         return RecordFormat(self.kind, outputs, width, sum(map(math.prod, shapes)))
 

@@ -30,7 +30,12 @@ import numpy.typing as npt
 
 from p2pftl.core.params import Vector, weighted_sum
 from p2pftl.data.cohort import Cohort
-from p2pftl.gossip_lda.factor_encoding import count_factor_bytes, decode_factors, encode_factors
+from p2pftl.gossip_lda.factor_encoding import (
+    HALF,
+    count_factor_bytes,
+    decode_factors,
+    encode_factors,
+)
 from p2pftl.learning.lda.class_statistics import (
     INVERSE_TEMPERATURES,
     REGRESSION,
@@ -138,10 +143,6 @@ class FactorRecord(Record):
             own_rows = factor.rank + int(np.count_nonzero(factor.counts))
             factors.append(compute_factor(moments, max(own_rows, sum(moments[2].tolist()))))
         return FactorRecord(tuple(factors), self.classes)
-
-    def encode(self) -> npt.NDArray[np.uint8]:
-        """Return the bytes to send. A record without images has none."""
-        return encode_factors(() if self.is_empty else self.factors)
 
     @property
     def values(self) -> Vector:
@@ -258,12 +259,14 @@ class RecordFormat:
         outputs: number of outputs of the head
         width: length of an embedding
         noisy_size: number of values in a release with privacy noise, or 0 without privacy
+        entry_type: the precision in which factors are sent, see `choose_entry_type`
     """
 
     kind: TargetKind
     outputs: int
     width: int
     noisy_size: int = 0
+    entry_type: str = HALF
 
     @property
     def blocks(self) -> int:
@@ -298,21 +301,25 @@ class RecordFormat:
         """Return the size of the factors of `rows` embeddings, by default the largest size."""
         if rows is None:
             rows = self.columns + self.classes
-        return self.blocks * count_factor_bytes(self.classes, self.columns, rows)
+        return self.blocks * count_factor_bytes(self.classes, self.columns, rows, self.entry_type)
 
     def decode(self, values: Vector, digest: bytes = b"") -> DenseRecord:
         """Return the record with the given `Record.values`, and their hash if it is known."""
         return DenseRecord(values, self.classes, self.blocks, digest)
 
+    def encode_factors(self, record: FactorRecord) -> npt.NDArray[np.uint8]:
+        """Return the bytes to send. A record without images has none."""
+        return encode_factors(() if record.is_empty else record.factors, self.entry_type)
+
     def decode_factors(self, body: npt.NDArray[np.uint8], digest: bytes) -> FactorRecord:
-        """Parse the result of `FactorRecord.encode`, whose hash is `digest`.
+        """Parse the result of `encode_factors`, whose hash is `digest`.
 
         Raises:
             MalformedFactorError: if `body` does not hold factors of this format
         """
         if (record := _decoded.get((self, digest))) is not None:
             return record
-        factors = decode_factors(body, self.blocks, self.classes, self.columns)
+        factors = decode_factors(body, self.blocks, self.classes, self.columns, self.entry_type)
         return _decoded.setdefault((self, digest), FactorRecord(factors, self.classes, digest))
 
     def make_empty_record(self) -> DenseRecord:

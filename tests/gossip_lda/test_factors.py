@@ -11,7 +11,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pftl.gossip_lda.checks import Checks, validate_and_detect_poisoning
-from p2pftl.gossip_lda.factor_encoding import MalformedFactorError, encode_factors
+from p2pftl.gossip_lda.factor_encoding import (
+    MalformedFactorError,
+    choose_entry_type,
+    encode_factors,
+)
 from p2pftl.gossip_lda.heads import fit_heads
 from p2pftl.gossip_lda.record import FactorRecord, RecordFormat, add_records
 from p2pftl.learning.lda.class_statistics import REGRESSION
@@ -35,6 +39,10 @@ def draw_rows(classes: int = 2, count: int = 12, seed: int = 0) -> SiteRows:
 
 def make_record(rows: SiteRows) -> FactorRecord:
     return FactorRecord.from_rows((rows, rows.mask_usable_rows()))
+
+
+def encode(rows: SiteRows) -> np.ndarray:
+    return FORMATS[rows.classes].encode_factors(make_record(rows))
 
 
 def decode(body: np.ndarray, classes: int = 2) -> FactorRecord:
@@ -69,7 +77,7 @@ def test_sent_factors_give_the_pooled_outputs_at_any_feature_scale(
 ) -> None:
     sites = [draw_rows(classes, count, count) for count in (1, 12, 100)]
     sites = [replace(rows, embeddings=scale * rows.embeddings) for rows in sites]
-    received = [decode(make_record(rows).encode(), classes) for rows in sites]
+    received = [decode(encode(rows), classes) for rows in sites]
     assert not any(map(is_refused, received))
     (head,) = fit_heads(add_records(received, [1.0] * 3), Penalty())
     dense = sum(rows.compute_statistics(rows.mask_usable_rows()) for rows in sites)
@@ -77,9 +85,20 @@ def test_sent_factors_give_the_pooled_outputs_at_any_feature_scale(
     np.testing.assert_allclose(sites[-1].apply_head(head), expected, atol=0.01 * expected.std())
 
 
+@pytest.mark.parametrize("shrink", [None, 0.5, 0.01, 0.001])
+def test_rounding_of_a_sent_factor_does_not_change_held_out_scores(shrink: float | None) -> None:
+    rows = draw_rows()
+    record_format = replace(FORMATS[2], entry_type=choose_entry_type(shrink))
+    body = record_format.encode_factors(make_record(rows))
+    records = make_record(rows), record_format.decode_factors(body, hashlib.sha256(body).digest())
+    ridges = (record.make_ridge(Penalty(shrink)) for record in records)
+    scores = (compute_held_out_scores(ridge, rows, rows.mask_usable_rows()) for ridge in ridges)
+    np.testing.assert_allclose(*scores, atol=0.005)
+
+
 @pytest.mark.parametrize("count", [1, 2, 12, 100])
 def test_size_of_a_sent_factor_follows_from_the_image_count(count: int) -> None:
-    assert len(make_record(draw_rows(3, count)).encode()) == FORMATS[3].count_factor_bytes(count)
+    assert len(encode(draw_rows(3, count))) == FORMATS[3].count_factor_bytes(count)
 
 
 def test_factor_of_1536_features_takes_3_kb_per_image_and_at_most_2_4_mb() -> None:
@@ -96,8 +115,8 @@ def test_different_images_with_equal_sums_are_sent_as_equal_bytes() -> None:
     axis -= axis.sum() / 6 * rows.labels
     others = rows.embeddings - 2 * np.outer(axis, axis @ rows.embeddings) / (axis @ axis)
     assert np.abs(others - rows.embeddings).max() > 1
-    sent = make_record(replace(rows, embeddings=others)).encode()
-    assert sent.tobytes() == make_record(rows).encode().tobytes()
+    sent = encode(replace(rows, embeddings=others))
+    assert sent.tobytes() == encode(rows).tobytes()
 
 
 def test_factor_with_wrong_length_rank_or_pivots_is_malformed() -> None:
@@ -120,7 +139,7 @@ def test_rank_above_the_image_count_is_refused_except_for_key_slices() -> None:
 @settings(max_examples=200)
 @given(st.dictionaries(st.integers(0, 450), st.sampled_from([0, 1, 124, 127, 128, 255])))
 def test_damaged_factor_is_refused_or_adds_up_to_finite_values(changes: dict[int, int]) -> None:
-    body = make_record(draw_rows()).encode().copy()
+    body = encode(draw_rows()).copy()
     body[[*changes]] = [*changes.values()]
     try:
         record = decode(body)
