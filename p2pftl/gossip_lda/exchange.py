@@ -63,6 +63,7 @@ class RecordExchangeState:
     replication: ReplicationState
     is_waiting: bool
     is_extended: bool
+    absent: set[str]
     selector: SliceSelector
 
 
@@ -72,6 +73,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
     Attributes:
         is_waiting: whether the twin is waiting for records to finish its round
         is_extended: whether the deadline was extended to wait for calibration records
+        absent: the twins whose record missed a deadline, and from which none has come since
     """
 
     replies_at_once: ClassVar[bool] = True
@@ -95,6 +97,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
         self.store = self.replica.store
         self.selector = SliceSelector()
         self.is_waiting = self.is_extended = False
+        self.absent: set[str] = set()
         self._key_slice_estimator = LastResult[Estimator]()
         self._pooled = {part: LastResult[PooledRecords]() for part in parts}
 
@@ -146,6 +149,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
             return False
         self.replica.receive(now, update)
         if update.header.kind == "record":
+            self.absent -= self.replica.last_origins
             self.wake(now, has_arrived=True)
         return True
 
@@ -158,7 +162,11 @@ class RecordExchange(Exchange[RecordExchangeState]):
             self.publish_statistics(now)
         if current.late:  # the twin has skipped to a later round, which has no timer yet
             self.twin.emit(io.SetTimer(max(now, current.closes), io.Deadline(current.number)))
+        # Only its neighbours can tell a slow twin from an absent one, so it gets a last chance.
+        if current.number + 1 >= self.twin.settings.rounds:
+            self.absent.difference_update(self.store.list_missing(STATISTICS))
         self.is_waiting = True
+        self.is_extended = False
         self.wake(now)
 
     def wake(self, now: float, *, has_arrived: bool = False) -> None:
@@ -170,9 +178,12 @@ class RecordExchange(Exchange[RecordExchangeState]):
         replica = self.replica
         replica.drop_former_members()
         is_due = not current.degree or (now >= current.closes and not has_arrived)
-        is_incomplete = replica.state.asked or self.store.list_missing(STATISTICS)
+        missing = set(self.store.list_missing(STATISTICS))
+        is_incomplete = replica.state.asked or missing - self.absent
         if is_incomplete and not (is_due or self.is_extended):
             return
+        if current.degree:
+            self.absent |= missing
         basis = self.calibration.compute_basis(self.store, is_final=self._is_last_round())
         is_new = not is_calibrated(self.store, twin.name, basis)
         if is_new:
@@ -190,11 +201,14 @@ class RecordExchange(Exchange[RecordExchangeState]):
                 is_due = False
                 twin.emit(io.SetTimer(current.closes, io.Deadline(current.number)))
             origins = self.store.select_by_type(STATISTICS)
-            if not is_due and not all(is_calibrated(self.store, name, basis) for name in origins):
+            uncalibrated = {name for name in origins if not is_calibrated(self.store, name, basis)}
+            if not is_due and uncalibrated - self.absent:
                 return
-        verdict = self.merge(now)
+            self.absent |= uncalibrated
+        is_absent = twin.settings.is_absent(twin.name, current.number)
+        shares = {} if is_absent else self.merge(now).shares
         self.is_waiting = False
-        twin.finish_round(now, len(verdict.shares.keys() - {twin.name}))
+        twin.finish_round(now, len(shares.keys() - {twin.name}))
 
     def measure_losses(self) -> dict[int, Vector]:
         """Return the twin's held-out losses for each part in which its own record is used."""
@@ -340,7 +354,12 @@ class RecordExchange(Exchange[RecordExchangeState]):
 
     def save_state(self) -> RecordExchangeState:
         return RecordExchangeState(
-            self.store.records, self.replica.state, self.is_waiting, self.is_extended, self.selector
+            self.store.records,
+            self.replica.state,
+            self.is_waiting,
+            self.is_extended,
+            self.absent,
+            self.selector,
         )
 
     def load_state(self, saved: RecordExchangeState) -> None:
@@ -348,4 +367,5 @@ class RecordExchange(Exchange[RecordExchangeState]):
         self.replica.state = saved.replication
         self.is_waiting = saved.is_waiting
         self.is_extended = saved.is_extended
+        self.absent = saved.absent
         self.selector = saved.selector

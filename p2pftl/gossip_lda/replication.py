@@ -106,6 +106,11 @@ class Replica:
         dense_bytes = 4 * twin.settings.count_sent_values(0, twin.task.layout)
         self._bundle_bytes = min(MAX_BUNDLE_BYTES, dense_bytes)
 
+    @property
+    def last_origins(self) -> set[str]:
+        """The twins that signed the records in the last record message."""
+        return {record.key[0] for record in self._verified}
+
     def publish(self, now: float, part: int, values: Vector | Bytes) -> None:
         """Sign and store a new version of one of the twin's own records, if it has changed."""
         # The version includes the time, so a site restored from a backup does not reuse a version.

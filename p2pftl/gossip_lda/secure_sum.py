@@ -71,6 +71,8 @@ class ClassStatisticsInput(SecureSumInput):
 
     def apply_sums_to_model(self, now: float, totals: tuple[Total, ...]) -> dict[str, float]:
         twin = self.twin
+        if twin.settings.is_absent(twin.name, twin.get_round().number):
+            return {}
         contributors = {name for total in totals for name in total.roster.names}
         totals = self._drop_impossible_totals(now, totals)
         members = {name for total in totals for name in total.roster.names}

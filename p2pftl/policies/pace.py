@@ -31,7 +31,8 @@ class Synchronous(Pace):
             null, a simulation waits long enough for the slowest twin and link (at least 60 s), and
             a live run waits 60 s.
         catch_up: if true, a twin takes the plain mean of its model and the received models when a
-            partner is missing, or when all partners closed the round without it. If false, the
+            partner is missing, or when all partners closed the round without it. A twin that has
+            missed rounds takes the mean of the received models alone. If false, the
             weight of a missing partner stays with the local model, which conserves the mean over
             all twins.
         witnesses: number of other twins that must confirm a partner's later round before a twin

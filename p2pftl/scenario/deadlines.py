@@ -71,31 +71,6 @@ class DeadlinePlanner:
         return replace(settings, skips_rounds=self._can_fall_behind())
 
     def list_warnings(self) -> list[str]:
-        """Return warnings about rounds that twins may miss, and about the resulting bias."""
-        return [*self._list_missed_deadlines(), *self._list_biases()]
-
-    def _list_biases(self) -> Iterator[str]:
-        """Yield a warning for each way in which absent or late twins bias the result."""
-        settings = self.federation.settings
-        sent = [value for one in settings.algorithms for value in one.sends.values()]
-        keeps_running_mean = settings.sampling and any(one.includes_unsampled for one in sent)
-        if keeps_running_mean and self._can_fall_behind():
-            yield (
-                "with cloud.fraction, each missed upload leaves a lasting error in the algorithm's"
-                " mean over all twins, so the run departs from the published algorithm"
-            )
-        ends_absent = any(
-            start < settings.rounds <= stop
-            for intervals in settings.absent_rounds.values()
-            for start, stop in intervals
-        )
-        if settings.cloud and ends_absent:
-            yield (
-                "a twin that is absent by round is still scored with the server's last model, which"
-                " favours this method over gossip and local training. Use seconds to disconnect it"
-            )
-
-    def _list_missed_deadlines(self) -> list[str]:
         """Warn of each configured timeout that a twin is predicted to exceed."""
         limits = self._find_tight_deadlines()
         if not limits:

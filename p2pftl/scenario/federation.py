@@ -248,6 +248,7 @@ class Federation:
         cloud = self.scenario.cloud
         studies = scenario.arrivals.keep if scenario.arrivals else 1  # of each patient
         sampling = self._plan_sampling()
+        strategy = cloud.coordinator if cloud else None
         return ProtocolSettings(
             run=f"{scenario.name}-{derive_seed(scenario.seed, 'run', scenario.name, bits=32):08x}",
             seed=scenario.seed,
@@ -276,6 +277,9 @@ class Federation:
             sampling=sampling,
             sampled_share=sampling.share if sampling else 1.0,
             absent_rounds=self.simulated_network.list_absent_rounds(),
+            cloud_overrules_gossip=bool(
+                strategy and (strategy.robust_rule or strategy.forms_clusters)
+            ),
         )
 
     @cached_property

@@ -114,6 +114,7 @@ class SimulatedParticipant:
             ) == math.inf:
                 self._feed(t, io.Stop())  # the outage is permanent
             elif up_again is not None:
+                self._feed(t, io.WentOffline())
                 self.event_queue.push(up_again, kind, content)  # postpone until the outage ends
             elif kind is QueueEventKind.TRAINED:
                 ended = self.compute_training()

@@ -99,13 +99,17 @@ class AlgorithmRunner:
         """
         twin = self._twin
         current = twin.get_round()
-        has_merged = received > 0 or current.cloud_reply is not None
+        has_merged = received > 0 or current.takes_cloud_model
         has_changed = current.has_trained or has_merged
         if not (has_changed and any(one.overrides("after_merge") for one in self._algorithms)):
             return
         stale_weight = None if twin.settings.pace.lockstep else self._stale_weight
         session = self._open_session(
-            current.number, twin.get_data(), has_merged=has_merged, stale_weight=stale_weight
+            current.number,
+            twin.get_data(),
+            is_outdated=current.catches_up,
+            has_merged=has_merged,
+            stale_weight=stale_weight,
         )
         vector, self.state = session.finish_merge()
         if vector is not None:
@@ -127,7 +131,9 @@ class AlgorithmRunner:
         is_equal = any(algorithm.weights_twins_equally for algorithm in self._algorithms)
         return min(samples, 1) if is_equal else samples
 
-    def _open_session(self, round: int, data: CurrentData, **facts: object) -> AlgorithmSession:
+    def _open_session(
+        self, round: int, data: CurrentData, *, is_outdated: bool = False, **facts: object
+    ) -> AlgorithmSession:
         from p2pftl.learning.tasks.algorithm_session import AlgorithmSession  # imports torch
 
         twin = self._twin
@@ -139,6 +145,6 @@ class AlgorithmRunner:
             round,
             data,
             twins=len(twin.settings.everyone),
-            skipped_rounds=round - twin.completed,
+            skipped_rounds=max(round - twin.completed, int(is_outdated)),
             **facts,
         )

@@ -25,6 +25,7 @@ from p2pftl.core.params import (
 )
 from p2pftl.core.utils.state_codec import join_byte_chunks, pack_state, unpack_state
 from p2pftl.learning.interfaces import AlgorithmState, CurrentData, OptimizerState
+from p2pftl.twin.absence import Attendance, CloudAttendance
 from p2pftl.twin.cloud_interfaces import CoordinatorMemory
 from p2pftl.twin.interfaces import (
     AggregatorState,
@@ -166,6 +167,7 @@ class TwinState:
     best_model: BestModel | None = None
     private_steps: int = 0
     algorithm_state: AlgorithmState = field(default_factory=AlgorithmState)
+    attendance: Attendance = field(default_factory=Attendance)
 
     @property
     def vector(self) -> Vector:
@@ -194,7 +196,9 @@ class TwinState:
         Raises:
             CheckpointError: E502 if it is damaged, E505 if it has another schema
         """
-        state: TwinState = unpack_state(data, [cls, AlgorithmState, BestModel, LinkState])
+        state: TwinState = unpack_state(
+            data, [cls, AlgorithmState, Attendance, BestModel, LinkState]
+        )
         return state
 
 
@@ -204,11 +208,16 @@ class CloudState:
 
     Attributes:
         incarnations: highest known incarnation of each twin
+        model: the latest aggregated value of each parameter, or NaN if there is none
+        merged_round: round of the most recently aggregated uploads, initially -1
     """
 
     completed: int
     incarnations: Mapping[str, int]
     memory: CoordinatorMemory
+    model: Vector = field(default_factory=lambda: EMPTY_VECTOR)
+    merged_round: int = -1
+    attendance: CloudAttendance = field(default_factory=CloudAttendance)
 
     def to_bytes(self) -> memoryview:
         """Serialize the state, see `p2pftl.core.utils.state_codec`."""
@@ -221,7 +230,7 @@ class CloudState:
         Raises:
             CheckpointError: E502 if it is damaged, E505 if it has another schema
         """
-        state: CloudState = unpack_state(saved, [cls])
+        state: CloudState = unpack_state(saved, [cls, CloudAttendance])
         return state
 
 
@@ -261,18 +270,15 @@ class CloudCheckpoint:
         seq: number of messages sent in this incarnation
         uploads: the uploads that still await a reply, by twin
         latest_rounds: round of each twin's newest upload
-        model: the latest aggregated value of each parameter, or NaN if there is none
-        merged_round: round of the most recently aggregated uploads, initially -1
+        closes: the deadline for further uploads, in seconds
     """
 
+    state: CloudState
     incarnation: int
-    completed: int
     seq: int
     uploads: dict[str, ReceivedUpdate]
     latest_rounds: dict[str, int]
-    memory: CoordinatorMemory
-    model: Vector
-    merged_round: int
+    closes: float
     mailbox: MailboxState
     round_proofs: list[bytes]
 
@@ -287,8 +293,11 @@ def _are_bitwise_equal(a: Vector, b: Vector) -> bool:
 
 CHECKPOINT_TYPES = (
     AlgorithmState,
+    Attendance,
     BestModel,
+    CloudAttendance,
     CloudCheckpoint,
+    CloudState,
     CurrentData,
     DecodedPayload,
     DeviceStatus,

@@ -5,7 +5,8 @@ The twins continue if it is offline.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Set
+from collections.abc import Iterator, Mapping, Sequence, Set
+from dataclasses import replace
 from statistics import median_low
 from typing import ClassVar
 
@@ -17,6 +18,7 @@ from p2pftl.core.params import ParameterLayout, Ranges, Vector, gather_ranges, s
 from p2pftl.learning.interfaces import CurrentData, Task, TrainingDiverged
 from p2pftl.topology.graph import CLOUD, Topology
 from p2pftl.twin import io
+from p2pftl.twin.absence import NO_REPLY, CloudAttendance
 from p2pftl.twin.checkpoint import CloudCheckpoint, CloudState, PeerCheckpoint
 from p2pftl.twin.cloud_interfaces import (
     Coordinator,
@@ -27,24 +29,23 @@ from p2pftl.twin.cloud_interfaces import (
 from p2pftl.twin.endpoint import Endpoint
 from p2pftl.twin.interfaces import DeviceStatus
 from p2pftl.twin.merging import drop_non_finite_scores, filter_uploads
-from p2pftl.twin.message_checks import find_round_limit
 from p2pftl.twin.messaging import make_message_number
 from p2pftl.twin.security.keys import ParticipantKeys
 from p2pftl.twin.settings import ProtocolSettings
 from p2pftl.twin.transport.mailbox import Mailbox, ReceivedUpdate
 from p2pftl.twin.transport.messages import MessageHeader, hash_payload
+from p2pftl.twin.twin import NO_PAYLOAD
 
 
 class Cloud:
     """Server that aggregates the twins' uploads and replies to each twin with a model.
 
-    The cloud replies once all twins have uploaded, or `deadline` seconds after the first upload. A
-    twin can send an empty upload just to get a reply, as it does when it is not sampled. It
-    receives the same model as the first contributing twin by name.
+    The cloud replies once all awaited twins have uploaded, or `deadline` seconds after the first
+    upload. A twin can send an empty upload just to get a reply, as it does when it is not sampled.
+    `p2pftl.twin.absence` explains which twins are awaited, and which uploads are averaged.
 
     A reply also states the twins' current round, so that in synchronous mode a twin that was
-    offline can rejoin. If all uploads belong to a round that was already merged, their senders get
-    the latest model, unless the cloud keeps several models.
+    offline can rejoin.
 
     Args:
         task: evaluates the cloud's model on the common test images. None if that model is
@@ -85,9 +86,12 @@ class Cloud:
         self.latest_rounds: dict[str, int] = {}
         self.memory: CoordinatorMemory = memory or {}
         # The latest aggregated value of each parameter (NaN if there is none), and the round of the
-        # uploads behind it. Both are lost in a crash.
+        # uploads behind it.
         self.model: Vector = np.full(layout.size, np.nan, np.float32)
         self.merged_round = -1
+        self.attendance = CloudAttendance()
+        self.closes = 0.0
+        self._calls: dict[int, str] = {}  # the receiver of each call that awaits its receipt
         self.incarnation = 1
         self.completed = 0
         self.seq = 0
@@ -104,8 +108,12 @@ class Cloud:
                 )
             case io.Received():
                 self._receive(now, event)
-            case io.Deadline(number):
+            case io.Deadline(number) if now >= self.closes:
                 self.close_round(now, number)
+            case io.Receipt(number, arrives) if number in self._calls:
+                is_reached = arrives is not None and arrives <= now + self.cloud_settings.deadline
+                self.attendance.record_call(self._calls.pop(number), is_reached=is_reached)
+                self._close_round_if_complete(now)
             case io.MembersChanged():
                 self._close_round_if_complete(now)
         outputs = self._outputs
@@ -114,7 +122,7 @@ class Cloud:
 
     def snapshot(self) -> memoryview:
         """Serialise the state that the cloud needs to restart after a crash."""
-        return CloudState(self.completed, self.mailbox.incarnations, self.memory).to_bytes()
+        return self._build_state().to_bytes()
 
     def restore(self, saved: bytes, incarnation: int) -> None:
         """Restore the cloud from a snapshot after a crash.
@@ -122,38 +130,48 @@ class Cloud:
         Raises:
             CheckpointError: E502 if it is damaged, E505 if it has another schema
         """
-        state = CloudState.from_bytes(saved)
-        self.completed = state.completed
-        self.mailbox.incarnations = dict(state.incarnations)
-        self.memory = state.memory
-        self.incarnation = incarnation
+        self._restore_state(CloudState.from_bytes(saved), incarnation)
 
     def save_checkpoint(self) -> CloudCheckpoint:
         return CloudCheckpoint(
+            state=self._build_state(),
             incarnation=self.incarnation,
-            completed=self.completed,
             seq=self.seq,
             uploads=self.uploads,
             latest_rounds=self.latest_rounds,
-            memory=self.memory,
-            model=self.model,
-            merged_round=self.merged_round,
+            closes=self.closes,
             mailbox=self.mailbox.save_state(),
             round_proofs=self.endpoint.signer.proofs.save_state(),
         )
 
     def load_checkpoint(self, saved: PeerCheckpoint) -> None:
         assert isinstance(saved, CloudCheckpoint)
-        self.incarnation = saved.incarnation
-        self.completed = saved.completed
+        self._restore_state(saved.state, saved.incarnation)
         self.seq = saved.seq
         self.uploads = saved.uploads
         self.latest_rounds = saved.latest_rounds
-        self.memory = saved.memory
-        self.model = saved.model
-        self.merged_round = saved.merged_round
+        self.closes = saved.closes
         self.mailbox.restore_state(saved.mailbox)
         self.endpoint.signer.proofs.restore_state(saved.round_proofs)
+
+    def _build_state(self) -> CloudState:
+        return CloudState(
+            self.completed,
+            self.mailbox.incarnations,
+            self.memory,
+            self.model,
+            self.merged_round,
+            self.attendance,
+        )
+
+    def _restore_state(self, state: CloudState, incarnation: int) -> None:
+        self.incarnation = incarnation
+        self.completed = state.completed
+        self.mailbox.incarnations = dict(state.incarnations)
+        self.memory = state.memory
+        self.model = state.model
+        self.merged_round = state.merged_round
+        self.attendance = state.attendance
 
     def _receive(self, t: float, received: io.Received) -> None:
         event, update = self.endpoint.receive(
@@ -168,20 +186,35 @@ class Cloud:
         self._outputs.append(output)
 
     def receive_upload(self, t: float, update: ReceivedUpdate) -> None:
-        """Store a validated upload, and aggregate if all twins have now uploaded."""
-        if not self.uploads:
-            closes = t + self.cloud_settings.deadline
-            self._outputs.append(io.SetTimer(closes, io.Deadline(self.completed)))
-        self.uploads[update.header.sender] = update
-        self.latest_rounds[update.header.sender] = update.header.round
+        """Store a validated upload, and aggregate if all awaited twins have now uploaded."""
+        header = update.header
+        # A twin that is behind uploads at any time, which must not shorten the others' deadline.
+        is_first = self.attendance.is_current(header) and not self._has_current_upload()
+        if is_first or not self.uploads:
+            self.set_deadline(t + self.cloud_settings.deadline)
+        self.uploads[header.sender] = update
+        self.latest_rounds[header.sender] = header.round
+        self.attendance.absent.discard(header.sender)
         self._close_round_if_complete(t)
 
+    def set_deadline(self, closes: float) -> None:
+        """Have `close_round` called at the time `closes`, instead of at any earlier deadline."""
+        self.closes = closes
+        self.emit(io.SetTimer(closes, io.Deadline(self.completed)))
+
+    def _has_current_upload(self) -> bool:
+        return any(self.attendance.is_current(update.header) for update in self.uploads.values())
+
+    def _find_missing_twins(self) -> Iterator[str]:
+        """Yield the members that have not uploaded, although they have rounds left."""
+        for name in self.settings.everyone:
+            if name not in self.uploads and self.keys.has_public_keys(name):
+                next_upload = self.latest_rounds.get(name, -1) + self.cloud_settings.every
+                if self.settings.has_exchange(next_upload):
+                    yield name
+
     def _close_round_if_complete(self, t: float) -> None:
-        if all(
-            name in self.uploads
-            for name in self.settings.everyone
-            if self.keys.has_public_keys(name)
-        ):
+        if all(name in self.attendance.absent for name in self._find_missing_twins()):
             self.close_round(t, self.completed)
 
     def check_message(self, update: ReceivedUpdate) -> None:
@@ -191,26 +224,66 @@ class Cloud:
         """Aggregate the uploads received so far and reply, unless `round` is already closed."""
         if round != self.completed or not self.uploads:
             return
-        uploads = {
-            name: _convert_to_upload(update)
-            for name, update in self.uploads.items()
-            if not update.header.withheld and self.settings.takes_part(name, update.header.round)
-        }
+        uploads = self._select_uploads()
         offered = len(uploads)
         if self.settings.update_filter:
             uploads = self._filter_uploads(t, uploads)
-        if not uploads:
-            self.uploads = {}
-            return
-        # Stragglers get the current model. Aggregating only their uploads would overwrite it.
-        if self._are_late(uploads):
-            models = {
-                name: gather_ranges(self.model, upload.ranges) for name, upload in uploads.items()
-            }
-            self._send_models(t, models, self.uploads.keys() - uploads.keys())
-            self.uploads = {}
-            return
-        self.merge_uploads(t, uploads, offered - len(uploads))
+        if uploads:
+            self.merge_uploads(t, uploads, offered - len(uploads))
+        else:
+            self.send_models(t, {})
+            self.finish_round(t)
+
+    def _select_uploads(self) -> dict[str, Upload]:
+        """Return the uploads to aggregate: the current ones, and those of merely slow twins."""
+        offers = {
+            name: update
+            for name, update in self.uploads.items()
+            if not update.header.withheld and self.settings.takes_part(name, update.header.round)
+        }
+        # A majority is not late. The others were early, and must not dictate the model.
+        majority = self._find_late_majority([update.header for update in offers.values()])
+        uploads = {}
+        rebased = {}
+        for name, update in offers.items():
+            # A strategy with several models may have none to offer to a twin that is behind.
+            if (
+                self.attendance.is_current(update.header)
+                or name in majority
+                or np.isnan(self._get_model(name)).all()
+            ):
+                uploads[name] = _convert_to_upload(update)
+            elif upload := self.rebase_upload(update):
+                rebased[name] = upload
+        # Alone, a few stragglers would have the weight of the whole federation.
+        return uploads | rebased if uploads else {}
+
+    def _find_late_majority(self, offers: Sequence[MessageHeader]) -> set[str]:
+        """Return the twins that are slow or have trained beyond the cloud's model, if most are."""
+        is_model_unused = not self._has_current_upload()
+        late = {
+            offer.sender
+            for offer in offers
+            if self.attendance.get_late_start(offer) is not None
+            or (is_model_unused and offer.round > self.merged_round)
+        }
+        return late if 2 * len(late) > len(self.settings.everyone) else set()
+
+    def rebase_upload(self, update: ReceivedUpdate) -> Upload | None:
+        """Add a slow twin's change to the current model, or return None if it is not known."""
+        header = update.header
+        upload = _convert_to_upload(update)
+        start = self.attendance.get_late_start(header)
+        if start is None:
+            return None
+        if self.initial is not None:
+            start = np.where(np.isnan(start), self.initial, start)
+        progress = self._get_model(header.sender) - start
+        for kind, (first, stop) in zip(self.layout.kinds, self.layout.spans, strict=True):
+            if kind in ("statistic", "sum"):  # these are measured, not trained
+                progress[first:stop] = 0
+        values = upload.values + gather_ranges(progress, upload.ranges)
+        return replace(upload, values=values) if np.isfinite(values).all() else None
 
     def merge_uploads(self, t: float, uploads: Mapping[str, Upload], refused: int = 0) -> None:
         """Aggregate the uploads and reply to the twins.
@@ -219,7 +292,6 @@ class Cloud:
             refused: number of further uploads that the update filter has rejected
         """
         round = self.completed
-        without_upload = self.uploads.keys() - uploads.keys()
         coordinator = self.coordinator.discount_attackers(refused)
         try:
             reply = coordinator.aggregate(uploads, self.layout, self.memory)
@@ -230,6 +302,8 @@ class Cloud:
             )
             reply = CoordinatorReply({}, self.memory)
         if reply.models:
+            for name in self.attendance.list_slow_twins(self.settings.twins - self.uploads.keys()):
+                self.attendance.starts[name] = self._get_model(name)
             self._update_model(reply)
             merged = events.CloudMerged(
                 t=t,
@@ -241,10 +315,22 @@ class Cloud:
                 figures={**(reply.metrics or {}), **self._score_model()},
             )
             self._outputs.append(merged)
-            self._send_models(t, reply.models, without_upload)
         self.memory = reply.memory
-        self.uploads = {}
+        if reply.models:
+            self.send_models(t, reply.models, declined=uploads.keys() - reply.models.keys())
+        self.finish_round(t)
         self.completed += 1
+
+    def finish_round(self, t: float) -> None:
+        """Forget the answered uploads, and call the missing twins to the next round."""
+        number = self._find_current_round() + self.cloud_settings.every
+        for name in self._find_missing_twins():
+            header = self._build_header(t, name, "answer", (), NO_PAYLOAD)
+            header = replace(header, round=min(number, self.settings.rounds - 1))
+            call = self.endpoint.send(header, NO_PAYLOAD, self.cloud_settings.deadline)
+            self._calls[call.number] = name
+            self.emit(call)
+        self.uploads = {}
 
     def _filter_uploads(self, t: float, uploads: Mapping[str, Upload]) -> dict[str, Upload]:
         """Return the uploads that pass the update filter, and report each rejected upload."""
@@ -257,31 +343,31 @@ class Cloud:
             )
         return {name: upload for name, upload in uploads.items() if name not in refused}
 
-    def _are_late(self, uploads: Mapping[str, Upload]) -> bool:
-        """Return whether all uploads are late, so the cloud can reply with its stored model.
-
-        A round claimed by only one twin is ignored. It could make all other twins late for ever.
-        """
+    def _find_current_round(self) -> int:
+        """Return the round that the twins have reached. No single twin's claim can raise it."""
         proofs = self.endpoint.signer.proofs
-        twins = len(self.settings.everyone)
-        limit = find_round_limit(proofs, twins, -1, in_step=False)
-        if 2 * len(uploads) > twins:  # a majority is not late: the others were early
-            return False
-        return self.settings.pace.lockstep and all(
-            self.uploads[name].header.round <= self.merged_round <= limit
-            and np.isfinite(gather_ranges(self.model, upload.ranges)).all()
-            for name, upload in uploads.items()
-        )
+        limit = proofs.highest_confirmed_round
+        if len(self.settings.everyone) <= 2:  # there is no witness
+            limit = proofs.highest_claimed_round
+        return max(median_low(self.latest_rounds.values()), min(self.merged_round, limit))
+
+    def _get_model(self, twin: str) -> Vector:
+        """Return the latest model for a twin, [size], with NaN where nothing was aggregated."""
+        own = self.coordinator.get_twin_model(twin, self.memory)
+        return self.model if own is None else own
 
     def _update_model(self, reply: CoordinatorReply) -> None:
         """Store the aggregated model, or clear it if the strategy keeps one model per cluster."""
+        headers = [self.uploads[name].header for name in reply.models]
+        timely = list(filter(self.attendance.is_current, headers)) or headers
+        self.merged_round = median_low(header.round for header in timely)
+        self.attendance.merged_after = make_message_number(self.incarnation, self.seq)
         if len(reply.groups) > 1:
             self.model = np.full(self.layout.size, np.nan, np.float32)
             return
         name = min(reply.models)
         ranges = self.uploads[name].header.ranges
         self.model = scatter_ranges(self.model, ranges, reply.models[name])
-        self.merged_round = median_low(self.uploads[name].header.round for name in reply.models)
 
     def _score_model(self) -> Mapping[str, float]:
         """Return the test metrics of the cloud's model if an evaluation is due.
@@ -302,46 +388,73 @@ class Cloud:
         keys = self.settings.metrics.keys
         return {key: float(scores[key]) for key in keys if scores.get(key) is not None}
 
-    def _send_models(
-        self, t: float, models: Mapping[str, Vector], without_upload: Set[str]
+    def send_models(
+        self, t: float, models: Mapping[str, Vector], declined: Set[str] = frozenset()
     ) -> None:
-        """Send each twin its merged model, or the first twin's if it is in `without_upload`."""
-        first = min(models)
-        for receiver in sorted(models.keys() | without_upload):
-            source = first if receiver in without_upload else receiver
-            ranges = self.uploads[source].header.ranges
-            payload = self.settings.codecs["answer"].encode(models[source])
-            self.send_reply(t, receiver, "answer", ranges, payload)
+        """Answer each upload with the twin's entry in `models`, or else with the latest model.
+
+        Args:
+            declined: the twins that get no model
+        """
+        for name in sorted(self.uploads.keys() - declined):
+            if name in models:
+                ranges = self.uploads[name].header.ranges
+                values = models[name]
+            else:
+                model = self._get_model(name)
+                ranges = _find_known_ranges(model)
+                values = gather_ranges(model, ranges)
+            payload = self.settings.codecs["answer"].encode(values) if ranges else NO_PAYLOAD
+            self.send_reply(t, name, "answer", ranges, payload)
+            if ranges:
+                self.attendance.record_answer(name, make_message_number(self.incarnation, self.seq))
 
     def send_reply(
         self, t: float, receiver: str, kind: str, ranges: Ranges, payload: npt.NDArray[np.uint8]
     ) -> None:
         """Send a twin a reply to its pending upload."""
+        upload = self.uploads[receiver].header
+        header = replace(
+            self._build_header(t, receiver, kind, ranges, payload),
+            round=upload.round,
+            samples=upload.samples,
+            reply_to=make_message_number(upload.incarnation, upload.seq),
+        )
+        if self.keys.has_public_keys(receiver):  # it may have been removed since its upload
+            self._outputs.append(self.endpoint.send(header, payload))
+
+    def _build_header(
+        self, t: float, receiver: str, kind: str, ranges: Ranges, payload: npt.NDArray[np.uint8]
+    ) -> MessageHeader:
+        """Build the header of the cloud's next message, which refers to no upload yet."""
         self.seq += 1
-        upload = self.uploads[receiver]
-        header = MessageHeader(
+        return MessageHeader(
             run=self.settings.run,
             kind=kind,
             sender=CLOUD,
             incarnation=self.incarnation,
             receiver=receiver,
-            round=upload.header.round,
+            round=0,
             seq=self.seq,
             codec=type(self.settings.codecs[kind]).__name__,
             layout=self.layout.digest,
             ranges=ranges,
-            samples=upload.header.samples,
+            samples=1,
             mass=1.0,
             degree=0,
             closes=0.0,
-            last_merged=median_low(self.latest_rounds.values()),
+            last_merged=self._find_current_round(),
             sent_at=float(t),
-            reply_to=make_message_number(upload.header.incarnation, upload.header.seq),
-            device_status=DeviceStatus(),
+            reply_to=NO_REPLY,
+            device_status=DeviceStatus() if ranges else DeviceStatus(quality=0.0),
             sha256=hash_payload(payload),
         )
-        if self.keys.has_public_keys(receiver):  # it may have been removed since its upload
-            self._outputs.append(self.endpoint.send(header, payload))
+
+
+def _find_known_ranges(model: Vector) -> Ranges:
+    """Return the ranges of the elements that are not NaN."""
+    edges = np.flatnonzero(np.diff(~np.isnan(model), prepend=False, append=False)).tolist()
+    return tuple(zip(edges[::2], edges[1::2], strict=True))
 
 
 def _convert_to_upload(update: ReceivedUpdate) -> Upload:

@@ -111,6 +111,14 @@ class Coordinator(Component, ABC):
         """
         ...
 
+    def get_twin_model(self, twin: str, memory: CoordinatorMemory) -> Vector | None:
+        """Return the model for a twin whose upload is not aggregated, if there are several models.
+
+        Returns:
+            All parameters, [size], with NaN for unknown ones. None selects the common model.
+        """
+        return None
+
     def discount_attackers(self, refused: int) -> Coordinator:
         """Return the policy to use after the update filter has rejected `refused` uploads.
 

@@ -6,8 +6,9 @@ import math
 from dataclasses import replace
 
 from p2pftl.core import events
-from p2pftl.core.params import Vector, gather_ranges
+from p2pftl.core.params import Vector, gather_ranges, weighted_sum
 from p2pftl.topology.graph import CLOUD
+from p2pftl.twin.absence import NO_REPLY
 from p2pftl.twin.interfaces import WeightedUpdate
 from p2pftl.twin.merging import (
     align_update_to_shared_parameters,
@@ -15,7 +16,7 @@ from p2pftl.twin.merging import (
     filter_anomalous_updates,
     find_merge_round,
 )
-from p2pftl.twin.messaging import weight_updates
+from p2pftl.twin.messaging import make_message_number, weight_updates
 from p2pftl.twin.transport.mailbox import ReceivedUpdate
 from p2pftl.twin.twin import NO_PAYLOAD, Twin
 from p2pftl.twin.twin_parts import Exchange
@@ -69,14 +70,26 @@ class PlainExchange(Exchange[None]):
         refused = offered - {update.sender for update in weighted}
         # Each model that the filter refused counts as one of the attackers that the rule expects.
         aggregator = settings.aggregator.discount_attackers(len(refused))
-        weights: dict[str, float] = {}
         if weighted:
-            twin.shared_model, weights = aggregator.merge(twin.shared_model, weighted)
             twin.recent_teachers = weighted if settings.knowledge else []
-        twin.last_merged.update(dict.fromkeys([*weights, *refused], current.number))
-        # A reply from the cloud overrides the result of gossip.
-        if reply := self._adopt_cloud_model(now):
-            weights = {CLOUD: 1.0}
+        merged = weighted
+        reply = current.cloud_reply if current.takes_cloud_model else None
+        if reply:
+            # The cloud's model already holds the training of all other neighbours.
+            cut_off = self._find_cut_off_neighbours(updates)
+            merged = [update for update in weighted if update.sender in cut_off]
+            twin.shared_model = replace(twin.shared_model, vector=self._align_update(reply))
+        weights: dict[str, float] = {}
+        if merged:
+            twin.shared_model, weights = aggregator.merge(twin.shared_model, merged)
+        # A robust rule needs the twin's own model as a vote that it can trust.
+        is_linear = aggregator.is_mean or aggregator.requires_every_update
+        if reply:
+            weights = {CLOUD: max(0.0, 1.0 - sum(weights.values())), **weights}
+        elif merged and current.catches_up and is_linear:
+            weights = self._adopt_peer_models(merged)
+        twin.last_merged.update(dict.fromkeys(sorted(offered), current.number))
+        self._finish_upload(now, reply)
         ages = ((weights.get(update.sender, 0.0), update.staleness) for update in weighted)
         twin.algorithms.record_staleness(now, ages)
         twin.set_shared_model(twin.shared_model)
@@ -85,18 +98,40 @@ class PlainExchange(Exchange[None]):
         )
         twin.finish_round(now, len(weighted))
 
-    def _adopt_cloud_model(self, t: float) -> ReceivedUpdate | None:
-        """Replace the shared parameters by the cloud's model, and return its reply, if any."""
+    def _find_cut_off_neighbours(self, updates: list[ReceivedUpdate]) -> set[str]:
+        """Return the senders that missed the cloud's previous model, which this twin received."""
         twin = self.twin
-        current = self.twin.get_round()
+        if twin.settings.cloud_overrules_gossip or twin.attendance.current_cloud_reply == NO_REPLY:
+            return set()
+        return {update.header.sender for update in updates if update.header.reply_to == NO_REPLY}
+
+    def _adopt_peer_models(self, updates: list[WeightedUpdate]) -> dict[str, float]:
+        """Replace the shared parameters by the mean of each peer's latest; return the weights."""
+        twin = self.twin
+        if twin.settings.pace.lockstep:  # push-sum also delivers the updates of earlier rounds
+            newest = max(update.round for update in updates)
+            updates = [update for update in updates if update.round == newest]
+        latest = {update.sender: update.model.vector for update in updates}
+        weights = dict.fromkeys(latest, 1 / len(latest))
+        mean = weighted_sum(list(latest.values()), list(weights.values()))
+        twin.shared_model = replace(twin.shared_model, vector=mean)
+        return weights
+
+    def _finish_upload(self, t: float, adopted: ReceivedUpdate | None) -> None:
+        """Record the outcome of this round's upload, if any, and skip to the cloud's round."""
+        twin = self.twin
+        current = twin.get_round()
+        attendance = twin.attendance
         reply = current.cloud_reply
+        if (reply is None or reply.header.is_call) and current.cloud_deadline > -math.inf:
+            twin.emit(events.CloudMissed(t=t, twin=twin.name, round=current.number))
         current.number = find_merge_round(current.number, reply, twin.settings)
-        if reply is None:
-            if current.cloud_deadline > -math.inf:
-                twin.emit(events.CloudMissed(t=t, twin=twin.name, round=current.number))
-            return None
-        twin.shared_model = replace(twin.shared_model, vector=self._align_update(reply))
-        return reply
+        if adopted:
+            header = adopted.header
+            current.catches_up |= attendance.has_missed_cloud
+            attendance.cloud_reply = make_message_number(header.incarnation, header.seq)
+        if current.upload_number >= 0:
+            attendance.has_missed_cloud = adopted is None
 
     def _filter_anomalous_updates(
         self, t: float, updates: list[WeightedUpdate]

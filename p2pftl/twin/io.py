@@ -30,6 +30,11 @@ class Stop:
 
 
 @dataclass(frozen=True)
+class WentOffline:
+    """An event that tells a twin that its work is suspended while its peers continue."""
+
+
+@dataclass(frozen=True)
 class MembersChanged:
     """Input signalling a membership change, so that peers stop waiting for removed members."""
 
@@ -128,7 +133,17 @@ class StartTraining:
     relative_cost: float = 1.0
 
 
-Input = Start | Stop | MembersChanged | RoundDue | Deadline | TrainingEnded | Received | Receipt
+Input = (
+    Start
+    | Stop
+    | WentOffline
+    | MembersChanged
+    | RoundDue
+    | Deadline
+    | TrainingEnded
+    | Received
+    | Receipt
+)
 Output = Event | Send | SetTimer | StartTraining
 """A driver must make a `PrivacySpent` event durable before it carries out the next `Send`."""
 

@@ -74,12 +74,14 @@ class RoundState:
         closes: deadline for messages of peers
         cloud_deadline: deadline for the cloud's reply, or -inf if no reply is expected
         upload_number: message number of the upload, see `make_message_number`
+        is_upload_lost: whether the upload was reported lost
         cloud_reply: the cloud's reply, None until it has arrived
         device_status: status of the device that this round's messages carry
         withheld: whether the twin holds its update back, and merges none
         receives_only: whether the twin sends no update but merges those it receives
         late: whether the partners moved on without this twin. It then merges their updates although
             they did not merge its update.
+        catches_up: whether the twin's model is outdated, so that the received models replace it
         has_trained: whether local training has taken a step
     """
 
@@ -94,6 +96,7 @@ class RoundState:
     closes: float = 0.0
     cloud_deadline: float = -math.inf
     upload_number: int = -1
+    is_upload_lost: bool = False
     cloud_reply: ReceivedUpdate | None = None
     bytes_sent: int = 0
     training_samples: int = 0
@@ -101,7 +104,14 @@ class RoundState:
     withheld: bool = False
     receives_only: bool = False
     late: bool = False
+    catches_up: bool = False
     has_trained: bool = False
+
+    @property
+    def takes_cloud_model(self) -> bool:
+        """Whether the cloud has sent a model that the twin may adopt."""
+        reply = self.cloud_reply
+        return reply is not None and not (reply.header.withheld or self.withheld)
 
     @property
     def sends_nothing(self) -> bool:
@@ -232,6 +242,8 @@ def check_arrived_in_time(
         MessageError: E409 if it is too late
     """
     header = update.header
+    if header.is_call:
+        return
     if header.kind == "answer":
         if (
             current is None

@@ -67,6 +67,8 @@ class ProtocolSettings:
         skips_rounds: whether a twin skips ahead when an update of a later round arrives. Without
             faults, such an update comes from a fast twin that waits for this one.
         absent_rounds: for each twin, the intervals [start, stop) of rounds that it sits out
+        cloud_overrules_gossip: whether the cloud's model is never mixed with that of a neighbour
+            without a link to the cloud, as this would bypass a robust rule or join two clusters
         awaited: the twins without which no secure sum of class statistics is made. Rounds then go
             on after the last one until there is a sum. None if no organiser decides whom to await,
             as in a simulation.
@@ -103,12 +105,17 @@ class ProtocolSettings:
     queueing_time: float = 0.0
     skips_rounds: bool = True
     absent_rounds: Mapping[str, Sequence[tuple[float, float]]] = field(default_factory=dict)
+    cloud_overrules_gossip: bool = False
     awaited: frozenset[str] | None = None
     shares_test_scores: bool = True
 
+    def is_absent(self, twin: str, round: int) -> bool:
+        """Return whether the scenario makes a twin sit out `round`."""
+        return any(start <= round < stop for start, stop in self.absent_rounds.get(twin, ()))
+
     def takes_part(self, twin: str, round: int) -> bool:
         """Return whether a twin trains in `round` and contributes its model."""
-        if any(start <= round < stop for start, stop in self.absent_rounds.get(twin, ())):
+        if self.is_absent(twin, round):
             return False
         if self.sampling is None or not self.has_exchange(round):
             return True

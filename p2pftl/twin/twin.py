@@ -21,7 +21,8 @@ nothing to wait for. One input leaves `Twin.phase` as it is, or causes one of th
     WAITING   Received, Deadline, MembersChanged  ->  MERGING, IDLE
     MERGING   Received, Deadline, MembersChanged  ->  IDLE
 
-`Stop` leads from every phase to RETIRED, which is final.
+`Stop` leads from every phase to RETIRED, which is final. `p2pftl.twin.absence` explains what
+happens when a twin misses rounds.
 """
 
 from __future__ import annotations
@@ -52,6 +53,7 @@ from p2pftl.learning.interfaces import (
 from p2pftl.learning.privacy.ledger import ReleaseLedger, SimulatedLedger
 from p2pftl.topology.graph import CLOUD, Topology
 from p2pftl.twin import io
+from p2pftl.twin.absence import Attendance, has_mean, prepares_return
 from p2pftl.twin.algorithm_runner import AlgorithmRunner
 from p2pftl.twin.checkpoint import (
     EMPTY_VECTOR,
@@ -156,6 +158,7 @@ class Twin:
         self.completed = 0
         self.seq = 0
         self.last_merged: dict[str, int] = {}
+        self.attendance = Attendance()
         self.current_round: RoundState | None = None
         self.started_training: StartedTraining | None = None
         self.retired = False
@@ -238,6 +241,8 @@ class Twin:
                 if not self.keys.has_public_keys(CLOUD):
                     current.cloud_deadline = -math.inf
                 self._merge_if_ready(now)
+            case io.WentOffline():
+                self._record_downtime()
             case io.Stop():
                 self._retire(now)
         while self._own_receipts:
@@ -277,6 +282,7 @@ class Twin:
 
     def _announce(self, t: float) -> None:
         if self.incarnation > 1:
+            self._record_downtime()
             number = self.completed
             self.emit(
                 events.Revived(t=t, twin=self.name, incarnation=self.incarnation, round=number)
@@ -315,8 +321,8 @@ class Twin:
             started_at=t,
             training_samples=samples,
             receives_only=work.receive_only,
-            withheld=not (takes_part or self.settings.cloud),
         )
+        self._start_attendance()
         self.shared_model = replace(self.shared_model, samples=samples)
         self.attack_hooks.start_training(self.shared_model.vector)
 
@@ -328,6 +334,8 @@ class Twin:
         current = self.get_round()
         self._apply_training(t, ended.outcome)
         self._update_device_status(t)
+        if self.attendance.is_behind and current.has_trained:
+            current.catches_up = current.receives_only = True
         receivers, senders, current.directed = self.find_partners(current.number)
         current.degree = len(receivers)
         current.sent_at = t
@@ -361,13 +369,14 @@ class Twin:
         self.exchange.finish_sharing(receivers)
         # A partner whose message is in time here closes its round at most one deadline later.
         latest = current.closes + (current.closes - current.sent_at)
-        current.expected_senders = frozenset(
-            sender
-            for sender in senders
-            if current.directed or current.arrival_times.get(sender, math.inf) <= latest
-        )
+        if current.directed:
+            current.expected_senders = frozenset(filter(self.attendance.awaits, senders))
+        else:
+            current.expected_senders = frozenset(
+                name for name in senders if current.arrival_times.get(name, math.inf) <= latest
+            )
         is_due = cloud is not None and (current.number + 1) % cloud.every == 0
-        if cloud and is_due and self.settings.has_exchange(current.number) and not current.withheld:
+        if cloud and is_due and self.settings.has_exchange(current.number):
             self._upload_to_cloud(t, cloud.wait)
         else:
             self._start_waiting(t)
@@ -375,12 +384,14 @@ class Twin:
     def _upload_to_cloud(self, t: float, wait: float) -> None:
         current = self.get_round()
         payload = NO_PAYLOAD
-        if self.exchange.prepare_upload() and not current.receives_only:
+        if self.exchange.prepare_upload() and not current.sends_nothing:
             vector = self.attack_hooks.forge_outgoing_model(self.shared_model.vector)
             payload = self.settings.codecs["upload"].encode(vector)
         header = self.build_header("upload", t, payload, 1.0)
         closes = max(header.closes, header.sent_at)  # the partners' receipts may have come after it
-        header = replace(header, receiver=CLOUD, closes=closes)
+        header = replace(
+            header, receiver=CLOUD, closes=closes, reply_to=self.attendance.cloud_reply
+        )
         current.upload_number = self._send(header, payload, patience=wait)
         self._unconfirmed[current.upload_number] = CLOUD
         # Set the deadline now, because the reply may arrive before the receipt.
@@ -388,6 +399,7 @@ class Twin:
 
     def _finish_upload(self, t: float, *, is_delivered: bool) -> None:
         current = self.get_round()
+        current.is_upload_lost = not is_delivered
         # Without partners only the wait keeps a twin from getting ahead of the others.
         is_alone = self.settings.pace.lockstep and not current.expected_senders
         if not (is_delivered or is_alone or current.cloud_reply):
@@ -452,7 +464,9 @@ class Twin:
         self.emit(event)
         if update is None or self.exchange.receive(t, update):
             return
-        if update.header.kind == "answer":
+        if update.header.is_call:
+            self._follow_call(update)
+        elif update.header.kind == "answer":
             self.get_round().cloud_reply = update
         else:
             settings = self.settings
@@ -469,6 +483,7 @@ class Twin:
                 codes.FORBIDDEN_MESSAGE_KIND,
                 "a message arrived, but twins do not exchange messages in this run",
             )
+        self.attendance.record_message(update.header.sender)
         self.exchange.check(update)
         if update.header.kind in ROUND_KINDS:
             check_arrived_in_time(
@@ -489,13 +504,12 @@ class Twin:
             return
         current = self.get_round()
         passed = math.nextafter(t, -math.inf) if message_arrived else t
-        gossip_done = (
-            passed >= current.closes
-            or current.expected_senders
-            <= find_peers_not_to_wait_for(self.mailbox.waiting, current.number)
-        )
+        heard = find_peers_not_to_wait_for(self.mailbox.waiting, current.number)
+        gossip_done = passed >= current.closes or current.expected_senders <= heard
         cloud_done = passed >= current.cloud_deadline or current.cloud_reply is not None
         if gossip_done and cloud_done:
+            if current.directed:
+                self.attendance.record_silence(current.expected_senders - heard)
             self.attack_hooks.start_merge()
             self.exchange.aggregate(t)
 
@@ -574,6 +588,59 @@ class Twin:
                 self.current_round.bytes_sent += send.size
             self.emit(send)
         return number
+
+    # ------------------------------------------------------------------ absence
+
+    def _start_attendance(self) -> None:
+        """Apply a scripted absence to the new round, and record any rounds that were skipped."""
+        current = self.get_round()
+        settings = self.settings
+        if settings.is_absent(self.name, current.number):
+            can_return = bool(settings.cloud) or self._takes_peer_models
+            current.catches_up = can_return and prepares_return(settings, self.name, current.number)
+            current.withheld = not current.catches_up
+        skipped = current.number - self.completed
+        # Among changing partners, a twin that is merely slow often skips one round.
+        if skipped > 1 or (self.topology.static and settings.partners.is_fixed):
+            self._fall_behind(skipped)
+
+    def _finish_attendance(self, received: int) -> None:
+        """Record whether the twin has the current model, after merging `received` peers."""
+        current = self.get_round()
+        has_model = received > 0 or current.takes_cloud_model
+        if self.settings.is_absent(self.name, current.number) and not has_model:
+            self._fall_behind(int(has_mean(self.settings, current.number)))
+        elif current.withheld:  # it has gone on training, so one try is enough
+            self._fall_behind(int(not self.attendance.is_behind))
+        elif current.late and not has_model:
+            self._fall_behind(current.number - self.completed)
+        elif current.catches_up:
+            self.attendance.finish_try(has_model=has_model)
+
+    def _record_downtime(self) -> None:
+        """Fall behind after an outage, unless peers can refuse an outdated update by its round."""
+        if self.settings.aggregator.requires_every_update or not self.settings.pace.lockstep:
+            self._fall_behind(2)  # the peers' models may arrive only after the first try
+
+    def _fall_behind(self, rounds: int) -> None:
+        if self._takes_peer_models:
+            self.attendance.fall_behind(rounds, len(self.settings.everyone))
+
+    @property
+    def _takes_peer_models(self) -> bool:
+        """Whether the twin catches up with its peers. The cloud knows by itself who is behind."""
+        settings = self.settings
+        if settings.partners.chooses_none:
+            return False
+        if settings.exchange:
+            return bool(self.shared_ranges)
+        return settings.pace.catch_up or not settings.pace.lockstep
+
+    def _follow_call(self, call: ReceivedUpdate) -> None:
+        """Stop waiting for the reply to a lost upload, because the cloud has moved on."""
+        current = self.current_round
+        if current and current.is_upload_lost and current.number < call.header.round:
+            current.cloud_reply = current.cloud_reply or call
 
     # ------------------------------------------------------------------ for its parts
 
@@ -674,6 +741,7 @@ class Twin:
     ) -> MessageHeader:
         """Send this round's message to `receivers`, and return their common header."""
         header = self.build_header("update", t, payload, mass)
+        header = replace(header, reply_to=self.attendance.current_cloud_reply)
         for receiver in receivers:
             self._unconfirmed[self.send_to(receiver, header, payload)] = receiver
         return header
@@ -685,6 +753,7 @@ class Twin:
             limit = self.find_round_limit(current.number, in_step=False)
             missed = find_missed_round(self.mailbox.waiting, current, limit)
             if missed is not None:
+                current.catches_up |= missed > current.number
                 current.number = missed
                 current.late = True
         return self.mailbox.pop_updates(
@@ -694,6 +763,7 @@ class Twin:
     def finish_round(self, t: float, received: int) -> None:
         """Finish the round, evaluate the model if due, and schedule the next round."""
         current = self.get_round()
+        self._finish_attendance(received)
         self.algorithms.finish_merge(received)
         self._finish_model(t, current.number)
         done = current.number + 1
@@ -708,10 +778,14 @@ class Twin:
                 heard=received,
             )
         )
+        pause = self.settings.round_seconds if done < self.settings.rounds else 0.0
+        due = current.started_at + pause
+        if current.late or current.number > self.completed:
+            # Return to the common schedule, or the twin could miss its peers in every round.
+            due = min(done * pause, t + pause)
         self.completed = done
         self.current_round = None
-        pause = self.settings.round_seconds if done < self.settings.rounds else 0.0
-        self.emit(io.SetTimer(max(t, current.started_at + pause), io.RoundDue()))
+        self.emit(io.SetTimer(max(t, due), io.RoundDue()))
 
     # ------------------------------------------------------------------ saved state
 
@@ -803,6 +877,7 @@ class Twin:
             best_model=self.best_model,
             private_steps=self.privacy.steps if self.privacy else 0,
             algorithm_state=self.algorithms.state,
+            attendance=self.attendance,
         )
 
     def _restore_state(self, state: TwinState, incarnation: int) -> None:
@@ -820,6 +895,7 @@ class Twin:
         self.algorithms.state = state.algorithm_state
         self.model = ModelDelta(self.model.initial, state.ranges, state.values)
         self.best_model = state.best_model
+        self.attendance = state.attendance
         self.shared_ranges = state.shared_ranges
         self.shared_model = SharedModel(
             gather_ranges(self.vector, self.shared_ranges),

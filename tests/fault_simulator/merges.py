@@ -119,6 +119,7 @@ class WatchedAggregator(Aggregator):
     def __init__(self, aggregator: Aggregator, log: MergeLog) -> None:
         self.aggregator, self.log = aggregator, log
         self.requires_every_update = aggregator.requires_every_update  # type: ignore[misc]
+        self.is_mean = aggregator.is_mean  # type: ignore[misc]
 
     def share(self, own: SharedModel, fanout: int, failed: int) -> tuple[SharedModel, SharedModel]:
         return self.aggregator.share(own, fanout, failed)

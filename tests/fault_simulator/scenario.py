@@ -87,6 +87,10 @@ class FaultScenario:
     @property
     def conserves_mean(self) -> bool:
         """Whether the sum of all models times their mass never changes, either."""
+        if self.toy.simulated_network.incidents and not self.toy.settings.pace.lockstep:
+            return False  # a twin that returns takes its peers' model
+        if self.toy.settings.pace.catch_up:
+            return False  # so does one that skips rounds
         return self.conserves_mass and self.toy.rate == 0 and self.toy.settings.codec == Dense()
 
     def describe(self) -> str:

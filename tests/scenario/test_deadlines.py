@@ -140,19 +140,3 @@ def test_rounds_missed_during_twin_outage_are_attributed_to_the_outage(
     )
     missed = run_scenario(file).summary["missed_rounds"]
     assert {twin: list(causes) for twin, causes in missed.items()} == {"ct-02": ["outage"]}
-
-
-@pytest.mark.parametrize(
-    ("keys", "warnings"),
-    [
-        ({"method": "scaffold", "cloud": {"fraction": 0.5}}, 0),
-        ({"method": "scaffold", "cloud": {"fraction": 0.5}, "links": {"loss": 0.1}}, 1),
-        ({"incidents": [{"kind": "join", "twin": "ct-01", "at": 2, "unit": "rounds"}]}, 0),
-        ({"incidents": [{"kind": "leave", "twin": "ct-01", "at": 2, "unit": "rounds"}]}, 1),
-    ],
-)
-def test_plan_warns_when_missed_rounds_bias_the_result(
-    tmp_path: Path, keys: dict[str, Any], warnings: int
-) -> None:
-    plan = compile_plan(load_scenario(write_textbook_scenario(tmp_path, **keys)))
-    assert len(plan.deadline_warnings) == warnings

@@ -179,7 +179,8 @@ def test_update_of_quarantined_twin_is_neither_merged_nor_waited_for(
             assert "ct-02" not in event.weights
         assert event.missing == ()
     sent = {event.round: event.bytes for event in select_events(outcome, facts.MessageSent)}
-    assert all((sent[round] < min(sent[0], sent[1])) == (round in withheld) for round in sent)
+    empty = withheld | {max(withheld) + 1}  # it first takes its peers' model
+    assert all((sent[round] < min(sent[0], sent[1])) == (round in empty) for round in sent)
     healthy = simulate(make_scanner_run(device_link=ward(arrivals=None)), tmp_path)
     same_work = simulate(
         make_scanner_run(device_link=ward(arrivals=None, troubles=BROKEN)), tmp_path
@@ -205,16 +206,18 @@ def test_quarantined_twin_keeps_training_its_local_model(tmp_path: Path) -> None
 
 @PACES
 @pytest.mark.slow_after_first
-def test_quarantined_twin_does_not_upload_to_cloud(pace: Any, tmp_path: Path) -> None:
+def test_quarantined_twin_uploads_no_model_to_cloud(pace: Any, tmp_path: Path) -> None:
     run = make_scanner_run(cloud=CloudSettings(every=1, wait=1.0, deadline=0.5), pace=pace)
     outcome = simulate(run, tmp_path)
     check_history(outcome, run)
     withheld = rounds_of(select_events(outcome, facts.UpdateWithheld))
-    uploads = rounds_of(
-        event for event in select_events(outcome, facts.MessageSent) if event.to == "cloud"
-    )
+    sent = select_events(outcome, facts.MessageSent)
+    sizes = {event.round: event.bytes for event in sent if event.to == "cloud"}
     assert withheld
-    assert uploads == set(range(20)) - withheld
+    assert {round for round in range(20) if sizes[round] < sizes[0]} == {
+        *withheld,
+        max(withheld) + 1,
+    }
     assert all(
         event.weights == {}
         for event in select_events(outcome, facts.Merged)

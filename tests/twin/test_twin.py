@@ -382,7 +382,7 @@ def test_twin_returning_after_peers_finish_merges_their_models_only_with_catch_u
     models, first = end(run, tmp_path), start(run)
     agreed = first[:2].mean(axis=0)
     assert models[:2] == pytest.approx(np.stack([agreed, agreed]), abs=1e-5)
-    expected = (2 * agreed + first[2]) / 3 if catch_up else first[2]
+    expected = agreed if catch_up else first[2]
     assert models[2] == pytest.approx(expected, abs=1e-5)
 
 

@@ -65,17 +65,16 @@ class DriftCorrection(LocalAlgorithm):
             parameter.add_(shift)
 
     def after_training(self, context: AlgorithmContext) -> None:
-        # After skipped rounds the model is outdated, so its gap to the others is not client drift.
-        if not context.skipped_rounds:
-            names = [name for name in context.parameters if name in context.shared_names]
-            trained = {name: context.parameters[name].clone() for name in names}
-            context.state["trained"] = (context.round, trained)
+        names = [name for name in context.parameters if name in context.shared_names]
+        trained = {name: context.parameters[name].clone() for name in names}
+        context.state["trained"] = (context.round, trained)
 
     def after_merge(self, context: AlgorithmContext) -> None:
         state = context.state
         trained_round, trained = state.pop("trained", (None, {}))
         previous = state.pop("previous", {})
-        if trained_round != context.round:  # not trained, or the twin has skipped rounds
+        # After skipped rounds the model is outdated, so its gap to the others is not client drift.
+        if trained_round != context.round or context.skipped_rounds:
             return
         has_previous = state.get("round") == context.round and previous.keys() == trained.keys()
         retention = _compute_retention(context, context.round + 1)

@@ -107,6 +107,10 @@ class ClusteredFL(Coordinator):
         figures["clusters"] = float(len(groups))
         return CoordinatorReply(models, tree.to_state(), groups, figures)
 
+    def get_twin_model(self, twin: str, memory: CoordinatorMemory) -> Vector | None:
+        tree = ClusterTree.from_state(memory)
+        return tree.models.get(tree.find_model(twin))
+
     def _should_split(self, updates: _ClusterUpdates, largest_norm: float) -> bool:
         eps1 = EPS1 * largest_norm if self.eps1 is None else self.eps1
         eps2 = EPS2 * largest_norm if self.eps2 is None else self.eps2

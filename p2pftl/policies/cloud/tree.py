@@ -37,14 +37,15 @@ class ClusterTree:
         clusters: clusters by number; 0 is the first one, with all twins
         assignments: last known cluster of each twin
         models: models by number; NaN for elements that no twin ever sent
+        starts: the number of the model from which each upload of this aggregation was trained
     """
 
     clusters: list[Cluster] = field(default_factory=lambda: [Cluster()])
     assignments: dict[str, int] = field(default_factory=dict)
-    last_sent_models: dict[str, int] = field(default_factory=dict)
     models: dict[int, Vector] = field(default_factory=dict)
     rounds: int = 0
     largest_norm: float = 0.0
+    starts: dict[str, int] = field(default_factory=dict)
 
     @classmethod
     def from_state(cls, memory: CoordinatorMemory) -> ClusterTree:
@@ -58,7 +59,6 @@ class ClusterTree:
         return cls(
             clusters,
             dict(memory["homes"]),
-            dict(memory["sent"]),
             models,
             memory["answers"],
             memory["longest"],
@@ -66,7 +66,7 @@ class ClusterTree:
 
     def to_state(self) -> CoordinatorMemory:
         """Convert the tree to plain data for saving, omitting models that are no longer used."""
-        used = {cluster.model for cluster in self.clusters} | set(self.last_sent_models.values())
+        used = {cluster.model for cluster in self.clusters}
         numbers = sorted(number for number in used if number >= 0)
         return {
             "clusters": [
@@ -76,24 +76,27 @@ class ClusterTree:
             "numbers": numbers,
             "models": [self.models[number] for number in numbers],
             "homes": self.assignments,
-            "sent": self.last_sent_models,
             "answers": self.rounds,
             "longest": self.largest_norm,
         }
 
-    def compute_updates(self, uploads: Mapping[str, Upload], size: int) -> dict[str, Vector]:
-        """Return each twin's update: its upload minus the model that it last received.
+    def find_model(self, twin: str) -> int:
+        """Return the number of the model that a twin trains from, or -1 if there is none.
 
-        A twin that was sent nothing yet is compared with the last model that all twins had in
-        common. Elements that were not sent in both directions are NaN.
+        A twin that was absent when its cluster was split gets the last model before the split.
+        """
+        return self.clusters[self.assignments.get(twin, 0)].model
+
+    def compute_updates(self, uploads: Mapping[str, Upload], size: int) -> dict[str, Vector]:
+        """Return each twin's update: its upload minus the model that it trained from.
+
+        Elements that were not sent in both directions are NaN.
         """
         unknown = np.full(size, np.nan, np.float32)
-        common = self.models.get(self.clusters[0].model, unknown)
+        self.starts = {name: self.find_model(name) for name in uploads}
         updates = {}
         for name, upload in uploads.items():
-            sent = common
-            if name in self.last_sent_models:
-                sent = self.models[self.last_sent_models[name]]
+            sent = self.models.get(self.starts[name], unknown)
             updates[name] = scatter_ranges(unknown, upload.ranges, upload.values) - sent
         return updates
 
@@ -152,7 +155,6 @@ class ClusterTree:
         new = max(self.models, default=-1) + 1
         self.models[new] = moved
         self.clusters[number] = replace(self.clusters[number], model=new)
-        self.last_sent_models.update(dict.fromkeys(uploads, new))
         return {name: gather_ranges(moved, upload.ranges) for name, upload in uploads.items()}
 
     def cluster_members(self) -> tuple[tuple[str, ...], ...]:
@@ -169,7 +171,7 @@ class ClusterTree:
 
     def _rebase_upload(self, model: Vector, number: int, name: str, upload: Upload) -> Upload:
         """Shift a twin's uploaded parameters as if its training had started from `model`."""
-        started_with = self.last_sent_models.get(name, number)
+        started_with = self.starts[name]
         if started_with == number:
             return upload
         difference = model - self.models[started_with]

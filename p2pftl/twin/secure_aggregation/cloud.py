@@ -130,7 +130,7 @@ class CloudSecureSum(Exchange[CloudSumState]):
         twin = self.twin
         contribution = self.contributor.state.open
         current = twin.get_round()
-        if current.cloud_reply and contribution:
+        if current.takes_cloud_model and contribution:
             members = len(contribution.roster.members)
             twin.emit(
                 events.SecureSumCompleted(
@@ -234,6 +234,12 @@ class SecureCloud(Cloud):
         elif round == self.completed and t >= pending.call_at:
             self._call_members(t, pending)
 
+    def set_deadline(self, closes: float) -> None:
+        super().set_deadline(self.pending.call_at if self.pending else closes)
+
+    def rebase_upload(self, update: ReceivedUpdate) -> None:
+        """Leave a late model out, because the cloud cannot read it."""
+
     def merge_uploads(self, t: float, uploads: Mapping[str, Upload], refused: int = 0) -> None:
         """Start a secure sum among the largest group of twins that share the same layers."""
         assert self.settings.secure_aggregation is not None
@@ -266,7 +272,7 @@ class SecureCloud(Cloud):
             self.send_reply(t, name, ROSTER, pending.ranges, payload)
         pending.calls += 1
         pending.call_at = t + self.cloud_settings.deadline / CALLS_PER_DEADLINE
-        self.emit(io.SetTimer(pending.call_at, io.Deadline(self.completed)))
+        self.set_deadline(pending.call_at)
 
     def _finish(self, t: float, pending: PendingSum) -> None:
         total = decode_total(pending.total)
@@ -288,8 +294,11 @@ class SecureCloud(Cloud):
     def _abort(self, t: float, outcome: SecureSumOutcome) -> None:
         payload = self._wire.pack_outcome(outcome)
         ranges = ((0, self.layout.size),)
-        for name in sorted(self.uploads):
+        current = {n for n, one in self.uploads.items() if self.attendance.is_current(one.header)}
+        for name in sorted(current):
             self.send_reply(t, name, ABORTED, ranges, payload)
+        # The next sum may need the twins that are behind, so they get the last completed mean.
+        self.send_models(t, {}, declined=current)
         self.pending = None
-        self.uploads = {}
+        self.finish_round(t)
         self.completed += 1

@@ -112,13 +112,14 @@ class MessageHeader:
         degree: number of partners of the sender in this round
         closes: time on the sender's clock until which it waits for this round's messages
         last_merged: last round in which the sender merged an update from the receiver, or -1. In a
-            cloud reply, the lower median of the twins' current rounds.
+            cloud reply, the round that the twins have reached.
         sent_at: seconds on the sender's clock
         reply_to: in a cloud reply, the message number of the upload (see `make_message_number`).
-            Otherwise -1.
+            In an upload, that of the reply from which the sender trained. An update has the same
+            number if its sender is in touch with the cloud. Otherwise -1.
         device_status: status of the sender's scanner. A sender that withholds its update sends no
             ranges, no payload and quality 0, so that no twin waits for it. An upload of this form
-            only requests the cloud's reply.
+            only requests the cloud's reply, and a reply of this form has no model to offer.
         sha256: SHA-256 of the payload
     """
 
@@ -146,6 +147,11 @@ class MessageHeader:
     def withheld(self) -> bool:
         """Whether the sender withholds its update and sends only this header."""
         return not self.ranges
+
+    @property
+    def is_call(self) -> bool:
+        """Whether this is the cloud's call to a twin that it misses; see `p2pftl.twin.absence`."""
+        return self.kind == "answer" and self.withheld and self.reply_to < 0
 
 
 _HEADER_TYPES: Mapping[str, type] = {
@@ -247,7 +253,7 @@ def read_message_header(
     if header.layout != expectation.layout.digest:
         raise MessageError(codes.MODEL_MISMATCH, "the message contains tensors of another model")
     is_empty = header.device_status.quality == 0 and payload.nbytes == 0
-    if not (header.withheld and header.kind != "answer" and is_empty):
+    if not (header.withheld and is_empty):
         _check_ranges(header.ranges, expectation.layout.size)
     if (payload_hash or hashlib.sha256(payload).digest()) != header.sha256:
         raise MessageError(codes.HASH_MISMATCH, "the message's payload does not match its hash")

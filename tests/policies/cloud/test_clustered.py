@@ -155,21 +155,6 @@ def test_clustered_fl_late_joiner_gets_matching_cluster() -> None:
     assert rounds(ClusteredFL(after=3), opposed(), 9, away)[0].groups == PLANTED
 
 
-def test_clustered_fl_applies_only_weight_delta_of_stale_twin() -> None:
-    """What it began with, older than the cluster's model, must not pull the cluster back."""
-    from p2pftl.twin.cloud_interfaces import Upload
-    from tests.support.policies.opposed import LINE
-
-    def flat(value: float) -> Upload:
-        return Upload(np.full(LINE.size, value, np.float32), ((0, LINE.size),), 10)
-
-    policy = ClusteredFL()
-    memory = policy.aggregate({"a": flat(1.0), "b": flat(1.0)}, LINE, {}).memory
-    memory = policy.aggregate({"a": flat(5.0)}, LINE, memory).memory
-    reply = policy.aggregate({"a": flat(6.0), "b": flat(3.0)}, LINE, memory)
-    assert (reply.models["b"] == 5 + ((6 - 5) + (3 - 1)) / 2).all()
-
-
 # ---------------------------------------------------------------------- in a run
 
 

@@ -294,7 +294,7 @@ def test_empty_update_is_accepted_only_when_scanner_quality_is_zero() -> None:
     assert sent(b"", device_status=((), 0.5, "warn", "soft")) == "E413"
     # asks the cloud for the answer alone
     assert sent(b"", device_status=silent, kind="upload") == ""
-    assert sent(b"", device_status=silent, kind="answer") == "E413"
+    assert sent(b"", device_status=silent, kind="answer") == ""
     assert (
         sent(bytes(8), device_status=silent, sha256=hash_payload(np.zeros(8, np.uint8))) == "E413"
     )

@@ -1,0 +1,149 @@
+"""The rule for absent twins, which is the same under every method, simulated and live.
+
+1. **A twin that is behind takes the current model before it contributes.** A twin is *behind* if
+   the others have merged rounds that its model lacks. Averaging that model would undo their
+   training. Among peers, the twin therefore only receives until it has their model. The cloud
+   answers its upload, but does not average it. Class statistics are never behind.
+2. **Nobody waits again for a twin that is known to be absent.** A twin is known to be absent if a
+   message to it is reported lost. Peers learn this from their updates. The cloud *calls* a twin
+   that it has missed, with an empty message in each round. Over a one-way link there is no such
+   report, so silence has to serve instead. Any message from the twin ends its absence.
+3. **A slow twin is not absent.** Messages reach it, so it is awaited in every round. If its upload
+   misses the deadline, the cloud adds the change that it made to the current model. Peers and
+   secure sums cannot do that, and leave the late model out.
+4. **A twin keeps its own model while it is absent**, and so for good if it has left.
+
+For example, A, B and C have finished ten rounds when D joins. D uploads a model with one round of
+training. The cloud averages only A, B and C, and sends the result to all four.
+
+A twin that a scenario makes absent by round stays connected. It takes the last mean before its
+return, and so contributes again in exactly the scripted round.
+
+`Attendance` holds a twin's knowledge, and `CloudAttendance` the cloud's.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Set
+from dataclasses import dataclass, field
+
+from p2pftl.core.params import Vector
+from p2pftl.twin.settings import ProtocolSettings
+from p2pftl.twin.transport.messages import MessageHeader
+
+SILENT_DEADLINES = 2
+"""Deadlines after which a silent sender is absent. During one, it may be waiting for another."""
+
+NO_REPLY = -1
+
+
+def prepares_return(settings: ProtocolSettings, twin: str, round: int) -> bool:
+    """Return whether `round` has the last mean before a twin's scripted absence ends."""
+    for later in range(round + 1, settings.rounds):
+        if not settings.is_absent(twin, later):
+            return True
+        if has_mean(settings, later):
+            return False
+    return False
+
+
+def has_mean(settings: ProtocolSettings, round: int) -> bool:
+    """Return whether the scenario lets any twin contribute to a common model in `round`."""
+    if settings.cloud and (round + 1) % settings.cloud.every:
+        return False
+    return settings.has_exchange(round) and any(
+        settings.takes_part(name, round) for name in settings.everyone
+    )
+
+
+@dataclass
+class Attendance:
+    """A twin's knowledge of its own absences and of its peers'.
+
+    Attributes:
+        tries: the number of rounds for which the twin still asks its peers for the current model.
+            It is limited because all of them may be behind as well.
+        silences: the number of deadlines that each one-way sender has missed since its last message
+        cloud_reply: the message number of the last model that the twin took from the cloud
+        has_missed_cloud: whether the twin has uploaded in vain since then
+    """
+
+    tries: int = 0
+    silences: dict[str, int] = field(default_factory=dict)
+    cloud_reply: int = NO_REPLY
+    has_missed_cloud: bool = False
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the twin must take its peers' model before it contributes."""
+        return self.tries > 0
+
+    @property
+    def current_cloud_reply(self) -> int:
+        """`cloud_reply` if the twin is in touch with the cloud, otherwise `NO_REPLY`."""
+        return NO_REPLY if self.has_missed_cloud else self.cloud_reply
+
+    def fall_behind(self, rounds: int, twins: int) -> None:
+        """Record missed rounds. The current model comes one hop nearer with each try."""
+        self.tries = min(self.tries + rounds, twins // 2)
+
+    def finish_try(self, *, has_model: bool) -> None:
+        """Record the end of a round in which the twin asked for the current model."""
+        self.tries = 0 if has_model else max(0, self.tries - 1)
+
+    def record_silence(self, senders: Iterable[str]) -> None:
+        """Record that a deadline has passed without a message from each one-way sender."""
+        for name in sorted(senders):
+            self.silences[name] = self.silences.get(name, 0) + 1
+
+    def record_message(self, sender: str) -> None:
+        """Record a sign of life, even one that is too late to be merged."""
+        self.silences.pop(sender, None)
+
+    def awaits(self, sender: str) -> bool:
+        """Return whether to wait for the sender at the other end of a one-way link."""
+        return self.silences.get(sender, 0) < SILENT_DEADLINES
+
+
+@dataclass
+class CloudAttendance:
+    """The cloud's knowledge of which twins are absent, slow or behind.
+
+    Attributes:
+        merged_after: the number of the cloud's last message before its latest aggregation
+        absent: the twins that the cloud's last call did not reach in time
+        answered: the message number of the last model that was sent to each twin
+        starts: the model from which each twin that missed a deadline is training, [size]
+    """
+
+    merged_after: int = NO_REPLY - 1
+    absent: set[str] = field(default_factory=set)
+    answered: dict[str, int] = field(default_factory=dict)
+    starts: dict[str, Vector] = field(default_factory=dict)
+
+    def is_current(self, upload: MessageHeader) -> bool:
+        """Return whether an upload was trained from the cloud's latest model."""
+        return upload.reply_to > self.merged_after
+
+    def get_late_start(self, upload: MessageHeader) -> Vector | None:
+        """Return the model from which a merely slow twin trained, or None for any other twin."""
+        is_known = upload.reply_to == self.answered.get(upload.sender, NO_REPLY)
+        return self.starts.get(upload.sender) if is_known else None
+
+    def list_slow_twins(self, missing: Set[str]) -> list[str]:
+        """Return those of the missing twins that are reachable and were sent the latest model."""
+        reachable = sorted(missing - self.absent)
+        return [name for name in reachable if self.answered.get(name, NO_REPLY) > self.merged_after]
+
+    def record_answer(self, twin: str, number: int) -> None:
+        """Record that the message `number` carries the latest model to a twin."""
+        self.answered[twin] = number
+        self.starts.pop(twin, None)
+
+    def record_call(self, twin: str, *, is_reached: bool) -> None:
+        """Record whether a call reaches a twin within the cloud's deadline."""
+        if is_reached:
+            self.absent.discard(twin)
+        else:
+            self.absent.add(twin)
+            self.starts.pop(twin, None)

@@ -1,0 +1,214 @@
+"""Every method treats absent, returning and slow twins by the same rule."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from p2pftl.core import events
+from p2pftl.core.params import Vector
+from p2pftl.learning.interfaces import LocalTrainingResult
+from p2pftl.policies.aggregators import PushSum
+from p2pftl.policies.cloud.clustered import ClusteredFL
+from p2pftl.policies.exchanges.tree import SpanningTree
+from p2pftl.policies.pace import Asynchronous, Synchronous
+from p2pftl.policies.partners import NoPartners
+from p2pftl.topology.graph import CLOUD, Topology
+from p2pftl.topology.incidents import Crash, CutLink, Join, Leave, Outage
+from p2pftl.topology.topologies import Complete, OnePeerExponential, Ring, Star
+from p2pftl.twin.client_sampling import ClientSampling
+from p2pftl.twin.security.secure_aggregation import SecureAggregation
+from p2pftl.twin.settings import CloudSettings
+from tests.support.history import check_history
+from tests.support.toys import Outcome, Pull, Toy, simulate, toy
+
+ROUNDS = 12
+DEADLINE = 3.0
+SERVER = CloudSettings(every=1, wait=2 * DEADLINE, deadline=DEADLINE)
+FEDAVG = {"cloud": SERVER, "partners": NoPartners()}
+SECURE = {"secure_aggregation": SecureAggregation(k=3)}
+METHODS: dict[str, dict[str, Any]] = {
+    "gossip": {},
+    "push-sum": {"aggregator": PushSum()},
+    "tree": {"exchange": SpanningTree()},
+    "secure tree": {"exchange": SpanningTree(), **SECURE},
+    "fedavg": FEDAVG,
+    "secure fedavg": FEDAVG | SECURE,
+    "clustered": FEDAVG,
+    "hybrid": {"cloud": SERVER},
+}
+RING = Ring(twins=5).build(1)
+each_method = pytest.mark.parametrize("method", METHODS)
+
+
+@dataclass(frozen=True)
+class Count(Pull):
+    """Twin k adds 1 to element k, so a model's sum is the number of rounds of training in it."""
+
+    def initial_parameters(self) -> Vector:
+        return np.zeros(self.layout.size, np.float32)
+
+    def train_locally(self, vector: Vector, *_: Any) -> LocalTrainingResult:
+        trained = vector.copy()
+        trained[int(self.name[-1])] += 1
+        return LocalTrainingResult(trained, 0.0, self.samples, 1, 1.0)
+
+
+def build_run(method: str, **changes: Any) -> Toy:
+    keys = {"topology": RING, "rounds": ROUNDS, "task": Count, "pace": Synchronous(DEADLINE)}
+    run = toy(**(keys | METHODS[method] | changes))
+    return replace(run, coordinator=ClusteredFL(after=99)) if method == "clustered" else run
+
+
+def find_end(outcome: Outcome) -> float:
+    return max(event.t for event in outcome.of(events.RoundDone))
+
+
+RETURNS: dict[str, dict[str, Any]] = {
+    "join": {"incidents": [Join("ct-04", 61.0)]},
+    "two neighbours join": {"incidents": [Join("ct-04", 61.0), Join("ct-05", 61.0)]},
+    "outage": {"incidents": [Outage("ct-04", 0.2, 69.9)]},
+    "crash": {"incidents": [Crash("ct-04", 0.2, 60.0)]},
+    "by round": {"absent_rounds": {"ct-04": [(0, 7)], "ct-05": [(2, 7)]}},
+}
+
+
+@each_method
+@pytest.mark.parametrize("absence", RETURNS)
+def test_returning_twin_undoes_no_training_and_contributes_again(
+    method: str, absence: str, tmp_path: Path
+) -> None:
+    run = build_run(method, round_seconds=10.0, **RETURNS[absence])
+    outcome = simulate(run, tmp_path)
+    check_history(outcome, run)
+    model = outcome.vectors["ct-03"]
+    # Push-sum merges the updates of adjacent rounds too.
+    assert model.sum() == pytest.approx(ROUNDS, abs=0.5 if method == "push-sum" else 1e-3)
+    assert model[4] > 0.15
+
+
+def test_asynchronous_twin_that_joins_takes_the_model_of_its_peers(tmp_path: Path) -> None:
+    run = build_run("gossip", pace=Asynchronous(), incidents=[Join("ct-04", 4.0)])
+    merges = simulate(run, tmp_path).of(events.Merged)
+    first = next(merge for merge in merges if merge.twin == "ct-04")
+    assert first.weights == {"ct-03": 0.5, "ct-05": 0.5}
+    assert min(merge.t for merge in merges if "ct-04" in merge.weights) > first.t + 0.5
+
+
+@each_method
+def test_twin_that_leaves_costs_one_deadline_at_most(method: str, tmp_path: Path) -> None:
+    keys = {"topology": Complete(twins=4).build(1), "rounds": 6}
+    whole = simulate(build_run(method, **keys), tmp_path)
+    reduced = simulate(build_run(method, incidents=[Leave("ct-03", 0.1)], **keys), tmp_path)
+    assert find_end(reduced) < find_end(whole) + 1.1 * DEADLINE
+
+
+def test_silent_sender_of_one_way_link_is_awaited_twice(tmp_path: Path) -> None:
+    pair = OnePeerExponential(twins=2).build(1)
+    outcome = simulate(
+        build_run("push-sum", topology=pair, incidents=[Leave("ct-02", 0.1)]), tmp_path
+    )
+    assert [one.round for one in outcome.of(events.Merged) if one.missing] == [0, 1]
+
+
+@each_method
+def test_twin_that_leaves_by_round_keeps_its_last_model(method: str, tmp_path: Path) -> None:
+    run = build_run(method, rounds=4, absent_rounds={"ct-04": [(2, math.inf)]})
+    outcome = simulate(run, tmp_path)
+    assert outcome.vectors["ct-04"].sum() == pytest.approx(2, abs=1e-3)
+    merges = [one for one in outcome.of(events.Merged) if one.twin == "ct-04"]
+    assert [merge.round for merge in merges if merge.weights] == [0, 1]
+
+
+@pytest.mark.parametrize("method", ["fedavg", "clustered"])
+@pytest.mark.parametrize("seconds", [3.0, 4.0, 9.0])
+def test_slow_twin_contributes_even_if_it_misses_every_deadline(
+    method: str, seconds: float, tmp_path: Path
+) -> None:
+    outcome = simulate(build_run(method, speeds={"ct-04": 0.5 / seconds}), tmp_path)
+    model = outcome.vectors["ct-01"]
+    assert model.sum() == pytest.approx(ROUNDS)
+    assert model[4] > 0.3
+
+
+def test_late_majority_does_not_build_on_the_model_of_one_early_twin(tmp_path: Path) -> None:
+    speeds = dict.fromkeys(RING.names[1:], 0.1)
+    outcome = simulate(build_run("fedavg", rounds=1, speeds=speeds), tmp_path)
+    assert outcome.vectors["ct-02"][1:6].tolist() == [0, 0.25, 0.25, 0.25, 0.25]
+
+
+@pytest.mark.parametrize("name", ["ct-01", "ct-05"])
+def test_returning_twin_takes_the_model_of_its_own_cluster(name: str, tmp_path: Path) -> None:
+    run = build_run("fedavg", rounds=7, task=Pull, rate=0.3, absent_rounds={name: [(5, 6)]})
+    eager = ClusteredFL(after=0, gamma=0.0, eps1=1e9, eps2=1e-9)
+    outcome = simulate(replace(run, coordinator=eager), tmp_path)
+    groups = outcome.of(events.CloudMerged)[-1].groups
+    scores = {
+        one.twin: one.metrics["accuracy"] for one in outcome.of(events.Scored) if one.round == 5
+    }
+    assert len(groups) > 1
+    assert tuple(sorted(twin for twin in scores if scores[twin] == scores[name])) in groups
+
+
+def test_cloud_answers_at_once_if_its_whole_sample_is_absent(tmp_path: Path) -> None:
+    sampling = ClientSampling(RING.names, count=1, every=1, seed=1)
+    (first,) = sampling.draw_twins(0)
+    run = build_run("fedavg", sampling=sampling, absent_rounds={first: [(0, math.inf)]})
+    outcome = simulate(run, tmp_path)
+    assert not outcome.of(events.CloudMissed)
+    assert find_end(outcome) < 0.7 * ROUNDS
+
+
+def test_twin_cut_off_from_cloud_by_round_returns_after_one_round(tmp_path: Path) -> None:
+    run = build_run("fedavg")
+    network = replace(run.simulated_network, round_incidents=(CutLink(("ct-04", CLOUD), 3, 6),))
+    outcome = simulate(replace(run, simulated_network=network), tmp_path)
+    means = outcome.of(events.CloudMerged)
+    assert [mean.round for mean in means if "ct-04" not in mean.twins] == [2, 3, 4, 5]
+
+
+@pytest.mark.parametrize("overrules", [False, True])
+def test_hybrid_twin_without_cloud_contributes_through_its_neighbours(
+    overrules: bool, tmp_path: Path
+) -> None:
+    cut = CutLink(("ct-01", CLOUD), 0.0, None)
+    run = build_run("hybrid", incidents=[cut], cloud_overrules_gossip=overrules)
+    outcome = simulate(run, tmp_path)
+    share = outcome.vectors["ct-03"][1] / ROUNDS
+    assert share == 0 if overrules else share > 0.1
+    assert find_end(outcome) < 0.7 * ROUNDS + DEADLINE
+    last = [merge for merge in outcome.of(events.Merged) if merge.twin == "ct-02"][-1]
+    assert last.weights == pytest.approx(
+        {CLOUD: 1} if overrules else {CLOUD: 2 / 3, "ct-01": 1 / 3}
+    )
+
+
+def build_unequal_task(name: str, seed: int, rate: float) -> Pull:
+    return Pull(name, seed, 0.3, samples=3 * int(name[-1]))
+
+
+@settings(deadline=None, max_examples=25)
+@given(
+    topology=st.sampled_from([RING, Complete(twins=5).build(1), Star(twins=5).build(1)]),
+    absent=st.lists(st.sets(st.sampled_from(RING.names)), min_size=2, max_size=6),
+)
+def test_fedavg_and_tree_give_equal_models_under_the_same_absences(
+    topology: Topology, absent: list[set[str]], tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    script = {
+        name: [(round, round + 1) for round, names in enumerate(absent) if name in names]
+        for name in topology.names
+    }
+    keys = {"topology": topology, "rounds": len(absent), "absent_rounds": script}
+    folder = tmp_path_factory.mktemp("run")
+    server = simulate(build_run("fedavg", task=build_unequal_task, **keys), folder)
+    tree = simulate(build_run("tree", task=build_unequal_task, **keys), folder)
+    for name in topology.names:
+        np.testing.assert_allclose(tree.vectors[name], server.vectors[name], rtol=0, atol=1e-5)
