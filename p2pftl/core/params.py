@@ -16,6 +16,9 @@ Vector = npt.NDArray[np.float32]
 Ranges = tuple[tuple[int, int], ...]
 TensorKind = Literal["weight", "norm", "statistic", "sum"]
 
+MEMBER_COUNT = "lda.members"
+"""The shared tensor [1] in which a server or tree states how many twins' statistics it averaged."""
+
 
 @dataclass(frozen=True)
 class ParameterLayout:

@@ -2,7 +2,7 @@
 
 These protocols carry only shared parameters. Here, and only here, the twin's record is therefore
 appended to its parameter vector, and the twin gets back the mean of all records. Dividing the
-penalty by the number of twins gives the same head as their sum. There are no checks of single
+penalty by the number of records gives the same head as their sum. There are no checks of single
 sites, no calibration and no peer weights.
 """
 
@@ -12,7 +12,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from p2pftl.core.params import Vector, scatter_ranges
+import numpy as np
+
+from p2pftl.core.params import MEMBER_COUNT, Vector, scatter_ranges
 from p2pftl.gossip_lda.heads import fit_heads
 from p2pftl.gossip_lda.learner import LdaLearner, get_tensor
 from p2pftl.learning.interfaces import (
@@ -30,12 +32,8 @@ MEAN_RECORD = "lda.mean_record"
 class AveragedLdaLearner(LdaLearner):
     """A learner that shares its record as parameters, and fits its head to their mean.
 
-    Attributes:
-        senders: see `TwinSetup`, also for `exact_rounds`
+    `MEMBER_COUNT` is the number of records in `MEAN_RECORD`, or 0 if there is nothing new to fit.
     """
-
-    senders: int
-    exact_rounds: int
 
     def train_locally(
         self,
@@ -45,15 +43,17 @@ class AveragedLdaLearner(LdaLearner):
         optimizer_state: OptimizerState | None,
         teachers: Sequence[Teacher] = (),
     ) -> LocalTrainingResult:
-        """Replace the mean by the twin's record, if that has changed or the next mean is exact.
+        """Replace the mean by the twin's record.
 
-        Otherwise the twin keeps the mean, which therefore survives an outage of the server.
+        If that is unchanged and no mean arrives, the twin keeps its head. The head therefore
+        survives an outage of the server.
         """
         result = super().train_locally(vector, round, data, optimizer_state)
         record = self.get_estimator(data).statistics.record
         state = {"record": record.digest}  # a learner has no other state that survives a crash
-        if state != optimizer_state or round < self.exact_rounds:
-            vector = scatter_ranges(vector, self.layout.ranges([MEAN_RECORD]), record.values)
+        count = np.array([state != optimizer_state], np.float32)
+        vector = scatter_ranges(vector, self.layout.ranges([MEMBER_COUNT]), count)
+        vector = scatter_ranges(vector, self.layout.ranges([MEAN_RECORD]), record.values)
         return replace(result, vector=vector, optimizer_state=state)
 
     def finish_round(
@@ -67,9 +67,12 @@ class AveragedLdaLearner(LdaLearner):
         return super().score(self._fit_head(vector, data), split, data, round)
 
     def _fit_head(self, vector: Vector, data: CurrentData) -> Vector:
+        members = round(get_tensor(vector, self.layout, MEMBER_COUNT).item())
+        if members < 1:
+            return vector
         estimator = self.get_estimator(data)
         mean = self.record_format.decode(get_tensor(vector, self.layout, MEAN_RECORD))
-        penalty = replace(estimator.penalty, factor=estimator.penalty.factor / self.senders)
+        penalty = replace(estimator.penalty, factor=estimator.penalty.factor / members)
         heads = fit_heads(mean, penalty)
         vector = self.keep_shared_heads(vector, estimator, heads)
         return self.write_heads(vector, heads, [1.0] * len(heads))

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, cast
 
 from annotated_types import Ge, Interval
 
-from p2pftl.core.params import ParameterLayout, TensorKind, Vector
+from p2pftl.core.params import MEMBER_COUNT, ParameterLayout, TensorKind, Vector
 from p2pftl.core.plugins.requirements import Conflict, Requires
 from p2pftl.gossip_lda.averaged import MEAN_RECORD, AveragedLdaLearner
 from p2pftl.gossip_lda.checks import SuspectRule
@@ -195,7 +195,7 @@ class LdaHead(ParameterExtension):
         return RecordFormat(self.kind, outputs, width, sum(map(math.prod, shapes)))
 
     def count_sent_values(self, shared: int, layout: ParameterLayout) -> int:
-        return self.get_record_format(layout).size
+        return self.get_record_format(layout).size if self.sends_records else shared
 
     def count_sent_bytes(self, layout: ParameterLayout, rows: int | None) -> int | None:
         if not self.sends_factors:
@@ -208,8 +208,9 @@ class LdaHead(ParameterExtension):
         shapes = {SHARED_HEAD: head, PUBLIC_HEAD: head, POOLING: (record_format.blocks,)}
         kinds: tuple[TensorKind, ...] = tuple("weight" for _ in shapes)
         if not self.sends_records:
+            shapes[MEMBER_COUNT] = (1,)
             shapes[MEAN_RECORD] = (record_format.size,)
-            kinds += ("sum",)
+            kinds += ("sum", "sum")
         groups = (layout.depth - 1,) * len(shapes)
         return ParameterLayout(tuple(shapes), tuple(shapes.values()), kinds, groups)
 
@@ -227,7 +228,9 @@ class LdaHead(ParameterExtension):
     def extend_plan(self, plan: TrainingPlan, layout: ParameterLayout, round: int) -> TrainingPlan:
         model = strip_extra_layout(layout)
         head = model.names_in_groups(model.depth - 1)
-        return TrainingPlan(Phase(head, epochs=0), () if self.sends_records else (MEAN_RECORD,))
+        return TrainingPlan(
+            Phase(head, epochs=0), () if self.sends_records else (MEMBER_COUNT, MEAN_RECORD)
+        )
 
     def extend_task(
         self, task: ClassificationLearner, layout: ParameterLayout, setup: TwinSetup
@@ -237,7 +240,7 @@ class LdaHead(ParameterExtension):
         make_estimator = partial(self._make_estimator, setup)
         if self.sends_records:
             return LdaLearner(*model, limits, make_estimator)
-        return AveragedLdaLearner(*model, limits, make_estimator, setup.senders, setup.exact_rounds)
+        return AveragedLdaLearner(*model, limits, make_estimator)
 
     def _make_estimator(self, setup: TwinSetup, statistics: SiteStatistics) -> Estimator:
         spec = setup.data.model

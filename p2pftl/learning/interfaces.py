@@ -61,13 +61,16 @@ class AlgorithmState:
     Attributes:
         kept: `AlgorithmContext.state` by the algorithm's position
         personal: `AlgorithmContext.personal_weights`, in the element order of the vector
-        last_sent: the twin's last outgoing values if the server samples twins, otherwise None
+        counted: the twin's values in a secure server's mean over all twins, or None
+        masked: newer values from `masked_round`, whose secure sum may not have completed
         training_times: the times at which the last two local trainings ended, in seconds
     """
 
     kept: Mapping[int, Mapping[str, Any]] = field(default_factory=dict)
     personal: Mapping[str, Vector] = field(default_factory=dict)
-    last_sent: Vector | None = None
+    counted: Vector | None = None
+    masked: Vector | None = None
+    masked_round: int = -1
     training_times: tuple[float, ...] = ()
 
 

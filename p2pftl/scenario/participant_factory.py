@@ -304,8 +304,6 @@ class ParticipantFactory:
     ) -> Task:
         """Build the learner that trains and evaluates a twin's model. This requires torch."""
         scenario = self.scenario
-        is_exact = scenario.exchange is not None and scenario.exchange.is_exact_mean
-        senders = self.settings.twins - self.held_out_twins
         setup = TwinSetup(
             name=name,
             data=DataShape(self.class_names, self.source.size, scenario.model, scenario.transfer),
@@ -324,8 +322,6 @@ class ParticipantFactory:
             feature_cache=scenario.feature_cache,
             extra_metrics=scenario.extra_metrics,
             own_test_rows=self.shards[name].find_own_test_rows() if "own_test" in cohorts else (),
-            exact_rounds=self.settings.rounds - self.settings.fine_tune if is_exact else 0,
-            senders=len(senders) if scenario.exchanges_models else 1,
             has_study_labels=self.has_study_labels,
             ledger=ledger or SimulatedLedger(),
             projection=self.projection,

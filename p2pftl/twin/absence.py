@@ -24,6 +24,7 @@ return, and so contributes again in exactly the scripted round.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Set
 from dataclasses import dataclass, field
 
@@ -45,6 +46,12 @@ def prepares_return(settings: ProtocolSettings, twin: str, round: int) -> bool:
         if has_mean(settings, later):
             return False
     return False
+
+
+def has_left(settings: ProtocolSettings, twin: str, round: int) -> bool:
+    """Return whether a twin's scripted absence has begun by `round`, and never ends."""
+    absences = settings.absent_rounds.get(twin, ())
+    return any(start <= round and stop == math.inf for start, stop in absences)
 
 
 def has_mean(settings: ProtocolSettings, round: int) -> bool:

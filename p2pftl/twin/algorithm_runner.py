@@ -66,7 +66,7 @@ class AlgorithmRunner:
         result = train(replace(data, hooks=session.hooks))
         if result is None:
             return None
-        return session.finish_training(result, self._twin.settings.sampled_share)
+        return session.finish_training(result)
 
     def adopt_training_state(self, result: LocalTrainingResult, t: float) -> None:
         """Keep the algorithm state, such as control variates, from a finished local training.

@@ -210,6 +210,8 @@ class CloudState:
         incarnations: highest known incarnation of each twin
         model: the latest aggregated value of each parameter, or NaN if there is none
         merged_round: round of the most recently aggregated uploads, initially -1
+        lasting_values: each twin's last values, see `p2pftl.twin.lasting_values`
+        counted_rounds: the round of each twin's last model in a completed secure sum
     """
 
     completed: int
@@ -218,6 +220,8 @@ class CloudState:
     model: Vector = field(default_factory=lambda: EMPTY_VECTOR)
     merged_round: int = -1
     attendance: CloudAttendance = field(default_factory=CloudAttendance)
+    lasting_values: dict[str, Vector] = field(default_factory=dict)
+    counted_rounds: dict[str, int] = field(default_factory=dict)
 
     def to_bytes(self) -> memoryview:
         """Serialize the state, see `p2pftl.core.utils.state_codec`."""

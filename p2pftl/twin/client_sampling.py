@@ -40,11 +40,6 @@ class ClientSampling:
     every: int
     seed: int
 
-    @property
-    def share(self) -> float:
-        """The fraction of the eligible twins that is selected to train in a round."""
-        return self.count / len(self.candidates)
-
     def draw_twins(self, round: int) -> frozenset[str]:
         """Return the names of the twins that train in `round`."""
         return _draw_sample(self, round // self.every)

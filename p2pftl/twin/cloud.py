@@ -14,11 +14,19 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pftl.core import events
-from p2pftl.core.params import ParameterLayout, Ranges, Vector, gather_ranges, scatter_ranges
+from p2pftl.core.params import (
+    MEMBER_COUNT,
+    ParameterLayout,
+    Ranges,
+    Vector,
+    gather_ranges,
+    scatter_ranges,
+    weighted_sum,
+)
 from p2pftl.learning.interfaces import CurrentData, Task, TrainingDiverged
 from p2pftl.topology.graph import CLOUD, Topology
 from p2pftl.twin import io
-from p2pftl.twin.absence import NO_REPLY, CloudAttendance
+from p2pftl.twin.absence import NO_REPLY, CloudAttendance, has_left
 from p2pftl.twin.checkpoint import CloudCheckpoint, CloudState, PeerCheckpoint
 from p2pftl.twin.cloud_interfaces import (
     Coordinator,
@@ -28,6 +36,7 @@ from p2pftl.twin.cloud_interfaces import (
 )
 from p2pftl.twin.endpoint import Endpoint
 from p2pftl.twin.interfaces import DeviceStatus
+from p2pftl.twin.lasting_values import find_lasting_ranges, read_values, replace_values
 from p2pftl.twin.merging import drop_non_finite_scores, filter_uploads
 from p2pftl.twin.messaging import make_message_number
 from p2pftl.twin.security.keys import ParticipantKeys
@@ -90,6 +99,9 @@ class Cloud:
         self.model: Vector = np.full(layout.size, np.nan, np.float32)
         self.merged_round = -1
         self.attendance = CloudAttendance()
+        self.lasting_ranges = find_lasting_ranges(settings, layout)
+        self.lasting_values: dict[str, Vector] = {}
+        self.counted_rounds: dict[str, int] = {}
         self.closes = 0.0
         self._calls: dict[int, str] = {}  # the receiver of each call that awaits its receipt
         self.incarnation = 1
@@ -162,6 +174,8 @@ class Cloud:
             self.model,
             self.merged_round,
             self.attendance,
+            self.lasting_values,
+            self.counted_rounds,
         )
 
     def _restore_state(self, state: CloudState, incarnation: int) -> None:
@@ -172,6 +186,8 @@ class Cloud:
         self.model = state.model
         self.merged_round = state.merged_round
         self.attendance = state.attendance
+        self.lasting_values = state.lasting_values
+        self.counted_rounds = state.counted_rounds
 
     def _receive(self, t: float, received: io.Received) -> None:
         event, update = self.endpoint.receive(
@@ -195,6 +211,8 @@ class Cloud:
         self.uploads[header.sender] = update
         self.latest_rounds[header.sender] = header.round
         self.attendance.absent.discard(header.sender)
+        if header.withheld and self.settings.takes_part(header.sender, header.round):
+            self.lasting_values.pop(header.sender, None)  # its scanner is no longer trusted
         self._close_round_if_complete(t)
 
     def set_deadline(self, closes: float) -> None:
@@ -250,6 +268,7 @@ class Cloud:
             if (
                 self.attendance.is_current(update.header)
                 or name in majority
+                or MEMBER_COUNT in self.layout.names  # class statistics are never outdated
                 or np.isnan(self._get_model(name)).all()
             ):
                 uploads[name] = _convert_to_upload(update)
@@ -292,6 +311,12 @@ class Cloud:
             refused: number of further uploads that the update filter has rejected
         """
         round = self.completed
+        if self.lasting_ranges:
+            mean = self.average_lasting_values(uploads)
+            uploads = {
+                name: replace_values(upload, self.lasting_ranges, mean, self.layout.size)
+                for name, upload in uploads.items()
+            }
         coordinator = self.coordinator.discount_attackers(refused)
         try:
             reply = coordinator.aggregate(uploads, self.layout, self.memory)
@@ -320,6 +345,35 @@ class Cloud:
             self.send_models(t, reply.models, declined=uploads.keys() - reply.models.keys())
         self.finish_round(t)
         self.completed += 1
+
+    def average_lasting_values(self, uploads: Mapping[str, Upload]) -> Vector:
+        """Store the uploads' lasting values, and return the mean over all twins that count."""
+        stored = self.lasting_values
+        for name, upload in uploads.items():
+            stored[name] = read_values(upload, self.lasting_ranges, self.layout.size)
+        names = sorted(uploads.keys() | self._find_lasting_members())
+        values = [stored[name] for name in names if name in stored]  # the others are still 0
+        mean = weighted_sum(values, [1 / len(names)] * len(values))
+        counted = replace_values(
+            Upload(mean, self.lasting_ranges, 1),
+            self.layout.ranges([MEMBER_COUNT]),
+            np.array([len(names)], np.float32),
+            self.layout.size,
+        )
+        return counted.values
+
+    def _find_lasting_members(self) -> set[str]:
+        """Return the twins whose lasting values count even without a new upload."""
+        settings = self.settings
+        if MEMBER_COUNT in self.layout.names:  # statistics stay true while their twin is absent
+            return set(filter(self.keys.has_public_keys, self.lasting_values))
+        # The last gradient of a twin that is gone would push the model in every later round.
+        assert settings.sampling is not None
+        round = self._find_current_round()
+        members = filter(self.keys.has_public_keys, settings.sampling.candidates)
+        return {
+            name for name in members if not has_left(settings, name, round)
+        } - self.attendance.absent
 
     def finish_round(self, t: float) -> None:
         """Forget the answered uploads, and call the missing twins to the next round."""
@@ -428,6 +482,9 @@ class Cloud:
     ) -> MessageHeader:
         """Build the header of the cloud's next message, which refers to no upload yet."""
         self.seq += 1
+        reached = self._find_current_round()
+        if ranges and receiver in self.attendance.starts:  # a slow twin follows only a majority
+            reached = median_low(self.latest_rounds.values())
         return MessageHeader(
             run=self.settings.run,
             kind=kind,
@@ -441,9 +498,9 @@ class Cloud:
             ranges=ranges,
             samples=1,
             mass=1.0,
-            degree=0,
+            degree=self.counted_rounds.get(receiver, -1) + 1,
             closes=0.0,
-            last_merged=self._find_current_round(),
+            last_merged=reached,
             sent_at=float(t),
             reply_to=NO_REPLY,
             device_status=DeviceStatus() if ranges else DeviceStatus(quality=0.0),

@@ -57,7 +57,6 @@ class ProtocolSettings:
         secure_aggregation: settings of secure aggregation, or None if it is off
         exchange: the communication protocol, or None for plain gossip between neighbours
         algorithms: the scenario's `algorithm` followed by the drift correction, if they are set
-        sampled_share: the share of the twins that train and upload in a round
         round_seconds: minimum time between the starts of two rounds, in seconds
         max_samples: maximum number of training samples of each twin. Unlisted twins have no limit.
         cycle: number of rounds per cycle in an open-ended federation, otherwise 0
@@ -97,7 +96,6 @@ class ProtocolSettings:
     secure_aggregation: SecureAggregation | None = None
     exchange: ExchangeCodecs | None = None
     algorithms: tuple[LocalAlgorithm, ...] = ()
-    sampled_share: float = 1.0
     round_seconds: float = 0.0
     max_samples: Mapping[str, int] = field(default_factory=dict)
     cycle: int = 0

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from p2pftl.core.errors import ScenarioError
-from p2pftl.core.params import Vector
+from p2pftl.core.params import MEMBER_COUNT, Vector
 from p2pftl.data.cohort import Cohort
 from p2pftl.gossip_lda.averaged import MEAN_RECORD
 from p2pftl.gossip_lda.learner import LdaLearner, get_tensor
@@ -63,7 +63,9 @@ def get_statistics(task: LdaLearner, vector: Vector) -> Vector:
 
 
 def with_statistics(task: LdaLearner, statistics: Vector) -> Vector:
-    return np.append(task.initial_parameters()[: -len(statistics)], statistics)
+    return np.concatenate(
+        (task.initial_parameters()[: -len(statistics) - 1], np.ones(1, np.float32), statistics)
+    )
 
 
 def fit_model(task: Any, vector: Vector) -> Vector:
@@ -208,10 +210,11 @@ def test_lda_statistics_of_frozen_backbone_are_recomputed_only_for_new_data() ->
     task = closed()
     first = task.train_locally(task.initial_parameters(), 0, CurrentData(), None)
     assert task.split_vector(first.vector)[0].tobytes() == START.tobytes()
-    assert task.workload(0, CurrentData()).shared == (MEAN_RECORD,)
+    assert task.workload(0, CurrentData()).shared == (MEMBER_COUNT, MEAN_RECORD)
     merged = with_statistics(task, 2 * get_statistics(task, first.vector))
+    merged, _ = task.finish_round(merged, 0, CurrentData(), is_last=False)
     again = task.train_locally(merged, 1, CurrentData(), first.optimizer_state)
-    assert np.array_equal(again.vector, merged)
+    assert np.array_equal(fit_model(task, again.vector), task.split_vector(merged)[0])
     data = CurrentData(1, {"train": number(blobs(30))})
     changed = task.train_locally(merged, 1, data, first.optimizer_state)
     assert get_class_counts(changed.vector, 3).sum() == 30

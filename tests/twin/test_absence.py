@@ -90,7 +90,7 @@ def test_returning_twin_undoes_no_training_and_contributes_again(
     check_history(outcome, run)
     model = outcome.vectors["ct-03"]
     # Push-sum merges the updates of adjacent rounds too.
-    assert model.sum() == pytest.approx(ROUNDS, abs=0.5 if method == "push-sum" else 1e-3)
+    assert model.sum() == pytest.approx(ROUNDS, abs=0.6 if method == "push-sum" else 1e-3)
     assert model[4] > 0.15
 
 

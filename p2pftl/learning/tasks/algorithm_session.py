@@ -96,13 +96,8 @@ class AlgorithmSession:
         if self._algorithm.sends:
             self._contexts[0].received = self._read_received_values()
 
-    def finish_training(
-        self, result: LocalTrainingResult, sampled_share: float
-    ) -> LocalTrainingResult:
+    def finish_training(self, result: LocalTrainingResult) -> LocalTrainingResult:
         """Run the algorithms' `after_training` hooks, and collect the values that they send.
-
-        Args:
-            sampled_share: the share of the twins that the server samples in a round
 
         Returns:
             The result, with the outgoing values and the algorithms' new state.
@@ -126,9 +121,6 @@ class AlgorithmSession:
         vector[:size] = self._network.get_parameter_vector_view()
         state = self._export_state()
         write_tensors(self._name_outgoing_tensors(), vector[size:], self._sent_layout)
-        if self._algorithm.sends and sampled_share < 1:
-            state = replace(state, last_sent=vector[size:].copy())
-            self._include_unsampled_twins(vector[size:], sampled_share)
         if not np.isfinite(vector).all():
             problem = (
                 f"{self._learner.name}, round {self._round}: the model or the outgoing values are"
@@ -231,24 +223,6 @@ class AlgorithmSession:
                     " a tensor for each of context.parameters",
                 )
         return tensors
-
-    def _include_unsampled_twins(self, outgoing: Vector, sampled_share: float) -> None:
-        """Correct an algorithm's sent values, such as control variates, for client sampling.
-
-        Their mean over the sampled twins then equals that over all twins.
-
-        Each twin sends the old mean plus S/N times the change of its own value. The server then
-        needs no state, and can be one that sees only a secure sum.
-        """
-        mean = self._vector[self._network.layout.size :]
-        last_sent = self._state.last_sent
-        change = outgoing if last_sent is None else outgoing - last_sent
-        layout = self._sent_layout
-        shared = {"", *self._shared}
-        for name, (start, stop) in zip(layout.names, layout.spans, strict=True):
-            key, parameter = parse_sent_value_name(name)
-            if self._algorithm.sends[key].includes_unsampled and parameter in shared:
-                outgoing[start:stop] = mean[start:stop] + sampled_share * change[start:stop]
 
 
 @dataclass(frozen=True)

@@ -100,8 +100,6 @@ class TwinSetup:
         knowledge: the policy for learning from received models, or None
         feature_cache: storage for the outputs of frozen layers
         own_test_rows: rows of the cohort "test" that make up "own_test", in its order
-        exact_rounds: number of rounds, from the first, that end with the mean of all twins present
-        senders: number of twins whose updates are merged, 1 without an exchange
         has_study_labels: whether a label of the planned data belongs to several images
         ledger: the record of the twin's releases
         projection: the projection of embeddings for private class statistics, or None
@@ -124,8 +122,6 @@ class TwinSetup:
     feature_cache: FeatureCache = field(default_factory=FeatureCache)
     extra_metrics: Mapping[str, ImageMetric] = field(default_factory=dict)
     own_test_rows: tuple[int, ...] = ()
-    exact_rounds: int = 0
-    senders: int = 1
     has_study_labels: bool = False
     ledger: ReleaseLedger = field(default_factory=SimulatedLedger)
     projection: Projection | None = None

@@ -68,7 +68,7 @@ import numpy as np
 
 from p2pftl.core import codes, events
 from p2pftl.core.errors import MessageError
-from p2pftl.core.params import Ranges, Vector, gather_ranges
+from p2pftl.core.params import MEMBER_COUNT, Ranges, Vector, gather_ranges, scatter_ranges
 from p2pftl.learning.interfaces import CurrentData
 from p2pftl.policies.cloud.similarity import mask_tensor_kinds
 from p2pftl.policies.exchanges import tree_parts as tree
@@ -566,6 +566,9 @@ class TreeExchange(Exchange[TreeExchangeState]):
             return
         twin.change_shared_ranges(self._find_ranges(number))
         twin.set_shared_model(replace(twin.shared_model, vector=mean.values))
+        if weights and (ranges := twin.task.layout.ranges([MEMBER_COUNT])):
+            count = np.array([mean.member_bitmask.bit_count()], np.float32)
+            twin.set_vector(scatter_ranges(twin.vector, ranges, count))
         self._end_round(weights)
 
     def _compute_neighbour_weights(self, mean: PartialMean, sender: str | None) -> dict[str, float]:

@@ -12,6 +12,10 @@ For example, A, B and C offer a model and receive the roster (A, B, C). If C the
 the deadline, the masks that A and B share with C do not cancel. The cloud aborts the sum, and the
 twins keep their local models. No mask is ever revealed to rescue a sum.
 
+The cloud cannot store single twins' lasting values (see `p2pftl.twin.lasting_values`). A twin
+therefore masks their change since its last completed sum, and the cloud adds up the changes. Every
+message from the cloud names that sum, so a lost message or an aborted sum leaves no error.
+
 See `masking.py` for the arithmetic and the reference, and docs/concepts/secure-sum.md for the
 guarantees.
 """
@@ -27,13 +31,14 @@ import numpy as np
 
 from p2pftl.core import codes, events
 from p2pftl.core.errors import MessageError
-from p2pftl.core.params import Ranges, Vector, count_elements
+from p2pftl.core.params import Ranges, Vector, count_elements, gather_ranges
 from p2pftl.topology.graph import CLOUD
 from p2pftl.twin import io
 from p2pftl.twin.checkpoint import CloudCheckpoint, PeerCheckpoint
 from p2pftl.twin.cloud import Cloud
 from p2pftl.twin.cloud_interfaces import Upload
 from p2pftl.twin.gossip import PlainExchange
+from p2pftl.twin.lasting_values import read_values
 from p2pftl.twin.secure_aggregation import wire
 from p2pftl.twin.secure_aggregation.contributor import (
     CONTRIBUTOR_TYPES,
@@ -72,7 +77,8 @@ class CloudSecureSum(Exchange[CloudSumState]):
 
     def __init__(self, twin: Twin) -> None:
         self.twin = twin
-        self.contributor = Contributor(twin, ModelSummand(twin))
+        self._summand = ModelSummand(twin)
+        self.contributor = Contributor(twin, self._summand)
         self.delivered: Roster | None = None
         self._plain = PlainExchange(twin)
         self._wire = SecureSumSerializer(twin.settings.everyone)
@@ -116,6 +122,7 @@ class CloudSecureSum(Exchange[CloudSumState]):
     def receive(self, now: float, update: ReceivedUpdate) -> bool:
         kind = update.header.kind
         payload = update.payload.raw
+        self._summand.confirm_sum(update.header.degree - 1)
         if kind == ROSTER:
             self._reply_to_roster(now, self._wire.read_member_list(payload)[0])
         elif kind == ABORTED:
@@ -240,6 +247,14 @@ class SecureCloud(Cloud):
     def rebase_upload(self, update: ReceivedUpdate) -> None:
         """Leave a late model out, because the cloud cannot read it."""
 
+    def average_lasting_values(self, uploads: Mapping[str, Upload]) -> Vector:
+        """Add the members' mean change to the mean over all twins."""
+        assert self.settings.sampling is not None
+        change = read_values(uploads[min(uploads)], self.lasting_ranges, self.layout.size)
+        mean = np.nan_to_num(gather_ranges(self.model, self.lasting_ranges))
+        share = len(uploads) / len(self.settings.sampling.candidates)
+        return np.asarray(mean + share * change, np.float32)
+
     def merge_uploads(self, t: float, uploads: Mapping[str, Upload], refused: int = 0) -> None:
         """Start a secure sum among the largest group of twins that share the same layers."""
         assert self.settings.secure_aggregation is not None
@@ -289,6 +304,7 @@ class SecureCloud(Cloud):
             header = replace(update.header, ranges=pending.ranges)
             self.uploads[name] = replace(update, header=header)
         self.pending = None
+        self.counted_rounds.update(pending.roster.members)
         super().merge_uploads(t, uploads)
 
     def _abort(self, t: float, outcome: SecureSumOutcome) -> None:

@@ -14,8 +14,16 @@ from typing import ClassVar
 import numpy as np
 import numpy.typing as npt
 
-from p2pftl.core.params import ParameterLayout, Ranges, Vector, count_elements, gather_ranges
+from p2pftl.core.params import (
+    ParameterLayout,
+    Ranges,
+    Vector,
+    count_elements,
+    gather_ranges,
+    scatter_ranges,
+)
 from p2pftl.learning.interfaces import CurrentData, PostprocessingTask
+from p2pftl.twin.lasting_values import find_lasting_ranges
 from p2pftl.twin.secure_aggregation.contributor import SecureSumInput, Total
 from p2pftl.twin.secure_aggregation.masking import Values, fits_fixed_point
 from p2pftl.twin.twin import Twin
@@ -51,12 +59,30 @@ class ModelSummand(SecureSumInput):
     def compute_value(self, noise_share: float) -> Values:
         twin = self.twin
         samples = self.twin.get_round().training_samples
-        vector = twin.attack_hooks.forge_outgoing_model(twin.shared_model.vector)
+        vector = twin.attack_hooks.forge_outgoing_model(self._subtract_counted_values())
         values = np.concatenate((vector, (samples, 1)), dtype=np.float64)
         values[:-TAIL] *= samples
         values[_find_sums(twin.task.layout, twin.shared_ranges)] /= samples
         # Only forged values can exceed the fixed-point range, and an overflow would go unnoticed.
         return values if fits_fixed_point(values, 1) else np.zeros_like(values)
+
+    def confirm_sum(self, round: int) -> None:
+        """Record that the cloud has counted the lasting values that were masked in `round`."""
+        runner = self.twin.algorithms
+        if runner.state.masked is not None and runner.state.masked_round == round:
+            runner.state = replace(runner.state, counted=runner.state.masked, masked=None)
+
+    def _subtract_counted_values(self) -> Vector:
+        """Note the lasting values, and return the shared parameters with only their change."""
+        twin = self.twin
+        ranges = find_lasting_ranges(twin.settings, twin.task.layout)
+        if not ranges:
+            return twin.shared_model.vector
+        state = twin.algorithms.state
+        values = gather_ranges(twin.vector, ranges)
+        twin.algorithms.state = replace(state, masked=values, masked_round=twin.get_round().number)
+        change = values if state.counted is None else values - state.counted
+        return gather_ranges(scatter_ranges(twin.vector, ranges, change), twin.shared_ranges)
 
     def record_in_ledger(self, now: float, state: bytes) -> bool:
         self.twin.ledger.write_state(state)

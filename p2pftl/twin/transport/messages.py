@@ -109,7 +109,8 @@ class MessageHeader:
         ranges: element ranges of the flat parameter vector that are sent
         samples: training samples of the sender
         mass: see `SharedModel`
-        degree: number of partners of the sender in this round
+        degree: number of partners of the sender in this round. From the cloud, 1 + the round of
+            the receiver's last model in a completed secure sum, or 0.
         closes: time on the sender's clock until which it waits for this round's messages
         last_merged: last round in which the sender merged an update from the receiver, or -1. In a
             cloud reply, the round that the twins have reached.

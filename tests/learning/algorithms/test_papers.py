@@ -3,20 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
 import torch
 from torch import Tensor, nn
 
 from p2pftl.core.events import CloudMerged
-from p2pftl.scenario.load import load_scenario
-from p2pftl.scenario.plan import compile_plan
-from p2pftl.twin import io
 from tests.support.textbook import (
     LR,
     MOMENTUM,
@@ -170,37 +165,29 @@ def test_federated_algorithms_equal_reference_pytorch_loops_after_three_rounds(
     assert any((fedavg[name] - expected[0][name]).abs().max() > 3 * TOLERANCE for name in start)
 
 
-@pytest.mark.parametrize("case", ["scaffold", "feddyn"])
 @pytest.mark.slow
-def test_scaffold_and_feddyn_match_reference_for_twin_left_out_of_sampling(
-    case: str, tmp_path: Path
+@pytest.mark.parametrize("case", ["scaffold", "feddyn"])
+@pytest.mark.parametrize("secure", [None, {"k": 3}])
+def test_scaffold_and_feddyn_equal_reference_when_a_sampled_twin_is_absent(
+    case: str, secure: dict[str, int] | None, tmp_path: Path
 ) -> None:
     settings, run_reference = CASES[case]
-    schedule = [(0, 1), (1, 2), (0, 3), (1, 3)]
-    scenario = write_textbook_scenario(tmp_path, **settings)
-    plan = compile_plan(load_scenario(scenario)).prepare_data(lambda done, total: None)
-    factory = plan.make_participant_factory(None)
-    factory = replace(factory, settings=replace(factory.settings, rounds=4, sampled_share=0.5))
-    twins: list[Any] = [factory(name) for name in plan.topology.names]
-    for sampled in schedule:
-        vectors = []
-        samples = []
-        for twin in twins:
-            twin.handle(0.0, io.RoundDue())
-        for twin in (twins[k] for k in sampled):
-            result = twin.train()
-            twin.algorithms.adopt_training_state(result, 0.0)
-            vectors.append(result.vector)
-            samples.append(twin.get_round().training_samples)
-        size = twins[0].task.base.layout.size
-        mean = np.mean(vectors, axis=0)
-        mean[:size] = np.average(vectors, 0, samples)[:size]
-        for twin in twins:
-            twin.set_vector(mean)
-            twin.finish_round(0.0, received=len(sampled))
-    found = plan.layout.unflatten(twins[2].vector)
-    for name, expected in run_reference(*read_inputs(scenario), schedule)[2].items():
-        np.testing.assert_allclose(found[name], expected.numpy(), rtol=0, atol=TOLERANCE)
+    scenario = write_textbook_scenario(
+        tmp_path,
+        **settings,
+        rounds=5,
+        topology={"use": "ring", "twins": 5},
+        cloud={"fraction": 0.8},
+        secure_aggregation=secure,
+        incidents=[{"kind": "outage", "twin": "ct-02", "at": 2, "until": 4, "unit": "rounds"}],
+    )
+    start, clients = read_inputs(scenario)
+    names = [client.name for client in clients]
+    result = run_scenario(scenario)
+    schedule = [[names.index(name) for name in mean.twins] for mean in result.of(CloudMerged)]
+    assert set(map(len, schedule)) == {3, 4}
+    expected = run_reference(start, clients, schedule)
+    assert_saved_models_equal(result, dict(zip(names, expected, strict=True)))
 
 
 @pytest.mark.slow

@@ -94,8 +94,6 @@ def build_lda_learner(base: Any, policy: LdaHead, **changes: Any) -> Any:
         seed=1,
         ledger=SimulatedLedger(),
         projection=None,
-        senders=1,
-        exact_rounds=0,
         has_study_labels=False,
     )
     vars(setup).update(changes)
