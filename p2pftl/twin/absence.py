@@ -16,6 +16,9 @@
 For example, A, B and C have finished ten rounds when D joins. D uploads a model with one round of
 training. The cloud averages only A, B and C, and sends the result to all four.
 
+Without a cloud, both sides of a partition go on training, and neither has the one current model.
+They are averaged when it heals, except for the twins that must skip rounds at the border.
+
 A twin that a scenario makes absent by round stays connected. It takes the last mean before its
 return, and so contributes again in exactly the scripted round.
 
@@ -70,12 +73,14 @@ class Attendance:
     Attributes:
         tries: the number of rounds for which the twin still asks its peers for the current model.
             It is limited because all of them may be behind as well.
+        was_offline: whether the twin has been offline since it last skipped to its peers' round
         silences: the number of deadlines that each one-way sender has missed since its last message
         cloud_reply: the message number of the last model that the twin took from the cloud
         has_missed_cloud: whether the twin has uploaded in vain since then
     """
 
     tries: int = 0
+    was_offline: bool = False
     silences: dict[str, int] = field(default_factory=dict)
     cloud_reply: int = NO_REPLY
     has_missed_cloud: bool = False

@@ -608,6 +608,8 @@ class Twin:
         """Record whether the twin has the current model, after merging `received` peers."""
         current = self.get_round()
         has_model = received > 0 or current.takes_cloud_model
+        if current.late and has_model:
+            self.attendance.was_offline = False
         if self.settings.is_absent(self.name, current.number) and not has_model:
             self._fall_behind(int(has_mean(self.settings, current.number)))
         elif current.withheld:  # it has gone on training, so one try is enough
@@ -619,6 +621,7 @@ class Twin:
 
     def _record_downtime(self) -> None:
         """Fall behind after an outage, unless peers can refuse an outdated update by its round."""
+        self.attendance.was_offline = True
         if self.settings.aggregator.requires_every_update or not self.settings.pace.lockstep:
             self._fall_behind(2)  # the peers' models may arrive only after the first try
 

@@ -22,7 +22,7 @@ from p2pftl.policies.pace import Asynchronous, Synchronous
 from p2pftl.policies.partners import NoPartners
 from p2pftl.topology.graph import CLOUD, Topology
 from p2pftl.topology.incidents import Crash, CutLink, Join, Leave, Outage
-from p2pftl.topology.topologies import Complete, OnePeerExponential, Ring, Star
+from p2pftl.topology.topologies import Complete, Line, OnePeerExponential, Ring, Star
 from p2pftl.twin.client_sampling import ClientSampling
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from p2pftl.twin.settings import CloudSettings
@@ -92,6 +92,12 @@ def test_returning_twin_undoes_no_training_and_contributes_again(
     # Push-sum merges the updates of adjacent rounds too.
     assert model.sum() == pytest.approx(ROUNDS, abs=0.6 if method == "push-sum" else 1e-3)
     assert model[4] > 0.15
+
+
+def test_tree_leaves_out_a_chain_of_twins_that_return_together(tmp_path: Path) -> None:
+    outages = [Outage(name, 15.0, 70.0) for name in ("ct-04", "ct-05")]
+    run = build_run("tree", topology=Line(twins=5).build(1), round_seconds=10.0, incidents=outages)
+    assert simulate(run, tmp_path).vectors["ct-01"].sum() == pytest.approx(ROUNDS)
 
 
 def test_asynchronous_twin_that_joins_takes_the_model_of_its_peers(tmp_path: Path) -> None:

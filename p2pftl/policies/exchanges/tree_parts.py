@@ -32,7 +32,8 @@ NO_ROOT = -1
 # Bits of `TreeStatus.flags`.
 IS_CHILD = 1  # the sender is a child of the receiver
 ASKS = 2  # the sender requests the receiver's final mean
-HAS_SENT = 4  # the sender has already sent its partial mean
+IS_LATE = 4  # the sender has skipped rounds, so its model is outdated
+HAS_SENT = 8  # the sender has already sent its partial mean
 
 Wave = tuple[int, int]
 """Identifier of a tree: the zero-based attempt, and the root's index among all twins."""
@@ -188,7 +189,7 @@ def read_message(
     if (
         attempt > LAST_ATTEMPT
         or not (0 <= root < twins or ((attempt, root) == NO_WAVE and header.kind != SUM))
-        or flags > IS_CHILD | ASKS | HAS_SENT
+        or flags > IS_CHILD | ASKS | IS_LATE | HAS_SENT
         or mask >> twins
         or partial_mean.members != pack_member_bitmask(mask)
         or bool(len(partial_mean.values)) != bool(has_mean and mask)

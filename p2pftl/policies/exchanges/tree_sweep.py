@@ -31,7 +31,7 @@ Example, for three twins in a line A - B - C with values 1, 2 and 5, and 10, 20 
 
 A twin that loses a neighbour in the tree starts a new attempt, which supersedes all earlier waves.
 In the last attempt, a subtree that is cut off uses its own mean. A twin that is behind joins a
-neighbour's round without contributing its outdated model. If no neighbour is left in its
+neighbour's round, normally without contributing its outdated model. If no neighbour is left in its
 round, it asks a source for the last mean.
 
 Invariants:
@@ -114,6 +114,7 @@ class TreeRoundState:
     ends_at: float
     beat_at: float
     wake_at: float = math.inf
+    is_late: bool = False
     wave: Wave = NO_WAVE
     joined: set[Wave] = field(default_factory=set)
     parent: str | None = None
@@ -200,7 +201,7 @@ class TreeExchange(Exchange[TreeExchangeState]):
         # The parent would refuse the mean of a whole subtree with one diverged model in it.
         is_sound = np.abs(twin.shared_model.vector).max(initial=0.0) <= MAX_VALUE
         own = own if is_sound and not current.sends_nothing else PartialMean()
-        self._begin(own, twin.shared_ranges)
+        self._begin(own, twin.shared_ranges, is_late=False)
         self.wake(now)
 
     def check(self, update: ReceivedUpdate) -> None:
@@ -408,7 +409,7 @@ class TreeExchange(Exchange[TreeExchangeState]):
 
     # ------------------------------------------------------------------ the tree
 
-    def _begin(self, own: PartialMean, ranges: Ranges) -> None:
+    def _begin(self, own: PartialMean, ranges: Ranges, *, is_late: bool) -> None:
         """Start this round's averaging over the spanning tree, with the twin's model as input."""
         now = self._now
         twin = self.twin
@@ -417,6 +418,7 @@ class TreeExchange(Exchange[TreeExchangeState]):
             dict.fromkeys(filter(twin.keys.has_public_keys, self._neighbours), now),
             ends_at=now + DEADLINES_PER_TWIN * len(twin.settings.everyone) * self._deadline,
             beat_at=now + self._deadline / BEATS_PER_DEADLINE,
+            is_late=is_late,
         )
         self._tell_neighbours()
 
@@ -442,7 +444,16 @@ class TreeExchange(Exchange[TreeExchangeState]):
         current = self.twin.get_round()
         current.number = max(status.round for status in ahead)
         current.late = True
-        self._begin(PartialMean(), self._find_ranges(number))
+        # When a partition heals, only the twins at its border drop their outdated models. The twins
+        # behind them keep theirs, so both sides are represented in the mean.
+        _, _, last_mean = self.result
+        was_in_group = (
+            last_mean.member_bitmask.bit_count() > 1 and not self.twin.attendance.was_offline
+        )
+        keeps_model = was_in_group and all(status.flags & tree.IS_LATE for status in ahead)
+        self._begin(
+            sweep.own if keeps_model else PartialMean(), self._find_ranges(number), is_late=True
+        )
         for name in behind:
             self._send(name, (tree.OVER, number, NO_WAVE, 0, PartialMean()))
         self._drop_missing()
@@ -617,6 +628,8 @@ class TreeExchange(Exchange[TreeExchangeState]):
                 flags |= tree.HAS_SENT
         if name == sweep.source:
             flags |= tree.ASKS
+        if sweep.is_late:
+            flags |= tree.IS_LATE
         kind = tree.WAVE if subtree is None else tree.SUM
         return kind, self._round, sweep.wave, flags, subtree or PartialMean()
 
