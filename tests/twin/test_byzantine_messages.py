@@ -180,9 +180,11 @@ def test_round_skipping_attack_needs_more_attackers_than_required_witnesses(
     simulate_with_attacker: PlayWithAttacker, topology: Any, cloud: Any, attackers: int
 ) -> None:
     def list_honest_trainings(witnesses: int, claim: int) -> list[list[int]]:
-        # At equal speeds, ct-02 would hear its waiting neighbours exactly at its deadline.
+        # At equal speeds, a twin would hear its waiting neighbours exactly at its deadline.
         pace = Synchronous(witnesses=witnesses)
-        run = toy(topology.build(1), rounds=6, cloud=cloud, pace=pace, speeds={"ct-02": 0.9})
+        run = toy(
+            topology.build(1), rounds=6, cloud=cloud, pace=pace, speeds={"ct-02": 0.8, "ct-03": 0.9}
+        )
         outcome = simulate_with_attacker(
             run, lambda _: {"round": claim}, *run.settings.everyone[-attackers:]
         )
