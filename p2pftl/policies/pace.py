@@ -1,8 +1,13 @@
 """Synchronous and asynchronous rounds: deadlines and the discount of stale updates.
 
-A synchronous twin waits for its partners (see `p2pftl.twin.messaging`). An asynchronous twin never
-waits, and gives older updates less weight. By default, an update that is three rounds behind has
-its weight multiplied by (1 + 3)^-0.5 = 0.5.
+A synchronous twin waits for its partners (see `p2pftl.twin.messaging`). An asynchronous twin trains
+without waiting, and gives older updates less weight. By default, an update that is three rounds
+behind has its weight multiplied by (1 + 3)^-0.5 = 0.5.
+
+The last exchange of asynchronous twins is the *closing round*. In it, a twin listens until its
+partners have finished too, and then merges the newest model of each. If it stopped at once, it
+would never hear a slow partner. If it merged every update as it arrives, the only twin that still
+trains would overwrite its model.
 
 FedAsync uses the same polynomial discount: Xie et al. 2019, https://arxiv.org/abs/1903.03934
 """
@@ -14,9 +19,8 @@ from typing import Annotated, ClassVar
 
 from annotated_types import Ge, Gt, Le
 
+from p2pftl.twin.interfaces import DEFAULT_DEADLINE as DEFAULT_DEADLINE
 from p2pftl.twin.interfaces import Pace
-
-DEFAULT_DEADLINE = 60.0  # seconds; a simulation extends it for slow twins and links
 
 
 @dataclass(frozen=True)
@@ -57,19 +61,30 @@ class Synchronous(Pace):
 
 @dataclass(frozen=True)
 class Asynchronous(Pace):
-    """Merge the updates that have arrived, and never wait.
+    """Merge the updates that have arrived, and wait for slower partners only in the last round.
 
     An update `lag` rounds behind the receiver has its weight multiplied by (1 + lag)^-power.
 
     Attributes:
         max_staleness: maximum number of rounds that an update may lag behind and still be merged
         power: exponent of the staleness discount (1 + lag)^-power. 0 disables the discount.
+        deadline: in the last round, the virtual seconds without a message after which a twin stops
+            waiting for a partner. With null, a simulation waits long enough for the slowest twin
+            and link (at least 60 s), and a live run waits 60 s.
     """
 
     max_staleness: Annotated[int, Ge(0)] = 50
     power: Annotated[float, Ge(0)] = 0.5
+    deadline: Annotated[float, Gt(0), Le(1e9)] | None = None
 
     lockstep: ClassVar[bool] = False
+
+    @property
+    def max_silence(self) -> float:
+        return self.deadline or DEFAULT_DEADLINE
+
+    def with_default_deadline(self, seconds: float) -> Asynchronous:
+        return replace(self, deadline=self.deadline or seconds)
 
     def closing_time(self, sent_at: float, all_received: bool) -> float:
         return sent_at

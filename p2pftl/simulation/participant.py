@@ -265,7 +265,7 @@ class SimulatedParticipant:
             return math.inf, math.inf
         training_end = self.event_queue.next_time_of(QueueEventKind.TRAINED)
         earliest = min(training_end, upcoming + self._min_training_time)
-        # A received message can end a round early only in lockstep or with a cloud.
+        # A received message can bring the next send forward only in lockstep or with a cloud.
         reacts = twin.settings.pace.lockstep or twin.settings.cloud is not None
         return earliest, self._min_training_time if reacts else math.inf
 

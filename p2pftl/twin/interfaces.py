@@ -16,6 +16,8 @@ import numpy.typing as npt
 from p2pftl.core.params import Vector
 from p2pftl.core.plugins.requirements import Component
 
+DEFAULT_DEADLINE = 60.0  # seconds; a simulation extends it for slow twins and links
+
 Bytes = npt.NDArray[np.uint8]
 AggregatorState = Mapping[str, float | npt.NDArray[Any]]
 """Named numbers and NumPy arrays that an aggregator keeps between merges.
@@ -274,6 +276,11 @@ class Pace(Component, ABC):
     lockstep: ClassVar[bool]
     catch_up: bool = False
     witnesses: int = 1
+
+    @property
+    def max_silence(self) -> float:
+        """Without lockstep, the seconds for which the last exchange waits for a silent partner."""
+        return DEFAULT_DEADLINE
 
     def with_default_deadline(self, seconds: float) -> Pace:
         """Return the policy with the plan's deadline, if it has a deadline that was left open."""

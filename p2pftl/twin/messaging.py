@@ -162,11 +162,14 @@ def find_round_partners(
         return (), (), False
     receivers = choose_receivers(name)
     directed = settings.partners.directed or topology.directed
+    senders: tuple[str, ...] = ()
+    if settings.pace.lockstep or settings.is_closing_round(round):
+        senders = tuple(
+            peer for peer in topology.in_neighbours(name, round) if name in choose_receivers(peer)
+        )
     if not settings.pace.lockstep:
-        return receivers, (), directed or len(receivers) < len(topology.neighbours(name, round))
-    senders = tuple(
-        peer for peer in topology.in_neighbours(name, round) if name in choose_receivers(peer)
-    )
+        skips_neighbours = len(receivers) < len(topology.neighbours(name, round))
+        return receivers, senders, directed or skips_neighbours
     if directed:
         return receivers, senders, True
     partners = tuple(sorted({*receivers, *senders}))
@@ -280,15 +283,32 @@ def find_peers_not_to_wait_for(waiting: Iterable[ReceivedUpdate], number: int) -
     }
 
 
+def find_closing_deadline(
+    waiting: Iterable[ReceivedUpdate], current: RoundState, settings: ProtocolSettings
+) -> float:
+    """Return until when a closing round waits. Each update of an unfinished partner extends it."""
+    arrivals = [
+        update.arrived_at
+        for update in keep_latest_updates(waiting)
+        if update.header.sender in current.expected_senders and update.header.round < current.number
+    ]
+    silence = settings.pace.max_silence + settings.round_seconds
+    deadline = max([current.sent_at, *arrivals]) + silence
+    # A partner that keeps repeating its rounds must not hold the twin for ever.
+    return min(deadline, current.sent_at + settings.rounds * silence)
+
+
 def is_ready_to_merge(
     update: ReceivedUpdate, current: RoundState, settings: ProtocolSettings
 ) -> bool:
     """Return whether a received update is due in this round, rather than in a later one.
 
-    In lockstep, updates of later rounds keep waiting. If the aggregator needs every update, all
-    updates keep waiting while the twin withholds its own.
+    In lockstep, updates of later rounds keep waiting, and otherwise those of the closing round. If
+    the aggregator needs every update, all updates keep waiting while the twin withholds its own.
     """
     if not settings.has_exchange(current.number):
+        return False
+    if settings.is_closing_round(update.header.round) and current.number < update.header.round:
         return False
     if settings.aggregator.requires_every_update:
         return not current.withheld

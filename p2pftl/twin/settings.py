@@ -134,6 +134,13 @@ class ProtocolSettings:
         """Return whether twins send and merge models in `round`."""
         return round < self.rounds - self.fine_tune or self.awaited is not None
 
+    def is_closing_round(self, round: int) -> bool:
+        """Return whether `round` is the one round in which asynchronous twins wait for each other.
+
+        This is their last exchange. `p2pftl.policies.pace` explains why.
+        """
+        return not self.pace.lockstep and round == self.rounds - self.fine_tune - 1
+
     def relative_training_cost(self, teachers: int) -> float:
         """Return the cost of training with `teachers` teachers, relative to plain training."""
         if self.knowledge and teachers:

@@ -73,6 +73,7 @@ from p2pftl.twin.messaging import (
     StartedTraining,
     check_arrived_in_time,
     collect_teachers,
+    find_closing_deadline,
     find_missed_round,
     find_peers_not_to_wait_for,
     find_round_partners,
@@ -340,6 +341,8 @@ class Twin:
         current.degree = len(receivers)
         current.sent_at = t
         current.closes = self.settings.pace.closing_time(t, all_received=not (receivers or senders))
+        if senders and self.settings.is_closing_round(current.number):
+            current.closes = find_closing_deadline((), current, self.settings)
         if receivers:
             vector = self.attack_hooks.forge_outgoing_model(self.shared_model.vector)
             self.exchange.share(t, receivers, vector)
@@ -471,9 +474,20 @@ class Twin:
         else:
             settings = self.settings
             keep_older = settings.aggregator.requires_every_update or settings.pace.lockstep
+            keep_older |= settings.is_closing_round(update.header.round)
             # Otherwise only a sender's newest update matters, and older ones need not be kept.
             self.mailbox.store_update(update, keep_older=keep_older)
+            self._move_closing_deadline(t)
         self._merge_if_ready(t, message_arrived=True)
+
+    def _move_closing_deadline(self, t: float) -> None:
+        """In a closing round, keep waiting for as long as a slower partner makes progress."""
+        current = self.current_round
+        if current and current.sent and self.settings.is_closing_round(current.number):
+            closes = max(t, find_closing_deadline(self.mailbox.waiting, current, self.settings))
+            if closes != current.closes:
+                current.closes = closes
+                self.emit(io.SetTimer(closes, io.Deadline(current.number)))
 
     def _check_update(self, update: ReceivedUpdate) -> None:
         if self.settings.partners.chooses_none and not self.settings.cloud:

@@ -47,7 +47,7 @@ OPTIONS: dict[tuple[str, str], dict[str, object]] = {
     ("knowledge", "mutual"): {"kl_weight": 0.5, "keep": "own"},
     ("knowledge", "regmean"): {"min_patients": 35},
     ("mixing", "similarity"): {"floor": 0.9, "by_quality": False},
-    ("pace", "asynchronous"): {"max_staleness": 0, "power": 2},
+    ("pace", "asynchronous"): {"max_staleness": 0, "power": 2, "deadline": 0.001},
     ("partners", "pairs"): {"share": 0.5},
     ("partners", "random"): {"k": 2},
     ("transfer", "fedper"): {"layers": 2},

@@ -65,6 +65,7 @@ class CheckpointSaver:
         keeps_last: whether to keep a checkpoint after the end, so that rounds can be added later
         extendable: folder of the last checkpoint before the last round of any twin, from which a
             run with more rounds can continue; None if there is none
+        is_closing_round: see `ProtocolSettings`
         problem: why the last checkpoint could not be written; "" after a success
     """
 
@@ -75,6 +76,7 @@ class CheckpointSaver:
     stop: StopSection | None = None
     keeps_last: bool = True
     extendable: Path | None = None
+    is_closing_round: Callable[[int], bool] = lambda round: False
     problem: str = ""
     _history: CheckpointHistory = field(init=False)
     _round_ended: bool = False
@@ -88,6 +90,8 @@ class CheckpointSaver:
         if isinstance(event, events.RoundDone):
             self._round_ended = True
             self._twin_ended = self._twin_ended or event.round + 1 >= self.rounds
+        elif isinstance(event, events.MessageSent) and self.is_closing_round(event.round):
+            self._twin_ended = True  # with more rounds, the sender would not be waiting now
         elif isinstance(event, events.StoppedEarly):
             self._twin_ended = True
 

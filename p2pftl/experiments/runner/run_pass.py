@@ -131,6 +131,7 @@ class PlanExecution:
             stop=scenario.stop,
             keeps_last=scenario.models != "none",
             extendable=point.extendable if point else None,
+            is_closing_round=self.plan.settings.is_closing_round,
         )
         early_stopping = EarlyStopping(scenario.stop, self.plan.settings) if scenario.stop else None
         own_sinks: list[EventSink] = [run_summary, *flaws.sinks, saver, EventLogger(flaws.state)]
