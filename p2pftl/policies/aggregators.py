@@ -29,6 +29,10 @@ from typing import ClassVar
 from p2pftl.core.params import Vector, weighted_sum
 from p2pftl.twin.interfaces import Aggregator, SharedModel, WeightedUpdate
 
+# A round of training can reach the twin's optimum. More than twice that step would end further from
+# the optimum than it began, so a twin with little mass would diverge while it hears nobody.
+MAX_TRAINING_FACTOR = 2.0
+
 
 @dataclass(frozen=True)
 class WeightedMean(Aggregator):
@@ -64,13 +68,17 @@ class PushSum(Aggregator):
     that it knows to be lost. Hence sum w and sum w z are conserved as long as all losses are
     detected.
 
-    Twins store z and w instead of x and w, which stays accurate however small w becomes. Local
-    training also updates z, whereas the paper's single gradient step updates x. A whole round's
-    update divided by a small w would diverge.
+    Twins store z and w instead of x and w, which stays accurate however small w becomes. The change
+    from local training belongs to x, so z moves by that change divided by w. Equal twins then count
+    equally, whatever their mass. The factor 1 / w is limited to 2, and the plan gives the twins'
+    shares if this leaves them unequal.
     """
 
     requires_every_update: ClassVar[bool] = True
     uses_mixing_weights: ClassVar[bool] = False
+
+    def get_training_factor(self, own: SharedModel) -> float:
+        return 1 / max(own.mass, 1 / MAX_TRAINING_FACTOR)
 
     def share(self, own: SharedModel, fanout: int, failed: int) -> tuple[SharedModel, SharedModel]:
         part = own.mass / (fanout + 1)

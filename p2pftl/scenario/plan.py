@@ -33,7 +33,11 @@ from p2pftl.learning.tasks.model_info import NetworkInfo, inspect_network
 from p2pftl.policies.attacks.script import describe_attacks
 from p2pftl.policies.partners import NoPartners
 from p2pftl.scanner.simulator.section import describe_devices, list_faults_without_image_effect
-from p2pftl.scenario.cost import count_sent_values, predict_cost
+from p2pftl.scenario.cost import (
+    count_sent_values,
+    predict_cost,
+    predict_training_time,
+)
 from p2pftl.scenario.deadlines import DeadlinePlanner
 from p2pftl.scenario.federation import (
     SAMPLED_ROUNDS,
@@ -56,6 +60,7 @@ from p2pftl.scenario.public_images import (
     read_projection,
     read_public_images,
 )
+from p2pftl.scenario.push_sum_shares import describe_unequal_shares, predict_shares
 from p2pftl.scenario.robustness import describe_robustness
 from p2pftl.scenario.schema import Scenario
 from p2pftl.topology.layout import compute_positions
@@ -216,6 +221,7 @@ class Plan(Federation):
             "exchange": scenario.exchanges_models,
             **source,
             **timing,
+            **self._describe_shares(),
             **describe_attacks(scenario),
             **describe_robustness(scenario, self.topology, labels if has_common_classes else None),
             **secure,
@@ -377,6 +383,16 @@ class Plan(Federation):
             facts["test_labels"] = [int(sample.label) for sample in test]
         facts["test_sites"] = [sites.get(one.patient, len(self.acquired_shards)) for one in test]
         return facts
+
+    def _describe_shares(self) -> StoredPlanInfo:
+        if not self.settings.aggregator.requires_every_update:
+            return {}
+        seconds = {
+            name: predict_training_time(self, self.layout, name, 0, max(1, len(shard.train)))
+            for name, shard in self.shards.items()
+        }
+        note = describe_unequal_shares(predict_shares(self.topology, self.settings, seconds))
+        return {"unequal_shares": note} if note else {}
 
     def _describe_cloud(self) -> CloudInfo | None:
         cloud = self.scenario.cloud

@@ -105,6 +105,10 @@ class Aggregator(Component, ABC):
     is_mean: ClassVar[bool] = False
     uses_mixing_weights: ClassVar[bool] = True
 
+    def get_training_factor(self, own: SharedModel) -> float:
+        """Return the factor on the change that local training makes to the shared parameters."""
+        return 1.0
+
     def share(self, own: SharedModel, fanout: int, failed: int) -> tuple[SharedModel, SharedModel]:
         """Return the model that each receiver gets and the model that the twin keeps.
 

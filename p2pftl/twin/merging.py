@@ -68,6 +68,19 @@ def align_aggregator_state(
     return aligned
 
 
+def scale_training(
+    before: Vector, after: Vector, factor: float, layout: ParameterLayout, ranges: Ranges
+) -> Vector:
+    """Multiply the change that training made to the parameters in `ranges` by `factor`.
+
+    Running statistics and sums keep their new values, because they are measured and not learnt.
+    """
+    sizes = [stop - start for start, stop in layout.spans]
+    is_learnt = np.repeat([kind in ("weight", "norm") for kind in layout.kinds], sizes)
+    scaled = before + np.float32(factor) * (after - before)
+    return np.where(gather_ranges(is_learnt, ranges), scaled, after)
+
+
 def next_round(
     waiting: Iterable[ReceivedUpdate], completed: int, settings: ProtocolSettings, limit: int
 ) -> int:

@@ -66,7 +66,7 @@ from p2pftl.twin.checkpoint import (
 )
 from p2pftl.twin.endpoint import Endpoint
 from p2pftl.twin.interfaces import Bytes, SharedModel, WeightedUpdate
-from p2pftl.twin.merging import align_aggregator_state, next_round, score_twin_model
+from p2pftl.twin.merging import align_aggregator_state, next_round, scale_training, score_twin_model
 from p2pftl.twin.message_checks import find_round_limit
 from p2pftl.twin.messaging import (
     RoundState,
@@ -429,7 +429,7 @@ class Twin:
             return
         if result is None:  # no training samples, or no privacy left
             return
-        self.set_vector(result.vector)
+        self._adopt_trained_vector(result.vector)
         self.optimizer_state = result.optimizer_state
         self.get_round().has_trained = result.steps > 0
         self.algorithms.adopt_training_state(result, t)
@@ -444,6 +444,16 @@ class Twin:
                 trained=result.trained_fraction,
             )
         )
+
+    def _adopt_trained_vector(self, vector: Vector) -> None:
+        before = self.shared_model
+        self.set_vector(vector)
+        factor = self.settings.aggregator.get_training_factor(before)
+        if factor != 1 and self.settings.has_exchange(self.get_round().number):
+            after = self.shared_model.vector
+            layout = self.task.layout
+            scaled = scale_training(before.vector, after, factor, layout, self.shared_ranges)
+            self.set_shared_model(replace(before, vector=scaled))
 
     def _update_device_status(self, t: float) -> None:
         """Read the device status for this round's messages; withhold the update if needed."""

@@ -121,6 +121,9 @@ class WatchedAggregator(Aggregator):
         self.requires_every_update = aggregator.requires_every_update  # type: ignore[misc]
         self.is_mean = aggregator.is_mean  # type: ignore[misc]
 
+    def get_training_factor(self, own: SharedModel) -> float:
+        return self.aggregator.get_training_factor(own)
+
     def share(self, own: SharedModel, fanout: int, failed: int) -> tuple[SharedModel, SharedModel]:
         return self.aggregator.share(own, fanout, failed)
 

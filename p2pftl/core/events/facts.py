@@ -243,6 +243,7 @@ class StoredPlanInfo(TypedDict, total=False):
     policies: Mapping[str, str]
     data: DatasetInfo
     exchange: bool
+    unequal_shares: str
     source: SourceTaskInfo
     attacks: Mapping[str, Sequence[str]]
     attack_script: Sequence[str]

@@ -65,6 +65,7 @@ class PlanInfo:
         predicted: traffic and duration without incidents
         policies: interface -> name of the policy
         exchange: False in the local-only baseline
+        unequal_shares: a note if push-sum cannot give all twins the same weight
         attacks: scripted attacker -> names of its attacks
         robustness: the sentences `tolerates` and `warnings`
         live: None if the run is simulated
@@ -83,6 +84,7 @@ class PlanInfo:
     policies: Mapping[str, str] = field(default_factory=dict)
     data: DatasetInfo = field(default_factory=DatasetInfo)
     exchange: bool = True
+    unequal_shares: str = ""
     source: SourceTaskInfo = field(default_factory=SourceTaskInfo)
     attacks: Mapping[str, Sequence[str]] = field(default_factory=dict)
     attack_script: Sequence[str] = ()

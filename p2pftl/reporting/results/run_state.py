@@ -358,6 +358,8 @@ class RunState:
             warnings.append(missed)
         if missed or not self.status:  # a prediction that did not come true is of no interest
             warnings += self.facts.deadline_warnings
+        if self.facts.unequal_shares:
+            warnings.append(self.facts.unequal_shares)
         problem, degrades = self.diagnose_validation_scores()
         if problem and not degrades:
             warnings.append(problem)

@@ -78,6 +78,7 @@ def print_plan(
         *facts.topology.get("notes", ()),
         *facts.model.get("notes", ()),
         *(facts.predicted.get("notes", ()) if facts.predicted else ()),
+        *filter(None, [facts.unequal_shares]),
         *plan.data_notes,
     ):
         screen.print(Text("note ", "yellow").append(note, "default"))
