@@ -343,6 +343,11 @@ class RecordExchange(Exchange[RecordExchangeState]):
         key_slices = self._key_slice_estimator.get_or_compute((means, self.selector), build)
         return {STATISTICS: means, KEY_STATISTICS: key_slices}
 
+    def conclude(self, now: float) -> None:
+        # A twin that has just restarted lacks even its own record, and keeps its restored head.
+        if (self.twin.name, STATISTICS) in self.store.records:
+            self.merge(now)
+
     def _is_last_round(self) -> bool:
         return self.twin.settings.ends_cycle(self.twin.get_round().number)
 

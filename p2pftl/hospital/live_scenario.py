@@ -228,6 +228,8 @@ def _find_unsupported_settings(scenario: Scenario) -> Iterator[tuple[str, str, s
     if scenario.stop:
         problem = "early stopping needs all sites' scores, which no process sees in live mode"
         yield "stop", problem, "set stop: null"
+    if scenario.duration:
+        yield "duration", "live sites share no virtual clock", "set duration: null"
     if scenario.source:
         problem = (
             "a rehearsal (a trial of live mode on one machine) has no earlier experiment to "

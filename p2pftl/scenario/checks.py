@@ -281,6 +281,9 @@ def _check_plain_keys(scenario: Scenario, text: Mapping[str, Any]) -> Iterator[C
     if scenario.fine_tune and scenario.stop is not None:
         problem = "early stopping would skip the fine-tuning rounds at the end of the run"
         yield Conflict("stop", problem, "leave out stop or fine_tune")
+    if scenario.fine_tune and scenario.duration is not None:
+        problem = "a time limit would skip the fine-tuning rounds at the end of the run"
+        yield Conflict("duration", problem, "leave out duration or fine_tune")
     for key in ("device", "arrivals"):
         if scenario.data.permuted_labels and getattr(scenario, key) is not None:
             problem = f"{key} cannot be combined with data.permuted_labels, which needs fixed data"

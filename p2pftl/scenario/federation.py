@@ -269,6 +269,7 @@ class Federation:
             # Choosing the best model would use validation patients, whom DP-SGD does not protect.
             keep_best=scenario.models != "none" and not scenario.uses_dp_sgd,
             fine_tune=scenario.fine_tune,
+            duration=scenario.duration,
             secure_aggregation=scenario.secure_aggregation,
             exchange=scenario.exchange,
             algorithms=tuple(_list_algorithms(scenario)),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields, replace
 from functools import cached_property, partial
@@ -195,7 +196,7 @@ class Plan(Federation):
         secure: StoredPlanInfo = {}
         if scenario.secure_aggregation:
             secure = {"secure_aggregation": {"k": scenario.secure_aggregation.k}}
-        timing: StoredPlanInfo = {}
+        timing: StoredPlanInfo = {"duration": scenario.duration} if scenario.duration else {}
         if round_incidents := self.simulated_network.describe_round_incidents():
             timing["round_incidents"] = round_incidents
         if self.deadline_warnings:
@@ -423,15 +424,29 @@ class Plan(Federation):
             "notes": [
                 *topology.notes,
                 *facts["notes"],
+                *self._note_duration(),
                 *self._note_late_incidents(),
                 *self._note_short_wait(),
                 *self._note_invisible_faults(),
             ],
         }
 
+    def _note_duration(self) -> list[str]:
+        """Return a note on whether `duration` or `rounds` is predicted to end the run."""
+        duration = self.scenario.duration
+        needed = self.cost["virtual_seconds"]
+        if duration is None:
+            return []
+        if needed <= duration:
+            return [f"the rounds are predicted to end before the duration of {duration:g} s"]
+        return [
+            f"the run ends at {duration:g} s, after about {duration / needed:.1%} of the predicted"
+            " time. All predictions are for the full number of rounds"
+        ]
+
     def _note_late_incidents(self) -> list[str]:
         """Return a note for each incident or attack after the predicted end of the run."""
-        end = self.cost["virtual_seconds"]
+        end = min(self.cost["virtual_seconds"], self.scenario.duration or math.inf)
         starts = [
             (incident["kind"], incident["at"]) for incident in self.simulated_network.timeline()
         ]

@@ -166,6 +166,8 @@ class Scenario:
         incidents: events that disturb the run, such as crashes and link failures, with their times
         attacks: Byzantine twins and their attacks. Mean scores then cover only the honest twins
         evaluate: how often the models are evaluated, and which test set is the primary one
+        duration: virtual seconds after which the run ends even if rounds are left, or null for no
+            limit. Each twin keeps the model of its last complete round
         stop: early stopping when a validation metric no longer improves, or null to run all rounds
         metrics: metrics to compute in addition to the task's standard metrics
         checkpoint: how often checkpoints are saved, for restarting a twin or resuming the run
@@ -252,6 +254,7 @@ class Scenario:
     incidents: tuple[Annotated[Incident, PolicyField("incident", key="kind")], ...] = ()
     attacks: tuple[Annotated[ScriptedAttack, PolicyField("attack", slot="attack")], ...] = ()
     evaluate: Annotated[EvaluateSection, SectionField()] = field(default_factory=EvaluateSection)
+    duration: Annotated[float, Interval(gt=0, le=1e9)] | None = None
     stop: Annotated[StopSection, SectionField()] | None = None
     metrics: tuple[Annotated[ImageMetric, PolicyField("metric")], ...] = ()
     checkpoint: Annotated[CheckpointSection, SectionField()] = field(

@@ -24,6 +24,7 @@ class QueueEventKind(IntEnum):
     TRAINED = 1
     DEADLINE = 2
     ROUND_START = 3
+    TIME_UP = 4
 
 
 @dataclass(frozen=True)

@@ -63,6 +63,8 @@ class SimulatedParticipant:
         self.ledger = ledger
         self.event_queue = EventQueue()
         self.send_queue = SendQueue.create(simulated_network.find_uplink(peer.name))
+        duration = peer.settings.duration if isinstance(peer, Twin | Cloud) else None
+        self._ends_at = duration or math.inf
         samples = 0
         if twin and not twin.settings.sampling:  # an unsampled twin takes no time
             samples = twin.task.workload(0, twin.get_data()).samples
@@ -89,8 +91,10 @@ class SimulatedParticipant:
         return *own, *QUEUE_TYPES, *CHECKPOINT_TYPES, *parts
 
     def start_peer(self, at: float = 0.0) -> StepResult:
-        """Start the peer at virtual time `at`."""
-        self._feed(at, io.Start())
+        """Start the peer at virtual time `at`, or at the end of the run if that is earlier."""
+        self._feed(min(at, self._ends_at), io.Start())
+        if self.twin and self._ends_at < math.inf:
+            self.event_queue.push(self._ends_at, QueueEventKind.TIME_UP)
         return self._build_step_result(round_done=True)
 
     def enqueue_message(self, envelope: MessageInTransit) -> None:
@@ -105,7 +109,11 @@ class SimulatedParticipant:
         completed = self.peer.completed
         while self.event_queue.next_time() < until and self.peer.completed == completed:
             t, kind, content = self.event_queue.pop()
-            if isinstance(content, MessageInTransit):
+            if t > self._ends_at:
+                continue
+            if kind is QueueEventKind.TIME_UP:
+                self._feed(t, io.TimeUp())
+            elif isinstance(content, MessageInTransit):
                 self._feed(t, _open_envelope(content))
             elif self.twin and self.twin.retired:
                 continue

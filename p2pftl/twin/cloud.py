@@ -434,6 +434,7 @@ class Cloud:
             return {}
         number = max(self.latest_rounds.values())
         is_last = not self.settings.has_exchange(number + self.cloud_settings.every)
+        is_last |= self.settings.duration is not None  # any aggregation may be the last one
         rounds_to_evaluation = -(number + 1) % self.settings.evaluate
         if not is_last and rounds_to_evaluation >= self.cloud_settings.every:
             return {}

@@ -35,6 +35,11 @@ class WentOffline:
 
 
 @dataclass(frozen=True)
+class TimeUp:
+    """An event that tells a twin to drop its unfinished round, score its model and stop."""
+
+
+@dataclass(frozen=True)
 class MembersChanged:
     """Input signalling a membership change, so that peers stop waiting for removed members."""
 
@@ -137,6 +142,7 @@ Input = (
     Start
     | Stop
     | WentOffline
+    | TimeUp
     | MembersChanged
     | RoundDue
     | Deadline

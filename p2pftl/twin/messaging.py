@@ -67,6 +67,8 @@ class RoundState:
 
     Attributes:
         degree: number of peers that the twin sends to
+        model_before: ranges and values of the twin's `ModelDelta` before training. They are kept
+            only in a run with a `duration`.
         sent_at: end of the local training, when the messages to the partners are sent
         sent: whether the round's updates and upload have their receipts; see `Twin.phase`
         expected_senders: peers whose messages the twin waits for
@@ -88,6 +90,7 @@ class RoundState:
     number: int
     degree: int
     directed: bool
+    model_before: tuple[Ranges, Vector] | None = None
     started_at: float = 0.0
     sent_at: float = 0.0
     sent: bool = False
@@ -295,7 +298,7 @@ def find_closing_deadline(
     silence = settings.pace.max_silence + settings.round_seconds
     deadline = max([current.sent_at, *arrivals]) + silence
     # A partner that keeps repeating its rounds must not hold the twin for ever.
-    return min(deadline, current.sent_at + settings.rounds * silence)
+    return min(deadline, current.sent_at + settings.rounds * silence, settings.duration or math.inf)
 
 
 def is_ready_to_merge(

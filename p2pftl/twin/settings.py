@@ -54,6 +54,7 @@ class ProtocolSettings:
         seconds_per_sample: training time per sample for a twin of speed 1, virtual s
         save_predictions: whether to record the predictions for each test image after the last round
         keep_best: whether each twin keeps its best model besides the current one
+        duration: virtual time at which a simulated run ends even if rounds are left, or None
         secure_aggregation: settings of secure aggregation, or None if it is off
         exchange: the communication protocol, or None for plain gossip between neighbours
         algorithms: the scenario's `algorithm` followed by the drift correction, if they are set
@@ -92,6 +93,7 @@ class ProtocolSettings:
     metrics: MetricSet = field(default_factory=MetricSet)
     keep_best: bool = True
     fine_tune: int = 0
+    duration: float | None = None
     encrypt: bool = False
     secure_aggregation: SecureAggregation | None = None
     exchange: ExchangeCodecs | None = None

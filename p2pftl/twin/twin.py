@@ -21,8 +21,8 @@ nothing to wait for. One input leaves `Twin.phase` as it is, or causes one of th
     WAITING   Received, Deadline, MembersChanged  ->  MERGING, IDLE
     MERGING   Received, Deadline, MembersChanged  ->  IDLE
 
-`Stop` leads from every phase to RETIRED, which is final. `p2pftl.twin.absence` explains what
-happens when a twin misses rounds.
+`Stop` or `TimeUp` leads from every phase to RETIRED, which is final. `p2pftl.twin.absence`
+explains what happens when a twin misses rounds.
 """
 
 from __future__ import annotations
@@ -244,6 +244,8 @@ class Twin:
                 self._merge_if_ready(now)
             case io.WentOffline():
                 self._record_downtime()
+            case io.TimeUp():
+                self._end_in_mid_run(now)
             case io.Stop():
                 self._retire(now)
         while self._own_receipts:
@@ -274,7 +276,7 @@ class Twin:
             return error
 
     def end_after(self, rounds: int) -> None:
-        """Set the total number of rounds, which must exceed the number already completed."""
+        """Set the total number of rounds, which must be at least the number already completed."""
         self.settings = replace(self.settings, rounds=rounds)
         if isinstance(self.task, LastRoundAwareTask):
             self.task = self.task.with_last_round(rounds - 1)
@@ -319,6 +321,7 @@ class Twin:
             number,
             degree=0,
             directed=False,
+            model_before=(self.model.ranges, self.model.values) if self.settings.duration else None,
             started_at=t,
             training_samples=samples,
             receives_only=work.receive_only,
@@ -576,6 +579,21 @@ class Twin:
             return True
         _, senders, _ = self.find_partners(last)
         return all(self.last_merged.get(name) == last for name in set(senders) - ahead)
+
+    def _end_in_mid_run(self, t: float) -> None:
+        """Make the last complete round the final one, and retire."""
+        self.emit(events.DurationReached(t=t, twin=self.name, rounds=self.completed))
+        # A model that is trained but not yet merged is biased towards the twin's own data.
+        if self.current_round and self.current_round.model_before:
+            self.set_vector(ModelDelta(self.model.initial, *self.current_round.model_before).vector)
+        last = max(0, self.completed - 1)
+        self.end_after(last + 1)
+        self.current_round = RoundState(last, degree=0, directed=False)
+        self.exchange.conclude(t)
+        if self.completed:
+            self._finish_model(t, last)
+        self._score_model(t, last)
+        self._retire(t)
 
     def _retire(self, t: float) -> None:
         self.retired = True

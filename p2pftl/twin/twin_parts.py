@@ -79,6 +79,10 @@ class Exchange(ABC, Generic[State]):
         """Handle a timer or a membership change while an aggregation is in progress."""
         return
 
+    def conclude(self, now: float) -> None:
+        """Do the local work of a last round, without sending, when the run's `duration` is over."""
+        return
+
     def start(self) -> None:
         """Run when the twin starts or restarts, for example to load state from its ledger."""
         return

@@ -25,6 +25,7 @@ from tests.support.textbook import write_textbook_scenario
 SECTIONS = {"training": TrainingConfig, "cloud": CloudSection, "pace": Synchronous, "links": Link}
 CHANGES = {
     "fine_tune": "1",
+    "duration": "1",
     "privacy": "{epsilon: 8}",
     "transfer": "fedper",
     "knowledge": "distil",

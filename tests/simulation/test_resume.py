@@ -27,6 +27,7 @@ from tests.support.twin.scanner_runs import UPGRADED, make_scanner_run, ward
 POLICIES: Mapping[str, Mapping[str, Any]] = {
     "synchronous": {"pace": Synchronous(4.0), "task": Validated},
     "asynchronous": {"pace": Asynchronous(), "task": Validated},
+    "duration": {"pace": Synchronous(1.0), "duration": 3.1},
     "push-sum": {"pace": Asynchronous(), "aggregator": PushSum(), "partners": OneWay(2)},
 }
 

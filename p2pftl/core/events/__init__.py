@@ -41,6 +41,7 @@ from p2pftl.core.events.learning import TwinDone as TwinDone
 from p2pftl.core.events.learning import TwinReady as TwinReady
 from p2pftl.core.events.learning import fits_prediction_limit as fits_prediction_limit
 from p2pftl.core.events.run import Crashed as Crashed
+from p2pftl.core.events.run import DurationReached as DurationReached
 from p2pftl.core.events.run import IncidentBegan as IncidentBegan
 from p2pftl.core.events.run import IncidentEnded as IncidentEnded
 from p2pftl.core.events.run import Notice as Notice

@@ -243,6 +243,7 @@ class StoredPlanInfo(TypedDict, total=False):
     policies: Mapping[str, str]
     data: DatasetInfo
     exchange: bool
+    duration: float
     unequal_shares: str
     source: SourceTaskInfo
     attacks: Mapping[str, Sequence[str]]

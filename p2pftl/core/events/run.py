@@ -122,6 +122,13 @@ class StoppedEarly(Event):
 
 
 @dataclass(frozen=True, kw_only=True)
+class DurationReached(Event):
+    """The scenario's `duration` is over, and a twin returns to its model after `rounds` rounds."""
+
+    rounds: int
+
+
+@dataclass(frozen=True, kw_only=True)
 class RunFinished(Event):
     """The run is over.
 

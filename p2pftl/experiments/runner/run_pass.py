@@ -350,6 +350,8 @@ class RunProblemCollector:
                 if row.model and name not in self.state.attackers:  # other sites report their head
                     heads.add(records.last[name].head if name in records.last else row.model)
         doubts += records.list_inconsistencies(heads, has_faults=self._has_faults)
+        if self.state.rounds_in_time == 0 and not records.last:
+            doubts.append("no twin finished a round, so the models are untrained; raise duration")
         problem, degrades = self.state.diagnose_validation_scores()
         if degrades:
             doubts.append(f"{problem} (docs/reference/run-folder.md#runs-that-learn-nothing)")

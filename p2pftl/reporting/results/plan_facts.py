@@ -65,6 +65,7 @@ class PlanInfo:
         predicted: traffic and duration without incidents
         policies: interface -> name of the policy
         exchange: False in the local-only baseline
+        duration: virtual seconds after which the run ends even if rounds are left
         unequal_shares: a note if push-sum cannot give all twins the same weight
         attacks: scripted attacker -> names of its attacks
         robustness: the sentences `tolerates` and `warnings`
@@ -84,6 +85,7 @@ class PlanInfo:
     policies: Mapping[str, str] = field(default_factory=dict)
     data: DatasetInfo = field(default_factory=DatasetInfo)
     exchange: bool = True
+    duration: float | None = None
     unequal_shares: str = ""
     source: SourceTaskInfo = field(default_factory=SourceTaskInfo)
     attacks: Mapping[str, Sequence[str]] = field(default_factory=dict)

@@ -180,6 +180,7 @@ class RunState:
         self.fingerprint = ""  # fingerprint of the federation terms, at a site
         self.metrics = MetricSet()
         self.early_stop: events.StoppedEarly | None = None
+        self.rounds_in_time: int | None = None  # of the fastest twin, once `duration` is over
         self.rows: dict[str, ParticipantStatus] = {}
         self.attackers: Mapping[str, Sequence[str]] = {}  # scripted ones, with their attacks
         self.accepted_nobody: Counter[str] = Counter()  # rounds, by twin
@@ -250,11 +251,13 @@ class RunState:
 
     @property
     def rounds(self) -> int:
-        """Number of rounds per twin, as planned or as reduced by early stopping.
+        """Number of rounds per twin, as planned or as reduced by early stopping or `duration`.
 
         In a federation without a last round, this is the number of rounds up to the end of the
         current cycle.
         """
+        if self.rounds_in_time:
+            return self.rounds_in_time
         plan = self.early_stop or self.plan
         if plan and self.runs_indefinitely:
             rows = self.local_twin_statuses or self.rows.values()
@@ -276,7 +279,20 @@ class RunState:
         return "validation"
 
     @property
+    def stopped_after(self) -> int | None:
+        """The number of rounds of a run that ends before its last planned round, else None."""
+        if self.rounds_in_time is not None:
+            return self.rounds_in_time
+        return self.early_stop.rounds if self.early_stop else None
+
+    @property
     def progress(self) -> float:
+        """Fraction of the run that is complete, by its rounds or its `duration`."""
+        elapsed = self.now / self.facts.duration if self.facts.duration else 0.0
+        return max(self._round_progress, elapsed)
+
+    @property
+    def _round_progress(self) -> float:
         """Fraction of all rounds that are complete, from 0 to 1.
 
         A twin that left or was lost counts as finished. A site counts only its own twins, or all
@@ -292,8 +308,10 @@ class RunState:
 
     @property
     def mean_round(self) -> int:
-        """Number of rounds that the twins have done on average."""
-        return int(self.progress * self.rounds + 1e-9)
+        """Number of rounds that the twins have done on average, or at most once the time is up."""
+        if self.rounds_in_time is not None:
+            return self.rounds_in_time
+        return int(self._round_progress * self.rounds + 1e-9)
 
     @property
     def degraded(self) -> bool:
@@ -307,6 +325,12 @@ class RunState:
 
     def describe_early_stop(self) -> str:
         """Describe why the run stops early, or return "" if it does not."""
+        if self.rounds_in_time is not None:
+            fewest = min(row.round for row in self.rows.values())
+            rounds = format_count(self.rounds_in_time, "round")
+            if fewest < self.rounds_in_time:
+                rounds = f"{fewest} to {rounds}"
+            return f"the run reached its duration of {self.facts.duration:g} s after {rounds}"
         stop = self.early_stop
         if stop is None:
             return ""
@@ -741,6 +765,10 @@ class RunState:
             self._update_progress(row)
         self._add_note(event.t, "info", self.describe_early_stop())
 
+    def _on_duration_reached(self, event: events.DurationReached) -> None:
+        self.get_participant(event.twin).round = event.rounds
+        self.rounds_in_time = max(row.round for row in self.rows.values())
+
     def _on_scanner_event(self, event: Event) -> None:
         self.get_participant(event.twin)
         note = self.fleet.apply_event(event)
@@ -754,7 +782,8 @@ class RunState:
         """Update the sum of rounds done, so that `progress` needs no loop over all twins."""
         if row is self.cloud:
             return
-        finished = row.done or row.lost or row.has_left
+        # With a duration, the planned rounds may be far more than any twin will do.
+        finished = (row.done or row.lost or row.has_left) and not self.facts.duration
         credit = self.rounds if finished else min(row.round, self.rounds)
         self.credited_rounds += credit - row.credited_rounds
         row.credited_rounds = credit
@@ -810,6 +839,7 @@ _STATE_EVENT_HANDLERS: dict[type[Event], Callable[[RunState, Any], None]] = {
     events.TwinReported: RunState._on_twin_reported,
     events.Notice: RunState._on_notice,
     events.StoppedEarly: RunState._on_stopped_early,
+    events.DurationReached: RunState._on_duration_reached,
     events.RunFinished: RunState._on_run_finished,
     **dict.fromkeys(SCANNER_EVENT_TYPES, RunState._on_scanner_event),
 }

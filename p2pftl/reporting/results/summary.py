@@ -91,9 +91,9 @@ class RunSummary:
             "digest": digest,
             "executor": executor,
             "rounds": run_state.plan.rounds
-            if run_state.early_stop and run_state.plan
+            if run_state.stopped_after and run_state.plan
             else run_state.rounds,
-            "stopped_after": run_state.early_stop and run_state.early_stop.rounds,
+            "stopped_after": run_state.stopped_after,
             "virtual_seconds": round(run_state.now, 6),
             "wall_seconds": round(wall_seconds, 3),
             "bytes_sent": run_state.bytes,

@@ -759,11 +759,20 @@ class TreeSum(Exchange[TreeSumState]):
             self.contributor.abandon_sum(state.attempt.roster)
         if self._is_abort(outcome, number):
             twin.emit(outcome.describe_abort(now, twin.name, number))
+        twin.finish_round(now, self._apply_totals(now, number))
+
+    def conclude(self, now: float) -> None:
+        if self.summand.is_cumulative and self.twin.completed:
+            self._apply_totals(now, self._number)
+
+    def _apply_totals(self, now: float, number: int) -> int:
+        """Merge the totals that the twin holds, and return the number of other twins in them."""
+        twin = self.twin
         weights = self.summand.apply_sums_to_model(now, self.contributor.state.totals)
         twin.emit(
             events.Merged(t=now, twin=twin.name, round=number, weights=weights, staleness=0.0)
         )
-        twin.finish_round(now, len(weights))
+        return len(weights)
 
     def _is_abort(self, outcome: SecureSumOutcome, number: int) -> bool:
         """Return whether a round's outcome should be reported as an aborted secure sum.
