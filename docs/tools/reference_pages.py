@@ -70,7 +70,7 @@ def render_methods() -> str:
         NOTICE,
         "Which [method](../concepts/methods.md) works with which task and option. `p2pftl validate`"
         " gives the reason for a **no**: an error, or a warning that the option"
-        " replaces the method.",
+        " replaces the method or has no effect.",
         "\n".join(f"| {' | '.join(row)} |" for row in rows),
         "\\* Without a training setting that the method has by default; the command names it.",
         f"The options are, each alone and for a classifier: {options}.",
@@ -93,6 +93,8 @@ def _try_method(method: str, settings: list[str]) -> str:
         return "**no**"
     if identify_method(dump_method(scenario)) != method:
         return "**no**"
+    if not (scenario.pace.lockstep or scenario.uses_gossip) and scenario.cloud:
+        return "**no**"  # the twins wait for the server in every round
     return "yes\\*" if scenario.dropped_presets else "yes"
 
 
