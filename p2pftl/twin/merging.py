@@ -129,8 +129,15 @@ def build_merged_event(
         ages = [update.staleness for update in updates]
         missing = tuple(sorted(current.expected_senders - weights.keys() - left_out))
     staleness = sum(ages) / len(ages) if ages else 0.0
+    rounds = {update.sender: update.round for update in updates}
     return Merged(
-        t=t, twin=name, round=current.number, weights=weights, staleness=staleness, missing=missing
+        t=t,
+        twin=name,
+        round=current.number,
+        weights=weights,
+        staleness=staleness,
+        missing=missing,
+        sender_rounds={sender: one for sender, one in rounds.items() if one != current.number},
     )
 
 

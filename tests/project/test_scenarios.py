@@ -114,9 +114,10 @@ def test_quickstart_twins_learn_from_more_sites_until_absent_twin_catches_up(
     tmp_path: Path,
 ) -> None:
     ran = run_locally("quickstart", "--no-report", out=tmp_path / "run")
-    records = load_run(ran.folder).history.last_state.records
-    assert records.site_counts.pop("ct-05") == [1, 6]
-    assert all(counts in ([2, 5, 6], [3, 5, 6]) for counts in records.site_counts.values())
+    state = load_run(ran.folder).history.last_state
+    records = state.records
+    assert state.influence.site_counts.pop("ct-05") == [1, 6]
+    assert all(counts in ([2, 5, 6], [3, 5, 6]) for counts in state.influence.site_counts.values())
     assert len({event.head for event in records.last.values()}) == 1
 
 

@@ -81,12 +81,17 @@ class Merged(Event):
             get equal parts of their total
         staleness: mean age of the updates, virtual seconds
         missing: partners whose update did not arrive in time
+        sender_rounds: the round of each sender's newest merged update, if it differs from `round`
+        members: the twins in the mean of a spanning tree, as a little-endian bit mask over the
+            sorted names. `weights` then names the neighbours through which their models came.
     """
 
     round: int
     weights: Mapping[str, float]
     staleness: float
     missing: tuple[str, ...] = ()
+    sender_rounds: Mapping[str, int] = field(default_factory=dict, metadata={"digest": False})
+    members: bytes = field(default=b"", metadata={"digest": False})
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -202,6 +202,8 @@ def _format_closing_lines(
             yield f"privacy: {NOT_PRIVATE}"
     if (records := outcome.summary.last_state.records).last:
         yield f"gossip: {records.describe()}"
+    elif gaps := outcome.summary.last_state.influence.describe_gaps():
+        yield f"spread: {gaps}"
     if "public_model" in document:
         yield f"public model: {describe_public_scores(document['public_model'])}"
     if (folder / MODELS_FOLDER / PUBLIC_MODEL_FILE).is_file():

@@ -580,7 +580,7 @@ class TreeExchange(Exchange[TreeExchangeState]):
         if weights and (ranges := twin.task.layout.ranges([MEMBER_COUNT])):
             count = np.array([mean.member_bitmask.bit_count()], np.float32)
             twin.set_vector(scatter_ranges(twin.vector, ranges, count))
-        self._end_round(weights)
+        self._end_round(weights, mean.members)
 
     def _compute_neighbour_weights(self, mean: PartialMean, sender: str | None) -> dict[str, float]:
         """Return the fraction of the mean's samples that came through each neighbour."""
@@ -596,11 +596,16 @@ class TreeExchange(Exchange[TreeExchangeState]):
         total = sum(inside.values())
         return {name: size / total for name, size in inside.items() if name != self.twin.name}
 
-    def _end_round(self, weights: dict[str, float]) -> None:
+    def _end_round(self, weights: dict[str, float], members: bytes = b"") -> None:
         twin = self.twin
         now = self._now
         merged = events.Merged(
-            t=now, twin=twin.name, round=self._round, weights=weights, staleness=0.0
+            t=now,
+            twin=twin.name,
+            round=self._round,
+            weights=weights,
+            staleness=0.0,
+            members=members,
         )
         twin.emit(merged)
         twin.finish_round(now, len(weights))

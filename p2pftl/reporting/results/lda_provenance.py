@@ -23,8 +23,6 @@ class RecordTracker:
 
     Attributes:
         last: each twin's latest merge of records. Empty if the run exchanges no records.
-        site_counts: for each twin, the number of sites whose records its shared head was computed
-            from. A number is appended whenever it changes.
         peer_weights: the weights that each twin last gave to its peers
         personalised: twins that have at some point used a head other than the shared head
         pooling: by label, each twin's latest choice between the mean over a study and key slices
@@ -34,7 +32,6 @@ class RecordTracker:
 
     def __init__(self) -> None:
         self.last: dict[str, RecordsMerged] = {}
-        self.site_counts: dict[str, list[int]] = {}
         self.peer_weights: dict[str, PeersWeighted] = {}
         self.personalised: set[str] = set()
         self.pooling: dict[str, dict[str, PoolingChosen]] = {}
@@ -45,9 +42,6 @@ class RecordTracker:
         """Record that a twin merged class statistics, and return any new warnings."""
         known = set(self.list_suspicious_records()) if event.excluded or event.suspects else None
         self.last[event.twin] = event
-        counts = self.site_counts.setdefault(event.twin, [])
-        if not counts or counts[-1] != event.used:
-            counts.append(event.used)
         return [] if known is None else [one for one in _describe(event) if one not in known]
 
     def list_suspicious_records(self) -> list[str]:

@@ -162,7 +162,7 @@ class MissedRounds:
 
     def _add_scripted_absence(self, twin: str, round: int) -> None:
         for incident in self._facts.round_incidents:
-            if _is_absent(incident, twin, round + 1, round + 1):
+            if is_absent(incident, twin, round + 1, round + 1):
                 self._causes[twin][round] = incident["kind"]
 
     def _find_absence(self, name: str, start: float, stop: float) -> str:
@@ -172,10 +172,11 @@ class MissedRounds:
             The kind of the incident, or "" if there was none.
         """
         incidents = self._facts.incidents
-        return next((one["kind"] for one in incidents if _is_absent(one, name, start, stop)), "")
+        return next((one["kind"] for one in incidents if is_absent(one, name, start, stop)), "")
 
 
-def _is_absent(incident: IncidentInfo, name: str, start: float, stop: float) -> bool:
+def is_absent(incident: IncidentInfo, name: str, start: float, stop: float) -> bool:
+    """Return whether `incident` takes `name` offline at any time from `start` to `stop`."""
     if incident["kind"] not in _ABSENCES or name not in incident["twins"]:
         return False
     if incident["kind"] == "join":

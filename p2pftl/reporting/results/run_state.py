@@ -16,6 +16,7 @@ from p2pftl.core import codes, events
 from p2pftl.core.events import Event
 from p2pftl.core.metrics import Metric, MetricSet, count_scored_images
 from p2pftl.reporting.results.formatting import format_count, format_metric, format_scanner
+from p2pftl.reporting.results.influence import InfluenceTracker
 from p2pftl.reporting.results.lda_provenance import RecordTracker
 from p2pftl.reporting.results.missed_rounds import MissedRounds, describe_missed_rounds
 from p2pftl.reporting.results.plan_facts import PlanInfo
@@ -201,6 +202,7 @@ class RunState:
         self.fleet = ScannerFleet()
         self.privacy_spent: dict[str, events.PrivacySpent] = {}  # the last of each twin
         self.missed_rounds = MissedRounds()
+        self.influence = InfluenceTracker(self.facts)
         self.suspicion = SuspicionTracker()
         self.secure_sums = SecureSumCounts()
         self.records = RecordTracker()
@@ -214,6 +216,7 @@ class RunState:
         if event.t > self.now:
             self.now = event.t
         self.missed_rounds.apply_event(event)
+        self.influence.apply_event(event)
         handler = _STATE_EVENT_HANDLERS.get(type(event))
         if handler is not None:
             handler(self, event)
@@ -382,6 +385,8 @@ class RunState:
             warnings.append(missed)
         if missed or not self.status:  # a prediction that did not come true is of no interest
             warnings += self.facts.deadline_warnings
+        if self.status in ("done", "degraded"):
+            warnings += self.influence.list_warnings()
         if self.facts.unequal_shares:
             warnings.append(self.facts.unequal_shares)
         problem, degrades = self.diagnose_validation_scores()
@@ -435,11 +440,6 @@ class RunState:
         current_round = min(self.mean_round, max(row.round for row in rows))
         return scored_round if scored_round < current_round else None
 
-    @property
-    def counts_contributing_sites(self) -> bool:
-        """Whether twins exchange class statistics, which tell whose data each head is based on."""
-        return self.facts.policies.get("exchange") == "records"
-
     def mean_loss(self) -> float | None:
         """Return the mean of the honest twins' last training losses."""
         values = [row.loss for row in self.honest_twin_statuses if row.loss is not None]
@@ -480,6 +480,7 @@ class RunState:
         self.plan = event
         self.metrics = MetricSet.from_list(event.metrics)
         facts = self.facts = PlanInfo.from_mapping(event.facts)
+        self.influence = InfluenceTracker(facts)
         for name, twin in facts.twins.items():
             self.get_participant(name).scanner = format_scanner(twin.scanner)
         if (live := facts.live) is not None:

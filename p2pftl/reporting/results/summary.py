@@ -61,6 +61,7 @@ class RunSummary:
         - attackers: the attacks of each scripted attacker, only if there are any; mean, worst and
           local_baseline are then those of the other twins
         - local_baseline: the `mean` of the local-only baseline, only if it was run
+        - learnt_from: see `InfluenceTracker`, only if twins exchange anything
         - privacy: see `summarize_privacy`, only with differential privacy
         - records: see `RecordTracker`, only with `exchange: records`
         - secure_aggregation: see `SecureSumCounts`, only if it is on
@@ -128,6 +129,8 @@ class RunSummary:
         # Add the optional sections.
         if run_state.site:
             content["sites"] = summarize_sites(run_state)
+        if run_state.facts.has_partners:
+            content["learnt_from"] = run_state.influence.to_dict()
         if run_state.attackers:
             content["attackers"] = run_state.attackers
         if privacy := summarize_privacy(run_state):

@@ -19,7 +19,7 @@ from p2pftl.reporting.results.evaluation.headline import (
     AUROC,
     LOCAL,
 )
-from p2pftl.reporting.results.finished_run import RunRecord
+from p2pftl.reporting.results.finished_run import MAX_LISTED_TWINS, RunRecord
 from p2pftl.reporting.results.summary import SummaryDict
 from p2pftl.reporting.results.suspicion import abbreviate_names
 from p2pftl.reporting.results.table import Cell, Table
@@ -83,6 +83,21 @@ def _make_site_cell(site: SummaryDict, key: str, metric: Metric) -> Cell | None:
         format_confidence_limits(site[key], metric, "+"),
         style,
     )
+
+
+def tabulate_influence(run: RunRecord) -> Table:
+    """Tabulate whom each twin has learnt from, beginning with those that reached the fewest."""
+    influence = run.state.influence
+    reached = influence.count_reached()
+    names = sorted(run.state.rows, key=reached.__getitem__)
+    rows = []
+    for name in names[:MAX_LISTED_TWINS]:
+        sources = influence.list_sources(name)
+        missing = abbreviate_names({*names} - {*sources})
+        rows.append([name, reached[name], len(sources), missing or None])
+    caption = f"The {len(rows)} twins that reached the fewest." if len(rows) < len(names) else ""
+    headings = ["twin", ">other twins reached", ">sites learnt from", "not learnt from"]
+    return Table(headings, rows, caption)
 
 
 def tabulate_peer_weights(run: RunRecord) -> Table:

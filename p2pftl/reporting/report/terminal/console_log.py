@@ -244,8 +244,8 @@ def describe_run_progress(run_state: RunState, *, with_score: bool = True) -> st
     words = []
     if with_score and (score := describe_current_score(run_state)):
         words.append(score)
-    if run_state.records.last:
-        words.append(_describe_site_counts(run_state))
+    if run_state.influence.site_counts and run_state.influence.is_exact:
+        words.append(run_state.influence.describe_counts())
     loss = run_state.mean_loss()
     if loss is not None:
         words.append(f"loss {format_metric(loss)}")
@@ -264,18 +264,6 @@ def describe_run_progress(run_state: RunState, *, with_score: bool = True) -> st
         words.append(f"{run_state.fleet.images_arrived:,} new images")
     words += _count_abnormal_scanners(run_state)
     return f"round {run_state.mean_round}/{run_state.rounds}: " + ", ".join(words)
-
-
-def _describe_site_counts(run_state: RunState) -> str:
-    """Describe from how many sites the twins have learnt: "learnt from 5 of 6 sites (ct-05: 1)"."""
-    counts = {name: event.used for name, event in run_state.records.last.items()}
-    most = max(counts.values())
-    sites = format_count(len(run_state.rows), "site")
-    behind = [f"{name}: {count}" for name, count in sorted(counts.items()) if count < most]
-    if len(behind) > 1:
-        return f"learnt from {min(counts.values())} to {most} of {sites}"
-    text = f"learnt from {most} of {sites}"
-    return f"{text} ({behind[0]})" if behind else text
 
 
 def _count_abnormal_scanners(run_state: RunState) -> list[str]:

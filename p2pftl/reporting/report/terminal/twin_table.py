@@ -87,7 +87,7 @@ class TwinTable:
 
     def build_table(self) -> Table:
         """Return the table of the visible twins, and of the cloud if there is one."""
-        shows_sites = self.run_state.counts_contributing_sites
+        shows_sites = self._has_room_for_sites()
         # The other columns share the width that the column of the sites leaves.
         width = self.width - len(SITES_TITLE) - 2 if shows_sites else self.width
         round_width = 2 * len(f"{self.run_state.rounds}") + 1
@@ -117,7 +117,7 @@ class TwinTable:
             ("loss", 5, "right", width >= (100 if has_devices else 72)),
             (SITES_TITLE, len(SITES_TITLE), "right", shows_sites),
             (score_title, 6 + self.sparkline_width, "left", True),
-            ("partners", partners_width, "left", width >= (150 if has_devices else 110)),
+            ("partners", partners_width, "left", width >= (150 if has_devices else 107)),
             ("sent", 7, "right", width >= sent_min_width),
             ("stale", 7, "right", width >= (124 if has_devices else 94)),
         ]
@@ -143,6 +143,15 @@ class TwinTable:
         if self.run_state.cloud is not None:
             self._add_row(table, self.run_state.cloud)
         return table
+
+    def _has_room_for_sites(self) -> bool:
+        """Return whether to show from how many sites each twin has learnt."""
+        facts = self.run_state.facts
+        if not facts.has_partners:
+            return False
+        if facts.policies.get("exchange") == "records":  # the best sign of that method's progress
+            return True
+        return self.width >= (100 if self.run_state.fleet.has_scanners else 80)
 
     def summarize_hidden_rows(self) -> list[RenderableType]:
         """Return a summary line for the twins that do not fit, or an empty list if all fit."""
@@ -215,16 +224,19 @@ class TwinTable:
             "device": "",
             "images": "",
             "loss": "",
+            SITES_TITLE: "",
             "score": Text(last, style="dim"),
             "stale": "",
         }
 
     def _format_site_counts(self, row: ParticipantStatus) -> Text:
         """Format from how many sites a twin has learnt, after the earlier numbers that fit."""
-        counts = self.run_state.records.site_counts.get(row.name)
+        counts = self.run_state.influence.site_counts.get(row.name)
         if not counts:
             return Text(NO_VALUE, style="dim")
         current = format_count(counts[-1], "site")
+        if not self.run_state.influence.is_exact and counts[-1] < len(self.run_state.rows):
+            return Text(f"≥ {current}", style="dim")
         history = ""
         for count in reversed(counts[:-1]):
             if len(f"{count}→{history}{current}") > len(SITES_TITLE):

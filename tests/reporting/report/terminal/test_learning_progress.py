@@ -26,21 +26,8 @@ def start_display(**policies: str) -> LiveDisplay:
 
 
 def merge_records(live: LiveDisplay, twin: str, sites: int) -> None:
-    live(
-        events.RecordsMerged(
-            t=1.0,
-            twin=twin,
-            round=0,
-            head="",
-            temperature=1.0,
-            used=sites,
-            missing=(),
-            silent=(),
-            excluded={},
-            suspects=(),
-            dropped=False,
-        )
-    )
+    weights = dict.fromkeys([name for name in TWINS if name != twin][: sites - 1], 1 / sites)
+    live(events.Merged(t=1.0, twin=twin, round=0, weights=weights, staleness=0.0))
 
 
 def finish_round(live: LiveDisplay, number: int, accuracy: float | None) -> None:
@@ -63,8 +50,8 @@ def test_progress_display_shows_from_how_many_sites_each_twin_has_learnt(width: 
     assert "3 of 3 sites (ct-02: 1)" in describe_run_progress(live.run_state)
 
 
-def test_progress_display_omits_site_count_when_twins_average_models() -> None:
-    assert "learnt from" not in "\n".join(screen(start_display(), 120, 24))
+def test_progress_display_shows_site_count_when_twins_average_models() -> None:
+    assert "learnt from" in "\n".join(screen(start_display(), 120, 24))
 
 
 def test_round_without_evaluation_does_not_show_last_score_as_new() -> None:

@@ -38,7 +38,8 @@ def test_live_view_row_shows_twin_scanner_state_scores_and_traffic():
     lines = screen(fed(99.0), 120, 40)
     row = next(line for line in lines if line.startswith(" ct-01"))
     assert re.search(
-        r"SIEMENS bone 1x +● training +8/12 +0\.618 +0\.792 [▁▂▃▄▅▆▇█]+ +ct-02 08 +868 kB +0\.20 s",
+        r"SIEMENS bone 1x +● training +8/12 +0\.618 +[^.]*sites"
+        r" +0\.792 [▁▂▃▄▅▆▇█]+ +ct-02 08 +868 kB +0\.20 s",
         row,
     )
     assert any("▼ down" in line and "PHILIPS" in line for line in lines)

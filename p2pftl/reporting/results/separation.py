@@ -1,0 +1,84 @@
+"""Find the groups of twins between which no model passes at the end of a run.
+
+The last merges alone do not show this: random partners, sampling and a lost message all leave gaps
+in a healthy run. So twins are separate only if no chain of merges ever joined them, or if none has
+since a link was blocked for good.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Iterable, Set
+
+from p2pftl.core.events import MessageSent
+from p2pftl.reporting.results.twin_sets import TwinSets, unite
+
+MAX_TIMES = 16  # limits the search if many links are blocked at different times
+
+
+class SeparationTracker:
+    """A record of when participants last merged each other's models, and of blocked links."""
+
+    def __init__(self, sets: TwinSets) -> None:
+        self._sets = sets
+        # For each receiver: the latest time at which it merged each set of senders, oldest first.
+        self._merged_at: defaultdict[str, dict[int, float]] = defaultdict(dict)
+        self._blocked_since: defaultdict[str, dict[str, float]] = defaultdict(dict)
+
+    def add_merge(self, t: float, receiver: str, senders: int) -> None:
+        """Record that `receiver` merged the models of the set `senders`."""
+        self._merged_at[receiver].pop(senders, None)
+        self._merged_at[receiver][senders] = t
+
+    def add_message(self, message: MessageSent) -> None:
+        """Record whether a message's link is open. Random loss does not block a link."""
+        for one, other in (message.twin, message.to), (message.to, message.twin):
+            if message.arrives is not None:
+                self._blocked_since[one].pop(other, None)
+            elif message.lost != "loss":
+                self._blocked_since[one].setdefault(other, message.t)
+
+    def find_groups(self, twins: Iterable[str], absent: Set[str]) -> list[list[str]]:
+        """Divide `twins` into separate groups, largest first.
+
+        Args:
+            absent: twins that are gone at the end. They are in no group.
+        """
+        gone = self._sets.pack(*absent)
+        wanted = self._sets.pack(*twins) & ~gone
+        groups = self._join(gone, -math.inf)
+        for since in self._list_blocking_times():
+            parts = self._join(gone, since)
+            # A group is split further only if one of its own links is blocked.
+            broken = unite(group for group in groups if self._has_blocked_link(group, since))
+            groups = [group for group in groups if not group & broken]
+            groups += [part for part in parts if part & broken]
+        named = (self._sets.unpack(group & wanted) for group in groups)
+        return sorted(filter(None, named), key=lambda group: (-len(group), group))
+
+    def _list_blocking_times(self) -> list[float]:
+        times = sorted({t for links in self._blocked_since.values() for t in links.values()})
+        return sorted({*times[:: 1 + len(times) // MAX_TIMES], *times[-1:]})
+
+    def _has_blocked_link(self, group: int, t: float) -> bool:
+        return any(
+            since <= t and self._sets.pack(other) & group
+            for name in self._sets.unpack(group)
+            for other, since in self._blocked_since[name].items()
+        )
+
+    def _join(self, gone: int, since: float) -> list[int]:
+        """Group all participants by their merges after `since`, and by their last merges."""
+        groups: list[int] = []
+        for name, merges in self._merged_at.items():
+            own = self._sets.pack(name)
+            if own & gone:
+                continue
+            recent = unite(senders for senders, t in merges.items() if t > since) & ~gone
+            blocked = self._sets.pack(*self._blocked_since[name])
+            linked = own | (recent | next(reversed(merges))) & ~blocked
+            joined = linked | unite(group for group in groups if group & linked)
+            groups = [*(group for group in groups if not group & linked), joined]
+        alone = self._sets.unpack(~unite(groups))
+        return [*groups, *map(self._sets.pack, alone)]
