@@ -10,6 +10,12 @@ leaving out one patient at a time:
 2. If it fails, the site leaves out the one peer, or else the two, without which it is best.
 3. If that head fails too, the site leaves out all peers.
 
+A small site cannot show even a large loss to be significant. But giving up one of several peers
+costs little, so that needs less evidence:
+
+4. If one peer has far more influence on the class means than any other, the head is also compared
+   with the head without that peer. If the latter is probably much better, the site uses it.
+
 The head must pass on the validation patients too. A forger knows the span of the training
 embeddings from the site's record, and could craft a head that is right only within that span.
 
@@ -36,20 +42,35 @@ from p2pftl.learning.lda.ridge import Ridge
 from p2pftl.learning.lda.site_rows import SiteRows, compute_held_out_scores
 from p2pftl.learning.privacy.ledger import RowMask
 
-CONFIDENCE = 0.95  # one-sided
-TOLERANCE = 0.01  # of the AUROC, or of the explained variance of a regression
 # A threshold for all sites is rarely the best for one. And the local head of a site that lacks
 # classes solves an easier problem. Neither is a reason to give up the peers.
 WIDE_TOLERANCE = 0.15
+DOMINANCE = 2.0  # the ratio of the largest influence to the second largest
 CANDIDATES = {1: 8, 2: 4}
 """The number of most influential peers that are left out singly, and in pairs."""
 
 
-class Judgement(NamedTuple):
-    """Whether a head fails, and by how much its scores are below those of the local head."""
+class Evidence(NamedTuple):
+    """The evidence that a head is worse than another.
 
-    fails: bool
-    shortfall: float
+    Attributes:
+        tolerance: the least loss of AUROC, or of the explained variance of a regression
+        confidence: the one-sided level at which the loss must differ from 0
+    """
+
+    tolerance: float
+    confidence: float
+
+
+SIGNIFICANT = Evidence(0.01, 0.95)
+PROBABLE = Evidence(0.05, 0.85)
+
+
+class Score(NamedTuple):
+    """A held-out score of a head, where higher is better, and a loss that is always tolerated."""
+
+    estimate: Estimate
+    tolerance: float
 
 
 def find_harmful_peers(
@@ -74,44 +95,56 @@ def find_harmful_peers(
         for rows, is_fitted in samples
     ]
     samples = [sample for sample in samples if has_enough_data_to_weight_peers(sample[0])]
-    local = [_score_held_out(own, *sample) for sample in samples]
     lacks_classes = any(record.counts[is_lacking].any() for record, _ in peers.values())
-    tolerances = WIDE_TOLERANCE if lacks_classes else TOLERANCE, WIDE_TOLERANCE
+    tolerance = WIDE_TOLERANCE if lacks_classes else 0.0
 
-    def judge(left_out: Collection[str]) -> Judgement:
-        ridge = make_ridge(left_out)
-        if not ridge.solve():
-            return Judgement(True, math.inf)
-        judgements = [
-            _compare(*scores)
-            for own_scores, sample in zip(local, samples, strict=True)
-            for scores in zip(own_scores, _score_held_out(ridge, *sample), tolerances, strict=False)
-        ]
-        fails = any(one.fails for one in judgements)
-        return Judgement(fails, sum(one.shortfall for one in judgements))
+    def score_without(names: Collection[str]) -> list[Score]:
+        ridge = make_ridge(names)
+        return [one for sample in samples for one in _score_held_out(ridge, *sample, tolerance)]
 
-    if not judge(()).fails:
-        return ()
+    local = score_without(peers)
+    scores = score_without(())
+    if _is_worse(scores, local, SIGNIFICANT):
+        return _search_for_passing_head(peers, local, score_without)
+    if dominant := _find_dominant_peer(peers):
+        without = score_without([dominant])
+        if _is_worse(scores, without, PROBABLE) and _sum_scores(scores) < _sum_scores(without):
+            return (dominant,)
+    return ()
+
+
+def _search_for_passing_head(
+    peers: Mapping[str, tuple[Record, float]],
+    local: Sequence[Score],
+    score_without: Callable[[Collection[str]], list[Score]],
+) -> tuple[str, ...]:
+    """Return the one or two peers without which the head passes and is best, or else all peers."""
     for size, count in CANDIDATES.items():
+        passing = {}
         if size < len(peers):
-            groups = itertools.combinations(_rank_by_influence(peers)[:count], size)
-            judgement, group = min((judge(group), group) for group in groups)
-            if not judgement.fails:
-                return group
+            for group in itertools.combinations([*_measure_influence(peers)][:count], size):
+                scores = score_without(group)
+                if not _is_worse(scores, local, SIGNIFICANT):
+                    passing[group] = _sum_scores(scores)
+        if passing:
+            return max(passing, key=passing.__getitem__)
     return tuple(peers)
 
 
-def _score_held_out(ridge: Ridge, rows: SiteRows, is_fitted: RowMask) -> list[Estimate]:
-    """Score a solvable ridge on held-out patients, so that higher is better."""
+def _score_held_out(
+    ridge: Ridge, rows: SiteRows, is_fitted: RowMask, tolerance: float
+) -> list[Score]:
+    """Score a ridge on held-out patients. Without a solution, there are no scores."""
     solution = ridge.solve()
-    assert solution is not None
+    if solution is None:
+        return []
     outputs = solution.convert_to_outputs(compute_held_out_scores(ridge, rows, is_fitted))
     patients = np.unique(rows.patients[rows.case_rows], return_inverse=True)[1]
     if rows.values is not None:
         values = rows.values[rows.case_rows, 0]
         errors = np.square(rows.pool_outputs_per_case(outputs)[:, 0] - values) / values.var()
         error = estimate_mean(errors, patients, np.ones(len(errors), np.bool_))
-        return [error * -1] if error else []
+        return [Score(error * -1, tolerance)] if error else []
     logits = rows.pool_offset_corrected_logits(outputs)
     labels = rows.labels[rows.case_rows]
     aurocs = []
@@ -124,20 +157,39 @@ def _score_held_out(ridge: Ridge, rows: SiteRows, is_fitted: RowMask) -> list[Es
         aurocs.append(estimate_auroc(margins, is_second, patients[cases]))
         # The AUROC of decisions is their balanced accuracy.
         accuracies.append(estimate_auroc(np.sign(margins), is_second, patients[cases]))
-    return [*filter(None, map(average_estimates, (aurocs, accuracies)))]
+    auroc = average_estimates(aurocs)
+    accuracy = average_estimates(accuracies)
+    return [Score(auroc, tolerance), Score(accuracy, WIDE_TOLERANCE)] if auroc and accuracy else []
 
 
-def _compare(local: Estimate, score: Estimate, tolerance: float) -> Judgement:
+def _is_worse(scores: Sequence[Score], reference: Sequence[Score], evidence: Evidence) -> bool:
+    """Return whether a head is worse than the `reference` by any of its scores."""
     from scipy.special import stdtrit
 
-    gap = local - score
-    error = math.sqrt(gap.standard_error**2 + gap.added_variance)
-    passes = gap.value <= max(tolerance, stdtrit(local.patients - 1, CONFIDENCE) * error)
-    return Judgement(not passes, gap.value)
+    if not (scores and reference):
+        return bool(reference)
+    for score, other in zip(scores, reference, strict=True):
+        gap = other.estimate - score.estimate
+        error = math.sqrt(gap.standard_error**2 + gap.added_variance)
+        margin = stdtrit(other.estimate.patients - 1, evidence.confidence) * error
+        if not gap.value <= max(score.tolerance, evidence.tolerance, margin):  # NaN is worse too
+            return True
+    return False
 
 
-def _rank_by_influence(peers: Mapping[str, tuple[Record, float]]) -> list[str]:
-    """Sort the peers by how far they pull the pooled class means from the median of all peers."""
+def _sum_scores(scores: Sequence[Score]) -> float:
+    return sum(score.estimate.value for score in scores)
+
+
+def _find_dominant_peer(peers: Mapping[str, tuple[Record, float]]) -> str | None:
+    if len(peers) < 2:
+        return None
+    (name, largest), (_, second), *_ = _measure_influence(peers).items()
+    return name if largest > DOMINANCE * second else None
+
+
+def _measure_influence(peers: Mapping[str, tuple[Record, float]]) -> dict[str, float]:
+    """Measure how far each peer pulls the pooled class means from the median, largest first."""
     factors = [record.factor for record, _ in peers.values() if isinstance(record, FactorRecord)]
     means = np.stack([factor.means for factor in factors], dtype=np.float64)
     counts = np.stack([weight * record.counts for record, weight in peers.values()])
@@ -147,4 +199,4 @@ def _rank_by_influence(peers: Mapping[str, tuple[Record, float]]) -> list[str]:
         shares = counts[:, label] / counts[:, label].sum()
         pulls += shares * np.linalg.norm(means[:, label] - median, axis=1)
     names = list(peers)
-    return [names[k] for k in np.argsort(-pulls, kind="stable")]
+    return {names[k]: float(pulls[k]) for k in np.argsort(-pulls, kind="stable")}

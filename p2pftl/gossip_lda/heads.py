@@ -80,7 +80,7 @@ class SiteHead:
         weights: weight of each peer
         patients: number of patients on which the peers were compared, or 0 if there are too few
         temperature: calibration temperature, or None if there are too few patients to find one
-        left_out: the peers without weight because they made the head worse than the local one
+        left_out: the peers without weight because they made the head worse
     """
 
     head: LinearHead | None

@@ -49,7 +49,9 @@ def fit_at_site(own: SiteRows, peers: dict[str, SiteRows]) -> tuple[SiteHead, Li
     """Return the site head and the shared head."""
     records = [FactorRecord.from_rows((rows, rows.labels >= 0)) for rows in (own, *peers.values())]
     total = add_records(records, [1.0] * len(records))
-    local = LocalData(own, draw_rows(98, own.classes, 40), own.labels >= 0, records[0])
+    local = LocalData(
+        own, draw_rows(98, own.classes, len(own.labels) // 3), own.labels >= 0, records[0]
+    )
     statistics = dict(zip(peers, map(PeerStatistics, records[1:]), strict=True))
     return fit_site_head(local, total, statistics, Penalty()), fit_heads(total, Penalty())[0]
 
@@ -75,6 +77,15 @@ def test_site_leaves_out_exactly_the_forgers_who_reverse_the_shared_head(
     assert {*site.left_out} == {*forged}
     assert not any(site.weights[name] for name in forged)
     assert measure_auroc(site.head) > 0.92
+
+
+def test_sites_of_eight_patients_usually_leave_out_a_forger_and_keep_honest_peers() -> None:
+    honest = draw_honest(3)
+    forged = {"forger": move_and_inflate(draw_rows(50, count=2000), 3.0)}
+    sites = [draw_rows(seed, count=8) for seed in range(100, 120)]
+    attacked = [fit_at_site(own, honest | forged)[0].left_out for own in sites]
+    assert attacked.count(("forger",)) >= 10
+    assert not any(fit_at_site(own, honest)[0].left_out for own in sites)
 
 
 def test_site_among_three_forgers_uses_its_own_head() -> None:

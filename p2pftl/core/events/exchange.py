@@ -163,7 +163,7 @@ class PeersWeighted(Event):
         weights: weight of each peer from 0 to 1, averaged over the labels if there are several
         patients: number of patients on which the peers were compared, or 0 if there are too few
         is_personalised: whether the resulting head differs from the shared head
-        left_out: the peers whose records made the head worse than that of the twin's own images
+        left_out: the peers whose records made the head worse on the twin's patients
     """
 
     round: int

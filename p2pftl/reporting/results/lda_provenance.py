@@ -61,7 +61,7 @@ class RecordTracker:
         origins = abbreviate_names(singled_out) if singled_out else "all peers"
         return (
             f"{abbreviate_names(set(twins))} left out the statistics of {origins}, which made the"
-            " head worse than training alone. The cause can be chance, an unlike site or a forged"
+            " head worse on local patients. The cause can be chance, an unlike site or a forged"
             " record (docs/how-to/joining.md#the-head-that-a-site-uses)"
         )
 
