@@ -67,7 +67,7 @@ class DeadlinePlanner:
                 deadline=scenario.cloud.deadline or needed,
                 wait=scenario.cloud.wait or _add_margin(needed, settings.cloud.wait),
             )
-            settings = replace(settings, cloud=cloud)
+            settings = replace(settings, cloud=cloud, cloud_round_time=self._bound_cloud_wait())
         return replace(settings, skips_rounds=self._can_fall_behind())
 
     def list_warnings(self) -> list[str]:

@@ -16,6 +16,9 @@
 For example, A, B and C have finished ten rounds when D joins. D uploads a model with one round of
 training. The cloud averages only A, B and C, and sends the result to all four.
 
+A twin whose only partner is the cloud waits for it twice, so a short outage uses up few rounds.
+Then it trains alone at the usual pace, and tries to upload in every round.
+
 Without a cloud, both sides of a partition go on training, and neither has the one current model.
 They are averaged when it heals, except for the twins that must skip rounds at the border.
 
@@ -76,14 +79,14 @@ class Attendance:
         was_offline: whether the twin has been offline since it last skipped to its peers' round
         silences: the number of deadlines that each one-way sender has missed since its last message
         cloud_reply: the message number of the last model that the twin took from the cloud
-        has_missed_cloud: whether the twin has uploaded in vain since then
+        cloud_misses: how often the twin has uploaded in vain since then
     """
 
     tries: int = 0
     was_offline: bool = False
     silences: dict[str, int] = field(default_factory=dict)
     cloud_reply: int = NO_REPLY
-    has_missed_cloud: bool = False
+    cloud_misses: int = 0
 
     @property
     def is_behind(self) -> bool:
@@ -93,7 +96,12 @@ class Attendance:
     @property
     def current_cloud_reply(self) -> int:
         """`cloud_reply` if the twin is in touch with the cloud, otherwise `NO_REPLY`."""
-        return NO_REPLY if self.has_missed_cloud else self.cloud_reply
+        return NO_REPLY if self.cloud_misses else self.cloud_reply
+
+    @property
+    def awaits_cloud(self) -> bool:
+        """Whether the twin waits for the cloud to return if its upload is lost."""
+        return self.cloud_misses < SILENT_DEADLINES
 
     def fall_behind(self, rounds: int, twins: int) -> None:
         """Record missed rounds. The current model comes one hop nearer with each try."""

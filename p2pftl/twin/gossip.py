@@ -128,10 +128,10 @@ class PlainExchange(Exchange[None]):
         current.number = find_merge_round(current.number, reply, twin.settings)
         if adopted:
             header = adopted.header
-            current.catches_up |= attendance.has_missed_cloud
+            current.catches_up |= attendance.cloud_misses > 0
             attendance.cloud_reply = make_message_number(header.incarnation, header.seq)
         if current.upload_number >= 0:
-            attendance.has_missed_cloud = adopted is None
+            attendance.cloud_misses = 0 if adopted else attendance.cloud_misses + 1
 
     def _filter_anomalous_updates(
         self, t: float, updates: list[WeightedUpdate]

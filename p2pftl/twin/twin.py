@@ -406,12 +406,19 @@ class Twin:
     def _finish_upload(self, t: float, *, is_delivered: bool) -> None:
         current = self.get_round()
         current.is_upload_lost = not is_delivered
-        # Without partners only the wait keeps a twin from getting ahead of the others.
-        is_alone = self.settings.pace.lockstep and not current.expected_senders
-        if not (is_delivered or is_alone or current.cloud_reply):
+        if not (is_delivered or current.cloud_reply):
+            self._shorten_cloud_wait(t)
+        self._start_waiting(t)
+
+    def _shorten_cloud_wait(self, t: float) -> None:
+        """After a lost upload, wait only as long as needed not to get ahead of the other twins."""
+        current = self.get_round()
+        if current.expected_senders or not self.settings.pace.lockstep:
             current.cloud_deadline = -math.inf
             self.emit(events.CloudMissed(t=t, twin=self.name, round=current.number))
-        self._start_waiting(t)
+        elif not self.attendance.awaits_cloud:
+            usual_end = current.started_at + self.settings.cloud_round_time
+            current.cloud_deadline = min(current.cloud_deadline, usual_end)
 
     def _start_waiting(self, t: float) -> None:
         current = self.get_round()

@@ -140,3 +140,13 @@ def test_rounds_missed_during_twin_outage_are_attributed_to_the_outage(
     )
     missed = run_scenario(file).summary["missed_rounds"]
     assert {twin: list(causes) for twin, causes in missed.items()} == {"ct-02": ["outage"]}
+
+
+@pytest.mark.slow
+def test_fast_twin_without_its_server_does_not_get_ahead_of_the_others(tmp_path: Path) -> None:
+    cut = {"kind": "cut_link", "link": ["ct-01", "cloud"], "at": 2, "until": 14, "unit": "rounds"}
+    keys = {"rounds": 16, "evaluate": {"every": 16}, "incidents": [cut]}
+    means = run_scenario(write_textbook_scenario(tmp_path, **keys, **STRAGGLER)).of(
+        events.CloudMerged
+    )
+    assert [mean.round for mean in means if "ct-01" in mean.twins] == [0, 14, 15]

@@ -218,3 +218,14 @@ def test_fedavg_and_tree_give_equal_models_under_the_same_absences(
     tree = simulate(build_run("tree", task=build_unequal_task, **keys), folder)
     for name in topology.names:
         np.testing.assert_allclose(tree.vectors[name], server.vectors[name], rtol=0, atol=1e-5)
+
+
+@pytest.mark.parametrize("method", ["fedavg", "secure fedavg"])
+@pytest.mark.parametrize("incident", [Outage(CLOUD, 0.0), CutLink(("ct-04", CLOUD), 0.0)])
+def test_twin_waits_twice_for_unreachable_cloud_and_then_keeps_the_usual_pace(
+    method: str, incident: Any, tmp_path: Path
+) -> None:
+    run = build_run(method, rounds=5, incidents=[incident], cloud_round_time=0.7)
+    misses = simulate(run, tmp_path).of(events.CloudMissed)
+    ends = [miss.t for miss in misses if miss.twin == "ct-04"]
+    assert np.diff([0, *ends]) == pytest.approx([6.5, 6.5, 0.7, 0.7, 0.7])
