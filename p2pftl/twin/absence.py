@@ -77,7 +77,7 @@ class Attendance:
         tries: the number of rounds for which the twin still asks its peers for the current model.
             It is limited because all of them may be behind as well.
         was_offline: whether the twin has been offline since it last skipped to its peers' round
-        silences: the number of deadlines that each one-way sender has missed since its last message
+        silences: the number of deadlines that each sender has missed since its last message
         cloud_reply: the message number of the last model that the twin took from the cloud
         cloud_misses: how often the twin has uploaded in vain since then
     """
@@ -112,7 +112,7 @@ class Attendance:
         self.tries = 0 if has_model else max(0, self.tries - 1)
 
     def record_silence(self, senders: Iterable[str]) -> None:
-        """Record that a deadline has passed without a message from each one-way sender."""
+        """Record that a deadline has passed without a message from each sender."""
         for name in sorted(senders):
             self.silences[name] = self.silences.get(name, 0) + 1
 
@@ -121,7 +121,7 @@ class Attendance:
         self.silences.pop(sender, None)
 
     def awaits(self, sender: str) -> bool:
-        """Return whether to wait for the sender at the other end of a one-way link."""
+        """Return whether to wait for a sender of which only silence proves the absence."""
         return self.silences.get(sender, 0) < SILENT_DEADLINES
 
 

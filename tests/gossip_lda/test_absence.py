@@ -59,3 +59,16 @@ def test_flooding_waits_for_a_missing_record_only_in_first_and_last_round(tmp_pa
 def test_flooding_twin_that_has_left_by_round_merges_no_more(tmp_path: Path) -> None:
     result = run(tmp_path, "gossip_lda", leave("ct-03", 2))
     assert [merge.round for merge in result.of(events.Merged, "ct-03")] == [0]
+
+
+def test_secure_sum_waits_two_deadlines_for_a_twin_that_has_left(tmp_path: Path) -> None:
+    file = write_textbook_scenario(
+        tmp_path,
+        method="gossip_lda",
+        rounds=5,
+        secure_aggregation={"k": 3},
+        incidents=[{"kind": "leave", "twin": "ct-03", "at": 0.01}],
+    )
+    result = run_scenario(file)
+    assert [done.t // 60 for done in result.of(events.RoundDone, "ct-01")] == [1, 2, 2, 2, 2]
+    assert result.of(events.RecordsMerged, "ct-01")[-1].used == 3

@@ -293,6 +293,7 @@ class TreeSum(Exchange[TreeSumState]):
             return
         self._reset_timeouts_after_pause()
         for name in [name for name in state.heard_at if self._is_gone(name)]:
+            self.twin.attendance.record_silence([name])
             self._drop(name)
         # Fetching a total that a neighbour already has takes priority over computing a new sum.
         state.source = self._choose_source()
@@ -433,11 +434,13 @@ class TreeSum(Exchange[TreeSumState]):
         """Return whether an unreachable neighbour may be dropped before its timeout.
 
         A batch of patients can enter only one sum, so cumulative sums wait for the timeout, unless
-        `settings.awaited` keeps the neighbour's place.
+        `settings.awaited` keeps the neighbour's place, the sums are done, or it is known as absent.
         """
         is_calling = self._get_round().attempt.stage == CALLING
         loses_place = self.summand.is_cumulative and self.twin.settings.awaited is None
-        return is_calling and not loses_place and not self._has_left(name)
+        lacks_sums = len(self.contributor.state.totals) < self.summand.needed_sums
+        is_awaited = loses_place and lacks_sums and self.twin.attendance.awaits(name)
+        return is_calling and not is_awaited and not self._has_left(name)
 
     def _waits_for(self, name: str) -> bool:
         state = self._get_round()
