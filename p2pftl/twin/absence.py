@@ -131,7 +131,7 @@ class CloudAttendance:
 
     Attributes:
         merged_after: the number of the cloud's last message before its latest aggregation
-        absent: the twins that the cloud's last call did not reach in time
+        absent: the twins that the cloud's last call did not reach
         answered: the message number of the last model that was sent to each twin
         starts: the model from which each twin that missed a deadline is training, [size]
     """
@@ -161,7 +161,7 @@ class CloudAttendance:
         self.starts.pop(twin, None)
 
     def record_call(self, twin: str, *, is_reached: bool) -> None:
-        """Record whether a call reaches a twin within the cloud's deadline."""
+        """Record whether a call reaches a twin, however long it queues behind the replies."""
         if is_reached:
             self.absent.discard(twin)
         else:

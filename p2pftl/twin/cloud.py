@@ -123,8 +123,7 @@ class Cloud:
             case io.Deadline(number) if now >= self.closes:
                 self.close_round(now, number)
             case io.Receipt(number, arrives) if number in self._calls:
-                is_reached = arrives is not None and arrives <= now + self.cloud_settings.deadline
-                self.attendance.record_call(self._calls.pop(number), is_reached=is_reached)
+                self.attendance.record_call(self._calls.pop(number), is_reached=arrives is not None)
                 self._close_round_if_complete(now)
             case io.MembersChanged():
                 self._close_round_if_complete(now)

@@ -23,6 +23,7 @@ from p2pftl.policies.partners import NoPartners
 from p2pftl.topology.graph import CLOUD, Topology
 from p2pftl.topology.incidents import Crash, CutLink, Join, Leave, Outage
 from p2pftl.topology.topologies import Complete, Line, OnePeerExponential, Ring, Star
+from p2pftl.topology.uplink import Uplinks
 from p2pftl.twin.client_sampling import ClientSampling
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from p2pftl.twin.settings import CloudSettings
@@ -229,3 +230,12 @@ def test_twin_waits_twice_for_unreachable_cloud_and_then_keeps_the_usual_pace(
     misses = simulate(run, tmp_path).of(events.CloudMissed)
     ends = [miss.t for miss in misses if miss.twin == "ct-04"]
     assert np.diff([0, *ends]) == pytest.approx([6.5, 6.5, 0.7, 0.7, 0.7])
+
+
+def test_slow_twin_is_not_absent_if_its_call_queues_behind_the_replies(tmp_path: Path) -> None:
+    run = build_run("fedavg", cloud=replace(SERVER, wait=60.0), rounds=6, speeds={"ct-05": 0.1})
+    network = replace(run.simulated_network, uplinks=Uplinks(cloud=500))
+    outcome = simulate(replace(run, simulated_network=network), tmp_path)
+    call = next(sent for sent in outcome.of(events.MessageSent) if sent.to == "ct-05")
+    assert call.arrives > call.t + DEADLINE
+    assert outcome.vectors["ct-01"][5] > 0.1
