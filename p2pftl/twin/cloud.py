@@ -278,12 +278,13 @@ class Cloud:
 
     def _find_late_majority(self, offers: Sequence[MessageHeader]) -> set[str]:
         """Return the twins that are slow or have trained beyond the cloud's model, if most are."""
-        is_model_unused = not self._has_current_upload()
+        reached = self.merged_round
+        if self._has_current_upload():
+            reached += self.cloud_settings.every
         late = {
             offer.sender
             for offer in offers
-            if self.attendance.get_late_start(offer) is not None
-            or (is_model_unused and offer.round > self.merged_round)
+            if self.attendance.get_late_start(offer) is not None or offer.round > reached
         }
         return late if 2 * len(late) > len(self.settings.everyone) else set()
 

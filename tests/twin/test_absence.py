@@ -21,7 +21,7 @@ from p2pftl.policies.exchanges.tree import SpanningTree
 from p2pftl.policies.pace import Asynchronous, Synchronous
 from p2pftl.policies.partners import NoPartners
 from p2pftl.topology.graph import CLOUD, Topology
-from p2pftl.topology.incidents import Crash, CutLink, Join, Leave, Outage
+from p2pftl.topology.incidents import Crash, CutLink, Join, Leave, Outage, Partition
 from p2pftl.topology.topologies import Complete, Line, OnePeerExponential, Ring, Star
 from p2pftl.topology.uplink import Uplinks
 from p2pftl.twin.client_sampling import ClientSampling
@@ -239,3 +239,11 @@ def test_slow_twin_is_not_absent_if_its_call_queues_behind_the_replies(tmp_path:
     call = next(sent for sent in outcome.of(events.MessageSent) if sent.to == "ct-05")
     assert call.arrives > call.t + DEADLINE
     assert outcome.vectors["ct-01"][5] > 0.1
+
+
+def test_cloud_that_lags_with_one_twin_does_not_set_the_majority_back(tmp_path: Path) -> None:
+    run = build_run("hybrid")
+    split = Partition((("ct-04", CLOUD),), 2, 9)
+    network = replace(run.simulated_network, round_incidents=(split,))
+    outcome = simulate(replace(run, simulated_network=network), tmp_path)
+    assert outcome.vectors["ct-01"].sum() > ROUNDS - 1.5
