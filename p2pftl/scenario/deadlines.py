@@ -3,7 +3,8 @@
 A default deadline must end only the wait for a twin that is really absent. It is therefore twice
 the longest wait that can occur without faults, and never shorter than the default of live mode.
 For example, if the largest twin trains for 200 s and a message takes 1 s, `pace.deadline` is 402 s.
-The time of a message includes its wait for the sender's uplink.
+The time of a message includes its wait for the sender's uplink. A scripted slowdown is no absence,
+so the deadlines allow for it too.
 
 While partners and training times stay the same, no twin waits longer than one round of the slowest
 twin. Otherwise a fast twin can get several rounds ahead before it meets a slow one.
@@ -119,22 +120,26 @@ class DeadlinePlanner:
     def _bound_cloud_wait(self) -> float:
         cloud = self.federation.scenario.cloud
         assert cloud is not None
-        return cloud.every * self._longest_round + self._cloud_round_trip
+        slowdown = self.federation.simulated_network.bound_link_slowdown(to_cloud=True)
+        return cloud.every * self._longest_round + slowdown * self._cloud_round_trip
 
     @cached_property
     def _longest_round(self) -> float:
         """The longest training of any twin, plus the time for its model to reach its partners."""
         federation = self.federation
         topology = federation.topology
+        network = federation.simulated_network
         training = max(
-            self._predict_training(name, round, len(topology.possible_neighbours(name)))
+            network.bound_compute_slowdown(name)
+            * self._predict_training(name, round, len(topology.possible_neighbours(name)))
             for name in topology.names
             for round in self._distinct_rounds
         )
         if not federation.scenario.uses_gossip:
             return training
         delay = max(link.latency + link.jitter for link in self._links)
-        return training + self._hops * delay + self._queueing_time
+        slowdown = network.bound_link_slowdown(to_cloud=False)
+        return training + slowdown * (self._hops * delay + self._queueing_time)
 
     @cached_property
     def _hops(self) -> float:

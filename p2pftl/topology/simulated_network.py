@@ -237,6 +237,20 @@ class SimulatedNetwork:
             slow.factor for slow in self._effects.busy.get(name, ()) if slow.start <= t < slow.stop
         )
 
+    def bound_compute_slowdown(self, name: str) -> float:
+        """Return an upper bound on the factor by which incidents slow a twin's training."""
+        units = (self._effects, self._by_round._effects)
+        return math.prod(_find_peak_factor(effects.busy.get(name, ())) for effects in units)
+
+    def bound_link_slowdown(self, *, to_cloud: bool) -> float:
+        """Return the same bound for all links to the cloud, or for all links between twins."""
+        units = (self._effects.slow, self._by_round._effects.slow)
+        links = (ends for slow in units for ends in slow if (CLOUD in ends) == to_cloud)
+        return max(
+            (math.prod(_find_peak_factor(slow.get(ends, ())) for slow in units) for ends in links),
+            default=1.0,
+        )
+
     def device_faults(self, name: str) -> tuple[DeviceFault, ...]:
         """Return the faults of the scanner of `name`, in the order of the scenario."""
         return tuple(self._effects.faults.get(name, ()))
@@ -352,6 +366,15 @@ class _Effects:
     cut: Mapping[frozenset[str], Sequence[LinkDown]]
     slow: Mapping[frozenset[str], Sequence[LinkSlowdown]]
     splits: Sequence[tuple[NetworkSplit, Mapping[str, int]]]
+
+
+def _find_peak_factor(slowdowns: Sequence[ComputeSlowdown | LinkSlowdown]) -> float:
+    """Return the largest product of the slowdowns that are active at the same time."""
+    products = (
+        math.prod(other.factor for other in slowdowns if other.start <= one.start < other.stop)
+        for one in slowdowns
+    )
+    return max(products, default=1.0)
 
 
 def _list_backoffs(round_trip: float, timeout: float) -> Iterator[float]:

@@ -150,3 +150,25 @@ def test_fast_twin_without_its_server_does_not_get_ahead_of_the_others(tmp_path:
         events.CloudMerged
     )
     assert [mean.round for mean in means if "ct-01" in mean.twins] == [0, 14, 15]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("method", "incident"),
+    [
+        ("fedavg", {"kind": "slow_scanner", "twin": "ct-02"}),
+        ("fedavg", {"kind": "slow_link", "link": ["ct-02", "cloud"], "unit": "rounds"}),
+        ("gossip", {"kind": "slow_link", "link": ["ct-02", "ct-03"]}),
+        ("gossip_exact", {"kind": "slow_scanner", "twin": "ct-02", "unit": "rounds"}),
+    ],
+)
+def test_scripted_slowdown_drops_no_twin_under_default_deadlines(
+    tmp_path: Path, method: str, incident: dict[str, Any]
+) -> None:
+    incidents = [incident | {"at": 1, "factor": 1000}]
+    file = write_textbook_scenario(
+        tmp_path, method=method, links={"latency": 1}, incidents=incidents
+    )
+    summary = run_scenario(file).summary
+    assert summary["virtual_seconds"] > 200
+    assert summary["missed_rounds"] == {}

@@ -55,7 +55,7 @@ def test_mean_over_all_twins_is_exact_again_after_lost_messages(
         rounds=10,
         algorithm="number:SendNumber",
         topology={"use": "ring", "twins": 5},
-        cloud={"fraction": 0.8},
+        cloud={"fraction": 0.8, "deadline": 30, "wait": 60},
         secure_aggregation=secure,
         incidents=[incident],
         evaluate={"every": 10},
