@@ -127,6 +127,12 @@ class Topology:
         """Return the twins that `name` can send to in `round`, sorted."""
         return self._adjacency(round).out_neighbours[name]
 
+    def is_regular(self, round: int = 0) -> bool:
+        """Return whether all twins send to and receive from the same number of neighbours."""
+        import networkx as nx
+
+        return bool(nx.is_regular(self.graph(round)))
+
     def in_neighbours(self, name: str, round: int = 0) -> tuple[str, ...]:
         """Return the twins that can send to `name` in `round`, sorted."""
         return self._adjacency(round).in_neighbours[name]

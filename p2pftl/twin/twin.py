@@ -459,11 +459,23 @@ class Twin:
         before = self.shared_model
         self.set_vector(vector)
         factor = self.settings.aggregator.get_training_factor(before)
-        if factor != 1 and self.settings.has_exchange(self.get_round().number):
+        if factor != 1 and self._mixes_unevenly(self.get_round().number):
             after = self.shared_model.vector
             layout = self.task.layout
             scaled = scale_training(before.vector, after, factor, layout, self.shared_ranges)
             self.set_shared_model(replace(before, vector=scaled))
+
+    def _mixes_unevenly(self, round: int) -> bool:
+        """Return whether the twins' push-sum masses can differ without faults.
+
+        If not, a low mass means that an absent twin holds the rest. Making up for that would raise
+        the learning rate of all others.
+        """
+        settings = self.settings
+        if not settings.has_exchange(round):
+            return False
+        is_steady = settings.pace.lockstep and settings.partners.is_fixed
+        return not (is_steady and self.topology.is_regular(round))
 
     def _update_device_status(self, t: float) -> None:
         """Read the device status for this round's messages; withhold the update if needed."""
