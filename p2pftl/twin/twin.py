@@ -677,8 +677,15 @@ class Twin:
             self._fall_behind(int(not self.attendance.is_behind))
         elif current.late and not has_model:
             self._fall_behind(current.number - self.completed)
-        elif current.catches_up:
+        elif current.catches_up and (has_model or not self._is_passed_over(current.number)):
             self.attendance.finish_try(has_model=has_model)
+
+    def _is_passed_over(self, round: int) -> bool:
+        """Return whether the twin has neighbours, but none was drawn to send to it in `round`."""
+        if self.settings.partners.is_fixed or not self.settings.pace.lockstep:
+            return False
+        _, senders, _ = self.find_partners(round)
+        return not senders and bool(self.topology.in_neighbours(self.name, round))
 
     def _record_downtime(self) -> None:
         """Fall behind after an outage, unless peers can refuse an outdated update by its round."""

@@ -19,7 +19,7 @@ from p2pftl.policies.aggregators import PushSum
 from p2pftl.policies.cloud.clustered import ClusteredFL
 from p2pftl.policies.exchanges.tree import SpanningTree
 from p2pftl.policies.pace import Asynchronous, Synchronous
-from p2pftl.policies.partners import NoPartners
+from p2pftl.policies.partners import DisjointPairs, NoPartners
 from p2pftl.topology.graph import CLOUD, Topology
 from p2pftl.topology.incidents import Crash, CutLink, Join, Leave, Outage, Partition
 from p2pftl.topology.topologies import Complete, Line, OnePeerExponential, Ring, Star
@@ -247,3 +247,12 @@ def test_cloud_that_lags_with_one_twin_does_not_set_the_majority_back(tmp_path: 
     network = replace(run.simulated_network, round_incidents=(split,))
     outcome = simulate(replace(run, simulated_network=network), tmp_path)
     assert outcome.vectors["ct-01"].sum() > ROUNDS - 1.5
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_returning_twin_sends_nothing_until_a_partner_is_drawn_for_it(
+    seed: int, tmp_path: Path
+) -> None:
+    keys = {"topology": Complete(twins=4).build(1), "partners": DisjointPairs(), "seed": seed}
+    outcome = simulate(build_run("gossip", absent_rounds={"ct-04": [(0, 4)]}, **keys), tmp_path)
+    assert outcome.vectors["ct-01"].sum() == pytest.approx(ROUNDS)
