@@ -499,14 +499,14 @@ class Cloud:
             ranges=ranges,
             samples=1,
             mass=1.0,
-            degree=self.counted_rounds.get(receiver, -1) + 1,
+            degree=0,
             closes=0.0,
             last_merged=reached,
             sent_at=float(t),
             reply_to=NO_REPLY,
             device_status=DeviceStatus() if ranges else DeviceStatus(quality=0.0),
             sha256=hash_payload(payload),
-        )
+        ).with_counted_round(self.counted_rounds.get(receiver, -1))
 
 
 def _find_known_ranges(model: Vector) -> Ranges:

@@ -122,7 +122,7 @@ class CloudSecureSum(Exchange[CloudSumState]):
     def receive(self, now: float, update: ReceivedUpdate) -> bool:
         kind = update.header.kind
         payload = update.payload.raw
-        self._summand.confirm_sum(update.header.degree - 1)
+        self._summand.confirm_sum(update.header.counted_round)
         if kind == ROSTER:
             self._reply_to_roster(now, self._wire.read_member_list(payload)[0])
         elif kind == ABORTED:

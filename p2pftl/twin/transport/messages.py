@@ -15,7 +15,7 @@ import hashlib
 import math
 import struct
 from collections.abc import Mapping
-from dataclasses import astuple, dataclass, fields
+from dataclasses import astuple, dataclass, fields, replace
 from typing import Any
 
 import msgpack
@@ -109,8 +109,7 @@ class MessageHeader:
         ranges: element ranges of the flat parameter vector that are sent
         samples: training samples of the sender
         mass: see `SharedModel`
-        degree: number of partners of the sender in this round. From the cloud, 1 + the round of
-            the receiver's last model in a completed secure sum, or 0.
+        degree: number of partners of the sender in this round. For the cloud, see `counted_round`.
         closes: time on the sender's clock until which it waits for this round's messages
         last_merged: last round in which the sender merged an update from the receiver, or -1. In a
             cloud reply, the round that the twins have reached.
@@ -148,6 +147,18 @@ class MessageHeader:
     def withheld(self) -> bool:
         """Whether the sender withholds its update and sends only this header."""
         return not self.ranges
+
+    @property
+    def counted_round(self) -> int:
+        """From the cloud, the round of the receiver's last model in a completed secure sum, or -1.
+
+        The cloud has no partners, so this takes the place of `degree` and adds no bytes.
+        """
+        return self.degree - 1
+
+    def with_counted_round(self, round: int) -> MessageHeader:
+        """Return a copy of a header of the cloud with the given `counted_round`."""
+        return replace(self, degree=round + 1)
 
     @property
     def is_call(self) -> bool:
