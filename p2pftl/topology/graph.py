@@ -96,6 +96,9 @@ class Topology:
     _adjacencies: OrderedDict[int, _Adjacency] = field(
         default_factory=OrderedDict, init=False, repr=False, compare=False
     )
+    _masses: dict[int, dict[str, float]] = field(
+        default_factory=dict, init=False, repr=False, compare=False
+    )
 
     @property
     def static(self) -> bool:
@@ -127,11 +130,18 @@ class Topology:
         """Return the twins that `name` can send to in `round`, sorted."""
         return self._adjacency(round).out_neighbours[name]
 
-    def is_regular(self, round: int = 0) -> bool:
-        """Return whether all twins send to and receive from the same number of neighbours."""
-        import networkx as nx
-
-        return bool(nx.is_regular(self.graph(round)))
+    def predict_mass(self, name: str, round: int) -> float:
+        """Return a twin's push-sum mass at the start of `round`, if every edge always works."""
+        masses = self._masses
+        masses.setdefault(0, dict.fromkeys(self.names, 1.0))
+        for earlier in range(len(masses) - 1, round):
+            mixed = dict.fromkeys(self.names, 0.0)
+            for sender, mass in masses[earlier].items():
+                holders = (sender, *self.neighbours(sender, earlier))
+                for holder in holders:
+                    mixed[holder] += mass / len(holders)
+            masses[earlier + 1] = mixed
+        return masses[round][name]
 
     def in_neighbours(self, name: str, round: int = 0) -> tuple[str, ...]:
         """Return the twins that can send to `name` in `round`, sorted."""

@@ -458,24 +458,25 @@ class Twin:
     def _adopt_trained_vector(self, vector: Vector) -> None:
         before = self.shared_model
         self.set_vector(vector)
-        factor = self.settings.aggregator.get_training_factor(before)
-        if factor != 1 and self._mixes_unevenly(self.get_round().number):
+        factor = self.settings.aggregator.get_training_factor(
+            replace(before, mass=self._find_usual_mass())
+        )
+        if factor != 1 and self.settings.has_exchange(self.get_round().number):
             after = self.shared_model.vector
             layout = self.task.layout
             scaled = scale_training(before.vector, after, factor, layout, self.shared_ranges)
             self.set_shared_model(replace(before, vector=scaled))
 
-    def _mixes_unevenly(self, round: int) -> bool:
-        """Return whether the twins' push-sum masses can differ without faults.
+    def _find_usual_mass(self) -> float:
+        """Return the twin's push-sum mass without faults if that is known, else its actual mass.
 
-        If not, a low mass means that an absent twin holds the rest. Making up for that would raise
-        the learning rate of all others.
+        Mass drains to an absent twin. Making up for that would raise the others' learning rate.
         """
         settings = self.settings
-        if not settings.has_exchange(round):
-            return False
-        is_steady = settings.pace.lockstep and settings.partners.is_fixed
-        return not (is_steady and self.topology.is_regular(round))
+        is_known = settings.pace.lockstep and settings.partners.chooses_all
+        if is_known and settings.aggregator.requires_every_update:
+            return self.topology.predict_mass(self.name, self.get_round().number)
+        return self.shared_model.mass
 
     def _update_device_status(self, t: float) -> None:
         """Read the device status for this round's messages; withhold the update if needed."""

@@ -95,6 +95,12 @@ def test_returning_twin_undoes_no_training_and_contributes_again(
     assert model[4] > 0.15
 
 
+def test_push_sum_trains_no_faster_when_a_leaf_is_absent(tmp_path: Path) -> None:
+    absent = {"ct-03": [(1, math.inf)]}
+    run = build_run("push-sum", topology=Star(twins=5).build(1), absent_rounds=absent)
+    assert simulate(run, tmp_path).vectors["ct-01"].sum() == pytest.approx(ROUNDS, abs=1)
+
+
 def test_tree_leaves_out_a_chain_of_twins_that_return_together(tmp_path: Path) -> None:
     outages = [Outage(name, 15.0, 70.0) for name in ("ct-04", "ct-05")]
     run = build_run("tree", topology=Line(twins=5).build(1), round_seconds=10.0, incidents=outages)
