@@ -14,6 +14,7 @@ from typing import Any
 
 from p2pftl.core import events
 from p2pftl.core.events import Event
+from p2pftl.reporting.results.missed_rounds import is_absent
 from p2pftl.reporting.results.run_state import RunState
 from p2pftl.reporting.results.scanners import device_history
 from p2pftl.reporting.results.scanners.device_history import DeviceHistory
@@ -119,6 +120,7 @@ class RunHistory:
         shards: twin -> its last `TwinReady`, with the sizes of its data sets
         training_times: twin -> (start, end) of its local training, virtual seconds
         round_ends: participant -> ends of its rounds, virtual seconds
+        absent_times: twin -> (start, end) of each round that it sits out by script, virtual seconds
         end_times: twin -> when it finished or was lost, virtual seconds
         incident_spans: incidents in the order of their events
         traffic: participant -> its message and byte counts
@@ -153,6 +155,7 @@ class RunHistory:
         default_factory=lambda: defaultdict(list)
     )
     round_ends: dict[str, list[float]] = field(default_factory=lambda: defaultdict(list))
+    absent_times: dict[str, list[tuple[float, float]]] = field(default_factory=dict)
     end_times: dict[str, float] = field(default_factory=dict)
     incident_spans: list[IncidentSpan] = field(default_factory=list)
     traffic: dict[str, TrafficStats] = field(default_factory=lambda: defaultdict(TrafficStats))
@@ -287,7 +290,13 @@ class RunHistory:
                 self.merge_weights[sender].append(MergeWeight(event.t, event.twin, number, weight))
 
     def _add_round_end(self, event: events.RoundDone) -> None:
-        self.round_ends[event.twin].append(event.t)
+        ends = self.round_ends[event.twin]
+        number = event.round + 1
+        incidents = self.last_state.facts.round_incidents
+        if any(is_absent(incident, event.twin, number, number) for incident in incidents):
+            start = ends[-1] if ends else 0.0
+            self.absent_times.setdefault(event.twin, []).append((start, event.t))
+        ends.append(event.t)
 
     def _add_cloud_merge(self, event: events.CloudMerged) -> None:
         self.round_ends[event.twin or "cloud"].append(event.t)

@@ -146,6 +146,7 @@ def _select_rows(run: RunRecord) -> list[str]:
     names = run.history.list_active_twins()
     state = run.state
     affected = {name for span in run.incident_spans for name in span.twins}
+    affected |= run.history.absent_times.keys()
 
     def rank_participant(name: str) -> tuple[bool, float]:
         score = state.rows[name].last_score(state.split)
@@ -166,9 +167,12 @@ def _list_periods(run: RunRecord, name: str) -> Iterator[TimelineSpan]:
     spans = [span for span in run.incident_spans if name in span.twins]
     start = trainings[0][0] if trainings else history.join_times.get(name, 0.0)
     end = history.end_times.get(name, history.end_time)
+    end = min([end, *(span.start for span in spans if span.kind == "leave")])
     yield TimelineSpan(name, "present", start, end)
-    # An outage or a crash cuts local training short.
-    stops = [span.start for span in spans if span.kind in ("outage", "crash")]
+    for began, ended in history.absent_times.get(name, ()):
+        yield TimelineSpan(name, "absent", began, ended)
+    # Going offline cuts local training short.
+    stops = [span.start for span in spans if span.kind in ("outage", "crash", "leave")]
     for began, planned_end in trainings:
         ended = min([planned_end, *(stop for stop in stops if began <= stop < planned_end)])
         if ended > began:

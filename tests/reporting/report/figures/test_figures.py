@@ -30,6 +30,7 @@ from tests.support.reporting.figure_checks import (
 from tests.support.reporting.run_reports import recorded
 from tests.support.reporting.staged import save, staged
 from tests.support.scanner.phantom_files import at
+from tests.support.textbook import run_scenario, write_textbook_scenario
 
 LABELS = ("true class", "predicted class", "share")
 
@@ -80,6 +81,34 @@ def test_figure_csv_tables_match_run_results(run, figures, tmp_path):
         assert sum(map(float, list(row.values())[1:])) == pytest.approx(1)
     periods = {tuple(row.values())[:4] for row in read_rows(figures["timeline"], tmp_path)}
     assert {("ct-03", "switched off", "70", "105"), ("ct-05", "process dead", "84", "92")} < periods
+
+
+def read_timeline(folder, incidents):
+    """Run FedAvg, and return the (start, end) of the timeline's bars by participant and kind."""
+    training = {"seconds_per_sample": 1}
+    run_scenario(write_textbook_scenario(folder, rounds=3, training=training, incidents=incidents))
+    bars = {}
+    for span in list_figures(folder / "run")["timeline"].chart.periods:
+        bars.setdefault((span.participant, span.kind), []).append((span.start, span.end))
+    return bars
+
+
+def test_timeline_ends_training_and_presence_when_a_participant_leaves(tmp_path):
+    leaves = [
+        {"kind": "leave", "twin": "ct-01", "at": 1},
+        {"kind": "leave", "twin": "cloud", "at": 100},
+    ]
+    bars = read_timeline(tmp_path, leaves)
+    assert bars["ct-01", "local training"] == [(0, 1)]
+    assert bars["cloud", "present"] == [(0, 100)]
+
+
+def test_timeline_shows_an_absence_by_round(tmp_path):
+    outage = {"kind": "outage", "twin": "ct-02", "at": 2, "until": 3, "unit": "rounds"}
+    bars = read_timeline(tmp_path, [outage])
+    first, second, _ = (end for _, end in bars["ct-02", "end of a round"])
+    assert bars["ct-02", "absent"] == [(first, second)]
+    assert ("ct-01", "absent") not in bars
 
 
 def test_every_run_report_chart_is_exportable_as_figure(run, figures):
