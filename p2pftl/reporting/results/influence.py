@@ -105,6 +105,9 @@ class InfluenceTracker:
                 self._add_merge(event)
             case events.CloudMerged():
                 self._add_cloud_merge(event)
+            case events.CloudMissed() if self._is_cloud_down(event.t):
+                # The upload may have arrived just before, so that no message was lost.
+                self._separation.block_link(event.t, event.twin, CLOUD)
             case events.Revived(round=rounds) | events.DurationReached(rounds=rounds):
                 self._models[event.twin].roll_back(rounds)
                 if event.twin in self.site_counts:
@@ -312,6 +315,9 @@ class InfluenceTracker:
         counts = self.site_counts.setdefault(twin, [])
         if counts[-1:] != [count]:
             counts.append(count)
+
+    def _is_cloud_down(self, t: float) -> bool:
+        return any(is_absent(incident, CLOUD, t, t) for incident in self._facts.incidents)
 
     def _is_absent_at_end(self, end: events.TwinDone) -> bool:
         clocks = (self._facts.incidents, end.t), (self._facts.round_incidents, end.rounds)

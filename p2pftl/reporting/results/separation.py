@@ -33,11 +33,16 @@ class SeparationTracker:
 
     def add_message(self, message: MessageSent) -> None:
         """Record whether a message's link is open. Random loss does not block a link."""
-        for one, other in (message.twin, message.to), (message.to, message.twin):
-            if message.arrives is not None:
-                self._blocked_since[one].pop(other, None)
-            elif message.lost != "loss":
-                self._blocked_since[one].setdefault(other, message.t)
+        if message.arrives is not None:
+            self._blocked_since[message.twin].pop(message.to, None)
+            self._blocked_since[message.to].pop(message.twin, None)
+        elif message.lost != "loss":
+            self.block_link(message.t, message.twin, message.to)
+
+    def block_link(self, t: float, one: str, other: str) -> None:
+        """Record that a link is blocked until a message passes it again."""
+        self._blocked_since[one].setdefault(other, t)
+        self._blocked_since[other].setdefault(one, t)
 
     def find_groups(self, twins: Iterable[str], absent: Set[str]) -> list[list[str]]:
         """Divide `twins` into separate groups, largest first.

@@ -169,6 +169,14 @@ def test_twin_that_leaves_separates_others_only_if_it_was_their_bridge(
     assert len(check_against_tracer(run).find_groups()) == groups
 
 
+def test_server_that_leaves_between_the_last_uploads_joins_no_twins(tmp_path: Path) -> None:
+    keys: dict[str, Any] = {"rounds": 2, "speeds": {"ct-05": 0.5}}
+    log = simulate(make_run("fedavg", **keys), tmp_path).events
+    last_upload = max(one.t for one in log if isinstance(one, events.TrainingFinished))
+    run = make_run("fedavg", incidents=[Leave(CLOUD, last_upload)], **keys)
+    assert check_against_tracer(run).find_groups() == [[name] for name in NAMES]
+
+
 def train(twin: str, round: int = 0) -> events.Event:
     return events.TrainingFinished(
         t=0, twin=twin, round=round, loss=0, samples=1, steps=1, trained=1
