@@ -11,6 +11,7 @@ from typer.testing import CliRunner
 
 from p2pftl.core import events
 from p2pftl.hospital.live_scenario import make_live_participant_factory, make_scenario_summary
+from p2pftl.reporting.results.missed_rounds import describe_missed_rounds
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.plan import compile_plan
 from p2pftl.twin.security.keys import KeyStore
@@ -172,3 +173,10 @@ def test_scripted_slowdown_drops_no_twin_under_default_deadlines(
     summary = run_scenario(file).summary
     assert summary["virtual_seconds"] > 200
     assert summary["missed_rounds"] == {}
+
+
+def test_twins_that_missed_rounds_alike_are_named_together() -> None:
+    missed = {"ct-01": {"outage": 2}, "ct-02": {"join": 2}, "ct-03": {"outage": 2}}
+    note = describe_missed_rounds(missed)
+    assert "ct-01, ct-03" in note
+    assert note.count("2 rounds (outage)") == note.count("2 rounds (join)") == 1

@@ -194,10 +194,14 @@ def describe_missed_rounds(*runs: MissedCounts) -> str:
         for twin, causes in run.items():
             totals[twin].update(causes)
     ranked = sorted(totals, key=lambda twin: (-totals[twin].total(), twin))
-    parts = [
-        f"{twin} missed {format_count(totals[twin].total(), 'round')} ({', '.join(totals[twin])})"
-        for twin in ranked[:MAX_NAMES]
-    ]
+    names_by_loss: defaultdict[str, list[str]] = defaultdict(list)
+    for twin in ranked[:MAX_NAMES]:
+        rounds = format_count(totals[twin].total(), "round")
+        names_by_loss[f"{rounds} ({', '.join(totals[twin])})"].append(twin)
+    parts = []
+    for loss, names in names_by_loss.items():
+        verb = "each missed" if len(names) > 1 else "missed"
+        parts.append(f"{', '.join(names)} {verb} {loss}")
     if others := ranked[MAX_NAMES:]:
         count = sum(totals[twin].total() for twin in others)
         parts.append(f"{format_count(len(others), 'other twin')} missed {count} in total")
