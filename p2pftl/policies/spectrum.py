@@ -99,7 +99,7 @@ def summarize_graph(graphs: Sequence[Graph], policy: Mixing) -> TopologyInfo:
         total = total + build_mixing_matrix(graph, policy)
     mean = sp.csr_array(total / rounds)
     gap = spectral_gap(mean)
-    connected = nx.is_connected(union)
+    connected = _is_connected(union)
     notes = []
     if gap <= MIN_SPECTRAL_GAP:
         notes.append(
@@ -162,16 +162,22 @@ def _is_symmetric(weights: sp.csr_array) -> bool:
 
 
 def _unite_graphs(graphs: Sequence[Graph]) -> Graph:
-    union: Graph = nx.Graph()
+    union: Graph = nx.DiGraph() if graphs[0].is_directed() else nx.Graph()
     for graph in graphs:
         union.add_nodes_from(sorted(graph))
         union.add_edges_from(graph.edges)
     return union
 
 
+def _is_connected(graph: Graph) -> bool:
+    if isinstance(graph, nx.DiGraph):
+        return nx.is_strongly_connected(graph)
+    return nx.is_connected(graph)
+
+
 def _compute_diameter(graph: Graph) -> int:
     n = graph.number_of_nodes()
-    if graph.number_of_edges() == n * (n - 1) // 2:
+    if all(len(neighbours) == n - 1 for neighbours in graph.adj.values()):
         return min(1, n - 1)
     if n > MAX_EXACT_DIAMETER_TWINS:
         return int(nx.approximation.diameter(graph, seed=0))

@@ -219,6 +219,16 @@ def test_graph_summary_reports_size_diameter_and_degrees_of_ring() -> None:
     assert found["notes"] == []
 
 
+@pytest.mark.parametrize(
+    ("edges", "diameter"), [("ab bc ca", 2), ("ab bc ca ac", 2), ("ab ba", 1), ("ab bc", None)]
+)
+def test_graph_summary_follows_the_direction_of_edges(edges: str, diameter: int | None) -> None:
+    pairs = [(edge[0], edge[1]) for edge in edges.split()]
+    found = summarize_graph([nx.DiGraph(pairs)], Metropolis())
+    assert found["edges"] == len(pairs)
+    assert found["diameter"] == diameter
+
+
 def test_time_varying_graph_summary_uses_mean_mixing_matrix() -> None:
     found = summarize_graph([exponential_round(8, round) for round in range(3)], Metropolis())
     assert found["gap_of"] == "the mean of W over 3 rounds"

@@ -181,9 +181,10 @@ def _list_overview(
 
 def _describe_graph(graph: TopologyInfo) -> str:
     kind = graph["kind"].replace("_", " ") + ("" if graph["static"] else ", new every round")
+    edges = format_count(graph["edges"], "one-way edge" if graph.get("directed") else "edge")
+    reach = "disconnected" if graph["diameter"] is None else f"diameter {graph['diameter']}"
     return (
-        f"{kind}: {format_count(graph['twins'], 'twin')}, {format_count(graph['edges'], 'edge')},"
-        f" diameter {graph['diameter']},"
+        f"{kind}: {format_count(graph['twins'], 'twin')}, {edges}, {reach},"
         f" degree {graph['degree_min']}..{graph['degree_max']}, mean {graph['degree_mean']:.1f}"
     )
 
