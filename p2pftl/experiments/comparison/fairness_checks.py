@@ -39,7 +39,7 @@ class FairnessConditions:
         split: digest of the images that each twin has
         budget: epochs or steps per round, and batch size
         settings: settings that would benefit any method, by key: task settings that do not affect
-            the initial parameters, the loss, and the personalisation settings
+            the initial parameters, the loss, the duration, and the personalisation settings
         closed_form_head: whether the head is closed-form (LDA)
         links: digest of the links between twins, and to the cloud
     """
@@ -119,6 +119,7 @@ def get_fairness_conditions(federation: Federation) -> FairnessConditions:
         settings={
             **{f"task.{key}": value for key, value in settings.items() if key not in initial},
             "training.loss": training.loss,
+            "duration": f"{scenario.duration:.10g} s" if scenario.duration else "null",
             # Fine-tuning has no effect if the twins exchange nothing.
             **({"fine_tune": scenario.fine_tune} if exchanges else {}),
         },

@@ -63,6 +63,7 @@ def test_fairness_check_ignores_differences_in_federation_method(
                 " training.batch 16"
             ],
         ),
+        (["duration=5"], ["has duration 5 s instead of null"]),
         (["links.loss=0.2"], ["has other links"]),
         (
             ["knowledge=lda", "transfer=head", "exchange=tree"],
