@@ -370,12 +370,12 @@ def resolve_twin_names(
     if names and count != len(names):
         raise ScenarioError(
             codes.CONFLICTING_SETTINGS,
-            f"topology: {count_field} gives {count} twins but there are {len(names)} names",
+            f"{count_field} gives {count} twins but there are {len(names)} names",
             fix="give one of the two",
         )
     if count < 1:
         raise TopologyError(
-            codes.IMPOSSIBLE_GRAPH, f"topology: {count_field} is {count}, but at least 1 is needed"
+            codes.IMPOSSIBLE_GRAPH, f"{count_field} is {count}, but at least 1 is needed"
         )
     check_graph_size(count, 0)
     if not names:
@@ -389,12 +389,12 @@ def check_graph_size(twins: int, edges: float) -> None:
     """Raise TopologyError E209 if a graph would be too large; called before it is built."""
     if twins > MAX_TWINS:
         raise TopologyError(
-            codes.GRAPH_TOO_LARGE, f"topology: {twins} twins, at most {MAX_TWINS} are allowed"
+            codes.GRAPH_TOO_LARGE, f"{twins} twins, at most {MAX_TWINS} are allowed"
         )
     if edges > MAX_EDGES:
         raise TopologyError(
             codes.GRAPH_TOO_LARGE,
-            f"topology: about {edges:.0f} edges, at most {MAX_EDGES} are allowed",
+            f"about {edges:.0f} edges, at most {MAX_EDGES} are allowed",
             fix="use a sparser graph",
         )
 
@@ -455,7 +455,7 @@ def check_connected(graph: Graph, *, where: str = "", fix: str = "") -> None:
             ", ".join(part[:4]) + (f" and {len(part) - 4} more" if len(part) > 4 else "")
             for part in parts[:4]
         )
-        rest = f" | and {len(parts) - 4} more groups" if len(parts) > 4 else ""
+        rest = f" | and {len(parts) - 4} more" if len(parts) > 4 else ""
         how = "not strongly connected" if directed else "disconnected"
         raise TopologyError(
             codes.DISCONNECTED_GRAPH,

@@ -86,8 +86,9 @@ def test_datasets_name_numbered_nodes_and_must_match_named_ones() -> None:
     ],
 )
 def test_invalid_graph_is_refused(topology: Any, code: str) -> None:
-    with pytest.raises(P2pftlError, match=code):
+    with pytest.raises(P2pftlError, match=code) as refusal:
         build(topology)
+    assert "topology: topology" not in str(refusal.value)
 
 
 @pytest.mark.slow
