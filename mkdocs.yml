@@ -63,6 +63,7 @@ nav:
           - how-to/pretrained.md
           - how-to/segment.md
           - how-to/detect.md
+          - how-to/networks.md
           - how-to/dashboard.md
           - how-to/resume.md
           - how-to/cluster.md

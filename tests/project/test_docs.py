@@ -68,6 +68,7 @@ SHORTENED = {
     "p2pftl run scenarios/private.yaml": "--executor local --set rounds=1 --set data.patients=16",
     "p2pftl run scenarios/attack.yaml": "--executor local --set rounds=2",
     "p2pftl run night-shift.yaml": f"{SMALL} --set training.steps=2",
+    "p2pftl run network.yaml": "--executor local --no-report",
     "p2pftl run --resume": "--executor local --set rounds=3",
     "p2pftl compare scenarios/two-stage.yaml": f"{SMALL} --seeds 1 --set training.steps=2",
     "p2pftl run scenarios/secure-aggregation.yaml": (
@@ -130,13 +131,21 @@ def docs_folder(tmp_path: Path, pictures: Path, monkeypatch: pytest.MonkeyPatch)
     return tmp_path
 
 
-def carry_out(command: str) -> None:
-    """Run a command as its page shows it, or shorter."""
+def carry_out(command: str) -> str:
+    """Run a command as its page shows it, or shorter, and return its output."""
     more = [options for start, options in SHORTENED.items() if command.startswith(start)]
     program, *words = shlex.split(" ".join([command, *more]))
     assert program == "p2pftl", command
     result = CliRunner().invoke(app, words)
     assert result.exit_code == 0, f"{command}: exit code {result.exit_code}\n{result.output}"
+    return result.output
+
+
+def save_files(page: str, folder: Path) -> None:
+    """Write the files that a page asks its reader to save."""
+    for block in blocks(page):
+        if block.about.startswith("save="):
+            (folder / block.about.removeprefix("save=")).write_text(block.text)
 
 
 def run_tutorial(docs_folder: Path) -> None:
@@ -161,14 +170,18 @@ def test_documented_commands_and_python_snippets_run(
 ) -> None:
     if page in ("docs/how-to/predict.md", "docs/how-to/external-validation.md"):
         run_tutorial(docs_folder)
-    for command in commands(page):
-        carry_out(command)
+    save_files(page, docs_folder)
+    output = "".join(carry_out(command) for command in commands(page))
     for block in blocks(page):
         if block.language == "python" and not block.about:
             said = io.StringIO()
             with contextlib.redirect_stdout(said):
                 exec(compile(block.text, page, "exec"), {})
             assert said.getvalue().strip()
+            output += said.getvalue()
+        elif block.about == "output":
+            for line in block.text.splitlines():
+                assert line in output, output
 
 
 @pytest.mark.slow
@@ -195,6 +208,7 @@ def test_all_documented_commands_are_covered_by_tests() -> None:
 def test_documented_yaml_blocks_are_valid_configs(
     page: str, docs_folder: Path, examples: None
 ) -> None:
+    save_files(page, docs_folder)
     for block in blocks(page):
         if block.language != "yaml":
             continue
@@ -355,6 +369,27 @@ def raised_codes() -> set[str]:
     """Return the codes whose constants the source uses."""
     source = "".join(file.read_text() for file in (ROOT / "p2pftl").rglob("*.py"))
     return {getattr(codes, name) for name in re.findall(r"\bcodes\.([A-Z_]+)\b(?!\.)", source)}
+
+
+def list_built_in_policies(group: str) -> set[str]:
+    project = tomllib.loads(text_of("pyproject.toml"))["project"]
+    return set(project["entry-points"][f"p2pftl.{group}"])
+
+
+def test_network_guide_has_an_example_of_every_incident_kind() -> None:
+    shown = {
+        incident["kind"]
+        for block in blocks("docs/how-to/networks.md")
+        if block.language == "yaml"
+        for incident in yaml.safe_load(block.text).get("incidents", ())
+    }
+    assert shown == list_built_in_policies("incident")
+
+
+def test_network_guide_lists_and_draws_every_topology() -> None:
+    _, *table = rows(section("docs/how-to/networks.md", "Topologies"))
+    drawn = re.findall(r">(\w+)[^<]*</text>", text_of("docs/images/topologies.svg"))
+    assert {row[0].strip("`") for row in table} == list_built_in_policies("topology") <= {*drawn}
 
 
 def test_error_reference_lists_exactly_the_codes_used_in_source() -> None:
