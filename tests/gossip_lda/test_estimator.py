@@ -17,7 +17,8 @@ from tests.support.policies.lda_sites import CLASSES, WIDTH, draw_site, fit_pool
 def make_estimator(name: str, images: Cohort) -> Estimator:
     rows = [SiteRows(images.pixels, images.labels, images.get_patients(), None, CLASSES)]
     statistics = SiteStatistics(
-        SiteData(images, rows, rows), RecordFormat("classes", CLASSES, WIDTH)
+        SiteData(images, rows, [rows[0].select_rows(images.labels < 0)]),
+        RecordFormat("classes", CLASSES, WIDTH),
     )
     return Estimator(name, statistics, Penalty())
 

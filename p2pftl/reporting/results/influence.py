@@ -83,9 +83,8 @@ class InfluenceTracker:
         self._models: defaultdict[str, _Model] = defaultdict(_Model)
         self._unmerged: defaultdict[tuple[str, str], list[_Message]] = defaultdict(list)
         self._replies: dict[str, int] = {}  # sources of the cloud's last model for each twin
-        self._means: dict[
-            tuple[int, int], int
-        ] = {}  # sources of trees' means, by round and members
+        # The sources of trees' means, by round and members.
+        self._means: dict[tuple[int, int], int] = {}
         self._trained = 0
         self._gone: set[str] = set()
         is_observed = facts.live is None and self._exchange in (None, "tree")
