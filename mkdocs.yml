@@ -111,6 +111,7 @@ nav:
       - results/defences.md
       - results/privacy.md
       - results/joining.md
+      - results/forgers.md
       - performance.md
   - security.md
   - Reference:
