@@ -63,6 +63,7 @@ class RecordExchangeState:
     replication: ReplicationState
     is_waiting: bool
     is_extended: bool
+    calibrated_origins: int
     absent: set[str]
     selector: SliceSelector
 
@@ -72,7 +73,8 @@ class RecordExchange(Exchange[RecordExchangeState]):
 
     Attributes:
         is_waiting: whether the twin is waiting for records to finish its round
-        is_extended: whether the deadline was extended to wait for calibration records
+        is_extended: whether a deadline has passed, and was extended for calibration records
+        calibrated_origins: the number of twins with statistics at this round's last extension
         absent: the twins whose record missed a deadline, and from which none has come since
     """
 
@@ -97,6 +99,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
         self.store = self.replica.store
         self.selector = SliceSelector()
         self.is_waiting = self.is_extended = False
+        self.calibrated_origins = 0
         self.absent: set[str] = set()
         self._key_slice_estimator = LastResult[Estimator]()
         self._pooled = {part: LastResult[PooledRecords]() for part in parts}
@@ -167,6 +170,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
             self.absent.difference_update(self.store.list_missing(STATISTICS))
         self.is_waiting = True
         self.is_extended = False
+        self.calibrated_origins = 0
         self.wake(now)
 
     def wake(self, now: float, *, has_arrived: bool = False) -> None:
@@ -194,13 +198,17 @@ class RecordExchange(Exchange[RecordExchangeState]):
         # Wait for the other twins' calibration records only in the last round. In earlier rounds, a
         # twin that has moved on calibrates again anyway.
         if self._is_last_round():
-            if is_due and is_new and not self.is_extended and current.degree:
-                # The other twins also calibrate only now, so extend the deadline once.
-                current.closes = twin.settings.pace.closing_time(now, all_received=False)
-                self.is_extended = True
-                is_due = False
-                twin.emit(io.SetTimer(current.closes, io.Deadline(current.number)))
             origins = self.store.select_by_type(STATISTICS)
+            has_more_origins = len(origins) > self.calibrated_origins
+            if (
+                is_new
+                and current.degree
+                and (has_more_origins or (is_due and not self.is_extended))
+            ):
+                self._extend_deadline(now)
+                self.calibrated_origins = len(origins)
+                self.is_extended |= is_due
+                is_due = False
             uncalibrated = {name for name in origins if not is_calibrated(self.store, name, basis)}
             if not is_due and uncalibrated - self.absent:
                 return
@@ -209,6 +217,16 @@ class RecordExchange(Exchange[RecordExchangeState]):
         shares = {} if is_absent else self.merge(now).shares
         self.is_waiting = False
         twin.finish_round(now, len(shares.keys() - {twin.name}))
+
+    def _extend_deadline(self, now: float) -> None:
+        """Give the other twins time to calibrate, because they also begin only now."""
+        pace = self.twin.settings.pace
+        current = self.twin.get_round()
+        current.closes = pace.closing_time(now, all_received=False)
+        # A twin that has just returned may first wait for its own deadline.
+        if self.calibrated_origins:
+            current.closes = pace.closing_time(current.closes, all_received=False)
+        self.twin.emit(io.SetTimer(current.closes, io.Deadline(current.number)))
 
     def measure_losses(self) -> dict[int, Vector]:
         """Return the twin's held-out losses for each part in which its own record is used."""
@@ -363,6 +381,7 @@ class RecordExchange(Exchange[RecordExchangeState]):
             self.replica.state,
             self.is_waiting,
             self.is_extended,
+            self.calibrated_origins,
             self.absent,
             self.selector,
         )
@@ -372,5 +391,6 @@ class RecordExchange(Exchange[RecordExchangeState]):
         self.replica.state = saved.replication
         self.is_waiting = saved.is_waiting
         self.is_extended = saved.is_extended
+        self.calibrated_origins = saved.calibrated_origins
         self.absent = saved.absent
         self.selector = saved.selector

@@ -179,6 +179,14 @@ def test_gossip_lda_converges_in_one_round_despite_absent_member(tmp_path: Path)
     assert_pooled(simulate(run, tmp_path), draw_all(run, but="ct-01"), but="ct-01")
 
 
+def test_record_that_arrives_just_before_the_end_is_calibrated_by_all(tmp_path: Path) -> None:
+    link = Link(latency=0.3, timeout=0)
+    late = Join("ct-01", 4.5)  # the deadline is at 5 s
+    run = make_sites(Ring(twins=4), incidents=[late], link=link, rounds=1, seconds_per_sample=0.0)
+    outcome = simulate(run, tmp_path)
+    assert_pooled(outcome, draw_all(run))
+
+
 def test_gossip_lda_small_site_shares_nothing_but_receives_global_head(
     deliveries: list[str], tmp_path: Path
 ) -> None:
