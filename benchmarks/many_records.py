@@ -17,7 +17,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryDirectory, mkdtemp
 
 import yaml
 
@@ -75,7 +75,7 @@ def main() -> None:
         file = Path(name, "many.yaml")
         scenario = describe_scenario(given.twins)
         sources = [str(ROOT), *filter(None, [given.base])]
-        packages = [install_checkout(one, Path(name, str(k)))[1] for k, one in enumerate(sources)]
+        packages = [install_checkout(one, Path(mkdtemp(dir=name)))[1] for one in sources]
         # A small run fills the caches.
         file.write_text(yaml.safe_dump(scenario | {"topology": {"use": "ring", "twins": 3}}))
         list(pool.map(partial(measure_run, file), packages))
