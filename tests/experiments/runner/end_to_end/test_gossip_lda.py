@@ -50,7 +50,7 @@ def test_gossip_lda_reaches_identical_models_with_simulated_scanners(tmp_path: P
 
 
 def test_gossip_lda_run_is_degraded_when_peer_statistics_miss_deadline(tmp_path: Path) -> None:
-    ran = run(tmp_path, links={"latency": 1.0}, pace={"use": "synchronous", "deadline": 4})
+    ran = run(tmp_path, links={"latency": 1.0}, pace={"use": "synchronous", "deadline": 1})
     assert ran.summary["status"] == "degraded"
     assert "ct-04" in ran.summary["records"]["ct-01"]["missing"]
 
