@@ -127,6 +127,17 @@ class RobustAggregator(Aggregator):
             given[update.sender] += float(share)
         return replace(own, vector=vector), given
 
+    def catch_up(
+        self, own: SharedModel, updates: Sequence[WeightedUpdate]
+    ) -> tuple[SharedModel, dict[str, float]]:
+        """Apply the rule to the updates alone, unless that would tolerate fewer attackers."""
+        tolerated = max(self.attackers, self.count_tolerated_attackers(len(updates)))
+        if len(updates) <= self.count_needed_neighbours(tolerated):
+            return self.merge(own, updates)
+        first, *others = sorted(updates, key=lambda update: update.sender)
+        merged, weights = self.merge(replace(own, vector=first.model.vector), others)
+        return merged, {first.sender: max(0.0, 1.0 - sum(weights.values())), **weights}
+
 
 @dataclass(frozen=True)
 class CoordinateMedian(RobustAggregator):

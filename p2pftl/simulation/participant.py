@@ -68,7 +68,7 @@ class SimulatedParticipant:
         samples = 0
         if twin and not twin.settings.sampling:  # an unsampled twin takes no time
             samples = twin.task.workload(0, twin.get_data()).samples
-        self._min_training_time = max(self._compute_time(samples), MIN_TRAINING_TIME)
+        self._first_training_time = max(self._compute_time(samples), MIN_TRAINING_TIME)
         self._computed: io.TrainingEnded | None = None  # not yet ended in virtual time
         self._events: list[events.Event] = []
         self._envelopes: list[MessageInTransit] = []
@@ -206,6 +206,12 @@ class SimulatedParticipant:
         if work.has_samples:
             started = events.TrainingStarted(t=t, twin=name, round=work.round, until=until)
             self._events.append(started)
+
+    @property
+    def _min_training_time(self) -> float:
+        """The least time from the start of the twin's next round to its messages."""
+        may_skip_training = self.twin and self.twin.attendance.late_training
+        return MIN_TRAINING_TIME if may_skip_training else self._first_training_time
 
     def _compute_time(self, samples: float) -> float:
         return samples * self.twin.settings.seconds_per_sample / self.speed if self.twin else 0.0

@@ -8,9 +8,11 @@
    message to it is reported lost. Peers learn this from their updates. The cloud *calls* a twin
    that it has missed, with an empty message in each round. Over a one-way link there is no such
    report, so silence has to serve instead. Any message from the twin ends its absence.
-3. **A slow twin is not absent.** Messages reach it, so it is awaited in every round. If its upload
-   misses the deadline, the cloud adds the change that it made to the current model. Peers and
-   secure sums cannot do that, and leave the late model out.
+3. **A slow twin is not absent.** Messages reach it, so it is awaited in every round. If it misses
+   the deadline, the change that it made is added to the current model. The cloud does that if it
+   can read the upload and has others to average it with. Otherwise the twin takes the current model
+   and adds the change itself. It sends the result in the next round without training again, and is
+   therefore in time.
 4. **A twin keeps its own model while it is absent**, and so for good if it has left.
 
 For example, A, B and C have finished ten rounds when D joins. D uploads a model with one round of
@@ -18,6 +20,12 @@ training. The cloud averages only A, B and C, and sends the result to all four.
 
 A twin whose only partner is the cloud waits for it twice, so a short outage uses up few rounds.
 Then it trains alone at the usual pace, and tries to upload in every round.
+
+With secure aggregation, the current model is the last completed sum. A twin's own training since
+then can reach the others only as its share of the next sum.
+
+A robust aggregator decides which of the peers' models is the current one. It needs as many current
+neighbours for that as for any other merge, or one attacker could capture a returning twin.
 
 Without a cloud, both sides of a partition go on training, and neither has the one current model.
 They are averaged when it heals, except for the twins that must skip rounds at the border.
@@ -34,7 +42,9 @@ import math
 from collections.abc import Iterable, Set
 from dataclasses import dataclass, field
 
-from p2pftl.core.params import Vector
+import numpy as np
+
+from p2pftl.core.params import ParameterLayout, Ranges, Vector, gather_ranges
 from p2pftl.twin.settings import ProtocolSettings
 from p2pftl.twin.transport.messages import MessageHeader
 
@@ -69,6 +79,42 @@ def has_mean(settings: ProtocolSettings, round: int) -> bool:
     )
 
 
+def can_be_late(settings: ProtocolSettings, seconds: float) -> bool:
+    """Return whether a twin that trains for `seconds` can miss the deadline in every round."""
+    if not settings.pace.lockstep:
+        return False
+    if settings.cloud and settings.partners.chooses_none:
+        return seconds > settings.cloud.deadline
+    return seconds > settings.pace.closing_time(0.0, all_received=False)
+
+
+@dataclass(frozen=True)
+class LateTraining:
+    """A local training that took longer than the deadline.
+
+    Attributes:
+        start: the n parameters in `ranges` before the training, [n]
+        trained: the same parameters after it, [n]
+        seconds: the duration of the training, if known
+    """
+
+    ranges: Ranges
+    start: Vector
+    trained: Vector
+    seconds: float = 0.0
+
+    def rebase(self, model: Vector, layout: ParameterLayout) -> Vector:
+        """Add the training's change to a newer model [size], and return the n parameters.
+
+        Running statistics and sums keep their values, because they are measured and not learnt.
+        """
+        sizes = [stop - start for start, stop in layout.spans]
+        is_measured = np.repeat([kind in ("statistic", "sum") for kind in layout.kinds], sizes)
+        progress = gather_ranges(model, self.ranges) - self.start
+        progress[gather_ranges(is_measured, self.ranges)] = 0
+        return self.trained + progress
+
+
 @dataclass
 class Attendance:
     """A twin's knowledge of its own absences and of its peers'.
@@ -80,6 +126,7 @@ class Attendance:
         silences: the number of deadlines that each sender has missed since its last message
         cloud_reply: the message number of the last model that the twin took from the cloud
         cloud_misses: how often the twin has uploaded in vain since then
+        late_training: the twin's last training, for as long as it may have to be sent again
     """
 
     tries: int = 0
@@ -87,6 +134,7 @@ class Attendance:
     silences: dict[str, int] = field(default_factory=dict)
     cloud_reply: int = NO_REPLY
     cloud_misses: int = 0
+    late_training: LateTraining | None = None
 
     @property
     def is_behind(self) -> bool:

@@ -25,7 +25,7 @@ from p2pftl.core.params import (
 )
 from p2pftl.core.utils.state_codec import join_byte_chunks, pack_state, unpack_state
 from p2pftl.learning.interfaces import AlgorithmState, CurrentData, OptimizerState
-from p2pftl.twin.absence import Attendance, CloudAttendance
+from p2pftl.twin.absence import Attendance, CloudAttendance, LateTraining
 from p2pftl.twin.cloud_interfaces import CoordinatorMemory
 from p2pftl.twin.interfaces import (
     AggregatorState,
@@ -197,7 +197,7 @@ class TwinState:
             CheckpointError: E502 if it is damaged, E505 if it has another schema
         """
         state: TwinState = unpack_state(
-            data, [cls, AlgorithmState, Attendance, BestModel, LinkState]
+            data, [cls, AlgorithmState, Attendance, BestModel, LateTraining, LinkState]
         )
         return state
 
@@ -211,7 +211,7 @@ class CloudState:
         model: the latest aggregated value of each parameter, or NaN if there is none
         merged_round: round of the most recently aggregated uploads, initially -1
         lasting_values: each twin's last values, see `p2pftl.twin.lasting_values`
-        counted_rounds: the round of each twin's last model in a completed secure sum
+        counted_rounds: the round of each twin's last upload that the cloud has counted
     """
 
     completed: int
@@ -300,6 +300,7 @@ CHECKPOINT_TYPES = (
     Attendance,
     BestModel,
     CloudAttendance,
+    LateTraining,
     CloudCheckpoint,
     CloudState,
     CurrentData,

@@ -26,7 +26,7 @@ from p2pftl.core.params import (
 from p2pftl.learning.interfaces import CurrentData, Task, TrainingDiverged
 from p2pftl.topology.graph import CLOUD, Topology
 from p2pftl.twin import io
-from p2pftl.twin.absence import NO_REPLY, CloudAttendance, has_left
+from p2pftl.twin.absence import NO_REPLY, CloudAttendance, LateTraining, can_be_late, has_left
 from p2pftl.twin.checkpoint import CloudCheckpoint, CloudState, PeerCheckpoint
 from p2pftl.twin.cloud_interfaces import (
     Coordinator,
@@ -203,16 +203,25 @@ class Cloud:
     def receive_upload(self, t: float, update: ReceivedUpdate) -> None:
         """Store a validated upload, and aggregate if all awaited twins have now uploaded."""
         header = update.header
-        # A twin that is behind uploads at any time, which must not shorten the others' deadline.
-        is_first = self.attendance.is_current(header) and not self._has_current_upload()
-        if is_first or not self.uploads:
-            self.set_deadline(t + self.cloud_settings.deadline)
+        has_begun = any(self._starts_deadline(other.header) for other in self.uploads.values())
+        if (self._starts_deadline(header) and not has_begun) or not self.uploads:
+            self.set_deadline(t + self._find_head_start(header) + self.cloud_settings.deadline)
         self.uploads[header.sender] = update
         self.latest_rounds[header.sender] = header.round
         self.attendance.absent.discard(header.sender)
         if header.withheld and self.settings.takes_part(header.sender, header.round):
             self.lasting_values.pop(header.sender, None)  # its scanner is no longer trusted
         self._close_round_if_complete(t)
+
+    def _starts_deadline(self, upload: MessageHeader) -> bool:
+        # A twin that is behind or early uploads at any time, which must not hurry the others.
+        return self.attendance.is_current(upload) and not self._find_head_start(upload)
+
+    def _find_head_start(self, upload: MessageHeader) -> float:
+        """Return the seconds by which an upload is early, because its twin did not train again."""
+        usual = self.settings.pace.closing_time(upload.sent_at, all_received=not upload.degree)
+        seconds = upload.closes - usual
+        return seconds if can_be_late(self.settings, seconds) else 0.0
 
     def set_deadline(self, closes: float) -> None:
         """Have `close_round` called at the time `closes`, instead of at any earlier deadline."""
@@ -243,6 +252,8 @@ class Cloud:
             return
         uploads = self._select_uploads()
         offered = len(uploads)
+        if not self.settings.secure_aggregation:  # a secure sum may still fail
+            self.counted_rounds.update({name: self.uploads[name].header.round for name in uploads})
         if self.settings.update_filter:
             uploads = self._filter_uploads(t, uploads)
         if uploads:
@@ -297,11 +308,8 @@ class Cloud:
             return None
         if self.initial is not None:
             start = np.where(np.isnan(start), self.initial, start)
-        progress = self._get_model(header.sender) - start
-        for kind, (first, stop) in zip(self.layout.kinds, self.layout.spans, strict=True):
-            if kind in ("statistic", "sum"):  # these are measured, not trained
-                progress[first:stop] = 0
-        values = upload.values + gather_ranges(progress, upload.ranges)
+        late = LateTraining(upload.ranges, gather_ranges(start, upload.ranges), upload.values)
+        values = late.rebase(self._get_model(header.sender), self.layout)
         return replace(upload, values=values) if np.isfinite(values).all() else None
 
     def merge_uploads(self, t: float, uploads: Mapping[str, Upload], refused: int = 0) -> None:

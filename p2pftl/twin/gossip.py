@@ -9,7 +9,7 @@ from p2pftl.core import events
 from p2pftl.core.params import Vector, gather_ranges, weighted_sum
 from p2pftl.topology.graph import CLOUD
 from p2pftl.twin.absence import NO_REPLY
-from p2pftl.twin.interfaces import WeightedUpdate
+from p2pftl.twin.interfaces import Aggregator, WeightedUpdate
 from p2pftl.twin.merging import (
     align_update_to_shared_parameters,
     build_merged_event,
@@ -80,14 +80,13 @@ class PlainExchange(Exchange[None]):
             merged = [update for update in weighted if update.sender in cut_off]
             twin.shared_model = replace(twin.shared_model, vector=self._align_update(reply))
         weights: dict[str, float] = {}
-        if merged:
+        is_slow = current.late and twin.attendance.late_training is not None
+        if merged and not reply and (current.catches_up or is_slow):
+            weights = self._catch_up(aggregator, merged)
+        elif merged:
             twin.shared_model, weights = aggregator.merge(twin.shared_model, merged)
-        # A robust rule needs the twin's own model as a vote that it can trust.
-        is_linear = aggregator.is_mean or aggregator.requires_every_update
         if reply:
             weights = {CLOUD: max(0.0, 1.0 - sum(weights.values())), **weights}
-        elif merged and current.catches_up and is_linear:
-            weights = self._adopt_peer_models(merged)
         twin.last_merged.update(dict.fromkeys(sorted(offered), current.number))
         self._finish_upload(now, reply)
         ages = ((weights.get(update.sender, 0.0), update.staleness) for update in weighted)
@@ -96,7 +95,8 @@ class PlainExchange(Exchange[None]):
         twin.emit(
             build_merged_event(now, twin.name, current, weights, reply, weighted, unused | refused)
         )
-        twin.finish_round(now, len(weighted))
+        is_still_behind = current.catches_up and not (current.is_left_out or reply)
+        twin.finish_round(now, 0 if is_still_behind else len(weighted))
 
     def _find_cut_off_neighbours(self, updates: list[ReceivedUpdate]) -> set[str]:
         """Return the senders that missed the cloud's previous model, which this twin received."""
@@ -104,6 +104,17 @@ class PlainExchange(Exchange[None]):
         if twin.settings.cloud_overrules_gossip or twin.attendance.current_cloud_reply == NO_REPLY:
             return set()
         return {update.header.sender for update in updates if update.header.reply_to == NO_REPLY}
+
+    def _catch_up(self, aggregator: Aggregator, updates: list[WeightedUpdate]) -> dict[str, float]:
+        """Replace the twin's outdated model by that of its peers, and return their weights."""
+        twin = self.twin
+        current = twin.get_round()
+        twin.shared_model, weights = aggregator.catch_up(twin.shared_model, updates)
+        if aggregator.is_mean or aggregator.requires_every_update:
+            weights = self._adopt_peer_models(updates)
+        current.catches_up = True
+        current.is_left_out = any(weights.values()) or not aggregator.merges
+        return weights
 
     def _adopt_peer_models(self, updates: list[WeightedUpdate]) -> dict[str, float]:
         """Replace the shared parameters by the mean of each peer's latest; return the weights."""
@@ -128,6 +139,7 @@ class PlainExchange(Exchange[None]):
         current.number = find_merge_round(current.number, reply, twin.settings)
         if adopted:
             header = adopted.header
+            current.is_left_out = header.counted_round < header.round
             current.catches_up |= attendance.cloud_misses > 0
             attendance.cloud_reply = make_message_number(header.incarnation, header.seq)
         if current.upload_number >= 0:

@@ -129,6 +129,15 @@ class Aggregator(Component, ABC):
         """
         ...
 
+    def catch_up(
+        self, own: SharedModel, updates: Sequence[WeightedUpdate]
+    ) -> tuple[SharedModel, dict[str, float]]:
+        """Merge like `merge`, for a twin whose own model is outdated and should count little.
+
+        A twin whose aggregator is a mean takes the mean of the updates instead of this result.
+        """
+        return self.merge(own, updates)
+
     def discount_attackers(self, refused: int) -> Aggregator:
         """Return the policy to use after the update filter has rejected `refused` updates.
 

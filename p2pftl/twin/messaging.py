@@ -85,6 +85,9 @@ class RoundState:
             they did not merge its update.
         catches_up: whether the twin's model is outdated, so that the received models replace it
         has_trained: whether local training has taken a step
+        is_left_out: whether the twin has taken a model that was merged without its training
+        head_start: the seconds that the twin saves by sending its late training again. Its partners
+            are still training meanwhile, so it waits longer for them.
     """
 
     number: int
@@ -109,6 +112,8 @@ class RoundState:
     late: bool = False
     catches_up: bool = False
     has_trained: bool = False
+    is_left_out: bool = False
+    head_start: float = 0.0
 
     @property
     def takes_cloud_model(self) -> bool:
@@ -409,14 +414,20 @@ def collect_teachers(
 
 
 def find_missed_round(
-    waiting: Iterable[ReceivedUpdate], current: RoundState, limit: int
+    waiting: Iterable[ReceivedUpdate], current: RoundState, limit: int, *, is_slow: bool = False
 ) -> int | None:
     """Return the round that a late twin should skip to, or None if it need not skip.
 
     This happens when the twin was offline or slow, so that its messages arrived after its partners
     had closed the round. The result is the partners' latest known round, up to `limit`.
+
+    Args:
+        is_slow: whether the twin has trained for longer than the deadline
     """
     waiting = [update for update in waiting if current.number <= update.header.round <= limit]
+    # Over one-way links, only the senders' deadlines can show that the twin is late.
+    if is_slow and current.directed and any(one.header.closes < current.sent_at for one in waiting):
+        return max(update.header.round for update in waiting)
     if not current.expected_senders or any(is_edge_active(update, current) for update in waiting):
         return None
     return max(

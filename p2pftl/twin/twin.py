@@ -40,7 +40,7 @@ import numpy as np
 from p2pftl.core import codes, events
 from p2pftl.core.errors import CheckpointError, MessageError
 from p2pftl.core.metrics import count_scored_images
-from p2pftl.core.params import Ranges, Vector, gather_ranges
+from p2pftl.core.params import Ranges, Vector, gather_ranges, scatter_ranges
 from p2pftl.learning.interfaces import (
     CurrentData,
     LastRoundAwareTask,
@@ -53,7 +53,7 @@ from p2pftl.learning.interfaces import (
 from p2pftl.learning.privacy.ledger import ReleaseLedger, SimulatedLedger
 from p2pftl.topology.graph import CLOUD, Topology
 from p2pftl.twin import io
-from p2pftl.twin.absence import Attendance, has_mean, prepares_return
+from p2pftl.twin.absence import Attendance, LateTraining, can_be_late, has_mean, prepares_return
 from p2pftl.twin.algorithm_runner import AlgorithmRunner
 from p2pftl.twin.checkpoint import (
     EMPTY_VECTOR,
@@ -309,11 +309,14 @@ class Twin:
         if not takes_part:
             work = replace(work, samples=0, available_samples=0, receive_only=True)
         training = StartedTraining(number, data, tuple(self.recent_teachers), self.shared_ranges)
-        has_samples = work.available_samples > 0
+        if work.receive_only or number > self.completed or not self.settings.has_exchange(number):
+            self.attendance.late_training = None
+        late = self.attendance.late_training
+        has_samples = work.available_samples > 0 and late is None
         self.started_training = training if has_samples else None
         teachers = len({update.sender for update in training.teachers})
         cost = self.settings.relative_training_cost(teachers)
-        self.emit(io.StartTraining(number, has_samples, work.samples, cost))
+        self.emit(io.StartTraining(number, has_samples, 0 if late else work.samples, cost))
         self.recent_teachers = []
         self.change_shared_ranges(self.task.layout.ranges(work.shared))
         samples = self.algorithms.choose_merge_weight(work.available_samples)
@@ -325,6 +328,7 @@ class Twin:
             started_at=t,
             training_samples=samples,
             receives_only=work.receive_only,
+            head_start=late.seconds if late else 0.0,
         )
         self._start_attendance()
         self.shared_model = replace(self.shared_model, samples=samples)
@@ -336,7 +340,9 @@ class Twin:
             self.emit(io.SetTimer(later, ended))
             return
         current = self.get_round()
+        start = self.shared_model.vector
         self._apply_training(t, ended.outcome)
+        self._track_late_training(t, start)
         self._update_device_status(t)
         if self.attendance.is_behind and current.has_trained:
             current.catches_up = current.receives_only = True
@@ -344,6 +350,7 @@ class Twin:
         current.degree = len(receivers)
         current.sent_at = t
         current.closes = self.settings.pace.closing_time(t, all_received=not (receivers or senders))
+        current.closes += current.head_start
         if senders and self.settings.is_closing_round(current.number):
             current.closes = find_closing_deadline((), current, self.settings)
         if receivers:
@@ -401,7 +408,7 @@ class Twin:
         current.upload_number = self._send(header, payload, patience=wait)
         self._unconfirmed[current.upload_number] = CLOUD
         # Set the deadline now, because the reply may arrive before the receipt.
-        current.cloud_deadline = t + wait
+        current.cloud_deadline = t + current.head_start + wait
 
     def _finish_upload(self, t: float, *, is_delivered: bool) -> None:
         current = self.get_round()
@@ -666,11 +673,34 @@ class Twin:
         if skipped > 1 or (self.topology.static and settings.partners.is_fixed):
             self._fall_behind(skipped)
 
+    def _track_late_training(self, t: float, start: Vector) -> None:
+        """Add the last round's late training to the model, or note that this one may be late."""
+        current = self.get_round()
+        attendance = self.attendance
+        if late := attendance.late_training:
+            attendance.late_training = None
+            current.has_trained = True
+            if self.settings.aggregator.merges:  # otherwise the model still holds the training
+                values = late.rebase(self.vector, self.task.layout)
+                self.set_vector(scatter_ranges(self.vector, late.ranges, values))
+            self.emit(events.TrainingCarriedOver(t=t, twin=self.name, round=current.number))
+            return
+        seconds = t - current.started_at
+        if (
+            current.has_trained
+            and can_be_late(self.settings, seconds)
+            and not attendance.was_offline
+        ):
+            trained = self.shared_model.vector
+            attendance.late_training = LateTraining(self.shared_ranges, start, trained, seconds)
+
     def _finish_attendance(self, received: int) -> None:
         """Record whether the twin has the current model, after merging `received` peers."""
         current = self.get_round()
         has_model = received > 0 or current.takes_cloud_model
-        if current.late and has_model:
+        if not current.is_left_out:
+            self.attendance.late_training = None
+        if (current.late or current.is_left_out) and has_model:
             self.attendance.was_offline = False
         if self.settings.is_absent(self.name, current.number) and not has_model:
             self._fall_behind(int(has_mean(self.settings, current.number)))
@@ -691,6 +721,7 @@ class Twin:
     def _record_downtime(self) -> None:
         """Fall behind after an outage, unless peers can refuse an outdated update by its round."""
         self.attendance.was_offline = True
+        self.attendance.late_training = None
         if self.settings.aggregator.requires_every_update or not self.settings.pace.lockstep:
             self._fall_behind(2)  # the peers' models may arrive only after the first try
 
@@ -823,7 +854,8 @@ class Twin:
         current = self.get_round()
         if self.settings.pace.catch_up and not self.settings.aggregator.requires_every_update:
             limit = self.find_round_limit(current.number, in_step=False)
-            missed = find_missed_round(self.mailbox.waiting, current, limit)
+            is_slow = self.attendance.late_training is not None
+            missed = find_missed_round(self.mailbox.waiting, current, limit, is_slow=is_slow)
             if missed is not None:
                 current.catches_up |= missed > current.number
                 current.number = missed

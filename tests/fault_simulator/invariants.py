@@ -196,7 +196,9 @@ def _find_stalled_sweeps(outcome: Outcome, scenario: FaultScenario) -> Iterator[
     limit = DEADLINES_PER_TWIN * len(toy.names) * deadline
     trained_at: dict[str, float] = {}
     for event in outcome.events:
-        if isinstance(event, events.TrainingFinished | events.TrainingRejected):
+        if isinstance(
+            event, events.TrainingFinished | events.TrainingRejected | events.TrainingCarriedOver
+        ):
             trained_at[event.twin] = event.t
         elif isinstance(event, events.Merged) and event.t == trained_at[event.twin] + limit:
             yield f"{event.twin} waits in vain in round {event.round}"

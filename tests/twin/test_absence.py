@@ -20,11 +20,13 @@ from p2pftl.policies.cloud.clustered import ClusteredFL
 from p2pftl.policies.exchanges.tree import SpanningTree
 from p2pftl.policies.pace import Asynchronous, Synchronous
 from p2pftl.policies.partners import DisjointPairs, NoPartners
+from p2pftl.policies.robust import GeometricMedian, NearestNeighbourMixing
 from p2pftl.topology.graph import CLOUD, Topology
 from p2pftl.topology.incidents import Crash, CutLink, Join, Leave, Outage, Partition
 from p2pftl.topology.topologies import Complete, Line, OnePeerExponential, Ring, Star
 from p2pftl.topology.uplink import Uplinks
 from p2pftl.twin.client_sampling import ClientSampling
+from p2pftl.twin.interfaces import SharedModel, WeightedUpdate
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from p2pftl.twin.settings import CloudSettings
 from tests.support.history import check_history
@@ -140,15 +142,63 @@ def test_twin_that_leaves_by_round_keeps_its_last_model(method: str, tmp_path: P
     assert [merge.round for merge in merges if merge.weights] == [0, 1]
 
 
-@pytest.mark.parametrize("method", ["fedavg", "clustered"])
-@pytest.mark.parametrize("seconds", [3.0, 4.0, 9.0])
+STRAGGLERS: dict[str, dict[str, Any]] = {
+    "just late": {"speeds": {"ct-04": 0.5 / 4}},
+    "rounds late": {"speeds": {"ct-04": 0.5 / 9}},
+    "two neighbours": {"speeds": {"ct-04": 0.5 / 9, "ct-05": 0.5 / 6}},
+    "between paced rounds": {"speeds": {"ct-04": 0.5 / 5}, "round_seconds": 10.0},
+    "all train longer than the deadline": {
+        "speeds": dict.fromkeys(RING.names, 0.5 / 10) | {"ct-04": 0.5 / 25}
+    },
+}
+
+
+@each_method
+@pytest.mark.parametrize("case", STRAGGLERS)
 def test_slow_twin_contributes_even_if_it_misses_every_deadline(
-    method: str, seconds: float, tmp_path: Path
+    method: str, case: str, tmp_path: Path
 ) -> None:
-    outcome = simulate(build_run(method, speeds={"ct-04": 0.5 / seconds}), tmp_path)
-    model = outcome.vectors["ct-01"]
-    assert model.sum() == pytest.approx(ROUNDS)
-    assert model[4] > 0.3
+    run = build_run(method, **STRAGGLERS[case])
+    outcome = simulate(run, tmp_path)
+    check_history(outcome, run)
+    model = outcome.vectors["ct-02"]
+    assert model[4] > 0.15
+    if method != "push-sum":  # it merges the updates of earlier rounds too
+        assert model.sum() == pytest.approx(ROUNDS, abs=1e-3)
+
+
+def test_slow_twin_contributes_over_one_way_links(tmp_path: Path) -> None:
+    topology = OnePeerExponential(twins=5).build(1)
+    run = build_run("gossip", topology=topology, **STRAGGLERS["rounds late"])
+    assert simulate(run, tmp_path).vectors["ct-02"][4] > 0.15
+
+
+@pytest.mark.parametrize("method", ["secure tree", "secure fedavg", "fedavg"])
+def test_late_training_enters_exactly_one_mean(method: str, tmp_path: Path) -> None:
+    outcome = simulate(build_run(method, **STRAGGLERS["between paced rounds"]), tmp_path)
+    trainings = [one for one in outcome.of(events.TrainingFinished) if one.twin == "ct-04"]
+    assert outcome.vectors["ct-01"][4] == pytest.approx(len(trainings) / 5, abs=1e-3)
+
+
+@pytest.mark.parametrize("rule", [GeometricMedian(), NearestNeighbourMixing()])
+@pytest.mark.parametrize("absence", ["join", "two neighbours join", "by round"])
+def test_robust_twin_with_enough_neighbours_returns_without_undoing_training(
+    rule: Any, absence: str, tmp_path: Path
+) -> None:
+    keys = {"topology": Complete(twins=5).build(1), "round_seconds": 10.0, **RETURNS[absence]}
+    outcome = simulate(build_run("gossip", aggregator=rule, **keys), tmp_path)
+    assert outcome.vectors["ct-04"].sum() == pytest.approx(ROUNDS, abs=0.01)
+
+
+@pytest.mark.parametrize("rule", [GeometricMedian(), NearestNeighbourMixing()])
+@pytest.mark.parametrize("honest", range(4))
+def test_attacker_cannot_capture_a_robust_twin_that_catches_up(rule: Any, honest: int) -> None:
+    updates = [
+        WeightedUpdate(f"ct-0{k}", 0, SharedModel(np.full(2, value, np.float32)), 0.2, 1, 0.0)
+        for k, value in enumerate([99, *[5] * honest])
+    ]
+    merged, _ = rule.catch_up(SharedModel(np.zeros(2, np.float32)), updates)
+    assert merged.vector.max() < 5.01
 
 
 def test_late_majority_does_not_build_on_the_model_of_one_early_twin(tmp_path: Path) -> None:

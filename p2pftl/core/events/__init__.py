@@ -34,6 +34,7 @@ from p2pftl.core.events.learning import PredictionsRecorded as PredictionsRecord
 from p2pftl.core.events.learning import PrivacySpent as PrivacySpent
 from p2pftl.core.events.learning import RoundDone as RoundDone
 from p2pftl.core.events.learning import Scored as Scored
+from p2pftl.core.events.learning import TrainingCarriedOver as TrainingCarriedOver
 from p2pftl.core.events.learning import TrainingFinished as TrainingFinished
 from p2pftl.core.events.learning import TrainingRejected as TrainingRejected
 from p2pftl.core.events.learning import TrainingStarted as TrainingStarted

@@ -66,6 +66,13 @@ class MergeRejected(Event):
 
 
 @dataclass(frozen=True, kw_only=True)
+class TrainingCarriedOver(Event):
+    """A slow twin added its late training to the current model, instead of training again."""
+
+    round: int
+
+
+@dataclass(frozen=True, kw_only=True)
 class TrainingRejected(Event):
     """Local training gave non-finite parameters; the twin keeps its previous ones."""
 

@@ -413,10 +413,11 @@ class TreeExchange(Exchange[TreeExchangeState]):
         """Start this round's averaging over the spanning tree, with the twin's model as input."""
         now = self._now
         twin = self.twin
+        due = now + twin.get_round().head_start
         self.sweep = TreeRoundState(
             own if ranges == self._find_ranges(self._round) else PartialMean(),
-            dict.fromkeys(filter(twin.keys.has_public_keys, self._neighbours), now),
-            ends_at=now + DEADLINES_PER_TWIN * len(twin.settings.everyone) * self._deadline,
+            dict.fromkeys(filter(twin.keys.has_public_keys, self._neighbours), due),
+            ends_at=due + DEADLINES_PER_TWIN * len(twin.settings.everyone) * self._deadline,
             beat_at=now + self._deadline / BEATS_PER_DEADLINE,
             is_late=is_late,
         )
@@ -575,6 +576,7 @@ class TreeExchange(Exchange[TreeExchangeState]):
         if current.withheld or not mean.members:
             self._end_round({})
             return
+        current.is_left_out = not mean.member_bitmask & (1 << self._index)
         twin.change_shared_ranges(self._find_ranges(number))
         twin.set_shared_model(replace(twin.shared_model, vector=mean.values))
         if weights and (ranges := twin.task.layout.ranges([MEMBER_COUNT])):

@@ -98,7 +98,7 @@ class InfluenceTracker:
         match event:
             case events.MessageSent():
                 self._add_message(event)
-            case events.TrainingFinished():
+            case events.TrainingFinished() | events.TrainingCarriedOver():
                 self._add_training(event)
             case events.Merged():
                 self._add_merge(event)
@@ -223,7 +223,7 @@ class InfluenceTracker:
 
     # ------------------------------------------------------------------ events
 
-    def _add_training(self, event: events.TrainingFinished) -> None:
+    def _add_training(self, event: events.TrainingFinished | events.TrainingCarriedOver) -> None:
         model = self._models[event.twin]
         own = self._sets.pack(event.twin)
         self._trained |= own

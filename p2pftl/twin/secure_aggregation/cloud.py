@@ -245,7 +245,7 @@ class SecureCloud(Cloud):
         super().set_deadline(self.pending.call_at if self.pending else closes)
 
     def rebase_upload(self, update: ReceivedUpdate) -> None:
-        """Leave a late model out, because the cloud cannot read it."""
+        """Leave a late model to its twin, because the cloud cannot read it."""
 
     def average_lasting_values(self, uploads: Mapping[str, Upload]) -> Vector:
         """Add the members' mean change to the mean over all twins."""

@@ -58,6 +58,7 @@ class ModelSummand(SecureSumInput):
 
     def compute_value(self, noise_share: float) -> Values:
         twin = self.twin
+        twin.attendance.late_training = None  # a training must not be masked for a second sum
         samples = self.twin.get_round().training_samples
         vector = twin.attack_hooks.forge_outgoing_model(self._subtract_counted_values())
         values = np.concatenate((vector, (samples, 1)), dtype=np.float64)
@@ -100,6 +101,7 @@ class ModelSummand(SecureSumInput):
         values = totals[0].values
         twin.change_shared_ranges(self._find_ranges(current.number))
         twin.set_shared_model(replace(twin.shared_model, vector=values[:-TAIL]))
+        current.is_left_out = twin.name not in names
         own = 0.0
         if twin.name in names:
             own = current.training_samples / max(float(values[-TAIL]), 1.0)

@@ -536,9 +536,10 @@ class TreeSum(Exchange[TreeSumState]):
             outcome = SecureSumOutcome(wire.SILENT, removed)
             twin.emit(outcome.describe_abort(now, twin.name, self._number))
         self.contributor.drop_expired_contribution()
+        due = now + twin.get_round().head_start
         self.round = SumRound(
-            dict.fromkeys(filter(twin.keys.has_public_keys, self._neighbours), now),
-            ends_at=now + DEADLINES_PER_TWIN * len(twin.settings.everyone) * self._deadline,
+            dict.fromkeys(filter(twin.keys.has_public_keys, self._neighbours), due),
+            ends_at=due + DEADLINES_PER_TWIN * len(twin.settings.everyone) * self._deadline,
             beat_at=now + self._deadline / BEATS_PER_DEADLINE,
         )
         keys = {total.roster.key for total in self.contributor.state.totals}

@@ -150,7 +150,7 @@ class MessageHeader:
 
     @property
     def counted_round(self) -> int:
-        """From the cloud, the round of the receiver's last model in a completed secure sum, or -1.
+        """From the cloud, the round of the receiver's last upload that it has counted, or -1.
 
         The cloud has no partners, so this takes the place of `degree` and adds no bytes.
         """
