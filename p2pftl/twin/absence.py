@@ -51,6 +51,9 @@ from p2pftl.twin.transport.messages import MessageHeader
 SILENT_DEADLINES = 2
 """Deadlines after which a silent sender is absent. During one, it may be waiting for another."""
 
+ASYNCHRONOUS_TRIES = 2
+"""Rounds in which a twin that never waits asks for its peers' models. The first may be too soon."""
+
 NO_REPLY = -1
 
 
@@ -151,9 +154,9 @@ class Attendance:
         """Whether the twin waits for the cloud to return if its upload is lost."""
         return self.cloud_misses < SILENT_DEADLINES
 
-    def fall_behind(self, rounds: int, twins: int) -> None:
+    def fall_behind(self, rounds: int, limit: int) -> None:
         """Record missed rounds. The current model comes one hop nearer with each try."""
-        self.tries = min(self.tries + rounds, twins // 2)
+        self.tries = min(self.tries + rounds, limit)
 
     def finish_try(self, *, has_model: bool) -> None:
         """Record the end of a round in which the twin asked for the current model."""

@@ -136,4 +136,4 @@ def _convert_times(update: ReceivedUpdate, sent_at: float) -> ReceivedUpdate:
     if not offset:
         return update
     header = replace(header, sent_at=sent_at, closes=sent_at + (header.closes - header.sent_at))
-    return replace(update, header=header, clock_offset=offset)
+    return replace(update, header=header)

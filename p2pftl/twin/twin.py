@@ -53,7 +53,14 @@ from p2pftl.learning.interfaces import (
 from p2pftl.learning.privacy.ledger import ReleaseLedger, SimulatedLedger
 from p2pftl.topology.graph import CLOUD, Topology
 from p2pftl.twin import io
-from p2pftl.twin.absence import Attendance, LateTraining, can_be_late, has_mean, prepares_return
+from p2pftl.twin.absence import (
+    ASYNCHRONOUS_TRIES,
+    Attendance,
+    LateTraining,
+    can_be_late,
+    has_mean,
+    prepares_return,
+)
 from p2pftl.twin.algorithm_runner import AlgorithmRunner
 from p2pftl.twin.checkpoint import (
     EMPTY_VECTOR,
@@ -723,11 +730,14 @@ class Twin:
         self.attendance.was_offline = True
         self.attendance.late_training = None
         if self.settings.aggregator.requires_every_update or not self.settings.pace.lockstep:
-            self._fall_behind(2)  # the peers' models may arrive only after the first try
+            self._fall_behind(ASYNCHRONOUS_TRIES)
 
     def _fall_behind(self, rounds: int) -> None:
         if self._takes_peer_models:
-            self.attendance.fall_behind(rounds, len(self.settings.everyone))
+            limit = len(self.settings.everyone) // 2
+            if not self.settings.pace.lockstep:
+                limit = max(limit, ASYNCHRONOUS_TRIES)
+            self.attendance.fall_behind(rounds, limit)
 
     @property
     def _takes_peer_models(self) -> bool:

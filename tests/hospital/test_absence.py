@@ -50,10 +50,14 @@ def select(log: list[Any], kind: type[events.Event], twin: str) -> list[Any]:
     return [event for event in log if type(event) is kind and event.twin == twin]
 
 
-def play(folder: Path, **keys: Any) -> list[Any]:
-    """Return the events of a run that ct-03 leaves after two rounds, until `RETURN_ROUND`."""
+def play(folder: Path, *, joins_late: bool = False, **keys: Any) -> list[Any]:
+    """Return the events of a run that ct-03 misses until `RETURN_ROUND`.
+
+    Unless it joins late, the twin takes part in the first two rounds.
+    """
     keys |= {"rounds": ROUNDS, "topology": {"use": "complete", "twins": 3}}
-    file = write_textbook_scenario(folder, live={"round_seconds": 1}, **keys)
+    live = {"round_seconds": 1, "start_with": 2 if joins_late else None}
+    file = write_textbook_scenario(folder, live=live, **keys)
     plan = compile_plan(load_scenario(file)).prepare_data(lambda done, total: None)
     sites = Sites.create(folder, [*TWINS, CLOUD] if plan.settings.cloud else TWINS)
     log: list[Any] = []
@@ -63,7 +67,8 @@ def play(folder: Path, **keys: Any) -> list[Any]:
 
     async def run_site(name: str) -> None:
         if name == "ct-03":
-            await run_until(name, lambda: len(select(log, events.RoundDone, name)) >= 2)
+            if not joins_late:
+                await run_until(name, lambda: len(select(log, events.RoundDone, name)) >= 2)
             await wait_until(lambda: len(select(log, events.RoundDone, "ct-01")) >= RETURN_ROUND)
         await run_until(name, lambda: all(select(log, events.TwinDone, twin) for twin in TWINS))
 
@@ -74,7 +79,8 @@ def play(folder: Path, **keys: Any) -> list[Any]:
         asyncio.run(run_all())
     refusals = {event.code for event in log if isinstance(event, events.MessageRefused)}
     assert not refusals & DISHONEST_CODES
-    assert len({select(log, events.TwinDone, twin)[0].model for twin in TWINS}) == 1
+    if plan.settings.pace.lockstep:
+        assert len({select(log, events.TwinDone, twin)[0].model for twin in TWINS}) == 1
     return log
 
 
@@ -97,3 +103,12 @@ def test_record_of_a_stopped_site_counts_in_every_cycle_until_it_returns(tmp_pat
     assert select(log, events.Revived, "ct-03")
     assert {merge.used for merge in select(log, events.RecordsMerged, "ct-01")[2:]} == {3}
     assert select(log, events.RecordsMerged, "ct-03")[-1].used == 3
+
+
+def test_asynchronous_site_that_starts_late_takes_the_model_of_its_peers(tmp_path: Path) -> None:
+    pace = {"use": "asynchronous", "deadline": DEADLINE}
+    log = play(tmp_path, joins_late=True, method="gossip", pace=pace)
+    first = next(merge for merge in select(log, events.Merged, "ct-03") if merge.weights)
+    assert sum(first.weights.values()) == pytest.approx(1)
+    uses = [merge for merge in select(log, events.Merged, "ct-01") if "ct-03" in merge.weights]
+    assert min(merge.sender_rounds.get("ct-03", merge.round) for merge in uses) > first.round

@@ -207,6 +207,9 @@ class ParticipantDriver:
         self._known_seats = None
         self._known_steps = 0
         self._push(node.clock(), io.Start())
+        others = node.presence.group_other_twins_by_site(self.name).values()
+        if self._incarnation == 1 and any(twin.round > 1 for twin in chain.from_iterable(others)):
+            self._push(node.clock(), io.WentOffline())  # the others have begun without it
         # Deliver stored messages first, so that the twin joins its partners' current round.
         for message in node.transport_state.inbox.list_messages():
             if message.receiver == self.name:

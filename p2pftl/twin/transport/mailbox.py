@@ -35,13 +35,11 @@ class ReceivedUpdate:
     Attributes:
         payload: received values for the elements of `header.ranges`
         arrived_at: seconds on the receiver's clock
-        clock_offset: seconds to add to a time of the sender to get the receiver's
     """
 
     header: MessageHeader
     payload: DecodedPayload
     arrived_at: float
-    clock_offset: float = 0.0
 
     @property
     def sort_key(self) -> tuple[str, int, int, int]:
