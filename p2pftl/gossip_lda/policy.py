@@ -41,9 +41,12 @@ from p2pftl.learning.tasks.regression.policy import Regression
 from p2pftl.learning.transfer import Head, Phase, TrainingPlan
 from p2pftl.policies.aggregators import WeightedMean
 from p2pftl.policies.codecs import Dense
+from p2pftl.policies.exchanges.tree import SpanningTree
 from p2pftl.policies.exchanges.tree_parts import rank_root_candidates
+from p2pftl.policies.network_files import OutageTable
 from p2pftl.policies.partners import AllNeighbours, NoPartners
 from p2pftl.topology.flooding import predict_flooding_time
+from p2pftl.topology.incidents import Absences, Crash, CutLink, Leave, Outage, Partition
 from p2pftl.topology.simulated_network import SimulatedNetwork
 from p2pftl.twin.exchange_policy import ExchangeCost, ExchangePolicy
 from p2pftl.twin.interfaces import Codec, RawCodec
@@ -57,6 +60,15 @@ if TYPE_CHECKING:
     from p2pftl.learning.tasks.classification.task import ClassificationLearner
 
 STUDY_PENALTY_FACTOR = 0.3  # a mean over slices is less noisy than one image
+TREE_FORGETS_STATISTICS = (
+    "a tree carries only sums, so lda would lose the statistics of a twin that is absent",
+    "use method: gossip_lda, which gives the same head with exchange: {head: shared}",
+)
+
+
+def _has_absences(scenario: Any) -> bool:
+    kinds = (Absences, Crash, CutLink, Leave, Outage, OutageTable, Partition)
+    return any(isinstance(incident, kinds) for incident in scenario.incidents)
 
 
 @dataclass(frozen=True)
@@ -145,6 +157,8 @@ class LdaHead(ParameterExtension):
             problem = "lda needs the sum of all twins, but this method averages with neighbours"
             fix = "use method: gossip_lda, gossip_exact or fedavg, or knowledge: null"
             yield Conflict("knowledge", problem, fix)
+        if isinstance(scenario.exchange, SpanningTree) and _has_absences(scenario):
+            yield Conflict("knowledge", *TREE_FORGETS_STATISTICS)
         if not scenario.transfer.trains_only_head:
             problem = "lda needs frozen features, but this scenario trains the backbone"
             yield Conflict("knowledge", problem, "use transfer: head, or knowledge: null")

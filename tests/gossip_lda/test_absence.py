@@ -10,6 +10,8 @@ import pytest
 from safetensors.numpy import load
 
 from p2pftl.core import events
+from p2pftl.core.errors import ScenarioError
+from p2pftl.scenario.load import load_scenario
 from tests.support.runs import CliResult
 from tests.support.textbook import run_scenario, write_textbook_scenario
 
@@ -31,8 +33,13 @@ def leave(twin: str, at: int) -> dict[str, Any]:
     return {"kind": "leave", "twin": twin, "at": at, "unit": "rounds"}
 
 
-@pytest.mark.parametrize("method", ["fedavg", "gossip_exact"])
-def test_mean_of_fewer_records_gives_the_head_of_their_sum(method: str, tmp_path: Path) -> None:
+def test_tree_of_statistics_is_refused_if_a_twin_leaves(tmp_path: Path) -> None:
+    keys = {"knowledge": "lda", "transfer": "head", "incidents": [leave("ct-03", 2)]}
+    with pytest.raises(ScenarioError, match="gossip_lda"):
+        load_scenario(write_textbook_scenario(tmp_path, method="gossip_exact", **keys))
+
+
+def test_mean_of_fewer_records_gives_the_head_of_their_sum(tmp_path: Path) -> None:
     incidents = [leave("ct-03", 1), leave("ct-04", 1)]
     exchange = {"use": "records", "head": "shared"}
     flooded = run_scenario(
@@ -40,7 +47,7 @@ def test_mean_of_fewer_records_gives_the_head_of_their_sum(method: str, tmp_path
             tmp_path, method="gossip_lda", exchange=exchange, incidents=incidents
         )
     )
-    averaged = run(tmp_path, method, *incidents)
+    averaged = run(tmp_path, "fedavg", *incidents)
     np.testing.assert_allclose(read_direction(averaged), read_direction(flooded), atol=1e-3)
 
 

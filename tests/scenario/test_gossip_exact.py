@@ -80,13 +80,13 @@ def test_tree_aggregation_under_attack_warns_of_relays_and_filters_no_updates(
 
 
 @pytest.mark.nightly
-def test_federated_lda_head_matches_centralised_head_after_twin_outage(
+def test_federated_lda_head_matches_centralised_head_after_late_join(
     tmp_path: Path, synthetic_cache: Path
 ) -> None:
     keys: dict[str, Any] = {"transfer": "head", "knowledge": "lda", "rounds": 1}
     pooled = run_locally(write(tmp_path, method="pooled", **keys), out=tmp_path / "pooled")
-    outage = {"kind": "outage", "twin": "ct-02", "at": 0, "until": 3}
-    keys |= {"rounds": 12, "fine_tune": 1, "incidents": [outage]}
+    join = {"kind": "join", "twin": "ct-02", "at": 3}
+    keys |= {"rounds": 12, "fine_tune": 1, "incidents": [join]}
     keys["pace"] = {"use": "synchronous", "deadline": 2}
     ran = run_locally(write(tmp_path, method="gossip_exact", **keys), out=tmp_path / "tree")
     expected = load(pooled.models["pool.safetensors"])
