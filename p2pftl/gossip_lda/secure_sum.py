@@ -5,11 +5,15 @@ statistics of the same patients would reveal the difference between versions, or
 budget again. Instead, each patient belongs to at most one batch, which the ledger records before it
 is sent. A twin that has released 40 patients and gains 10 releases only those 10. The head is
 computed from the sum of all batches.
+
+A secure sum has the form [class statistics | one flag for each twin]. A twin sets its flag if it
+adds patients. The roster cannot show that, because a twin that has declined adds only noise.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from itertools import compress
 from typing import ClassVar, cast
 
 import numpy as np
@@ -25,7 +29,7 @@ from p2pftl.gossip_lda.install_heads import (
     install_site_head,
 )
 from p2pftl.gossip_lda.learner import LdaLearner
-from p2pftl.gossip_lda.record import add_records
+from p2pftl.gossip_lda.record import Record, add_records
 from p2pftl.learning.privacy.ledger import RowMask
 from p2pftl.twin.secure_aggregation.contributor import SecureSumInput, Total
 from p2pftl.twin.secure_aggregation.masking import (
@@ -50,7 +54,7 @@ class ClassStatisticsInput(SecureSumInput):
         self._problems: dict[Roster, str] = {}  # of each checked total, "" if it is possible
 
     def get_vector_length(self, round: int) -> int:
-        return self.learner.record_format.size
+        return self.learner.record_format.size + len(self.twin.settings.everyone)
 
     def has_value(self) -> bool:
         return bool(find_releasable_images(self.twin).any())
@@ -61,7 +65,31 @@ class ClassStatisticsInput(SecureSumInput):
         # Private statistics always fit the fixed-point range. Exact statistics that exceed it come
         # from a network that overflows, so they are replaced by zeros.
         twins = len(self.twin.settings.everyone)
-        return values if fits_fixed_point(values, twins) else np.zeros_like(values)
+        if not fits_fixed_point(values, twins):
+            return self.pack_value(np.zeros(0), is_member=False)
+        return self.pack_value(values, is_member=bool(self._rows.any()))
+
+    def pack_value(self, values: Values, *, is_member: bool) -> Values:
+        """Return the vector to mask: `values`, zeros for the remaining parts, and the flags."""
+        everyone = self.twin.settings.everyone
+        packed = np.zeros(self.get_vector_length(0))
+        packed[: len(values)] = values
+        packed[everyone.index(self.twin.name) - len(everyone)] = is_member
+        return packed
+
+    def list_members(self, total: Total) -> tuple[str, ...]:
+        everyone = self.twin.settings.everyone
+        flagged = compress(everyone, total.values[-len(everyone) :])
+        return tuple(name for name in flagged if name in total.roster.names)
+
+    def read_statistics(self, total: Total) -> Record:
+        """Return the class statistics in a total."""
+        record_format = self.learner.record_format
+        return record_format.decode(total.values[: record_format.size])
+
+    @property
+    def has_noise(self) -> bool:
+        return get_estimator(self.twin).epsilon is not None
 
     def record_in_ledger(self, now: float, state: bytes) -> bool:
         return record_release(self.twin, now, self._rows, state)
@@ -73,10 +101,10 @@ class ClassStatisticsInput(SecureSumInput):
         twin = self.twin
         if twin.settings.is_absent(twin.name, twin.get_round().number):
             return {}
-        contributors = {name for total in totals for name in total.roster.names}
+        contributors = {name for total in totals for name in self.list_members(total)}
         totals = self._drop_impossible_totals(now, totals)
-        members = {name for total in totals for name in total.roster.names}
-        batches = [self.learner.record_format.decode(total.values) for total in totals]
+        members = {name for total in totals for name in self.list_members(total)}
+        batches = [self.read_statistics(total) for total in totals]
         summed = add_records(batches, [1.0] * len(batches)) if batches else None
         shared = install_shared_head(twin, get_estimator(twin), summed)
         expected = sorted(twin.settings.awaited or twin.settings.everyone)
@@ -98,7 +126,7 @@ class ClassStatisticsInput(SecureSumInput):
         roster = total.roster
         if roster not in self._problems:
             shares = list_possible_noise_totals(roster, twin.settings.everyone, twin.keys.ring)
-            record = self.learner.record_format.decode(total.values)
+            record = self.read_statistics(total)
             self._problems[roster] = get_estimator(twin).explain_invalid_sum(record, shares)
         return self._problems[roster]
 
@@ -111,7 +139,7 @@ class ClassStatisticsInput(SecureSumInput):
                 number = total.roster.round + 1
                 refused.append(f"the total of round {number} is impossible: {problem}")
         accepted = tuple(total for total in totals if not self._problems[total.roster])
-        members = {name for total in accepted for name in total.roster.names}
+        members = {name for total in accepted for name in self.list_members(total)}
         report_validated_sums(twin, now, members, refused)
         return accepted
 

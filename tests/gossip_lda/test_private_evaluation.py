@@ -138,6 +138,22 @@ def test_dp_score_histogram_uses_only_consenting_sites_but_keeps_full_noise(
     assert len(charges) == PATIENTS * (4 + len(consenting))
 
 
+def test_twin_that_declines_between_the_sums_adds_only_noise_to_the_second(
+    charges: list[int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    apply_sums = StatisticsAndScoresInput.apply_sums_to_model
+
+    def leave_two_sites(self: Any, now: float, totals: Any) -> Any:
+        self.twin.settings = replace(self.twin.settings, awaited=frozenset(NAMES[:2]))
+        assert self.twin.completed < 10, "the rounds do not end"
+        return apply_sums(self, now, totals)
+
+    monkeypatch.setattr(StatisticsAndScoresInput, "apply_sums_to_model", leave_two_sites)
+    summed = get_common_scores(simulate(make_sites(), tmp_path))
+    assert (summed.members, summed.problem) == (NAMES[:2], "")
+    assert len(charges) == PATIENTS * (4 + 2)
+
+
 def test_message_sizes_do_not_reveal_whether_sites_have_test_patients(tmp_path: Path) -> None:
     def list_messages(test_patients: int) -> list[object]:
         conduct(replace(make_sites(), test_patients=test_patients), wire := Wire(), tmp_path)

@@ -29,8 +29,8 @@ from p2pftl.topology.incidents import Crash, Join, Leave
 from p2pftl.topology.links import Link
 from p2pftl.topology.topologies import Ring, Star
 from p2pftl.twin import io
-from p2pftl.twin.secure_aggregation.contributor import Contributor
-from p2pftl.twin.secure_aggregation.masking import Roster
+from p2pftl.twin.secure_aggregation.contributor import Contributor, Total
+from p2pftl.twin.secure_aggregation.masking import Roster, decode_total
 from p2pftl.twin.secure_aggregation.wire import SILENT
 from p2pftl.twin.security.secure_aggregation import SecureAggregation
 from p2pftl.twin.transport.messages import read_message_header
@@ -272,6 +272,25 @@ def test_noisy_value_is_never_masked_again_for_smaller_roster(is_removed: bool) 
             assert contributor.answer(0.0, Roster(tuple((name, claimed) for name in three))) is None
         if not is_removed:
             np.testing.assert_array_equal(contributor.answer(0.0, whole), sent)
+
+
+@pytest.mark.parametrize("twins", [3, 4])
+def test_twin_that_declines_during_a_sum_completes_it_but_is_no_member(
+    twins: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = make_sites("both", Star(twins=twins))
+    *others, leaver = (enter_round(run(name), 0) for name in run.names)
+    leaver.twin.settings = replace(leaver.twin.settings, awaited=frozenset(run.names[:-1]))
+    monkeypatch.setattr(leaver.twin.ledger, "mask_unreleased_images", lambda _: np.zeros(40, bool))
+    roster = Roster(tuple((name, 0) for name in run.names))
+    words: Any = [one.answer(0.0, roster) for one in (*others, leaver)]
+    values: Any = decode_total(sum(words))
+    total = Total(roster, values.astype(np.float32))
+
+    others[0].summand.apply_sums_to_model(0.0, (total,))
+    outputs = others[0].twin.handle(0.0, io.Stop())
+    (checked,) = (one for one in outputs if isinstance(one, events.TotalsChecked))
+    assert (tuple(checked.members), checked.refused) == (run.names[:-1], ())
 
 
 def test_secure_aggregation_is_not_rerun_without_departed_member(tmp_path: Path) -> None:

@@ -16,10 +16,12 @@ from typing import Any
 
 import pytest
 
+from p2pftl.core import events
 from p2pftl.hospital import site_page
 from p2pftl.hospital.membership.site import Site, create_site
 from p2pftl.hospital.monitor.watch_pages import MAX_PAUSE_S, MIN_PAUSE_S
 from p2pftl.hospital.network.status import TwinStatus
+from p2pftl.hospital.node.status_accumulator import StatusAccumulator
 from p2pftl.hospital.node.view import NetworkView, SiteView
 from p2pftl.hospital.pacs.overview import MAX_MODELS, StudyCounts, TwinOverview, read_overview
 from p2pftl.hospital.pacs.store import StudyStore
@@ -288,6 +290,15 @@ def test_site_status_summarises_study_and_prediction_counts(
 def test_site_dashboard_does_not_import_torch() -> None:
     code = "import sys, p2pftl.hospital.site_page; sys.exit('torch' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)
+
+
+def test_page_does_not_call_a_refused_total_complete(site_with_page: SiteWithPage) -> None:
+    accumulator = StatusAccumulator()
+    accumulator(events.TotalsChecked(t=0, twin="ct-01", round=0, members={}, refused=("too big",)))
+    sums = {"completed_sums": (("north",),), "refused_totals": accumulator.refused_totals}
+    page = site_with_page.show(make_view().model_copy(update=sums))
+    assert "too big" in page
+    assert "sum is complete" not in page
 
 
 def test_page_shows_completed_sum_budget_and_latest_end_date(site_with_page: SiteWithPage) -> None:

@@ -4,9 +4,9 @@ With `privacy.evaluate`, the twins make exactly two sums. The first adds their c
 twin that holds its total scores its test patients with the public head, and offers a noisy
 histogram of the scores (`core.score_histogram`) for the second. Both sums have the form
 
-    [class statistics | histogram, noise variance | one consent flag for each twin],
+    [class statistics | histogram, noise variance | one flag for each twin],
 
-in which the parts of the other sum are 0.
+in which the parts of the other sum are 0. In the second sum, a flag shows consent.
 
 Invariants:
 
@@ -14,6 +14,7 @@ Invariants:
   with the histogram of another head, so no sum reveals a value with only a share of its noise.
 - A twin without consent or without test patients still adds its share of the noise. Its messages
   therefore do not show whether it has patients.
+- A twin that has declined adds only noise, and only if the sum would otherwise have too few sites.
 - Test patients are charged like a batch of training patients, so each patient pays only once.
 """
 
@@ -21,7 +22,6 @@ from __future__ import annotations
 
 import hashlib
 import math
-from itertools import compress
 from typing import ClassVar, cast
 
 import numpy as np
@@ -48,28 +48,29 @@ class StatisticsAndScoresInput(ClassStatisticsInput):
     needed_sums: ClassVar[int] = 2
 
     def get_vector_length(self, round: int) -> int:
-        return super().get_vector_length(round) + self._scores_length
+        return super().get_vector_length(round) + RELEASE_LENGTH
 
     def has_value(self) -> bool:
         state = self._state
         if not state.totals:
             return super().has_value()
         is_due = len(state.totals) == 1 and not self._holds_scores(state.totals[0])
-        return is_due and state.totals_at_answer < 1 and self._is_awaited()
+        return is_due and state.totals_at_answer < 1 and (self._is_awaited() or self._lacks_sites())
 
     def get_mask_derivation_context(self) -> bytes:
         return b"".join(hashlib.sha256(total.values.data).digest() for total in self._state.totals)
 
     def compute_value(self, noise_share: float) -> Values:
         if not self._state.totals:
-            return np.pad(super().compute_value(noise_share), (0, self._scores_length))
+            return super().compute_value(noise_share)
         twin = self.twin
         current = twin.get_round()
         data = twin.get_data()
-        total = self._extract_statistics(self._state.totals[0])
+        total = self._state.totals[0]
         takes_part = (
             twin.settings.shares_test_scores
             and self.has_value()
+            and self._is_awaited()
             and twin.ledger.allows_release()
             and not current.sends_nothing
             and not self.explain_invalid_sum(total)
@@ -79,8 +80,8 @@ class StatisticsAndScoresInput(ClassStatisticsInput):
         if takes_part:
             self._rows = twin.ledger.mask_unreleased_images(cohort)
         release = self.release_test_scores(total, cohort, self._rows, noise_share)
-        flags = [takes_part and name == twin.name for name in twin.settings.everyone]
-        return np.concatenate((np.zeros(len(total.values)), release, flags))
+        values = np.pad(release, (self.learner.record_format.size, 0))
+        return self.pack_value(values, is_member=takes_part)
 
     def release_test_scores(
         self, total: Total, cohort: Cohort, rows: RowMask, noise_share: float
@@ -90,7 +91,7 @@ class StatisticsAndScoresInput(ClassStatisticsInput):
         images = None
         if rows.any():
             images = embed_cohort(self.learner.base, cohort, record_format)[0].select_rows(rows)
-        record = record_format.decode(total.values)
+        record = self.read_statistics(total)
         number = self.twin.get_round().number
         return self._estimator.release_test_scores(record, images, number, noise_share)
 
@@ -99,9 +100,7 @@ class StatisticsAndScoresInput(ClassStatisticsInput):
         return record_release(self.twin, now, self._rows, state, split)
 
     def apply_sums_to_model(self, now: float, totals: tuple[Total, ...]) -> dict[str, float]:
-        statistics = [
-            self._extract_statistics(one) for one in totals if not self._holds_scores(one)
-        ]
+        statistics = [one for one in totals if not self._holds_scores(one)]
         weights = super().apply_sums_to_model(now, tuple(statistics))
         # Parts of a split network can each make a total. No histogram describes their joint head.
         if len(statistics) == 1 and (scores := next(filter(self._holds_scores, totals), None)):
@@ -111,8 +110,8 @@ class StatisticsAndScoresInput(ClassStatisticsInput):
     def _report_scores(self, now: float, total: Total) -> None:
         twin = self.twin
         everyone = twin.settings.everyone
-        values = total.values[-self._scores_length :].astype(np.float64)
-        release, flags = np.split(values, [RELEASE_LENGTH])
+        start = self.learner.record_format.size
+        release = total.values[start : start + RELEASE_LENGTH].astype(np.float64)
         shares = list_possible_noise_totals(total.roster, everyone, twin.keys.ring)
         variances = self._estimator.list_noise_variances(shares)
         twin.emit(
@@ -120,30 +119,29 @@ class StatisticsAndScoresInput(ClassStatisticsInput):
                 t=now,
                 twin=twin.name,
                 round=twin.get_round().number,
-                members=tuple(compress(everyone, flags)),
+                members=self.list_members(total),
                 histogram=tuple(map(tuple, release[:-1].reshape(2, BINS).round(3).tolist())),
                 noise=round(math.sqrt(abs(release[-1])), 4),
                 problem=explain_invalid_histogram(release, variances),
             )
         )
 
-    def _extract_statistics(self, total: Total) -> Total:
-        return Total(total.roster, total.values[: -self._scores_length])
-
     def _holds_scores(self, total: Total) -> bool:
-        return bool(total.values.any() and not self._extract_statistics(total).values.any())
+        return bool(total.values.any() and not self.read_statistics(total).values.any())
 
     def _is_awaited(self) -> bool:
         awaited = self.twin.settings.awaited
         return awaited is None or self.twin.name in awaited
 
+    def _lacks_sites(self) -> bool:
+        settings = self.twin.settings
+        assert settings.secure_aggregation is not None
+        sites = self.twin.keys.ring.count_sites(settings.awaited or ())
+        return sites < settings.secure_aggregation.k
+
     @property
     def _estimator(self) -> PrivateEstimator:
         return cast(PrivateEstimator, get_estimator(self.twin))
-
-    @property
-    def _scores_length(self) -> int:
-        return RELEASE_LENGTH + len(self.twin.settings.everyone)
 
     @property
     def _state(self) -> ContributorState:

@@ -100,6 +100,7 @@ def _save_state(admission: AdmittedSite, node: Node, waiting: str) -> None:
         node.save_statuses()
         view = build_network_view(node, waiting, {})
         with suppress(P2pftlError):  # no twin runs now, so only the last view knows the sums
-            sums = read_view(admission.folder).completed_sums
-            view = view.model_copy(update={"completed_sums": sums})
+            last = read_view(admission.folder)
+            sums = {"completed_sums": last.completed_sums, "refused_totals": last.refused_totals}
+            view = view.model_copy(update=sums)
         write_atomically(admission.folder / VIEW_FILE, view.model_dump_json())

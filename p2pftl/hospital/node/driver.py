@@ -124,7 +124,7 @@ class ParticipantDriver:
         self._sum_scheduler = SecureSumScheduler(name, node.presence)
         self._release: StatisticsSharingStatus | None = None
         self.state: TwinState = "starting"
-        self.completed_sums: tuple[Roster, ...] = ()
+        self.completed_sums: dict[Roster, tuple[str, ...]] = {}
         self.wake = AsyncNotifier()
         self._incarnation = self._completed = self._failures = self._trainings = 0
         self._busy_seconds = self._now = 0.0
@@ -232,7 +232,7 @@ class ParticipantDriver:
                 if not isinstance(event, io.RoundDue):
                     return at, event
                 release = await self._follow_release()
-                if release and self._sum_scheduler.should_give_up(release):
+                if release and self._sum_scheduler.should_give_up(now, release):
                     return now, io.Stop()
                 if await self._prepare_round(release):
                     return self.node.clock(), event
@@ -349,6 +349,10 @@ class ParticipantDriver:
             retry=lambda: self.host.call(Host.flush),
         )
         self._busy_seconds += time.monotonic() - began
+        if self._release and step.open_sum and step.open_sum != self._release.open_sum:
+            # The twin has paid. Operators must not read until the round's end that waiting is free.
+            self._release = self._release.model_copy(update={"open_sum": step.open_sum})
+            self.node.client.urgent.notify()
         for message in step.sent:
             self.node.client.send(message)
         for timer in step.timers:

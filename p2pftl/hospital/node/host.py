@@ -77,7 +77,8 @@ class HostOutputs:
     Attributes:
         sent: messages that are in the outbox now
         held: sender and number of the received messages that are not merged yet
-        completed_sums: the rosters of all totals of class statistics that the twin holds
+        completed_sums: for each total that the twin holds, the twins whose patients are in it
+        open_sum: see `StatisticsSharingStatus`
         is_behind: whether, in lockstep, another twin has begun a round that this one has not
     """
 
@@ -88,7 +89,8 @@ class HostOutputs:
     held: frozenset[tuple[str, int]] = frozenset()
     completed: int = 0
     is_behind: bool = False
-    completed_sums: tuple[Roster, ...] = ()
+    completed_sums: dict[Roster, tuple[str, ...]] = field(default_factory=dict)
+    open_sum: tuple[str, ...] = ()
 
 
 class Host:
@@ -166,13 +168,15 @@ class Host:
         state = contributor.state
         is_empty = status.cohort == "ready" and contributor.has_offer is False and not has_new_data
         sums = len(state.totals)
-        if sums and not contributor.has_all_awaited_sums:  # the wait goes on, for the test scores
+        awaits_scores = sums > 0 and not contributor.has_all_awaited_sums
+        if awaits_scores:
             is_empty = False
             sums = 0
         status = StatisticsSharingStatus(
             cohort="empty" if is_empty else status.cohort,
             open_sum=state.open.roster.names if state.open else (),
             sums=sums,
+            awaits_scores=awaits_scores,
         )
         return StatisticsSharingProgress(
             status, self._batch_sum.needs_another_round, self._batch_sum.is_called
@@ -310,8 +314,10 @@ class Host:
             step.is_behind = peer.endpoint.signer.proofs.highest_claimed_round >= peer.completed
         step.completed = peer.completed
         if self._batch_sum:
-            totals = self._batch_sum.contributor.state.totals
-            step.completed_sums = tuple(total.roster for total in totals)
+            state = self._batch_sum.contributor.state
+            list_members = self._batch_sum.summand.list_members
+            step.completed_sums = {total.roster: list_members(total) for total in state.totals}
+            step.open_sum = state.open.roster.names if state.open else ()
         self._step = step
         return self.flush()
 

@@ -35,6 +35,7 @@ def build_network_view(
         profiles={**node.board.list_profiles(), **(own_profiles or {})},
         sum_wait=sum_wait,
         completed_sums=completed_sums,
+        refused_totals=_list_refused_totals(node),
         declined=tuple(sorted(node.board.declines)),
         excused=node.members.listed.excused,
     )
@@ -42,11 +43,17 @@ def build_network_view(
 
 def _list_completed_sums(node: Node) -> tuple[tuple[str, ...], ...]:
     """Return the sites in each completed secure sum, using the twin's name for a removed site."""
-    rosters = max((driver.completed_sums for driver in node.drivers.values()), key=len, default=())
+    held = (list(driver.completed_sums.values()) for driver in node.drivers.values())
+    sums = max(held, key=len, default=[])
     sites = {twin: card.site for card in node.members.listed.cards for twin in card.seats}
     return tuple(
-        tuple(dict.fromkeys(sites.get(twin, twin) for twin in roster.names)) for roster in rosters
+        tuple(dict.fromkeys(sites.get(twin, twin) for twin in members)) for members in sums
     )
+
+
+def _list_refused_totals(node: Node) -> tuple[str, ...]:
+    accumulators = (driver.accumulator for driver in node.drivers.values())
+    return tuple(sorted({problem for one in accumulators for problem in one.refused_totals}))
 
 
 def _view_site(node: Node, name: str) -> SiteView:

@@ -22,6 +22,7 @@ class StatusAccumulator:
         is_private: whether to withhold all values computed from patient data without noise: counts,
             scores, computation times and model hashes
         sum_sizes: how many recorded secure sums had each number of members. It is not shared.
+        refused_totals: why the twin has refused each impossible total. It is not shared.
     """
 
     def __init__(self, scored_keys: tuple[str, ...] = (), *, is_private: bool = False) -> None:
@@ -29,6 +30,7 @@ class StatusAccumulator:
         self.is_private = is_private
         self.fields: dict[str, Any] = {"round": 0, "bytes_sent": 0, "scores": ()}
         self.sum_sizes: Counter[int] = Counter()
+        self.refused_totals: tuple[str, ...] = ()
         self._test_images = 0
         self._head = ""  # shared instead of the model hash, which may depend on unreleased data
         self._heard: Counter[str] = Counter()
@@ -57,6 +59,12 @@ class StatusAccumulator:
                 fields["epsilon"] = min(float(event.epsilon), 1e15)  # the maximum of `Amount`
             case events.SecureSumCompleted():
                 self.sum_sizes[event.members] += 1
+            case events.TotalsChecked():
+                self.refused_totals = event.refused
+            case events.ScoresSummed() if event.problem:
+                self.refused_totals += (
+                    f"the total of the test scores is impossible: {event.problem}",
+                )
             case events.RecordsMerged():
                 self._head = event.head
             case events.TwinDone():

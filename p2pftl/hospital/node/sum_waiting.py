@@ -7,6 +7,7 @@ operator. A false status can therefore delay a sum, but cannot change who is in 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Literal
@@ -19,10 +20,11 @@ from p2pftl.hospital.network.status import StatisticsSharingStatus
 from p2pftl.hospital.node.presence import RUNNING, PresenceTracker
 
 MAX_RETRY_SECONDS = 900.0
+MIN_RESTART_SECONDS = 45.0  # for a site that has declined to start its node again
 CLOSE_ROSTER = "p2pftl federate --update FILE --close-roster"
 
 WaitReason = Literal[
-    "unconfirmed", "absent", "sealed", "busy", "unsealed", "outdated", "empty", "link"
+    "unconfirmed", "absent", "sealed", "busy", "unsealed", "outdated", "empty", "link", "declined"
 ]
 REASON_TEXTS: dict[WaitReason, str] = {
     "unconfirmed": "its card is not confirmed here",
@@ -33,6 +35,7 @@ REASON_TEXTS: dict[WaitReason, str] = {
     "outdated": "must restart its node",
     "empty": "has no new patients to release",
     "link": "absent, and the topology needs it to pass messages on",
+    "declined": "has declined and is absent",
 }
 
 
@@ -54,6 +57,7 @@ class SecureSumWaitStatus(StrictModel):
             no site has patients for a further sum
         follows_sum: whether an earlier sum is complete
         is_cut_off: whether no other site is online, so that their statuses may be outdated
+        is_for_scores: whether the sum is that of the test scores
     """
 
     awaited: dict[str, WaitReason] = Field(default_factory=dict)
@@ -62,6 +66,13 @@ class SecureSumWaitStatus(StrictModel):
     is_idle: bool = False
     follows_sum: bool = False
     is_cut_off: bool = False
+    is_for_scores: bool = False
+
+    @property
+    def loses_scores(self) -> bool:
+        """Whether the sum of the test scores needs a site that has left the experiment."""
+        needs_leaver = self.missing_sites > 0 or "declined" in self.awaited.values()
+        return self.is_for_scores and needs_leaver and not self.is_cut_off
 
     @property
     def is_blocked(self) -> bool:
@@ -84,7 +95,20 @@ class SecureSumWaitStatus(StrictModel):
             yield "The sealed files are not those that the node has read", "Restart the node.", ""
         names = format_awaited_sites(others)
         subject = "The next sum" if self.follows_sum else "The sum"
-        if self.missing_sites:
+        if self.loses_scores:
+            advice = "Unless its node returns soon, the experiment ends without a public AUROC."
+            yield "The sum of the test scores needs the noise of a site that has left", advice, ""
+        elif "declined" in others.values():
+            advice = (
+                "A site that has declined pays nothing more if it starts its node. If it will not,"
+                " the organiser can remove it, which abandons any open sum and its budget:"
+            )
+            yield (
+                f"{subject} waits for {names}",
+                advice,
+                "p2pftl federate --update FILE --remove SITE",
+            )
+        elif self.missing_sites:
             advice = "The organiser can add a site with:"
             command = "p2pftl federate --update FILE --add CARD"
             yield "Too few sites are left for a secure sum", advice, command
@@ -148,11 +172,21 @@ def get_secure_sum_wait_status(presence: PresenceTracker) -> SecureSumWaitStatus
         for card in cards:
             if awaited.get(card.site) == "absent" and _was_ready(releases, card):
                 awaited[card.site] = "sealed"
-    missing_sites = 0 if roster else max(0, outline.secure_sum - len(cards))
+    is_for_scores = any(release.awaits_scores for release in releases.values())
+    sites = {card.site for card in cards}
+    if is_for_scores:  # any running twin can add noise
+        members = presence.board.members.listed.cards
+        sites |= {card.site for card in members if running & card.seats.keys()}
+    missing_sites = 0 if roster else max(0, outline.secure_sum - len(sites))
     is_idle = is_spreading or (has_sum and not (roster or has_patients))
     board = presence.board
+    awaited = awaited or dict.fromkeys(_find_broken_links(presence, cards), "link")
+    for site in awaited.keys() & board.declines:
+        if not board.is_online(site) and (roster or is_for_scores):
+            awaited[site] = "declined"
     return SecureSumWaitStatus(
-        awaited=awaited or dict.fromkeys(_find_broken_links(presence, cards), "link"),
+        awaited=awaited,
+        is_for_scores=is_for_scores,
         is_open=bool(roster),
         missing_sites=missing_sites,
         is_idle=is_idle and not missing_sites,
@@ -266,6 +300,7 @@ class SecureSumScheduler:
         self._pause = 0.0
         self._retry_at = 0.0
         self._has_asked_finished_twins = False
+        self._scores_end_at = math.inf
 
     def may_start_round(
         self, now: float, completed: int, progress: StatisticsSharingProgress
@@ -291,12 +326,15 @@ class SecureSumScheduler:
         self._has_asked_finished_twins |= is_due and is_over
         return is_due
 
-    def should_give_up(self, progress: StatisticsSharingProgress) -> bool:
+    def should_give_up(self, now: float, progress: StatisticsSharingProgress) -> bool:
         """Return whether a twin should stop waiting for secure aggregation.
 
-        That is so if others have finished, and the twin can no longer obtain a secure sum.
+        That is so if others have finished, and the twin can no longer obtain a secure sum. The sum
+        of the test scores is also given up if it needs a site that has left and stays offline.
         """
         presence = self._presence
+        if progress.status.awaits_scores and self._has_lost_scores(now):
+            return True
         if progress.status.sums or not self._has_asked_finished_twins:
             return False
         awaited = presence.find_awaited_twins()
@@ -320,6 +358,20 @@ class SecureSumScheduler:
         has_value = own.cohort == "ready" or bool(own.open_sum)
         can_sum = has_value and not get_secure_sum_wait_status(presence).is_blocked
         return self._is_retry_due(now, is_behind or can_sum)
+
+    def _has_lost_scores(self, now: float) -> bool:
+        presence = self._presence
+        board = presence.board
+        is_restarting = any(
+            board.is_online(card.site) and _explain_site(presence, card) == "busy"
+            for card in board.members.listed.cards
+        )
+        if is_restarting or not get_secure_sum_wait_status(presence).loses_scores:
+            self._scores_end_at = math.inf
+            return False
+        patience = max(MIN_RESTART_SECONDS, 2 * presence.outline.deadline)
+        self._scores_end_at = min(self._scores_end_at, now + patience)
+        return now >= self._scores_end_at
 
     def _is_retry_due(self, now: float, is_promising: bool) -> bool:
         if not is_promising:

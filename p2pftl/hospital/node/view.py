@@ -63,7 +63,8 @@ class NetworkView(StrictModel):
         profiles: data profile of each twin. Only the profiles of local twins are exact.
         declined: sites that have declined the federation
         excused: sites without which the organiser has closed the roster
-        completed_sums: the sites in each secure sum of statistics that this site has received
+        completed_sums: the sites with patients in each secure sum that this site has received
+        refused_totals: why this site has refused each impossible total
     """
 
     taken_at: datetime
@@ -77,12 +78,15 @@ class NetworkView(StrictModel):
     declined: tuple[str, ...] = ()
     excused: tuple[str, ...] = ()
     completed_sums: tuple[tuple[str, ...], ...] = ()
+    refused_totals: tuple[str, ...] = ()
 
     def describe_completed_sums(self) -> str:
         """Describe the number of completed secure sums and the latest one's sites, or return ""."""
+        if self.refused_totals:
+            return f"refused and not used: {'; '.join(self.refused_totals)}"
         if not self.completed_sums:
             return ""
-        sites = ", ".join(self.completed_sums[-1])
+        sites = ", ".join(self.completed_sums[-1]) or "noise only"
         if len(self.completed_sums) == 1:
             return f"the first sum is complete, with {sites}"
         return f"{len(self.completed_sums)} sums are complete, the latest with {sites}"

@@ -85,6 +85,15 @@ class SecureSumInput(ABC):
     is_cumulative: ClassVar[bool]
     needed_sums: ClassVar[int] = 1
 
+    @property
+    def has_noise(self) -> bool:
+        """Whether differential privacy protects a total, however few sites add patients."""
+        return False
+
+    def list_members(self, total: Total) -> tuple[str, ...]:
+        """Return the twins whose data are in a total."""
+        return total.roster.names
+
     def get_mask_derivation_context(self) -> bytes:
         """Return the bytes that all members must share for their next pairwise masks to cancel."""
         return b""
@@ -264,7 +273,7 @@ class Contributor:
         """Return whether the twin may add only its noise, in place of a batch that it offered.
 
         Refusing would waste all members' batches. Either a sibling has released the same patients,
-        or the twin is no longer awaited, and `k` sites with patients remain in the sum.
+        or the twin is no longer awaited. Without privacy noise, `k` sites with patients must remain.
         """
         if not self.has_offered_unmasked_batch:
             return False
@@ -273,7 +282,8 @@ class Contributor:
         awaited = self.twin.settings.awaited
         if awaited is None or self.twin.name in awaited:
             return False
-        return self.twin.keys.ring.count_sites(awaited.intersection(roster.names)) >= self.k
+        remaining = self.twin.keys.ring.count_sites(awaited.intersection(roster.names))
+        return remaining >= self.k or self.summand.has_noise
 
     def _replace(self, state: ContributorState) -> None:
         if self.summand.is_cumulative:

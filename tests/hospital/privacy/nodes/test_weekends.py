@@ -8,11 +8,13 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from examples.hospital.sites import Federation
 from p2pftl.core import codes, events
+from p2pftl.learning.networks.model_file import read_model_file
 from tests.support.hospital.federations import join_and_seal, make_private
 from tests.support.hospital.nodes import (
     federate,
@@ -52,16 +54,22 @@ def federation(four_sites: list[PrivateSite], tmp_path: Path) -> Federation:
     return create_federation(tmp_path)
 
 
-def create_federation(tmp_path: Path, **privacy: object) -> Federation:
+def read_public_card(site: PrivateSite) -> Any:
+    return read_model_file(next(site.folder.glob("lung-*/models/public/*.safetensors")))[0]
+
+
+def create_federation(
+    tmp_path: Path, sites: Sequence[str] = NAMES, **privacy: object
+) -> Federation:
     private = make_private(tmp_path)
     private["privacy"] |= privacy
     write_pictures(tmp_path / "public", 0, learnable=True, count=100)
     made = federate(
         tmp_path,
-        sites=" ".join(NAMES),
+        sites=" ".join(sites),
         rounds=3,
         secure_aggregation={},
-        topology={"use": "complete", "twins": 4},
+        topology={"use": "complete", "twins": len(sites)},
         pace={"use": "synchronous", "deadline": DEADLINE},
         **private,
     )
@@ -153,6 +161,27 @@ def test_site_opting_out_during_secure_aggregation_wastes_no_privacy_budget(
     west.run("site", "decline", "--yes")
     west.start(federation)
     check_one_sum(four_sites, payers=others)
+    assert [*read_public_card(others[0])["privacy"]["members"].values()] == [*NAMES[:3]]
+    others[0].wait_for_status("complete, with north, south, east")
+
+
+@pytest.mark.parametrize("returns", [True, False], ids=["node returns", "node stays off"])
+def test_decline_between_the_sums_of_three_sites_does_not_block_the_end(
+    returns: bool, four_sites: list[PrivateSite], tmp_path: Path
+) -> None:
+    federation = create_federation(tmp_path, sites=NAMES[:3], evaluate=True)
+    north, south, east, _ = four_sites
+    join_and_seal(east.home, federation.file, federation.fingerprint)
+    seal_and_start([north, south], federation)
+    cut_power(east, federation, "total")
+    paid = east.count_booked()
+    east.run("site", "decline", "--yes")
+    if returns:
+        east.start(federation)
+    assert [north.wait_for_exit(), south.wait_for_exit()] == [0, 0]
+    assert bool(north.list_events(events.ScoresSummed)) == returns
+    assert len(read_public_card(north)["privacy"]["members"]) == 3
+    assert east.count_booked() == paid
 
 
 def test_secure_aggregation_waits_for_unready_site_until_organiser_excludes_it(
