@@ -228,6 +228,7 @@ def export(
 def _export_public_model(run: Path, format: ExportFormat, out: Path | None, trust: bool) -> None:
     from p2pftl.experiments.inference.export import export_card, export_model
     from p2pftl.experiments.inference.trained_model import find_public_model_file, load_model
+    from p2pftl.experiments.runner.public_model import list_public_model_warnings
     from p2pftl.reporting.results.public_scores import (
         describe_public_scores,
     )
@@ -251,6 +252,14 @@ def _export_public_model(run: Path, format: ExportFormat, out: Path | None, trus
         print_text(describe_public_scores(evaluation))
     for caveat in model.card["caveats"]:
         print_text(f"note {caveat}")
+    warnings = list_public_model_warnings(run)
+    for warning in warnings:
+        print_text(f"warning {warning}")
+    if warnings:
+        print_text(
+            "This finding is not in the card. Epsilon covers neither the finding nor a decision not"
+            " to publish (docs/how-to/publish.md#if-the-export-warns)."
+        )
 
 
 def _export_models(

@@ -132,8 +132,12 @@ class LdaLearner(ExtendedLearner[ParameterExtension]):
 
     def build_public_model_vector(self, vector: Vector) -> Vector:
         """Return the initial parameters with the public head, and nothing else of `vector`."""
-        head = self._read_head(vector, PUBLIC_HEAD)
+        head = self.read_public_head(vector)
         return replace_head(self.initial_parameters(), head, self.base.layout)
+
+    def read_public_head(self, vector: Vector) -> LinearHead:
+        """Return the head that was fitted to the noisy total alone."""
+        return self._read_head(vector, PUBLIC_HEAD)
 
     def _read_head(self, vector: Vector, name: str) -> LinearHead:
         values = get_tensor(vector, self.layout, name).astype(np.float64)

@@ -33,6 +33,7 @@ SCENARIO_FILE = "scenario.yaml"
 CASES_FILE = "cases.html"
 STATE_FOLDER = "state"
 MODELS_FOLDER = "models"
+PUBLIC_CHECKS_FOLDER = "local-checks"
 PUBLIC_MODEL_FILE = Path("public/consortium.safetensors")  # in MODELS_FOLDER
 DETECTIONS_FOLDER = "detections"
 PREVIEWS_FOLDER = "previews"

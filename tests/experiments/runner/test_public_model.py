@@ -69,6 +69,23 @@ def test_published_dp_model_depends_on_patients_only_through_noisy_aggregate(
 
 
 @pytest.mark.slow
+def test_export_warns_of_a_reversed_public_model_but_keeps_that_out_of_the_card(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fit = PrivateEstimator.fit_public_head
+    monkeypatch.setattr(
+        PrivateEstimator, "fit_public_head", lambda *given: tuple(-part for part in fit(*given))
+    )
+    run = run_private(tmp_path, 1, 200, secure_aggregation={})
+    result = nodes.p2pftl(
+        tmp_path, "export", run, "--public", "--format=safetensors", "--out=paper"
+    )
+    assert result.exit_code == 0
+    assert "warning the public model fails" in result.output
+    assert not any(b"chance" in file.read_bytes() for file in (tmp_path / "paper").iterdir())
+
+
+@pytest.mark.slow
 def test_exported_dp_model_states_privacy_guarantee_and_predicts_new_images(tmp_path: Path) -> None:
     run = run_private(tmp_path, 1, 200, secure_aggregation={})
     result = nodes.p2pftl(
@@ -76,6 +93,7 @@ def test_exported_dp_model_states_privacy_guarantee_and_predicts_new_images(tmp_
     )
 
     assert result.exit_code == 0, result.output
+    assert "warning" not in result.output
     card = json.loads((tmp_path / "paper/consortium.json").read_text())
     assert (card["privacy"]["epsilon"], card["privacy"]["delta"]) == (3, 1e-5)
     assert [*card["privacy"]["members"]] == ["ct-01", "ct-02", "ct-03"]
