@@ -66,8 +66,8 @@ class StatisticsSharingStatus(StrictModel):
         cohort: a `SealState`, or "empty" if the twin had nothing to offer at the last roll call
         open_sum: the members of the sum for which the twin has masked a value and lacks the total
         sums: number of totals that the twin has
-        awaits_scores: whether the twin has the total of the statistics, but not yet that of the test
-            scores. `sums` is 0 meanwhile.
+        awaits_scores: whether the twin has the total of the statistics, but not yet that of the
+            test scores. `sums` is 0 meanwhile.
     """
 
     cohort: Literal["unsealed", "outdated", "ready", "empty"]

@@ -72,7 +72,8 @@ class SecureSumWaitStatus(StrictModel):
     def loses_scores(self) -> bool:
         """Whether the sum of the test scores needs a site that has left the experiment."""
         needs_leaver = self.missing_sites > 0 or "declined" in self.awaited.values()
-        return self.is_for_scores and needs_leaver and not self.is_cut_off
+        may_go_on_elsewhere = self.is_cut_off and bool({*self.awaited.values()} - {"declined"})
+        return self.is_for_scores and needs_leaver and not may_go_on_elsewhere
 
     @property
     def is_blocked(self) -> bool:

@@ -273,7 +273,7 @@ class Contributor:
         """Return whether the twin may add only its noise, in place of a batch that it offered.
 
         Refusing would waste all members' batches. Either a sibling has released the same patients,
-        or the twin is no longer awaited. Without privacy noise, `k` sites with patients must remain.
+        or the twin is no longer awaited. Without noise, `k` sites with patients must remain.
         """
         if not self.has_offered_unmasked_batch:
             return False
