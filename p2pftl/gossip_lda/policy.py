@@ -41,7 +41,6 @@ from p2pftl.learning.tasks.regression.policy import Regression
 from p2pftl.learning.transfer import Head, Phase, TrainingPlan
 from p2pftl.policies.aggregators import WeightedMean
 from p2pftl.policies.codecs import Dense
-from p2pftl.policies.exchanges.tree import SpanningTree
 from p2pftl.policies.exchanges.tree_parts import rank_root_candidates
 from p2pftl.policies.network_files import OutageTable
 from p2pftl.policies.partners import AllNeighbours, NoPartners
@@ -157,7 +156,7 @@ class LdaHead(ParameterExtension):
             problem = "lda needs the sum of all twins, but this method averages with neighbours"
             fix = "use method: gossip_lda, gossip_exact or fedavg, or knowledge: null"
             yield Conflict("knowledge", problem, fix)
-        if isinstance(scenario.exchange, SpanningTree) and _has_absences(scenario):
+        if scenario.averages_statistics_in_tree and _has_absences(scenario):
             yield Conflict("knowledge", *TREE_FORGETS_STATISTICS)
         if not scenario.transfer.trains_only_head:
             problem = "lda needs frozen features, but this scenario trains the backbone"

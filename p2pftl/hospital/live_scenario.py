@@ -16,7 +16,7 @@ from p2pftl.core.errors import ScenarioError
 from p2pftl.core.params import count_elements
 from p2pftl.core.plugins.registry import get_policy_name
 from p2pftl.core.utils.cache_folder import SITE_CACHE
-from p2pftl.gossip_lda.policy import TREE_FORGETS_STATISTICS, LdaHead
+from p2pftl.gossip_lda.policy import TREE_FORGETS_STATISTICS
 from p2pftl.hospital.membership.consent import LOCAL_KEYS
 from p2pftl.hospital.membership.descriptions import (
     describe_data,
@@ -27,7 +27,6 @@ from p2pftl.hospital.membership.federation_file import ENDLESS_ROUNDS, ScenarioS
 from p2pftl.hospital.membership.outgoing import PUBLIC_TEST_DISCLOSURE
 from p2pftl.learning.config import PretrainedSpec
 from p2pftl.learning.standardisation import DISCLOSURE, find_standardised_head
-from p2pftl.policies.exchanges.tree import SpanningTree
 from p2pftl.scenario.load import load_scenario
 from p2pftl.scenario.parsing.yaml_text import parse_yaml
 from p2pftl.scenario.participant_factory import ParticipantFactory
@@ -243,7 +242,7 @@ def _find_unsupported_settings(scenario: Scenario) -> Iterator[tuple[str, str, s
     if scenario.releases_private_statistics and not scenario.exchanges_models:
         problem = "privacy is set, but without partners there is no release to protect"
         yield "privacy", problem, "choose partners"
-    if isinstance(scenario.exchange, SpanningTree) and isinstance(scenario.knowledge, LdaHead):
+    if scenario.averages_statistics_in_tree:
         yield "knowledge", *TREE_FORGETS_STATISTICS
     if scenario.aggregator.requires_every_update:
         yield "aggregator", f"the aggregator {unsure}", "use weighted_mean"

@@ -456,6 +456,13 @@ class Scenario:
         return metrics
 
     @property
+    def averages_statistics_in_tree(self) -> bool:
+        """Whether an exchange without records averages the class statistics anew in each round."""
+        has_statistics = self.knowledge is not None and self.knowledge.has_closed_form_head
+        is_averaged = self.exchange is not None and not self.sends_statistics_once
+        return has_statistics and is_averaged and self.uses_gossip
+
+    @property
     def runs_at_live_site(self) -> bool:
         """Whether the scenario runs at a live site, where twins have no common test set."""
         return self.data.source.at_site
