@@ -170,5 +170,5 @@ def _check_own_card(site: Site, members: Members, path: Path) -> None:
     problem = f"{name} is not a member; the members are {', '.join(listed)}"
     if name in listed:
         problem = f"the site card of {name} has other keys, twins or addresses than {site.folder}"
-    fix = "send the organiser the card from p2pftl site card, and use the updated federation file"
+    fix = "send the organiser the card from p2pftl site renew --keep-keys; use the updated file"
     raise UsageError(codes.NOT_A_MEMBER, problem, where=str(path), fix=fix)

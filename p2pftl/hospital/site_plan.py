@@ -326,7 +326,7 @@ def load_twin_data(
             f"the twin has {len(shard.train):,} training images,"
             f" but the site card allows {twin.max_samples:,}"
         )
-        fix = "raise max_samples in site.yaml, and send the organiser a new card (p2pftl site card)"
+        fix = "raise max_samples in site.yaml, and send a new card (p2pftl site renew --keep-keys)"
         raise UsageError(codes.INVALID_SITE, problem, fix=fix)
     notes = [
         str(DataWarning(codes.TOO_FEW_PATIENTS, one))

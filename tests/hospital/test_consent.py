@@ -377,7 +377,9 @@ def test_new_federation_member_requires_site_operator_confirmation(federated_sit
     assert list_members() == ["north", "south"]
     confirm = ("site", "confirm", "west", "--site=south/site", "--accept")
     assert read_error(p2pftl(federated_sites, *confirm, fingerprint)).startswith(codes.NO_CONSENT)
-    card = read_fingerprint(p2pftl(federated_sites / "west", "site", "card"), "card")
+    card = read_fingerprint(
+        p2pftl(federated_sites / "west", "site", "renew", "--keep-keys"), "card"
+    )
     assert p2pftl(federated_sites, *confirm, card).exit_code == 0
     assert list_members() == ["north", "south", "west"]
     for change in ("--remove=west", "--add=west/west.card"):  # its confirmation does not last

@@ -199,7 +199,7 @@ def test_pacs_setup_guide_runs_end_to_end(tmp_path: Path) -> None:
     assert read_required_model_card(newest)["familiar"]  # or no report would flag unusual input
     for hash in hashes[:2]:
         assert p2pftl(north, *reader.find("north", "site pin")[:-1], hash).exit_code == 0
-    assert hashes[0] in reader.run("north", "site rollback")
+    assert hashes[0] in reader.run("north", "site pin --previous")
     patient = studies[0].objects[0].PatientID
     asked = [*reader.find("north", "site study"), f"--site={north / 'site'}"]
     assert "answer: " in CliRunner().invoke(app, asked, input=studies[-1].uid).output

@@ -179,22 +179,21 @@ def init(
 
 
 @app.command()
-def card(folder: SiteFolder = DEFAULT_FOLDER) -> int:
-    """Regenerate the site card after changing the twins or addresses in site.yaml."""
-    from p2pftl.hospital.membership.site import open_site
-
-    site = open_site(folder)
-    site.add_missing_keys()
-    _write_card(site)
-    return 0
-
-
-@app.command()
-def renew(folder: SiteFolder = DEFAULT_FOLDER) -> int:
+def renew(
+    folder: SiteFolder = DEFAULT_FOLDER,
+    keep_keys: Annotated[
+        bool,
+        typer.Option("--keep-keys", help="Write only the card, after a change of site.yaml."),
+    ] = False,
+) -> int:
     """Replace this site's keys and certificate, and write a new site card."""
     from p2pftl.hospital.membership.site import open_site
 
     site = open_site(folder)
+    if keep_keys:
+        site.add_missing_keys()
+        _write_card(site)
+        return 0
     site.renew_keys()
     print_text("renewed the keys; the split, the privacy ledger and the pseudonyms stay")
     _write_card(site)
@@ -672,7 +671,7 @@ def _write_card(site: "Site") -> None:
     try:
         write_atomically(file, made.model_dump_json(indent=2))
     except OSError:
-        fix = "run p2pftl site card in a folder that you can write to"
+        fix = "run p2pftl site renew --keep-keys in a folder that you can write to"
         raise UsageError(
             codes.OUTPUT_NOT_WRITABLE, "the site card cannot be written", where=str(file), fix=fix
         ) from None

@@ -253,7 +253,7 @@ def test_approving_new_experiment_reports_scans_still_awaiting_a_prediction(
 ) -> None:
     pacs = {"callers": ["PACS"], "answers": {"to": "PACS@127.0.0.1:104"}}
     edit(sites_folder, twins={"ct-01": {"scanner": {"station": "CT01"}}}, pacs=pacs)
-    p2pftl(sites_folder / "north", "site", "card")
+    p2pftl(sites_folder / "north", "site", "renew", "--keep-keys")
     changes = {
         "data": {"use": "dicom", "classes": ["a", "b"], "size": 16},
         "live": {"new_studies": 20},

@@ -93,7 +93,9 @@ def test_confirming_new_relay_keys_or_address_requires_federation_file(
     else:
         file = sites_folder / "north/site/site.yaml"
         file.write_text(yaml.safe_dump(yaml.safe_load(file.read_text()) | {"url": "https://new"}))
-        card = read_fingerprint(p2pftl(sites_folder / "north", "site", "card"), "card")
+        card = read_fingerprint(
+            p2pftl(sites_folder / "north", "site", "renew", "--keep-keys"), "card"
+        )
     assert "--federation" in replace_card(sites_folder, "north")
     confirm = "site", "confirm", "north", "--site=south/site", "--accept", card
     error = read_error(p2pftl(sites_folder, *confirm))

@@ -238,13 +238,16 @@ def test_site_commands_pin_unpin_and_roll_back_deployed_model(
     with closing(logged_store.store):
         assert [command("models")[0], command("pin")[0]] == [0, 2]
         assert all([*map(logged_store.offer, (a, b, c))])
-        assert command("rollback") == (0, b.hash, True)
-        assert command("rollback", "--twin", TWIN) == (0, a.hash, True)
-        assert command("rollback") == (2, a.hash, True)
+        assert command("pin", "--previous") == (0, b.hash, True)
+        assert command("pin", "--previous", "--twin", TWIN) == (0, a.hash, True)
+        assert command("pin", "--previous") == (2, a.hash, True)
         assert command("pin", c.hash[:8]) == (0, c.hash, True)
-        assert command("pin", "nothing") == command("unpin", "--twin", "x") == (2, c.hash, True)
+        assert (
+            command("pin", "nothing") == command("pin", "--off", "--twin", "x") == (2, c.hash, True)
+        )
         command("models")
         (line,) = (line for line in logged_store.lines if "pinned" in line)
         assert c.hash in line
-        assert command("unpin") == (0, c.hash, False)
+        assert command("pin", "--off", "--previous") == (2, c.hash, True)
+        assert command("pin", "--off") == (0, c.hash, False)
         assert logged_store.offer(d)

@@ -7,6 +7,8 @@ from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
+import typer
+
 from p2pftl.cli.hospital.site import DEFAULT_FOLDER, ExperimentName, SiteFolder
 from p2pftl.cli.options import argument, option
 from p2pftl.core import codes
@@ -73,6 +75,12 @@ def pin(
         str,
         argument(metavar="[HASH]", help="Start of the model's hash. Default: the serving model."),
     ] = "",
+    previous: Annotated[
+        bool, typer.Option("--previous", help="Roll back to the model that served before.")
+    ] = False,
+    off: Annotated[
+        bool, typer.Option("--off", help="Unpin, so that a new model can replace this one.")
+    ] = False,
     twin: Twin = None,
     folder: SiteFolder = DEFAULT_FOLDER,
     experiment: ExperimentName = None,
@@ -81,40 +89,23 @@ def pin(
 
     A model that performs at chance level cannot be pinned. A running node switches immediately.
     """
-    from p2pftl.hospital.pacs.models import pin_model
+    from p2pftl.hospital.pacs.models import pin_model, roll_back_model, unpin_model
 
+    if sum((bool(hash), previous, off)) > 1:
+        problem = "HASH, --previous and --off exclude each other"
+        raise UsageError(codes.INVALID_OPTIONS, problem, fix="give only one of them")
     with _open_store(folder, experiment) as store:
         twin = _choose_twin(store, twin)
-        _print_pinned(twin, pin_model(store, twin, hash))
+        if off:
+            unpin_model(store, twin)
+            print_text(f"{twin}: the next model that scores no worse will serve the PACS")
+            return 0
+        pinned = roll_back_model(store, twin) if previous else pin_model(store, twin, hash)
+    print_text(f"{twin}: model {pinned} serves the PACS, and is pinned until p2pftl site pin --off")
     return 0
 
 
-def rollback(
-    twin: Twin = None, folder: SiteFolder = DEFAULT_FOLDER, experiment: ExperimentName = None
-) -> int:
-    """Roll back to the model that previously served the PACS, and pin it."""
-    from p2pftl.hospital.pacs.models import roll_back_model
-
-    with _open_store(folder, experiment) as store:
-        twin = _choose_twin(store, twin)
-        _print_pinned(twin, roll_back_model(store, twin))
-    return 0
-
-
-def unpin(
-    twin: Twin = None, folder: SiteFolder = DEFAULT_FOLDER, experiment: ExperimentName = None
-) -> int:
-    """Unpin the serving model, so that a new model can replace it if it scores no worse."""
-    from p2pftl.hospital.pacs.models import unpin_model
-
-    with _open_store(folder, experiment) as store:
-        twin = _choose_twin(store, twin)
-        unpin_model(store, twin)
-    print_text(f"{twin}: the next model that scores no worse will serve the PACS")
-    return 0
-
-
-COMMANDS = (models, pin, rollback, unpin)
+COMMANDS = (models, pin)
 
 
 def open_pacs_site(folder: Path, experiment: str | None) -> Site:
@@ -144,7 +135,3 @@ def _choose_twin(store: StudyStore, named: str | None) -> str:
         return named or twins[0]
     problem = f"no twin {named} has models" if named else "several twins have models; give --twin"
     raise UsageError(codes.INVALID_OPTIONS, problem, fix=suggest_name(named or "", twins))
-
-
-def _print_pinned(twin: str, hash: str) -> None:
-    print_text(f"{twin}: model {hash} serves the PACS, and is pinned until p2pftl site unpin")
