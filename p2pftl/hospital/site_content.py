@@ -11,6 +11,7 @@ from p2pftl.hospital.membership.site import SiteTwin
 from p2pftl.hospital.monitor.watch_pages import format_local_time
 from p2pftl.hospital.node.view import NetworkView
 from p2pftl.hospital.pacs.overview import PacsResultCounts, SiteOverview, TwinOverview
+from p2pftl.hospital.pacs.watch.history import SHOWN_PATIENTS
 from p2pftl.reporting.report.figures.figure import Figure
 from p2pftl.reporting.report.figures.scanner_charts import ControlChart
 from p2pftl.reporting.results.formatting import format_bytes, format_sentence
@@ -231,6 +232,19 @@ def build_model_figure(name: str, twin: TwinOverview) -> Figure | None:
     return Figure(f"{name}: scores on the validation patients", chart)
 
 
+def build_answer_figure(name: str, twin: TwinOverview) -> Figure | None:
+    """Plot the score of a twin's answers over time, or return None for fewer than two scores."""
+    points = twin.history.points
+    if len(points) < 2:
+        return None
+    lines = {
+        f"last {SHOWN_PATIENTS} patients": [(p.time / SECONDS_PER_DAY, p.score) for p in points],
+        "chance": [(p.time / SECONDS_PER_DAY, p.trivial) for p in points],
+    }
+    chart = ControlChart(points[-1].metric, lines, from_zero=True, dated=True)
+    return Figure(f"{name}: sent answers against later labels", chart)
+
+
 def build_model_table(twin: TwinOverview) -> Table:
     """Return a table of a twin's recent models and its model in service, newest first."""
     rows = []
@@ -238,6 +252,8 @@ def build_model_table(twin: TwinOverview) -> Table:
         result = Cell("promoted") if model.is_promoted else Cell("not promoted", style="dim")
         if model.hash == twin.serving:
             result = Cell("answers, pinned" if twin.is_pinned else "answers", style="good")
+        elif any(stop.hash == model.hash for stop in twin.stops):
+            result = Cell("stopped", style="bad")
         elif age >= LISTED_MODELS:
             continue
         name = Cell(model.hash[:HASH_DIGITS], style="code")

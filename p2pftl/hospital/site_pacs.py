@@ -17,6 +17,8 @@ from p2pftl.hospital.pacs.answers.service import PacsResultService
 from p2pftl.hospital.pacs.intake.service import IntakeService
 from p2pftl.hospital.pacs.models import submit_candidate_model
 from p2pftl.hospital.pacs.store import Tone
+from p2pftl.hospital.pacs.watch.masks import score_new_masks
+from p2pftl.hospital.pacs.watch.stops import AnswerWatch
 from p2pftl.hospital.site_page import SitePage
 from p2pftl.scenario.plan import Plan
 from p2pftl.simulation.interfaces import TorchProcessRunner
@@ -25,6 +27,7 @@ ANSWER_HOST = "model server"  # no twin can have a space in its name
 SHOWN_LINES = 30
 PAGE_SECONDS = 1.0
 STOP_SECONDS = 10.0
+WATCH_SECONDS = 3.0
 
 
 class SitePacs(ExitStack):
@@ -54,6 +57,7 @@ class SitePacs(ExitStack):
         self.view: NetworkView | None = None
         self._site = site
         self._admission = admission
+        self._source = dataless.scenario.data.source
         self._run_with_torch = run_with_torch
         self._pending_notices: deque[tuple[str, Tone]] = deque()
         self._log: deque[tuple[float, str, str]] = deque(maxlen=SHOWN_LINES)
@@ -73,15 +77,14 @@ class SitePacs(ExitStack):
                     site.config.device,
                 )
                 self._answers = stack.enter_context(answers)
-            source = dataless.scenario.data.source
             scanners = site.config.scanners
             intake = IntakeService(
-                settings, scanners, site.open_store, source, self._queue_notice, self._wake
+                settings, scanners, site.open_store, self._source, self._queue_notice, self._wake
             )
             self._intake = stack.enter_context(intake)
-            threading.Thread(
-                target=self._guard, args=[self._evaluate_queued_models], daemon=True
-            ).start()
+            # These are not joined, because a running prediction cannot be interrupted.
+            for work in (self._evaluate_queued_models, self._watch_answers):
+                threading.Thread(target=self._guard, args=[work], daemon=True).start()
             self.push(stack.pop_all())
         callers = ", ".join(settings.callers)
         self._queue_notice(
@@ -136,6 +139,26 @@ class SitePacs(ExitStack):
                     scanners = self._intake.twins.logs
                     ends = self._admission.ends
                     page.rewrite_if_due(self.view, [*self._log], scanners, ends, is_last)
+
+    def _watch_answers(self) -> None:
+        """Compare the sent answers with their labels whenever the index changes."""
+        config = self._site.config
+        say = self._queue_notice
+        with closing(self._site.open_store()) as store:
+            watches = {twin: AnswerWatch(store, twin, say) for twin in config.scanners}
+            judged = None
+            while not self._stop.wait(WATCH_SECONDS):
+                try:
+                    if (version := store.version) == judged:
+                        continue
+                    for twin, watch in watches.items():
+                        run = self._run_with_torch
+                        score_new_masks(store, twin, self._source, run, say, config.device)
+                        watch.judge(time.time())
+                    judged = version
+                except P2pftlError as error:
+                    if error.code != codes.DISK_FULL:  # no answer is made on a full disk either
+                        raise
 
     def _evaluate_queued_models(self) -> None:
         """Evaluate queued models for promotion until the node stops.

@@ -132,6 +132,7 @@ class SitePage:
             study_table=content.build_study_table(overview),
             outcomes=Table(("refused or set aside", ">objects"), [*overview.outcomes.items()]),
             models=[*self._list_models(overview)],
+            answer_figures=dict(self._draw_answers(overview)),
             peers=content.build_peer_table(view, config.name),
             profiles=tabulate_profiles(view.profiles),
             answers=content.build_pacs_result_table(overview.answers),
@@ -155,6 +156,11 @@ class SitePage:
         yield from content.list_network_alerts(view, self._site.config.name)
         if problem := self._scanner_pages.summary[1]:
             yield OperatorAlert("warn", "The scanners' pages are not current", problem)
+
+    def _draw_answers(self, overview: SiteOverview) -> Iterator[tuple[str, Figure]]:
+        for name, twin in overview.twins.items():
+            if figure := content.build_answer_figure(name, twin):
+                yield name, watch_pages.cache_figure(self._drawn, (name, "answers"), figure)
 
     def _list_models(self, overview: SiteOverview) -> Iterator[tuple[str, Figure | None, Table]]:
         for name, twin in overview.twins.items():
@@ -207,6 +213,8 @@ def format_overview(site: Site) -> list[str]:
         state = content.format_lifecycle(twin.scanner.lifecycle)
         model = f"; model {twin.serving} answers" if twin.serving else ""
         lines.append(f"{name}: scanner {state}{model}; studies: {studies}")
+        if twin.history.patients:
+            lines.append(f"{name}: sent answers: {twin.history.summary}")
         if twin.obstacle and not twin.serving:
             lines.append(f"{name}: no model answers; the newest {twin.obstacle}")
     lines += (f"{count:,} {outcome}" for outcome, count in overview.outcomes.items())

@@ -2,7 +2,8 @@
 
 A new model is promoted if it beats chance on the site's validation patients and scores no worse
 than the current serving model. The operator can instead pin a model or roll back. A model that was
-measured at chance level is never served. Each experiment has models of its own.
+measured at chance level, on those patients or by later labels (see `watch`), is not served. Each
+experiment has models of its own.
 """
 
 from __future__ import annotations
@@ -46,6 +47,9 @@ _OF_TWIN = "experiment = this_experiment() AND twin = ?"
 _MEASURED = f"""
 SELECT 1 FROM models JOIN verdicts USING (experiment, twin, hash) WHERE {_OF_TWIN} AND hash = ?
 AND (score IS NOT NULL OR verdict = 'chance') AND verdicts.patients >= ?"""
+_AWAITING_MASKS = f"""
+SELECT DISTINCT model FROM predictions JOIN answers USING (uid) JOIN series ON key = answers.series
+WHERE {_OF_TWIN} AND kind = 'masks' AND masks = '' AND series.state = 'complete'"""
 
 _offer_lock = threading.Lock()  # twins share the files of frozen layers
 
@@ -138,6 +142,10 @@ def explain_promotion_blocker(store: StudyStore, twin: str, hash: str) -> str:
 
     Returns "" if the model beats chance or has not been tested.
     """
+    if stop := _get_stop(store, twin, hash):
+        patients = format_count(stop["patients"], "answered patient")
+        fix = "check those labels, the scanner, and the answers in the PACS"
+        return f"is at chance by the later labels of {patients} ({stop['reason']}); {fix}"
     row = _get_verdict(store, twin, hash)
     if row is None or row["verdict"] == "better":
         return ""
@@ -152,7 +160,12 @@ def explain_promotion_blocker(store: StudyStore, twin: str, hash: str) -> str:
 def is_at_chance(store: StudyStore, twin: str, hash: str) -> bool:
     """Return whether a model was tested and scored no better than random guessing."""
     row = _get_verdict(store, twin, hash)
-    return row is not None and row["verdict"] == "chance"
+    return bool(_get_stop(store, twin, hash) or (row and row["verdict"] == "chance"))
+
+
+def list_stops(store: StudyStore, twin: str) -> list[sqlite3.Row]:
+    """Return a twin's rows of the table `stops`, oldest first."""
+    return store.query(f"SELECT * FROM stops WHERE {_OF_TWIN} ORDER BY rowid", twin)
 
 
 def is_model_stored(store: StudyStore, twin: str, hash: str) -> bool:
@@ -187,7 +200,7 @@ def pin_model(store: StudyStore, twin: str, prefix: str = "") -> str:
         if is_at_chance(store, twin, found[0]):
             problem, _, fix = explain_promotion_blocker(store, twin, found[0]).rpartition("; ")
             raise UsageError(codes.INVALID_OPTIONS, f"model {found[0]} {problem}", fix=fix)
-        _serve(store, twin, found[0], is_pinned=True)
+        serve_model(store, twin, found[0], is_pinned=True)
         return str(found[0])
 
 
@@ -218,6 +231,19 @@ def unpin_model(store: StudyStore, twin: str) -> None:
     store.query(f"UPDATE serving SET is_pinned = 0 WHERE {_OF_TWIN}", twin)
 
 
+def _get_stop(store: StudyStore, twin: str, hash: str) -> sqlite3.Row | None:
+    return next((stop for stop in list_stops(store, twin) if stop["hash"] == hash), None)
+
+
+def _awaits_operator(store: StudyStore, twin: str) -> bool:
+    """Return whether later labels have stopped a twin's answers, and no model was chosen since.
+
+    The stopped model had passed on the validation patients too, so they cannot clear a successor.
+    """
+    was_stopped = any(stop["was_serving"] for stop in list_stops(store, twin))
+    return was_stopped and not get_serving_model(store, twin)[0]
+
+
 def _get_verdict(store: StudyStore, twin: str, hash: str) -> sqlite3.Row | None:
     rows = store.query(f"SELECT * FROM verdicts WHERE {_OF_TWIN} AND hash = ?", twin, hash)
     return rows[0] if rows else None
@@ -229,8 +255,14 @@ def _record_verdict(
     """Record whether a model beats guessing, and return whether it was taken out of service."""
     row = twin, hash, evidence.verdict, evidence.reason, patients
     store.query("REPLACE INTO verdicts VALUES (?, ?, ?, ?, ?, this_experiment())", *row)
-    if evidence.verdict != "chance":
-        return False
+    return evidence.verdict == "chance" and take_out_of_service(store, twin, hash)
+
+
+def take_out_of_service(store: StudyStore, twin: str, hash: str) -> bool:
+    """Stop using a model, drop its unsent answers, and return whether it was the serving model.
+
+    Call this inside a transaction.
+    """
     invalidate_unsent_pacs_results(
         store, "model = ? AND series IN (SELECT key FROM series WHERE twin = ?)", hash, twin
     )
@@ -238,7 +270,8 @@ def _record_verdict(
     return bool(store.query(sql, twin, hash))
 
 
-def _serve(store: StudyStore, twin: str, hash: str, *, is_pinned: bool) -> None:
+def serve_model(store: StudyStore, twin: str, hash: str, *, is_pinned: bool) -> None:
+    """Make a model the serving model, without any check. Call this inside a transaction."""
     if (present := get_serving_model(store, twin)[0]) not in ("", hash):
         store.query("INSERT INTO served VALUES (NULL, ?, ?, this_experiment())", twin, present)
     store.query("REPLACE INTO serving VALUES (?, ?, ?, this_experiment())", twin, hash, is_pinned)
@@ -280,8 +313,9 @@ def _decide(
         ]
         present, is_pinned = get_serving_model(store, twin)
         # The operator may have chosen another model meanwhile.
-        is_held = is_pinned or present not in (rival, "")
+        is_held = is_pinned or present not in (rival, "") or _awaits_operator(store, twin)
         is_fit = scores.evidence.verdict == "better" and scores.new is not None
+        is_fit &= not is_at_chance(store, twin, hash)
         is_promoted = is_fit and not is_held and present != hash
         is_promoted &= scores.is_no_worse_than_serving_model or not present
         if hash != rival:
@@ -291,7 +325,7 @@ def _decide(
                 *(scores.new, scores.present, patients, is_promoted),
             )
         if is_promoted:
-            _serve(store, twin, hash, is_pinned=False)
+            serve_model(store, twin, hash, is_pinned=False)
     # Log the decisions only after the commit.
     for one in stopped:
         why = explain_promotion_blocker(store, twin, one)
@@ -304,7 +338,10 @@ def _decide(
         return False
     if is_fit:
         verdict = "answers from now on" if is_promoted else "is worse and does not answer"
-        verdict = f"does not answer, as {present} is pinned" if is_held else verdict
+        if is_held and present:
+            verdict = f"does not answer, as {present} is pinned"
+        elif is_held:
+            verdict = f"follows a stopped model, and answers only after p2pftl site pin {hash}"
         tone: Tone = "good" if is_promoted else "info"
         say(f"{model} {verdict}: {_describe_scores(scores, rival, patients)}", tone)
     elif not is_repeated:
@@ -328,9 +365,10 @@ def _describe_scores(scores: ValidationScores, rival: str, patients: int) -> str
 def _delete_old_models(store: StudyStore, twin: str) -> None:
     with store.transaction():  # so that none is pinned meanwhile
         kept = {get_serving_model(store, twin)[0]}
-        for table in ("models", "served"):
+        for table in ("models", "served", "stops"):
             sql = f"SELECT hash FROM {table} WHERE {_OF_TWIN} ORDER BY rowid DESC LIMIT ?"
             kept.update(row[0] for row in store.query(sql, twin, KEPT_MODELS))
+        kept.update(row[0] for row in store.query(_AWAITING_MASKS, twin))
         delete_other_models(store.models, twin, kept)
 
 

@@ -9,9 +9,14 @@ from typing import NamedTuple
 
 from p2pftl.hospital.pacs.answer_records import UNANSWERED
 from p2pftl.hospital.pacs.intake.outcomes import OUTCOMES
-from p2pftl.hospital.pacs.models import explain_promotion_blocker, get_serving_model
+from p2pftl.hospital.pacs.models import explain_promotion_blocker, get_serving_model, list_stops
 from p2pftl.hospital.pacs.patient_keys import ID_LENGTH
 from p2pftl.hospital.pacs.store import StudyStore
+from p2pftl.hospital.pacs.watch.history import (
+    AnswerHistory,
+    read_labelled_answers,
+    summarize_answers,
+)
 from p2pftl.twin.quarantine import ScannerStatus
 
 MAX_MODELS = 200  # only the newest models of each twin are listed
@@ -76,6 +81,14 @@ class CandidateModelResult(NamedTuple):
     is_promoted: bool
 
 
+class StoppedModel(NamedTuple):
+    """A model that later labels have stopped, with the POSIX time and the explanation."""
+
+    hash: str
+    time: float
+    why: str
+
+
 @dataclass(frozen=True)
 class TwinOverview:
     """The scanner status, study counts and models of one twin.
@@ -94,6 +107,8 @@ class TwinOverview:
     is_pinned: bool
     obstacle: str
     unidentified: int
+    history: AnswerHistory
+    stops: tuple[StoppedModel, ...]
 
 
 @dataclass(frozen=True)
@@ -175,7 +190,16 @@ def _read_twin(store: StudyStore, twin: str) -> TwinOverview:
     studies = _count_studies(store, twin, scanner)
     obstacle = explain_promotion_blocker(store, twin, models[-1].hash) if models else ""
     unidentified = store.query(_UNIDENTIFIED, twin)[0][0]
-    return TwinOverview(scanner, studies, tuple(models), serving, is_pinned, obstacle, unidentified)
+    history = summarize_answers(read_labelled_answers(store, twin))
+    stops = tuple(
+        StoppedModel(
+            row["hash"], row["stopped"], explain_promotion_blocker(store, twin, row["hash"])
+        )
+        for row in list_stops(store, twin)
+    )
+    return TwinOverview(
+        scanner, studies, tuple(models), serving, is_pinned, obstacle, unidentified, history, stops
+    )
 
 
 def _count_studies(store: StudyStore, twin: str, scanner: ScannerStatus) -> StudyCounts:

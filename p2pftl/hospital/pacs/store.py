@@ -212,6 +212,27 @@ CREATE TABLE IF NOT EXISTS answer_series (  -- what a viewer lists of each answe
     is_doubtful INTEGER NOT NULL     -- whether it is marked INCOMPLETE
 );
 CREATE INDEX IF NOT EXISTS answer_series_by_series ON answer_series (series);
+CREATE TABLE IF NOT EXISTS predictions (  -- what each answer said, to compare it with later labels
+    uid TEXT PRIMARY KEY,
+    series TEXT NOT NULL,
+    kind TEXT NOT NULL,              -- see `LabelledAnswer`
+    content TEXT NOT NULL,           -- JSON; for a segmentation its Dice, once masks have arrived
+    masks TEXT NOT NULL,             -- keys of those masks
+    experiment TEXT NOT NULL
+);
+CREATE TABLE IF NOT EXISTS stops (   -- models whose answers were at chance by later labels
+    twin TEXT NOT NULL,
+    hash TEXT NOT NULL,
+    stopped REAL NOT NULL,
+    first REAL NOT NULL,             -- when the first and the last of those answers were made
+    last REAL NOT NULL,
+    patients INTEGER NOT NULL,
+    reason TEXT NOT NULL,
+    was_serving INTEGER NOT NULL,
+    was_pinned INTEGER NOT NULL,
+    experiment TEXT NOT NULL,
+    PRIMARY KEY (experiment, twin, hash)
+);
 CREATE TABLE IF NOT EXISTS models (
     twin TEXT NOT NULL,
     hash TEXT NOT NULL,

@@ -156,13 +156,24 @@ def compare_masks_to_chance(
     Args:
         dice: structure -> value for each volume, None where it is undefined
     """
-    own = np.array([dice[name] for name in cohort.structures], np.float64).T
-    trivial = np.array([_score_trivial_masks(cohort, row) for row in range(len(cohort))])
+    own, trivial = tabulate_dice(dice, cohort)
     known = np.isfinite(own)
-    if not trivial[known].any():
+    return compare_dice_to_chance(own[known], trivial[known], patients[known.nonzero()[0]])
+
+
+def tabulate_dice(
+    dice: Mapping[str, Sequence[float | None]], cohort: VolumeCohort
+) -> tuple[Floats, Floats]:
+    """Return a model's Dice (NaN if undefined) and the trivial Dice, [volumes, structures] each."""
+    own = np.array([dice[name] for name in cohort.structures], np.float64).T
+    return own, np.array([_score_trivial_masks(cohort, row) for row in range(len(cohort))])
+
+
+def compare_dice_to_chance(own: Floats, trivial: Floats, patients: Numbers) -> ChanceTestResult:
+    """Test whether a model's Dice beats the trivial Dice. All arrays are [cases]."""
+    if not trivial.any():
         return ChanceTestResult("unproven", "no validation patient has any of the structures")
-    owners = patients[known.nonzero()[0]]
-    model, chance = (_average_by_patient(values[known], owners) for values in (own, trivial))
+    model, chance = (_average_by_patient(values, patients) for values in (own, trivial))
     measured = f"Dice {model.mean():.2f} against {chance.mean():.2f} of marking everything"
     return _compare_pairs(measured, model - chance - MARGIN)
 

@@ -32,6 +32,7 @@ def models(folder: SiteFolder = DEFAULT_FOLDER, experiment: ExperimentName = Non
         is_at_chance,
         is_model_stored,
     )
+    from p2pftl.hospital.pacs.watch.history import read_labelled_answers, summarize_answers
     from p2pftl.reporting.report.terminal.console import TerminalConsole, format_table
     from p2pftl.reporting.results.table import Table
 
@@ -60,11 +61,15 @@ def models(folder: SiteFolder = DEFAULT_FOLDER, experiment: ExperimentName = Non
             round = str(row["round"])
             patients = str(row["patients"])
             rows.append([twin, hash, when, round, score, rival, patients, state])
+        later = {twin: summarize_answers(read_labelled_answers(store, twin)) for twin in obstacles}
     if rows:
         console = TerminalConsole()
         console.file.write(format_table(Table(headings, rows), console))
         for line in filter(None, obstacles.values()):
             print_text(line)
+        for twin, history in later.items():
+            if history.patients:
+                print_text(f"{twin}: sent answers: {history.summary}")
     else:
         print_text("no models yet; the node offers one after each cycle of rounds")
     return 0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import sqlite3
 import threading
 from collections import Counter
@@ -233,6 +234,9 @@ class PacsResultProducer:
                 write_atomically(file, answer.content, mode=0o600, durable=True)
                 row = uid, key, answer.number, series["state"] == "doubtful"
                 store.query("REPLACE INTO answer_series VALUES (?, ?, ?, ?)", *row)
+            if answer and answer.kind:
+                sql = "REPLACE INTO predictions VALUES (?, ?, ?, ?, '', this_experiment())"
+                store.query(sql, uid, key, answer.kind, json.dumps(answer.prediction))
             store.query(
                 "INSERT INTO answers VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
                 *(uid, key, images, hash, now, state),

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, UsageError
@@ -58,11 +58,14 @@ class PacsResult:
     Attributes:
         is_unusual: whether the input series is unlike the training images, None if not checked
         number: the result's SeriesNumber
+        kind, prediction: what it says, for the table `predictions`; empty if no label can judge it
     """
 
     content: bytes
     is_unusual: bool | None
     number: int
+    kind: str = ""
+    prediction: dict[str, Any] = field(default_factory=dict)
 
 
 def prepare_model(twin: str, file: Path, device: DeviceChoice) -> None:
@@ -123,9 +126,21 @@ def _compose_report(model: TrainedModel, order: PacsResultRequest) -> PacsResult
     ]
     findings = Findings(choices | {"Unusual input": _UNUSUAL[is_unusual]}, numbers, images, keys)
     label = _complete_label(model, order, is_unusual, predictions.notes)
-    return PacsResult(
-        encode_report(findings, files, label, order.replaces), is_unusual, label.number
-    )
+    content = encode_report(findings, files, label, order.replaces)
+    return PacsResult(content, is_unusual, label.number, *_extract_prediction(model, row))
+
+
+def _extract_prediction(model: TrainedModel, row: dict[str, Any]) -> tuple[str, dict[str, Any]]:
+    """Return the kind of a prediction, and the values that a later label can judge."""
+    names = model.data.classes
+    if model.is_classifier:
+        return "class", {"label": row["prediction"]}
+    if model.task.answer_kind == "labels" and all(f"p({name})" in row for name in names):
+        return "labels", {name: row[f"p({name})"] for name in names}
+    if model.task.answer_kind == "values" and names[0] in row:
+        deviation = model.card["outputs"].get("deviation", 1.0)
+        return "values", {"target": names[0], "estimate": row[names[0]], "deviation": deviation}
+    return "", {}
 
 
 def _compose_detections(model: TrainedModel, order: PacsResultRequest) -> PacsResult:
@@ -160,7 +175,7 @@ def _compose_segmentation(model: TrainedModel, order: PacsResultRequest) -> Pacs
     volume, mask, geometry, is_unusual = _take_only(volumes)
     label = _complete_label(model, order, is_unusual, notes)
     if content := encode_segmentation(mask, geometry, volume, list_structures(model), label):
-        return PacsResult(content, is_unusual, label.number)
+        return PacsResult(content, is_unusual, label.number, "masks")
     problem = "the series lacks DICOM elements that are required to write a segmentation (SEG)"
     raise DataError(codes.MALFORMED_HEADER, problem)
 

@@ -139,7 +139,7 @@ def _erase_series(store: StudyStore, series: Set[str], studies: Set[str]) -> Non
     """Delete the images and rows of series, and block them and their studies from returning."""
     for key in series:
         delete_series(store, key)
-        for table in ("answers", "answer_series"):
+        for table in ("answers", "answer_series", "predictions"):
             store.query(f"DELETE FROM {table} WHERE series = ?", key)
     for key in series | studies:
         store.query("INSERT OR IGNORE INTO erased VALUES (?)", key)

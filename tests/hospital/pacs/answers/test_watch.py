@@ -1,0 +1,231 @@
+"""Sent answers are compared with later labels, and a model at chance stops."""
+
+from __future__ import annotations
+
+import json
+import operator
+from collections.abc import Callable, Iterable
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from pydicom import dcmread
+
+from p2pftl.core.errors import UsageError
+from p2pftl.hospital.pacs.intake.withdrawal import withdraw_patient
+from p2pftl.hospital.pacs.models import get_serving_model, is_at_chance, pin_model
+from p2pftl.hospital.pacs.store import StudyStore
+from p2pftl.hospital.pacs.watch.history import read_labelled_answers, summarize_answers
+from p2pftl.hospital.pacs.watch.masks import score_new_masks
+from p2pftl.hospital.pacs.watch.stops import AnswerWatch
+from p2pftl.hospital.pacs.watch.windows import LabelledAnswer, find_failing_window
+from tests.support.hospital.answering import (
+    TWIN,
+    LoggedStore,
+    Trained,
+    make_slow,
+    take_for_proven,
+    write_images,
+)
+from tests.support.hospital.pacs_results import answer_all, read_values
+from tests.support.hospital.pacs_studies import ANSWERS, make_mask, make_series, open_bench
+from tests.support.hospital.site_link import add_to_cohort
+
+Models = Callable[[str], Trained]
+KINDS = ("class", "labels", "values", "masks")
+
+
+def draw_answers(
+    kind: str, signals: Iterable[float], seed: int = 0, prevalence: float = 0.5
+) -> list[LabelledAnswer]:
+    """Draw one answer for each signal: 0 is chance, and 0.7 an accuracy of 0.76."""
+    random = np.random.default_rng(seed)
+    answers = []
+    for k, signal in enumerate(signals):
+        truth = int(random.random() < prevalence)
+        score = signal * (2 * truth - 1) + random.normal()
+        value = random.normal()
+        pairs: dict[str, tuple[Any, Any]] = {
+            "class": ("ab"[int(score > 0)], "ab"[truth]),
+            "labels": ([score, 0.5], [truth, np.nan]),
+            "values": ((signal * value + 0.45 * random.normal(), 1.0), value),
+            "masks": (signal * random.random(), 0.02),
+        }
+        answers.append(LabelledAnswer(f"{k}", "model", k, kind, *pairs[kind]))
+    return answers
+
+
+def find_stop(answers: list[LabelledAnswer], step: int = 5) -> int | None:
+    looks = range(step, len(answers) + 1, step)
+    return next((end for end in looks if find_failing_window(answers[:end])), None)
+
+
+def send(store: StudyStore, model: str, numbers: Iterable[int]) -> None:
+    with store.transaction():
+        for k in numbers:
+            key = f"{k}"
+            row = key, f"study{k}", f"patient{k}", TWIN
+            store.query("INSERT INTO series VALUES (?, ?, ?, ?, 1, 0, 0, 'complete')", *row)
+            add_to_cohort(store, key)
+            sql = "INSERT INTO answers VALUES (?1, ?1, 1, ?2, ?3, 'sent', 0, 0)"
+            store.query(sql, key, model, k)
+            sql = "INSERT INTO predictions VALUES (?1, ?1, 'class', ?2, '', this_experiment())"
+            store.query(sql, key, json.dumps({"label": "ab"[k % 2]}))
+
+
+def label(site: LoggedStore, numbers: Iterable[int], *, agrees: bool) -> tuple[str, bool]:
+    """Label answers, let a new watch judge them as after a restart, and return what serves."""
+    with site.store.transaction():
+        for k in numbers:
+            cells = json.dumps({"label": ("ab" if agrees else "ba")[k % 2]})
+            site.store.query("REPLACE INTO labels VALUES (?, ?, this_experiment())", f"{k}", cells)
+    AnswerWatch(site.store, TWIN, site.say).judge(1000.0)
+    return get_serving_model(site.store, TWIN)
+
+
+@pytest.fixture
+def model(logged_store: LoggedStore, trained: Models) -> Trained:
+    logged_store.serve(trained("classifier"))
+    return trained("classifier")
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_model_survives_repeated_looks_while_good_and_stops_once_it_guesses(kind: str) -> None:
+    stop = find_stop(draw_answers(kind, [0.7] * 1000 + [0.0] * 200), step=10)
+    assert stop is not None
+    assert stop > 1000
+
+
+@pytest.mark.parametrize("prevalence", [0.0, 0.05, 1.0])
+def test_good_classifier_survives_rare_class_and_batches_of_one_class(prevalence: float) -> None:
+    answers = draw_answers("class", [0.7] * 500, prevalence=prevalence)
+    assert find_stop(answers) is None
+    assert find_stop(sorted(answers, key=lambda one: one.truth)) is None
+
+
+def test_good_regression_survives_batch_of_similar_patients() -> None:
+    answers = draw_answers("values", [0.7] * 500)
+    assert find_stop([one for one in answers if abs(one.truth) < 0.3]) is None
+
+
+@pytest.mark.parametrize("prevalence", [0.5, 1.0])
+def test_classifier_that_always_names_one_class_stops(prevalence: float) -> None:
+    answers = draw_answers("class", [0.0] * 40, prevalence=prevalence)
+    assert find_failing_window([one._replace(answer="a") for one in answers])
+
+
+def test_many_wrong_answers_for_one_patient_count_once() -> None:
+    answers = draw_answers("class", [-9.0] * 60)
+    assert find_stop(answers) == 20
+    assert find_stop([one._replace(patient="same") for one in answers]) is None
+
+
+def test_contradicted_pinned_model_stops_until_labels_are_corrected(
+    logged_store: LoggedStore, model: Trained
+) -> None:
+    store = logged_store.store
+    pin_model(store, TWIN)
+    send(store, model.hash, range(161))
+    store.query("UPDATE answers SET state = 'queued' WHERE uid = '160'")
+    assert label(logged_store, range(100), agrees=True) == (model.hash, True)
+    assert label(logged_store, range(100, 160), agrees=False) == ("", False)
+    assert logged_store.list_states()[-1] == "void"
+    points = summarize_answers(read_labelled_answers(store, TWIN)).points
+    assert (points[0].score, points[-1].score, points[-1].trivial) == (1, 0, 0.5)
+    with pytest.raises(UsageError):
+        pin_model(store, TWIN, model.hash)
+    assert label(logged_store, range(100, 160), agrees=True) == (model.hash, True)
+
+
+def test_stop_outlasts_withdrawals_deleted_labels_and_new_offers(
+    logged_store: LoggedStore, model: Trained, tmp_path: Path
+) -> None:
+    store = logged_store.store
+    send(store, model.hash, range(120))
+    label(logged_store, range(60), agrees=True)
+    label(logged_store, range(60, 120), agrees=False)
+    withdraw_patient(store, "patient119")
+    assert len(store.query("SELECT 1 FROM predictions")) == 119
+    store.query("DELETE FROM labels")
+    assert label(logged_store, range(60), agrees=True) == ("", False)
+    successor = model.change(tmp_path, 1.01)
+    assert not logged_store.offer(model, take_for_proven)
+    assert not logged_store.offer(successor, take_for_proven)
+    pin_model(store, TWIN, successor.hash)
+    assert label(logged_store, range(60, 119), agrees=False) == (successor.hash, True)
+
+
+def test_failure_of_earlier_model_does_not_stop_its_successor(
+    logged_store: LoggedStore, model: Trained
+) -> None:
+    send(logged_store.store, "earlier", range(60))
+    assert label(logged_store, range(60), agrees=False) == (model.hash, False)
+    assert is_at_chance(logged_store.store, TWIN, "earlier")
+
+
+def test_models_that_replace_each_other_quickly_are_judged_together(
+    logged_store: LoggedStore, model: Trained
+) -> None:
+    for start in range(0, 60, 10):
+        send(logged_store.store, f"model{start}", range(start, start + 10))
+    assert label(logged_store, range(60), agrees=False) == ("", False)
+
+
+def test_labels_of_another_experiment_do_not_judge_answers(logged_store: LoggedStore) -> None:
+    send(logged_store.store, "model", [0])
+    with closing(StudyStore(logged_store.store.site, b"secret", "next")) as other:
+        add_to_cohort(other, "0")
+        other.query("INSERT INTO labels VALUES ('0', ?, 'next')", '{"label": "b"}')
+        assert not read_labelled_answers(other, TWIN)
+    assert not read_labelled_answers(logged_store.store, TWIN)
+
+
+@pytest.mark.parametrize("kind", ["classifier", *map(make_slow, ("regression", "multilabel"))])
+def test_watch_reads_the_values_that_were_sent(
+    logged_store: LoggedStore, trained: Models, tmp_path: Path, kind: str
+) -> None:
+    store = logged_store.store
+    logged_store.serve(trained(kind))
+    logged_store.receive("key", write_images(tmp_path / "images"))
+    sent = read_values(dcmread(*answer_all(logged_store)))
+    cells = {"label": "clear", "mm": "3.0", "b": "0.0", "a": "1.0"}
+    store.query("INSERT INTO labels VALUES ('key', ?, '')", json.dumps(cells))
+    assert not read_labelled_answers(store, TWIN)
+    store.query("UPDATE answers SET state = 'sent'")
+    (found,) = read_labelled_answers(store, TWIN)
+    if kind == "classifier":
+        assert (found.answer, found.truth) == (sent["Class"], "clear")
+    elif kind == "regression":
+        assert (found.answer[0], found.truth) == (pytest.approx(sent["mm"], 1e-3), 3)
+    else:
+        assert found.answer == pytest.approx([sent["p(a)"], sent["p(b)"]], 1e-3)
+        assert found.truth == [1, 0]
+
+
+@pytest.mark.slow
+def test_sent_segmentation_is_scored_while_it_has_a_mask(
+    logged_store: LoggedStore, trained: Models, tmp_path: Path
+) -> None:
+    store = logged_store.store
+    source: Any = trained("segmentation").source
+    logged_store.serve(trained("segmentation"))
+
+    def score() -> list[LabelledAnswer]:
+        score_new_masks(store, TWIN, source, operator.call, logged_store.say)
+        assert not logged_store.lines
+        return read_labelled_answers(store, TWIN)
+
+    with open_bench(store.site, source, key=b"secret", answers=ANSWERS) as bench:
+        bench.receive(images := make_series())
+        bench.work()
+        answer_all(logged_store)
+        store.query("UPDATE answers SET state = 'sent'")
+        assert not score()
+        bench.receive([make_mask("seg", images, ["liver", "other"], tmp_path / "mask")])
+        bench.work()
+    (found,) = score()
+    assert 0 < found.truth < found.answer <= 1
+    store.query("DELETE FROM masks")
+    assert not score()
