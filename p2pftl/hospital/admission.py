@@ -34,6 +34,8 @@ from p2pftl.hospital.membership.source_model import describe_source, read_source
 from p2pftl.hospital.organiser import get_today
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 
+FINISHED_FILE = "finished"  # no member needs this node any more
+
 AskConsent = Callable[[list[tuple[str, str]]], str]
 """Callback that shows the terms as (title, text) rows and returns the fingerprint typed in."""
 

@@ -243,6 +243,7 @@ def _check_pacs(settings: PacsSettings | None, plan: Plan) -> Iterator[CheckResu
     if settings is None:
         return
     check_intake(settings, plan.scenario.data.source)
+    yield CheckResult("retention", settings.describe_retention())
     yield _check_port("DICOM port", settings.bind_address, "the callers", "pacs.listen")
     source = plan.scenario.data.source
     if settings.labels is None and not (source.has_masks or source.has_boxes):

@@ -36,6 +36,7 @@ STUDY_TITLES = {
     "arriving": "arriving",
     "incomplete": "incomplete",
     "unselected": "not selected",
+    "expired": "expired",
 }
 _LOST_ANSWERS = {
     "refused": "Let the PACS accept SR and SEG objects from this node's AE title. They are kept.",

@@ -19,6 +19,7 @@ from p2pftl.hospital.pacs.models import submit_candidate_model
 from p2pftl.hospital.pacs.store import Tone
 from p2pftl.hospital.pacs.watch.masks import score_new_masks
 from p2pftl.hospital.pacs.watch.stops import AnswerWatch
+from p2pftl.hospital.retention import keep_expiring_images
 from p2pftl.hospital.site_page import SitePage
 from p2pftl.scenario.plan import Plan
 from p2pftl.simulation.interfaces import TorchProcessRunner
@@ -82,6 +83,10 @@ class SitePacs(ExitStack):
                 settings, scanners, site.open_store, self._source, self._queue_notice, self._wake
             )
             self._intake = stack.enter_context(intake)
+            # Labels that came while the node was down must be known before anything expires.
+            stack.enter_context(
+                keep_expiring_images(site, self._queue_notice, intake.has_read_labels)
+            )
             # These are not joined, because a running prediction cannot be interrupted.
             for work in (self._evaluate_queued_models, self._watch_answers):
                 threading.Thread(target=self._guard, args=[work], daemon=True).start()

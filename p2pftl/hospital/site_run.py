@@ -31,7 +31,7 @@ from p2pftl.experiments.runner.finalize import (
 from p2pftl.experiments.runner.run_folder import MODELS_FOLDER, SINKS_FOLDER
 from p2pftl.experiments.runner.run_pass import ExecutionOutcome, make_run_planned_event
 from p2pftl.experiments.runner.signals import InterruptHandler, block_signals
-from p2pftl.hospital.admission import AdmittedSite, find_run_folder
+from p2pftl.hospital.admission import FINISHED_FILE, AdmittedSite, find_run_folder
 from p2pftl.hospital.data_locations import check_data_locations, record_data_locations
 from p2pftl.hospital.live_run import LiveResults, ParticipantHosts, open_hosts
 from p2pftl.hospital.live_scenario import make_live_participant_factory
@@ -53,6 +53,7 @@ from p2pftl.hospital.preflight import check_disk
 from p2pftl.hospital.privacy.budget import check_budget, make_ledger_opener
 from p2pftl.hospital.privacy.shared_profile import share_profile
 from p2pftl.hospital.received import PacsTwinFactory
+from p2pftl.hospital.retention import expire_images
 from p2pftl.hospital.site_pacs import ANSWER_HOST, SitePacs
 from p2pftl.hospital.site_page import PAGE_FILE
 from p2pftl.hospital.site_plan import SitePlan, plan_site, read_site_data
@@ -67,7 +68,6 @@ from p2pftl.twin.security.key_files import KeyFolder
 
 logger = logging.getLogger(__name__)
 
-FINISHED_FILE = "finished"  # no member needs this node any more
 EXPIRED_FILE = "expired"  # the results were written after the end date, by this machine's clock
 SAVE_SECONDS = 1.0
 DECLINED = "this site has declined the federation"
@@ -96,8 +96,10 @@ def run_site(
     site = admission.site
     folder = admission.folder
     if _has_left(site, admission.file.terms):
+        expire_images(site, time.time())
         return RunOutcome(folder, [DECLINED])
     if is_federation_over(site, admission.file.terms):
+        expire_images(site, time.time())
         cause = "is over" if (folder / FINISHED_FILE).exists() else _describe_expiry(admission)
         line = f"this federation {cause}; its results are in {folder}"
         return (

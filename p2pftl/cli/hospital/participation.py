@@ -39,6 +39,9 @@ def seal(
     DecisionStore(target.site.folder, target.site.experiment).record_cohort_seal(preview.seal)
     later = "follow in batches, at the same cost" if continuous else "stay out until the next seal"
     print_text(f"sealed the cohort of {name}; later patients {later}")
+    if (pacs := target.site.config.pacs) and not continuous:
+        days = f"{pacs.expiry_days:g} days (pacs.unused_days)"
+        print_text(f"their images expire unless they are sealed within {days}")
     print_text("while the node runs, p2pftl site status shows who is awaited")
     return 0
 

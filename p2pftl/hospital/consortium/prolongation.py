@@ -13,7 +13,7 @@ from pathlib import Path
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
-from p2pftl.hospital.admission import find_run_folder
+from p2pftl.hospital.admission import FINISHED_FILE, find_run_folder
 from p2pftl.hospital.membership.cards import Prolongation
 from p2pftl.hospital.membership.consent import (
     ConsentStore,
@@ -25,7 +25,6 @@ from p2pftl.hospital.membership.federation_file import FederationFile, Terms, re
 from p2pftl.hospital.membership.proposals import ProposalStore
 from p2pftl.hospital.membership.site import SITE_FILE, Site
 from p2pftl.hospital.organiser import find_organiser_key, get_today, sign_member_list
-from p2pftl.hospital.site_run import FINISHED_FILE
 
 
 def propose_later_end_date(file: FederationFile, site: Site, days: int) -> date:

@@ -154,7 +154,7 @@ def _list_received_cohort(
             studies = list_received_studies(scenario, site, name, series, keep=False)
     notes = list(studies.notes)
     if unusable:
-        reasons = "no label, no PatientID, missing slices or a quarantine"
+        reasons = "no label, no PatientID, missing slices, a quarantine or expired images"
         notes.append(f"studies left out for {reasons}: {len(unusable):,}")
     catalogue = replace(studies.catalogue, notes=tuple(notes))
     cohort = build_site_federation(scenario, catalogue, {name: studies.shard})

@@ -19,6 +19,7 @@ from p2pftl.hospital.node.network_view import build_network_view
 from p2pftl.hospital.node.node import Node
 from p2pftl.hospital.node.view import VIEW_FILE, read_view
 from p2pftl.hospital.organiser import get_today
+from p2pftl.hospital.retention import keep_expiring_images
 from p2pftl.hospital.site_run import SAVE_SECONDS
 from p2pftl.reporting.report.terminal.console_log import RunDisplay
 from p2pftl.reporting.results.event_log import EVENTS_FILE
@@ -75,6 +76,7 @@ def relay_until_next_experiment(
         interrupts = stack.enter_context(InterruptHandler(time_limit))
         with block_signals():
             stack.enter_context(view)
+            stack.enter_context(keep_expiring_images(site, lambda text, _: logger.warning(text)))
         node = Node(
             site, terms.outline, admission.members, admission.folder, hosted={}, clock=RunClock(),
             record=lambda event: None, proposals=admission.proposals,

@@ -34,7 +34,8 @@ AND substr(key, 1, {ID_LENGTH}) NOT IN (SELECT patient FROM cohort)"""
 _UNIDENTIFIED = """
 SELECT count(DISTINCT study) FROM cohort
 WHERE twin = ? AND state = 'complete' AND part = '' AND patient IN unidentified"""
-_OTHER_STUDIES = "SELECT count(*) FROM (SELECT study FROM series EXCEPT SELECT study FROM cohort)"
+_OTHER_STUDIES = """
+SELECT count(*) FROM (SELECT study FROM series WHERE images EXCEPT SELECT study FROM cohort)"""
 
 
 class StudyCounts(NamedTuple):
@@ -50,6 +51,7 @@ class StudyCounts(NamedTuple):
         arriving: more images may still arrive
         incomplete: slices are missing, or may be
         unselected: not a series that the federation learns from, or bolus monitoring
+        expired: its images were deleted, because no cohort used them
     """
 
     learnt: int = 0
@@ -61,6 +63,7 @@ class StudyCounts(NamedTuple):
     arriving: int = 0
     incomplete: int = 0
     unselected: int = 0
+    expired: int = 0
 
     @property
     def received(self) -> int:
@@ -218,6 +221,7 @@ def _count_studies(store: StudyStore, twin: str, scanner: ScannerStatus) -> Stud
                 WHEN part = 'test' THEN {test}
                 WHEN state = 'open' THEN {arriving}
                 WHEN state IN ('incomplete', 'doubtful') THEN {incomplete}
+                WHEN state = 'expired' THEN {expired}
                 WHEN state != 'complete' THEN {unselected}
                 WHEN {was_quarantined} THEN {kept_out}
                 WHEN label IS NOT NULL OR key IN (SELECT series FROM own_masks) THEN {unused}

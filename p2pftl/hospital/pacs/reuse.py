@@ -42,6 +42,8 @@ def reuse_received_studies(store: StudyStore, earlier: str, source: DicomSource)
         _check_text_conditions(rules, old_rules)
     elif _reads_description(rules):
         notes.append("description and phase cannot be checked again: the earlier verdicts stand")
+    if expired := store.query(f"{_STUDIES} AND state = 'expired'", earlier):
+        notes.append(f"studies with expired images, to be pulled or sent again: {len(expired):,}")
     save_intake_rules(store, source)
     for (study,) in store.query(_STUDIES, earlier):
         _select_study(store, study, earlier, rules)

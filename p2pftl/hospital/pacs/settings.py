@@ -182,6 +182,8 @@ class PacsSettings:
         tls: files for TLS, null for plain connections
         quiet_seconds: time without a new image after which a study is complete
         retention_days: maximum time for which identifiable originals and unsent results are kept
+        unused_days: time after which images that no cohort uses are deleted; null for
+            `retention_days`
         labels: CSV table of labels of series, studies or patients
         qa: scanner quality assurance: phantoms, limits and alarms
         answers: the PACS that receives the model's results, or null to send none
@@ -197,6 +199,7 @@ class PacsSettings:
     tls: Annotated[DicomTls, SectionField()] | None = None
     quiet_seconds: Annotated[float, Ge(0.1), Le(86_400)] = 30.0
     retention_days: Annotated[float, Gt(0), Le(3650)] = 7.0
+    unused_days: Annotated[float, Gt(0), Le(3650)] | None = None
     labels: Path | None = None
     qa: Annotated[QaSettings, SectionField()] = field(default_factory=QaSettings)
     answers: Annotated[ResultDestinationSettings, SectionField()] | None = None
@@ -220,6 +223,18 @@ class PacsSettings:
         ):
             if is_wrong:
                 raise UsageError(codes.INVALID_SITE, problem, fix=fix)
+
+    @property
+    def expiry_days(self) -> float:
+        """The number of days for which images that no cohort uses are kept."""
+        return self.unused_days or self.retention_days
+
+    def describe_retention(self) -> str:
+        """Say for how long the node keeps its copies of the images."""
+        return (
+            f"images that no cohort uses expire after {self.expiry_days:g} days (pacs.unused_days),"
+            f" identified originals after {self.retention_days:g} (pacs.retention_days)"
+        )
 
     @property
     def bind_address(self) -> tuple[str, int]:

@@ -23,6 +23,7 @@ from __future__ import annotations
 import hmac
 import json
 import sqlite3
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict
@@ -53,10 +54,14 @@ CREATE TABLE IF NOT EXISTS series (
     acquired REAL NOT NULL,          -- by the scanner's clock, as in its device log; -inf for a
                                      -- pulled series that no quarantine concerns
     arrived REAL NOT NULL,           -- of its last image, POSIX seconds
-    state TEXT NOT NULL              -- open, incomplete, doubtful, monitoring, complete
+    state TEXT NOT NULL              -- open, incomplete, doubtful, monitoring, complete, expired
 );
 CREATE INDEX IF NOT EXISTS series_by_state ON series (state);
 CREATE INDEX IF NOT EXISTS series_by_study ON series (study);
+CREATE TABLE IF NOT EXISTS uses (    -- the stored series that have been in a cohort
+    series TEXT PRIMARY KEY,
+    ended REAL                       -- POSIX seconds; NULL while a cohort uses it
+);
 CREATE TABLE IF NOT EXISTS transfers (
     series TEXT PRIMARY KEY,
     association TEXT NOT NULL,       -- random name of the one that brought its last image
@@ -97,7 +102,7 @@ CREATE TABLE IF NOT EXISTS selections (  -- the series that each experiment was 
 );
 CREATE TEMP VIEW IF NOT EXISTS cohort AS  -- the series of this experiment
 SELECT key, study, patient, twin, images, acquired, arrived, part, is_pushed,
-    CASE WHEN is_selected OR state = 'open' THEN state ELSE 'unselected' END AS state
+    CASE WHEN is_selected OR state IN ('open', 'expired') THEN state ELSE 'unselected' END AS state
 FROM series JOIN selections ON series = key WHERE experiment = this_experiment();
 CREATE TABLE IF NOT EXISTS labels (  -- from pacs.labels
     key TEXT NOT NULL,               -- pseudonym of a series, study, accession number or patient
@@ -192,6 +197,7 @@ CREATE TABLE IF NOT EXISTS withdrawn (patient TEXT PRIMARY KEY);
 CREATE TABLE IF NOT EXISTS erased (key TEXT PRIMARY KEY);  -- their studies and series
 CREATE TABLE IF NOT EXISTS rejected (key TEXT PRIMARY KEY);  -- objects that the PACS has recalled
 CREATE TABLE IF NOT EXISTS outcomes (outcome TEXT PRIMARY KEY, objects INTEGER NOT NULL);
+CREATE TABLE IF NOT EXISTS problems (name TEXT PRIMARY KEY, seen REAL NOT NULL);  -- for alerts
 CREATE TABLE IF NOT EXISTS scanners (twin TEXT PRIMARY KEY, status TEXT NOT NULL);
 CREATE TABLE IF NOT EXISTS answers (
     uid TEXT PRIMARY KEY,            -- SOPInstanceUID; the file is identified/answers/UID.dcm
@@ -367,6 +373,13 @@ class StudyStore:
             outcome,
             objects,
         )
+
+    def flag_problem(self, name: str, *, is_present: bool = True) -> None:
+        """Record that a problem was seen just now, or that it is solved."""
+        if is_present:
+            self.query("REPLACE INTO problems VALUES (?, ?)", name, time.time())
+        else:
+            self.query("DELETE FROM problems WHERE name = ?", name)
 
     def is_withdrawn(self, patient: str, series: str, study: str = "") -> bool:
         """Return whether a patient is withdrawn, or a withdrawal erased the series or study.

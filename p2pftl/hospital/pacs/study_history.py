@@ -20,6 +20,7 @@ SEND_AGAIN = "send the series again from the PACS"
 _STATES = {
     "open": "arriving: the node judges it after the quiet time",
     "complete": "complete",
+    "expired": "expired, as no cohort used it for pacs.unused_days; it can be sent or pulled again",
     "doubtful": f"may be incomplete, as the node ended while it arrived; to learn, {SEND_AGAIN}",
     "monitoring": "left out: a monitoring series, whose slices lie at one position",
 }
@@ -156,6 +157,8 @@ def _describe_answers(store: StudyStore, series: sqlite3.Row, are_on: bool) -> I
         }
         facts = f"model {row['model']}", _format_time(row["created"]), *filter(flags.get, flags)
         yield f"{_ANSWERS[row['state']]} ({', '.join(facts)})"
+    if series["state"] == "expired":
+        return
     answer = records.get_pacs_result(store, series)
     if answer is None:
         yield _explain_no_answer(store, series, are_on)

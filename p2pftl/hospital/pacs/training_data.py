@@ -201,6 +201,7 @@ def record_series_splits(store: StudyStore, twin: str, shard: Shard) -> None:
         for key, part in store.query("SELECT key, part FROM cohort WHERE twin = ?", twin):
             if keys.get(key, "") != part:
                 store.query(update, keys.get(key, ""), key)
+                store.query("REPLACE INTO uses VALUES (?, NULL)", key)
 
 
 def _make_row(series: LabelledSeries, twin: str, *, by_mask: bool) -> dict[str, str]:

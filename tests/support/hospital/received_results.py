@@ -18,7 +18,7 @@ def answer(bench: Bench, meanwhile: Any = lambda: None) -> list[Any]:
     def run(call: Any) -> Any:
         if not (folder := getattr(call.args[0], "folder", None)):
             return None  # the model is loaded
-        made = PacsResult(min(folder.iterdir()).read_bytes(), None, 9001)
+        made = PacsResult(min(folder.iterdir()).read_bytes(), None, 9001, "class", {"label": "a"})
         meanwhile()
         return made
 

@@ -88,7 +88,8 @@ def finish_study(store: StudyStore, study: str, say: NoticeCallback) -> bool:
     with store.transaction():
         for row in changed:
             _drop_partial_originals(store.originals / row["key"], row["images"])
-            store.query("UPDATE series SET state = ? WHERE key = ?", states[row["key"]], row["key"])
+            sql = "UPDATE series SET state = ? WHERE key = ? AND state != 'expired'"
+            store.query(sql, states[row["key"]], row["key"])
             if states[row["key"]] == "complete":  # replace a result that is marked INCOMPLETE
                 invalidate_pacs_results(store, _MARKED, row["key"], row["images"])
         for experiment, chosen in verdicts.items():
@@ -162,6 +163,8 @@ def delete_expired_pacs_results(store: StudyStore, oldest: float) -> None:
 
 
 def _judge_series(store: StudyStore, row: sqlite3.Row) -> str:
+    if not row["images"]:
+        return "expired"
     images = store.query("SELECT number, position FROM instances WHERE series = ?", row["key"])
     if not images:  # its patient was withdrawn just now
         return "incomplete"
@@ -225,5 +228,7 @@ def _drop_partial_originals(folder: Path, images: int) -> None:
 
 
 def _delete_folder(folder: Path) -> None:
+    if folder.is_symlink():
+        folder.unlink(missing_ok=True)
     with suppress(FileNotFoundError, NotADirectoryError):
         shutil.rmtree(folder)

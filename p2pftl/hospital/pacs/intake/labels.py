@@ -34,6 +34,11 @@ class LabelWatcher:
         self._seen: tuple[int, ...] = ()
         self._since = 0.0
 
+    @property
+    def has_tried(self) -> bool:
+        """Whether the table was read at least once, or found to be unusable."""
+        return self._read is not None
+
     def poll(self, store: StudyStore, now: float) -> None:
         """Import the label table if it has changed and is no longer being written.
 

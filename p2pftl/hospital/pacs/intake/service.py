@@ -116,6 +116,7 @@ class IntakeService:
             worker = IntakeWorker(
                 settings, source, store, twins, self._say, self._on_complete, time.time()
             )
+            self._worker = worker
             stack.callback(_save_counts, worker, store)
             check_writable(store.incoming)
             stack.enter_context(
@@ -134,6 +135,11 @@ class IntakeService:
     def __exit__(self, *_: object) -> None:
         """Stop receiving. Unprocessed objects stay in the inbox until the next start."""
         self._stack.close()
+
+    def has_read_labels(self) -> bool:
+        """Return whether the node has tried to read its label table, or has none."""
+        labels = self._worker.labels
+        return labels is None or labels.has_tried
 
     def raise_thread_error(self) -> None:
         """Re-raise the error that stopped the worker thread, if any."""

@@ -169,6 +169,7 @@ def delete_series(store: StudyStore, key: str) -> None:
         "transfers",
         "interruptions",
         "series_details",
+        "uses",
     ):
         store.query(f"DELETE FROM {table} WHERE series = ?", key)
     for table in ("series", "identities"):
@@ -229,7 +230,7 @@ def delete_paths(paths: Iterable[Path]) -> None:
     """Delete files and folders, ignoring any that no longer exist."""
     for path in list(paths):
         # the node may delete in the same folder, so go on until it is gone
-        while path.is_dir():
+        while path.is_dir() and not path.is_symlink():
             with suppress(FileNotFoundError):
                 shutil.rmtree(path)
         path.unlink(missing_ok=True)

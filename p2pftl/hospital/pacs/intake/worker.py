@@ -69,11 +69,11 @@ class IntakeWorker:
         self._say = say
         self._on_complete = on_complete
         self._filing = StudyWriter(store, twins.phantoms, bool(settings.answers), self.log)
-        self._labels = None
+        self.labels = None
         if settings.labels and source.has_masks:
             say("pacs.labels is not read: this federation learns from masks", "warn")
         elif settings.labels:
-            self._labels = LabelWatcher(settings.labels, source, say)
+            self.labels = LabelWatcher(settings.labels, source, say)
         self._started = started
         self._updated = -math.inf
         self._swept = -math.inf
@@ -156,8 +156,8 @@ class IntakeWorker:
 
     def _run_housekeeping(self, now: float) -> None:
         self.log.save_counts(self._store)
-        if self._labels:
-            self._labels.poll(self._store, now)
+        if self.labels:
+            self.labels.poll(self._store, now)
         if abs(now - self._swept) >= RETENTION_POLL_S:
             oldest = now - self._settings.retention_days * SECONDS_PER_DAY
             delete_expired_originals(self._store, oldest if self._settings.answers else math.inf)

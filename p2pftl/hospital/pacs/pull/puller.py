@@ -198,7 +198,10 @@ class StudyPuller:
         pull = store.query("SELECT progress, twin FROM pulls WHERE series = ?", key)
         if pull and pull[0]["progress"] != "fetched":
             return False
-        if filed := store.query("SELECT state, images FROM cohort WHERE key = ?", key):
+        # A series that has expired lacks these rows, even if another experiment got it again.
+        matched = "SELECT 1 FROM matches WHERE series = key AND experiment = this_experiment()"
+        sql = f"SELECT state, images FROM cohort WHERE key = ? AND EXISTS ({matched})"
+        if filed := store.query(sql, key):
             state, images = filed[0]
             return state in FINAL_STATES and bool(pull or images >= series.objects)
         if store.query("SELECT 1 FROM series WHERE key = ?", key):

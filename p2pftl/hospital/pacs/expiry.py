@@ -1,0 +1,110 @@
+"""Delete the node's copies of the images that no cohort has used for some time.
+
+The time counts from a series' arrival, or from the end of its last use. A label table that is empty
+for an hour, or a clock that ends an experiment too early, therefore deletes no cohort at once.
+
+An expired series keeps its row, without images. A later label can then still judge its answer, and
+a withdrawal still finds it. The series can be sent or pulled again.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Set
+from pathlib import Path
+
+from p2pftl.hospital.pacs.answer_records import UNANSWERED
+from p2pftl.hospital.pacs.intake.inbox import Inbox
+from p2pftl.hospital.pacs.intake.withdrawal import clear_image_caches
+from p2pftl.hospital.pacs.store import StudyStore
+
+_OWN_FILE = re.compile(r"2\.25\.\d+(-[0-9a-f]{16})?\.dcm")
+_DUE = """
+SELECT key FROM series WHERE state NOT IN ('open', 'expired') AND arrived < ?1
+AND key NOT IN (SELECT series FROM uses WHERE ended IS NULL OR ended >= ?1)"""
+# Only series with a label or mask are ever decoded.
+_DECODED = """
+SELECT series FROM uses UNION SELECT series FROM masks
+UNION SELECT key FROM labelled WHERE label IS NOT NULL"""
+
+
+def expire_unused_images(store: StudyStore, used: Set[str], now: float, keep_s: float) -> int:
+    """Delete the unused series with their masks and caches, and return their number.
+
+    Calling this again completes an interrupted call.
+
+    Args:
+        used: keys of the series that some cohort uses
+        now: POSIX seconds
+        keep_s: seconds for which an unused series is kept
+
+    Raises:
+        P2pftlError: E509 or E307 if something cannot be written or deleted
+    """
+    with store.transaction():
+        _record_uses(store, used, now)
+        due = _select_keys(store, _DUE, now - keep_s)
+        due -= {entry.keys.series for entry in Inbox(store.incoming).list_entries()}
+        unanswered = _select_keys(store, f"SELECT key FROM cohort WHERE {UNANSWERED}")
+        due -= {key for key in due & unanswered if (store.originals / key).is_dir()}
+        if due and due & _select_keys(store, _DECODED):
+            clear_image_caches(store)
+        for key in due:
+            _mark_expired(store, key)
+        stored = "SELECT key FROM series WHERE state != 'expired'"
+        store.query(
+            f"DELETE FROM masks WHERE arrived < ? AND series NOT IN ({stored})", now - keep_s
+        )
+        store.query("DELETE FROM mask_times WHERE key NOT IN (SELECT key FROM masks)")
+    # The files go after the commit, so that a crash leaves no usable series with missing slices.
+    _delete_expired_files(store)
+    return len(due)
+
+
+def _select_keys(store: StudyStore, sql: str, *values: object) -> set[str]:
+    return {row[0] for row in store.query(sql, *values)}
+
+
+def _record_uses(store: StudyStore, used: Set[str], now: float) -> None:
+    """Note which uses have begun or ended. An unchanged index wakes no twin."""
+    store.query("INSERT OR IGNORE INTO uses SELECT series, NULL FROM selections WHERE part != ''")
+    before = _select_keys(store, "SELECT series FROM uses WHERE ended IS NULL")
+    for key in used - before:
+        store.query("REPLACE INTO uses SELECT key, NULL FROM series WHERE key = ?", key)
+    for key in before - used:
+        store.query("UPDATE uses SET ended = ? WHERE series = ?", now, key)
+
+
+def _mark_expired(store: StudyStore, key: str) -> None:
+    store.query("UPDATE series SET state = 'expired', images = 0 WHERE key = ?", key)
+    sql = "UPDATE selections SET is_selected = 0, is_pushed = 0, part = '' WHERE series = ?"
+    store.query(sql, key)
+    for table in ("instances", "matches", "transfers", "interruptions", "masks", "uses"):
+        store.query(f"DELETE FROM {table} WHERE series = ?", key)
+
+
+def _delete_expired_files(store: StudyStore) -> None:
+    """Delete files by listing the store, so that no text in the index can name another path."""
+    sql = "SELECT key FROM series WHERE state = 'expired'"
+    expired = _select_keys(store, sql)
+    for folder in [path for path in store.studies.glob("*/*") if path.name in expired]:
+        with store.transaction():
+            if store.query(f"{sql} AND key = ?", folder.name):  # it may have come again
+                _delete_series_folder(folder)
+    with store.transaction():
+        kept = _select_keys(store, "SELECT key FROM masks")
+        for file in store.masks.glob("*-*.dcm"):
+            if file.stem not in kept and _OWN_FILE.fullmatch(file.name):
+                file.unlink()
+
+
+def _delete_series_folder(folder: Path) -> None:
+    """Delete the files that the node has written in a folder, without following links."""
+    if folder.is_symlink():
+        folder.unlink()
+        return
+    for file in folder.iterdir():
+        if _OWN_FILE.fullmatch(file.name):
+            file.unlink()
+    if not any(folder.iterdir()):
+        folder.rmdir()

@@ -1,0 +1,222 @@
+"""Images that no cohort uses expire, and nothing else is deleted."""
+
+from __future__ import annotations
+
+import shutil
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from datetime import date
+from pathlib import Path
+
+import pytest
+from pydicom.dataset import Dataset
+
+from p2pftl.data.sources.volumes import Volumes
+from p2pftl.hospital import retention
+from p2pftl.hospital.consortium.experiments import select_experiment
+from p2pftl.hospital.membership.decisions import DecisionStore, Seal
+from p2pftl.hospital.membership.site import Site, open_site
+from p2pftl.hospital.pacs import expiry
+from p2pftl.hospital.pacs.intake.withdrawal import withdraw_patient
+from p2pftl.hospital.pacs.study_history import describe_study
+from p2pftl.hospital.pacs.training_data import (
+    list_series,
+    make_source_for_stored_studies,
+    select_series,
+)
+from p2pftl.hospital.pacs.watch.history import read_labelled_answers
+from tests.support.hospital.nodes import find_free_port, p2pftl, read_fingerprint
+from tests.support.hospital.pacs_studies import (
+    ANSWERS,
+    PATIENT,
+    SOURCE,
+    TWIN,
+    Bench,
+    list_files,
+    make_mask,
+    make_series,
+    open_bench,
+)
+from tests.support.hospital.received_results import answer
+
+DAY = 86_400
+SCENARIO = """
+name: lung
+rounds: 1
+method: gossip_lda
+topology: {use: complete, twins: 1}
+data: {use: dicom, classes: [healthy, Lung nodule], size: 16}
+model: {backbone: compact}
+"""
+
+
+@dataclass
+class Hospital:
+    site: Site
+    bench: Bench
+
+    def receive(self, study: int, *, is_labelled: bool = False) -> None:
+        self.bench.receive(images := make_series(study=study))
+        self.bench.work()
+        if is_labelled:
+            self.label(images)
+
+    def label(self, images: list[Dataset]) -> None:
+        store = self.bench.store
+        key = store.pseudonymize_uid(images[0].StudyInstanceUID)
+        store.query(
+            "INSERT INTO labels VALUES (?, ?, this_experiment())", key, '{"label": "healthy"}'
+        )
+
+    def count_after(self, days: float) -> int:
+        """Let images expire so many days from now, and count the remaining ones."""
+        retention.expire_images(self.site, time.time() + days * DAY)
+        return len(list_files(self.bench.store.studies))
+
+
+@pytest.fixture(scope="module")
+def joined(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    home = tmp_path_factory.mktemp("joined")
+    options = "--scanner=ct-01=SYNTH", "--caller=PACS", "--allow-non-private"
+    p2pftl(home, "site", "init", "north", f"--url=https://127.0.0.1:{find_free_port()}", *options)
+    file = home / "site/site.yaml"
+    file.write_text(file.read_text().replace("\npacs:\n", "\npacs:\n  unused_days: 10\n"))
+    (home / "lung.yaml").write_text(SCENARIO)
+    fingerprint = read_fingerprint(p2pftl(home, "federate", "lung.yaml", "north.card"))
+    checked = p2pftl(home, "site", "check", "lung.federation", "--accept", fingerprint)
+    assert "after 10 days" in checked.output
+    return home / "site"
+
+
+@pytest.fixture
+def hospital(joined: Path, tmp_path: Path) -> Iterator[Hospital]:
+    site = select_experiment(open_site(shutil.copytree(joined, tmp_path / "site")))
+    with open_bench(
+        site.folder, key=site.secret, experiment=site.experiment, answers=ANSWERS
+    ) as bench:
+        yield Hospital(site, bench)
+
+
+def test_unlabelled_study_expires_and_labelled_cohort_stays(hospital: Hospital) -> None:
+    hospital.receive(0, is_labelled=True)
+    hospital.receive(1)
+    assert [*map(hospital.count_after, (9, 11, 80))] == [12, 6, 6]
+    assert hospital.bench.work() == [("complete", 6), ("expired", 0)]
+    version = hospital.bench.store.version
+    hospital.count_after(81)
+    assert hospital.bench.store.version == version  # or the twins would wake every minute
+
+
+@pytest.mark.parametrize(("is_continuous", "kept"), [(False, 6), (True, 12)])
+def test_study_labelled_after_seal_stays_only_for_continuous_seal(
+    hospital: Hospital, is_continuous: bool, kept: int
+) -> None:
+    hospital.receive(0, is_labelled=True)
+    (sealed,) = select_series(hospital.bench.store, TWIN, by_mask=False)
+    seal = Seal(digests={TWIN: frozenset({sealed.digest})}, is_continuous=is_continuous)
+    DecisionStore(hospital.site.folder, hospital.site.experiment).record_cohort_seal(seal)
+    hospital.receive(1, is_labelled=True)
+    assert hospital.count_after(11) == kept
+
+
+@pytest.mark.parametrize("cause", ["end date", "labels removed"])
+def test_former_cohort_and_its_cache_expire_a_full_period_after_its_last_use(
+    hospital: Hospital, monkeypatch: pytest.MonkeyPatch, cause: str
+) -> None:
+    store = hospital.bench.store
+    hospital.receive(0, is_labelled=True)
+    source = make_source_for_stored_studies(SOURCE, store, TWIN)
+    list_series(source, TWIN, select_series(store, TWIN, by_mask=False), 0)
+    assert hospital.count_after(30) == 6
+    assert list_files(store.site / "cache/decoded")
+    if cause == "end date":
+        monkeypatch.setattr(retention, "get_today", lambda: date.max)
+    else:
+        store.query("DELETE FROM labels")
+    assert [*map(hospital.count_after, (31, 40, 42))] == [6, 6, 0]
+    assert not list_files(store.site / "cache/decoded")
+
+
+def test_cohort_of_other_open_experiment_stays(hospital: Hospital) -> None:
+    hospital.receive(0, is_labelled=True)
+    hospital.site = replace(hospital.site, experiment="next")
+    assert hospital.count_after(30) == 6
+
+
+def test_label_after_expiry_judges_answer_until_patient_withdraws(hospital: Hospital) -> None:
+    store = hospital.bench.store
+    hospital.receive(0)
+    answer(hospital.bench)
+    store.query("UPDATE answers SET state = 'sent'")
+    assert hospital.count_after(11) == 0
+    hospital.label(make_series())
+    assert [one.truth for one in read_labelled_answers(store, TWIN)] == ["healthy"]
+    assert not select_series(store, TWIN, by_mask=False)
+    ((study,),) = store.query("SELECT study FROM series")
+    assert "state: expired" in "".join(describe_study(store, study, are_answers_on=True))
+    withdraw_patient(store, store.pseudonymize_patient(PATIENT))
+    assert not store.query("SELECT 1 FROM predictions")
+
+
+def test_expired_series_returns_only_when_it_is_sent_again(hospital: Hospital) -> None:
+    hospital.receive(0)
+    assert hospital.count_after(11) == 0
+    hospital.bench.receive(make_series(series=1))
+    assert hospital.bench.work() == [("expired", 0), ("complete", 6)]
+    hospital.receive(0, is_labelled=True)
+    assert hospital.bench.work() == [("complete", 6)] * 2
+    assert hospital.count_after(11) == 12
+
+
+def test_interrupted_expiry_leaves_no_partial_series_and_is_completed(
+    hospital: Hospital, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def crash(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    hospital.receive(0)
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "unlink", crash)
+        with pytest.raises(KeyboardInterrupt):
+            hospital.count_after(11)
+    assert hospital.bench.work() == [("expired", 0)]
+    assert hospital.count_after(11) == 0
+
+
+def test_masks_expire_unless_their_series_is_used(tmp_path: Path) -> None:
+    with open_bench(tmp_path / "site", Volumes("", structures={"liver": "liver"})) as bench:
+        studies = [make_series(study=k) for k in range(3)]
+        for k, images in enumerate(studies):
+            bench.receive([make_mask("seg", images, ["liver", "other"], tmp_path / f"{k}")])
+        bench.receive(studies[0] + studies[1])
+        bench.work()
+        used = {bench.store.pseudonymize_uid(studies[0][0].SeriesInstanceUID)}
+        for days, masks in ((0, 3), (2, 1)):
+            expiry.expire_unused_images(bench.store, used, time.time() + days * DAY, DAY)
+            assert len(list_files(bench.store.masks)) == masks
+
+
+def test_expiry_deletes_only_own_copies_despite_links_and_forged_index(
+    hospital: Hospital, tmp_path: Path
+) -> None:
+    store = hospital.bench.store
+    hospital.receive(0)
+    hospital.receive(1)
+    linked, mixed = store.studies.glob("*/*")
+    archive = linked.rename(tmp_path / "archive")
+    theirs = list_files(archive)
+    cached = store.site / "cache/decoded" / ("a" * 16)
+    cached.parent.mkdir(parents=True, exist_ok=True)
+    for link in (linked, mixed / "folder", store.originals / "2.25.1", cached):
+        link.symlink_to(archive)
+    (mixed / "2.25.2.dcm").symlink_to(theirs[0])
+    (mixed / "2.25.3.dcm").hardlink_to(theirs[1])
+    theirs += [shutil.copy(theirs[0], folder / "my-scan.dcm") for folder in (mixed, store.masks)]
+    for key in (str(archive), "../../../../archive", "..", "*", str(theirs[0].with_suffix(""))):
+        store.query("INSERT INTO series VALUES (?, '', '', ?, 1, 0, 0, 'complete')", key, TWIN)
+        store.query("INSERT INTO masks VALUES (?1, ?1, '', 0, '')", key)
+    before = [file.read_bytes() for file in theirs]
+    hospital.count_after(11)
+    assert [file.read_bytes() for file in theirs] == before
+    assert {path.name for path in mixed.iterdir()} == {"folder", "my-scan.dcm"}
