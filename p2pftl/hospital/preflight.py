@@ -21,6 +21,7 @@ from p2pftl.hospital.data_locations import check_data_locations
 from p2pftl.hospital.live_scenario import make_live_participant_factory
 from p2pftl.hospital.membership.cards import SiteCard
 from p2pftl.hospital.membership.records import RELEASE
+from p2pftl.hospital.monitor.watch_pages import format_local_time
 from p2pftl.hospital.network.remote import RequestFailed, SiteHttpClient
 from p2pftl.hospital.network.spool import QUOTA_MESSAGES, RESERVED_BYTES
 from p2pftl.hospital.network.status import MAX_SWAP_BYTES, StatusBoard, Swap, TwinStatus
@@ -31,6 +32,7 @@ from p2pftl.hospital.pacs.intake.service import check_intake
 from p2pftl.hospital.pacs.settings import PacsSettings
 from p2pftl.hospital.privacy.budget import check_budget, describe_budget
 from p2pftl.hospital.privacy.shared_profile import share_profile
+from p2pftl.hospital.site_alerts import list_certificate_alerts
 from p2pftl.hospital.site_plan import SitePlan, plan_site, read_site_data
 from p2pftl.reporting.results.evaluation.confounding import assess_site_confounding
 from p2pftl.reporting.results.formatting import format_bytes, format_seconds
@@ -244,6 +246,7 @@ def _check_pacs(settings: PacsSettings | None, plan: Plan) -> Iterator[CheckResu
         return
     check_intake(settings, plan.scenario.data.source)
     yield CheckResult("retention", settings.describe_retention())
+    yield from _check_certificates(settings)
     yield _check_port("DICOM port", settings.bind_address, "the callers", "pacs.listen")
     source = plan.scenario.data.source
     if settings.labels is None and not (source.has_masks or source.has_boxes):
@@ -255,6 +258,18 @@ def _check_pacs(settings: PacsSettings | None, plan: Plan) -> Iterator[CheckResu
             yield CheckResult("answers", check_destination(settings))
         except P2pftlError as error:
             yield CheckResult("answers", error.problem, "FAILED")
+
+
+def _check_certificates(settings: PacsSettings) -> Iterator[CheckResult]:
+    for key, tls in settings.tls_by_key.items():
+        alerts = [*list_certificate_alerts(key, tls, time.time())]
+        for alert in alerts:
+            yield CheckResult(
+                "certificate", alert.title, "FAILED" if alert.tone == "bad" else "note"
+            )
+        if not alerts:
+            end = format_local_time(min(tls.read_expiry().values()))
+            yield CheckResult("certificate", f"{key} is valid until {end}")
 
 
 def _check_port(subject: str, address: tuple[str | None, int], users: str, key: str) -> CheckResult:

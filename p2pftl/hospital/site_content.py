@@ -1,26 +1,21 @@
-"""Build the alerts, tables and charts of a site's status page."""
+"""Build the tables and charts of a site's status page."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import NamedTuple
+from collections.abc import Mapping, Sequence
 
-from p2pftl.core.utils.terminal_text import format_count
-from p2pftl.hospital.membership.site import SiteTwin
-from p2pftl.hospital.monitor.watch_pages import format_local_time
 from p2pftl.hospital.node.view import NetworkView
 from p2pftl.hospital.pacs.overview import PacsResultCounts, SiteOverview, TwinOverview
 from p2pftl.hospital.pacs.watch.history import SHOWN_PATIENTS
 from p2pftl.reporting.report.figures.figure import Figure
 from p2pftl.reporting.report.figures.scanner_charts import ControlChart
-from p2pftl.reporting.results.formatting import format_bytes, format_sentence
+from p2pftl.reporting.results.formatting import format_bytes
 from p2pftl.reporting.results.scanners.device_history import LIFECYCLE_LABELS
 from p2pftl.reporting.results.table import Cell, Table
 from p2pftl.scanner.state.tube import SECONDS_PER_DAY
 from p2pftl.twin.quarantine import ScannerStatus
 
-LATE_ANSWER_S = 300.0
 LISTED_MODELS = 6
 HASH_DIGITS = 12
 LogLine = tuple[float, str, str]
@@ -38,141 +33,13 @@ STUDY_TITLES = {
     "unselected": "not selected",
     "expired": "expired",
 }
-_LOST_ANSWERS = {
+LOST_ANSWERS = {
     "refused": "Let the PACS accept SR and SEG objects from this node's AE title. They are kept.",
     "failed": "They could not be made; the log says why.",
     "expired": "They were not delivered within pacs.retention_days. Send the studies again.",
 }
 _QA_LABELS = {"pass": "passed", "warn": "warning", "fail": "failed", "stale": "overdue"}
 _QA_TONES = {"pass": "good", "warn": "warn", "fail": "bad", "stale": "warn"}
-
-
-class OperatorAlert(NamedTuple):
-    """An alert on the site's status page that needs the operator's attention.
-
-    Attributes:
-        tone: severity, "bad" or "warn"
-        advice: explanation and recommended action
-        command: shell command for the operator to run, or "" if there is none
-    """
-
-    tone: str
-    title: str
-    advice: str
-    command: str = ""
-
-
-def list_scanner_alerts(
-    overview: SiteOverview, folder: str, only_answering: Collection[str]
-) -> Iterator[OperatorAlert]:
-    """Yield an alert for each scanner that needs attention.
-
-    Args:
-        folder: shell-quoted path of the scanner logs
-        only_answering: twins that train on files and use received studies only for PACS results
-    """
-    for name, twin in overview.twins.items():
-        scanner = twin.scanner
-        title = f"The scanner of {name} is {format_lifecycle(scanner.lifecycle)}"
-        reason = f"{format_sentence(scanner.reason)} " if scanner.reason else ""
-        effect = "Its twin withholds its updates, and its new studies are kept out of training."
-        if name in only_answering:  # it learns from files
-            effect = "The answers for its studies are marked."
-        if scanner.lifecycle in ("quarantined", "offline", "maintenance"):
-            advice = f"{reason}{effect} Have it serviced, then report the service:"
-            command = f"p2pftl twin service {folder} {name} KIND --by ROLE"
-            yield OperatorAlert("bad", title, advice, command)
-        elif scanner.lifecycle == "verifying":
-            yield OperatorAlert(
-                "warn", title, f"{effect} Scan phantoms: it returns when enough pass."
-            )
-        elif scanner.lifecycle == "retired":
-            yield OperatorAlert("warn", title, f"{effect} Remove the twin from site.yaml.")
-        elif scanner.qa == "stale":
-            yield OperatorAlert(
-                "warn", f"The phantom of {name} is overdue", "Scan the water phantom."
-            )
-        elif scanner.qa in ("warn", "fail") or scanner.lifecycle == "warn":
-            advice = "The scanner's page says why. Scan the phantom again."
-            yield OperatorAlert("warn", f"The last phantom of {name} is in doubt", advice)
-        elif not scanner.qa and twin.studies.received:
-            advice = "Send a daily water phantom; without it, nobody checks this scanner."
-            yield OperatorAlert("warn", f"No phantom of {name} has been judged", advice)
-
-
-def list_pacs_result_alerts(answers: PacsResultCounts, now: float) -> Iterator[OperatorAlert]:
-    """Yield alerts for PACS results that are overdue or were lost in the last 24 hours.
-
-    `now` is a POSIX time in seconds.
-    """
-    if answers.queued_since is not None and now - answers.queued_since > LATE_ANSWER_S:
-        title = f"{format_count(answers.states['queued'], 'answer')} not delivered"
-        since = f"The oldest has waited since {format_local_time(answers.queued_since)}."
-        yield OperatorAlert("bad", title, f"{since} Check that the PACS runs at pacs.answers.to.")
-    for state, advice in _LOST_ANSWERS.items():
-        if count := answers.recent[state]:
-            title = f"{format_count(count, 'answer')} of the last 24 hours {state}"
-            yield OperatorAlert("warn", title, advice)
-
-
-def list_unused_study_alerts(overview: SiteOverview) -> Iterator[OperatorAlert]:
-    """Yield alerts for stored studies that this experiment does not learn from."""
-    if overview.other_studies and not overview.studies.received:
-        advice = "Send or pull its studies, or give it the cohort of an earlier experiment:"
-        title = "This experiment has no studies yet"
-        yield OperatorAlert("warn", title, advice, "p2pftl site reuse EARLIER")
-
-
-def list_patient_identity_alerts(
-    overview: SiteOverview, twins: Mapping[str, SiteTwin]
-) -> Iterator[OperatorAlert]:
-    """Yield alerts for studies that are unused because their patient is unknown or in doubt."""
-    if overview.contradicted:
-        title = f"Studies whose label names another patient or order: {overview.contradicted:,}"
-        advice = "They count as unlabelled. Correct their lines in the table pacs.labels."
-        yield OperatorAlert("warn", title, advice)
-    for name, twin in overview.twins.items():
-        if twin.unidentified and not twins[name].one_study_per_patient:
-            advice = (
-                "They stay out of private releases and class statistics. Send them with IDs or, if"
-                f" all are of different people, set twins.{name}.one_study_per_patient: true."
-            )
-            title = f"Studies of {name} without a PatientID: {twin.unidentified:,}"
-            yield OperatorAlert("warn", title, advice)
-
-
-def list_model_alerts(overview: SiteOverview) -> Iterator[OperatorAlert]:
-    """Yield an alert for each twin that has no model eligible to produce PACS results."""
-    for name, twin in overview.twins.items():
-        if twin.obstacle and not twin.serving:
-            yield OperatorAlert(
-                "warn", f"No model answers for {name}", f"The newest {twin.obstacle}."
-            )
-
-
-def list_network_alerts(view: NetworkView, own: str) -> Iterator[OperatorAlert]:
-    """Yield alerts for problems that keep the site `own` from exchanging with other sites."""
-    for title, advice, command in view.sum_wait.list_advice(own):
-        yield OperatorAlert("warn", title, advice, command)
-    for name, site in view.sites.items():
-        states = {twin.state for twin in site.twins.values()}
-        if name == own and "disk full" in states:
-            yield OperatorAlert(
-                "bad", "The disk is full", "Free some space; the node then goes on."
-            )
-        elif (
-            name not in (own, *view.declined)
-            and states != {"done"}
-            and (site.problem or not site.present)
-        ):
-            title = f"Site {name} {'cannot be reached' if site.present else 'is absent'}"
-            problem = f"{format_sentence(site.problem)} " if site.problem else ""
-            yield OperatorAlert("warn", title, f"{problem}If this lasts, call its operator.")
-    for name in view.pending:
-        advice = "Compare its fingerprint by telephone, then admit it:"
-        yield OperatorAlert(
-            "warn", f"Site {name} has a new card", advice, f"p2pftl site confirm {name}"
-        )
 
 
 def format_lifecycle(lifecycle: str) -> str:
@@ -286,7 +153,7 @@ def build_peer_table(view: NetworkView, own: str) -> Table:
 
 def build_pacs_result_table(answers: PacsResultCounts) -> Table:
     """Return a table that counts PACS results by delivery state and by warning flag."""
-    rows = [(state, answers.states[state]) for state in ("sent", "queued", *_LOST_ANSWERS)]
+    rows = [(state, answers.states[state]) for state in ("sent", "queued", *LOST_ANSWERS)]
     rows.append(("of all these, flagged for unusual input", answers.unusual))
     rows.append(("of all these, flagged for a quarantine", answers.in_quarantine))
     return Table(("", ">"), rows)

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import shlex
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from datetime import date
+from itertools import chain
 from pathlib import Path
 
 from p2pftl.core.errors import CheckpointError
@@ -19,7 +19,8 @@ from p2pftl.hospital.monitor.watch_pages import MAX_PAUSE_S, MAX_WRITING_SHARE, 
 from p2pftl.hospital.node.view import NetworkView
 from p2pftl.hospital.pacs.overview import SiteOverview, read_overview
 from p2pftl.hospital.privacy.budget import describe_budget_limit
-from p2pftl.hospital.site_content import LogLine, OperatorAlert
+from p2pftl.hospital.site_alerts import OperatorAlert, list_alerts
+from p2pftl.hospital.site_content import LogLine
 from p2pftl.reporting.report.figures.figure import Figure
 from p2pftl.reporting.report.page import render_page
 from p2pftl.reporting.results.profiles import tabulate_profiles
@@ -145,15 +146,7 @@ class SitePage:
         if is_last:
             advice = "It receives no studies and sends no answers until it is started again."
             yield OperatorAlert("bad", "The node has stopped", advice)
-        twins = self._site.config.twins
-        logs = shlex.quote(str(self._store.scanners))
-        only_answering = [name for name, twin in twins.items() if not twin.learns_from_scanner]
-        yield from content.list_scanner_alerts(overview, logs, only_answering)
-        yield from content.list_pacs_result_alerts(overview.answers, now)
-        yield from content.list_unused_study_alerts(overview)
-        yield from content.list_patient_identity_alerts(overview, twins)
-        yield from content.list_model_alerts(overview)
-        yield from content.list_network_alerts(view, self._site.config.name)
+        yield from chain(*list_alerts(self._site, view, now, overview).values())
         if problem := self._scanner_pages.summary[1]:
             yield OperatorAlert("warn", "The scanners' pages are not current", problem)
 
@@ -193,6 +186,12 @@ class _ScannerPages:
         self._lifecycles = lifecycles
 
 
+def format_alerts(site: Site) -> list[str]:
+    """Return a line for each of a site's alerts, except those about the network."""
+    alerts = chain(*list_alerts(site, None, time.time()).values())
+    return [f"alert {one.title}. {one.advice} {one.command}".rstrip() for one in alerts]
+
+
 def format_overview(site: Site) -> list[str]:
     """Return lines that summarise a site's scanners, received studies and PACS results.
 
@@ -215,11 +214,7 @@ def format_overview(site: Site) -> list[str]:
         lines.append(f"{name}: scanner {state}{model}; studies: {studies}")
         if twin.history.patients:
             lines.append(f"{name}: sent answers: {twin.history.summary}")
-        if twin.obstacle and not twin.serving:
-            lines.append(f"{name}: no model answers; the newest {twin.obstacle}")
     lines += (f"{count:,} {outcome}" for outcome, count in overview.outcomes.items())
-    for alert in content.list_patient_identity_alerts(overview, site.config.twins):
-        lines.append(f"{alert.title}. {alert.advice}")
     if overview.other_studies:
         lines.append(f"studies of other experiments, not used: {overview.other_studies:,}")
     lines.append(f"labels without a study: {overview.unmatched_labels:,}")

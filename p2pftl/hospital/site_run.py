@@ -54,6 +54,7 @@ from p2pftl.hospital.privacy.budget import check_budget, make_ledger_opener
 from p2pftl.hospital.privacy.shared_profile import share_profile
 from p2pftl.hospital.received import PacsTwinFactory
 from p2pftl.hospital.retention import expire_images
+from p2pftl.hospital.site_alerts import count_alerts
 from p2pftl.hospital.site_pacs import ANSWER_HOST, SitePacs
 from p2pftl.hospital.site_page import PAGE_FILE
 from p2pftl.hospital.site_plan import SitePlan, plan_site, read_site_data
@@ -127,7 +128,9 @@ def run_site(
             if (port := site.config.metrics_port) is not None:
                 with block_signals():
                     run.links["metrics"] = stack.enter_context(
-                        serve_metrics(port, lambda: run.network)
+                        serve_metrics(
+                            port, lambda: run.network, lambda: count_alerts(site, run.network)
+                        )
                     )
             if plan and site.config.pacs:
                 runner = hosts.make_torch_runner(plan.dataless.scenario.files, ANSWER_HOST)

@@ -175,7 +175,7 @@ def test_connection_limit_treats_ipv6_subnet_as_one_client() -> None:
 def test_metrics_endpoint_stays_available_during_connection_flood(greeting: bytes) -> None:
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     with (
-        serve_metrics(0, lambda: None) as url,
+        serve_metrics(0, lambda: None, dict) as url,
         flood(urlsplit(url).port, FLOOD, greeting) as held,
     ):
         wait_for(lambda: count_open(held) == MAX_WAITING_CONNECTIONS)

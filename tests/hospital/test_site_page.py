@@ -4,27 +4,35 @@ from __future__ import annotations
 
 import errno
 import re
+import shutil
 import subprocess
 import sys
 import time
+import urllib.request
 from collections.abc import Iterator
 from contextlib import closing
-from dataclasses import dataclass, field
-from datetime import UTC, date, datetime
+from dataclasses import dataclass, field, replace
+from datetime import UTC, date, datetime, timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from p2pftl.core import events
+from p2pftl.data.sources.dicom import Dicom
 from p2pftl.hospital import site_page
+from p2pftl.hospital.membership import certificates
 from p2pftl.hospital.membership.site import Site, create_site
 from p2pftl.hospital.monitor.watch_pages import MAX_PAUSE_S, MIN_PAUSE_S
 from p2pftl.hospital.network.status import TwinStatus
 from p2pftl.hospital.node.status_accumulator import StatusAccumulator
-from p2pftl.hospital.node.view import NetworkView, SiteView
+from p2pftl.hospital.node.view import NetworkView, SiteView, serve_metrics
+from p2pftl.hospital.pacs.intake.labels import LabelWatcher
 from p2pftl.hospital.pacs.overview import MAX_MODELS, StudyCounts, TwinOverview, read_overview
+from p2pftl.hospital.pacs.settings import DicomTls
 from p2pftl.hospital.pacs.store import StudyStore
+from p2pftl.hospital.site_alerts import KINDS, count_alerts, list_alerts
 from p2pftl.hospital.site_content import build_model_figure, build_model_table
 from p2pftl.hospital.site_page import SitePage, format_overview
 from p2pftl.reporting.report.figures.figure import Figure
@@ -56,7 +64,9 @@ def make_view(age: float = 1.0, *, present: bool = True, state: Any = "idle") ->
 
 def add_series(store: StudyStore, key: str, part: str = "", **changes: object) -> None:
     row = {"key": key, "study": f"study-{key}", "patient": f"patient-{key}", "twin": "ct-01"}
-    values = row | {"images": 3, "acquired": 0, "arrived": 0, "state": "complete"} | changes
+    values = (
+        row | {"images": 3, "acquired": 0, "arrived": time.time(), "state": "complete"} | changes
+    )
     marks = ", ".join("?" * len(values))
     store.query(f"INSERT INTO series ({', '.join(values)}) VALUES ({marks})", *values.values())
     add_to_cohort(store, key, part)
@@ -307,3 +317,80 @@ def test_page_shows_completed_sum_budget_and_latest_end_date(site_with_page: Sit
     for part in ("first sum is complete", "north, east, west", "epsilon 8", "2031-03-30"):
         assert part in page
     assert "2032-01-01" in site_with_page.show(view, ends=date(2032, 1, 1))
+
+
+def list_raised(site: Site, days_later: float = 0) -> list[tuple[str, str]]:
+    alerts = list_alerts(site, None, time.time() + days_later * 86_400)
+    return [(kind, one.tone) for kind in KINDS if kind != "scanner" for one in alerts[kind]]
+
+
+def test_page_status_and_prometheus_show_the_same_alerts(site_with_page: SiteWithPage) -> None:
+    site = site_with_page.site
+    store = site_with_page.store
+    store.count_outcome("backlog")
+    store.flag_problem("expiry")
+    add_answer(store, "a", "queued", age=3600)
+    store.query("INSERT INTO stops VALUES ('ct-01', 'abc', 0, 0, 0, 20, '', 1, 0, '')")
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with (
+        serve_metrics(0, make_view, lambda: count_alerts(site, make_view())) as url,
+        opener.open(url) as reply,
+    ):
+        rows = re.findall(r'alerts{kind="(\w+)",severity="(\w+)"} (\d)', reply.read().decode())
+    assert len(rows) == 2 * len(KINDS)
+    raised = {kind: tone for kind, tone, count in rows if count != "0"}
+    assert raised == {"disk": "bad", "intake": "warn", "answers": "bad", "model": "bad"}
+    assert list_verdicts(site_with_page.show()) == sorted(raised.values())
+    assert len(site_page.format_alerts(site)) == 4
+
+
+@pytest.mark.parametrize(("free", "tones"), [(7e9, []), (5e9, ["warn"]), (1e8, ["bad"])])
+def test_disk_alert_begins_when_another_week_of_studies_would_not_fit(
+    site_with_page: SiteWithPage, monkeypatch: pytest.MonkeyPatch, free: float, tones: list[str]
+) -> None:
+    add_series(site_with_page.store, "a", images=3_000_000)
+    (folder := site_with_page.store.studies / "ct-01/a").mkdir(parents=True)
+    (folder / "1.dcm").write_bytes(bytes(1000))
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=free))
+    assert list_raised(site_with_page.site) == [("disk", tone) for tone in tones]
+
+
+def test_intake_alert_follows_recent_refusals_and_long_silence(
+    site_with_page: SiteWithPage,
+) -> None:
+    add_series(site_with_page.store, "a")
+    site_with_page.store.count_outcome("scout")
+    site_with_page.store.count_outcome("unrouted")
+    found = [list_raised(site_with_page.site, days) for days in (0, 3, 5)]
+    assert found == [[("intake", "warn")], [], [("intake", "warn")]]
+
+
+def change_pacs(site: Site, **settings: Any) -> Site:
+    assert site.config.pacs
+    return replace(site, config=replace(site.config, pacs=replace(site.config.pacs, **settings)))
+
+
+def test_unreadable_label_table_raises_alert_until_it_is_repaired(
+    site_with_page: SiteWithPage, tmp_path: Path
+) -> None:
+    table = tmp_path / "labels.csv"
+    watcher = LabelWatcher(table, Dicom("", classes=("a", "b")), lambda *_: None)
+    for column, expected in (("wrong", [("intake", "warn")]), ("PatientID", [])):
+        table.write_text(f"{column},label\n1,a\n")
+        for now in (0, 1):
+            watcher.poll(site_with_page.store, now)
+        assert list_raised(change_pacs(site_with_page.site, labels=table)) == expected
+
+
+def test_certificate_alert_begins_30_days_before_expiry(
+    site_with_page: SiteWithPage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now = datetime.now(UTC)
+    monkeypatch.setattr(certificates, "VALIDITY", (now, now + timedelta(days=40)))
+    certificates.write_identity(short := tmp_path / "short.pem", "pacs")
+    lasting = site_with_page.site.identity_file
+    for tls in (DicomTls(short, short, lasting), DicomTls(lasting, lasting, short)):
+        found = [
+            list_raised(change_pacs(site_with_page.site, tls=tls), days) for days in (9, 11, 41)
+        ]
+        assert found == [[], [("certificate", "warn")], [("certificate", "bad")]]

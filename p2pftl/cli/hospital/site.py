@@ -237,6 +237,7 @@ def status(
     from p2pftl.hospital.membership.records import format_fingerprint
     from p2pftl.hospital.node.view import read_view
     from p2pftl.hospital.privacy.budget import describe_budget
+    from p2pftl.hospital.site_page import format_alerts, format_overview
     from p2pftl.reporting.results.profiles import tabulate_profiles_for_terminal
 
     site, consent = find_federation(folder, federation)
@@ -256,11 +257,8 @@ def status(
         print_text(proposal)
     if site.config.twins:
         print_text(f"privacy budget: {describe_budget(site)}")
-    if site.config.pacs:
-        from p2pftl.hospital.site_page import format_overview
-
-        for line in format_overview(site):
-            print_text(line)
+    for line in (*format_overview(site), *format_alerts(site)):
+        print_text(line)
     if site.config.name not in {card.site for card in consent.load_members().listed.cards}:
         print_text(f"the organiser has removed {site.config.name} from this federation")
     return 0

@@ -6,7 +6,7 @@ import logging
 import socket
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import datetime
 from pathlib import Path
@@ -36,6 +36,8 @@ _TWIN_GAUGES = {
     "busy_seconds": "Mean time per round for training and evaluation",
     "epsilon": "Privacy spent",
 }
+AlertCounter = Callable[[], Mapping[tuple[str, str], int]]
+"""Returns the number of this site's alerts by kind and severity."""
 
 
 class SiteView(StrictModel):
@@ -122,8 +124,11 @@ def read_view(folder: Path) -> NetworkView:
 
 
 class _Collector:
-    def __init__(self, get_view: Callable[[], NetworkView | None]) -> None:
+    def __init__(
+        self, get_view: Callable[[], NetworkView | None], count_alerts: AlertCounter
+    ) -> None:
         self._get_view = get_view
+        self._count_alerts = count_alerts
 
     def collect(self) -> Iterator[Metric]:
         view = self._get_view()
@@ -161,6 +166,15 @@ class _Collector:
                     if value is not None:
                         score.add_metric([name, twin, key], value)
         yield from (present, age, *gauges.values(), state, score, sent, refused)
+        yield self._collect_alerts()
+
+    def _collect_alerts(self) -> Metric:
+        gauge = GaugeMetricFamily(
+            "p2pftl_alerts", "Alerts of this site", labels=["kind", "severity"]
+        )
+        for labels, count in self._count_alerts().items():
+            gauge.add_metric(labels, count)
+        return gauge
 
 
 class _MetricsServer(ThreadingTCPServer):
@@ -183,14 +197,16 @@ class _MetricsServer(ThreadingTCPServer):
 
 
 @contextmanager
-def serve_metrics(port: int, get_view: Callable[[], NetworkView | None]) -> Iterator[str]:
+def serve_metrics(
+    port: int, get_view: Callable[[], NetworkView | None], count_alerts: AlertCounter
+) -> Iterator[str]:
     """Serve Prometheus metrics on the loopback interface and yield their URL.
 
     Raises:
         UsageError: E603 if the port is in use
     """
     registry = CollectorRegistry()
-    registry.register(_Collector(get_view))
+    registry.register(_Collector(get_view, count_alerts))
     try:
         server = _MetricsServer(port, registry)
     except OSError:

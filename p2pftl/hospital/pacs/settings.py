@@ -10,6 +10,7 @@ from typing import Annotated
 from urllib.parse import urlsplit
 
 from annotated_types import Ge, Gt, Le
+from cryptography import x509
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
@@ -81,6 +82,30 @@ class DicomTls:
                 codes.INVALID_SITE, problem, where=str(self.certificate), fix=fix
             ) from None
         return context
+
+    def read_expiry(self) -> dict[str, float]:
+        """Return when the first certificate in `certificate` and `trusted` expires, in POSIX s.
+
+        Raises:
+            UsageError: E640 if a file cannot be read
+        """
+        return {
+            "certificate": _read_expiry(self.certificate),
+            "trusted": _read_expiry(self.trusted),
+        }
+
+
+def _read_expiry(file: Path) -> float:
+    try:
+        found = x509.load_pem_x509_certificates(file.read_bytes())
+    except (OSError, ValueError):
+        problem = "the certificates for DICOM over TLS cannot be read"
+        raise UsageError(
+            codes.INVALID_SITE, problem, where=str(file), fix="give a PEM file"
+        ) from None
+    # A renewed certificate replaces the older one with the same subject.
+    found.sort(key=lambda one: one.not_valid_after_utc)
+    return min({one.subject: one.not_valid_after_utc.timestamp() for one in found}.values())
 
 
 @dataclass(frozen=True)
@@ -228,6 +253,13 @@ class PacsSettings:
     def expiry_days(self) -> float:
         """The number of days for which images that no cohort uses are kept."""
         return self.unused_days or self.retention_days
+
+    @property
+    def tls_by_key(self) -> dict[str, DicomTls]:
+        """The TLS files that are in use, by their key in site.yaml."""
+        sections: dict[str, PacsSettings | ResultDestinationSettings | ArchiveSettings | None]
+        sections = {"pacs": self, "pacs.answers": self.answers, "pacs.archive": self.archive}
+        return {f"{key}.tls": one.tls for key, one in sections.items() if one and one.tls}
 
     def describe_retention(self) -> str:
         """Say for how long the node keeps its copies of the images."""

@@ -373,6 +373,7 @@ class StudyStore:
             outcome,
             objects,
         )
+        self.flag_problem(outcome)
 
     def flag_problem(self, name: str, *, is_present: bool = True) -> None:
         """Record that a problem was seen just now, or that it is solved."""

@@ -62,7 +62,11 @@ class LabelWatcher:
             fix = f" ({problem.fix})" if problem.fix and stamp else ""
             line = f"{problem.where}: {problem.problem}{fix}; the labels stay as they were"
             self._say(line, "warn")
+            # A site that has never had a table may get all its labels from `site pull`.
+            is_expected = bool(stamp or store.query("SELECT 1 FROM own_labels LIMIT 1"))
+            store.flag_problem("labels", is_present=is_expected)
         else:
+            store.flag_problem("labels", is_present=False)
             labels = self._drop_labels_of_other_experiments(store, labels)
             _replace_labels(store, labels, _list_details(table, manifest, store))
         self._read = stamp
