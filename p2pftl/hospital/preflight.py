@@ -16,6 +16,7 @@ from operator import call
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError, P2pftlError
 from p2pftl.core.utils.terminal_text import format_count
+from p2pftl.data.cohort import DataSource
 from p2pftl.hospital.admission import AdmittedSite
 from p2pftl.hospital.data_locations import check_data_locations
 from p2pftl.hospital.live_scenario import make_live_participant_factory
@@ -39,7 +40,7 @@ from p2pftl.reporting.results.formatting import format_bytes, format_seconds
 from p2pftl.reporting.results.profiles import tabulate_profiles_for_terminal
 from p2pftl.reporting.results.sites import count_labels
 from p2pftl.reporting.results.table import Table
-from p2pftl.scenario.federation import profile_twins
+from p2pftl.scenario.federation import Federation, profile_twins
 from p2pftl.scenario.plan import Plan
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 from p2pftl.topology.graph import CLOUD
@@ -61,9 +62,16 @@ class CheckResult:
     verdict: str = "ok"
     tables: Sequence[Table] = ()
 
+    def __str__(self) -> str:
+        return f"{self.verdict:<7}{self.subject}: {self.text}"
 
-def check_site(admission: AdmittedSite) -> Iterator[CheckResult]:
+
+def check_site(admission: AdmittedSite, *, with_trial: bool = True) -> Iterator[CheckResult]:
     """Run the pre-run checks of a site and yield each result. No model leaves the site.
+
+    Args:
+        with_trial: whether to build the twins, check their budget, time a round and exchange
+            profiles. A node that is about to start does all this itself.
 
     Raises:
         P2pftlError: if the disk, the data or the privacy budget do not allow a run
@@ -72,20 +80,22 @@ def check_site(admission: AdmittedSite) -> Iterator[CheckResult]:
     terms = admission.file.terms
     yield CheckResult("federation", f"signature, hashes, this site's keys and version {RELEASE}")
     yield CheckResult("disk", check_disk(admission))
-    # A relay has no plan, so it estimates the message size at 4 bytes per parameter.
+    # Without a plan, as at a relay, the message size is estimated at 4 bytes per parameter.
     message_bytes = 4 * terms.outline.shared
     with closing(admission.lock_folder()):
         if site.config.participant_names:
             check_data_locations(site, terms)
-            plan = plan_site(
-                admission.file, read_site_data(admission.file, site, admission.folder), call
-            )
-            yield from _check_budget(admission, plan)
-            message_bytes = plan.dataless.cost["message_bytes"]
-            for name, twin_plan in plan.twins.items():
-                yield from _check_twin(admission, name, twin_plan)
-            yield from _check_pacs(admission.site.config.pacs, plan.dataless)
-            yield from _compare_data(admission, plan.twins)
+            data = read_site_data(admission.file, site, admission.folder)
+            for name in site.config.twins:
+                yield from _describe_data(name, data[name])
+            yield from _check_pacs(site.config.pacs, data[""].scenario.data.source)
+            if with_trial:
+                plan = plan_site(admission.file, data, call)
+                yield from _check_budget(admission, plan)
+                message_bytes = plan.dataless.cost["message_bytes"]
+                for name, twin_plan in plan.twins.items():
+                    yield from _time_round(admission, name, twin_plan)
+                yield from _compare_data(admission, plan.twins)
         if address := site.config.bind_address:
             yield _check_port("port", address, "the other sites", "listen")
     for card in admission.members.cards.values():
@@ -133,21 +143,27 @@ def _check_budget(admission: AdmittedSite, plan: SitePlan) -> Iterator[CheckResu
         yield CheckResult("privacy budget", text, "note" if exhausted else "ok")
 
 
-def _check_twin(admission: AdmittedSite, name: str, plan: Plan) -> Iterator[CheckResult]:
-    """Summarise a twin's data and time one round of local training."""
-    shard = plan.shards[name]
-    classes = plan.catalogue.classes
+def _describe_data(name: str, data: Federation) -> Iterator[CheckResult]:
+    """Summarise a twin's data."""
+    shard = data.shards[name]
+    classes = data.catalogue.classes
     if not shard.train:
         yield CheckResult(name, "has not received enough labelled studies to train on yet", "note")
         return
     parts = {"training": shard.train, "validation": shard.validation, "test": shard.test}
     counts = ", ".join(f"{len(samples):,} {part}" for part, samples in parts.items())
-    groups = len({sample.patient for sample in plan.catalogue.samples})
+    groups = len({sample.patient for sample in data.catalogue.samples})
     owners = ""
-    if plan.catalogue.group != "image":
-        owners = f" of {format_count(groups, plan.catalogue.group)}"
+    if data.catalogue.group != "image":
+        owners = f" of {format_count(groups, data.catalogue.group)}"
     yield CheckResult(name, f"{counts} images{owners}; {', '.join(classes)}")
-    yield from (CheckResult(name, note, "note") for note in plan.catalogue.notes)
+    yield from (CheckResult(name, note, "note") for note in data.catalogue.notes)
+
+
+def _time_round(admission: AdmittedSite, name: str, plan: Plan) -> Iterator[CheckResult]:
+    """Time one round of a twin's local training, if it has data."""
+    if not plan.shards[name].train:
+        return
     # Build the real twin and train it for one round. Its outputs are discarded.
     keys = KeyFolder(admission.members.make_key_ring(), folder=admission.site.keys_folder)
     outline = admission.file.terms.outline
@@ -240,15 +256,14 @@ async def _swap_profiles(
         await remote.close()
 
 
-def _check_pacs(settings: PacsSettings | None, plan: Plan) -> Iterator[CheckResult]:
+def _check_pacs(settings: PacsSettings | None, source: DataSource) -> Iterator[CheckResult]:
     """Check the DICOM port, the label table and the destination for PACS results."""
     if settings is None:
         return
-    check_intake(settings, plan.scenario.data.source)
+    check_intake(settings, source)
     yield CheckResult("retention", settings.describe_retention())
     yield from _check_certificates(settings)
     yield _check_port("DICOM port", settings.bind_address, "the callers", "pacs.listen")
-    source = plan.scenario.data.source
     if settings.labels is None and not (source.has_masks or source.has_boxes):
         yield CheckResult("labels", "pacs.labels names no table, so nothing is learnt here", "note")
     elif settings.labels and not settings.labels.exists():

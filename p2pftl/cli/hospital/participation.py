@@ -1,13 +1,19 @@
 """Define `site seal` and `site decline`, by which an operator decides to take part in a sum."""
 
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from p2pftl.cli.hospital import prompts
 from p2pftl.cli.hospital.site import DEFAULT_FOLDER, ExperimentName, SiteFolder, print_table
+from p2pftl.core import codes
+from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.progress import track_activity
 from p2pftl.core.utils.terminal_text import print_text
+
+if TYPE_CHECKING:
+    from p2pftl.hospital.consortium.experiments import SiteExperiment
+    from p2pftl.hospital.membership.decisions import Seal
 
 
 @track_activity("listing the cohort")
@@ -21,29 +27,56 @@ def seal(
 ) -> int:
     """Show this site's patients and their privacy cost, and fix them as the cohort to share."""
     from p2pftl.hospital.consortium.experiments import find_experiment
-    from p2pftl.hospital.consortium.sealing import preview_cohort_to_seal
-    from p2pftl.hospital.membership.decisions import DecisionStore
     from p2pftl.hospital.membership.site import open_site
 
     target = find_experiment(open_site(folder), experiment)
-    name = target.terms.name
+    shown = _show_cohort(target, continuous=continuous)
+    if not yes:
+        action = f"release these patients for {target.terms.name}"
+        prompts.require_confirmation(action, "the cohort was not sealed")
+    _record_seal(target, shown)
+    return 0
+
+
+def offer_seal(target: "SiteExperiment") -> None:
+    """Show a cohort that can be sealed now, and seal it if the operator types yes."""
+    try:
+        shown = _show_cohort(target, continuous=False)
+    except UsageError as error:
+        if error.code != codes.INVALID_OPTIONS:
+            raise
+        print_text(f"note {error.problem}")
+        return
+    print_text("If the cohort is not complete yet, press Enter to start without a seal.")
+    if prompts.confirm(f"release these patients for {target.terms.name}"):
+        _record_seal(target, shown)
+
+
+def _show_cohort(target: "SiteExperiment", *, continuous: bool) -> "Seal":
+    """Print a cohort and its cost, and return the seal for exactly these patients."""
+    from p2pftl.hospital.consortium.sealing import preview_cohort_to_seal
+
     preview = preview_cohort_to_seal(target, is_continuous=continuous)
     print_table(preview.classes)
     print_text("")
     print_table(preview.costs)
     for note in preview.notes:
         print_text(f"note {note}")
-    if not yes:
-        action = f"release these patients for {name}"
-        prompts.require_confirmation(action, "the cohort was not sealed")
-    DecisionStore(target.site.folder, target.site.experiment).record_cohort_seal(preview.seal)
+    return preview.seal
+
+
+def _record_seal(target: "SiteExperiment", shown: "Seal") -> None:
+    from p2pftl.hospital.membership.decisions import DecisionStore
+
+    name = target.terms.name
+    continuous = shown.is_continuous
+    DecisionStore(target.site.folder, target.site.experiment).record_cohort_seal(shown)
     later = "follow in batches, at the same cost" if continuous else "stay out until the next seal"
     print_text(f"sealed the cohort of {name}; later patients {later}")
     if (pacs := target.site.config.pacs) and not continuous:
         days = f"{pacs.expiry_days:g} days (pacs.unused_days)"
         print_text(f"their images expire unless they are sealed within {days}")
     print_text("while the node runs, p2pftl site status shows who is awaited")
-    return 0
 
 
 @track_activity("declining")

@@ -212,7 +212,7 @@ def check(
     failed = []
     admission = admit_site(file, folder, accept)
     for finding in check_site(admission):
-        print_text(f"{finding.verdict:<7}{finding.subject}: {finding.text}")
+        print_text(str(finding))
         for table in finding.tables:
             print_table(table)
         if finding.verdict == "FAILED":
@@ -220,7 +220,7 @@ def check(
     if failed:
         problem = f"{format_count(len(failed), 'check')} failed: {', '.join(failed)}"
         raise UsageError(codes.SITE_CHECK_FAILED, problem, fix="see the lines above")
-    seal = "p2pftl site seal when the cohort is complete, and " if _needs_seal(admission) else ""
+    seal = "p2pftl site seal when the cohort is complete, and " if needs_seal(admission) else ""
     print_text(f"next: {seal}p2pftl run {file}")
     return 0
 
@@ -334,7 +334,7 @@ def approve(
         print_text(f"approved {name} until {admission.ends}")
     else:
         print_text(f"approved {name}; the node changes to it now, or when p2pftl run starts it")
-    if _needs_seal(admission):
+    if needs_seal(admission):
         print_text("next: p2pftl site seal when the cohort is complete")
     for pending in admission.members.pending:
         print_text(format_new_card_notice(pending))
@@ -503,8 +503,7 @@ def _write_federation(
         print_text(APPROVE_NEXT)
     else:
         print_text(
-            "next: send each site the file and tell it the fingerprint;"
-            f" then p2pftl site check {out}"
+            f"next: send each site the file and tell it the fingerprint; then p2pftl run {out}"
         )
 
 
@@ -582,7 +581,8 @@ def _prolong(site: "Site", path: Path, days: int) -> None:
     print_text(APPROVE_NEXT)
 
 
-def _needs_seal(admission: "AdmittedSite") -> bool:
+def needs_seal(admission: "AdmittedSite") -> bool:
+    """Return whether a site's twins wait for the operator to seal their cohort."""
     is_private = admission.file.terms.outline.has_private_statistics
     has_twins = bool(admission.site.config.twins)
     return is_private and has_twins and admission.consent.decisions.read_cohort_seal() is None
