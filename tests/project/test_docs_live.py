@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 import shutil
 import subprocess
@@ -15,6 +16,7 @@ import pytest
 import yaml
 from typer.testing import CliRunner
 
+from examples.hospital.cohorts import STATIONS, write_cohort
 from examples.hospital.network import Address, end_process, wait_until
 from examples.hospital.pacs import BuiltInPacs
 from examples.hospital.scanners import SimulatedCt
@@ -26,7 +28,7 @@ from p2pftl.hospital.membership.site import open_site
 from p2pftl.hospital.pacs.model_files import locate_model, read_required_model_card
 from tests.support.cli.app import app
 from tests.support.hospital.archives import FakeArchive, serve_dimse
-from tests.support.hospital.nodes import find_free_port, p2pftl, read_fingerprint, write_pictures
+from tests.support.hospital.nodes import find_free_port, p2pftl, read_fingerprint
 from tests.support.hospital.pacs_studies import make_series
 from tests.support.hub import require_hub_model
 from tests.support.project.markdown import blocks, commands
@@ -63,9 +65,16 @@ class Reader:
         return result.output
 
     def start_node(self, site: str, fingerprint: str, stack: ExitStack) -> subprocess.Popen[bytes]:
-        words = *self.find(site, "run lung.federation"), "--executor=local", "--accept", fingerprint
+        """Start a node on a terminal, and type the fingerprint and the consent to a seal."""
+        words = *self.find(site, "run lung.federation"), "--executor=local"
         command = [sys.executable, "-m", "p2pftl", *words]
-        node = subprocess.Popen(command, cwd=self.folder / site, start_new_session=True)
+        keyboard, terminal = os.openpty()
+        for descriptor in (keyboard, terminal):
+            stack.callback(os.close, descriptor)
+        os.write(keyboard, f"{fingerprint}\nyes\n".encode())
+        node = subprocess.Popen(
+            command, cwd=self.folder / site, stdin=terminal, start_new_session=True
+        )
         stack.callback(end_process, node)
         return node
 
@@ -78,11 +87,9 @@ def read_block(page: str, about: str) -> dict[str, object]:
 def make_sites(reader: Reader, *, is_private: bool) -> None:
     """Follow the tutorial until the organiser has the cards and the scenario."""
     scenario, north = read_block(TUTORIAL, "federation"), reader.folder / "north"
-    require_hub_model(str(scenario["model"]))
-    scenario["model"] = {"use": scenario["model"], "size": 32}
-    for seed, site in enumerate(SITES):
-        pictures = reader.folder / site / "data/ct"
-        write_pictures(pictures, seed, ("non-covid", "covid"), learnable=True, count=160)
+    require_hub_model(scenario["model"]["use"])
+    for site in SITES:
+        write_cohort(reader.folder / site / "ct", STATIONS[site], patients=60)
         if site == "south" and not is_private:
             reader.run(site, f"site init {site} *{NON_PRIVATE}")
         else:
@@ -97,15 +104,9 @@ def run_federation(reader: Reader) -> str:
     fingerprint = read_fingerprint(reader.result)
     for site in SITES[1:]:
         shutil.copy(reader.folder / "north/lung.federation", reader.folder / site)
-    for site in SITES:  # north's node is not up yet, so the check of the link may fail
-        p2pftl(reader.folder / site, *reader.find(site, "site check"), "--accept", fingerprint)
-    if "site seal" in reader.run("north", "site check"):
-        for site in SITES:
-            reader.run(site, "site seal", "--yes")
     with ExitStack() as stack:
         nodes = [reader.start_node(site, fingerprint, stack) for site in SITES]
         assert [node.wait(300) for node in nodes] == [0, 0, 0]
-    write_pictures(reader.folder / "south/data/new-pictures", 9, learnable=True, count=1)
     return reader.run("south", "predict")
 
 
@@ -149,7 +150,7 @@ def test_three_hospital_tutorial_and_node_guide_run_with_differential_privacy(
     assert reader.run("south", "site status").count("3/3") == 3
     reader.run("north", "federate --update lung.federation --remove")
     (east := tmp_path / "east").mkdir()
-    options = "--twin=ct-03=../west/data/ct", "--via=north"
+    options = "--twin=ct-03=../west/ct", "--via=north"
     card = read_fingerprint(p2pftl(east, "site", "init", "east", *options), "card")
     shutil.copy(east / "east.card", north)
     reader.run("north", "federate --update lung.federation --add")
