@@ -79,6 +79,7 @@ nav:
       - In a hospital:
           - how-to/node.md
           - how-to/pacs.md
+          - how-to/daily-operation.md
           - how-to/pull.md
           - how-to/experiments.md
           - how-to/monitor-scanner.md

@@ -16,7 +16,9 @@ from pydicom import dcmread
 from p2pftl.core.errors import UsageError
 from p2pftl.hospital.pacs.intake.withdrawal import withdraw_patient
 from p2pftl.hospital.pacs.models import get_serving_model, is_at_chance, pin_model
+from p2pftl.hospital.pacs.site_link import LiveScannerLink
 from p2pftl.hospital.pacs.store import StudyStore
+from p2pftl.hospital.pacs.training_data import select_series
 from p2pftl.hospital.pacs.watch.history import read_labelled_answers, summarize_answers
 from p2pftl.hospital.pacs.watch.masks import score_new_masks
 from p2pftl.hospital.pacs.watch.stops import AnswerWatch
@@ -31,7 +33,7 @@ from tests.support.hospital.answering import (
 )
 from tests.support.hospital.pacs_results import answer_all, read_values
 from tests.support.hospital.pacs_studies import ANSWERS, make_mask, make_series, open_bench
-from tests.support.hospital.site_link import add_to_cohort
+from tests.support.hospital.site_link import add_to_cohort, read_keys, run_cycle
 
 Models = Callable[[str], Trained]
 KINDS = ("class", "labels", "values", "masks")
@@ -155,6 +157,23 @@ def test_stop_outlasts_withdrawals_deleted_labels_and_new_offers(
     assert not logged_store.offer(successor, take_for_proven)
     pin_model(store, TWIN, successor.hash)
     assert label(logged_store, range(60, 119), agrees=False) == (successor.hash, True)
+
+
+def test_stop_by_later_labels_changes_nothing_that_sealed_twin_sees(
+    logged_store: LoggedStore, model: Trained
+) -> None:
+    send(logged_store.store, model.hash, range(70))
+    label(logged_store, range(10), agrees=True)
+    with closing(logged_store.open_store()) as own:
+        link = LiveScannerLink(TWIN, own, read_keys, 1, by_mask=False)
+        cohort = select_series(own, TWIN, by_mask=False)
+        link.restrict_to_sealed_cohort(frozenset(one.digest for one in cohort))
+        run_cycle(link)
+        before = link.save_state(), link.device_status
+        assert label(logged_store, range(10, 70), agrees=False) == ("", False)
+        assert not link.check_for_new_studies()
+        assert not link.load_studies()
+        assert (link.save_state(), link.device_status) == before
 
 
 def test_failure_of_earlier_model_does_not_stop_its_successor(
