@@ -97,11 +97,13 @@ class SampleIdentity:
         patient: hashes of the patient's identifiers, the most reliable first. May be empty.
         images: fingerprint of the image's pixels, or of each slice of a volume
         lacks_patient_id: whether the sample is from a DICOM study that names no patient
+        signature: see `compute_signature`, for finding near copies. May be empty.
     """
 
     patient: tuple[bytes, ...]
     images: tuple[bytes, ...]
     lacks_patient_id: bool = False
+    signature: bytes = field(default=b"", repr=False, compare=False)
 
 
 @dataclass(frozen=True)
@@ -124,6 +126,8 @@ class Catalogue:
         input_facts: properties of the files that `predict` needs, stored under `input` in the model
             card
         is_colour: whether the images are to be read as RGB, see `DataSource.colour`
+        objection: the reason for which differential privacy refuses this cohort, found by
+            comparing its patients, or None. It has no effect on the samples.
 
     Raises:
         DataError: E333 if the name of a class or scanner holds control characters
@@ -142,6 +146,7 @@ class Catalogue:
     copy_groups: tuple[str, ...] = field(default=(), repr=False, compare=False, kw_only=True)
     input_facts: Mapping[str, object] = field(default_factory=dict)
     is_colour: bool = False
+    objection: DataError | None = field(default=None, repr=False, compare=False, kw_only=True)
 
     def __post_init__(self) -> None:
         for name in {*self.classes, *(sample.scanner + sample.site for sample in self.samples)}:
@@ -486,9 +491,8 @@ class SiteSource(DataSource):
 
     Attributes:
         at_site: whether the files belong to a single site, which may lack some classes
-        independent_patients: whether the samples of each patient must be chosen without regard
-            to other patients, as differential privacy requires. Patients who share an image are
-            then not merged.
+        independent_patients: whether each patient is read alone, as differential privacy
+            requires. See `data.sources.by_patient`.
         refuses_undeclared_classes: whether an undeclared class is an error even with `broken: skip`
         cache_folder: cache folder, "" for the default from `get_cache_folder`, or None to disable
             caching
@@ -519,6 +523,10 @@ class SiteSource(DataSource):
         if self.cache_folder is None:
             return DecodeCache()
         return DecodeCache(self.data_path or type(self).__name__, self.cache_folder)
+
+    def open_patient_cache(self) -> DecodeCache:
+        """Return the cache for reading one patient, which does not scan the others' entries."""
+        return replace(self.open_cache(), deletes_orphans=False)
 
     def _make_cohort(
         self, samples: Sequence[Sample], pixels: Any, unit: Literal["HU", "grey"], **details: Any

@@ -145,9 +145,13 @@ def parse_manifest(
     at_site: bool,
     further: Columns = NO_COLUMNS,
     has_labels: bool = True,
+    needs_values: bool = True,
     notes: WarningCollector | None = None,
 ) -> Manifest:
-    """Validate a loaded table and convert it to a manifest, see `read_manifest`."""
+    """Validate a loaded table and convert it to a manifest, see `read_manifest`.
+
+    Without `needs_values`, all targets may be unknown, as they may be for a single patient.
+    """
     manifest = table.name
     columns = tuple(name.lower() for name in targets)
     folder = Path(root).expanduser() if root else Path(manifest).expanduser().parent
@@ -200,7 +204,8 @@ def parse_manifest(
         raise collector.make_no_usable_data_error("line", manifest)
     # A single site may leave some target columns empty, but not all of them.
     has_values = any(value is not None for row in rows for value in row.targets)
-    _check_rows(rows, () if at_site and has_values else targets, manifest, header)
+    may_be_empty = not needs_values or (at_site and has_values)
+    _check_rows(rows, () if may_be_empty else targets, manifest, header)
     left_out = frozenset(files - {row.file for row in rows})
     return Manifest(tuple(rows), tuple(warnings), id_field, bag_column, left_out)
 

@@ -260,7 +260,7 @@ class ByScanner(PatientSplit):
                 patients
         """
         patient_group = {key: group for key, (group, _) in self.group_by_scanner(patients).items()}
-        twins_by_group = self._match_twins(sorted(set(patient_group.values())), sorted(twins))
+        twins_by_group = self.match_twins(sorted(set(patient_group.values())), sorted(twins))
         assigned: dict[str, list[str]] = {}
         for group, names in twins_by_group.items():
             members = {key: patients[key] for key in patients if patient_group[key] == group}
@@ -313,7 +313,7 @@ class ByScanner(PatientSplit):
             raise DataError(codes.SCANNER_MISMATCH, problem, where="data.split.twins", fix=fix)
         return texts[0]
 
-    def _match_twins(self, groups: Sequence[str], names: Sequence[str]) -> dict[str, list[str]]:
+    def match_twins(self, groups: Sequence[str], names: Sequence[str]) -> dict[str, list[str]]:
         """Map each scanner group to the twins that share its patients."""
         if self.twins is None:
             if len(groups) != len(names):

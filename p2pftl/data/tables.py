@@ -13,7 +13,7 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from p2pftl.core import codes
@@ -43,6 +43,10 @@ _UNKNOWN_PATIENTS = ("none", "unknown", "?", "-", ".")
 _SAVE_AGAIN = "save the table as CSV UTF-8"
 
 
+class GuessedEncodingWarning(DataWarning):
+    """A warning that the encoding of a table was guessed."""
+
+
 class PatientAliasWarning(DataWarning):
     """A warning that a column with another name is read as `patient`."""
 
@@ -61,6 +65,8 @@ class Table:
             column with another name
         ragged_lines: the error and the cells of each line with too few or too many cells. These
             are not in `lines`, see `read_table`.
+        header: the column names as written, in lower case
+        written: the cells of `lines` as written, by line number
     """
 
     name: str
@@ -70,6 +76,13 @@ class Table:
     has_decimal_comma: bool
     aliases: Mapping[str, Sequence[str]]
     ragged_lines: tuple[tuple[DataError, Sequence[str]], ...] = ()
+    header: Sequence[str] = ()
+    written: Mapping[int, Sequence[str]] = field(default_factory=dict, repr=False)
+
+    def select_lines(self, numbers: Iterable[int]) -> Table:
+        """Return the table as it would be read if it had only the header and these lines."""
+        lines = [(number, self.written[number]) for number in sorted(set(numbers))]
+        return _build_table(self.name, self.header, lines, self.has_decimal_comma)
 
     def record_line_count_and_errors(self, notes: WarningCollector) -> None:
         """Record the number of lines, and an error for each line with a wrong cell count."""
@@ -148,7 +161,17 @@ def read_table(name: str, *, allow_ragged: bool = False) -> Table:
     has_open_quote = any(len(cell.splitlines()) > 1 for _, cells in ragged for cell in cells)
     if ragged and (not allow_ragged or len(ragged) >= len(lines) or has_open_quote):
         raise summarize_faults([Fault(error) for error, _ in ragged])
-    # Add the standard columns that have another name, and clean the cells.
+    table = _build_table(name, names, lines, has_decimal_comma=delimiter != ",")
+    return replace(table, findings=warnings, ragged_lines=tuple(ragged))
+
+
+def _build_table(
+    name: str,
+    names: Sequence[str],
+    lines: Sequence[tuple[int, Sequence[str]]],
+    has_decimal_comma: bool,
+) -> Table:
+    """Add the standard columns that have another name, and clean the cells."""
     columns = {column: [cells[k] for _, cells in lines] for k, column in enumerate(names)}
     aliases = {
         standard: found
@@ -161,7 +184,16 @@ def read_table(name: str, *, allow_ragged: bool = False) -> Table:
         (number, {column: cells[k] for column, cells in columns.items()})
         for k, (number, _) in enumerate(lines)
     )
-    return Table(name, tuple(columns), rows, warnings, delimiter != ",", aliases, tuple(ragged))
+    return Table(
+        name,
+        tuple(columns),
+        rows,
+        (),
+        has_decimal_comma,
+        aliases,
+        header=names,
+        written=dict(lines),
+    )
 
 
 def _find_delimiter(header: str) -> str:
@@ -246,7 +278,7 @@ def _decode_text(raw: bytes, name: str) -> tuple[str, tuple[DataWarning, ...]]:
         return raw.decode("utf-16" if has_mark else "utf-8-sig"), ()
     with suppress(UnicodeDecodeError):
         guess = f"the table is read as Windows-1252; if names look wrong, {_SAVE_AGAIN}"
-        return raw.decode("cp1252"), (DataWarning(codes.INVALID_MANIFEST, guess),)
+        return raw.decode("cp1252"), (GuessedEncodingWarning(codes.INVALID_MANIFEST, guess),)
     problem = "the table has an unknown encoding"
     raise DataError(codes.INVALID_MANIFEST, problem, where=name, fix=_SAVE_AGAIN)
 

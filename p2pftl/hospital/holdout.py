@@ -26,15 +26,16 @@ trained on.
 from __future__ import annotations
 
 import hmac
-from collections import Counter, defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, ScenarioError
 from p2pftl.core.utils.terminal_text import format_count
-from p2pftl.data.cohort import Catalogue, DataSource, Sample, SampleIdentity, Shard, SiteSource
+from p2pftl.data.cohort import Catalogue, DataSource, Sample, Shard, SiteSource
 from p2pftl.data.findings import DataWarning
+from p2pftl.data.holdout.private_shards import PARTS, choose_own_part, choose_part
 from p2pftl.data.holdout.shards import MIN_TRAINING_IMAGES, check_one_split_per_patient
 from p2pftl.data.holdout.stratify import draw_test_patients, draw_validation_patients
 from p2pftl.data.patients import merge_linked_patient_keys
@@ -42,7 +43,6 @@ from p2pftl.data.split import group_by_patient, majority_label
 
 # Fewer new patients keep their own draws, because rounding would bias every small batch alike.
 MIN_STRATIFIED_BATCH = 20
-_PARTS = ("train", "val", "test")
 
 
 @dataclass
@@ -171,9 +171,9 @@ def split_site(
         # Use the smallest name. Using the smallest draw would favour the test set.
         name = min((identities[row].patient or identities[row].images)[0] for row in rows)
         draw = _draw(key, name)
-        drawn = _choose_part(draw, test, validation)
+        drawn = choose_part(draw, test, validation)
         known = {record[mark] for row in rows for mark in marks[row] if mark in record}
-        part = next((p for p in _PARTS if (known or {drawn}) == {p} and p not in fixed), "train")
+        part = next((p for p in PARTS if (known or {drawn}) == {p} and p not in fixed), "train")
         groups.append(_Group(rows, draw, part, not known))
     # Balance the classes of the new patients, and make sure that no part is too small.
     new_groups = [group for group in groups if group.is_new]
@@ -192,7 +192,7 @@ def split_site(
     part_of = {sample.patient: part for sample, part in zip(samples, parts, strict=True)}
     train, held_out, tested = (
         tuple(sample for name, own in patients.items() if part_of[name] == part for sample in own)
-        for part in _PARTS
+        for part in PARTS
     )
     shard = Shard(train, held_out, tested, own_test=tested)
     _check_sizes(shard, test > 0, bool(earlier))
@@ -200,15 +200,22 @@ def split_site(
 
 
 def split_site_independently(
-    catalogue: Catalogue, key: bytes, test: float, validation: float, earlier: Mapping[str, str]
+    catalogue: Catalogue,
+    key: bytes,
+    test: float,
+    validation: float,
+    earlier: Mapping[str, str],
+    *,
+    releases_test: bool = False,
 ) -> tuple[Shard, dict[str, str]]:
     """Split a site's data into train, val and test, assigning each patient independently.
 
     Differential privacy requires this independence. The split is therefore not stratified, and
-    the validation and test sets of a small site can be empty. Held-out patients are in no release,
-    so they can be left out if one of their images was used in an earlier part.
+    the validation and test sets of a small site can be empty. A held-out patient who has an image
+    of an earlier part is left out, but only from a part that is not released.
 
-    The arguments and the result are those of `split_site`.
+    With `releases_test`, the scores of the test patients are released. The other arguments and the
+    result are those of `split_site`.
 
     Raises:
         DataError: E304 (no training patient), E306 (a patient in two parts, or a record made with
@@ -220,75 +227,40 @@ def split_site_independently(
     record = _open_record(earlier, key)
 
     # Choose the part of each patient from that patient's own names and table rows.
-    parts = {}
-    marks = {}
-    for patient, samples in patients.items():
+    chosen = defaultdict(list)
+    for samples in patients.values():
         own = [identities[sample] for sample in samples]
-        names = {_sign(key, b"patient", name) for one in own for name in one.patient}
         images = {_sign(key, b"image", image) for one in own for image in one.images}
-        known = {record[mark] for mark in names or images if mark in record}
+        names = {_sign(key, b"patient", name) for one in own for name in one.patient} or images
+        known = {record[mark] for mark in names if mark in record}
         draw = _draw(key, min((one.patient or one.images)[0] for one in own))
-        given = max(sample.split for sample in samples)
-        parts[patient] = _choose_own_part(given, known, draw, test, validation)
-        marks[patient] = names | images
-
-    # Record the parts, training first, and leave out the patients who would leak between parts.
-    members: dict[str, list[Sequence[Sample]]] = {part: [] for part in _PARTS}
-    for rank, part in enumerate(_PARTS):
-        for patient in (patient for patient in patients if parts[patient] == part):
-            if not any(record.get(mark) in _PARTS[:rank] for mark in marks[patient]):
-                members[part].append(patients[patient])
-                record |= dict.fromkeys(marks[patient], part)
-
-    train, held_out, tested = (_join_distinct(members[part], identities) for part in _PARTS)
+        part = choose_own_part(samples[0].split, known, draw, test, validation)
+        if known.isdisjoint(PARTS[: PARTS.index(part)]):
+            chosen[part].append((samples, names | images))
+    # Record the parts, training first. A mark stays in the earliest part that it was in.
+    members: dict[str, list[Sample]] = {part: [] for part in PARTS}
+    for rank, part in enumerate(PARTS):
+        for samples, marks in chosen[part]:
+            leaked = {mark for mark in marks if record.get(mark) in PARTS[:rank]}
+            record |= dict.fromkeys(marks - leaked, part)
+            if not leaked or (part == "test" and releases_test):
+                members[part] += samples
+    train, held_out, tested = (tuple(members[part]) for part in PARTS)
     if not train:
         problem = "after the random split, no patient of this site was drawn for training"
         raise DataError(codes.TOO_FEW_PATIENTS, problem, where="data", fix="add patients")
     return Shard(train, held_out, tested, own_test=tested), dict(sorted(record.items()))
 
 
-def _choose_own_part(
-    given: str, known: Collection[str], draw: float, test: float, validation: float
-) -> str:
-    """Choose train, val or test for one patient, independently of all other patients.
-
-    The manifest (`given`) takes precedence over earlier splits (`known`), and these over the draw.
-    """
-    if given in ("val", "test"):
-        return given
-    if given == "train":  # the table excludes this patient from the test set
-        known = [part for part in known if part != "test"]
-        test = 0.0
-    if known:
-        return min(known, key=_PARTS.index)
-    return _choose_part(draw, test, validation)
-
-
-def _join_distinct(
-    patients: Sequence[Sequence[Sample]], identities: Mapping[Sample, SampleIdentity]
-) -> tuple[Sample, ...]:
-    """Concatenate the patients' samples, and count exact copies of a patient once.
-
-    Copies with the same images and labels contribute equally, so it does not matter which stays.
-    """
-    distinct: dict[object, Sequence[Sample]] = {}
-    for samples in patients:
-        content = Counter((identities[s].images, s.label, s.targets, s.covariates) for s in samples)
-        distinct.setdefault(frozenset(content.items()), samples)
-    return tuple(sample for samples in distinct.values() for sample in samples)
+def find_recorded_parts(images: Iterable[bytes], key: bytes, record: Mapping[str, str]) -> set[str]:
+    """Return the parts in which a site has used images with these fingerprints."""
+    marks = (_sign(key, b"image", image) for image in images)
+    return {record[mark] for mark in marks if mark in record}
 
 
 def _draw(key: bytes, name: bytes) -> float:
     """Return a uniform number in [0, 1) from a keyed hash of a patient's name."""
     return int(_sign(key, b"draw", name)[:12], 16) / 16**12
-
-
-def _choose_part(draw: float, test: float, validation: float) -> str:
-    if draw < test:
-        return "test"
-    if draw < test + (1 - test) * validation:
-        return "val"
-    return "train"
 
 
 def _sign(key: bytes, purpose: bytes, content: bytes) -> str:

@@ -89,6 +89,7 @@ def list_received_studies(
                 name,
                 by_mask=source.has_masks,
                 needs_patient_ids=needs_patient_ids(site, name, scenario),
+                is_private=scenario.releases_private_statistics,
             )
         seal = DecisionStore(site.folder, site.experiment).read_cohort_seal()
         if sealed := get_sealed_data_hashes(seal, name):
@@ -208,6 +209,7 @@ class PacsTwinFactory:
             1 if is_private else scenario.live.new_studies or 1,
             by_mask=scenario.data.source.has_masks,
             needs_patient_ids=needs_patient_ids(self.site, name, scenario),
+            is_private=is_private,
             batch_patients=batch_patients,
         )
         return twin

@@ -16,6 +16,7 @@ from p2pftl.core.utils.cache_folder import SITE_CACHE
 from p2pftl.core.utils.terminal_text import format_count
 from p2pftl.data.cohort import Catalogue, DataSource, Shard
 from p2pftl.data.findings import DataWarning
+from p2pftl.data.sources.by_patient import refuse_blocks
 from p2pftl.hospital.holdout import get_declared_classes, list_site_samples
 from p2pftl.hospital.live_scenario import (
     SIMULATED_KEYS,
@@ -32,13 +33,14 @@ from p2pftl.hospital.membership.federation_file import (
 )
 from p2pftl.hospital.membership.site import SITE_FILE, Site, SiteTwin, open_site
 from p2pftl.hospital.membership.source_model import read_source_weights
+from p2pftl.hospital.privacy.cohort_checks import check_private_cohort
 from p2pftl.hospital.privacy.patients import (
     drop_unidentified_studies,
     group_files_into_patients,
     needs_patient_ids,
     scope_file_names_to_twin,
 )
-from p2pftl.hospital.privacy.sealed_cohort import keep_sealed_samples
+from p2pftl.hospital.privacy.sealed_cohort import is_sealed, keep_sealed_samples
 from p2pftl.hospital.received import (
     check_models_for_pacs_results,
     list_received_studies,
@@ -124,6 +126,8 @@ def load_site_scenario(
     force_safe_settings(values)
     scenario = drop_unused_settings(load_scenario_from_dict(values, path))
     get_declared_classes(scenario.data.source)
+    if scenario.privacy:
+        refuse_blocks(data.get("block"))
     if scenario.task.needs_target_scale:
         problem = "the scenario must give the scale of the targets, as no site sees all targets"
         fix = "set task.mean and task.deviation"
@@ -304,6 +308,8 @@ def load_twin_data(
         # The site's files_per_patient takes precedence over the organiser's data.block.
         values = {**values, "data": values["data"] | {"block": None}}
     scenario = load_site_scenario(values, path, locate_data(twin, values["data"]), cache)
+    if scenario.privacy:
+        refuse_blocks(twin.files_per_patient, f"{SITE_FILE}: twins.{name}.files_per_patient")
     if twin.scanner:
         check_models_for_pacs_results(scenario, site)
     catalogue = list_site_samples(scenario.data.source, scenario.seed)
@@ -312,10 +318,10 @@ def load_twin_data(
     check_colour_is_declared(scenario, catalogue)
     names_patients = catalogue.group == "patient"
     if twin.files_per_patient and catalogue.group == "image":
-        catalogue = group_files_into_patients(
-            catalogue, twin.files_per_patient, merge=scenario.privacy is None
-        )
+        catalogue = group_files_into_patients(catalogue, twin.files_per_patient)
     scenario.task.check_data(catalogue)
+    if scenario.privacy and not (obeys_seal and is_sealed(site, name)):
+        check_private_cohort(site, scenario, catalogue)
     shard = split_patients(site, scenario, catalogue, keep=keep)
     if not names_patients:
         catalogue = scope_file_names_to_twin(catalogue, name)

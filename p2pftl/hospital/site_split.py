@@ -34,18 +34,27 @@ def split_patients(site: Site, scenario: Scenario, catalogue: Catalogue, *, keep
     # Take a lock: the twins of a site run in separate processes and may share patients.
     with translate_disk_errors("the split"), site.secret_file.open() as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        try:
-            earlier = dict(json.loads(file.read_text(encoding="ascii"))) if file.exists() else {}
-        except (OSError, ValueError):
-            problem = "the saved assignment of patients to training and test sets cannot be read"
-            raise CheckpointError(
-                codes.DAMAGED_STATE, problem, where=str(file), fix="restore it from a backup"
-            ) from None
+        earlier = read_split_record(site)
         arguments = (catalogue, site.secret, data.test, data.validation, earlier)
         if scenario.privacy:
-            shard, record = split_site_independently(*arguments)
+            shard, record = split_site_independently(
+                *arguments,
+                releases_test=scenario.releases_test_scores and site.config.limits.share_scores,
+            )
         else:
             shard, record = split_site(*arguments, is_stratified=True)
         if keep and record != earlier:
             write_atomically(file, json.dumps(record), mode=0o600, durable=True)
     return replace(shard, own_test=())
+
+
+def read_split_record(site: Site) -> dict[str, str]:
+    """Read the site's saved split, see `holdout`, or raise E502 if it is damaged."""
+    file = site.folder / SPLIT_FILE
+    try:
+        return dict(json.loads(file.read_text(encoding="ascii"))) if file.exists() else {}
+    except (OSError, ValueError):
+        problem = "the saved assignment of patients to training and test sets cannot be read"
+        raise CheckpointError(
+            codes.DAMAGED_STATE, problem, where=str(file), fix="restore it from a backup"
+        ) from None

@@ -19,7 +19,7 @@ from p2pftl.data.bags import Rows, Unit, group_rows
 from p2pftl.data.cohort import Catalogue, Cohort, ProgressCallback, Sample, Shard
 from p2pftl.data.findings import DataWarning
 from p2pftl.data.holdout.partition_table import format_partition
-from p2pftl.data.sources.domains import Domains, make_twin_shards
+from p2pftl.data.sources.domains import Domains
 from p2pftl.data.sources.profiles import (
     PROFILED_TWINS,
     DataProfile,
@@ -44,6 +44,7 @@ from p2pftl.scenario.process_packing import (
     order_by_neighbours,
 )
 from p2pftl.scenario.schema import Scenario
+from p2pftl.scenario.shards import divide_among_twins, list_scenario_samples
 from p2pftl.topology.device_incidents import convert_to_seconds
 from p2pftl.topology.graph import CLOUD, Topology, build_static_topology
 from p2pftl.topology.incidents import draw_absences
@@ -503,13 +504,14 @@ def build_federation(scenario: Scenario) -> Federation:
         TopologyError: the topology cannot be built
         DataError: the data cannot be used
     """
+    privacy = scenario.privacy  # a baseline drops it, but needs the same patients
     scenario = drop_unused_settings(pin_pretrained_model(scenario))
     data = scenario.data
     cloud = scenario.cloud
     topology = scenario.topology.build(scenario.seed)
     scanners = {name: scenario.build_scanner(name) for name in topology.names}
     # List the data, and run the checks that depend on it.
-    catalogue = data.source.list_samples(scanners, scenario.data_seed)
+    catalogue = list_scenario_samples(scenario, scanners, privacy)
     scenario = _adopt_detected_colour(scenario, catalogue)
     scenario.task.check_data(catalogue)
     check_backdoor_target(scenario, catalogue.classes)
@@ -517,17 +519,7 @@ def build_federation(scenario: Scenario) -> Federation:
     check_devices(scenario, incidents, catalogue, scanners)
     incidents = tuple(one for _, one in locate_incidents(incidents, cloud=cloud is not None))
     incidents = draw_absences(incidents, topology.names, scenario.seed)
-    shards = make_twin_shards(
-        data.source,
-        catalogue,
-        topology.names,
-        data.split,
-        data.test,
-        data.validation,
-        scenario.data_seed,
-        data.left_out_sites,
-        data.test_fold,
-    )
+    shards = divide_among_twins(scenario, catalogue, scanners, privacy)
     # In cross-validation by site, the tested site does not take part in training.
     tested_site = data.test_fold.find_held_out_site(topology.names) if data.test_fold else ""
     if tested_site:

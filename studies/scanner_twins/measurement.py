@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import csv
+import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -10,6 +12,7 @@ from typing import Any
 import numpy as np
 
 from p2pftl.core.intervals import average_models
+from p2pftl.data.sources.images import Images
 from p2pftl.experiments.comparison.analysis.folds import join_folds
 from p2pftl.experiments.comparison.analysis.run_results import (
     SITE_AUROC,
@@ -98,6 +101,7 @@ class CrossValidation:
 
 def measure(scenarios: Path, out: Path, repeats: int) -> Results:
     """Return the results on nodules and slices. Few `repeats` reduce the folds and dealings."""
+    write_block_table(scenarios / "slices.yaml", out / "slices.csv")
     results = {}
     for name, dealings in DEALINGS.items():
         file = scenarios / f"{name}.yaml"
@@ -108,6 +112,19 @@ def measure(scenarios: Path, out: Path, repeats: int) -> Results:
         folds = min(FOLDS, repeats + 1)
         results[name] = _compare_methods(file, out / name, folds, min(dealings, repeats))
     return results
+
+
+def write_block_table(scenario: Path, table: Path) -> None:
+    """Write a table in which each block of a scenario's slices stands for one patient."""
+    source = load_scenario(scenario).data.source
+    assert isinstance(source, Images)
+    catalogue = source.list_samples({}, 0)
+    lines = [
+        (os.path.relpath(one.file, source.path), catalogue.classes[one.label], one.patient)
+        for one in catalogue.samples
+    ]
+    with table.open("w", newline="") as stream:
+        csv.writer(stream).writerows([("file", "label", "patient"), *lines])
 
 
 def _compare_methods(file: Path, out: Path, folds: int, dealings: int) -> Variants:

@@ -14,7 +14,10 @@ variants:
   gossip: {}
   pooled: {method: pooled, knowledge: {use: lda}}
   local: {method: local, knowledge: {use: lda}}
-  private: {privacy: {epsilon: 3, public: ../slices.safetensors}, secure_aggregation: {k: 3}}
+  private:                      # privacy needs named patients, so a table names the same blocks
+    privacy: {epsilon: 3, public: ../slices.safetensors}
+    secure_aggregation: {k: 3}
+    data: {block: null, manifest: ../slices.csv}
   fedavg: &head
     method: fedavg
     knowledge: null

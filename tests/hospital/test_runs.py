@@ -22,6 +22,7 @@ from tests.support.hospital.nodes import (
     federate,
     find_free_port,
     init_sites,
+    name_patients,
     p2pftl,
     read_error,
     read_fingerprint,
@@ -99,9 +100,10 @@ def test_single_site_dp_federation_runs_end_to_end_and_tracks_budget(tmp_path: P
     """One site holds all three twins, so that no other process is needed."""
     for number in (1, 2, 3):
         write_pictures(tmp_path / f"north/ct{number}", number)
+        name_patients(tmp_path / f"north/ct{number}")
     twins = [f"--twin=ct-0{number}=ct{number}" for number in (1, 2, 3)]
     url = f"--url=https://127.0.0.1:{find_free_port()}"
-    options = url, *twins, "--files-per-patient=1"
+    options = url, *twins
     assert p2pftl(tmp_path / "north", "site", "init", "north", *options).exit_code == 0
 
     def run() -> Any:
@@ -128,6 +130,7 @@ def test_single_site_dp_federation_runs_end_to_end_and_tracks_budget(tmp_path: P
     write_pictures(tmp_path / "new", 4)
     for file in (tmp_path / "new").rglob("*.png"):
         file.rename(tmp_path / "north/ct1" / file.parent.name / f"new-{file.name}")
+    name_patients(tmp_path / "north/ct1")
     checked = p2pftl(tmp_path, "site", "check", "lung.federation", "--site=north/site")
     assert read_error(checked).startswith(codes.PRIVACY_BUDGET_CHANGED)
     assert read_error(run()).startswith(codes.SITE_LIMIT)  # 6 + 6 > 8

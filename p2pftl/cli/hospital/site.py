@@ -122,7 +122,7 @@ def init(
         option(
             min=1,
             metavar="N",
-            help="For data without patient IDs: treat N consecutive files as one patient.",
+            help="Without patient IDs and privacy: treat N consecutive files as one patient.",
         ),
     ] = None,
     folder: SiteFolder = DEFAULT_FOLDER,

@@ -25,7 +25,6 @@ from p2pftl.data.dicom.decoders import HeaderDecoder, SignatureDecoder, SliceDec
 from p2pftl.data.dicom.kernels import KernelGroup, find_user_defined_kernel
 from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.dicom.slice_header import SliceHeader
-from p2pftl.data.faults import Fault, summarize_faults
 from p2pftl.data.files import describe_file_by_position
 from p2pftl.data.findings import (
     CachedDataError,
@@ -80,13 +79,17 @@ class FolderReader:
     def __post_init__(self) -> None:
         self.notes = WarningCollector(self.broken, self.cache.save_fault_list)
 
-    def list_dicom_files(self, root: str, manifest: Manifest | None) -> list[ListedFile]:
+    def list_dicom_files(
+        self, root: str, manifest: Manifest | None, paths: Sequence[Path] = ()
+    ) -> list[ListedFile]:
         """List the DICOM files under `root`, restricted to the manifest's paths if it has any.
+
+        If `paths` are given, only these files are considered.
 
         Raises:
             DataError: E301, E307, E308
         """
-        paths = list_table_paths(root)
+        paths = paths or list_table_paths(root)
         rows = {row.file: row for row in manifest.rows if not row.id} if manifest else {}
         others = self.find_non_dicom_files([path for path in paths if path not in rows])
 
@@ -148,24 +151,17 @@ class FolderReader:
         return slices
 
     def match_slices_to_manifest(
-        self, slices: Sequence[ListedSlice], manifest: Manifest, *, independent: bool = False
+        self, slices: Sequence[ListedSlice], manifest: Manifest
     ) -> list[ListedSlice]:
-        """Match slices to manifest rows by DICOM id, and return the slices that have a row.
-
-        With `independent`, an accession number of several patients is an error even under
-        `broken: skip`, because skipping would let one patient exclude another.
-
-        Raises:
-            DataError: E334 for an ambiguous accession number, with `independent`
-        """
+        """Match slices to manifest rows by DICOM id, and return the slices that have a row."""
         present = {getattr(entry.header, manifest.id_field) for entry in slices}
-        if manifest.id_field in ("patient", "accession") and not independent:
+        if manifest.id_field in ("patient", "accession"):
             manifest = self._restore_id_spellings(manifest, present)
         rows: dict[str, dict[str, ManifestRow]] = defaultdict(dict)  # by id and issuer
         for row in manifest.rows:
             rows[row.id][row.issuer] = row
         if manifest.id_field == "accession":
-            slices = self._drop_shared_accessions(slices, manifest, independent)
+            slices = self._drop_shared_accessions(slices, manifest)
         ids = [getattr(entry.header, manifest.id_field) for entry in slices]
         for row in manifest.rows:
             if row.id not in present and self.broken == "refuse":
@@ -246,7 +242,7 @@ class FolderReader:
         return replace(manifest, rows=tuple(rows))
 
     def _drop_shared_accessions(
-        self, slices: Sequence[ListedSlice], manifest: Manifest, independent: bool
+        self, slices: Sequence[ListedSlice], manifest: Manifest
     ) -> list[ListedSlice]:
         """Drop the slices whose accession number in the manifest matches several patients."""
         patients: dict[str, set[str]] = defaultdict(set)
@@ -259,8 +255,6 @@ class FolderReader:
             DataError(codes.INVALID_MANIFEST, problem, where=where, fix=fix)
             for where in shared.values()
         ]
-        if errors and independent:
-            raise summarize_faults([*map(Fault, errors)])
         for error in errors:
             self.notes.record_fault("lines", error, count=0)  # the slices are counted instead
         kept = [entry for entry in slices if entry.header.accession not in shared]
@@ -319,6 +313,10 @@ class DicomSource(SiteSource):
     def _make_reader(self, kind: type[_Reader]) -> _Reader:
         choice = self.series or SeriesChoice()
         return kind(self.broken, self.assume_hu, self.kernels, self.open_cache(), choice)
+
+    def _make_patient_reader(self, kind: type[_Reader]) -> _Reader:
+        """Return a reader for one patient. It skips the faults, which the survey reports."""
+        return replace(self._make_reader(kind), broken="skip", cache=self.open_patient_cache())
 
 
 def group_by_series(slices: Sequence[ListedSlice]) -> list[list[ListedSlice]]:

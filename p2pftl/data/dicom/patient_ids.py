@@ -46,22 +46,19 @@ SHARED_ID = SkipReason(
 
 
 def identify_patients(
-    headers: Sequence[SliceHeader], names: Sequence[str], *, independent: bool = False
+    headers: Sequence[SliceHeader], names: Sequence[str]
 ) -> tuple[list[str], list[SkipReason]]:
     """Return the patient key of each slice, and a warning for each uncertain assignment.
 
     Args:
         names: patient of each slice according to the manifest, or "" if not given
-        independent: whether to decide that an id is a placeholder without regard to the other ids
     """
     by_id: dict[str, list[SliceHeader]] = defaultdict(list)
     for header in headers:
         by_id[header.patient].append(header)
     people = {}
     for key, group in by_id.items():
-        is_placeholder = (
-            is_placeholder_id(key) if independent else _is_shared_by_all_patients(key, by_id)
-        )
+        is_placeholder = _is_shared_by_all_patients(key, by_id)
         people[key] = _assign_studies_to_patients(group, is_placeholder)
     keys = []
     reasons = []
@@ -71,6 +68,16 @@ def identify_patients(
         if reason and not name:
             reasons.append(reason)
     return keys, reasons
+
+
+def identify_patient_alone(header: SliceHeader, name: str = "") -> str:
+    """Return the patient key of a slice from its own header, or its `name` in the manifest.
+
+    A privacy ledger knows the patient by this key, so it does not include the institution.
+    """
+    if name or not is_placeholder_id(header.patient):
+        return f"1{name or header.patient}"
+    return f"2{header.study or header.series}"
 
 
 def remove_institution_suffix(key: str) -> str:

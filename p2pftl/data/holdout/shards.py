@@ -62,7 +62,7 @@ def split_into_shards(
     patients = group_by_patient(catalogue.samples)
     if isinstance(split, PartitionTable) and not fold:
         listed = split.read_shards(catalogue, patients, twins, left_out_sites)
-        _check_shards({twin: listed[twin] for twin in twins}, catalogue, is_fold=False)
+        check_shards({twin: listed[twin] for twin in twins}, catalogue, is_fold=False)
         return listed
     check_one_split_per_patient(patients)
     if fold and catalogue.copy_groups:  # folds replace the given parts, which separated the copies
@@ -75,7 +75,7 @@ def split_into_shards(
         sites = _hold_out_fold(sites, twins, fold, seed)
         tested_site = fold.find_held_out_site(twins)
     shards = _build_twin_shards(sites, twins, tested_site, validation, seed)
-    _check_shards(shards, catalogue, is_fold=fold is not None)
+    check_shards(shards, catalogue, is_fold=fold is not None)
     return shards | {site: _build_left_out_shard(sites, site) for site in left_out_sites}
 
 
@@ -300,7 +300,7 @@ def _draw_validation_patients(
     return draw_validation_patients(shuffled.get(twin, {}), fraction, test_classes, shortfall)
 
 
-def _check_shards(shards: Mapping[str, Shard], catalogue: Catalogue, *, is_fold: bool) -> None:
+def check_shards(shards: Mapping[str, Shard], catalogue: Catalogue, *, is_fold: bool) -> None:
     """Raise E304 if a twin has too few images, or the training or test set lacks a class."""
     for twin, shard in shards.items():
         if len(shard.train) < MIN_TRAINING_IMAGES:

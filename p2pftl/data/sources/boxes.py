@@ -40,11 +40,16 @@ from p2pftl.data.manifest import ManifestRow
 from p2pftl.data.patients import hash_samples
 from p2pftl.data.series_boxes import SlicePlacement
 from p2pftl.data.slice_geometry import SliceOrientation, compute_letterbox_placement
+from p2pftl.data.sources import by_patient
 from p2pftl.data.sources.dicom import Dicom
 from p2pftl.data.sources.file_source import FileSource
 from p2pftl.data.sources.image_file import ImageMetadata
 from p2pftl.data.sources.images import Images
-from p2pftl.data.sources.layouts.boxes import list_unannotated, read_box_annotations
+from p2pftl.data.sources.layouts.boxes import (
+    divide_coco_files,
+    list_unannotated,
+    read_box_annotations,
+)
 from p2pftl.data.sources.layouts.image_folder import list_image_folder
 from p2pftl.data.sources.listing import (
     ListedItem,
@@ -107,12 +112,10 @@ class _BoxListing(Listing):
 
     def assign_labels(self, source: SiteSource) -> tuple[str, ...]:
         """Label each image with its rarest class, so that a stratified split spreads that class."""
-        # Under privacy, an image's label must not depend on the other patients.
-        if not source.independent_patients:
-            kinds = [{k for k in self.kinds[item.index] if k > 0} for item in self.items]
-            counts = Counter(kind for own in kinds for kind in own)
-            for item, own in zip(self.items, kinds, strict=True):
-                item.label = min(sorted(own), key=counts.__getitem__, default=0)
+        kinds = [{k for k in self.kinds[item.index] if k > 0} for item in self.items]
+        counts = Counter(kind for own in kinds for kind in own)
+        for item, own in zip(self.items, kinds, strict=True):
+            item.label = min(sorted(own), key=counts.__getitem__, default=0)
         return super().assign_labels(source)
 
 
@@ -312,6 +315,27 @@ class CocoBoxes(FileSource):
             kinds={index: _number_boxes(listed[index], classes) for index in facts},
         )
 
+    def divide_by_patient(self, classes: tuple[str, ...]) -> dict[str, by_patient.PatientReader]:
+        """Divide the entries of the COCO files by their field "patient", or else by image."""
+        annotations = self._read_annotations(WarningCollector())
+        patients = divide_coco_files(annotations, list_image_folder(self.path), classes[1:])
+        return {key: partial(self._read_patient, own, classes) for key, own in patients.items()}
+
+    def _read_patient(
+        self, images: Mapping[int, AnnotatedImage], classes: tuple[str, ...]
+    ) -> Listing:
+        notes = WarningCollector()
+        files = [ListedFile(image.file, image.where) for image in images.values()]
+        results = self.open_patient_cache().decode_and_index(self._image_source.decoder, files)
+        listing = Listing([], notes, "images", self.path, classes)
+        for (index, image), result in zip(images.items(), results, strict=True):
+            with notes.skip_on_error("files"):
+                facts = raise_if_error(result)
+                edges = self._place_boxes(image, facts, notes)
+                listing.items.append(self._make_item(image, index, facts, edges, classes[1:]))
+            listing.group = "patient" if image.patient else "image"
+        return listing
+
     def read(self, samples: Sequence[Sample]) -> BoxCohort:
         """Read boxes, and pixels as [N, size, size] or [N, 3, size, size] uint8.
 
@@ -351,7 +375,7 @@ class CocoBoxes(FileSource):
     def _read_annotations(self, notes: WarningCollector) -> BoxAnnotations:
         """Read the boxes, and check that they have the declared classes."""
         where = self.annotations or self.path
-        folder = list_image_folder(self.path, independent_patients=self.independent_patients)
+        folder = list_image_folder(self.path)
         annotations = read_box_annotations(folder, self.annotations, notes, self.classes)
         if annotations is None:
             problem = "found no COCO, Pascal VOC or YOLO boxes for the images"

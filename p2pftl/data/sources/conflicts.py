@@ -62,7 +62,6 @@ def drop_conflicting_copies(
     unit: Unit,
     *,
     same_patient: bool,
-    within_patients: bool,
 ) -> list[ListedItem]:
     """Drop duplicate images whose labels, splits or patients contradict each other.
 
@@ -73,9 +72,8 @@ def drop_conflicting_copies(
 
     Args:
         same_patient: whether the manifest must name the same patient for all copies
-        within_patients: whether an image is compared only with the images of the same patient
     """
-    keys = ((item.patient if within_patients else "", *item.fingerprints) for item in items)
+    keys = (tuple(item.fingerprints) for item in items)
     doubtful: set[object] = set()
     dropped: set[ListedItem] = set()
     for rows in group_rows(keys):

@@ -6,6 +6,7 @@ import os
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import pairwise
 from operator import attrgetter
 from pathlib import Path
@@ -25,6 +26,7 @@ from p2pftl.data.dicom.folder import DicomSource, FolderReader, ListedSlice, gro
 from p2pftl.data.dicom.kernels import UNKNOWN_KERNEL
 from p2pftl.data.dicom.patient_ids import (
     SHARED_ID,
+    identify_patient_alone,
     identify_patients,
     is_placeholder_id,
     remove_institution_suffix,
@@ -45,6 +47,8 @@ from p2pftl.data.findings import (
 )
 from p2pftl.data.manifest import Manifest, check_has_table, read_manifest
 from p2pftl.data.slice_geometry import compute_letterbox_placement, find_plane
+from p2pftl.data.sources import by_patient
+from p2pftl.data.sources.dicom_patients import divide_slices
 from p2pftl.data.sources.file_source import FileSource
 from p2pftl.data.sources.listing import (
     NO_ROW,
@@ -52,6 +56,7 @@ from p2pftl.data.sources.listing import (
     ListedItem,
     Listing,
 )
+from p2pftl.data.tables import Table, read_table
 
 LESION_CLASSES = ("no lesion", "lesion")
 _IDS = attrgetter("header.patient", "header.study", "header.series", "header.instance")
@@ -133,15 +138,55 @@ class Dicom(DicomSource, FileSource):
                 notes=notes,
             )
             notes.findings += manifest.findings
+        self._resolve_label_source()  # fails before any file is read
+        files = reader.list_dicom_files(self.path, manifest)
+        return self._list_files(reader, files, manifest, self._read_annotations())
+
+    def divide_by_patient(self, classes: tuple[str, ...]) -> dict[str, by_patient.PatientReader]:
+        """Divide the files, the lines of the table and the boxes by patient."""
+        by_patient.refuse_blocks(self.block)
+        table = read_table(self.manifest, allow_ragged=True) if self.manifest else None
+        boxed = self._read_annotations()
+        patients = divide_slices(self.path, table, self._make_patient_reader(FolderReader))
+        readers: dict[str, by_patient.PatientReader] = {}
+        for key, own in patients.items():
+            paths = [*dict.fromkeys(entry.file.path for entry in own.slices)]
+            lines = table.select_lines(own.lines) if table else None
+            places = _collect_box_keys(own.slices) if boxed else set()
+            places |= {(name, None) for name, _ in places}
+            boxes = {place: boxed[place] for place in places if place in boxed}
+            readers[key] = partial(self._read_patient, paths, lines, boxes)
+        return readers
+
+    def _read_patient(
+        self, paths: Sequence[Path], table: Table | None, boxed: _Annotations
+    ) -> Listing:
+        reader = self._make_patient_reader(FolderReader)
+        manifest = None
+        if table:
+            manifest = by_patient.parse_patient_table(table, self.path, self, allow_ids=True)
+        files = reader.list_dicom_files(self.path, manifest, paths)
+        return self._list_files(reader, files, manifest, boxed)
+
+    def _read_annotations(self) -> _Annotations:
+        if self._resolve_label_source() != "boxes":
+            return {}
+        return read_slice_annotations(self.boxes or "", self.path)
+
+    def _list_files(
+        self,
+        reader: FolderReader,
+        files: Sequence[ListedFile],
+        manifest: Manifest | None,
+        boxed: _Annotations,
+    ) -> Listing:
+        notes = reader.notes
         label = self._resolve_label_source()
         # Read the headers, select the series, and decode their pixels.
-        slices = reader.read_headers(reader.list_dicom_files(self.path, manifest))
+        slices = reader.read_headers(files)
         slices.sort(key=_IDS)  # so that file names do not decide which duplicate is kept
         if manifest and manifest.id_field:
-            slices = reader.match_slices_to_manifest(
-                slices, manifest, independent=self.independent_patients
-            )
-        boxed = read_slice_annotations(self.boxes or "", self.path) if label == "boxes" else {}
+            slices = reader.match_slices_to_manifest(slices, manifest)
         if is_box_table(self.boxes or "") and not manifest:
             _check_boxes_have_slices(boxed, slices, notes)
         slices = reader.check_pixels(reader.choose_series(slices), self.size)
@@ -356,7 +401,7 @@ def _find_patients(
     """
     names = [entry.row.patient if entry.row else "" for entry in slices]
     headers = [entry.header for entry in slices]
-    keys, guesses = identify_patients(headers, names, independent=independent)
+    keys, guesses = identify_patients(headers, names)
     if manifest and manifest.id_field == "patient" and SHARED_ID in guesses:
         raise DataError(
             codes.INVALID_MANIFEST,
@@ -365,6 +410,8 @@ def _find_patients(
             fix="name folders (column file) or StudyInstanceUID; if they are the same people, add a"
             " column patient",
         )
+    if independent:
+        return [*map(identify_patient_alone, headers, names)]
     notes.reasons["slices"] += guesses
     return keys
 

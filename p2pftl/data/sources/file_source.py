@@ -1,21 +1,26 @@
 """Clean the items of any data source that reads files.
 
 A source only finds and reads its items. `FileSource.list_samples` applies all rules that compare
-one item with another. With `independent_patients`, no patient may change the key, label or part of
-another, so patients who share an image are only counted.
+one item with another. With `independent_patients`, it gets one patient at a time, see
+`by_patient`.
 """
 
 from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Mapping
+from dataclasses import replace
 
 from p2pftl.core import codes
+from p2pftl.core.errors import DataError
 from p2pftl.data.acquisition_settings import AcquisitionSettings
+from p2pftl.data.class_names import unify_spellings
 from p2pftl.data.cohort import Catalogue, SiteSource
 from p2pftl.data.dicom.folder import COPY
-from p2pftl.data.findings import SkipReason, summarize_skip_reasons
+from p2pftl.data.files import natural_sort_key
+from p2pftl.data.findings import SkipReason, WarningCollector
 from p2pftl.data.patients import merge_linked_patient_keys
+from p2pftl.data.sources import by_patient
 from p2pftl.data.sources.conflicts import (
     drop_conflicting_copies,
     drop_test_copies,
@@ -39,11 +44,6 @@ _KEPT_COPY = SkipReason(
     codes.DUPLICATE_IMAGE, "are copies of others, and stay with them in the split"
 )
 _FOREIGN_COPY = SkipReason(COPY.code, f"{COPY.text} under another id; the two count as one patient")
-_UNMERGED_COPY = SkipReason(
-    codes.DUPLICATE_IMAGE,
-    "belong to a patient id that shares images with another id. Differential privacy protects"
-    " each id separately, so give one person only one id",
-)
 
 
 class FileSource(SiteSource):
@@ -53,6 +53,14 @@ class FileSource(SiteSource):
     def find_items(self) -> Listing:
         """Find and decode the images or volumes, and record the faults of single files."""
 
+    @abstractmethod
+    def divide_by_patient(self, classes: tuple[str, ...]) -> dict[str, by_patient.PatientReader]:
+        """Return a reader for each patient's key, which holds only that patient's input.
+
+        Raises:
+            DataError: E165 or E306 if the input cannot be divided
+        """
+
     def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
         """Find the items, unify labels and patients, resolve conflicts, and group near copies.
 
@@ -60,9 +68,15 @@ class FileSource(SiteSource):
             DataError: E301 without usable items, E302, E305, E306, E333, and those of `find_items`
         """
         listing = self.find_items()
+        if self.independent_patients:
+            return self._list_each_patient(listing)
         notes = listing.notes
         self._unify_names(listing)
+        found = listing.items
         self._resolve_copies(listing)
+        if listing.copies is not CopyRule.REPORT:
+            # The dropped copies are included, because they link the patients who share them.
+            pseudonymize_patients(found)
         listing.arrange_items()
         listing.items = keep_one_split_per_patient(listing.items, notes, listing.unit)
         notes.raise_collected_errors()
@@ -73,6 +87,68 @@ class FileSource(SiteSource):
             notes.findings += group_into_bags(
                 listing.items, listing.manifest, has_blocks=listing.has_blocks
             )
+        return self._build_catalogue(listing, classes)
+
+    def _list_each_patient(self, survey: Listing) -> Catalogue:
+        """Read and clean each patient alone. The survey only gives warnings and objections."""
+        notes = survey.notes
+        by_patient.refuse_guessed_table(notes.findings)
+        classes = self._name_classes_of_survey(survey)
+        readers = self.divide_by_patient(classes)
+        keys = sorted(readers, key=lambda key: (natural_sort_key(key), key))
+        patients = [own for key in keys if (own := by_patient.read_patient(key, readers[key]))]
+        items = [item for own in patients for item in self._clean_patient(own, classes, notes)]
+        by_patient.sort_like_survey(items, survey)
+        notes.raise_collected_errors()
+        listing = replace(survey, items=items)
+        objection = None
+        try:
+            by_patient.check_readings_agree(survey, patients)
+            by_patient.check_patients_are_distinct(listing, self)
+            by_patient.check_classes_are_common(listing, self)
+        except DataError as error:
+            objection = error.with_traceback(None)
+        if not items:
+            thing = survey.unit.removesuffix("s")
+            raise objection or notes.make_no_usable_data_error(thing, survey.where)
+        by_patient.number_bags(items)
+        if survey.copies is not CopyRule.REPORT:
+            by_patient.replace_keys_by_pseudonyms(items)
+        return replace(self._build_catalogue(listing, classes), objection=objection)
+
+    def _name_classes_of_survey(self, survey: Listing) -> tuple[str, ...]:
+        """Return the declared classes or else those of the data, and warn about spellings."""
+        if survey.classes is not None:
+            return survey.classes
+        survey.notes.findings += unify_label_spellings(survey.items, self, survey.unit)
+        return self.get_declared_classes() or survey.assign_labels(self)
+
+    def _clean_patient(
+        self, found: Listing, classes: tuple[str, ...], notes: WarningCollector
+    ) -> list[ListedItem]:
+        """Label one patient's items, resolve their conflicts and form their bags.
+
+        Faults are written to `notes`, which is not read.
+        """
+        own = replace(found, notes=notes)
+        if own.classes is None and not self.targets:
+            names = [item.class_name for item in own.items]
+            names, _ = unify_spellings(names, [""] * len(names), classes, own.unit)
+            for item, name in zip(own.items, names, strict=True):
+                item.class_name = name
+            declared = drop_undeclared_classes(own.items, self, notes, own.unit)
+            own.items = [item for item in declared if item.class_name in classes]
+            for item in own.items:
+                item.label = classes.index(item.class_name)
+        self._resolve_copies(own)
+        own.items = keep_one_split_per_patient(own.items, notes, own.unit)
+        own.notes = WarningCollector()  # the survey gives the warnings of the next step
+        own.arrange_items()
+        if own.manifest:
+            group_into_bags(own.items, own.manifest, has_blocks=False)
+        return own.items
+
+    def _build_catalogue(self, listing: Listing, classes: tuple[str, ...]) -> Catalogue:
         catalogue = build_catalogue(listing, classes, "grey" if self.is_grey else "HU")
         return group_near_copies(catalogue, [item.signature for item in listing.items], self)
 
@@ -83,7 +159,6 @@ class FileSource(SiteSource):
             unify_patient_ids(
                 listing.items,
                 notes,
-                independent=self.independent_patients,
                 dicom_ids=listing.dicom_ids,
                 sites=listing.sites,
             )
@@ -96,7 +171,7 @@ class FileSource(SiteSource):
             item.patient = key
 
     def _resolve_copies(self, listing: Listing) -> None:
-        """Apply the listing's `CopyRule`, and give patients who share an image one pseudonym."""
+        """Apply the listing's `CopyRule`."""
         found = listing.items
         notes = listing.notes
         if listing.copies is CopyRule.REPORT:
@@ -109,7 +184,6 @@ class FileSource(SiteSource):
             notes,
             listing.unit,
             same_patient=listing.copies is CopyRule.KEEP_IF_SAME_PATIENT,
-            within_patients=self.independent_patients,
         )
         originals = self._find_originals(listing.items)
         if listing.copies is CopyRule.DROP:
@@ -119,20 +193,14 @@ class FileSource(SiteSource):
                 notes.reasons[listing.unit].append(reason)
         else:
             notes.reasons[listing.unit] += [_KEPT_COPY] * len(originals)
-        # The dropped copies are included, because they link the patients who share them.
-        linked = pseudonymize_patients(found, merge=not self.independent_patients)
-        if self.independent_patients:
-            reasons = [_UNMERGED_COPY] * linked
-            notes.findings += summarize_skip_reasons(reasons, len(found), listing.unit)
 
     def _find_originals(self, items: list[ListedItem]) -> dict[ListedItem, ListedItem]:
         """Map each item that repeats an image of an earlier item to that item."""
-        firsts: dict[tuple[str, bytes], ListedItem] = {}
+        firsts: dict[bytes, ListedItem] = {}
         originals = {}
         for item in items:
-            scope = item.patient if self.independent_patients else ""
             for fingerprint in filter(None, item.fingerprints):
-                first = firsts.setdefault((scope, fingerprint), item)
+                first = firsts.setdefault(fingerprint, item)
                 if first is not item:
                     originals[item] = first
         return originals

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Annotated, ClassVar, Literal
 
@@ -22,6 +23,7 @@ from p2pftl.data.archives import (
     open_file,
 )
 from p2pftl.data.cache.decode_cache import ListedFile
+from p2pftl.data.cells import normalize_category
 from p2pftl.data.cohort import (
     Cohort,
     Group,
@@ -46,10 +48,12 @@ from p2pftl.data.manifest import (
     Manifest,
     ManifestRow,
     check_has_table,
+    list_table_paths,
 )
 from p2pftl.data.patients import (
     name_patient_by_path,
 )
+from p2pftl.data.sources import by_patient
 from p2pftl.data.sources.file_source import FileSource
 from p2pftl.data.sources.image_file import (
     FILE_CAP,
@@ -62,16 +66,24 @@ from p2pftl.data.sources.layouts.image_folder import (
     ImageFolder,
     is_image,
     list_image_folder,
+    list_parent_folder_names,
     normalise_path,
 )
-from p2pftl.data.sources.layouts.label_tables import TableReader, list_files_in_table
-from p2pftl.data.sources.layouts.labels import read_image_labels
+from p2pftl.data.sources.layouts.label_tables import (
+    TableReader,
+    list_files_in_table,
+    merge_one_hot_columns,
+)
+from p2pftl.data.sources.layouts.labels import divide_class_folders, read_image_labels
+from p2pftl.data.sources.layouts.masks import is_named_as_mask
+from p2pftl.data.sources.layouts.names import find_split_in_path
 from p2pftl.data.sources.listing import (
     CopyRule,
     ListedItem,
     Listing,
     explain_missing_patients,
 )
+from p2pftl.data.tables import Table, read_table
 
 MIN_GREY_LEVELS = 48  # out of 256, that 16-bit images must keep after conversion
 _OTHER_FORMAT = SkipReason(codes.UNREADABLE_IMAGE, "left out: not a supported image format")
@@ -153,7 +165,6 @@ class Images(FileSource):
             )
         notes = WarningCollector(self.broken, self.open_cache().save_fault_list)
         rows, manifest = self._list_rows(root, notes)
-        lines = {row.where: row.file for row in manifest.rows}
         notes.totals["files"] = len(rows) + len(notes.reasons["files"])
         # Decode the files, and skip or reject those that are bad.
         results = self.open_cache().decode_and_index(
@@ -168,6 +179,60 @@ class Images(FileSource):
         if not facts:
             raise notes.make_no_usable_data_error("image", root)
         self.check_images([*facts.values()], _STRETCHED if self.stretch else _FILLED, root, notes)
+        return self._build_listing(rows, facts, manifest, notes)
+
+    def divide_by_patient(self, classes: tuple[str, ...]) -> dict[str, by_patient.PatientReader]:
+        """Divide the lines of the table, or else the class folders, by patient."""
+        by_patient.refuse_blocks(self.block)
+        root = self._root
+        if self.manifest:
+            table = read_table(self.manifest, allow_ragged=True)
+            tables = by_patient.divide_table(table, root, _find_key_of_unnamed_line)
+            return {
+                key: partial(self._read_patient_table, own, classes) for key, own in tables.items()
+            }
+        files = list_table_paths(str(root))
+        folder = ImageFolder(root, files, list_parent_folder_names(root, filter(is_image, files)))
+        rows = divide_class_folders(folder, self.folders, classes)
+        return {key: partial(self._read_patient, own, classes) for key, own in rows.items()}
+
+    @property
+    def _root(self) -> Path:
+        return normalise_path(self.path or Path(self.manifest or "").parent)
+
+    def _read_patient_table(self, table: Table, classes: Sequence[str]) -> Listing:
+        table = merge_one_hot_columns(table, self.targets)
+        manifest = by_patient.parse_patient_table(table, str(self._root), self)
+        if "split" not in table.columns:
+            folders = list_parent_folder_names(self._root, [row.file for row in manifest.rows])
+            rows = (replace(r, split=find_split_in_path(folders[r.file])) for r in manifest.rows)
+            manifest = replace(manifest, rows=tuple(rows))
+        return self._read_patient(manifest, classes)
+
+    def _read_patient(self, manifest: Manifest, classes: Sequence[str]) -> Listing:
+        notes = WarningCollector()
+        rows = _list_table_images(manifest, notes)
+        folders = list_parent_folder_names(self._root, [row.file for row in rows])
+        rows = [row for row in rows if not is_named_as_mask(row.file, folders[row.file], classes)]
+        files = [ListedFile(row.file, row.where) for row in rows]
+        results = self.open_patient_cache().decode_and_index(self.decoder, files)
+        facts = {
+            row.file: result
+            for row, result in zip(rows, results, strict=True)
+            if isinstance(result, ImageMetadata)
+        }
+        return self._build_listing(rows, facts, manifest, notes)
+
+    def _build_listing(
+        self,
+        rows: list[ManifestRow],
+        facts: Mapping[Path, ImageMetadata],
+        manifest: Manifest,
+        notes: WarningCollector,
+    ) -> Listing:
+        """List the images that were decoded, which are the keys of `facts`."""
+        root = self.data_path or ""
+        lines = {row.where: row.file for row in manifest.rows}
         rows.sort(key=lambda row: natural_sort_key(str(row.file)))
         # Skipped files are included here, so that skipping a file does not shift the blocks.
         group, keys = self._assign_patients(rows)
@@ -248,12 +313,7 @@ class Images(FileSource):
         folder = self._list_folder(root)
         reader = TableReader(folder, notes, self.targets, self.at_site, self.columns)
         needs_table = self.targets or self.columns.covariates
-        may_find_table = not (self.folders or self.independent_patients)
-        if (
-            needs_table
-            and not self.manifest
-            and not (may_find_table and reader.find_label_tables())
-        ):
+        if needs_table and not self.manifest and (self.folders or not reader.find_label_tables()):
             check_has_table(self.targets, None, self.columns)
         labels = read_image_labels(
             reader, self.manifest, self.folders, self.classes or (), find_patients=not self.block
@@ -288,9 +348,7 @@ class Images(FileSource):
             path = path.parent
         elif find_archive(path) and not is_folder(path):
             open_file(path, root, FILE_CAP)  # raises the specific error for a bad zip file
-        return list_image_folder(
-            path, self.classes or (), independent_patients=self.independent_patients, files=files
-        )
+        return list_image_folder(path, self.classes or (), files=files)
 
     def check_images(
         self,
@@ -375,6 +433,11 @@ class Images(FileSource):
             f"no patients are named, so {blocks} are split; if a patient is in"
             " several blocks, scores are optimistic: name the patients in a table",
         )
+
+
+def _find_key_of_unnamed_line(path: Path, cells: Mapping[str, str]) -> str:
+    """Return a line's study or series, or else its path, to stand in for the patient."""
+    return normalize_category(cells.get("study", cells.get("series", ""))) or str(path)
 
 
 def _make_item(row: ManifestRow, image: ImageMetadata, patient: str, name: str) -> ListedItem:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from pathlib import Path
 from typing import Annotated, ClassVar
 
 import numpy as np
@@ -16,8 +17,9 @@ from p2pftl.data.bags import group_rows
 from p2pftl.data.cache.decode_cache import DecodedItem
 from p2pftl.data.cohort import Cohort, Sample, Window
 from p2pftl.data.findings import SkipReason, WarningCollector
-from p2pftl.data.manifest import ManifestRow, read_manifest
+from p2pftl.data.manifest import Manifest, ManifestRow, read_manifest
 from p2pftl.data.patients import name_patient_by_path
+from p2pftl.data.sources import by_patient
 from p2pftl.data.sources.listing import (
     ListedItem,
     Listing,
@@ -28,6 +30,7 @@ from p2pftl.data.sources.volume_source import (
     VolumeSource,
     build_volume_listing,
 )
+from p2pftl.data.tables import Table, read_table
 from p2pftl.data.volumes.geometry import Array, Geometry
 from p2pftl.data.volumes.grid import choose_grid, copy_centred, find_foreground_box, resample_image
 from p2pftl.data.volumes.volume_finder import NIFTI, VolumeFinder
@@ -129,6 +132,20 @@ class LabelledVolumes(VolumeSource):
             further=self.columns,
             notes=finder.notes,
         )
+        return self._list_volumes(manifest, finder)
+
+    def divide_by_patient(self, classes: tuple[str, ...]) -> dict[str, by_patient.PatientReader]:
+        """Divide the lines of the table by their column `patient`, PatientID or path."""
+        root = Path(self.path or Path(self.manifest).parent).expanduser()
+        table = read_table(self.manifest, allow_ragged=True)
+        tables = by_patient.divide_table(table, root, lambda path, _: self._find_patient_key(path))
+        return {key: partial(self._read_patient, own) for key, own in tables.items()}
+
+    def _read_patient(self, table: Table) -> Listing:
+        manifest = by_patient.parse_patient_table(table, self.path, self)
+        return self._list_volumes(manifest, self._make_patient_reader(VolumeFinder))
+
+    def _list_volumes(self, manifest: Manifest, finder: VolumeFinder) -> Listing:
         notes = finder.notes
         lines = len(manifest.rows)
         notes.findings += manifest.findings
@@ -142,7 +159,7 @@ class LabelledVolumes(VolumeSource):
         found = _drop_repeated_volumes(found, notes)
         volumes = [files for _, _, files in found]
         # Decode the volumes, and keep those that are usable.
-        results = self.open_cache().decode_and_index(self._make_decoder(), volumes)
+        results = finder.cache.decode_and_index(self._make_decoder(), volumes)
         used = finder.check_volumes(
             volumes, results, self.window, independent=self.independent_patients
         )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from pathlib import Path
 from typing import Literal
@@ -154,28 +154,16 @@ def unify_label_spellings(
     return warnings
 
 
-def pseudonymize_patients(items: Sequence[ListedItem], *, merge: bool = True) -> int:
-    """Replace the patient keys by pseudonyms.
-
-    Args:
-        merge: whether patients who share an image get the same pseudonym
-
-    Returns:
-        The number of items that merging assigns, or would assign, to another patient.
-    """
+def pseudonymize_patients(items: Sequence[ListedItem]) -> None:
+    """Replace the patient keys by pseudonyms. Patients who share an image get the same one."""
     owners = [item.patient for item in items for _ in item.fingerprints]
     merged = merge_linked_patient_keys(
         owners, [link for item in items for link in item.fingerprints]
     )
     roots = dict(zip(owners, merged, strict=True))
-    moved = sum(roots[item.patient] != item.patient for item in items)
-    keys = [item.patient for item in items]
-    if merge:
-        keys = [roots[key] for key in keys]
-    pseudonyms = pseudonymize_keys(keys)
+    pseudonyms = pseudonymize_keys([roots[item.patient] for item in items])
     for item, pseudonym in zip(items, pseudonyms, strict=True):
         item.patient = pseudonym
-    return moved
 
 
 def group_into_bags(
@@ -272,7 +260,8 @@ def build_catalogue(
 
 def _identify_item(item: ListedItem) -> SampleIdentity:
     images = (item.grey_fingerprint,) if item.grey_fingerprint else item.fingerprints
-    return make_sample_identity(item.names, images, item.lacks_patient_id)
+    identity = make_sample_identity(item.names, images, item.lacks_patient_id)
+    return replace(identity, signature=item.signature)
 
 
 def explain_missing_patients(advice: str) -> DataWarning:

@@ -14,13 +14,8 @@ from p2pftl.data.cohort import Sample
 from p2pftl.data.files import natural_sort_key
 from p2pftl.data.findings import WarningCollector
 from p2pftl.data.sources.listing import ListedItem
-from p2pftl.data.tables import PatientAliasWarning
 
 _MERGED = "have several spellings, such as 7, 7.0 and 007, which count as one patient"
-_UNMERGED = (
-    "have several spellings, such as 7, 7.0 and 007. Differential privacy protects each spelling"
-    " separately, so give one person only one id"
-)
 _RESTARTED = (
     "occur at several sites whose numbering starts anew, and count as different patients; if they"
     " are the same people, rename the column of the sites to scanner"
@@ -35,7 +30,6 @@ def unify_patient_ids(
     items: Sequence[ListedItem],
     notes: WarningCollector,
     *,
-    independent: bool,
     dicom_ids: Collection[str] = (),
     sites: Sequence[str] = (),
 ) -> None:
@@ -48,15 +42,9 @@ def unify_patient_ids(
 
     Args:
         items: items whose patients are named by a table or an annotation file
-        independent: see `SiteSource.independent_patients`. The keys then stay unchanged.
         dicom_ids: the PatientIDs in the headers. If these include 7 and 007, they are two people.
         sites: the site of each item, by default that of its manifest row
-
-    Raises:
-        DataError: E306 with `independent`, if the patient column was recognised by an alias
     """
-    if independent:
-        _refuse_patient_alias(notes)
     ids = [item.row.patient or item.patient for item in items]
     in_headers = Counter(map(_normalize_patient, {*dicom_ids} & {*ids}))
     keys = [
@@ -70,7 +58,7 @@ def unify_patient_ids(
     sites = sites or [item.row.site for item in items]
     scanners = [item.row.scanner for item in items]
     if shared := _count_shared_ids(keys, sites):
-        if not independent and _numbering_restarts(keys, sites):
+        if _numbering_restarts(keys, sites):
             warn_about_ids(_RESTARTED, shared)
             keys = _prefix_with_sites(keys, sites)
         else:
@@ -79,10 +67,31 @@ def unify_patient_ids(
         # The same patients are often scanned on two scanners, so the ids are not separated.
         warn_about_ids(_SHARED.format("scanner"), _count_shared_ids(keys, scanners))
     total = len({*keys})
-    warn_about_ids(_UNMERGED if independent else _MERGED, _count_shared_ids(keys, ids))
-    if not independent:
-        for item, key in zip(items, keys, strict=True):
-            item.patient = key
+    warn_about_ids(_MERGED, _count_shared_ids(keys, ids))
+    for item, key in zip(items, keys, strict=True):
+        item.patient = key
+
+
+def check_one_id_per_person(items: Sequence[ListedItem], sites: Sequence[str]) -> None:
+    """Refuse the patient ids that `unify_patient_ids` would merge or divide.
+
+    Raises:
+        DataError: E306
+    """
+    firsts: dict[str, ListedItem] = {}
+    for item in items:
+        first = firsts.setdefault(_normalize_patient(item.patient), item)
+        if first.patient != item.patient:
+            problem = (
+                "a patient id has several spellings, such as 7 and 007, and differential privacy"
+                " must not guess whether they are one person"
+            )
+            fix = f"see {first.where}; give each person one distinct id in a column patient"
+            raise DataError(codes.PATIENT_IDENTITY, problem, where=item.where, fix=fix)
+    if _numbering_restarts([item.patient for item in items], sites):
+        problem = "the patient ids seem to start anew at each site, so one id is several people"
+        fix = "put the site before each id, or rename the column of the sites to scanner"
+        raise DataError(codes.PATIENT_IDENTITY, problem, where="data", fix=fix)
 
 
 def unify_sample_patients(samples: Sequence[Sample]) -> list[Sample]:
@@ -103,19 +112,6 @@ def _prefix_with_sites(keys: Sequence[str], sites: Sequence[str]) -> list[str]:
 
 def _normalize_patient(patient: str) -> str:
     return normalize_id(patient.casefold())
-
-
-def _refuse_patient_alias(notes: WarningCollector) -> None:
-    """Refuse a guessed patient column, since differential privacy needs reliable patient ids.
-
-    Raises:
-        DataError: E306 if the patient column was recognised by an alias
-    """
-    for finding in notes.findings:
-        if isinstance(finding, PatientAliasWarning):
-            problem = f"{finding.problem}, but differential privacy must not rely on a guess"
-            fix = "rename the column to patient if it names the patients, or else remove it"
-            raise DataError(codes.PATIENT_IDENTITY, problem, where="data", fix=fix)
 
 
 def _count_shared_ids(ids: Iterable[str], values: Iterable[str]) -> int:

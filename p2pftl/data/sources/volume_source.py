@@ -4,14 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Annotated, Any, cast
 
 from annotated_types import Interval
 
-from p2pftl.data.cache.decode_cache import DecodedItem
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
+from p2pftl.data.cache.decode_cache import DecodedItem, ListedFile
 from p2pftl.data.cohort import Sample
 from p2pftl.data.dicom.folder import DicomSource
 from p2pftl.data.dicom.patient_ids import (
+    identify_patient_alone,
     identify_patients,
     is_placeholder_id,
     remove_institution_suffix,
@@ -54,6 +58,25 @@ class VolumeSource(DicomSource, FileSource):
         require_volume_readers()
         return self._make_reader(VolumeFinder)
 
+    def _find_patient_key(self, path: Path) -> str:
+        """Return the PatientID of the volumes in a file or folder, or else the path.
+
+        Raises:
+            DataError: E306 if the folder has several PatientIDs
+        """
+        finder = self._make_patient_reader(VolumeFinder)
+        files = []
+        with finder.notes.skip_on_error("lines"):
+            kinds = finder.identify_files(path, "")
+            files = [ListedFile(file, "") for file, kind in kinds.items() if kind.name == "CT"]
+        ids = {entry.header.patient for entry in finder.read_headers(files)}
+        ids = {one for one in ids if not is_placeholder_id(one)}
+        if len(ids) > 1:
+            problem = "one folder has several PatientIDs, but differential privacy needs one"
+            fix = "give each patient a folder, or name the patients in a column patient"
+            raise DataError(codes.PATIENT_IDENTITY, problem, where="data", fix=fix)
+        return min(ids, default=str(path))
+
     def _load(
         self, decoder: VolumeDecoder[Any], samples: Sequence[Sample]
     ) -> Iterator[DecodedItem[Any]]:
@@ -79,16 +102,16 @@ def build_volume_listing(
         volumes: the files of each item, as `finder` has found them
         are_named: whether a table names the patients, in which case PatientID is ignored
     """
-    independent = source.independent_patients
     headers = {k: finder.get_slices(own)[0].header for k, own in enumerate(volumes) if own.slices}
     for k, header in headers.items():
         items[k].scanner = header.scanner
         items[k].slice_mm = header.thickness or items[k].slice_mm
     # Link the volumes of the same DICOM patient, unless a table names the patients.
     unnamed = {} if are_named else headers
-    patients, guesses = identify_patients(
-        [*unnamed.values()], [""] * len(unnamed), independent=independent
-    )
+    patients, guesses = identify_patients([*unnamed.values()], [""] * len(unnamed))
+    if source.independent_patients:
+        patients = [*map(identify_patient_alone, unnamed.values())]
+        guesses = []
     for k, link in zip(unnamed, patients, strict=True):
         items[k].dicom_patient = link
         items[k].names = (f"DICOM {remove_institution_suffix(link)}", *items[k].names)

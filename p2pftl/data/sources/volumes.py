@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -13,11 +13,13 @@ import numpy as np
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError, suggest_name
+from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.class_names import check_for_renamed_classes
-from p2pftl.data.cohort import Sample, Window
+from p2pftl.data.cohort import Catalogue, Sample, Window
 from p2pftl.data.findings import DataWarning, WarningCollector
 from p2pftl.data.manifest import ManifestRow
 from p2pftl.data.patients import name_patient_by_path
+from p2pftl.data.sources import by_patient
 from p2pftl.data.sources.listing import ListedItem, Listing
 from p2pftl.data.sources.volume_source import (
     Spacing,
@@ -129,12 +131,51 @@ class Volumes(VolumeSource):
         """
         finder = self._make_finder()
         listing = self._list_cases(finder.notes)
+        return self._list_volumes(listing, range(len(listing.cases)), finder)
+
+    def list_samples(self, scanners: Mapping[str, AcquisitionSettings], seed: int) -> Catalogue:
+        """List the volumes, with the nesting of the structures, which training does not use."""
+        catalogue = super().list_samples(scanners, seed)
+        nested = cast("Nesting", catalogue.input_facts.get("nested", {}))
+        cases = cast("Sequence[_CaseSample]", catalogue.samples)
+        return replace(catalogue, samples=tuple(replace(one, nested=nested) for one in cases))
+
+    def divide_by_patient(self, classes: tuple[str, ...]) -> dict[str, by_patient.PatientReader]:
+        """Divide the cases by their column `patient`, PatientID or path."""
+        # A faulty line is an error here, because a repeated line would displace another patient's.
+        listing = list_cases(self.path, self.manifest, self.site_by).select_sites(self.sites)
+        if listing.has_unnamed_lines:
+            problem = "some lines name no patient, but differential privacy needs all or none"
+            raise DataError(
+                codes.PATIENT_IDENTITY, problem, where="data", fix="fill the column patient"
+            )
+        indices = defaultdict(list)
+        for index, case in enumerate(listing.cases):
+            key = case.patient if listing.names_patients else self._find_patient_key(case.image)
+            indices[key].append(index)
+        return {
+            key: partial(
+                self._read_patient,
+                replace(listing, cases=tuple(listing.cases[k] for k in own)),
+                own,
+            )
+            for key, own in indices.items()
+        }
+
+    def _read_patient(self, listing: CaseList, indices: Sequence[int]) -> Listing:
+        return self._list_volumes(listing, indices, self._make_patient_reader(VolumeFinder))
+
+    def _list_volumes(
+        self, listing: CaseList, indices: Sequence[int], finder: VolumeFinder
+    ) -> Listing:
+        """List the volumes of some cases, whose positions in the data set are `indices`."""
         patterns = self._choose_patterns(listing)
         decoder = CaseDecoder(
             patterns, listing.labels, self.spacing, self.window, self.automatic_masks
         )
         finder.notes.findings += listing.findings
         cases = self._index_cases(listing, decoder, finder)
+        cases = [replace(own, index=indices[own.index]) for own in cases]
         finder.notes.findings += explain_mask_changes([own.facts.account for own in cases])
         finder.notes.findings += _explain_missing_structures(cases, tuple(patterns))
         are_named = listing.names_patients
@@ -145,7 +186,7 @@ class Volumes(VolumeSource):
             DataWarning(codes.MASK_CHANGED, f"predictions for {outer} include {', '.join(inner)}")
             for outer, inner in nested.items()
         )
-        make_sample = partial(_CaseSample, decoder=decoder, nested=nested)
+        make_sample = partial(_CaseSample, decoder=decoder, nested={})
         items = [self._make_item(own, make_sample, are_named) for own in cases]
         found = build_volume_listing(items, volumes, finder, are_named, self)
         facts = {"nested": nested or None, "channel": listing.channel}
@@ -236,7 +277,7 @@ class Volumes(VolumeSource):
                 if files := find_case_files(case, finder):
                     found.append((index, case, files))
         volumes = [files for _, _, files in found]
-        decoded = self.open_cache().decode_and_index(decoder, volumes)
+        decoded = finder.cache.decode_and_index(decoder, volumes)
         # A structure is known in a case if it has a mask there or is declared complete.
         complete = {*self.complete, *_find_complete(listing, decoder.patterns, decoded)}
         cases: dict[int, _ListedCase] = {}

@@ -75,6 +75,7 @@ class CaseList:
         complete: whether every structure was checked in every case, so that none is unknown
         structures: names of the mask files, if the data set has one file per structure
         channel: index of the CT channel, if the data set has several channels
+        has_unnamed_lines: whether a table names the patients of only some cases
     """
 
     cases: tuple[Case, ...]
@@ -84,6 +85,7 @@ class CaseList:
     complete: bool = False
     structures: tuple[str, ...] = ()
     channel: int | None = None
+    has_unnamed_lines: bool = False
 
     def find_small_sites(self) -> list[str]:
         """Return the sites that may have too few training cases to form a twin."""
@@ -218,7 +220,9 @@ def _read_cases_table(table: str, root: Path, notes: WarningCollector | None) ->
         warnings += (
             DataWarning(codes.PATIENT_IDENTITY, problem, unnamed, len(content.lines), "lines"),
         )
-    return CaseList(tuple(cases), {}, warnings, names_patients)
+    return CaseList(
+        tuple(cases), {}, warnings, names_patients, has_unnamed_lines=names_patients and unnamed > 0
+    )
 
 
 def _list_nnunet_cases(path: str, root: Path) -> CaseList:

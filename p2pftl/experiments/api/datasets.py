@@ -361,7 +361,9 @@ def _write_images(sites: Mapping[_Role, _Dataset], survey: _Survey, folder: Path
             )
             digest.update(repr(rows[-1]).encode() + pixels.tobytes())
     with (folder / TABLE_FILE).open("w", newline="", encoding="utf-8") as table:
-        csv.writer(table).writerows([("file", "label", "patient", "scanner", "split"), *rows])
+        lines = [("file", "label", "patient", "scanner", "split"), *rows]
+        # Differential privacy uses no line whose cell `patient` is empty.
+        csv.writer(table).writerows(line if numbers else line[:2] + line[3:] for line in lines)
     _report_rounding(changes, survey.value_range)
     return digest.hexdigest()[:16]
 

@@ -212,7 +212,8 @@ def _describe_scanner(federation: Federation, name: str) -> str:
 
 
 def _format_sample_key(sample: Sample) -> str:
-    return f"{sample.file} {sample.index} {sample.label} {sample.patient}"
+    # A private run does not merge near copies, so it can number the same patients differently.
+    return f"{sample.location} {sample.label} {'' if sample.file else sample.patient}"
 
 
 def _describe_initial_weights(scenario: Scenario) -> str:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 
-from p2pftl.core.score_histogram import BINS, build_score_histogram
+from p2pftl.core.score_histogram import BINS
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.cohort import Cohort
 from p2pftl.gossip_lda.checks import StatisticsCheckResult
@@ -16,6 +16,7 @@ from p2pftl.gossip_lda.estimator import Estimator
 from p2pftl.gossip_lda.heads import ALL_PEERS, Heads, PeersByBlock, PeerStatistics, SiteHead
 from p2pftl.gossip_lda.private import statistics as private
 from p2pftl.gossip_lda.private.checks import explain_invalid_sum
+from p2pftl.gossip_lda.private.contributions import sum_patient_histograms, sum_patient_statistics
 from p2pftl.gossip_lda.private.heads import fit_private_site_head, standardise_head
 from p2pftl.gossip_lda.record import DenseRecord, Record
 from p2pftl.learning.lda.projection import Floats, Projection
@@ -79,9 +80,7 @@ class PrivateEstimator(Estimator):
         histogram = np.zeros((2, BINS))
         if images is not None:
             with np.errstate(all="ignore"):  # an attacker's backbone may overflow
-                cases = images.average_bags()
-                scores = np.diff(cases.apply_head(self.fit_public_head(total)))[:, 0]
-            histogram = build_score_histogram(scores, cases.labels, cases.patients)
+                histogram = sum_patient_histograms(images, self.fit_public_head(total))
         return self._add_noise(histogram.ravel(), round, noise_share)
 
     def _add_noise(self, clipped: Floats, round: int, noise_share: float) -> Floats:
@@ -130,12 +129,9 @@ class PrivateEstimator(Estimator):
 
     def _sum_clipped(self, mask: RowMask) -> Floats:
         rows = self.statistics.site.train[0].select_rows(mask)
-        owners = np.arange(len(rows.labels))
-        if self.privacy.unit != "image":  # one image could turn a mean by more than the bound
-            rows = rows.average_bags()
-            owners = rows.patients
-        units = private.project_to_sphere(rows.embeddings, self.projection)
-        return private.sum_clipped_statistics(units, rows.labels, owners, rows.classes)
+        if self.privacy.unit == "image":  # no bags: one image could turn a mean beyond the bound
+            rows = replace(rows, patients=np.arange(len(rows.labels)), bags=None)
+        return sum_patient_statistics(rows, self.projection)
 
     def fit_shared_heads(self, total: Record) -> Heads:
         train = self.statistics.site.train[0].average_bags()

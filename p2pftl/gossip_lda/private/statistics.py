@@ -22,6 +22,7 @@ This module imports no torch.
 from __future__ import annotations
 
 import math
+from functools import cache
 
 import numpy as np
 
@@ -157,6 +158,7 @@ def unproject_head(head: LinearHead, projection: Projection, embeddings: Floats)
     return weight, head[1] - weight @ projection.mean
 
 
+@cache
 def _compute_scales(classes: int, axes: int) -> Floats:
     """Return the factors that scale the class statistics before privacy noise is added.
 

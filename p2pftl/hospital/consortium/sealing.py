@@ -20,8 +20,16 @@ from p2pftl.hospital.data_locations import check_data_locations
 from p2pftl.hospital.membership.decisions import Seal
 from p2pftl.hospital.membership.site import Site
 from p2pftl.hospital.pacs.pull_problems import describe_pull_problems
-from p2pftl.hospital.pacs.training_data import has_unfinished_pull, select_series
+from p2pftl.hospital.pacs.training_data import (
+    check_accessions_are_unique,
+    has_unfinished_pull,
+    select_series,
+)
 from p2pftl.hospital.privacy.budget import plan_statistics_privacy_cost
+from p2pftl.hospital.privacy.cohort_checks import (
+    check_private_cohort,
+    check_twins_agree_on_patients,
+)
 from p2pftl.hospital.privacy.composition import (
     ReleaseCost,
     compose_epsilon,
@@ -80,6 +88,7 @@ def preview_cohort_to_seal(experiment: SiteExperiment, *, is_continuous: bool) -
         else:
             cohorts[name] = load_twin_data(values, path, site, name, keep=False, obeys_seal=False)
             digests[name] = frozenset(hash_samples(site, cohorts[name].catalogue))
+    check_twins_agree_on_patients({name: one.catalogue for name, one in cohorts.items()})
     notes = [f"{name}: {note}" for name, one in cohorts.items() for note in one.catalogue.notes]
     if site.config.pacs:
         with closing(site.open_store()) as store:
@@ -143,7 +152,10 @@ def _list_received_cohort(
     scenario = use_received_studies(scenario, site, name)
     with closing(site.open_store()) as store:
         needs_ids = needs_patient_ids(site, name, scenario)
-        series = select_series(store, name, by_mask=False, needs_patient_ids=needs_ids)
+        series = select_series(
+            store, name, by_mask=False, needs_patient_ids=needs_ids, is_private=True
+        )
+        check_accessions_are_unique(store, name)
         sql = "SELECT study FROM cohort WHERE twin = ? AND state != 'unselected'"
         unusable = {row[0] for row in store.query(sql, name)} - {one.study for one in series}
         # The running twin lists its series through a temporary table too, so use another one.
@@ -152,6 +164,7 @@ def _list_received_cohort(
             source = replace(scenario.data.source, manifest=table)  # type: ignore[type-var]
             scenario = replace(scenario, data=replace(scenario.data, source=source))
             studies = list_received_studies(scenario, site, name, series, keep=False)
+    check_private_cohort(site, scenario, studies.catalogue)
     notes = list(studies.notes)
     if unusable:
         reasons = "no label, no PatientID, missing slices, a quarantine or expired images"

@@ -11,21 +11,25 @@ from typing import Any
 
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
+from p2pftl.data.sources.by_patient import refuse_blocks
 from p2pftl.hospital.membership.site import SITE_FILE, Site, SiteLimits, SiteTwin
 
 
 def check_privacy_terms(scenario: Mapping[str, Any], site: Site) -> None:
-    """Raise E644 if this federation alone would exceed the site's privacy budget."""
+    """Raise E644 if this federation alone would exceed the site's privacy budget.
+
+    Raise E165 if it is private, and a twin's patients are blocks of files.
+    """
     limits = site.config.limits
     privacy = scenario.get("privacy")
-    data = scenario["data"]
+    if privacy:
+        refuse_blocks(scenario["data"].get("block"))
+        for name, twin in site.config.twins.items():
+            refuse_blocks(twin.files_per_patient, f"{SITE_FILE}: twins.{name}.files_per_patient")
     if math.isinf(limits.epsilon_budget):
         return
     privacy = privacy if isinstance(privacy, dict) else {}
-    # With DICOM data, `data.block` would split one patient into several privacy units.
-    is_per_patient = privacy.get("unit") == "patient" and (
-        data.get("use") == "images" or not data.get("block")
-    )
+    is_per_patient = privacy.get("unit") == "patient"
     if not (is_per_patient and _is_at_most(privacy.get("epsilon"), math.inf)):
         wanted = "sends nothing without differential privacy for each patient"
         changes = []
@@ -66,8 +70,8 @@ def describe_privacy(scenario: Mapping[str, Any], site: Site) -> str:
     if not isinstance(privacy, dict):
         return "no differential privacy: model parameters can reveal information about patients"
     unit = str(privacy.get("unit"))
-    if unit == "patient":
-        twins = site.config.twins.values() or [SiteTwin(files_per_patient=1)]
+    if unit == "patient" and site.config.twins:
+        twins = site.config.twins.values()
         unit = ", or per ".join(sorted({_name_unit(scenario["data"], twin) for twin in twins}))
     method = "differential privacy" if scenario.get("knowledge") else "DP-SGD"
     epsilon = privacy.get("epsilon") or "unlimited"
@@ -75,13 +79,10 @@ def describe_privacy(scenario: Mapping[str, Any], site: Site) -> str:
 
 
 def _name_unit(data: Mapping[str, Any], twin: SiteTwin) -> str:
-    """Return a twin's effective privacy unit (patient, block or image) from its settings."""
+    """Return a twin's effective privacy unit (patient or image) from its settings."""
     use = data.get("use")
-    block = data.get("block")
-    if block and not (use == "images" and twin.files_per_patient):
-        return f"block of {block} neighbouring images"
     has_patient_folders = not twin.manifest and "patient" in str(data.get("folders"))
-    if twin.files_per_patient or has_patient_folders or use not in ("images", "npz", "coco_boxes"):
+    if has_patient_folders or use not in ("images", "npz", "coco_boxes"):
         return "patient"
     if twin.manifest or use == "coco_boxes":
         return "named patient, or per image if the data name none"

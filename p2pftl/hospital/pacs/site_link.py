@@ -69,6 +69,7 @@ class LiveScannerLink:
         new_studies: number of new labelled studies that triggers a training cycle
         by_mask: whether the labels are masks
         needs_patient_ids: whether to leave out studies without a PatientID
+        is_private: see `select_series`
         batch_patients: new series are held back until they cover this many new patients. Other
             members can observe when that happens, so patients are counted before the scenario
             selects and splits them. No batch is formed while a pull is unfinished.
@@ -87,6 +88,7 @@ class LiveScannerLink:
         *,
         by_mask: bool,
         needs_patient_ids: bool = False,
+        is_private: bool = False,
         batch_patients: int = 0,
     ) -> None:
         self.name = name
@@ -95,6 +97,7 @@ class LiveScannerLink:
         self._new_studies = new_studies
         self._by_mask = by_mask
         self._needs_patient_ids = needs_patient_ids
+        self._is_private = is_private
         self._batch_patients = batch_patients
         self._sealed: frozenset[bytes] | None = None
         self.scanner = ScannerStatus()
@@ -164,7 +167,11 @@ class LiveScannerLink:
         """Return the labelled series, omitting new ones until there are enough new patients."""
         is_pulling = self._batch_patients > 0 and has_unfinished_pull(self._store)
         series = select_series(
-            self._store, self.name, by_mask=self._by_mask, needs_patient_ids=self._needs_patient_ids
+            self._store,
+            self.name,
+            by_mask=self._by_mask,
+            needs_patient_ids=self._needs_patient_ids,
+            is_private=self._is_private,
         )
         if self._sealed is not None:
             return [one for one in series if one.digest in self._sealed]

@@ -144,7 +144,13 @@ SELECT *, CASE WHEN key NOT IN contradicted THEN coalesce(
             WHERE accessions.accession = own.accession AND other.patient != series.patient)),
     {PATIENT_LABEL},
     (SELECT cells FROM cohort_labels WHERE study = series.study AND experiment = this_experiment())
-) END AS label, coalesce(  -- what that label belongs to
+) END AS label, CASE WHEN key NOT IN contradicted THEN coalesce(  -- whatever other patients have
+    (SELECT cells FROM own_labels WHERE key = series.key),
+    (SELECT cells FROM own_labels WHERE key = series.study),
+    (SELECT cells FROM accessions JOIN own_labels ON key = accession WHERE study = series.study),
+    {PATIENT_LABEL},
+    (SELECT cells FROM cohort_labels WHERE study = series.study AND experiment = this_experiment())
+) END AS own_label, coalesce(  -- what that label belongs to
     (SELECT key FROM own_labels WHERE key = series.key),
     (SELECT accession FROM accessions WHERE study = series.study AND accession IN (
         SELECT key FROM own_labels)),

@@ -35,6 +35,10 @@ _USABLE = """twin = ? AND (
 _BY_TABLE = f"""
 SELECT * FROM labelled WHERE {_USABLE} AND label IS NOT NULL ORDER BY arrived DESC
 """
+_BY_OWN_LINES = f"""
+SELECT key, study, patient, images, acquired, own_label AS label, owner
+FROM labelled WHERE {_USABLE} AND own_label IS NOT NULL ORDER BY arrived DESC
+"""
 _BY_MASK = f"""
 SELECT key, study, patient, images, acquired, '' AS label, key AS owner
 FROM cohort WHERE {_USABLE} AND key IN (SELECT series FROM own_masks) ORDER BY arrived DESC
@@ -93,14 +97,21 @@ def make_source_for_stored_studies(source: DataSource, store: StudyStore, twin: 
 
 
 def select_series(
-    store: StudyStore, twin: str, *, by_mask: bool, needs_patient_ids: bool = False
+    store: StudyStore,
+    twin: str,
+    *,
+    by_mask: bool,
+    needs_patient_ids: bool = False,
+    is_private: bool = False,
 ) -> list[LabelledSeries]:
     """Return a twin's complete, labelled, non-quarantined series, newest first.
 
     A series-level label takes precedence over a study-level or patient-level label. With
-    `needs_patient_ids`, studies without a PatientID are left out.
+    `needs_patient_ids`, studies without a PatientID are left out. With `is_private`, no patient
+    loses a label because another has the same accession number, see `check_accessions_are_unique`.
     """
-    rows = store.query(_BY_MASK if by_mask else _BY_TABLE, twin)
+    by_table = _BY_OWN_LINES if is_private else _BY_TABLE
+    rows = store.query(_BY_MASK if by_mask else by_table, twin)
     if needs_patient_ids:
         unidentified = {patient for (patient,) in store.query("SELECT patient FROM unidentified")}
         rows = [row for row in rows if row["patient"] not in unidentified]
@@ -112,6 +123,15 @@ def select_series(
         if (label := row["label"] or masks.get(row["key"]))
         and not scanner.was_quarantined(row["acquired"])
     ]
+
+
+def check_accessions_are_unique(store: StudyStore, twin: str) -> None:
+    """Raise E334 if a series has its label from an accession number of several patients."""
+    sql = f"SELECT 1 FROM labelled WHERE {_USABLE} AND label IS NOT own_label"
+    if count := len(store.query(sql, twin)):
+        problem = f"{count} series are labelled by an accession number that several patients have"
+        fix = "label these studies by StudyInstanceUID, or remove their lines"
+        raise UsageError(codes.INVALID_MANIFEST, problem, where="pacs.labels", fix=fix)
 
 
 def has_unfinished_pull(store: StudyStore) -> bool:

@@ -10,6 +10,7 @@ from functools import partial
 from p2pftl.core import codes
 from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.terminal_text import format_count
+from p2pftl.data.sources.by_patient import NAME_THE_PATIENTS
 from p2pftl.hospital.membership.decisions import DecisionStore, Seal
 from p2pftl.hospital.membership.records import format_fingerprint
 from p2pftl.hospital.membership.site import SITE_FILE, Site
@@ -162,8 +163,10 @@ def _check_named_patients(site: Site, twin: str, plan: Plan) -> None:
         f"the data of {twin} are single {plan.catalogue.group}s without patient IDs,"
         f" so {limit} cannot be enforced"
     )
-    fix = (
-        f"name the patients in a table, or set twins.{twin}.files_per_patient to the number of"
-        " neighbouring files that are one patient; for DICOM, ask the organiser to drop data.block"
-    )
+    fix = f"{NAME_THE_PATIENTS}, and name it in twins.{twin}.manifest"
+    if plan.scenario.privacy is None:
+        fix += (
+            f", or set twins.{twin}.files_per_patient to the number of neighbouring files that are"
+            " one patient; for DICOM, ask the organiser to drop data.block"
+        )
     raise UsageError(codes.SITE_LIMIT, problem, where=str(site.folder / SITE_FILE), fix=fix)

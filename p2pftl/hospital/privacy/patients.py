@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import hmac
+import itertools
 from collections import Counter, defaultdict
-from collections.abc import Hashable, Sequence
+from collections.abc import Collection, Hashable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
 from p2pftl.core import codes
-from p2pftl.core.errors import UsageError
+from p2pftl.core.errors import DataError, UsageError
 from p2pftl.core.utils.terminal_text import format_count
+from p2pftl.data.bags import group_rows
 from p2pftl.data.cohort import Catalogue, SampleIdentity
 from p2pftl.data.findings import DataWarning
 from p2pftl.data.patients import merge_linked_patient_keys, pseudonymize_keys
@@ -68,6 +70,57 @@ def assign_patient_numbers(
     return [numbers[root_of[str(patient)]] for patient in patients]
 
 
+def register_batch(
+    ledger: Transaction,
+    key: bytes,
+    patients: Sequence[Hashable],
+    identities: Sequence[SampleIdentity],
+    released: Collection[Hashable],
+) -> set[int]:
+    """Register the `released` patients of a cohort, and return the ledger numbers to charge.
+
+    Each patient is looked up alone and no entries are merged, so no patient links two others. Of
+    a held-back patient, only a new ID is registered: a renamed patient gets no new budget.
+    """
+    known: dict[bytes, int] = dict(ledger.query("SELECT mark, patient FROM marks"))
+    counts: dict[int, int] = dict(ledger.query("SELECT patient, count(*) FROM charges GROUP BY 1"))
+    unused = itertools.count(max(known.values(), default=0) + 1)
+    charged = set()
+    for rows in group_rows(patients):
+        own = [identities[row] for row in rows]
+        marks = {mark for one in own for mark in _list_marks(key, one)}
+        numbers = {known[mark] for mark in marks if mark in known}
+        if patients[rows[0]] in released:
+            numbers = numbers or {next(unused)}
+            charged |= numbers
+        else:
+            marks = {mark for one in own for mark in _list_marks(key, replace(one, images=()))}
+        if numbers:
+            number = max(sorted(numbers), key=lambda number: counts.get(number, 0))
+            ledger.write("INSERT OR IGNORE INTO marks VALUES (?, ?)", [(m, number) for m in marks])
+    return charged
+
+
+def check_one_key_per_name(
+    patients: Sequence[Hashable], identities: Sequence[SampleIdentity]
+) -> None:
+    """Raise E306 if samples that the ledger charges as one patient are clipped separately."""
+    keys: dict[bytes, Hashable] = {}
+    for patient, identity in zip(patients, identities, strict=True):
+        if any(keys.setdefault(name, patient) != patient for name in identity.patient):
+            problem = "one patient ID would be released as several patients, so nothing is released"
+            fix = "name the patients in a column patient"
+            raise DataError(codes.PATIENT_IDENTITY, problem, where="data", fix=fix)
+
+
+def find_ledger_numbers(
+    ledger: Transaction, key: bytes, identities: Sequence[SampleIdentity]
+) -> list[set[int]]:
+    """Return the ledger's patients that each sample matches by ID or image, changing nothing."""
+    known: dict[bytes, int] = dict(ledger.query("SELECT mark, patient FROM marks"))
+    return [{known[mark] for mark in _list_marks(key, one) if mark in known} for one in identities]
+
+
 def find_privacy_charges(
     ledger: Transaction,
     key: bytes,
@@ -79,15 +132,15 @@ def find_privacy_charges(
     Unlike `assign_patient_numbers`, this lookup merges no patients. The result for one patient thus
     does not depend on the other `patients`.
     """
-    known: dict[bytes, int] = dict(ledger.query("SELECT mark, patient FROM marks"))
     releases: dict[int, set[str]] = defaultdict(set)
     for number, release in ledger.query("SELECT patient, release FROM charges"):
         releases[number].add(release)
     charges: dict[Hashable, set[str]] = {patient: set() for patient in patients}
-    for patient, identity in zip(patients, identities, strict=True):
-        for mark in _list_marks(key, identity):
-            if mark in known:
-                charges[patient] |= releases[known[mark]]
+    for patient, numbers in zip(
+        patients, find_ledger_numbers(ledger, key, identities), strict=True
+    ):
+        for number in numbers:
+            charges[patient] |= releases[number]
     return charges
 
 
@@ -134,13 +187,10 @@ def drop_unidentified_studies(catalogue: Catalogue, twin: str) -> Catalogue:
     return replace(catalogue.select_samples(is_kept), notes=(*catalogue.notes, str(note)))
 
 
-def group_files_into_patients(
-    catalogue: Catalogue, files_per_patient: int, *, merge: bool = True
-) -> Catalogue:
+def group_files_into_patients(catalogue: Catalogue, files_per_patient: int) -> Catalogue:
     """Treat every `files_per_patient` consecutive images in a folder as one patient.
 
-    Args:
-        merge: whether blocks that share an image count as one patient
+    Blocks that share an image count as one patient.
     """
     ranks: Counter[tuple[Path, str]] = Counter()
     blocks = []
@@ -148,8 +198,7 @@ def group_files_into_patients(
         place = Path(sample.file).parent, sample.split
         blocks.append(f"{place} {ranks[place] // files_per_patient}")
         ranks[place] += 1
-    if merge:
-        blocks = merge_linked_patient_keys(blocks, [own.images for own in catalogue.identities])
+    blocks = merge_linked_patient_keys(blocks, [own.images for own in catalogue.identities])
     keys = pseudonymize_keys(blocks)
     samples = [replace(s, patient=key) for s, key in zip(catalogue.samples, keys, strict=True)]
     notes = [note for note in catalogue.notes if not note.startswith(codes.PATIENT_IDENTITY)]

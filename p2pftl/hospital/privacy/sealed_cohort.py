@@ -90,6 +90,12 @@ def get_sealed_data_hashes(seal: Seal | None, twin: str) -> frozenset[bytes] | N
     return None if seal.is_continuous else seal.digests[twin]
 
 
+def is_sealed(site: Site, twin: str) -> bool:
+    """Return whether the operator has sealed a fixed list of samples for a twin."""
+    seal = DecisionStore(site.folder, site.experiment).read_cohort_seal()
+    return bool(get_sealed_data_hashes(seal, twin))
+
+
 def hash_samples(site: Site, catalogue: Catalogue) -> list[bytes]:
     """Return a keyed hash of each sample's patient, pixels and label."""
     secret = site.secret

@@ -83,8 +83,10 @@ from p2pftl.hospital.privacy.composition import (
 from p2pftl.hospital.privacy.ledger_file import Transaction, open_transaction
 from p2pftl.hospital.privacy.patients import (
     assign_patient_numbers,
+    check_one_key_per_name,
     compute_keyed_hash,
     find_privacy_charges,
+    register_batch,
 )
 from p2pftl.hospital.privacy.sealed_cohort import CohortSealTracker
 from p2pftl.learning.privacy.ledger import ReleaseLedger, RowMask, make_candidate_image
@@ -213,10 +215,11 @@ class TwinLedger(ReleaseLedger):
             released, exhausted = self._find_ineligible(ledger, training)
             if chosen & (released | exhausted):
                 return False
-            # Register held-back patients too, or a renamed patient's next scan gets a new budget.
-            # This can make linked patients ineligible later, see docs/security.md.
-            numbers = self._recognise(ledger, training)
-            self._charge(ledger, {numbers[row] for row in np.flatnonzero(rows)})
+            self._check_keys(training)
+            secret = self._site.secret
+            self._charge(
+                ledger, register_batch(ledger, secret, training.keys, training.identities, chosen)
+            )
             self._store_state(ledger, state)
             # This zero-cost row records that this twin has released a batch, see `composition.py`.
             sql = "INSERT OR IGNORE INTO releases (name, epsilon, delta) VALUES (?, 0, 0)"
@@ -302,6 +305,7 @@ class TwinLedger(ReleaseLedger):
             UsageError: E644 if a patient lacks the budget, E168 if the data have changed since
                 DP-SGD began
         """
+        self._check_keys(training)
         mechanism, steps = self._read_progress(ledger)
         # Only steps are counted, so all of them must have the same sampling rate and noise.
         if steps and mechanism != self._release.mechanism:
@@ -363,6 +367,10 @@ class TwinLedger(ReleaseLedger):
             ledger.commit()
 
     # ------------------------------------------------------------------ statements
+
+    def _check_keys(self, training: TrainingPatients) -> None:
+        if self._release.delta:  # otherwise the release promises nothing for a patient
+            check_one_key_per_name(training.keys, training.identities)
 
     def _recognise(self, ledger: Transaction, training: TrainingPatients) -> list[int]:
         """Return the ledger's patient number for each sample."""

@@ -35,24 +35,27 @@ def write_scenario(folder: Path, **data: object) -> Path:
     return folder / "s.yaml"
 
 
-@pytest.mark.parametrize(("block", "group"), [(2, "block"), (None, "image")])
-def test_plan_names_block_or_image_as_privacy_unit_without_patient_ids(
-    tmp_path: Path, block: int | None, group: str
-) -> None:
-    plan = CliRunner().invoke(app, ["plan", str(write_scenario(tmp_path, block=block))]).output
+def test_private_simulation_refuses_blocks_of_files(tmp_path: Path) -> None:
+    result = CliRunner().invoke(app, ["plan", str(write_scenario(tmp_path, block=2))])
+    assert result.exit_code == 2
+    assert "E165" in result.output
+
+
+def test_plan_names_image_as_privacy_unit_without_patient_ids(tmp_path: Path) -> None:
+    plan = CliRunner().invoke(app, ["plan", str(write_scenario(tmp_path))]).output
     assert "E306" in plan
-    assert f"per {group}" in plan
+    assert "per image" in plan
     assert not COUNTED_PATIENTS.search(plan)
 
 
 @pytest.mark.slow
-def test_run_without_patient_ids_warns_and_claims_privacy_per_file_block_only(
+def test_run_without_patient_ids_warns_and_claims_privacy_per_image_only(
     tmp_path: Path,
 ) -> None:
-    ran = run_locally(write_scenario(tmp_path, block=2), out=tmp_path / "run")
+    ran = run_locally(write_scenario(tmp_path), out=tmp_path / "run")
     summary = json.loads((tmp_path / "run" / "summary.json").read_text())
     assert [note[:4] for note in summary["data_notes"]] == ["E306"]
-    assert summary["privacy"]["unit"] == "block"
+    assert summary["privacy"]["unit"] == "image"
     report = re.sub(r"<[^>]+>", " ", (tmp_path / "run" / "report.html").read_text())
     assert "optimistic" in report
     assert not COUNTED_PATIENTS.search(report)

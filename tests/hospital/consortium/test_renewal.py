@@ -24,7 +24,7 @@ from tests.support.hospital.single_site import PRIVATE, edit, init, join, run
 def test_key_renewal_and_migration_preserve_spent_privacy_budget_and_data_split(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    init(tmp_path, "--files-per-patient=1", count=20)
+    init(tmp_path, named=True, count=20)
     folder = tmp_path / "north/site"
     unspent = shutil.copytree(folder, tmp_path / "backup")
     run(tmp_path, **PRIVATE)
@@ -43,7 +43,7 @@ def test_key_renewal_and_migration_preserve_spent_privacy_budget_and_data_split(
     check_that_nothing_is_forgotten()
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "new-machine"))
     data = (tmp_path / "north/ct").rename(tmp_path / "moved")
-    twins = {"ct-01": {"path": str(data), "files_per_patient": 1}}
+    twins = {"ct-01": {"manifest": str(data / "manifest.csv")}}
     edit(tmp_path, url="https://127.0.0.1:1", twins=twins)
     renew(tmp_path, "north")
     check_that_nothing_is_forgotten()

@@ -34,6 +34,7 @@ from tests.support.hospital.nodes import (
     federate,
     find_free_port,
     init_sites,
+    name_patients,
     p2pftl,
     read_error,
     read_fingerprint,
@@ -51,11 +52,12 @@ SECOND: dict[str, Any] = {"name": "next", "source": {"scenario": "first.yaml"}, 
 def finished(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Three nodes have run lung, each with a head of its own, and then next, which is private."""
     finished_sites = tmp_path_factory.mktemp("stages")
-    init_sites(finished_sites, "--files-per-patient=1")
+    init_sites(finished_sites, named=True)
     shutil.rmtree(finished_sites / "north/ct")
     write_pictures(
         finished_sites / "north/ct", 1, count=60
     )  # so that its card holds the means of features
+    name_patients(finished_sites / "north/ct")
     first = read_fingerprint(federate(finished_sites, method="gossip_exact", transfer="fedper"))
     shutil.copy(finished_sites / "lung.yaml", finished_sites / "first.yaml")
     with ExitStack() as stack:

@@ -85,7 +85,7 @@ def test_site_runs_next_experiment_after_approving_one_over_privacy_budget(
     tmp_path: Path,
 ) -> None:
     sites_folder = tmp_path
-    init(sites_folder, "--files-per-patient=1")
+    init(sites_folder, named=True)
     slow = {"rounds": 50, "live": {"round_seconds": 60}}
     first = read_fingerprint(
         federate(sites_folder, sites="north", topology=ALONE, **PRIVATE, **slow)

@@ -21,8 +21,8 @@ from p2pftl.hospital.membership.site import open_site
 from p2pftl.hospital.privacy.budget import check_budget, describe_budget, make_ledger_opener
 from p2pftl.hospital.site_plan import read_site_data
 from p2pftl.reporting.results.event_log import read_events
-from tests.support.hospital.nodes import SCENARIO, p2pftl, read_error
-from tests.support.hospital.single_site import PRIVATE, edit, init, join, run
+from tests.support.hospital.nodes import SCENARIO, federate, name_patients, p2pftl, read_error
+from tests.support.hospital.single_site import ALONE, PRIVATE, edit, init, join, run
 
 BLOCKS = {"data": SCENARIO["data"] | {"block": 1}}
 
@@ -36,7 +36,7 @@ def list_events(folder: Path, kind: type[events.Event]) -> list[Any]:
 def test_site_rejects_non_private_federation_unless_operator_allows(
     tmp_path: Path, privacy: Any, is_old: bool
 ) -> None:
-    init(tmp_path, "--files-per-patient=1")
+    init(tmp_path, named=True)
     if is_old:
         edit(tmp_path, limits={"code": [], "max_epsilon": None, "min_patients": 1})
     error = read_error(join(tmp_path, "run", privacy=privacy, transfer="head"))
@@ -60,7 +60,6 @@ def test_max_epsilon_is_enforced_even_when_non_private_runs_are_allowed(
     ("options", "changes"),
     [
         ((), PRIVATE),
-        ((), PRIVATE | BLOCKS),
         (("--allow-non-private",), {"method": "gossip_lda"}),
         (("--allow-non-private",), {"method": "gossip_lda"} | BLOCKS),
     ],
@@ -71,16 +70,23 @@ def test_per_patient_privacy_limits_reject_data_without_patient_ids(
     init(tmp_path, *options)
     result = join(tmp_path, **changes)
     assert read_error(result).startswith(codes.SITE_LIMIT)
-    assert "files_per_patient" in read_error(result)
+    assert "manifest" in read_error(result)
     assert not re.search("privacy .* per patient", result.output)
 
 
-def test_site_files_per_patient_setting_overrides_organiser_setting(tmp_path: Path) -> None:
+def test_blocks_of_files_are_refused_under_privacy_before_consent(tmp_path: Path) -> None:
     init(tmp_path, "--files-per-patient=3")
-    result = join(tmp_path, **PRIVATE, **BLOCKS)
+    organised = federate(tmp_path, sites="north", topology=ALONE, **PRIVATE, **BLOCKS)
+    for result in (organised, join(tmp_path, **PRIVATE)):
+        assert read_error(result).startswith(codes.PRIVACY_LEAK)
+        assert "file,label,patient" in read_error(result)
+        assert "per patient" not in result.output
+
+
+def test_site_files_per_patient_setting_overrides_organiser_setting(tmp_path: Path) -> None:
+    init(tmp_path, "--allow-non-private", "--files-per-patient=3")
+    result = join(tmp_path, **BLOCKS)
     assert result.exit_code == 0, result.output
-    assert re.search("privacy .* per patient", result.output)
-    assert "privacy budget: epsilon 8 for each patient; nothing spent" in result.output
     admission = validate_and_ask_consent(
         open_site(tmp_path / "north/site"), tmp_path / "lung.federation", str
     )
@@ -89,14 +95,16 @@ def test_site_files_per_patient_setting_overrides_organiser_setting(tmp_path: Pa
 
 
 def test_site_check_warns_when_keyed_hash_draws_no_test_patient(tmp_path: Path) -> None:
-    init(tmp_path, "--files-per-patient=1")
+    init(tmp_path, named=True)
     result = join(tmp_path, **PRIVATE, data=SCENARIO["data"] | {"test": 1e-9})
     assert result.exit_code == 0, result.output
     assert re.search(f"note .*{codes.TOO_FEW_PATIENTS} no test patients", result.output)
+    assert re.search("privacy .* per named patient", result.output)
+    assert "privacy budget: epsilon 8 for each patient; nothing spent" in result.output
 
 
 def test_privacy_check_counts_exhausted_patients_and_fails_when_none_remain(tmp_path: Path) -> None:
-    init(tmp_path, "--files-per-patient=1")
+    init(tmp_path, named=True)
     assert join(tmp_path, "site", "service", **PRIVATE).exit_code == 0
     site = open_site(tmp_path / "north/site")
     admission = validate_and_ask_consent(site, tmp_path / "lung.federation", str)
@@ -138,7 +146,7 @@ def test_systemd_unit_grants_write_access_to_privacy_ledger_backup(tmp_path: Pat
 
 @pytest.mark.slow
 def test_deleting_run_or_moving_data_does_not_restore_privacy_budget(tmp_path: Path) -> None:
-    init(tmp_path, "--files-per-patient=1")
+    init(tmp_path, named=True)
     folder = run(tmp_path, **PRIVATE)
     assert len(list_events(folder, events.TrainingFinished)) == 2
     shutil.rmtree(folder)
@@ -149,7 +157,7 @@ def test_deleting_run_or_moving_data_does_not_restore_privacy_budget(tmp_path: P
     for file in [*moved.rglob("*.png")]:
         file.rename(file.with_stem(f"scan-{9 - int(file.stem)}"))
     (tmp_path / "north/site/split.json").unlink()
-    edit(tmp_path, twins={"ct-01": {"path": str(moved), "files_per_patient": 1}})
+    edit(tmp_path, twins={"ct-01": {"manifest": str(name_patients(moved))}})
     assert read_error(join(tmp_path, **PRIVATE)).startswith(codes.SITE_LIMIT)
     assert join(tmp_path, privacy={"epsilon": 1.9}, transfer="head").exit_code == 0
 

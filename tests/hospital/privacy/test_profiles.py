@@ -99,7 +99,7 @@ def test_shared_data_profile_is_unchanged_until_patient_count_doubles(
 
 
 def make_desk(sites_folder: Path, limits: dict[str, Any], **changes: Any) -> None:
-    init_sites(sites_folder, "--share-profile", "--files-per-patient=1")
+    init_sites(sites_folder, "--share-profile", named=True)
     for file in sites_folder.glob("*/site/site.yaml"):
         settings = yaml.safe_load(file.read_text())
         settings["limits"] |= {"min_patients": 5, **limits}

@@ -28,7 +28,13 @@ from p2pftl.hospital.privacy.sealed_cohort import CohortSealTracker, get_sealed_
 from p2pftl.hospital.privacy.twin_ledger import PrivacyCharge, TrainingPatients, TwinLedger
 from p2pftl.hospital.site_plan import reload_twin_data
 from tests.support.hospital.federations import list_events, make_private
-from tests.support.hospital.nodes import find_free_port, p2pftl, read_error, write_pictures
+from tests.support.hospital.nodes import (
+    find_free_port,
+    name_patients,
+    p2pftl,
+    read_error,
+    write_pictures,
+)
 from tests.support.hospital.single_site import edit, init, join
 from tests.support.hospital.site_link import KEY, TWIN, add_series, read_keys, run_cycle, set_label
 
@@ -120,7 +126,7 @@ def test_cohort_approval_counts_exactly_the_patients_whose_privacy_budget_is_spe
     tmp_path: Path,
 ) -> None:
     north = tmp_path / "north"
-    init(tmp_path, "--files-per-patient=1", count=15)
+    init(tmp_path, named=True, count=15)
     write_pictures(tmp_path / "public", 0, learnable=True, count=100)
     join(tmp_path, **make_private(tmp_path))
     experiment = find_experiment(open_site(north / "site"), None)
@@ -132,6 +138,7 @@ def test_cohort_approval_counts_exactly_the_patients_whose_privacy_budget_is_spe
     write_pictures(tmp_path / "later", 7, learnable=True, count=10)
     for file in tmp_path.glob("later/*/*.png"):
         shutil.copy(file, north / "ct" / file.parent.name / f"0-{file.name}")
+    name_patients(north / "ct")
     run = find_run_folder(experiment.site, experiment.terms)
     assert len(reload_twin_data(run, TWIN).catalogue.samples) == 30
     assert p2pftl(north, "run", "../lung.federation", "--executor=local").exit_code == 0
@@ -146,7 +153,7 @@ def test_extending_ended_experiment_keeps_classifier_and_spends_no_privacy_budge
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     north = tmp_path / "north"
-    init(tmp_path, "--files-per-patient=1", count=15)
+    init(tmp_path, named=True, count=15)
     write_pictures(tmp_path / "public", 0, learnable=True, count=100)
     join(tmp_path, **make_private(tmp_path), rounds=1, live={"new_studies": 20})
     experiment = find_experiment(open_site(north / "site"), None)

@@ -16,17 +16,23 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from PIL import Image
 from pydicom.dataset import Dataset
 
-from p2pftl.core.errors import DataError
+from p2pftl.core.errors import DataError, UsageError
 from p2pftl.data.cohort import Catalogue, Cohort, Sample
 from p2pftl.data.patients import make_sample_identity
 from p2pftl.gossip_lda.private.statistics import sum_clipped_statistics
 from p2pftl.hospital.holdout import list_site_samples, split_site_independently
 from p2pftl.hospital.membership.site import create_site
-from p2pftl.hospital.pacs.training_data import LabelledSeries, select_series
-from p2pftl.hospital.privacy.patients import group_files_into_patients
+from p2pftl.hospital.pacs.training_data import (
+    LabelledSeries,
+    check_accessions_are_unique,
+    select_series,
+)
+from p2pftl.hospital.privacy.cohort_checks import (
+    check_private_cohort,
+    check_twins_agree_on_patients,
+)
 from p2pftl.hospital.privacy.twin_ledger import PrivacyCharge, TrainingPatients, TwinLedger
 from p2pftl.hospital.received import list_received_studies, use_received_studies
 from p2pftl.hospital.site_plan import load_site_scenario
@@ -150,10 +156,10 @@ def test_dp_data_split_bounds_each_patients_effect_and_keeps_splits_disjoint(
         assert np.linalg.norm(complete - release(without=patient)) <= SENSITIVITY
 
 
-def test_dp_data_split_counts_exact_duplicate_of_patient_once() -> None:
-    catalogue = make_catalogue({1: ({1, 2}, 0, ""), 2: ({1, 2}, 0, "")})
-    shard, _ = split_site_independently(catalogue, b"key", 0.0, 0.0, {})
-    assert len(shard.train) == 2
+def test_released_test_patients_stay_although_a_training_patient_has_their_images() -> None:
+    catalogue = make_catalogue({1: ({2, 3}, 0, "train"), 2: ({2}, 0, ""), 3: ({3}, 0, "")})
+    shard, _ = split_site_independently(catalogue, b"key", 1.0, 0.0, {}, releases_test=True)
+    assert [sample.patient for sample in shard.test] == ["2", "3"]
 
 
 def test_dp_data_split_never_tests_on_image_used_in_earlier_training() -> None:
@@ -189,12 +195,18 @@ def test_privacy_ledger_keeps_patient_usable_despite_indirect_link_to_used_patie
     assert rows.tolist() == [True, False, False]
     assert ledger.charge_privacy_budget(cohort, rows, b"")
 
-    # The exception in docs/security.md: after a booking, a held-back patient passes charges on.
+    # A held-back patient passes no charges on.
     later = make_cohort((4, b"held back"), (5, b"unrelated"))
     assert ledger.mask_unreleased_images(later).tolist() == [True, True]
     cohort = make_cohort((3, b"third"), (2, b"released"), (2, b"held back"))
     assert ledger.charge_privacy_budget(cohort, ledger.mask_unreleased_images(cohort), b"")
-    assert ledger.mask_unreleased_images(later).tolist() == [False, True]
+    assert ledger.mask_unreleased_images(later).tolist() == [True, True]
+
+    # One name under two clipping keys is never charged, and so never released.
+    divided = replace(make_cohort((6, b"first"), (6, b"second")), patients=np.arange(2))
+    with pytest.raises(DataError, match="E306"):
+        ledger.charge_privacy_budget(divided, np.array([True, True]), b"")
+    assert ledger.mask_unreleased_images(divided).all()
 
 
 def list_private_samples(folder: Path, data: dict[str, object], **files: str) -> Catalogue:
@@ -221,23 +233,37 @@ def test_hounsfield_scale_check_under_dp_judges_each_volume_independently(tmp_pa
     assert list_used("other", "shifted", "hu") == {"other", "hu"}
 
 
-@pytest.mark.parametrize("grouping", ["block", "files_per_patient", "manifest"])
-def test_patients_who_share_an_image_are_not_merged_under_dp(tmp_path: Path, grouping: str) -> None:
-    root = tmp_path / "images"
-    (root / "a").mkdir(parents=True)
-    lines = ["file,label,patient"]
-    for number, seed in enumerate([0, 1, 2, 3, 0, 2]):  # the third patient links the other two
-        pixels = np.random.default_rng(seed).integers(0, 255, (16, 16), np.uint8)
-        Image.fromarray(pixels).save(root / f"a/{number}.png")
-        lines.append(f"images/a/{number}.png,a,P{number // 2}")
+def test_accession_number_of_two_patients_is_refused_but_unlabels_nobody(tmp_path: Path) -> None:
+    with open_bench(tmp_path) as bench:
+        store = bench.store
+        key = store.pseudonymize_accession("A1")
+        store.query("INSERT INTO labels VALUES (?, '{}', this_experiment())", key)
+        bench.receive(make_series("P0", 0, AccessionNumber="A1"))
+        bench.work()
+        check_accessions_are_unique(store, TWIN)
+        (first,) = select_series(store, TWIN, by_mask=False, is_private=True)
+        bench.receive(make_series("P1", 1, AccessionNumber="A1"))
+        bench.work()
+        assert first in select_series(store, TWIN, by_mask=False, is_private=True)
+        with pytest.raises(UsageError, match="E334"):
+            check_accessions_are_unique(store, TWIN)
 
-    if grouping == "manifest":
-        table = tmp_path / "labels.csv"
-        table.write_text("\n".join(lines))
-        catalogue = list_private_samples(tmp_path, {"use": "images"}, manifest=str(table))
-    elif grouping == "block":
-        catalogue = list_private_samples(tmp_path, {"use": "images", "block": 2}, path=str(root))
-    else:
-        catalogue = list_private_samples(tmp_path, {"use": "images"}, path=str(root))
-        catalogue = group_files_into_patients(catalogue, 2, merge=False)
-    assert len({sample.patient for sample in catalogue.samples}) == 3
+
+def test_seal_refuses_patient_with_images_of_several_at_another_twin_or_in_ledger(
+    tmp_path: Path,
+) -> None:
+    one = make_catalogue({1: ({2, 3}, 0, "")})
+    several = make_catalogue({2: ({2}, 0, ""), 3: ({3}, 0, "")})
+    check_twins_agree_on_patients({"a": several, "b": several})
+    with pytest.raises(DataError, match="E305"):
+        check_twins_agree_on_patients({"a": one, "b": several})
+    settings = {"name": "a", "via": ["b"], "twins": {TWIN: {"path": str(tmp_path)}}}
+    site = create_site(tmp_path / "site", settings)
+    scenario = load_site_scenario(PRIVATE_SCENARIO, tmp_path / "private.yaml")
+    cost = PrivacyCharge("earlier", ("a", "b"), epsilon=3, delta=1e-5)
+    TwinLedger(
+        site, cost, TrainingPatients([1, 1], one.identities), TWIN
+    ).charge_training_patients()
+    check_private_cohort(site, scenario, one)
+    with pytest.raises(DataError, match="E306"):
+        check_private_cohort(site, scenario, several)

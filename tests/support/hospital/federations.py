@@ -24,6 +24,7 @@ from p2pftl.twin.security.encryption import MessageCipher
 from tests.support.hospital.nodes import (
     federate,
     find_free_port,
+    name_patients,
     p2pftl,
     read_fingerprint,
     read_header,
@@ -73,8 +74,9 @@ def make_sites(
     write_pictures(sites_folder / "public", 0, learnable=True, count=100)
     for number, name in enumerate(names, 1):
         write_pictures(sites_folder / name / "ct", number, learnable=True, count=15)
+        name_patients(sites_folder / name / "ct")
         own = [f"--url=https://127.0.0.1:{find_free_port()}", *(north if number == 1 else ())]
-        own += f"--twin=ct-0{number}=ct", "--files-per-patient=1", "--share-scores"
+        own += f"--twin=ct-0{number}=ct", "--share-scores"
         result = p2pftl(sites_folder / name, "site", "init", name, *own, *options)
         assert result.exit_code == 0, result.output
 

@@ -230,17 +230,28 @@ def write_pictures(
             Image.fromarray(pixels).save(folder / name / f"{number}.png")
 
 
+def name_patients(folder: Path) -> Path:
+    """Write the table that `site init` finds, in which each picture is one patient."""
+    files = sorted(file.relative_to(folder) for file in folder.glob("*/*.png"))
+    lines = [f"{file},{file.parent},{folder.name}-{file.parent}-{file.stem}\n" for file in files]
+    table = folder / "manifest.csv"
+    table.write_text("file,label,patient\n" + "".join(lines))
+    return table
+
+
 def p2pftl(folder: Path, *arguments: object, typed: str | None = None) -> Result:
     """Run the command line in `folder`, in this process, with `typed` as its input."""
     with chdir(folder):
         return CliRunner().invoke(app, [*map(str, arguments)], input=typed)
 
 
-def init_sites(folder: Path, *options: str) -> None:
+def init_sites(folder: Path, *options: str, named: bool = False) -> None:
     """Make the folders north, south and west, each with pictures and a site; north listens."""
     options = "--allow-non-private", *options
     for number, name in enumerate(("north", "south", "west"), 1):
         write_pictures(folder / name / "ct", number)
+        if named:
+            name_patients(folder / name / "ct")
         place = (
             ["--via", "north"] if number > 1 else ["--url", f"https://127.0.0.1:{find_free_port()}"]
         )

@@ -11,6 +11,7 @@ from typer.testing import Result
 from tests.support.hospital.nodes import (
     federate,
     find_free_port,
+    name_patients,
     p2pftl,
     read_fingerprint,
     write_pictures,
@@ -20,8 +21,10 @@ ALONE = {"use": "complete", "twins": 1}
 PRIVATE = {"privacy": {"epsilon": 6}, "transfer": "head"}
 
 
-def init(folder: Path, *options: str, count: int = 6) -> None:
+def init(folder: Path, *options: str, count: int = 6, named: bool = False) -> None:
     write_pictures(folder / "north/ct", 1, learnable=True, count=count)
+    if named:
+        name_patients(folder / "north/ct")
     url = f"--url=https://127.0.0.1:{find_free_port()}"
     result = p2pftl(folder / "north", "site", "init", "north", url, "--twin=ct-01=ct", *options)
     assert result.exit_code == 0, result.output

@@ -57,7 +57,7 @@ def read_voc_boxes(folder: ImageFolder, files: Sequence[Path]) -> BoxAnnotations
     if not boxes:
         return None
     # Many tools count pixels from 0, which shows where a box touches the edge of its image.
-    if not folder.independent_patients and any(-1 in box.edges[:2] for box in boxes):
+    if any(-1 in box.edges[:2] for box in boxes):
         for path, image in read.items():
             read[path] = replace(image, boxes=tuple(map(_count_from_zero, image.boxes)))
     categories = sorted({box.category for box in boxes}, key=natural_sort_key)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -16,8 +16,13 @@ from p2pftl.data.findings import DataWarning, SkipReason, WarningCollector
 from p2pftl.data.manifest import list_table_paths
 from p2pftl.data.sources.layouts.box_files import read_voc_boxes, read_yolo_boxes
 from p2pftl.data.sources.layouts.coco_file import has_coco_boxes, read_coco_file
-from p2pftl.data.sources.layouts.image_folder import ImageFolder, normalise_path
+from p2pftl.data.sources.layouts.image_folder import (
+    ImageFolder,
+    list_parent_folder_names,
+    normalise_path,
+)
 from p2pftl.data.sources.layouts.label_tables import TableReader
+from p2pftl.data.sources.layouts.names import find_split_in_path
 
 _NOT_ANNOTATED = SkipReason(codes.INVALID_LABEL, "left out: not covered by the annotations")
 
@@ -59,6 +64,36 @@ def read_box_annotations(
             fix="name its file or folder by `p2pftl new --labels PATH` or data.annotations",
         )
     return _add_origins(folder, _clean_boxes(found[0], classes), notes)
+
+
+def divide_coco_files(
+    found: BoxAnnotations, folder: ImageFolder, classes: Sequence[str]
+) -> dict[str, dict[int, AnnotatedImage]]:
+    """Read the files of `found` without comparing entries, and divide the images by patient.
+
+    Returns:
+        The images of each patient or unnamed file, by their position among all images.
+
+    Raises:
+        DataError: E165 for another format than COCO, E333 for a faulty entry
+    """
+    if found.format != "COCO":
+        problem = f"{found.format} files name no patients, which differential privacy needs"
+        fix = 'convert them to a COCO file, and add "patient" to its images'
+        raise DataError(codes.PRIVACY_LEAK, problem, where="data.annotations", fix=fix)
+    images = []
+    for path, split in folder.find_splits_of_files(found.files).items():
+        boxes = _clean_boxes(read_coco_file(path, "data.annotations", folder, split), classes)
+        default = split if len(found.files) > 1 else ""
+        images += [replace(image, split=image.split or default) for image in boxes.images]
+    folders = list_parent_folder_names(folder.root, [image.file for image in images])
+    patients: dict[str, dict[int, AnnotatedImage]] = defaultdict(dict)
+    for index, image in enumerate(images):
+        if image.error:  # skipping a repeated or ambiguous entry would let one patient oust another
+            raise image.error
+        image = replace(image, split=image.split or find_split_in_path(folders[image.file]))
+        patients[image.patient or str(image.file)][index] = image.select_categories(classes)
+    return patients
 
 
 def list_unannotated(folder: ImageFolder, boxes: BoxAnnotations) -> list[SkipReason]:
@@ -150,9 +185,8 @@ def _add_origins(
     Splits come from the images' folders or a table, and the other values from a table.
     """
     names_patients = any(image.patient for image in boxes.images)
-    # A table that turns up must not regroup the patients of a privacy ledger.
     origins = {}
-    if not names_patients and not folder.independent_patients:
+    if not names_patients:
         origins = TableReader(folder, notes).read_patients_sites_and_splits()
 
     def add_patient_site_and_split(image: AnnotatedImage) -> AnnotatedImage:
@@ -170,7 +204,7 @@ def _add_origins(
     images = [*map(add_patient_site_and_split, boxes.images)]
     # A lone instances_val.json is the whole data set, which is still to be split.
     sound = [image for image in images if not image.error]
-    if len({image.split for image in sound}) == 1 and not folder.independent_patients:
+    if len({image.split for image in sound}) == 1:
         images = [replace(image, split="") for image in images]
     warnings = boxes.warnings
     unnamed = sum(not image.patient for image in sound)

@@ -42,20 +42,18 @@ class ImageFolder:
         files: all files, in natural path order
         images: the names of the folders above each image, from `root` (excluded) down
         left_out: the image files that are not in `images`, with the reason
-        independent_patients: see `SiteSource`
     """
 
     root: Path
     files: Sequence[Path]
     images: Mapping[Path, FolderNames]
     left_out: Mapping[Path, SkipReason] = field(default_factory=dict)
-    independent_patients: bool = False
 
     @cached_property
     def split_folders(self) -> dict[str, str]:
         """A map from folder names, such as `Training`, to "train", "val" or "test"."""
         names = {name for names in self.images.values() for name in names}
-        return map_names_to_splits(names, compare_names=not self.independent_patients)
+        return map_names_to_splits(names)
 
     def get_split(self, image: Path) -> str:
         """Return an image's data split (train, val or test) according to its folder path.
@@ -112,7 +110,7 @@ class ImageFolder:
             for names in {*self.images.values()}
         }
         # A folder `test` that holds all images is only a wrapper.
-        return splits if len({*splits.values()}) > 1 or self.independent_patients else {}
+        return splits if len({*splits.values()}) > 1 else {}
 
     @cached_property
     def _by_stem(self) -> dict[tuple[FolderNames, str], list[Path]]:
@@ -150,7 +148,6 @@ def list_image_folder(
     path: str | Path,
     classes: Collection[str] = (),
     *,
-    independent_patients: bool = False,
     files: Sequence[Path] | None = None,
 ) -> ImageFolder:
     """List the images in a data folder or zip file.
@@ -169,17 +166,15 @@ def list_image_folder(
         files = list_table_paths(str(path))
     images = list_parent_folder_names(root, filter(is_image, files))
     left_out: dict[Path, SkipReason] = {}
-    wrappers = 0
-    if not independent_patients:
-        wrappers = count_wrapper_folders(images.values())
-        if copy := _find_nested_copy(images, wrappers):
-            left_out = {file: _NESTED_COPY for file in images if file.is_relative_to(copy)}
-            files = [file for file in files if not file.is_relative_to(copy)]
+    wrappers = count_wrapper_folders(images.values())
+    if copy := _find_nested_copy(images, wrappers):
+        left_out = {file: _NESTED_COPY for file in images if file.is_relative_to(copy)}
+        files = [file for file in files if not file.is_relative_to(copy)]
     # A wrapper folder such as Dataset_with_GT says nothing about the single files.
     inner = {file: names[wrappers:] for file, names in images.items() if file not in left_out}
-    left_out |= dict.fromkeys(find_masks(inner, classes, by_name_only=independent_patients), MASK)
+    left_out |= dict.fromkeys(find_masks(inner, classes), MASK)
     images = {file: names for file, names in images.items() if file not in left_out}
-    return ImageFolder(root, files, images, left_out, independent_patients)
+    return ImageFolder(root, files, images, left_out)
 
 
 def is_image(path: Path) -> bool:

@@ -47,22 +47,8 @@ class TableReader:
     further: Columns = NO_COLUMNS
 
     def read_table(self, name: str) -> Table:
-        """Read a label table, converting one-hot class columns to a single column `label`.
-
-        ISIC, for example, has a 0/1 column for each class.
-        """
-        table = read_table(name, allow_ragged=True)
-        known = {"", "file", *_ORIGIN_COLUMNS}.union(*table.aliases.values())
-        classes = [column for column in table.columns if column not in known]
-        if self.targets or "label" in table.columns or len(classes) < 2:
-            return table
-        lines = []
-        for number, cells in table.lines:
-            marked = [column for column in classes if parse_value(cells[column]) != 0]
-            if len(marked) != 1 or parse_value(cells[marked[0]]) != 1:
-                return table
-            lines.append((number, cells | {"label": marked[0]}))
-        return replace(table, columns=(*table.columns, "label"), lines=tuple(lines))
+        """Read a label table, converting one-hot class columns to a single column `label`."""
+        return merge_one_hot_columns(read_table(name, allow_ragged=True), self.targets)
 
     def find_label_tables(self) -> list[Table]:
         """Find the CSV tables in the data folder that give labels or targets for its images."""
@@ -218,6 +204,21 @@ class TableReader:
                 for name in filter(None, names)
             ):
                 yield table
+
+
+def merge_one_hot_columns(table: Table, targets: Sequence[str]) -> Table:
+    """Add a column `label` if the table has a 0/1 column for each class, as that of ISIC does."""
+    known = {"", "file", *_ORIGIN_COLUMNS}.union(*table.aliases.values())
+    classes = [column for column in table.columns if column not in known]
+    if targets or "label" in table.columns or len(classes) < 2:
+        return table
+    lines = []
+    for number, cells in table.lines:
+        marked = [column for column in classes if parse_value(cells[column]) != 0]
+        if len(marked) != 1 or parse_value(cells[marked[0]]) != 1:
+            return table
+        lines.append((number, cells | {"label": marked[0]}))
+    return replace(table, columns=(*table.columns, "label"), lines=tuple(lines))
 
 
 def list_tables(files: Sequence[Path]) -> list[Path]:

@@ -28,6 +28,7 @@ from p2pftl.data.sources.layouts.image_folder import (
     list_folders_along_path,
 )
 from p2pftl.data.sources.layouts.label_tables import TableReader
+from p2pftl.data.sources.layouts.names import find_split_in_path
 
 _NO_CLASS = SkipReason(codes.INVALID_LABEL, "left out: not in a class folder")
 
@@ -81,9 +82,7 @@ def read_image_labels(
     # All sites of a live federation must group their images alike, so they infer no patients.
     infer_patients = find_patients and not reader.at_site
     by_folder = read_class_folders(folder, levels, classes, find_patients=infer_patients)
-    # A table that turns up must not regroup the patients of a privacy ledger.
-    may_find_tables = not levels and not folder.independent_patients
-    if may_find_tables and (candidates := reader.find_label_tables()):
+    if not levels and (candidates := reader.find_label_tables()):
         tables, joined = reader.join_tables(candidates)
         _check_table_agrees(joined, by_folder, folder)
         # Equivalent class folders are preferred, because they have better class names.
@@ -105,10 +104,31 @@ def read_image_labels(
     left_out = [*folder.left_out.values()]
     left_out += [_NO_CLASS] * (len(folder.images) - len(by_folder.labels))
     rows = _list_folder_rows(by_folder, folder)
-    if may_find_tables and find_patients and "patient" not in by_folder.levels:
+    if not levels and find_patients and "patient" not in by_folder.levels:
         rows = _add_origins(rows, reader)
     warnings = _warn_of_shared_patients(by_folder)
     return ImageLabels(Manifest(tuple(rows), warnings), left_out, class_folders=by_folder)
+
+
+def divide_class_folders(
+    folder: ImageFolder, levels: FolderLevels | None, classes: Collection[str]
+) -> dict[str, Manifest]:
+    """Label each image by its own path, and return the rows of each patient or unnamed image."""
+    by_names = {}
+    for names, image in {names: image for image, names in folder.images.items()}.items():
+        alone = ImageFolder(folder.root, [image], {image: names})
+        for label in read_class_folders(
+            alone, levels, classes, find_patients=False
+        ).labels.values():
+            by_names[names] = replace(label, split=find_split_in_path(names))
+    labels = {image: by_names[names] for image, names in folder.images.items() if names in by_names}
+    rows = defaultdict(list)
+    for row in _list_folder_rows(ClassFolders(levels or "class", labels), folder):
+        # Plain numbers start anew in each folder. Any other name is one person everywhere.
+        name = row.patient.rpartition("/")[2]
+        key = row.patient if name.isdecimal() else name
+        rows[key or str(row.file)].append(row)
+    return {key: Manifest(tuple(own)) for key, own in rows.items()}
 
 
 def make_ambiguous_folders_error(question: str, folder: ImageFolder) -> DataError:

@@ -35,9 +35,7 @@ _CERTAIN_MARKS = ("mask", "seg", "segmentation", "gt", "labels")
 _CERTAIN_FOLDER = re.compile(r"(?i).*(masks|segmentations|ground[ _-]?truths?)")
 
 
-def find_masks(
-    folders: Mapping[Path, Sequence[str]], classes: Collection[str], *, by_name_only: bool
-) -> set[Path]:
+def find_masks(folders: Mapping[Path, Sequence[str]], classes: Collection[str]) -> set[Path]:
     """Find the image files that are segmentation masks, such as `NAME_mask.png`.
 
     Masks in a folder of their own, such as `masks/NAME.png`, are found too.
@@ -49,7 +47,6 @@ def find_masks(
     Args:
         folders: the names of the folders above each image file, from the data folder down
         classes: declared class names, which never mark a folder of masks
-        by_name_only: whether to judge each file without regard to other patients' files
     """
     declared = {*map(simplify_spelling, classes)}
     folder_marks = {names: _find_mask_folder(names, declared) for names in {*folders.values()}}
@@ -69,18 +66,25 @@ def find_masks(
     masks: set[Path] = set()
     for mark, files in marked.items():
         is_certain = bool(_CERTAIN_FOLDER.fullmatch(mark))
-        if by_name_only:
-            are_masks = is_certain or mark.lower() in _CERTAIN_MARKS
-        else:
-            paired = sum(stem in stems for stem in files.values())
-            is_paired = 2 * paired >= len(files)
-            # A folder such as seg_neutrophil may be a class whose files are numbered alike.
-            if mark in folder_marks.values() and list_distinctive_words(mark):
-                is_paired = False
-            are_masks = bool(plain) and (is_certain or is_paired or _look_like_masks(files, plain))
+        paired = sum(stem in stems for stem in files.values())
+        is_paired = 2 * paired >= len(files)
+        # A folder such as seg_neutrophil may be a class whose files are numbered alike.
+        if mark in folder_marks.values() and list_distinctive_words(mark):
+            is_paired = False
+        are_masks = bool(plain) and (is_certain or is_paired or _look_like_masks(files, plain))
         if are_masks:
             masks.update(files)
-    return masks if by_name_only else masks | _find_masks_by_content(plain)
+    return masks | _find_masks_by_content(plain)
+
+
+def is_named_as_mask(file: Path, folders: Sequence[str], classes: Collection[str]) -> bool:
+    """Return whether a file's own name or folders leave no doubt that it is a mask."""
+    stem = file.stem.lower()
+    match = _MARKED_STEMS[0].fullmatch(stem) or _MARKED_STEMS[1].fullmatch(stem)
+    mark = _find_mask_folder(folders, {*map(simplify_spelling, classes)})
+    if match and not mark:
+        mark = match["mark"]
+    return bool(_CERTAIN_FOLDER.fullmatch(mark)) or mark.lower() in _CERTAIN_MARKS
 
 
 def _look_like_masks(files: Iterable[Path], images: Iterable[Path]) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 SPLIT_WORD = re.compile(r"(train|test|val)(ing|id|idation)?(set|data)?")
 SITE_WORD = re.compile(r"(site|scanner|hospital|clinic|centre|center)")
@@ -61,3 +61,9 @@ def map_names_to_splits(names: Iterable[str], *, compare_names: bool = True) -> 
         if not words or (compare_names and len({*group.values()}) > 1):
             found |= group
     return found
+
+
+def find_split_in_path(names: Sequence[str]) -> str:
+    """Return the split that the last such name of one path denotes, or "" if none does."""
+    splits = map_names_to_splits(names, compare_names=False)
+    return next(filter(None, map(splits.get, reversed(names))), "")

@@ -19,6 +19,7 @@ from tests.support.hospital.federations import join_and_seal, make_private
 from tests.support.hospital.nodes import (
     federate,
     find_free_port,
+    name_patients,
     p2pftl,
     read_error,
     read_fingerprint,
@@ -43,8 +44,9 @@ def four_sites(tmp_path: Path) -> Iterator[list[PrivateSite]]:
         for number, site in enumerate(sites, 1):
             stack.callback(site.running.close)
             write_pictures(site.home / "ct", number, learnable=True, count=20)
+            name_patients(site.home / "ct")
             place = "--via=north" if number > 1 else f"--url=https://127.0.0.1:{find_free_port()}"
-            options = f"--twin={site.twin}=ct", "--files-per-patient=1", place
+            options = f"--twin={site.twin}=ct", place
             site.run("site", "init", site.home.name, *options)
         yield sites
 

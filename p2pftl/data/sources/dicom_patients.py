@@ -1,0 +1,83 @@
+"""Divide a folder of DICOM files and its table by patient, see `by_patient`."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
+from p2pftl.data.cache.decode_cache import ListedFile
+from p2pftl.data.cells import normalize_id
+from p2pftl.data.dicom.folder import FolderReader, ListedSlice
+from p2pftl.data.dicom.patient_ids import identify_patient_alone
+from p2pftl.data.manifest import find_id_column, list_table_paths
+from p2pftl.data.sources.by_patient import has_patient_column, locate_lines
+from p2pftl.data.tables import Table
+
+
+@dataclass(repr=False)
+class PatientSlices:
+    """The slices of one patient, and the numbers of the table lines that refer to them."""
+
+    slices: list[ListedSlice] = field(default_factory=list)
+    lines: set[int] = field(default_factory=set)
+
+
+def divide_slices(root: str, table: Table | None, reader: FolderReader) -> dict[str, PatientSlices]:
+    """Give each slice to the patient that its table line names, or else its header.
+
+    Raises:
+        DataError: E334 if the id in a line matches several PatientIDs
+    """
+    patients: dict[str, PatientSlices] = defaultdict(PatientSlices)
+    if table is None:
+        for entry in _read_headers(list_table_paths(root), reader):
+            patients[_find_key(entry)].slices.append(entry)
+        return patients
+    cells = dict(table.lines)
+    has_ids = bool(find_id_column(table)[1])
+    owners: dict[int, str] = {}
+    for entry, number in _match_lines(root, table, reader):
+        if has_ids and owners.setdefault(number, entry.header.patient) != entry.header.patient:
+            problem = "several patients have the id in this line, so it belongs to none of them"
+            fix = "name their studies by a unique StudyInstanceUID or by folder, or remove the line"
+            raise DataError(
+                codes.INVALID_MANIFEST, problem, where=f"{table.name}:{number}", fix=fix
+            )
+        if key := cells[number]["patient"] if has_patient_column(table) else _find_key(entry):
+            patients[key].slices.append(entry)
+            patients[key].lines.add(number)
+    return patients
+
+
+def _find_key(entry: ListedSlice) -> str:
+    """Return the PatientID or the study as written, so that spellings can be compared."""
+    return identify_patient_alone(entry.header)[1:]
+
+
+def _match_lines(
+    root: str, table: Table, reader: FolderReader
+) -> Iterator[tuple[ListedSlice, int]]:
+    """Yield each slice with the number of every line that may refer to it."""
+    column, id_field = find_id_column(table)
+    paths = list_table_paths(root)
+    lines: dict[Path | str, list[int]] = defaultdict(list)
+    if id_field:
+        for number, cells in table.lines:
+            lines[normalize_id(cells[column])].append(number)
+    else:
+        for number, path in locate_lines(table, Path(root).expanduser()).items():
+            lines[path].append(number)
+        paths = [path for path in paths if not lines.keys().isdisjoint((path, *path.parents))]
+    for entry in _read_headers(paths, reader):
+        places: list[Path | str] = [entry.file.path, *entry.file.path.parents]
+        if id_field:
+            places = [normalize_id(getattr(entry.header, id_field))]
+        yield from ((entry, number) for place in places for number in lines.get(place, ()))
+
+
+def _read_headers(paths: list[Path], reader: FolderReader) -> list[ListedSlice]:
+    return reader.read_headers([ListedFile(path, "") for path in paths])

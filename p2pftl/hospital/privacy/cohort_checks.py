@@ -1,0 +1,96 @@
+"""Compare the patients of a private cohort, before it is sealed.
+
+These checks can only refuse. They do not run on a sealed cohort, where a refusal would let one
+patient stop the release of all others.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Mapping
+
+from p2pftl.core import codes
+from p2pftl.core.errors import DataError
+from p2pftl.core.utils.terminal_text import format_count
+from p2pftl.data.cohort import Catalogue
+from p2pftl.hospital.holdout import find_recorded_parts
+from p2pftl.hospital.membership.site import Site
+from p2pftl.hospital.privacy.composition import read_patient_costs
+from p2pftl.hospital.privacy.ledger_file import has_ledger, open_transaction
+from p2pftl.hospital.privacy.patients import find_ledger_numbers
+from p2pftl.hospital.site_split import read_split_record, split_patients
+from p2pftl.scenario.schema import Scenario
+
+_ONE_ID = "give that person one ID, or keep only one of the IDs in the cohort"
+
+
+def check_private_cohort(site: Site, scenario: Scenario, catalogue: Catalogue) -> None:
+    """Refuse a twin's cohort if epsilon or the test scores would not hold for it.
+
+    Raises:
+        DataError: the catalogue's objection, or E306
+    """
+    if catalogue.objection:
+        raise catalogue.objection
+    if not catalogue.samples:
+        return
+    if catalogue.group == "patient" and has_ledger(site):
+        _check_one_key_per_ledger_patient(site, catalogue)
+    if scenario.releases_test_scores:
+        _check_test_images_are_new(site, scenario, catalogue)
+
+
+def check_twins_agree_on_patients(catalogues: Mapping[str, Catalogue]) -> None:
+    """Raise E305 if a patient of one twin has the images of several patients of another.
+
+    The first twin's release would keep all of them out of the second's.
+    """
+    owners: dict[bytes, set[tuple[str, str]]] = defaultdict(set)
+    for twin, catalogue in catalogues.items():
+        if catalogue.group == "patient":
+            for sample, identity in catalogue.map_identities().items():
+                for mark in (*identity.patient, *identity.images):
+                    owners[mark].add((twin, sample.patient))
+    linked: dict[tuple[str, str], set[tuple[str, str]]] = defaultdict(set)
+    for group in owners.values():
+        for owner in group:
+            linked[owner] |= group
+    for (twin, _), group in linked.items():
+        if len({name for name, _ in group}) < len(group):
+            problem = "a patient has images that another twin lists under several patient IDs"
+            raise DataError(codes.DUPLICATE_IMAGE, problem, where=twin, fix=_ONE_ID)
+
+
+def _check_one_key_per_ledger_patient(site: Site, catalogue: Catalogue) -> None:
+    """Refuse IDs that would be clipped separately, but share one privacy budget."""
+    with open_transaction(site) as ledger:
+        matches = find_ledger_numbers(ledger, site.secret, catalogue.identities)
+        costs = read_patient_costs(ledger)
+    keys = defaultdict(set)
+    for sample, numbers in zip(catalogue.samples, matches, strict=True):
+        for number in numbers:
+            # A patient who was shared without noise has no budget left to protect.
+            if all(math.isfinite(cost.epsilon) for cost in costs.get(number, ())):
+                keys[number].add(sample.patient)
+    if shared := {key for own in keys.values() if len(own) > 1 for key in own}:
+        problem = f"{len(shared)} patient IDs have images that were released under a common ID"
+        raise DataError(codes.PATIENT_IDENTITY, problem, where="data", fix=_ONE_ID)
+
+
+def _check_test_images_are_new(site: Site, scenario: Scenario, catalogue: Catalogue) -> None:
+    record = read_split_record(site)
+    secret = site.secret
+    identities = catalogue.map_identities()
+    leaked = {
+        sample.patient
+        for sample in split_patients(site, scenario, catalogue, keep=False).test
+        if find_recorded_parts(identities[sample].images, secret, record) - {"test"}
+    }
+    if leaked:
+        problem = (
+            f"images of {format_count(len(leaked), 'test patient')} were used for training or"
+            " validation under another ID, which would inflate the released scores"
+        )
+        fix = "restore the earlier IDs, or set limits.share_scores: false"
+        raise DataError(codes.PATIENT_IDENTITY, problem, where="data", fix=fix)

@@ -1,0 +1,285 @@
+"""Removing one person's files and lines changes each noiseless release by at most 1.
+
+The files are listed, split, read, pooled and clipped by the product. Only the network is replaced:
+every image has its own random embedding, so that a second changed patient exceeds the bound.
+"""
+
+from __future__ import annotations
+
+import itertools
+import zlib
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, fields, replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from hypothesis import Phase, given, settings
+from hypothesis import strategies as st
+
+from p2pftl.core.errors import DataError
+from p2pftl.core.plugins.registry import find_policy, list_policies
+from p2pftl.data.bags import Pooling
+from p2pftl.data.cohort import Sample, SiteSource, list_bags, number_patients
+from p2pftl.data.sources import by_patient, dicom_patients
+from p2pftl.data.sources.listing import ListedItem
+from p2pftl.gossip_lda.private.contributions import sum_patient_histograms, sum_patient_statistics
+from p2pftl.hospital import site_plan
+from p2pftl.hospital.live_scenario import load_scenario_from_dict
+from p2pftl.hospital.membership.site import SiteLimits, SiteTwin, create_site
+from p2pftl.learning.lda.projection import Projection
+from p2pftl.learning.lda.site_rows import SiteRows
+from p2pftl.learning.privacy.settings import group_privacy_units
+from p2pftl.scenario.federation import Federation, build_federation
+from p2pftl.scenario.schema import Scenario
+from tests.support.dirty_cohorts import (
+    FAULTS,
+    LAYOUTS,
+    UNNAMED_LAYOUTS,
+    Scan,
+    make_scans,
+    write_cohort,
+)
+
+AXES = 16
+SENSITIVITY = 1 + 1e-9
+TWIN = "ct-01"
+PERSON = 5
+DETECTION = {"task": {"use": "detection", "anchors": [6, 11, 22]}}
+TASKS: dict[str, dict[str, Any]] = {
+    "volumes": {"task": "segmentation"},
+    "dicom_boxes": DETECTION,
+    "coco_boxes": DETECTION,
+}
+LINES_WITHOUT_PATIENT = ("dicom headers", "dicom volumes", "dicom boxes")
+# Once a cohort is sealed, nothing is refused. These faults then give one person several IDs.
+WRONG_IDS = {"second id", "id spelling", "no id"}
+
+
+class Bench:
+    """A site or a simulation that loads one cohort after another."""
+
+    def __init__(self, folder: Path, layout: str) -> None:
+        self.layout = layout
+        self.folders = (folder / f"cohort{number}" for number in itertools.count())
+        config = {
+            "name": "a",
+            "via": ["b"],
+            "twins": {TWIN: {"path": str(folder)}},
+        }
+        self.site = create_site(folder / "site", config)
+
+    def load(self, scans: Sequence[Scan], mode: str, **changes: Any) -> Federation:
+        folder = next(self.folders)
+        data = write_cohort(folder, self.layout, scans) | {"test": 0.4, "validation": 0.1}
+        values = {
+            "name": "dirty",
+            "seed": 1,
+            "rounds": 2,
+            "topology": {"use": "complete", "twins": 2},
+            "privacy": {"epsilon": 3, "randomness": "system"},
+            "data": data,
+        }
+        values |= TASKS.get(data["use"], {}) | changes
+        if mode == "simulated":
+            return build_federation(load_scenario_from_dict(values, folder / "s.yaml"))
+        twin = SiteTwin(
+            **{key.name: data[key.name] for key in fields(SiteTwin) if key.name in data}
+        )
+        site = replace(
+            self.site,
+            config=replace(
+                self.site.config, twins={TWIN: twin}, limits=SiteLimits(share_scores=True)
+            ),
+        )
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(type(site), "secret", b"the same split in every run")
+            patch.setattr(site_plan, "is_sealed", lambda *_: mode == "sealed")
+            patch.setattr(Scenario, "releases_test_scores", True)
+            return site_plan.load_twin_data(values, folder / "s.yaml", site, TWIN, keep=False)
+
+    def measure_change(
+        self, mode: str, faults: Sequence[str], other_faults: Sequence[str] = ()
+    ) -> float | None:
+        """Return the largest change that `PERSON` causes, or None if a cohort is refused."""
+        count = 30 if mode == "simulated" else 9
+        others = [one for k in range(1, count) if k not in (PERSON, 6) for one in make_scans(k)]
+        others += make_scans(6, other_faults)
+        own = make_scans(PERSON, faults)
+        if self.layout in UNNAMED_LAYOUTS:  # the image is protected
+            others += own[:-1]
+            own = own[-1:]
+        try:
+            first = compute_releases(self.load([*others[:8], *own, *others[8:]], mode))
+            second = compute_releases(self.load(others, mode))
+        except DataError:
+            if not (faults or other_faults):
+                raise
+            return None
+        # DP-SGD may gain one unit, and must keep all others as they are.
+        units = (first.units - second.units).total() + 2 * (second.units - first.units).total()
+        return max(float(np.linalg.norm(first.sums - second.sums)), units)
+
+
+@dataclass
+class Releases:
+    """The statistics and histograms of all twins, and the units that DP-SGD would clip."""
+
+    sums: np.ndarray
+    units: Counter[object]
+
+
+def compute_releases(federation: Federation) -> Releases:
+    sums = []
+    units: Counter[object] = Counter()
+    for name, shard in federation.shards.items():
+        train = embed(federation, shard.train)
+        test = embed(
+            federation, shard.test if federation.scenario.runs_at_live_site else shard.own_test
+        )
+        sums.append(sum_patient_statistics(train, Projection(np.zeros(AXES), np.eye(AXES))))
+        sums.append(sum_patient_histograms(test, (np.eye(2, AXES), np.zeros(2))).ravel())
+        for rows in group_privacy_units(shard.train, "patient"):
+            own = train.select_rows(np.isin(np.arange(len(shard.train)), rows)).average_bags()
+            units[name, own.embeddings.tobytes(), own.labels.tobytes()] += 1
+    return Releases(np.concatenate(sums), units)
+
+
+def embed(federation: Federation, samples: Sequence[Sample]) -> SiteRows:
+    source = federation.scenario.data.source
+    embeddings = np.zeros((len(samples), AXES))
+    cohort = vars(source.read(samples))
+    parts = [
+        cohort[key] for key in ("pixels", "boxes", "kinds", "volumes", "masks") if key in cohort
+    ]
+    assert parts
+    for row in range(len(samples)):
+        seed = [zlib.crc32(np.asarray(part[row]).tobytes()) for part in parts]
+        embeddings[row] = np.random.default_rng(seed).normal(size=AXES)
+    labels = np.array([sample.label % 2 for sample in samples], np.int64)
+    return SiteRows(embeddings, labels, number_patients(samples), list_bags(samples, Pooling()), 2)
+
+
+def check_sensitivity(bench: Bench, examples: int, modes: Sequence[str]) -> None:
+    some_faults = st.lists(st.sampled_from(FAULTS), max_size=3, unique=True)
+
+    # The examples are small already, and shrinking them would take minutes.
+    @settings(max_examples=examples, database=None, phases=[Phase.generate])
+    @given(st.sampled_from(modes), some_faults, some_faults)
+    def check(mode: str, faults: list[str], other_faults: list[str]) -> None:
+        if mode == "sealed":
+            faults = [fault for fault in faults if fault not in WRONG_IDS]
+        if bench.layout in LINES_WITHOUT_PATIENT:  # a line is then part of its file's patient
+            faults = [fault for fault in faults if fault != "foreign lines"]
+        change = bench.measure_change(mode, faults, other_faults)
+        assert (change or 0) <= SENSITIVITY
+
+    check()
+
+
+def test_layouts_cover_every_reader_of_files() -> None:
+    readers = {
+        name for name in list_policies("data") if issubclass(find_policy("data", name), SiteSource)
+    }
+    assert readers == set(LAYOUTS.values())
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_one_person_changes_each_release_by_at_most_one_or_cohort_is_refused(
+    tmp_path: Path, layout: str
+) -> None:
+    check_sensitivity(Bench(tmp_path, layout), 2, ["sealed", "unsealed"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_sensitivity_holds_for_many_dirty_cohorts_live_and_simulated(
+    tmp_path: Path, layout: str
+) -> None:
+    examples = 6 if layout.endswith("volumes") else 25  # volumes take long to decode
+    check_sensitivity(Bench(tmp_path, layout), examples, ["simulated", "sealed", "unsealed"])
+
+
+@pytest.mark.parametrize(
+    ("layout", "mode", "fault"),
+    [
+        ("picture table", "unsealed", "two labels"),
+        ("picture table", "simulated", "two labels"),
+        ("picture table", "unsealed", "blank image"),
+        ("picture table", "sealed", "foreign copies"),
+        ("picture table", "sealed", "foreign lines"),
+        ("picture table", "sealed", "only scanner"),
+        ("dicom headers", "unsealed", "institutions"),
+    ],
+)
+def test_dirty_patient_is_accepted_and_changes_only_their_own_term(
+    tmp_path: Path, layout: str, mode: str, fault: str
+) -> None:
+    change = Bench(tmp_path, layout).measure_change(mode, [fault], ["blank image"])
+    assert change is not None
+    assert 0 < change <= SENSITIVITY
+
+
+@pytest.mark.parametrize("mode", ["unsealed", "simulated"])
+@pytest.mark.parametrize(
+    ("fault", "code"), [("second id", "E305"), ("id spelling", "E306"), ("only scanner", "E165")]
+)
+def test_cohort_that_needs_a_decision_across_patients_is_refused(
+    tmp_path: Path, mode: str, fault: str, code: str
+) -> None:
+    with pytest.raises(DataError, match=code):
+        Bench(tmp_path, "picture table").load(make_scans(1) + make_scans(2, [fault]), mode)
+
+
+def test_folder_with_accession_number_of_two_patients_is_refused(tmp_path: Path) -> None:
+    scans = make_scans(1) + make_scans(PERSON, ["foreign study"])
+    with pytest.raises(DataError, match="E334"):
+        Bench(tmp_path, "dicom accessions").load(scans, "unsealed")
+
+
+def test_simulation_with_seeded_noise_has_the_split_of_the_run_without_privacy(
+    tmp_path: Path,
+) -> None:
+    scans = [one for person in range(1, 20) for one in make_scans(person)]
+    bench = Bench(tmp_path, "picture table")
+    runs = (bench.load(scans, "simulated", privacy=privacy) for privacy in (None, {"epsilon": 3}))
+    plain, private = map(compute_releases, runs)
+    assert np.array_equal(plain.sums, private.sums)
+
+
+def test_property_fails_if_one_study_decides_the_pooling_of_all(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    number_bags = by_patient.number_bags
+
+    def pool_all_or_none(items: Sequence[ListedItem]) -> None:
+        if not all(item.place for item in items):
+            for item in items:
+                item.place = None
+        number_bags(items)
+
+    monkeypatch.setattr(by_patient, "number_bags", pool_all_or_none)
+    assert (Bench(tmp_path, "picture table").measure_change("sealed", ["two labels"]) or 0) > 2
+
+
+def test_property_fails_if_institutions_divide_a_patient(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(
+        dicom_patients, "identify_patient_alone", lambda one: f"1{one.patient}{one.institution}"
+    )
+    assert (Bench(tmp_path, "dicom headers").measure_change("sealed", ["institutions"]) or 0) > 1.4
+
+
+@pytest.mark.slow
+def test_search_finds_a_violation_if_patients_are_read_together(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def list_together(source: SiteSource, seed: int) -> object:
+        return replace(source, independent_patients=False).list_samples({}, seed)
+
+    monkeypatch.setattr(site_plan, "list_site_samples", list_together)
+    with pytest.raises(AssertionError, match="<="):
+        check_sensitivity(Bench(tmp_path, "picture table"), 30, ["sealed"])
