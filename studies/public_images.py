@@ -12,7 +12,11 @@ from p2pftl.core.utils.rng import make_generator
 from p2pftl.errors import DataError, codes
 from p2pftl.learning.lda.projection import Projection
 from p2pftl.scenario.plan import Plan
-from p2pftl.scenario.public_images import compute_projection, read_public_images
+from p2pftl.scenario.public_images import (
+    check_images_are_public,
+    compute_projection,
+    read_public_images,
+)
 
 NODULES = "lidc_nodules"
 TUMOURS = "volumes/msd_lung_patches"
@@ -41,8 +45,8 @@ def write_patches(data: Path, folder: Path) -> None:
 def project(plan: Plan, folder: str | None) -> Projection:
     """Return the projection of a plan's network for the images in `folder`, or for synthetic CT."""
     scenario = plan.scenario
-    private = {sample.file for sample in plan.catalogue.samples}
-    public = read_public_images(folder, scenario.data.source, private)
+    public = read_public_images(folder, scenario.data.source)
+    check_images_are_public(public.identities, plan.catalogue.identities)
     return compute_projection(scenario.task, plan.data_shape, scenario.seed, public)
 
 

@@ -247,6 +247,8 @@ def _export_public_model(run: Path, format: ExportFormat, out: Path | None, trus
     members = [
         twin if twin == site else f"{twin} ({site})" for twin, site in privacy["members"].items()
     ]
+    if origin := privacy.get("public_images"):
+        print_text(f"public images {origin}")
     print_text(f"members {', '.join(members)}")
     if evaluation := model.card.get("evaluation"):
         print_text(describe_public_scores(evaluation))

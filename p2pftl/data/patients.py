@@ -13,6 +13,7 @@ import numpy.typing as npt
 from p2pftl.data.cohort import Sample, SampleIdentity
 from p2pftl.data.files import natural_sort_key
 
+FINGERPRINT_BYTES = 16
 MIN_DISTINCT_VALUES = 32  # slices of air or table can be equal in different patients
 
 
@@ -20,7 +21,7 @@ def hash_pixels(pixels: npt.NDArray[np.generic]) -> bytes:
     """Hash an image's shape and pixels, to find copies regardless of header and encoding."""
     checksum = hashlib.sha256(repr(pixels.shape).encode())
     checksum.update(np.ascontiguousarray(pixels).data)
-    return checksum.digest()[:16]
+    return checksum.digest()[:FINGERPRINT_BYTES]
 
 
 def hash_samples(samples: Sequence[Sample], contents: Iterable[object]) -> str:

@@ -38,6 +38,7 @@ from p2pftl.hospital.membership.proposals import ProposalStore
 from p2pftl.hospital.membership.records import RELEASE, Signed, format_fingerprint
 from p2pftl.hospital.membership.site import Site
 from p2pftl.hospital.membership.source_model import choose_source_model
+from p2pftl.hospital.privacy.public_images import check_public_images_at_organiser
 from p2pftl.hospital.site_plan import (
     DATA_KEYS,
     SIMULATED_DATA_KEYS,
@@ -80,7 +81,7 @@ def create_federation(
     days: int,
     sequel: FollowUpExperimentInfo | None = None,
 ) -> tuple[FederationFile, list[str]]:
-    """Write a federation file. No data are read.
+    """Write a federation file. The site's images are read only to check `privacy.public`.
 
     Args:
         path: path of the scenario file
@@ -101,6 +102,7 @@ def create_federation(
     outline = make_scenario_summary(plan)
     check_cards(cards, outline.receivers)
     _check_enough_sites(cards, outline)
+    check_public_images_at_organiser(site, plan.scenario)
     notes += _note_needed_patients(plan)
     values["compute"]["precision"] = plan.compute.precision  # must be identical at all sites
     if plan.projection:  # ship the computed projection instead of the public images

@@ -56,10 +56,14 @@ from p2pftl.scenario.privacy import (
     plan_privacy,
 )
 from p2pftl.scenario.public_images import (
+    check_images_are_public,
     check_public_path,
     compute_projection,
+    identify_samples,
+    list_public_identities,
     read_projection,
     read_public_images,
+    record_origin,
 )
 from p2pftl.scenario.push_sum_shares import describe_unequal_shares, predict_shares
 from p2pftl.scenario.robustness import describe_robustness
@@ -548,10 +552,13 @@ def _make_projection(
     if public := scenario.privacy.public:
         check_public_path(public)
     if public and public.endswith(".safetensors"):
-        return read_projection(public, get_last_weight_shape(strip_extra_layout(plan.layout))[1])
+        saved = read_projection(public, get_last_weight_shape(strip_extra_layout(plan.layout))[1])
+        check_images_are_public(list_public_identities(saved), identify_samples(plan.catalogue))
+        return saved
     if is_preview and not public:
         return None
-    private = {sample.file for sample in plan.catalogue.samples}
-    images = read_public_images(public, scenario.data.source, private)
+    images = read_public_images(public, scenario.data.source)
+    if public:
+        check_images_are_public(images.identities, identify_samples(plan.catalogue))
     compute = partial(compute_projection, scenario.task, plan.data_shape, scenario.seed, images)
-    return None if is_preview else run_with_torch(compute)
+    return None if is_preview else record_origin(run_with_torch(compute), public, images)

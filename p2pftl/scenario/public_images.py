@@ -7,28 +7,31 @@ The projection is not protected by noise, so it must not depend on any patient o
 from __future__ import annotations
 
 import os
-from collections.abc import Collection
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
-import safetensors.numpy
-from safetensors import SafetensorError
 
 from p2pftl.core import codes
 from p2pftl.core.errors import DataError
 from p2pftl.core.utils.rng import make_generator
 from p2pftl.data.acquisition_settings import AcquisitionSettings
 from p2pftl.data.archives import is_folder, list_files_and_zip_members
-from p2pftl.data.cache.decode_cache import ListedFile
-from p2pftl.data.cohort import Cohort, DataSource, Shard
+from p2pftl.data.cache.decode_cache import DecodeCache, ListedFile
+from p2pftl.data.cohort import Catalogue, Cohort, DataSource, SampleIdentity, Shard
 from p2pftl.data.colour import repeat_as_rgb
 from p2pftl.data.columns import Columns
 from p2pftl.data.dicom.decoders import SliceDecoder
-from p2pftl.data.dicom.folder import FolderReader
-from p2pftl.data.files import describe_file_by_position, resize_to_square
+from p2pftl.data.dicom.folder import FolderReader, ListedSlice
+from p2pftl.data.dicom.patient_ids import identify_patient_alone
+from p2pftl.data.files import describe_file_by_position, resize_to_square, translate_os_error
 from p2pftl.data.findings import WarningCollector
+from p2pftl.data.near_copies import find_near_copies
+from p2pftl.data.patients import FINGERPRINT_BYTES, make_sample_identity
+from p2pftl.data.sources.image_file import ImageMetadata, PictureDecoder
 from p2pftl.data.sources.images import Images, select_images
+from p2pftl.data.sources.layouts.image_folder import is_image
 from p2pftl.learning.lda.projection import Projection, count_projected_dims, fit_projection
 from p2pftl.learning.tasks.interfaces import DataShape, TaskPolicy
 from p2pftl.scanner.synthetic.sources.thorax import SyntheticCT
@@ -36,6 +39,7 @@ from p2pftl.scanner.synthetic.sources.thorax import SyntheticCT
 KEY = "privacy.public"
 MIN_IMAGES = 200
 MAX_IMAGES = 2000
+MAX_NEAR_COPY_SHARE = 0.05  # of the public images; a few may resemble a patient's by chance
 SYNTHETIC = SyntheticCT(task="lesion_type", patients=24, slices=4, size=256)
 CROPS_PER_SLICE = 10
 SMALLEST_CROP = 1 / 12  # fraction of a slice's width, roughly the patch around a nodule
@@ -65,18 +69,16 @@ def _make_no_images_error(folder: str) -> DataError:
     return DataError(codes.DATA_NOT_FOUND, problem, where=KEY, fix=fix)
 
 
-def read_public_images(folder: str | None, source: DataSource, private: Collection[str]) -> Cohort:
+def read_public_images(folder: str | None, source: DataSource) -> Cohort:
     """Read up to `MAX_IMAGES` public images, preprocessed like the images of `source`.
 
     Args:
         folder: the folder to read, or None to use crops of synthetic CT
-        private: the files of the run's patients
 
     Raises:
-        DataError: E304 for too few images, E306 if a file is also in `private`, E3xx if a file
-            cannot be read
+        DataError: E304 for too few images, E3xx if a file cannot be read
     """
-    cohort = _read_folder(folder, source, private) if folder else _crop_synthetic(source.size)
+    cohort = _read_folder(folder, source) if folder else _crop_synthetic(source.size)
     if source.has_ct_window:
         cohort = replace(cohort, window=vars(source)["window"])
     if source.reads_colour and not cohort.is_colour:
@@ -114,27 +116,104 @@ def read_projection(file: str, width: int) -> Projection:
     Raises:
         DataError: E127 if the file does not contain such a projection
     """
-    shapes = {"mean": (width,), "matrix": (width, count_projected_dims(width))}
-    try:
-        parts = safetensors.numpy.load_file(file)
-    except (OSError, TypeError, SafetensorError):
-        parts = {}
-    if {name: part.shape for name, part in parts.items()} != shapes or not all(
-        np.isfinite(part).all() for part in parts.values()
+    projection = read_projection_file(file)
+    parts = projection.mean, projection.matrix
+    shapes = [(width,), (width, count_projected_dims(width))]
+    if [part.shape for part in parts] != shapes or not all(
+        np.isfinite(part).all() for part in parts
     ):
         problem = f"the file does not contain a projection for embeddings of width {width}"
         raise DataError(codes.INVALID_WEIGHTS, problem, where=KEY, fix="name a folder of images")
-    return Projection(**{name: part.astype(np.float64) for name, part in parts.items()})
+    return projection
 
 
-def _read_folder(folder: str, source: DataSource, private: Collection[str]) -> Cohort:
-    found = list_files_and_zip_members(Path(folder))
-    if common := len({str(file.resolve()) for file in found}.intersection(private)):
+def read_projection_file(file: str) -> Projection:
+    """Load a saved projection of any width, or raise E127 or E3xx."""
+    try:
+        return Projection.from_bytes(Path(file).read_bytes())
+    except OSError as error:
+        raise translate_os_error(error, KEY) from None
+
+
+def record_origin(projection: Projection, folder: str | None, public: Cohort) -> Projection:
+    """Return the projection with the description and the fingerprints of its public images."""
+    origin = "synthetic CT"
+    if folder:
+        origin = f"{len(public):,} images from the folder {Path(folder).absolute().name}"
+    fingerprints = sorted({image for one in public.identities for image in one.images})
+    return replace(projection, origin=origin, fingerprints=tuple(fingerprints))
+
+
+def list_public_identities(projection: Projection) -> list[SampleIdentity]:
+    """Return what a projection records of its images, for `check_images_are_public`."""
+    return [SampleIdentity((), (image,)) for image in projection.fingerprints]
+
+
+def identify_samples(catalogue: Catalogue) -> Sequence[SampleIdentity]:
+    """Identify the images of a run, from their files if a custom data source does not."""
+    if catalogue.identities or catalogue.synthetic:
+        return catalogue.identities
+    return identify_files(sorted({Path(sample.file) for sample in catalogue.samples}))
+
+
+def identify_files(paths: Sequence[Path]) -> list[SampleIdentity]:
+    """Identify the pictures and CT slices among some files, whatever their labels are."""
+    size = 16  # fingerprints and signatures do not depend on it
+    pictures = [ListedFile(path, KEY) for path in paths if is_image(path)]
+    results = DecodeCache().decode_and_index(PictureDecoder(size), pictures)
+    identities = [_identify_picture(one) for one in results if isinstance(one, ImageMetadata)]
+    reader = FolderReader("skip", assume_hu=True)
+    slices = reader.read_headers([ListedFile(path, KEY) for path in paths if not is_image(path)])
+    return [*identities, *map(_identify_slice, reader.check_pixels(slices, size))]
+
+
+def check_images_are_public(
+    public: Sequence[SampleIdentity], patients: Sequence[SampleIdentity]
+) -> None:
+    """Raise E306 if public images have the pixels or PatientID of patients, or are near copies."""
+    marks = {mark for one in patients for mark in (*one.patient, *one.images)}
+    count = sum(not marks.isdisjoint((*one.patient, *one.images)) for one in public)
+    if not count and (near := _count_near_copies(public, patients)) > MAX_NEAR_COPY_SHARE * len(
+        public
+    ):
+        count = near
+    refuse_public_patients(count)
+
+
+def refuse_public_patients(count: int) -> None:
+    """Raise E306 unless the `count` of public images that show patients is 0."""
+    if count:
         problem = (
-            f"{common} files in the public folder belong to the run's patients, and no noise would"
-            " protect them"
+            f"{count:,} of the public images show your own patients, whom no noise would protect"
         )
-        raise DataError(codes.PATIENT_IDENTITY, problem, where=KEY, fix="use other people's images")
+        fix = "the scenario must name other people's images, or none to use synthetic CT"
+        raise DataError(codes.PATIENT_IDENTITY, problem, where=KEY, fix=fix)
+
+
+def _count_near_copies(public: Sequence[SampleIdentity], patients: Sequence[SampleIdentity]) -> int:
+    first, second = (
+        [one.signature for one in side if one.signature] for side in (public, patients)
+    )
+    if not (first and second):
+        return 0
+    sides = np.repeat(np.arange(2), (len(first), len(second)))
+    return len(np.unique(find_near_copies(first + second, sides).pairs.min(axis=1)))
+
+
+def _identify_picture(facts: ImageMetadata) -> SampleIdentity:
+    images = (facts.grey_fingerprint,) if any(facts.signature) else ()  # blank ones are common
+    return SampleIdentity((), images, signature=facts.signature)
+
+
+def _identify_slice(entry: ListedSlice) -> SampleIdentity:
+    # The fingerprint of a slice without detail is longer, and includes its UID and PatientID.
+    images = [entry.fingerprint] if len(entry.fingerprint) == FINGERPRINT_BYTES else []
+    identity = make_sample_identity([identify_patient_alone(entry.header)], images)
+    return replace(identity, signature=entry.signature)
+
+
+def _read_folder(folder: str, source: DataSource) -> Cohort:
+    found = list_files_and_zip_members(Path(folder))
     if pictures := select_images(found, folder, WarningCollector()):
         cohort = _read_pictures(pictures, folder, source)
     else:
@@ -153,13 +232,21 @@ def _read_pictures(files: list[Path], folder: str, source: DataSource) -> Cohort
         ListedFile(files[row], describe_file_by_position(folder, row + 1, len(files)))
         for row in _spread_rows(len(files))
     ]
-    pixels = np.array(reader.read_files(listed)[0])
-    return Cohort(pixels, np.zeros(len(listed), np.int64), "grey", is_colour=is_colour)
+    pixels, facts = reader.read_files(listed)
+    identities = tuple(map(_identify_picture, facts))
+    return Cohort(
+        np.array(pixels),
+        np.zeros(len(listed), np.int64),
+        "grey",
+        is_colour=is_colour,
+        identities=identities,
+    )
 
 
 def _read_slices(folder: str, size: int) -> Cohort:
     reader = FolderReader("skip", False)
     slices = []
+    identities = []
     try:
         files = reader.list_dicom_files(folder, None)
     except DataError as error:
@@ -169,9 +256,12 @@ def _read_slices(folder: str, size: int) -> Cohort:
     entries = list(reader.read_headers(files))
     for entry in (entries[row] for row in _spread_rows(len(entries))):
         with reader.notes.skip_on_error("slices"):
-            slices.append(SliceDecoder(size).decode(entry.file).arrays["hu"][entry.header.frame])
+            decoded = SliceDecoder(size).decode(entry.file)
+            if reader.record_decoded_slice(entry, decoded.facts):
+                slices.append(decoded.arrays["hu"][entry.header.frame])
+                identities.append(_identify_slice(entry))
     pixels = np.array(slices, np.int16).reshape(-1, size, size)
-    return Cohort(pixels, np.zeros(len(slices), np.int64), "HU")
+    return Cohort(pixels, np.zeros(len(slices), np.int64), "HU", identities=tuple(identities))
 
 
 def _spread_rows(count: int) -> list[int]:

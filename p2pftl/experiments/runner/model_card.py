@@ -83,13 +83,14 @@ def describe_public_model(plan: Plan, state: RunState, twin: str) -> dict[str, o
     privacy = plan.scenario.privacy
     assert privacy is not None
     assert state.facts.privacy is not None
+    assert plan.projection is not None
     caveats = [*PUBLIC_CAVEATS, *_list_attacks(plan)]
     if privacy.randomness == "seed":
         caveats.append(SEEDED_NOISE)
     unit = state.facts.privacy["unit"]
     if plan.scenario.runs_at_live_site:  # the sites' files may name patients in different ways
         unit = privacy.unit
-        caveats.append("where a site's data name no patients, epsilon applies to images or blocks")
+        caveats.append("where a site's data name no patients, epsilon applies to images or studies")
     members = state.records.totals[twin].members
     return {
         **_describe_scenario(plan),
@@ -103,6 +104,7 @@ def describe_public_model(plan: Plan, state: RunState, twin: str) -> dict[str, o
             "delta": privacy.delta,
             "unit": unit,
             "randomness": privacy.randomness,
+            "public_images": plan.projection.describe_origin(),
             "assumption": describe_collusion_assumption(state.facts.privacy),
             "members": members,
         },

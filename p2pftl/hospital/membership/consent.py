@@ -36,6 +36,7 @@ from p2pftl.hospital.membership.privacy_terms import (
 )
 from p2pftl.hospital.membership.records import Count, Signed, StrictModel
 from p2pftl.hospital.membership.site import CONSENTS_FOLDER, Site
+from p2pftl.learning.lda.projection import Projection
 from p2pftl.scenario.load import DATA_PATTERN, iterate_strings
 from p2pftl.scenario.parsing.validation import PATH_KEYS
 from p2pftl.scenario.parsing.yaml_text import KeyPath
@@ -387,6 +388,10 @@ def describe_terms(
         ("code", ", ".join(code) or "none besides p2pftl"),
         ("privacy", privacy),
     ]
+    if public := _look_up(file.scenario.value, "privacy", "public"):
+        origin = Projection.from_bytes(file.read_bundled_file(str(public))).describe_origin()
+        text = f"the organiser declares as public images, which no noise protects: {origin}"
+        rows.append(("public", text))
     risks = _list_risks(file, site) if site.config.twins else ()
     for title, texts in (("leaves", _list_outgoing(file, cards, site)), ("risks", risks)):
         rows += [("" if index else title, text) for index, text in enumerate(texts)]

@@ -227,6 +227,16 @@ class FederationFile:
                     if hashlib.file_digest(copy, "sha256").hexdigest() != expected:
                         raise _refuse(self.path, f"the bundled file {entry} was altered")
 
+    def read_bundled_file(self, entry: str) -> bytes:
+        """Return one bundled file, or raise E641 if it is missing or was changed."""
+        if entry not in self.terms.files:
+            raise _refuse(self.path, "the scenario names a file that is not bundled")
+        with zipfile.ZipFile(self.path) as archive:
+            content = archive.read(entry)
+        if hashlib.sha256(content).hexdigest() != self.terms.files[entry]:
+            raise _refuse(self.path, f"the bundled file {entry} was altered")
+        return content
+
     def replace_members(self, members: Signed) -> None:
         """Rewrite the federation file with a new member list."""
         with zipfile.ZipFile(self.path) as archive:

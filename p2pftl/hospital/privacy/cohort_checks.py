@@ -19,6 +19,7 @@ from p2pftl.hospital.membership.site import Site
 from p2pftl.hospital.privacy.composition import read_patient_costs
 from p2pftl.hospital.privacy.ledger_file import has_ledger, open_transaction
 from p2pftl.hospital.privacy.patients import find_ledger_numbers
+from p2pftl.hospital.privacy.public_images import check_public_images_at_member
 from p2pftl.hospital.site_split import read_split_record, split_patients
 from p2pftl.scenario.schema import Scenario
 
@@ -33,6 +34,7 @@ def check_private_cohort(site: Site, scenario: Scenario, catalogue: Catalogue) -
     """
     if catalogue.objection:
         raise catalogue.objection
+    check_public_images_at_member(site, scenario, catalogue)
     if not catalogue.samples:
         return
     if catalogue.group == "patient" and has_ledger(site):

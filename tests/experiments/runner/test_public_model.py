@@ -97,6 +97,7 @@ def test_exported_dp_model_states_privacy_guarantee_and_predicts_new_images(tmp_
     card = json.loads((tmp_path / "paper/consortium.json").read_text())
     assert (card["privacy"]["epsilon"], card["privacy"]["delta"]) == (3, 1e-5)
     assert [*card["privacy"]["members"]] == ["ct-01", "ct-02", "ct-03"]
+    assert card["privacy"]["public_images"].endswith("images from the folder public")
     assert SEEDED_NOISE in card["caveats"]
     assert STAYS_AT_SITE not in card["caveats"]
     nodes.write_pictures(tmp_path / "new", 5, learnable=True, count=20)
