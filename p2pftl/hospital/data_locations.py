@@ -19,7 +19,6 @@ from p2pftl.core.utils.atomic_write import write_atomically
 from p2pftl.hospital.membership.consent import list_consents
 from p2pftl.hospital.membership.federation_file import Terms
 from p2pftl.hospital.membership.site import CONSENTS_FOLDER, SITE_FILE, Site
-from p2pftl.reporting.results.event_log import EVENTS_FILE
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 
 
@@ -99,10 +98,7 @@ def _hash_current_locations(site: Site) -> set[str]:
 def _read_hashes(site: Site, terms: Terms) -> set[str]:
     file = _locate_record(site, terms)
     if not file.exists():
-        if not (site.folder / terms.folder_name / EVENTS_FILE).exists():
-            return set()
-        # Version 0.3.0 kept no record. Assume that its run has read the present locations.
-        _write_hashes(site, terms, _hash_current_locations(site))
+        return set()
     try:
         return set(json.loads(file.read_bytes()))
     except (OSError, ValueError, TypeError):

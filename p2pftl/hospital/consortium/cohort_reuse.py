@@ -12,9 +12,6 @@ from p2pftl.hospital.data_locations import reuse_data_locations
 from p2pftl.hospital.pacs.reuse import reuse_received_studies
 from p2pftl.hospital.pacs.training_data import check_source
 
-UNASSIGNED = "before-upgrade"
-"""Key and name under which a store of version 0.4.0 can hold a cohort without an experiment."""
-
 
 def reuse_cohort(earlier: str, target: SiteExperiment) -> list[str]:
     """Let a new experiment use the patient data that an earlier experiment used at this site.
@@ -29,13 +26,13 @@ def reuse_cohort(earlier: str, target: SiteExperiment) -> list[str]:
             `reuse_received_studies`
     """
     site = target.site
-    terms = None if earlier == UNASSIGNED else find_experiment(site, earlier).terms
+    terms = find_experiment(site, earlier).terms
     if terms == target.terms:
         problem = f"{earlier} cannot reuse its own cohort"
         fix = "name the new experiment with --experiment"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)
-    locations = reuse_data_locations(site, terms, target.terms) if terms else {}
-    key = terms.experiment_key if terms else UNASSIGNED
+    locations = reuse_data_locations(site, terms, target.terms)
+    key = terms.experiment_key
     fix = "name the experiment that used the data"
     if any(twin.learns_from_scanner for twin in site.config.twins.values()):
         with closing(site.open_store()) as store:
@@ -46,8 +43,6 @@ def reuse_cohort(earlier: str, target: SiteExperiment) -> list[str]:
                 check_source(source)
                 assert isinstance(source, DicomSource)
                 return reuse_received_studies(store, key, source)
-        if UNASSIGNED in owners:
-            fix = f"for the studies that version 0.3.0 received: p2pftl site reuse {UNASSIGNED}"
     if not locations:
         problem = f"{earlier} has no stored studies, and used none of the data in site.yaml"
         raise UsageError(codes.INVALID_OPTIONS, problem, fix=fix)

@@ -77,8 +77,8 @@ CREATE TABLE IF NOT EXISTS instances (
 CREATE INDEX IF NOT EXISTS instances_by_series ON instances (series);
 CREATE TABLE IF NOT EXISTS experiments (
     key TEXT PRIMARY KEY,            -- see `Terms.experiment_key`
-    rules TEXT,                      -- `IntakeRules` as JSON; NULL for data of version 0.3.0
-    label_file TEXT DEFAULT ''       -- where its rows of `labels` were read; NULL if unknown
+    rules TEXT,                      -- `IntakeRules` as JSON
+    label_file TEXT DEFAULT ''       -- where its rows of `labels` were read
 );
 CREATE TABLE IF NOT EXISTS matches (
     series TEXT NOT NULL,
@@ -254,8 +254,7 @@ class StudyStore:
             joined none
 
     Raises:
-        CheckpointError: E509 if the store cannot be written, E502 if it is damaged, E505 if it
-            has the format of version 0.3.0
+        CheckpointError: E509 if the store cannot be written, E502 if it is damaged
     """
 
     def __init__(self, site: Path, secret: bytes, experiment: str = "") -> None:
@@ -288,19 +287,7 @@ class StudyStore:
             self._db.create_function("this_experiment", 0, lambda: experiment, deterministic=True)
             # Without secure_delete, the rows of a withdrawn patient would stay in free pages.
             self._db.execute("PRAGMA secure_delete = ON")
-            self._refuse_old_format()
             self._db.executescript(f"BEGIN; {_SCHEMA} COMMIT;")
-
-    def _refuse_old_format(self) -> None:
-        """Raise E505 for an index without experiments, whose cohort would appear to be empty."""
-        if self.query("SELECT 1 FROM pragma_table_info('series') WHERE name = 'part'"):
-            self.close()
-            raise CheckpointError(
-                codes.INCOMPATIBLE_VERSION,
-                "the received studies are in the format of p2pftl 0.3.0",
-                where=str(self.folder),
-                fix="start the node once with version 0.4.0, which converts them",
-            )
 
     def close(self) -> None:
         self._db.close()

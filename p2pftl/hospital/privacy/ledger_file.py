@@ -122,7 +122,7 @@ def make_ledger_backup_folder(site: Site) -> Path:
 def has_ledger(site: Site) -> bool:
     """Return whether the site has ever had a ledger."""
     files = _find_ledger(site), _find_marker(site), _find_copy_folder(site) / LEDGER_FILE
-    return any(map(os.path.lexists, files)) or _has_old_accounts(site)
+    return any(map(os.path.lexists, files))
 
 
 @contextmanager
@@ -137,10 +137,6 @@ def open_transaction(site: Site, *, verify: bool = False) -> Iterator[Transactio
             cannot be written, or any error of `make_ledger_backup_folder`
     """
     ledger = _find_ledger(site)
-    if _has_old_accounts(site):  # ignoring them would give the patients their budget back
-        problem = "the folder has privacy accounts of p2pftl 0.2.0, which this version cannot read"
-        fix = "import them with `p2pftl site check` of version 0.3.0, then remove the .json files"
-        raise _refuse(ledger.parent, problem, fix)
     copy = make_ledger_backup_folder(site) / LEDGER_FILE
     with _translate_errors(ledger, copy), ExitStack() as stack:
         # The second lock is for a copied site folder, which shares only the ledger's copy.
@@ -153,11 +149,6 @@ def open_transaction(site: Site, *, verify: bool = False) -> Iterator[Transactio
         for database in databases:  # a commit must survive a power failure that follows at once
             database.execute("PRAGMA synchronous = EXTRA")
         yield Transaction(*databases)
-
-
-def _has_old_accounts(site: Site) -> bool:
-    """Return whether the site has privacy accounts in the JSON format of version 0.2.0."""
-    return any((site.folder / LEDGER_FOLDER).glob("*.json"))
 
 
 def _find_ledger(site: Site) -> Path:

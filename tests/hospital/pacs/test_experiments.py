@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import sqlite3
 import threading
 from contextlib import closing
 from dataclasses import replace
@@ -15,7 +14,6 @@ from p2pftl.core import codes
 from p2pftl.core.errors import P2pftlError
 from p2pftl.data.dicom.series_choice import SeriesChoice
 from p2pftl.data.sources.volumes import Volumes
-from p2pftl.hospital.membership.site import create_site
 from p2pftl.hospital.pacs.answers.answerer import PacsResultProducer
 from p2pftl.hospital.pacs.intake.withdrawal import withdraw_patient
 from p2pftl.hospital.pacs.models import get_serving_model
@@ -142,17 +140,3 @@ def test_patient_withdrawal_deletes_their_labels_from_all_experiments(site: Path
             withdraw_patient(store, store.pseudonymize_patient(patient))
         for table in ("labels", "matches", "selections"):
             assert store.query(f"SELECT * FROM {table}") == []
-
-
-def test_store_without_experiments_is_refused_and_left_unchanged(tmp_path: Path) -> None:
-    site = create_site(tmp_path, {"name": "north", "url": "https://north"})
-    index = tmp_path / "pacs/index.sqlite"
-    index.parent.mkdir(exist_ok=True)
-    schema = Path(__file__).with_name("index_0_3_0.sql").read_text()
-    with closing(sqlite3.connect(index)) as old:
-        old.executescript(f"BEGIN; {schema} COMMIT;")
-    before = index.read_bytes()
-    with pytest.raises(P2pftlError) as caught:
-        site.open_store()
-    assert caught.value.code == codes.INCOMPATIBLE_VERSION
-    assert index.read_bytes() == before

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import shutil
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
@@ -228,19 +227,6 @@ def test_privacy_ledger_backup_inside_site_folder_is_rejected(
     monkeypatch.delenv("XDG_STATE_HOME")
     monkeypatch.setenv("HOME", str(site.folder))
     assert read_error(lambda: release(site, "one", make_cohort([0]))).code == codes.INVALID_SITE
-
-
-def test_site_with_legacy_privacy_accounts_is_refused(site: Site) -> None:
-    file = site.folder / "privacy/0123456789abcdef.json"
-    file.parent.mkdir()
-    file.write_text(json.dumps({"abcd a": 4.0}))
-    for action in (
-        lambda: release(site, "one", make_cohort([0])),
-        lambda: train(site, "one", make_cohort([0])),
-        lambda: describe_budget(site),
-    ):
-        assert read_error(action).code == codes.DAMAGED_PRIVACY_BUDGET
-    assert file.exists()
 
 
 def test_first_key_slices_of_each_study_persist_across_federations(site: Site) -> None:

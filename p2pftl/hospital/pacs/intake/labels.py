@@ -70,11 +70,7 @@ class LabelWatcher:
         A line such as "patient 7, normal" answers that experiment's question, not this one's.
         """
         file = self._path.name  # without the folder, which changes when the site moves
-        store.query(
-            "UPDATE experiments SET label_file = ?"
-            " WHERE key = this_experiment() OR label_file IS NULL",
-            file,
-        )
+        store.query("UPDATE experiments SET label_file = ? WHERE key = this_experiment()", file)
         foreign = {key for key, cells in store.query(_FOREIGN, file) if labels.get(key) == cells}
         if foreign:
             lines = format_count(len(foreign), "line")
