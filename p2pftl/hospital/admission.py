@@ -101,7 +101,7 @@ def validate_and_ask_consent(
 
     Raises:
         P2pftlError: E641 if the file was altered, E642 if the site is not a member, E643 if consent
-            is not given, E644 if the terms exceed the site's limits, E647 if the p2pftl version
+            is not given, E644 if the terms exceed the site's limits, E647 if the format version
             differs, E648 if the federation has ended
     """
     file = read_federation(path)

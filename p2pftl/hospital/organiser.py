@@ -35,7 +35,7 @@ from p2pftl.hospital.membership.federation_file import (
 )
 from p2pftl.hospital.membership.model_inputs import list_approval_notes
 from p2pftl.hospital.membership.proposals import ProposalStore
-from p2pftl.hospital.membership.records import RELEASE, Signed, format_fingerprint
+from p2pftl.hospital.membership.records import FORMAT_VERSION, Signed, format_fingerprint
 from p2pftl.hospital.membership.site import Site
 from p2pftl.hospital.membership.source_model import choose_source_model
 from p2pftl.hospital.site_plan import (
@@ -115,7 +115,7 @@ def create_federation(
     # The terms contain the hash of each bundled file, so the fingerprint covers the files too.
     terms = Terms(
         name=scenario.name,
-        release=RELEASE,
+        release=FORMAT_VERSION,
         organiser=site.keys.derive_public_keys().signing,
         ends=get_today() + timedelta(days),
         salt=os.urandom(32),

@@ -20,7 +20,7 @@ from p2pftl.hospital.admission import AdmittedSite
 from p2pftl.hospital.data_locations import check_data_locations
 from p2pftl.hospital.live_scenario import make_live_participant_factory
 from p2pftl.hospital.membership.cards import SiteCard
-from p2pftl.hospital.membership.records import RELEASE
+from p2pftl.hospital.membership.records import FORMAT_VERSION
 from p2pftl.hospital.network.remote import RequestFailed, SiteHttpClient
 from p2pftl.hospital.network.spool import QUOTA_MESSAGES, RESERVED_BYTES
 from p2pftl.hospital.network.status import MAX_SWAP_BYTES, StatusBoard, Swap, TwinStatus
@@ -68,7 +68,9 @@ def check_site(admission: AdmittedSite) -> Iterator[CheckResult]:
     """
     site = admission.site
     terms = admission.file.terms
-    yield CheckResult("federation", f"signature, hashes, this site's keys and version {RELEASE}")
+    yield CheckResult(
+        "federation", f"signature, hashes, this site's keys and format {FORMAT_VERSION}"
+    )
     yield CheckResult("disk", check_disk(admission))
     # A relay has no plan, so it estimates the message size at 4 bytes per parameter.
     message_bytes = 4 * terms.outline.shared

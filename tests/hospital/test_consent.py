@@ -407,7 +407,7 @@ def test_expired_or_version_mismatched_federation_is_rejected(
     fingerprint = get_fingerprint(federated_sites)
     monkeypatch.setattr(admission, "get_today", lambda: date(9999, 1, 1))
     assert read_error(check(federated_sites)).startswith(codes.FEDERATION_ENDED)
-    monkeypatch.setattr("p2pftl.hospital.membership.federation_file.RELEASE", "99.0")
+    monkeypatch.setattr("p2pftl.hospital.membership.federation_file.FORMAT_VERSION", "99.0")
     assert read_error(check(federated_sites, fingerprint)).startswith(codes.OTHER_FEDERATION)
 
 

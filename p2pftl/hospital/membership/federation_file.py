@@ -21,7 +21,7 @@ from p2pftl.core.errors import UsageError
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.hospital.membership.cards import MemberList, Members, check_cards
 from p2pftl.hospital.membership.records import (
-    RELEASE,
+    FORMAT_VERSION,
     Count,
     Key,
     Name,
@@ -149,7 +149,7 @@ class Terms(StrictModel):
     """The immutable agreement between sites, whose SHA-256 is the federation's fingerprint.
 
     Attributes:
-        release: required major and minor version of p2pftl
+        release: the `FORMAT_VERSION` that all members need
         organiser: public key that verifies the member list
         ends: last day on which nodes run, UTC, unless it is prolonged (see `read_end_date`)
         salt: random, so that no two federations have the same fingerprint
@@ -257,7 +257,7 @@ def read_federation(path: Path) -> FederationFile:
     """Read and check a federation file, without loading its scenario.
 
     Raises:
-        P2pftlError: E641 if it is damaged or altered, E647 if it is for another version of p2pftl
+        P2pftlError: E641 if it is damaged or altered, E647 if it has another format version
     """
     if not path.is_file():
         raise _refuse(path, "the federation file does not exist")
@@ -285,9 +285,9 @@ def read_federation(path: Path) -> FederationFile:
         raise _refuse(
             path, "the federation terms or members are not those that the organiser signed"
         ) from None
-    if terms.release != RELEASE:
-        problem = f"the federation is for p2pftl {terms.release}, but {RELEASE} is installed"
-        fix = f"install version {terms.release}, or ask the organiser for a new federation"
+    if terms.release != FORMAT_VERSION:
+        problem = f"the federation has format {terms.release}, and this p2pftl {FORMAT_VERSION}"
+        fix = "install a version with that format (see the changelog), or ask for a new federation"
         raise UsageError(codes.OTHER_FEDERATION, problem, where=str(path), fix=fix)
     check_cards(cards, terms.outline.receivers)
     return FederationFile(path, terms, signed, parse_yaml(text, f"{path.name}/{SCENARIO_ENTRY}"))

@@ -8,11 +8,14 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 from pydantic import BaseModel, ConfigDict, Field
 
-from p2pftl import __version__
 from p2pftl.scenario.schema import NAME_PATTERN
 
-RELEASE = ".".join(__version__.split(".")[:2])
-"""Major and minor version of p2pftl, which must be the same for all members of a federation."""
+PROTOCOL_VERSION = 1
+"""Version of the messages, records, terms and saved state that an experiment depends on."""
+FEATURES_VERSION = 1
+"""Version of the computation from an image file to its features and released statistics."""
+FORMAT_VERSION = f"{PROTOCOL_VERSION}.{FEATURES_VERSION}"
+"""The version that all members of a federation must share. Their packages may differ."""
 
 Name = Annotated[str, Field(pattern=f"^{NAME_PATTERN.pattern}$")]
 Key = Annotated[bytes, Field(min_length=32, max_length=32)]

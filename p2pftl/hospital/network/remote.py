@@ -17,7 +17,7 @@ from p2pftl.hospital.connections import shut_down_socket
 from p2pftl.hospital.membership.cards import SiteCard
 from p2pftl.hospital.membership.certificates import make_tls_context
 from p2pftl.hospital.membership.proposals import ProposalStore
-from p2pftl.hospital.membership.records import RELEASE, format_fingerprint
+from p2pftl.hospital.membership.records import FORMAT_VERSION, format_fingerprint
 from p2pftl.hospital.network.listener import (
     MAX_CONNECTIONS_PER_SITE,
     close_sockets,
@@ -138,9 +138,9 @@ class SiteHttpClient:
             return _REFUSALS.get(
                 reply.status, f"the remote site replies with HTTP status {reply.status}"
             )
-        if match[1] != RELEASE:
-            fix = "install the same version"
-            return f"the remote site runs p2pftl {match[1]}, and this site {RELEASE}; {fix}"
+        if match[1] != FORMAT_VERSION:
+            fix = "install versions of p2pftl with the same format"
+            return f"the remote site has format {match[1]}, and this site {FORMAT_VERSION}; {fix}"
         other, own = map(format_fingerprint, (bytes.fromhex(match[2]), self._fingerprint))
         if self._proposals and self._proposals.has_declined(other):
             return (

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from p2pftl.hospital.membership.cards import Members
 from p2pftl.hospital.membership.proposals import ProposalStore
-from p2pftl.hospital.membership.records import RELEASE
+from p2pftl.hospital.membership.records import FORMAT_VERSION
 from p2pftl.hospital.network.spool import MessageId, MessageSpool
 from p2pftl.hospital.network.status import StatusBoard
 
@@ -84,5 +84,5 @@ class TransportState:
 
 
 def describe_federation(fingerprint: bytes) -> str:
-    """Format the p2pftl version and the federation fingerprint as an HTTP header value."""
-    return f"{RELEASE} {fingerprint.hex()}"
+    """Join the format version and the federation fingerprint to an HTTP header value."""
+    return f"{FORMAT_VERSION} {fingerprint.hex()}"
