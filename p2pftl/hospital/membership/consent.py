@@ -35,7 +35,8 @@ from p2pftl.hospital.membership.privacy_terms import (
     has_meaningful_privacy,
 )
 from p2pftl.hospital.membership.records import Count, Signed, StrictModel
-from p2pftl.hospital.membership.site import CONSENTS_FOLDER, Site
+from p2pftl.hospital.membership.site import Site
+from p2pftl.hospital.membership.site_files import CONSENTS_FOLDER
 from p2pftl.scenario.load import DATA_PATTERN, iterate_strings
 from p2pftl.scenario.parsing.validation import PATH_KEYS
 from p2pftl.scenario.parsing.yaml_text import KeyPath

@@ -20,7 +20,7 @@ from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
 from p2pftl.hospital.membership.cards import Prolongation, SiteCard
 from p2pftl.hospital.membership.federation_file import Terms
 from p2pftl.hospital.membership.records import Key, Name, StrictModel
-from p2pftl.hospital.membership.site import CONSENTS_FOLDER
+from p2pftl.hospital.membership.site_files import CONSENTS_FOLDER
 from p2pftl.simulation.checkpoint_store import translate_disk_errors
 
 R = TypeVar("R", bound=StrictModel)

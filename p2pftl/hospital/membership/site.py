@@ -9,7 +9,6 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from functools import cached_property
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -27,6 +26,7 @@ from p2pftl.hospital.membership.certificates import (
     read_certificate,
     write_identity,
 )
+from p2pftl.hospital.membership.site_files import SiteFiles
 from p2pftl.hospital.pacs.settings import PacsSettings, ScannerRule, split_address
 from p2pftl.hospital.pacs.store import StudyStore
 from p2pftl.scenario.parsing.error_messages import explain_validation_error
@@ -39,7 +39,6 @@ from p2pftl.twin.security.key_files import check_permissions, read_private_keys,
 from p2pftl.twin.security.keys import PrivateKeys
 
 SITE_FILE = "site.yaml"
-CONSENTS_FOLDER = "consents"
 DEFAULT_MAX_SAMPLES = 100_000
 DEFAULT_EPSILON_BUDGET = 8.0
 MIN_PROFILE_PATIENTS = 5
@@ -272,7 +271,7 @@ class SiteConfig:
 
 
 @dataclass(frozen=True)
-class Site:
+class Site(SiteFiles):
     """A site's settings and its private folder of keys, consents and runs.
 
     Attributes:
@@ -280,37 +279,8 @@ class Site:
             shows those of no experiment.
     """
 
-    folder: Path
     config: SiteConfig
     experiment: str = ""
-
-    @property
-    def keys_folder(self) -> Path:
-        """Folder with the keys of the twins and the cloud."""
-        return self.folder / "keys"
-
-    @property
-    def identity_file(self) -> Path:
-        """File with the TLS key and certificate."""
-        return self.keys_folder / "site" / "tls.pem"
-
-    @property
-    def secret_file(self) -> Path:
-        """The path of the site's original key file, which also serves as a lock file."""
-        return self.identity_file.with_name("site.key")
-
-    @cached_property
-    def original_keys(self) -> PrivateKeys:
-        """The keys generated when the site was created, which key renewal does not change."""
-        return read_private_keys(self.secret_file.parent, self.secret_file.stem)
-
-    @property
-    def secret(self) -> bytes:
-        """The secret key for hashing patients in the data split, the ledger and pseudonyms.
-
-        The site card contains nothing derived from this key.
-        """
-        return self.original_keys.exchange
 
     @property
     def keys(self) -> PrivateKeys:

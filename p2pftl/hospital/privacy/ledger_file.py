@@ -28,7 +28,7 @@ from typing import Any
 from p2pftl.core import codes
 from p2pftl.core.errors import CheckpointError, UsageError
 from p2pftl.core.utils.atomic_write import make_private_folder, write_atomically
-from p2pftl.hospital.membership.site import Site
+from p2pftl.hospital.membership.site_files import SiteFiles
 
 logger = logging.getLogger(__name__)
 
@@ -97,7 +97,7 @@ def get_xdg_state_home() -> Path:
     return Path(chosen if os.path.isabs(chosen) else os.path.expanduser("~/.local/state"))
 
 
-def make_ledger_backup_folder(site: Site) -> Path:
+def make_ledger_backup_folder(site: SiteFiles) -> Path:
     """Create and return the folder for the backup copy of the privacy ledger.
 
     Raises:
@@ -119,14 +119,14 @@ def make_ledger_backup_folder(site: Site) -> Path:
     return folder
 
 
-def has_ledger(site: Site) -> bool:
+def has_ledger(site: SiteFiles) -> bool:
     """Return whether the site has ever had a ledger."""
     files = _find_ledger(site), _find_marker(site), _find_copy_folder(site) / LEDGER_FILE
     return any(map(os.path.lexists, files))
 
 
 @contextmanager
-def open_transaction(site: Site, *, verify: bool = False) -> Iterator[Transaction]:
+def open_transaction(site: SiteFiles, *, verify: bool = False) -> Iterator[Transaction]:
     """Lock the ledger, synchronise it with its backup copy, and yield a transaction.
 
     Args:
@@ -151,19 +151,19 @@ def open_transaction(site: Site, *, verify: bool = False) -> Iterator[Transactio
         yield Transaction(*databases)
 
 
-def _find_ledger(site: Site) -> Path:
+def _find_ledger(site: SiteFiles) -> Path:
     return site.folder / LEDGER_FOLDER / LEDGER_FILE
 
 
-def _find_marker(site: Site) -> Path:
+def _find_marker(site: SiteFiles) -> Path:
     return site.identity_file.with_name(MARKER_FILE)
 
 
-def _find_copy_folder(site: Site) -> Path:
+def _find_copy_folder(site: SiteFiles) -> Path:
     return get_xdg_state_home() / "p2pftl" / site.original_keys.derive_public_keys().signing.hex()
 
 
-def _synchronise(site: Site, ledger: Path, copy: Path, verify: bool) -> None:
+def _synchronise(site: SiteFiles, ledger: Path, copy: Path, verify: bool) -> None:
     """Create the ledger if needed, and update whichever of ledger and copy is behind."""
     owner = hmac.digest(site.secret, b"ledger", "sha256")
     if not has_ledger(site):
